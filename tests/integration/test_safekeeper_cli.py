@@ -176,7 +176,8 @@ def control_file(directory: Path) -> Path:
     ttid = new_ttid()
     path = directory / str(ttid.tenant_id) / str(ttid.timeline_id)
     path.mkdir(parents=True)
-    state = AcceptorState(term=4, term_history=(TermLsn(4, Lsn(0x1000028)),), commit_lsn=Lsn(0x1000028))
+    start = Lsn(0x1000028)  # nothing is committed behind it, so the timeline is whole without a file of WAL
+    state = AcceptorState(term=4, term_history=(TermLsn(4, start),), local_start_lsn=start, commit_lsn=start)
     ControlFile(ttid, state).save(path)
     return path / "safekeeper.control"
 
