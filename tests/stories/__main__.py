@@ -2,10 +2,10 @@
 
 import sys
 
-from tests.stories import interruptions, recover, safekeepers, secrets, upgrade
+from tests.stories import deploy, interruptions, recover, safekeepers, secrets, upgrade
 from tests.stories.cluster import say
 
-STORIES = {story.NAME: story.run for story in (recover, safekeepers, upgrade, secrets, interruptions)}
+STORIES = {story.NAME: story.run for story in (recover, safekeepers, upgrade, secrets, deploy, interruptions)}
 
 
 def main() -> None:

@@ -46,11 +46,11 @@ class Cluster:
     """
 
     def __init__(self, name: str, groups: Groups, kills: int = 0, killed_with: dict[str, Any] | None = None) -> None:
-        self._kills = int(os.environ.get("KILLS") or kills)
+        self.kills = int(os.environ.get("KILLS") or kills)
         self._killed_with = ["-e", json.dumps(killed_with)] if killed_with else []
         seed = int(os.environ.get("SEED") or random.randrange(10**6))
-        self._chance = random.Random(seed)
-        if self._kills:
+        self.chance = random.Random(seed)
+        if self.kills:
             say(f"SEED={seed}")
         self.home = REPOSITORY / "build/stories" / name
         self.clone = REPOSITORY  # whose playbooks the operator runs
@@ -96,8 +96,8 @@ class Cluster:
 
     def play(self, playbook: str, *options: str, fails_with: str = "") -> str:
         """Run a playbook, or see it refuse with that text; what it said."""
-        for _ in range(0 if fails_with else self._kills):
-            task, late_s = self._chance.randint(1, _TASKS[playbook]), self._chance.uniform(0, 5)
+        for _ in range(0 if fails_with else self.kills):
+            task, late_s = self.chance.randint(1, _TASKS[playbook]), self.chance.uniform(0, 5)
             self.play_once(playbook, *options, *self._killed_with, kill_at="TASK [", line=task, late_s=late_s)
         return self.play_once(playbook, *options, fails_with=fails_with)
 
@@ -136,7 +136,7 @@ class Cluster:
             raise Failed(f"{playbook} did not come to {kill_at!r}: see {log}\n{text[-3000:]}")
         if (not kill_at and (running.returncode == 0) == bool(fails_with)) or fails_with not in " ".join(text.split()):
             raise Failed(f"{playbook} ended with {running.returncode}: see {log}\n{text[-3000:]}")
-        how = f"was killed at {kill_at}{line}" if kill_at else "refused, as it must" if fails_with else "took"
+        how = f"was killed at {kill_at} #{line}" if kill_at else "refused, as it must" if fails_with else "took"
         say(f"{playbook} {' '.join(options)} {how}: {took:.0f} s")
         return text
 

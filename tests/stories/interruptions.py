@@ -13,7 +13,7 @@ from typing import Any
 from tests.stories.cluster import Cluster, Failed, Groups, say
 
 NAME = "interruptions"
-_GROUPS: Groups = {
+GROUPS: Groups = {
     "storage_broker": {"one": {}},
     "control_plane": {"one": {}},
     "proxies": {"one": {}},
@@ -22,7 +22,7 @@ _GROUPS: Groups = {
     "pageservers": {"two": {"pageserver_node_id": 1}, "four": {"pageserver_node_id": 2}},
     "computes": {"two": {}, "four": {}},
 }
-_HOSTS = list(_GROUPS["safekeepers"])
+_HOSTS = list(GROUPS["safekeepers"])
 _OTHER_SETTINGS = {  # they rewrite files, replace the firewall, and restart safekeepers and pageservers
     "pageserver_settings": {"gc_horizon": 65 << 20},
     "firewall_extra_rules": ["tcp dport 9101 accept"],
@@ -40,7 +40,7 @@ State = dict[str, dict[str, Any]]  # by host, then by what it is
 
 
 def run() -> None:
-    with Cluster(NAME, _GROUPS, kills=3, killed_with=_OTHER_SETTINGS) as cluster:
+    with Cluster(NAME, GROUPS, kills=3, killed_with=_OTHER_SETTINGS) as cluster:
         cluster.make_hosts(*_HOSTS)
         cluster.play("site.yml")
         if re.search(r"changed=[1-9]", cluster.play_once("site.yml")):
@@ -72,7 +72,8 @@ def judge(cluster: Cluster, expected: State, empty: list[str]) -> list[str]:
 
 
 def look(cluster: Cluster) -> State:
-    return {host: json.loads(cluster.lab("exec", host, "--", "/usr/bin/python3", "-c", _LOOK)) for host in _HOSTS}
+    hosts = sorted({host for members in cluster.groups.values() for host in members})
+    return {host: json.loads(cluster.lab("exec", host, "--", "/usr/bin/python3", "-c", _LOOK)) for host in hosts}
 
 
 def differences(before: State, after: State) -> list[str]:
