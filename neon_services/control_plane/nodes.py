@@ -4,6 +4,7 @@ Invariant: an answer that is no success is a NodeError that names the request an
 None when there was no answer, and then nobody knows whether the request was carried out.
 """
 
+import json
 import socket
 import time
 from typing import Any
@@ -12,6 +13,7 @@ import aiohttp
 from aiohttp import AddrInfoType
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from neon_services.control_plane import agent_answers
 from neon_services.ground.auth import Scope, sign_token
 from neon_services.ground.errors import NeonError
 from neon_services.ground.net import keep_alive
@@ -46,7 +48,7 @@ class Tokens:
         return self._sign({"scope": scope.value, "exp": int(time.time() + _TOKEN_LIFE_S)} | named)
 
     def for_compute(self, tenant: str, timeline: str) -> str | None:
-        """What a compute shows to storage: its tenant's, for the WAL of its own branch, and valid as long as it runs."""
+        """What a compute shows to storage: its tenant's, for the WAL of its own branch. It is valid as long as the key."""
         return self._sign({"scope": Scope.TENANT.value, "tenant_id": tenant, "timeline_id": timeline})
 
     def _sign(self, claims: dict[str, Any]) -> str | None:
@@ -80,12 +82,20 @@ class NodeClient:
         token = self.tokens.for_service(scope, compute_host)
         headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=_CONNECT_TIMEOUT_S)
+        is_agent = scope is Scope.COMPUTE_AGENT
         try:
-            async with self._session.request(method, url, json=body, headers=headers, timeout=timeout) as answer:
-                if answer.status >= 400:
-                    raise NodeError(f"{method} {url}: {answer.status} {await _message(answer)}", answer.status)
-                return await answer.json(content_type=None)
-        except (aiohttp.ClientError, TimeoutError, ValueError) as error:
+            request = self._session.request(method, url, json=body, headers=headers, timeout=timeout, allow_redirects=False)
+            async with request as answer:
+                content = await (_read_at_most(answer, agent_answers.size_max(url)) if is_agent else answer.read())
+            if answer.status >= 400:
+                raise NodeError(f"{method} {url}: {answer.status} {_message(content)}", answer.status)
+            if answer.status >= 300 and "Location" in answer.headers:
+                raise NodeError(f"{method} {url}: a redirection, which no node answers with")
+            found = json.loads(content) if content.strip() else None
+            if is_agent:
+                agent_answers.check(method, url, found)
+            return found
+        except (aiohttp.ClientError, TimeoutError, ValueError, RecursionError) as error:
             raise NodeError(f"{method} {url}: {str(error) or 'no answer in time'}") from error
 
     async def find(self, scope: Scope, url: str, *, compute_host: str | None = None) -> Any:
@@ -111,10 +121,18 @@ def _make_socket(address: AddrInfoType) -> socket.socket:
     return connection
 
 
-async def _message(answer: aiohttp.ClientResponse) -> str:
-    text = await answer.text(errors="replace")
+async def _read_at_most(answer: aiohttp.ClientResponse, size_max: int) -> bytes:
+    content = bytearray()
+    async for chunk in answer.content.iter_any():
+        content += chunk
+        if len(content) > size_max:
+            raise ValueError(f"the answer has more than {size_max} bytes")
+    return bytes(content)
+
+
+def _message(content: bytes) -> str:
     try:
-        body = await answer.json(content_type=None)
+        body = json.loads(content)
         return str(body.get("msg") or body["error"])
     except (ValueError, KeyError, AttributeError):
-        return text[:500]
+        return content[:500].decode(errors="replace")
