@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -59,24 +60,18 @@ Type=oneshot
 RemainAfterExit=yes
 ExecStart=/usr/bin/wg-quick up neon
 ExecReload=/bin/bash -c 'exec /usr/bin/wg syncconf neon <(exec /usr/bin/wg-quick strip neon)'
-ExecStop=/usr/bin/wg-quick down neon
+ExecStop=-/usr/bin/wg-quick down neon
 
 [Install]
 WantedBy=multi-user.target
 """
 
-# Linux takes packets for any of its addresses from every interface, so a neighbour outside the mesh could reach what listens on
-# the mesh's address. It gets no answer: what is sent from that address goes into the mesh or nowhere. That needs no firewall.
 INTERFACE = """\
 # Managed by Ansible
 [Interface]
 PrivateKey = {private_key}
 ListenPort = {port}
 Address = {address}
-PostUp = ip rule add from {ip} to {address} lookup main priority 5150
-PostUp = ip rule add from {ip} unreachable priority 5151
-PostDown = ip rule del from {ip} priority 5150
-PostDown = ip rule del from {ip} priority 5151
 """
 PEER = """
 [Peer]
@@ -85,6 +80,21 @@ PublicKey = {public_key}
 AllowedIPs = {address}/32
 Endpoint = {endpoint}
 """
+
+
+def rules(address: str) -> dict[str, str]:
+    """Rules of routing, each selector with its action: what is from or for an address of the mesh goes into it or nowhere.
+
+    Linux takes packets for any of its addresses from every interface: a neighbour outside must get no answer. While the mesh
+    is down, tokens must not leave by the default route: so the rules stay until the host is uninstalled. No firewall is needed.
+    systemd-networkd deletes all rules that it has not made, but for those of the protocol "kernel".
+    """
+    own = ipaddress.IPv4Interface(address)
+    return {
+        f"priority 5140 protocol kernel to {own.network}": f"lookup main suppress_prefixlength {own.network.prefixlen - 1}",
+        f"priority 5141 protocol kernel to {own.network}": "unreachable",
+        f"priority 5141 protocol kernel from {own.ip}": "unreachable",
+    }
 
 
 def keys(config: str) -> dict[str, str]:
@@ -97,7 +107,9 @@ def render(private_key: str, address: str, port: int, peers: Sequence[Mapping[st
 
     A key is what a peer's machine has answered. This file has commands for root, so nothing but a key may come from there.
     """
-    text = INTERFACE.format(private_key=private_key, address=address, port=port, ip=address.partition("/")[0])
+    text = INTERFACE.format(private_key=private_key, address=address, port=port)
+    for selector, action in rules(address).items():
+        text += f'PreUp = [ -n "$(ip rule show {selector})" ] || ip rule add {selector} {action}\n'
     owners: dict[str, str] = {}
     for peer in peers:
         public_key = peer.get("public_key") or known.get(peer["address"])
@@ -118,13 +130,14 @@ def run(*argv: str, stdin: str | None = None) -> str:
     return subprocess.run(argv, check=True, text=True, input=stdin, capture_output=True).stdout.strip()
 
 
-def runs() -> bool:
-    """Whether the network is there; without the kernel's module its process may have died."""
+def runs(address: str) -> bool:
+    """Whether the network is there, with its rules; without the kernel's module its process may have died."""
     active = subprocess.run(["systemctl", "is-active", "--quiet", UNIT.name], check=False).returncode == 0
-    return active and Path("/sys/class/net/neon").exists()
+    closed = all(run("ip", "rule", "show", *selector.split()) for selector in rules(address))
+    return active and closed and Path("/sys/class/net/neon").exists()
 
 
-def carry_out(before: str, after: str) -> None:
+def carry_out(before: str, after: str, address: str) -> None:
     """Have the network run with the new configuration. Every step is done again by the run after one that was cut off."""
     if before.partition("[Peer]")[0].strip() != after.partition("[Peer]")[0].strip() and UNIT.exists():
         run("systemctl", "stop", UNIT.name)  # with the old file, which knows what there is to take back
@@ -133,7 +146,7 @@ def carry_out(before: str, after: str) -> None:
         write(UNIT, SERVICE)
         run("systemctl", "daemon-reload")
     run("systemctl", "enable", "--quiet", UNIT.name)
-    run("systemctl", "reload" if runs() else "restart", UNIT.name)
+    run("systemctl", "reload" if runs(address) else "restart", UNIT.name)
 
 
 def main() -> None:
@@ -148,9 +161,9 @@ def main() -> None:
         found = re.search(r"^PrivateKey = (\S+)$", before, re.MULTILINE)
         private_key = found[1] if found else run("wg", "genkey")
         after = render(private_key, p["address"], p["port"], p["peers"], keys(before))
-        changed = before != after or not runs()
+        changed = before != after or not runs(p["address"])
         if not module.check_mode:
-            carry_out(before, after)
+            carry_out(before, after, p["address"])
         public_key = run("wg", "pubkey", stdin=private_key)
     except subprocess.CalledProcessError as error:
         module.fail_json(msg=f"{' '.join(error.cmd)}: {error.stderr or error.stdout}")

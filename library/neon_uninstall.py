@@ -57,6 +57,7 @@ _OTHERS = (
     "recovery_drill.timer",
     "recovery_drill.service",
 )  # go with the last of ours
+_MESH_RULES = ("5140", "5141")  # priorities of the rules of routing that neon_mesh makes
 _BUCKET = "object_store.service"  # its data are the only copy of everything
 #: What the services of a machine share, besides its configuration.
 _SHARED = (
@@ -160,6 +161,8 @@ def main() -> None:
                 if (UNITS / unit).exists():
                     run("systemctl", "disable", "--now", unit)
                     (UNITS / unit).unlink()
+            for priority in _MESH_RULES if last else ():
+                run("ip", "rule", "flush", "priority", priority, "protocol", "kernel")
             for path in shared + existing[True]:
                 remove(path)
             if p["purge"]:

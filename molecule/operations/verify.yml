@@ -6,6 +6,39 @@
     - name: Start a client
       ansible.builtin.include_tasks: ../shared/tasks/client.yml
 
+- name: A Postgres superuser cannot answer in the place of a service of that host
+  hosts: two
+  gather_facts: false
+  tasks:
+    - name: Listen on the safekeeper's port and connect there; a backlog of 0 has the kernel answer with a SYN cookie
+      ansible.builtin.command:
+        argv: [runuser, --user, "{{ item.user }}", --, /usr/bin/python3]
+        stdin: |
+          import socket
+          with socket.create_server(("127.0.0.1", 7676), backlog={{ item.backlog }}) as server, socket.socket() as client:
+              client.settimeout(2)
+              print(client.connect_ex(server.getsockname()) == 0)
+      register: connected
+      changed_when: false
+      failed_when: connected.stdout != (item.user == 'neon') | string
+      loop: [{user: neon, backlog: 9}, {user: postgres, backlog: 9}, {user: postgres, backlog: 0}]
+
+- name: Nothing takes another way while the mesh is down, and it starts again
+  hosts: four
+  gather_facts: false
+  tasks:
+    - name: Lose the interface, and ask for the way to another host
+      ansible.builtin.shell: |
+        set -e
+        ip link delete neon
+        systemctl stop neon-mesh
+        ip route get {{ hostvars | neon_address('one') }} || echo nowhere
+        systemctl start neon-mesh
+        ip route get {{ hostvars | neon_address('one') }}
+      register: ways
+      changed_when: true
+      failed_when: ways.rc != 0 or ways.stdout_lines[0] != 'nowhere' or 'dev neon' not in ways.stdout
+
 - name: A node whose removal was given up comes back into service
   hosts: one
   gather_facts: false
@@ -95,3 +128,10 @@
         file_type: any
       register: left
       failed_when: left.files | map(attribute='path') | difference(['/var/lib/neon']) | length > 0
+
+    - name: Look for the mesh's rules of routing
+      ansible.builtin.command:
+        argv: [ip, rule]
+      register: rules
+      changed_when: false
+      failed_when: "'10.213.' in rules.stdout"
