@@ -15,7 +15,7 @@ from pathlib import Path
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.neon_disks import absent, repair
 from ansible.module_utils.neon_http import Api, ApiError, listens, node_address
-from ansible.module_utils.neon_s3 import STORE, Fault, examine, fetch, other_cluster
+from ansible.module_utils.neon_s3 import STORE, Fault, examine, fetch, other_cluster, read_cluster, sealed_otherwise
 from ansible.module_utils.neon_turns import begun
 
 DOCUMENTATION = r"""
@@ -63,6 +63,10 @@ options:
     description: The host's address in the mesh; empty if there is to be none.
     type: str
     default: ""
+  mesh_port:
+    description: The UDP port of the mesh.
+    type: int
+    default: 51820
   control_plane:
     description: That of this host. When it runs, it is asked on which nodes it counts.
     type: dict
@@ -78,6 +82,10 @@ options:
     description: Whether the cluster takes the place of the one that has the bucket.
     type: bool
     default: false
+  fingerprint:
+    description: That of the key that seals passwords; empty if there is none.
+    type: str
+    default: ""
   objects:
     description: Where the object store of this host is to have its objects; empty if there is none.
     type: str
@@ -110,6 +118,7 @@ ARGUMENTS = {
     "min_free_mib": {"type": "int", "default": 1024},
     "firewall": {"type": "bool", "default": True},
     "mesh_address": {"type": "str", "default": ""},
+    "mesh_port": {"type": "int", "default": 51820},
     "control_plane": {
         "type": "dict",
         "options": {
@@ -120,6 +129,7 @@ ARGUMENTS = {
     },
     "cluster_epoch": {"type": "int", "default": 1},
     "take_over": {"type": "bool", "default": False},
+    "fingerprint": {"type": "str", "default": ""},
     "objects": {"type": "str", "default": ""},
     "config_dir": {"type": "path", "required": True},
     "own_store": {"type": "dict", "options": STORE},
@@ -169,6 +179,13 @@ def taken(ports: Mapping[int, str], proc: Path = Path("/proc")) -> Iterator[Faul
     for port, program, unit in listeners(ports, proc):
         if not OURS.fullmatch(unit):
             yield f"port {port} is taken by {program} ({unit})", f"stop that, or choose another {ports[port]}"
+
+
+def mesh_port_taken(port: int, interface: Path = Path("/sys/class/net/neon")) -> Iterator[Fault]:
+    """The kernel's WireGuard has no process that could be named."""
+    tables = "".join(path.read_text() for path in Path("/proc/net").glob("udp*"))
+    if re.search(rf"^ *\d+: \w+:{port:04X} ", tables, re.MULTILINE) and not interface.exists():
+        yield f"UDP port {port} is taken, perhaps by another WireGuard", "choose another mesh_port for this host"
 
 
 def disks(directories: list[str], min_free_mib: int, units: Path = Path("/etc/systemd/system")) -> Iterator[Fault]:
@@ -256,6 +273,18 @@ def taken_over(store: Mapping[str, str], epoch: int, *, take_over: bool) -> Iter
         yield fault
 
 
+def other_key(store: Mapping[str, str], fingerprint: str) -> Iterator[Fault]:
+    """Tokens are made of the key for passwords, too: with a wrong one none may be handed out."""
+    try:
+        problem = sealed_otherwise(read_cluster(fetch(store, "cluster.json")), fingerprint)
+    except OSError:  # as in ``taken_over``
+        return
+    except ValueError as error:
+        problem = str(error)
+    if problem:
+        yield f"the bucket {store['bucket']} does not fit the inventory", problem
+
+
 def left_behind(directory: str, units: Path = Path("/etc/systemd/system")) -> Iterator[Fault]:
     """A store that has run must find its objects: else services add to nothing, and forget the WAL."""
     unit = units / "multi-user.target.wants/object_store.service"  # it is enabled when it has answered
@@ -288,6 +317,7 @@ def main() -> None:
     faults = [
         *release(p["releases"], Path("/etc/os-release").read_text()),
         *taken({int(port): variable for port, variable in p["ports"].items()}),
+        *(mesh_port_taken(p["mesh_port"]) if p["mesh_address"] else ()),
         *disks(p["directories"], p["min_free_mib"]),
         *names(p["addresses"]),
         *(firewalls() if p["firewall"] else ()),
@@ -296,6 +326,7 @@ def main() -> None:
         *([unreachable] if unreachable else []),
         *(left_behind(p["objects"]) if p["objects"] else ()),
         *(taken_over(store, p["cluster_epoch"], take_over=p["take_over"]) if store else ()),
+        *(other_key(store, p["fingerprint"]) if store and p["fingerprint"] else ()),
     ]
     stores = any(STORING.fullmatch(path.name) for path in Path("/etc/systemd/system").glob("*.service"))
     busy = sorted(thing for thing, works in begun().items() if works)

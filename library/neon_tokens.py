@@ -84,8 +84,8 @@ def plan(
     was_away = 2 * sum(len(_keys(text) & now) >= 2 for text in others) > len(others)
     if before and len(before & now) < 2 and not was_away:
         raise TokenError(
-            "the new keys would lock out who has a token now: raise cluster_token_epoch by one at a time. For another secret "
-            f"delete {KEYS} on all hosts first; then nobody is asked for a token until this run has come to its end"
+            "the new keys would lock out who has a token now: raise cluster_token_epoch by one at a time. For another "
+            f"cluster_token_secret delete {KEYS} on all hosts first; then nobody is asked for a token until the run's end"
         )
     wanted = {KEYS: public_keys, **private}
     if not asked or OPEN in seen or (runs and not before):

@@ -9,15 +9,17 @@
     min_free_mib: "{{ cluster_min_free_mib }}"
     firewall: "{{ __cluster_questions.firewall }}"
     mesh_address: "{{ cluster_address if cluster_mesh else '' }}"
+    mesh_port: "{{ mesh_port | default(omit) }}"
     control_plane: "{{ __cluster_control_plane if __cluster_asks else omit }}"
     store: "{{ __cluster_questions.store or omit }}"
     own_store: "{{ __cluster_questions.own_store or omit }}"
     cluster_epoch: "{{ cluster_epoch }}"
     take_over: "{{ remote_storage_take_over | default(false) }}"
+    fingerprint: "{{ control_plane_password_key | neon_fingerprint if control_plane_password_key is defined else '' }}"
     objects: "{{ __cluster_questions.objects }}"
     config_dir: "{{ cluster_config_dir }}"
   register: __cluster_seen
-  failed_when: false # what is wrong is said below, for all hosts together
+  ignore_errors: true # said below, for all hosts together; failed_when would not catch a sudo that wants a password
   become: true
   when: cluster_machine.leader
   vars:
@@ -40,7 +42,9 @@
     __cluster_faults: >-
       {{ groups | neon_problems(hostvars) + groups | neon_certificate_problems(hostvars)
          + __cluster_answers | dict2items | rejectattr('value.skipped', 'defined') | items2dict | neon_faults(ansible_version.full, now().timestamp()) }}
-    __cluster_away: "{{ ansible_play_hosts_all | difference(ansible_play_hosts) | map('regex_replace', '$', ': it was not reached') }}"
+    __cluster_away: >-
+      {{ ansible_play_hosts_all | difference(ansible_play_hosts)
+         | map('regex_replace', '$', ': it was not reached. See that ssh gets there with its ansible_host, ansible_port and ansible_user') }}
   tags: [always]
 
 - name: Say what this run will wait for

@@ -2,6 +2,7 @@
 
 import http.server
 import os
+import socket
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -62,6 +63,16 @@ def test_ports_of_our_own_services_are_free(preflight: ModuleType, tmp_path: Pat
     assert list(preflight.taken(ports, tmp_path)) == [
         ("port 5432 is taken by postgres (postgresql@15-main.service)", "stop that, or choose another proxy_pg_port of p")
     ]
+
+
+def test_another_wireguard_has_the_port_of_the_mesh(preflight: ModuleType, tmp_path: Path) -> None:
+    with socket.socket(type=socket.SOCK_DGRAM) as other:
+        other.bind(("127.0.0.1", 0))
+        port = other.getsockname()[1]
+        ((fault, repair),) = preflight.mesh_port_taken(port, tmp_path / "no interface")
+        assert f"UDP port {port} is taken" in fault and "mesh_port" in repair
+        assert not list(preflight.mesh_port_taken(port, tmp_path)), "the mesh itself has it"
+    assert not list(preflight.mesh_port_taken(port, tmp_path / "no interface"))
 
 
 def test_another_firewall_is_named(preflight: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -219,6 +230,15 @@ def test_the_bucket_is_asked_before_the_first_change_whose_it_is(preflight: Modu
         assert not list(preflight.taken_over(store.settings, 1, take_over=False))
     preflight.fetch = lambda settings, name: b"2" if name == "cluster_epoch" else b"{,}"
     assert len(list(preflight.taken_over(store.settings, 1, take_over=False))) == 1
+
+
+def test_another_key_for_passwords_is_found_before_tokens_are_made_of_it(
+    preflight: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(preflight, "fetch", lambda *_: b'{"password_key": "ab"}')
+    assert not list(preflight.other_key(STORE, "ab"))
+    ((_, repair),) = preflight.other_key(STORE, "cd")
+    assert "another control_plane_password_key: use that one" in repair
 
 
 def test_the_signature_is_that_of_the_documentation(s3: ModuleType) -> None:
