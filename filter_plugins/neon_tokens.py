@@ -26,7 +26,7 @@ FILES = {
     "proxies": {"proxy.token": "proxy"},
 }
 SIGNING_KEY = "signing.pem"
-_OPERATOR_SCOPES = ("infra", "pageserverapi", "safekeeperdata")
+_OPERATOR_SCOPES = ("infra", "pageserverapi", "safekeeperdata", "proxy")
 _OPERATOR_LIFE_S = 3600
 
 

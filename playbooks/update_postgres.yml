@@ -3,9 +3,10 @@
 #   ansible-playbook playbooks/update_postgres.yml -i inventory/mine
 #
 # That takes the newest build that apt offers; -e postgres_update_to=15.20-0+deb12u1 takes this one, which may be an older one, too.
+# With --check it only names the old and the new build.
 #
-# Libraries for the new build are made and sent first, beside those of the old one. Then each host gets the package, and its compute
-# starts anew. When that fails on a host, the old build is put back there, and the other hosts stay as they are. Run it again to finish
+# Libraries for the new build are made and sent first, beside those of the old one. Then each host gets the package, and its computes
+# start anew. When that fails on a host, the old build is put back there, and the other hosts stay as they are. Run it again to finish
 # a run that was cut off; where that has installed the new build already, postgres_update_to is the way back.
 
 - name: Judge the inventory
@@ -55,6 +56,7 @@
   serial: 1
   tasks:
     - name: Change the build, and put back the old one when something fails
+      when: not ansible_check_mode
       block:
         - name: Install the new build
           ansible.builtin.include_role:
@@ -68,11 +70,20 @@
             name: compute
           when: compute_tenant_id is defined
 
-        - name: Have endpoints start on it when somebody connects
+        - name: Suspend the endpoints of the old build
           ansible.builtin.include_role:
             name: compute_agent
             tasks_from: suspend
           when: inventory_hostname in (groups | neon_topology(hostvars)).compute_agents | map(attribute='name')
+
+        - name: See that endpoints start on it, those that ran or else any one
+          ansible.builtin.include_role:
+            name: nodes
+            tasks_from: wake
+          when: compute_agent_endpoints.json is defined
+          vars:
+            __endpoints: "{{ compute_agent_endpoints.json.endpoints }}"
+            nodes_woken: "{{ (__endpoints | selectattr('state', 'eq', 'active') | list or __endpoints[:1]) | map(attribute='endpoint_id') }}"
 
         - name: Commit and read as a client would
           ansible.builtin.include_role:

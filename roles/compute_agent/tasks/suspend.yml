@@ -1,9 +1,10 @@
 # Included when another build of Postgres is installed, or when it may have no token: the next connection starts the endpoint with that.
+# Publishes compute_agent_endpoints: the agent's list of them, as they were before.
 - name: Ask which endpoints run
   neon_api:
     url: http://{{ compute_agent_address }}:{{ compute_agent_http_port }}/v1/endpoint
     token: "{{ __compute_agent_token }}"
-  register: __compute_agent_endpoints
+  register: compute_agent_endpoints
 
 - name: Suspend them
   neon_api:
@@ -11,6 +12,6 @@
     method: POST
     token: "{{ __compute_agent_token }}"
     timeout_s: 120
-  loop: "{{ __compute_agent_endpoints.json.endpoints | selectattr('state', 'eq', 'active') }}"
+  loop: "{{ compute_agent_endpoints.json.endpoints | selectattr('state', 'eq', 'active') }}"
   loop_control:
     label: "{{ item.endpoint_id }}"

@@ -31,6 +31,15 @@ argument_specs:
   drain:
     short_description: Have other pageservers take the tenants of a machine before it is restarted, if there are others
     options: *options
+  wake:
+    short_description: Start endpoints, and fail when one does not start
+    options:
+      <<: *options
+      nodes_woken:
+        description: Their ids.
+        type: list
+        elements: str
+        required: true
   compute_hosts:
     short_description: Let a control plane know the compute hosts, once their agents run
     options: *options

@@ -7,17 +7,29 @@
     update_cache: true
     lock_timeout: 300
   changed_when: false
+  check_mode: false
 
 - name: Ask which build is on offer
   ansible.builtin.command:
     argv: [apt-cache, policy, "postgresql-{{ postgres_version }}"]
   register: __postgres_policy
   changed_when: false
+  check_mode: false
 
 - name: Publish the old and the new build
   ansible.builtin.set_fact:
     postgres_before: "{{ postgres_installed.version }}"
     postgres_wanted: "{{ postgres_update_to | default(__postgres_policy.stdout | regex_search('Candidate: (\\S+)', '\\1') | first) }}"
+
+- name: Say what a real run would do
+  ansible.builtin.debug:
+    msg: Postgres {{ postgres_before }} would become {{ postgres_wanted }}
+  changed_when: postgres_before != postgres_wanted
+  when: ansible_check_mode
+
+- name: End a dry run, which has no packages to go on with
+  ansible.builtin.meta: end_host
+  when: ansible_check_mode
 
 - name: Have the packages of both
   ansible.builtin.include_tasks: keep.yml
