@@ -3,10 +3,12 @@
 import asyncio
 import contextlib
 import logging
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from neon_services.compute_agent.compute import ComputeFailed
 from neon_services.compute_agent.endpoint import Endpoint, Place
 from neon_services.compute_agent.launcher import Launcher
 from neon_services.compute_agent.wanted import ENDPOINT_ID, HostSettings, Wanted
@@ -14,6 +16,8 @@ from neon_services.ground.http import ApiError
 from neon_services.ground.tls import ServerTls
 
 log = logging.getLogger(__name__)
+
+_START_BYTES = 64 << 20  # of the disk, for a data directory with its first segments of WAL
 
 
 class EndpointTls(ServerTls):
@@ -82,7 +86,15 @@ class Agent:
     async def wake(self, endpoint_id: str, wanted: Wanted) -> dict[str, Any]:
         """Let it run like this; its description when it accepts connections."""
         with self._use(endpoint_id) as endpoint:
-            return await endpoint.wake(wanted)
+            try:
+                return await endpoint.wake(wanted)
+            except (OSError, ComputeFailed) as error:  # only now: a start begins by deleting the files of the last one
+                if self._disk_is_full():
+                    raise ApiError(507, f"the disk of {self._directory} on this compute host is full: {error}") from error
+                raise
+
+    def _disk_is_full(self) -> bool:
+        return shutil.disk_usage(self._directory).free < _START_BYTES
 
     async def suspend(self, endpoint_id: str) -> dict[str, Any]:
         """Stop it in order."""
@@ -100,7 +112,7 @@ class Agent:
 
     def room(self) -> dict[str, int]:
         """How many endpoints run, and how many may."""
-        return {"running": len(self._place.running), "max_running": self._place.most}
+        return {"running": len(self._place.running), "max_running": 0 if self._disk_is_full() else self._place.most}
 
     async def describe(self, endpoint_id: str) -> dict[str, Any]:
         """One endpoint."""

@@ -126,7 +126,8 @@ class ManagementApi:
     # -- node
 
     async def status(self, _: web.Request) -> web.Response:
-        return json_response({"id": self._node_id})
+        reason = self._tenants.why_unavailable()
+        return json_response({"id": self._node_id} | ({"unavailable": reason} if reason else {}))
 
     async def reload_keys(self, _: web.Request) -> web.Response:
         """Follow the files of public keys at once."""
@@ -138,6 +139,9 @@ class ManagementApi:
     # -- tenants
 
     async def list_locations(self, _: web.Request) -> web.Response:
+        """Control planes take an answer to this for a sign of life: without one they give the tenants to another node."""
+        if reason := self._tenants.why_unavailable():
+            raise ApiError(503, reason)
         rows = [[str(shard), tenant.conf.to_response()] for shard, tenant in self._tenants.tenants.items()]
         rows += [[str(shard), conf.to_response()] for shard, conf in self._tenants.secondaries.items()]
         return json_response({"tenant_shards": sorted(rows, key=lambda row: row[0])})  # type: ignore[arg-type,return-value]

@@ -9,6 +9,7 @@ import contextlib
 import dataclasses
 import logging
 import os
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,7 @@ from neon_services.pageserver.upcalls import Assignment, ControlPlane
 
 log = logging.getLogger(__name__)
 
+_ROOM_MIN_BYTES = 1 << 20
 ACTIVE_TIMEOUT_S = 5.0
 
 
@@ -102,6 +104,12 @@ class TenantManager:
             tenant.start()
         else:
             self.secondaries[shard] = conf
+
+    def why_unavailable(self) -> str | None:
+        """Why this node cannot look after tenants now, though it answers."""
+        if self._directory.exists() and shutil.disk_usage(self._directory).free < _ROOM_MIN_BYTES:
+            return f"the disk of {self._directory} is full"
+        return "the pageserver is starting" if self.starting else None
 
     # -- lookup
 

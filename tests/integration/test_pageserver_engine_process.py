@@ -128,6 +128,9 @@ def test_generations_come_from_the_control_plane(tmp_path: Path, nodes: list[Nod
     wait_until(lambda: len(control.requests) > 3, "re-attach to be tried again", 20)
     with pytest.raises(OSError, match="503"):
         node.call("GET", f"/tenant/{kept}")
+    with pytest.raises(OSError, match="503"):
+        node.call("GET", "/location_config")
+    assert node.call("GET", "/status") == {"id": 9, "unavailable": "the pageserver is starting"}
     control.tenants = [
         {"id": str(kept), "gen": 7, "mode": "AttachedSingle"},
         {"id": str(lowered), "gen": 3, "mode": "AttachedSingle"},
