@@ -204,6 +204,8 @@ class Acceptor:
         self.remote_consistent_lsn = state.remote_consistent_lsn
         self.standby_feedback: HotStandbyFeedback = NO_STANDBY_FEEDBACK
         self._streaming: ProposerConnection | None = None
+        #: The last leader lacked WAL that is committed here: other members have forgotten what they had acknowledged.
+        self.diverged = False
 
     # -- what others ask
 
@@ -472,7 +474,8 @@ class Acceptor:
                 f"the leader of term {history[-1].term} wants to stream from {format_lsn(start)}, but the logs part at "
                 f"{format_lsn(expected)}: the log moved since the vote; a new connection settles it"
             )
-        if start < self.commit_lsn:
+        self.diverged = start < self.commit_lsn
+        if self.diverged:
             raise ProtocolViolation(
                 f"the leader of term {history[-1].term} wants to cut the log at {format_lsn(start)}, "
                 f"below commit_lsn {format_lsn(self.commit_lsn)}: refused"

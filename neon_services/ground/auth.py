@@ -22,6 +22,7 @@ import jwt
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
+from prometheus_client import Gauge
 
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.ids import TenantId, TimelineId
@@ -37,6 +38,7 @@ MAX_TOKEN_BYTES = 8192
 LEEWAY_S = 60.0
 MAX_KEY_FILE_BYTES = 64 * 1024
 OPEN_SUFFIX = ".open"
+_ASKED = Gauge("neon_tokens_asked", "0 while a service lets everybody in, though it has keys", ["path"])
 
 _PEM_BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----", re.DOTALL)
 _COMPACT = re.compile(r"[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+")
@@ -214,6 +216,7 @@ class KeyRing(Reloadable):
         files, is_open = content
         self._keys = tuple(key for name, pem in files.items() for key in parse_public_keys(pem, name))
         self.asks = not is_open
+        _ASKED.labels(self._path).set(self.asks)
         if is_open:
             log.warning("%s: nobody is asked for a token as long as %s%s is there", self._what, self._path, OPEN_SUFFIX)
 

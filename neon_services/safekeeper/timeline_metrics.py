@@ -64,6 +64,8 @@ class TimelineCollector(Collector):
         yield GaugeMetricFamily("safekeeper_evicted_timelines", "Timelines whose WAL is in object storage only", value=evicted)
         broken = len(self._timelines.broken)
         yield GaugeMetricFamily("safekeeper_broken_timelines", "Timelines whose files are unusable", value=broken)
+        diverged = sum(timeline.acceptor.diverged for timeline in everything)
+        yield GaugeMetricFamily("safekeeper_diverged_timelines", "Timelines with commits that the leader lacks", value=diverged)
         for name, text, value in _GAUGES:
             gauge = GaugeMetricFamily(f"safekeeper_{name}", text, labels=LABELS)
             for timeline in active:

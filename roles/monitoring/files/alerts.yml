@@ -49,6 +49,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has found damaged data"
           runbook_url: "{{ $externalURL }}/consoles/index.html#DataDamaged"
+      - alert: SafekeepersDiverged
+        expr: safekeeper_diverged_timelines > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has commits that the other safekeepers have forgotten"
+          runbook_url: "{{ $externalURL }}/consoles/index.html#SafekeepersDiverged"
       - alert: PageserverBehind # what was committed a minute ago; the last pages of WAL may have nothing for it
         expr: (timeline:commit_lsn offset 1m) - on (tenant_id, timeline_id) group_left () timeline:last_record_lsn > 65536
         for: 3m
@@ -115,6 +121,13 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ humanize $value }} days"
           runbook_url: "{{ $externalURL }}/consoles/index.html#CertificateExpires"
+      - alert: TokensNotAsked
+        expr: neon_tokens_asked == 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} asks nobody for a token"
+          runbook_url: "{{ $externalURL }}/consoles/index.html#TokensNotAsked"
       - alert: TaskKeepsFailing
         expr: increase(neon_background_task_failures_total[15m]) > 5
         labels: {severity: warning}

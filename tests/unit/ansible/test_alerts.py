@@ -51,6 +51,7 @@ FAULTS = {
         fires=3,
         times=3,
     ),
+    "SafekeepersDiverged": Fault({'safekeeper_diverged_timelines{instance="1"}': "0 0 1x9"}, silent=1, fires=2),
     "PageserverBehind": Fault(  # it stands still from the second minute on, and is known by the name of its branch
         {
             f"safekeeper_commit_lsn{{instance='1', {TIMELINE}}}": f"{MIB}+{MIB}x20",
@@ -115,6 +116,7 @@ FAULTS = {
         silent=2,
         fires=3,
     ),
+    "TokensNotAsked": Fault({'neon_tokens_asked{instance="1"}': "1 0x20"}, silent=15, fires=16),
     "TaskKeepsFailing": Fault({'neon_background_task_failures_total{task="x"}': "0x10 1+1x20"}, silent=14, fires=25),
 }
 

@@ -214,9 +214,12 @@ def test_elected_that_does_not_fit_is_refused() -> None:
     node.send(VoteRequest(5, 2))
     with pytest.raises(ProtocolViolation, match="logs part at"):
         node.send(node.elected(2, 180, (0, 100), (1, 100), (2, 190)))
+    assert not node.acceptor.diverged
     with pytest.raises(ProtocolViolation, match="below commit_lsn"):
         node.send(node.elected(2, 120, (0, 100), (1, 100), (2, 120)))
-    assert node.disk.wal.write_lsn == 200
+    assert node.disk.wal.write_lsn == 200 and node.acceptor.diverged
+    node.send(node.elected(3, 200, (0, 100), (1, 100), (3, 200)))
+    assert not node.acceptor.diverged
 
 
 def test_disconnect_flushes() -> None:

@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ed448, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from hypothesis import given
 from hypothesis import strategies as st
+from prometheus_client import REGISTRY
 
 from neon_services.ground.auth import (
     MAX_TOKEN_BYTES,
@@ -176,6 +177,7 @@ def test_nobody_is_asked_while_a_file_says_so(tmp_path: Path) -> None:
         assert ring.asks, "only what was read counts"
         ring.reload()
         assert not ring.asks and not KeyRing(path, "--x").asks
+        assert REGISTRY.get_sample_value("neon_tokens_asked", {"path": str(path)}) == 0
         mark.unlink()
         ring.reload()
         assert ring.asks
