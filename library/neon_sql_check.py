@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import time
+from multiprocessing.pool import ThreadPool
 
 from ansible.module_utils.basic import AnsibleModule
 
@@ -58,6 +59,7 @@ ARGUMENTS = {
     "database": {"type": "str", "required": True},
     "timeout_s": {"type": "int", "default": 60},
 }
+_LAST_ATTEMPT_S = 40  # to connect, and for a statement
 
 
 def check(connect, deadline: float) -> dict[str, str]:
@@ -93,8 +95,13 @@ def main() -> None:
             options="-c statement_timeout=30s", hostaddr=p["hostaddr"], sslmode=p["sslmode"],
         )  # fmt: skip
 
+    # In a thread that can be left behind: neither a timeout of the server's nor a cancel request ends the wait of a commit.
+    checking = ThreadPool(1).apply_async(check, (connect, time.monotonic() + p["timeout_s"]))
+    checking.wait(p["timeout_s"] + _LAST_ATTEMPT_S)
+    if not checking.ready():
+        module.fail_json(msg=f"a commit at {p['host']}:{p['port']} waits: see that most safekeepers run and have room")
     try:
-        answer = check(connect, time.monotonic() + p["timeout_s"])
+        answer = checking.get()
     except psycopg.Error as error:
         module.fail_json(msg=f"the compute at {p['host']}:{p['port']} does not answer SQL: {error}")
     module.exit_json(changed=False, **answer)

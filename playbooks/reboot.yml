@@ -7,6 +7,7 @@
 # A safekeeper's host waits for its turn until the others can do without it. Tenants of a pageserver's host go to other pageservers
 # before, if there are any; endpoints start on other compute hosts when clients come back. The first host that does not come back
 # as it was ends the run. Running it again restarts all hosts again; --limit names those that are left.
+# One run at a time: two do not know of each other, and commits wait when they restart two safekeepers together.
 
 - name: Restart one host after another
   hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies
@@ -29,7 +30,8 @@
     - name: Restart the host, and wait for its services
       when: cluster_machine.leader and (__reboot_required.stat.exists or not reboot_when_required | default(false) | bool)
       block:
-        - name: Wait until the other safekeepers can do without those of this host
+        - &dispensable
+          name: Wait until the other safekeepers can do without those of this host
           neon_dispensable:
             safekeepers: "{{ cluster_topology.safekeepers }}"
             safekeeper_id: "{{ item.id }}"
@@ -42,6 +44,8 @@
           ansible.builtin.include_role:
             name: nodes
             tasks_from: drain
+
+        - *dispensable # again: that may have taken minutes
 
         - name: Restart the host
           ansible.builtin.reboot:

@@ -85,4 +85,6 @@
           services: "{{ __uninstall.units }}"
           deleted: "{{ __uninstall.deleted }}"
           kept: "{{ __uninstall.kept }}"
-          done: "{{ 'removed' if inventory_hostname in __uninstalled else 'nothing was changed: name this host in uninstall' }}"
+          done: >-
+            {{ 'nothing was changed: name this host in uninstall' if inventory_hostname not in __uninstalled
+               else 'nothing was changed: this is a dry run' if ansible_check_mode else 'removed' }}

@@ -10,6 +10,12 @@
   gather_facts: false
   run_once: true
   tasks:
+    - name: Refuse a dry run
+      ansible.builtin.assert:
+        that: not ansible_check_mode
+        fail_msg: With --check nobody would be asked. Run it without; it changes nothing
+        quiet: true
+
     - name: Judge the inventory
       ansible.builtin.include_role:
         name: cluster
@@ -44,8 +50,24 @@
         url: http://{{ cluster_local_address }}:{{ safekeeper_http_port | default(7676) }}/v1/status
         return_content: true
       register: safekeeper
-      failed_when: safekeeper is failed or safekeeper.json.id != safekeeper_node_id
+      failed_when: safekeeper is failed or safekeeper.json.id != safekeeper_node_id or safekeeper.json.wal_refused is string
       when: inventory_hostname in groups['safekeepers']
+
+    - name: Ask for the safekeeper's metrics
+      ansible.builtin.uri:
+        url: http://{{ cluster_local_address }}:{{ safekeeper_http_port | default(7676) }}/metrics
+        return_content: true
+      register: metrics
+      when: inventory_hostname in groups['safekeepers']
+
+    - name: See that its timelines are whole, and that the others have their commits
+      ansible.builtin.assert:
+        that: __faults | length == 0
+        fail_msg: "{{ __faults | join(', ') }}: see DataDamaged and SafekeepersDiverged in docs/alerts.md"
+        quiet: true
+      when: inventory_hostname in groups['safekeepers']
+      vars:
+        __faults: "{{ metrics.content | regex_findall('(?m)^safekeeper_(?:broken|diverged)_timelines [1-9].*') }}"
 
     - name: Ask the pageserver
       ansible.builtin.uri:
@@ -53,6 +75,9 @@
         return_content: true
       register: pageserver
       failed_when: pageserver is failed or pageserver.json.id != pageserver_node_id
+      until: pageserver.json.unavailable is not defined # it may have started just now
+      retries: 5
+      delay: 2
       when: inventory_hostname in groups['pageservers']
 
 - name: A control plane answers, and says how clients connect
