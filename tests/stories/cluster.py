@@ -12,7 +12,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, BinaryIO, Self
+
+from tests.suites.other_release import RELEASES
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 LAB = ["/usr/bin/python3", str(REPOSITORY / "lab")]
@@ -85,14 +87,15 @@ class Cluster:
         """How clients connect to the first project, as the last run of site.yml left it."""
         return self.home / "connection"
 
-    def lab(self, *arguments: str, patience_s: float | None = None) -> str:
+    def lab(self, *arguments: str, patience_s: float | None = None, stdin: BinaryIO | None = None) -> str:
         argv = [*LAB, *arguments]
         return subprocess.run(
-            argv, env=self._environment, text=True, check=True, stdout=subprocess.PIPE, timeout=patience_s
+            argv, env=self._environment, text=True, check=True, stdin=stdin, stdout=subprocess.PIPE, timeout=patience_s
         ).stdout
 
-    def make_hosts(self, *names: str) -> None:
-        self.lab("up", "--suppress-sync", *names, "--mirror", "postgresql-15,wireguard-tools,wireguard-go")
+    def make_hosts(self, *names: str, suite: str = "bookworm") -> None:
+        packages = f"postgresql-{RELEASES[suite][0]},wireguard-tools,wireguard-go"
+        self.lab("up", "--suppress-sync", *names, "--suite", suite, "--mirror", packages)
 
     def play(self, playbook: str, *options: str, fails_with: str = "") -> str:
         """Run a playbook, or see it refuse with that text; what it said."""

@@ -52,10 +52,25 @@ def run() -> None:
             log.goes_on()
             say(f"the longest pause until now: {log.longest_pause_s():.1f} s")
 
+            replace_stolen_secret(cluster)
+            log.goes_on()
+
             say("another password")
             reset_password(cluster)
             log.goes_on()
         log.judge(cluster)
+
+
+def replace_stolen_secret(cluster: Cluster) -> None:
+    """As docs/tokens.md says; at first the operator takes the wrong variable."""
+    say("another secret for tokens")
+    for host in _HOSTS:
+        cluster.lab("exec", host, "--", "rm", "/etc/neon/tokens/keys.pem")
+    cluster.play("site.yml", "-e", f"control_plane_password_key={'a' * 64}", fails_with="does not fit the inventory")
+    cluster.variables["cluster_token_secret"] = "a" * 64
+    cluster.play("site.yml")
+    for host in _HOSTS:
+        cluster.lab("exec", host, "--", "test", "!", "-e", "/etc/neon/tokens/keys.pem.open")
 
 
 def certificate(cluster: Cluster) -> str:

@@ -1,0 +1,34 @@
+"""Something else fills the disk of a host that is a safekeeper, a pageserver and a compute host, and takes all that is freed.
+
+Clients go on elsewhere, and verify.yml is red until there is room. Then the same happens to the host to which all has moved.
+"""
+
+from tests.stories.cluster import Cluster, say
+from tests.stories.upgrade import GROUPS
+
+NAME = "disks"
+_DISK = "/var/lib/neon"
+_FILL = f"while :; do cat /dev/zero >> {_DISK}/filler; sleep 0.2; done 2>/dev/null"
+
+
+def run() -> None:
+    with Cluster(NAME, GROUPS) as cluster:
+        cluster.variables["compute_agent_data_dir"] = f"{_DISK}/endpoints"
+        cluster.make_hosts("one", "two", "three")
+        for host in GROUPS["computes"]:
+            cluster.lab("exec", host, "--", "mount", "--mkdir", "-t", "tmpfs", "-o", "size=1500M,mode=755", "tmpfs", _DISK)
+        cluster.play_once("site.yml")
+        with cluster.clients() as log:
+            for host in GROUPS["computes"]:
+                log.goes_on()
+                say(f"the disk of {host} is full")
+                cluster.lab("exec", host, "--", "sh", "-c", f"! cat /dev/zero > {_DISK}/filler 2>/dev/null")
+                cluster.lab("exec", host, "--", "systemd-run", "-q", "--unit=fill", "-pRuntimeMaxSec=900", "sh", "-c", _FILL)
+                cluster.lab("exec", host, "--", "systemctl", "restart", "pageserver@*")
+                log.goes_on(1500, patience_s=400)  # more than fit into the WAL segments that a compute has made ahead
+                cluster.ask("SELECT count(*) FROM pg_ts_config_map", patience_s=120)  # pages that no compute has read
+                cluster.play("playbooks/verify.yml", fails_with=" full")
+                cluster.lab("exec", host, "--", "sh", "-c", f"systemctl stop fill && rm {_DISK}/filler")
+                log.goes_on(500)
+                cluster.play_once("playbooks/verify.yml")
+        log.judge(cluster)

@@ -1,0 +1,69 @@
+"""Another build of Postgres comes under load: behind our back, then by the playbook, on which at first no endpoint starts.
+
+This machine's apt must offer two builds of Debian 12's Postgres, as between a security update and the next point release.
+"""
+
+import subprocess
+
+from tests.stories.cluster import Cluster, Failed, say
+from tests.stories.upgrade import GROUPS
+
+NAME = "postgres"
+_HOSTS = list(GROUPS["computes"])
+_PACKAGES = "/var/cache/neon/postgres"
+
+
+def run() -> None:
+    offer = subprocess.check_output(["apt-cache", "madison", "postgresql-15"], text=True)
+    builds = list(dict.fromkeys(line.split()[2] for line in offer.splitlines()))
+    if len(builds) < 2:
+        raise Failed(f"apt offers only {builds} of postgresql-15: add a source with an older build")
+    new, old = builds[:2]
+    with Cluster(NAME, GROUPS) as cluster:
+        cluster.make_hosts("one", *_HOSTS)
+        cluster.play_once("site.yml")
+        with cluster.clients() as log:
+            log.goes_on()
+            say(f"somebody installs {old} by hand")
+            install(cluster, old)
+            log.goes_on()
+            cluster.play_once("site.yml")
+            cluster.play("playbooks/update_postgres.yml", "-e", f"postgres_update_to={old}")  # endpoints start anew
+            expect(cluster, old)
+            if f"{old} would become {new}" not in cluster.play_once("playbooks/update_postgres.yml", "--check"):
+                raise Failed("a dry run does not name the builds")
+
+            say(f"no endpoint starts on {new}")
+            library = f"/opt/neon/release-*/postgres/pg15-{new}/neon.so"
+            on_hosts(cluster, f"mount --bind /dev/null {library}")
+            cluster.play("playbooks/update_postgres.yml", fails_with=f"The host has {old} again")
+            log.goes_on()
+            expect(cluster, old)
+
+            on_hosts(cluster, f"umount {library}")
+            cluster.play("playbooks/update_postgres.yml")
+            log.goes_on()
+            expect(cluster, new)
+        log.judge(cluster)
+
+
+def on_hosts(cluster: Cluster, script: str) -> None:
+    for host in _HOSTS:
+        cluster.lab("exec", host, "--", "sh", "-ec", script)
+
+
+def install(cluster: Cluster, build: str) -> None:
+    """The lab's apt has one build only: the packages go where the playbooks keep what apt has given them."""
+    packages = [f"{name}={build}" for name in ("postgresql-15", "postgresql-server-dev-15")]
+    subprocess.run(["apt-get", "-qq", "download", *packages], cwd=cluster.home, check=True)
+    for host in _HOSTS:
+        for package in cluster.home.glob("*.deb"):
+            with package.open("rb") as content:
+                cluster.lab("exec", host, "--", "sh", "-c", f"cat > {_PACKAGES}/{package.name}", stdin=content)
+    on_hosts(cluster, f"DEBIAN_FRONTEND=noninteractive dpkg --install {_PACKAGES}/postgresql-15_{build}_*.deb 2>&1")
+
+
+def expect(cluster: Cluster, build: str) -> None:
+    ((version,),) = cluster.ask("SHOW server_version")
+    if build not in version:
+        raise Failed(f"clients have Postgres {version}, not {build}")

@@ -1,0 +1,82 @@
+"""Servers as a company has them: Debian 13, ssh on another port, sudo with a password, and a certificate that was bought.
+
+On these, while clients work: a run for one tag, a host that is gone for good and is replaced, and a reboot of every host.
+"""
+
+import copy
+
+from tests.credentials import Authority
+from tests.stories.cluster import Cluster, Failed, say
+from tests.stories.secrets import certificate
+from tests.stories.upgrade import GROUPS
+
+NAME = "servers"
+_PASSWORD = "what-sudo-asks-for"
+_HARDEN = f"""
+useradd --create-home --groups sudo admin
+echo admin:{_PASSWORD} | chpasswd
+mv /root/.ssh /home/admin && chown -R admin /home/admin/.ssh
+echo 'Port 2222' > /etc/ssh/sshd_config.d/port.conf
+systemctl restart ssh
+"""
+
+
+def run() -> None:
+    with Cluster(NAME, copy.deepcopy(GROUPS)) as cluster:
+        Authority(cluster.home, days=90).install(cluster.home, "*.db.test")
+        chain, key = cluster.home / "server.crt", cluster.home / "server.key"
+        cluster.variables |= {
+            "ansible_user": "admin",
+            "ansible_port": 2222,
+            "firewall_other_ports": "closed",
+            "endpoint_certificate_file": str(chain),
+            "endpoint_certificate_key_file": str(key),
+        }
+        make_hosts(cluster, "one", "two", "three")
+        cluster.play("site.yml", fails_with="let ansible_user become root by sudo")
+        cluster.variables["ansible_become_password"] = _PASSWORD
+        said = cluster.play("site.yml", "-vvv", "--diff")
+        if _PASSWORD in said or key.read_text().splitlines()[2] in said:
+            raise Failed("Ansible has shown the password for sudo or the key of the certificate")
+        if certificate(cluster) != chain.read_text():
+            raise Failed("clients get another certificate")
+        with cluster.clients() as log:
+            log.goes_on()
+            change_only_safekeepers(cluster)
+            replace_lost_host(cluster)
+            log.goes_on()
+            say(f"the longest pause until now: {log.longest_pause_s():.1f} s")
+            cluster.play("playbooks/reboot.yml")
+            cluster.play_once("playbooks/verify.yml")
+            log.goes_on()
+        log.judge(cluster)
+
+
+def make_hosts(cluster: Cluster, *names: str) -> None:
+    cluster.make_hosts(*names, suite="trixie")
+    for name in names:
+        cluster.lab("exec", name, "--", "sh", "-ec", _HARDEN)
+
+
+def change_only_safekeepers(cluster: Cluster) -> None:
+    before = cluster.processes()
+    cluster.variables |= {"safekeeper_availability_zone": "zone-1", "pageserver_settings": {"gc_horizon": 65 << 20}}
+    cluster.play_once("site.yml", "--tags", "safekeeper")
+    restarted = {unit for unit, process in cluster.processes().items() if before[unit] != process}
+    if restarted != {unit for unit in before if "safekeeper@" in unit}:
+        raise Failed(f"--tags safekeeper has restarted {sorted(restarted)}")
+
+
+def replace_lost_host(cluster: Cluster) -> None:
+    """Host two is a safekeeper, a pageserver and a compute host."""
+    cluster.lab("off", "two")
+    make_hosts(cluster, "four")
+    cluster.groups["safekeepers"]["four"] = {"safekeeper_node_id": 4}
+    cluster.groups["pageservers"]["four"] = {"pageserver_node_id": 3}
+    cluster.groups["computes"]["four"] = {}
+    cluster.play("site.yml", fails_with="or something failed there: two. The rest of the cluster is as the inventory says")
+    cluster.play("playbooks/remove_host.yml", "-e", "remove_host=two")
+    for hosts in cluster.groups.values():
+        hosts.pop("two", None)
+    cluster.lab("destroy", "two")
+    cluster.play("site.yml")
