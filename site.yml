@@ -12,8 +12,7 @@
 # compute, compute_agent, endpoint_certificate, proxy, projects, firewall, monitoring, verify.
 
 - name: Find all that is wrong before the first change
-  # A filter here has Ansible load all filters once, before it forks. Otherwise each task on each host does: a sixth of a run's time.
-  hosts: "{{ 'all' | string }}"
+  hosts: all
   gather_facts: false
   tasks:
     - name: Find all that is wrong

@@ -16,6 +16,7 @@ ansible:
       module_utils: ${MOLECULE_PROJECT_DIRECTORY}/module_utils
       filter_plugins: ${MOLECULE_PROJECT_DIRECTORY}/filter_plugins
       action_plugins: ${MOLECULE_PROJECT_DIRECTORY}/action_plugins
+      callback_plugins: ${MOLECULE_PROJECT_DIRECTORY}/callback_plugins
       forks: 20
       gathering: smart
       gather_subset: "!all,!min,distribution,platform,python"
