@@ -82,8 +82,8 @@
             tasks_from: wake
           when: compute_agent_endpoints.json is defined
           vars:
-            __endpoints: "{{ compute_agent_endpoints.json.endpoints }}"
-            nodes_woken: "{{ (__endpoints | selectattr('state', 'eq', 'active') | list or __endpoints[:1]) | map(attribute='endpoint_id') }}"
+            __nodes_endpoints: "{{ compute_agent_endpoints.json.endpoints }}"
+            nodes_woken: "{{ (__nodes_endpoints | selectattr('state', 'eq', 'active') | list or __nodes_endpoints[:1]) | map(attribute='endpoint_id') }}"
 
         - name: Commit and read as a client would
           ansible.builtin.include_role:

@@ -26,7 +26,7 @@ _TASKS = {
     "playbooks/recover.yml": 120,
     "playbooks/remove_host.yml": 16,
     "playbooks/reboot.yml": 8,
-    "playbooks/update_postgres.yml": 20,
+    "playbooks/update_postgres.yml": 70,
     "playbooks/uninstall.yml": 3,
 }
 Groups = dict[str, dict[str, dict[str, Any]]]

@@ -41,6 +41,7 @@ def run() -> None:
             expect(cluster, old)
 
             on_hosts(cluster, f"umount {library}")
+            cluster.play_once("playbooks/update_postgres.yml", kill_at="Find the package", line=2, late_s=3)  # while dpkg works
             cluster.play("playbooks/update_postgres.yml")
             log.goes_on()
             expect(cluster, new)

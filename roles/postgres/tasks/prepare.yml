@@ -1,6 +1,18 @@
 # Publishes postgres_before and postgres_wanted, and has the packages of both here. With postgres_update_to, that one is wanted.
+- name: Wait for dpkg, which may still work for a run that was cut off
+  ansible.builtin.command: # noqa: command-instead-of-module
+    argv: [apt-get, --option, DPkg::Lock::Timeout=300, check]
+  changed_when: false
+  check_mode: false
+
 - name: Note the exact build
   ansible.builtin.include_tasks: build.yml
+
+- name: Refuse to update what is not installed
+  ansible.builtin.assert:
+    that: postgres_installed is defined
+    fail_msg: "postgresql-{{ postgres_version }} is not installed here, or only half: run site.yml first"
+    quiet: true
 
 - name: Refresh the list of packages
   ansible.builtin.apt:
