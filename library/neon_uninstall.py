@@ -57,6 +57,7 @@ _OTHERS = (
     "recovery_drill.timer",
     "recovery_drill.service",
 )  # go with the last of ours
+_MESH = Path("/etc/wireguard/neon.conf")
 _MESH_RULES = ("5140", "5141")  # priorities of the rules of routing that neon_mesh makes
 _BUCKET = "object_store.service"  # its data are the only copy of everything
 #: What the services of a machine share, besides its configuration.
@@ -68,7 +69,7 @@ _SHARED = (
     Path("/usr/lib/neon"),
     Path("/usr/local/sbin/neon-api-key"),
     Path("/etc/neon-firewall.nft"),
-    Path("/etc/wireguard/neon.conf"),
+    _MESH,
     Path("/etc/systemd/system/nftables.service.d/neon.conf"),
     Path("/var/lib/neon-recovery-drill"),
 )
@@ -161,7 +162,7 @@ def main() -> None:
                 if (UNITS / unit).exists():
                     run("systemctl", "disable", "--now", unit)
                     (UNITS / unit).unlink()
-            for priority in _MESH_RULES if last else ():
+            for priority in _MESH_RULES if _MESH in shared else ():
                 run("ip", "rule", "flush", "priority", priority, "protocol", "kernel")
             for path in shared + existing[True]:
                 remove(path)
