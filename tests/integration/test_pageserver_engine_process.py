@@ -37,7 +37,7 @@ class Node:
     def start(self) -> None:
         with (self.directory / "log").open("ab") as log:
             self.process = subprocess.Popen([PAGESERVER, "-D", self.directory], stdout=log, stderr=log)
-        wait_until(lambda: self.call("GET", "/status") == {"id": 9}, "the pageserver to answer", 20)
+        wait_until(lambda: self.call("GET", "/status")["id"] == 9, "the pageserver to answer", 20)
 
     def call(self, method: str, path: str, body: Any = None) -> Any:
         return http(method, f"http://127.0.0.1:{self.http_port}/v1{path}", body)
