@@ -92,7 +92,7 @@ def topology(groups: Groups, hostvars: HostVars) -> dict[str, Any]:
             for host in groups.get("pageservers", [])
         ],
         "computes": [
-            _instance(hostvars, host, "compute", "pg_port")
+            _instance(hostvars, host, "compute", "pg_port", "http_port")
             | {"host": outside_address(hostvars, host)}
             | {name: hostvars[host].get(f"compute_{name}") for name in ("tenant_id", "timeline_id")}
             for host in groups.get("computes", [])

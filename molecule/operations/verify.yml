@@ -12,7 +12,7 @@
   tasks:
     - name: Listen on the safekeeper's port and connect there; a backlog of 0 has the kernel answer with a SYN cookie
       ansible.builtin.command:
-        argv: [runuser, --user, "{{ item.user }}", --, /usr/bin/python3]
+        argv: [setpriv, --reuid, "{{ item.user }}", /usr/bin/python3]
         stdin: |
           import socket
           with socket.create_server(("127.0.0.1", 7676), backlog={{ item.backlog }}) as server, socket.socket() as client:
@@ -21,7 +21,7 @@
       register: connected
       changed_when: false
       failed_when: connected.stdout != (item.user == 'neon') | string
-      loop: [{user: neon, backlog: 9}, {user: postgres, backlog: 9}, {user: postgres, backlog: 0}]
+      loop: [{user: neon, backlog: 9}, {user: "2048055500", backlog: 9}, {user: "2048055500", backlog: 0}]
 
 - name: Nothing takes another way while the mesh is down, and it starts again
   hosts: four

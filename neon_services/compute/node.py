@@ -9,7 +9,6 @@ import contextlib
 import json
 import logging
 import os
-import pwd
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
@@ -26,6 +25,7 @@ from neon_services.compute.pageserver_client import fetch_basebackup, lease_lsn
 from neon_services.compute.postgres_conf import (
     SUPERUSER,
     PostgresSettings,
+    find_system_user,
     make_pg_hba,
     make_pg_ident,
     make_postgres_settings,
@@ -385,10 +385,12 @@ class ComputeNode:
         )
 
     def _configure(self) -> PostgresSettings:
-        self._write_file("pg_hba.conf", make_pg_hba())
+        settings = self._write_settings()
+        user = find_system_user(settings.socket_directory)
+        self._write_file("pg_hba.conf", make_pg_hba(user))
+        self._write_file("pg_ident.conf", make_pg_ident(user))
         place_dynamic_shared_memory(self.options.pgdata)
-        self._write_file("pg_ident.conf", make_pg_ident(pwd.getpwuid(os.geteuid()).pw_name))
-        return self._write_settings()
+        return settings
 
     def _write_settings(self) -> PostgresSettings:
         self.settings = self._make_settings(self.spec)

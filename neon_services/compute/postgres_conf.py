@@ -6,6 +6,8 @@ a crashed server is not restarted on its own files, and the ``neon`` library is 
 """
 
 import logging
+import os
+import pwd
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -209,17 +211,33 @@ def _forced(
     }
 
 
-def make_pg_hba() -> str:
-    """The system user that runs the compute is its superuser by socket; everybody else needs a password."""
+def make_pg_hba(system_user: str | None) -> str:
+    """The system user that runs the compute is its superuser by socket; everybody else needs a password.
+
+    Postgres cannot recognise a user without a name (None): then nobody else may be able to reach the socket.
+    """
+    method = "peer map=neon" if system_user else "trust"
     return (
-        f"local all {SUPERUSER} peer map=neon\n"
-        f"local replication {SUPERUSER} peer map=neon\n"
+        f"local all {SUPERUSER} {method}\n"
+        f"local replication {SUPERUSER} {method}\n"
         "local all all md5\n"  # md5 takes SCRAM verifiers too
         "host all all all md5\n"
         "host replication all all md5\n"
     )
 
 
-def make_pg_ident(system_user: str) -> str:
+def make_pg_ident(system_user: str | None) -> str:
     """Which system user is the superuser."""
-    return f"neon {system_user} {SUPERUSER}\n"
+    return f"neon {system_user} {SUPERUSER}\n" if system_user else ""
+
+
+def find_system_user(socket_directory: str) -> str | None:
+    """The name of this process's user; that of an endpoint has none. Raises ConfigError when others could log in as it then."""
+    uid = os.geteuid()
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        found = Path(socket_directory).stat()
+    if found.st_uid != uid or found.st_mode & 0o077:
+        raise ConfigError(f"user {uid} has no name: give it one, or make {socket_directory} its own, with mode 0700")
+    return None

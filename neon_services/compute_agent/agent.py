@@ -3,13 +3,15 @@
 import asyncio
 import contextlib
 import logging
+import os
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 from neon_services.compute_agent.compute import ComputeFailed
-from neon_services.compute_agent.endpoint import Endpoint, Place
+from neon_services.compute_agent.directory import Trash
+from neon_services.compute_agent.endpoint import CONFIG, Endpoint, Place
 from neon_services.compute_agent.launcher import Launcher
 from neon_services.compute_agent.wanted import ENDPOINT_ID, HostSettings, Wanted
 from neon_services.ground.http import ApiError
@@ -26,19 +28,24 @@ class EndpointTls(ServerTls):
     def __init__(self, key_file: Path, cert_file: Path) -> None:
         """Raises ConfigError for files that do not belong together."""
         self.on_change: Callable[[], object] = lambda: None
+        self.pem = b""  #: key and certificate
         super().__init__(key_file, cert_file)
 
     def _apply(self, content: Any) -> None:
         super()._apply(content)
+        self.pem = b"\n".join(content)
         self.on_change()
 
 
 class Agent:
-    """The endpoints in one directory, each in a directory of its own name."""
+    """The endpoints in one directory. Each has a file ID.json, and while it runs a directory ID."""
 
-    def __init__(self, directory: Path, settings: HostSettings, launcher: Launcher, first_port: int, most: int) -> None:
+    def __init__(
+        self, directory: Path, settings: HostSettings, launcher: Launcher, tls: EndpointTls | None, first_port: int, most: int
+    ) -> None:
         self._directory = directory
-        self._place = Place(settings, launcher, first_port, self._taken_ports, most)
+        trash = Trash(directory / "_trash")
+        self._place = Place(settings, launcher, lambda: tls.pem if tls else b"", trash, first_port, self._taken_ports, most)
         self._endpoints: dict[str, Endpoint] = {}
 
     def _taken_ports(self) -> set[int]:
@@ -46,13 +53,19 @@ class Agent:
 
     async def start(self) -> None:
         """Find the endpoints of an earlier agent, and what of them still runs."""
-        names = [path.name for path in self._directory.iterdir() if path.is_dir() and ENDPOINT_ID.fullmatch(path.name)]
-        endpoints = [Endpoint(name, self._directory / name, self._place) for name in names]
+        for old in self._directory.iterdir():  # before endpoints had users of their own, the file was in the directory
+            file = old.with_suffix(".json")
+            if ENDPOINT_ID.fullmatch(old.name) and old.stat().st_uid == os.geteuid() and not file.exists():
+                with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+                    (old / CONFIG).rename(file)
+        self._place.trash.empty_soon()
+        names = {path.stem for path in self._directory.glob("*.json")} | self._place.launcher.endpoints()
+        endpoints = [Endpoint(name, self._directory / name, self._place) for name in filter(ENDPOINT_ID.fullmatch, names)]
         await asyncio.gather(*(endpoint.find() for endpoint in endpoints))
         self._endpoints = {endpoint.id: endpoint for endpoint in endpoints if endpoint.file is not None}
 
     def reload(self) -> None:
-        """Let every Postgres read its files again."""
+        """Give every Postgres the certificate of now."""
         for endpoint in self._endpoints.values():
             endpoint.reload()
 

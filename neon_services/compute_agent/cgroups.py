@@ -3,30 +3,36 @@
 ::
 
     compute_agent.service     Delegate=yes, so it belongs to the unit's user; KillMode=process, so computes outlive the agent
-    |- agent                  the agent, and the template of computes
+    |- _agent                 the agent, the template of computes, and what brings their output to the journal
     `- ep-quiet-lake-1234     compute_ctl, walproposer and Postgres of one endpoint, with its limits
 
-No process of ours is root, and an endpoint needs no unit: the kernel does it all in one write to a file. A control group that
-hands out memory to others may have no processes of its own. So the agent leaves the top one as soon as it has started. Because
-systemd starts the next one there, the unit ends the limits with the agent (``ExecStopPost`` in roles/compute_agent), which then
-sets them again.
+An endpoint needs no unit, which would cost each start a second of imports; ``sandbox.py`` keeps it from the others. A control
+group that hands out memory to others may have no processes of its own. So the agent leaves the top one as soon as it has
+started. Because systemd starts the next one there, the unit ends the limits with the agent (``ExecStopPost`` in
+roles/compute_agent), which then sets them again.
 """
 
-import contextlib
+import asyncio
 import logging
 import os
+import select
 import subprocess
+import sys
+import tempfile
 from dataclasses import replace
 from pathlib import Path
 
+from neon_services.compute_agent import sandbox
+from neon_services.compute_agent.directory import Directory
 from neon_services.compute_agent.template import Start, Template
 from neon_services.ground.errors import ConfigError
 
 log = logging.getLogger(__name__)
 
-OWN = "agent"
+OWN = "_agent"  # no endpoint can have this name
 UNIT_MEMORY_BYTES = 4 << 30  # what one compute unit has, beside one processor
 _PERIOD_US = 100_000
+_KILL_TIMEOUT_MS = 5000
 
 
 def limits(compute_units: float) -> dict[str, str]:
@@ -48,8 +54,21 @@ def delegated_group(membership: str, mount: Path = Path("/sys/fs/cgroup")) -> Pa
     return group
 
 
+def _remove(group: Path) -> None:
+    """Kill the processes of a group, also those that a superuser has started, and remove it."""
+    (group / "cgroup.kill").write_text("1")
+    with (group / "cgroup.events").open("rb") as events:
+        change = select.poll()
+        change.register(events, select.POLLPRI)
+        while b"populated 1" in os.pread(events.fileno(), 256, 0):
+            if not change.poll(_KILL_TIMEOUT_MS):  # they wait for a disk, and will never run again
+                log.warning("%s: processes that were killed have not ended yet", group.name)
+                return
+    group.rmdir()
+
+
 class CgroupLauncher:
-    """Starts computes that outlive the agent, within their limits."""
+    """Starts computes that outlive the agent, each as a user of its own and within its limits."""
 
     def __init__(self) -> None:
         """Leave the top group. Raises ConfigError."""
@@ -61,8 +80,22 @@ class CgroupLauncher:
         if missing := {"cpu", "memory"} - there:
             log.warning("this system gives no control of %s: endpoints are not limited in it", " and ".join(sorted(missing)))
         (self._top / "cgroup.subtree_control").write_text(" ".join(f"+{name}" for name in self._controllers))
+        self._try_sandbox()
         self._template = Template()
         self._template.prepare()
+
+    def _try_sandbox(self) -> None:
+        """An agent that started without would be given endpoints, and could run none. In memory, for the disk may be full."""
+        try:
+            with tempfile.TemporaryDirectory(dir="/dev/shm") as scratch:
+                Directory(Path(scratch, OWN)).make(sandbox.FIRST_UID)
+                subprocess.run([*self.wrapper(Path(scratch, OWN)), "true"], capture_output=True, text=True, check=True)
+            (self._top / "cgroup.kill").stat()
+        except (OSError, subprocess.CalledProcessError) as error:
+            raise ConfigError(
+                f"--launcher systemd: endpoints cannot be kept apart here ({str(getattr(error, 'stderr', error)).strip()}): "
+                f"that needs Linux 5.14, the capabilities that roles/compute_agent gives, and user ids from {sandbox.FIRST_UID}"
+            ) from None
 
     def computes_end(self) -> bool:
         """When the host is shut down: in a moment systemd kills whatever is left."""
@@ -71,9 +104,9 @@ class CgroupLauncher:
 
     async def launch(self, start: Start) -> int:
         """Start compute_ctl in the endpoint's group; it logs to the journal."""
-        group = self._top / start.endpoint_id
+        group = self._top / Path(start.directory).name
         group.mkdir(exist_ok=True)
-        return await self._template.start(replace(start, log=None, cgroup=str(group), ends_with_agent=False))
+        return await self._template.start(replace(start, cgroup=str(group)))
 
     def limit(self, endpoint_id: str, compute_units: float) -> None:
         """Change the limits of the endpoint's group."""
@@ -84,10 +117,27 @@ class CgroupLauncher:
                 except OSError as error:
                     log.error("%s runs without the limit %s = %s: %s", endpoint_id, name, value, error)
 
-    def ended(self, endpoint_id: str) -> None:
-        """Remove the group."""
-        with contextlib.suppress(OSError):  # of a crashed compute something may still be ending: the next end removes it
-            (self._top / endpoint_id).rmdir()
+    def user(self, port: int) -> int:
+        """One for each port."""
+        return sandbox.FIRST_UID + port
+
+    def wrapper(self, directory: Path) -> list[str]:
+        """The sandbox, as a program."""
+        return [sys.executable, "-m", sandbox.__name__, str(directory), str(self._top / directory.name)]
+
+    def has(self, endpoint_id: str, pid: int) -> bool:
+        """When it is in the endpoint's group. Raises OSError when there is none."""
+        return str(pid) in (self._top / endpoint_id / "cgroup.procs").read_text().split()
+
+    def endpoints(self) -> set[str]:
+        """Those that have a group."""
+        return {group.name for group in self._top.iterdir() if group.is_dir()} - {OWN}
+
+    async def clear(self, directory: Path, *, crashed: bool) -> bool:
+        """Remove the group. Nothing runs then, so nobody needs the directory."""
+        if (group := self._top / directory.name).exists():
+            await asyncio.to_thread(_remove, group)
+        return True
 
     def close(self) -> None:
         """End the template only."""

@@ -1,22 +1,30 @@
 """One run of an endpoint's compute_ctl, as the agent sees it.
 
-compute_ctl says by ``NOTIFY_SOCKET`` when it serves and why it ends, and answers at a Unix socket in the endpoint's directory,
-which only the system user of computes may enter.
+compute_ctl says by ``NOTIFY_SOCKET`` when it serves and why it ends, and answers at a Unix socket in the endpoint's directory.
+
+Invariant: a Postgres superuser can speak in its place, or keep it silent. That harms no other endpoint: answers are limited in
+size and time and are checked, and a process that a file names gets no signal unless it is the endpoint's.
 """
 
 import asyncio
+import json
 import logging
 import os
 import signal
+import stat
 import time
+from dataclasses import dataclass
 from datetime import datetime
-from pathlib import Path
-from typing import Any
+from typing import BinaryIO, Self
 
 import aiohttp
+from aiohttp.http import HttpProcessingError
 
-from neon_services.compute_agent.processes import NotifySocket, WatchedProcess, lock_holder
+from neon_services.compute_agent.directory import Directory
+from neon_services.compute_agent.launcher import Launcher
+from neon_services.compute_agent.processes import NotifySocket, WatchedProcess, is_locked
 from neon_services.ground.errors import NeonError
+from neon_services.ground.http import read_at_most
 
 log = logging.getLogger(__name__)
 
@@ -24,18 +32,43 @@ START_TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 90.0  # compute_ctl itself gives up earlier
 CRASH_GRACE_S = 5.0  # for a compute_ctl that has nothing to save
 REQUEST_TIMEOUT_S = 60.0
+_FIND_TIMEOUT_S = 10.0  # nothing wakes on this host until the agent has found all that runs
+_ANSWER_BYTES, _ERROR_CHARACTERS = 1 << 16, 2048
 
 
 class ComputeFailed(NeonError):
     """The compute does not start, or does not do what it is told. The text is compute_ctl's reason."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Answer:
+    status: str
+    error: str | None
+    last_active: float | None
+
+    @classmethod
+    def parse(cls, content: bytes) -> Self:
+        """Raises ValueError."""
+        try:
+            status, error, used = map(json.loads(content).get, ("status", "error", "last_active"))
+            used_at = None if used is None else _past(datetime.fromisoformat(used).timestamp())
+            return cls(str(status), str(error)[:_ERROR_CHARACTERS] if error else None, used_at)
+        except (AttributeError, TypeError, OverflowError, RecursionError) as problem:
+            raise ValueError(f"this is no status: {problem}") from None
+
+
+def _past(moment: float) -> float:
+    return min(max(moment, 0.0), time.time())
+
+
 class Compute:
     """A compute_ctl that was started, or found running. Its Postgres serves once ``wait_ready`` has returned."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Directory, launcher: Launcher) -> None:
+        """Raises OSError."""
         self._directory = directory
-        self._notifications = NotifySocket(directory / "notify", self._on_message)
+        self._launcher = launcher
+        self._notifications = NotifySocket(directory.path / "notify", directory.owner, self._on_message)
         self._process: WatchedProcess | None = None
         self._postmaster: WatchedProcess | None = None
         #: Done when it is known whether it serves: with None, or with the reason why not.
@@ -49,7 +82,7 @@ class Compute:
 
     def environment(self) -> dict[str, str]:
         """Ours, and where compute_ctl says how it is."""
-        return {**os.environ, "NOTIFY_SOCKET": str(self._directory / "notify")}
+        return {**os.environ, "HOME": str(self._directory.path), "NOTIFY_SOCKET": str(self._directory.path / "notify")}
 
     def _on_message(self, message: dict[str, str]) -> None:
         self.error = message.get("STATUS") or None
@@ -79,21 +112,35 @@ class Compute:
             self.error = "compute_ctl was killed"
         self._decide(self.error or "the compute ended while it started")
 
+    def _named_by(self, pid_file: BinaryIO) -> int:
+        """Raises OSError, ValueError."""
+        pid = int(pid_file.readline(32))
+        if not self._launcher.has(self._directory.path.name, pid):
+            raise ProcessLookupError(f"process {pid} is not the endpoint's")
+        return pid
+
+    def _lock_holder(self) -> int | None:
+        try:
+            with self._directory.open("pgdata.lock") as file:
+                return self._named_by(file) if is_locked(file) else None
+        except (OSError, ValueError):  # also when the holder is just writing its pid: it has only begun
+            return None
+
     async def find_running(self) -> bool:
         """Take over what an earlier agent has started, if it runs. If it does not serve, it is to be stopped."""
-        pid = lock_holder(self._directory / "pgdata.lock")
+        pid = self._lock_holder()
         if pid is None:
             return False
         try:
             self.watch(pid)
-            status = await self._request("GET", "/status")
-            self._was_asked_to_stop = status["status"].startswith("termin")
-            self.error = status["error"]
-            if status["status"] == "running":
+            answer = await self._request("GET", "/status", timeout_s=_FIND_TIMEOUT_S)
+            self._was_asked_to_stop = answer.status.startswith("termin")
+            self.error = answer.error
+            if answer.status == "running":
                 self._find_postmaster()
         except ComputeFailed as error:
-            log.warning("%s: compute_ctl (pid %d) does not answer: %s", self._directory.name, pid, error)
-        return self._process is not None and lock_holder(self._directory / "pgdata.lock") == pid
+            log.warning("%s: compute_ctl (pid %d) does not answer: %s", self._directory.path.name, pid, error)
+        return self._process is not None and self._lock_holder() == pid
 
     async def wait_ready(self) -> None:
         """Wait until it accepts connections. Raises ComputeFailed."""
@@ -109,8 +156,9 @@ class Compute:
 
     def _find_postmaster(self) -> bool:
         try:
-            self.started_at = (self._directory / "pgdata.lock").stat().st_mtime  # the same for every agent
-            self._postmaster = WatchedProcess(int((self._directory / "pgdata/postmaster.pid").read_text().split("\n", 1)[0]))
+            with self._directory.open("pgdata.lock") as lock, self._directory.open("pgdata/postmaster.pid") as pid_file:
+                self.started_at = _past(os.fstat(lock.fileno()).st_mtime)  # the same for every agent
+                self._postmaster = WatchedProcess(self._named_by(pid_file))
         except (OSError, ValueError):  # ProcessLookupError is an OSError
             return False
         return self._postmaster.alive
@@ -128,35 +176,33 @@ class Compute:
         await asyncio.wait([self._process.ended], timeout=timeout_s)
         return self._process.ended.done()
 
-    async def ask_last_active(self) -> None:
+    async def ask_last_active(self, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         """Bring ``last_active`` up to date. Raises ComputeFailed."""
-        text = (await self._request("GET", "/status?look"))["last_active"]
-        if text is not None:
-            self.last_active = datetime.fromisoformat(text).timestamp()
+        self.last_active = (await self._request("GET", "/status?look", timeout_s=timeout_s)).last_active or self.last_active
 
     async def configure(self, config: str) -> None:
         """Let it run with another configuration. Raises ComputeFailed."""
-        self.error = (await self._request("POST", "/configure", config))["error"]
+        self.error = (await self._request("POST", "/configure", config)).error
 
     def reload(self) -> None:
         """Let Postgres read its files again."""
         if self._postmaster is not None:
             self._postmaster.signal(signal.SIGHUP)
 
-    async def _request(self, method: str, path: str, body: str | None = None) -> Any:
-        connector = aiohttp.UnixConnector(str(self._directory / "api"))
-        timeout = aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S)
+    async def _request(self, method: str, path: str, body: str | None = None, timeout_s: float = REQUEST_TIMEOUT_S) -> _Answer:
         try:
-            async with (
-                aiohttp.ClientSession(connector=connector, timeout=timeout) as session,
-                session.request(method, f"http://compute_ctl{path}", data=body) as answer,
-            ):
-                value = await answer.json()
-                if answer.status != 200:
-                    raise ComputeFailed(str(value["error"]))
-                return value
-        except (aiohttp.ClientError, TimeoutError, ValueError) as error:
-            raise ComputeFailed(f"no answer from compute_ctl: {error or 'timeout'}") from error
+            with self._directory.pinned("api", stat.S_IFSOCK) as api:
+                async with (
+                    asyncio.timeout(timeout_s),
+                    aiohttp.ClientSession(connector=aiohttp.UnixConnector(api), auto_decompress=False) as session,
+                    session.request(method, f"http://compute_ctl{path}", data=body, allow_redirects=False) as response,
+                ):
+                    answer = _Answer.parse(await read_at_most(response.content, _ANSWER_BYTES))
+        except (aiohttp.ClientError, HttpProcessingError, OSError, ValueError) as error:  # TimeoutError is an OSError
+            raise ComputeFailed(f"no answer from compute_ctl: {str(error)[:_ERROR_CHARACTERS] or 'timeout'}") from error
+        if response.status != 200:
+            raise ComputeFailed(str(answer.error))
+        return answer
 
     def ask_to_stop(self) -> bool:
         """Begin to stop it; whether it may have something to save."""

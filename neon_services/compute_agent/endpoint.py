@@ -2,11 +2,11 @@
 
 Invariants: there is at most one compute of an endpoint, and whoever changes that holds the lock. Who asks for the endpoint
 while it is being suspended waits for the end of that, and starts it again. Whether a compute runs is known from its processes
-alone. An endpoint that sleeps has no process, no task and no timer.
+alone. An endpoint that sleeps has no process, no task and no timer. Its port, and so its user, goes to another
+endpoint only when all its processes were killed and no proxy remembers the address.
 """
 
 import asyncio
-import functools
 import logging
 import shutil
 import socket
@@ -17,11 +17,13 @@ from pathlib import Path
 from typing import Any
 
 from neon_services.compute_agent.compute import STOP_TIMEOUT_S, Compute, ComputeFailed
+from neon_services.compute_agent.directory import Directory, Trash
 from neon_services.compute_agent.launcher import Launcher
 from neon_services.compute_agent.schema import dump_schema
 from neon_services.compute_agent.template import Start
 from neon_services.compute_agent.wanted import (
     PORTS_PER_ENDPOINT,
+    TLS_FILE,
     EndpointFile,
     HostSettings,
     Wanted,
@@ -34,8 +36,10 @@ from neon_services.ground.supervision import supervise
 
 log = logging.getLogger(__name__)
 
-FILE = "endpoint.json"
-_RETIRED = "pgdata.stopped."
+CONFIG = "endpoint.json"  # compute_ctl's copy of the endpoint's file
+_LOOK_TIMEOUT_S = 1.5  # a control plane takes a host for silent that does not list its endpoints in twice that time
+_PORT_REST_S = 3600.0  # so long a proxy uses an address while no control plane answers
+_ROOM_BYTES = 4 << 30  # with less on the disk, a start waits for the deletion of old files
 _PATIENCE_AT_THE_END_S = 5.0  # when its branch is deleted, too, it has no safekeepers any more, and cannot stop in order
 
 
@@ -44,15 +48,18 @@ class Place:
     """What endpoints need of their host.
 
     ``taken_ports``: the first port of every endpoint, with the others' consent. ``running``: the endpoints that run or start;
-    ``most``: so many may.
+    ``most``: so many may. ``left_ports``: when an endpoint has last given each up. ``tls``: key and certificate, if any.
     """
 
     settings: HostSettings
     launcher: Launcher
+    tls: Callable[[], bytes]
+    trash: Trash
     first_port: int
     taken_ports: Callable[[], set[int]]
     most: int
     running: set[str] = field(default_factory=set)
+    left_ports: dict[int, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,12 +76,13 @@ class Endpoint:
         self.id = endpoint_id
         self.users = 0  # requests that are under way; the agent's to count
         self.file: EndpointFile | None = None
-        self._directory = directory
+        self._directory = Directory(directory)
+        self._file_path = directory.with_suffix(".json")
         self._place = place
         self._lock = asyncio.Lock()
         self._compute: Compute | None = None
         self._watcher: asyncio.Task[None] | None = None
-        self._deletion: asyncio.Task[None] | None = None
+        self._tls = b""  # what its compute was given
         self._used_at = 0.0  # somebody asked for it then
         self._failure: _Failure | None = None
         self._error: str | None = None  # of the last compute
@@ -85,20 +93,26 @@ class Endpoint:
         """Read the file of an earlier agent, and take over the compute that it may have left running."""
         async with self._lock:
             try:
-                self.file = EndpointFile.parse((self._directory / FILE).read_text())
+                self.file = EndpointFile.parse(self._file_path.read_text())
             except (OSError, ConfigError) as error:
                 log.warning("%s: %s", self.id, error)
-            compute = Compute(self._directory)
-            if not await compute.find_running() or self.file is None:
-                await compute.stop()
+            try:
+                compute = Compute(self._directory, self._place.launcher)
+            except OSError:  # it sleeps and has no directory, or a superuser has spoilt that
+                await self._ended(crashed=True)
                 return
-            log.info("%s %s", self.id, "runs" if compute.serves else "is ending")
+            if not await compute.find_running() or self.file is None:
+                await compute.stop(_PATIENCE_AT_THE_END_S)
+                await self._ended(crashed=True)
+                return
             self._compute, self._used_at = compute, time.time()
             self._place.running.add(self.id)
-            if compute.serves:
+            if compute.serves and self._directory.owner == self._place.launcher.user(self.file.first_port):
                 self._place.launcher.limit(self.id, self.file.wanted.compute_units)
+                self.reload()
             else:
                 compute.ask_to_stop()  # nobody waits for it, except who wakes it
+            log.info("%s %s", self.id, "runs" if compute.serves else "is ending")
             self._watch(compute)
 
     async def wake(self, wanted: Wanted) -> dict[str, Any]:
@@ -131,16 +145,18 @@ class Endpoint:
         if self._compute is None or not self._compute.serves or self.file is None:
             raise ApiError(409, f"endpoint {self.id} is asleep: wake it first")
         program = self._place.settings.pg_distrib_dir / str(self.file.wanted.pg_version) / "bin" / "pg_dump"
-        return await dump_schema(program, self._directory, self.file.first_port, database)
+        pg_dump = [*self._place.launcher.wrapper(self._directory.path), str(program)]
+        return await dump_schema(pg_dump, self._directory.path, self.file.first_port, database)
 
     async def delete(self) -> None:
         """Stop it, and delete all that is here of it."""
         async with self._lock:
             await self._stop(_PATIENCE_AT_THE_END_S)
+            await self._clear(crashed=False)
+            self._leave_port()
             self.file = None
-            if self._deletion is not None:
-                await asyncio.wait([self._deletion])
-            await asyncio.to_thread(_delete, self._directory)
+            for suffix in (".log", ".log.old", ".new", ".json"):
+                self._file_path.with_suffix(suffix).unlink(missing_ok=True)
 
     async def close(self, *, stop: bool) -> None:
         """The agent ends, and the compute with it, or not."""
@@ -152,16 +168,25 @@ class Endpoint:
                 self._compute.detach()
 
     def reload(self) -> None:
-        """Let Postgres read its files again, if it runs."""
-        if self._compute is not None:
-            self._compute.reload()
+        """Give its Postgres, if that runs, the certificate of now."""
+        if self._compute is not None and self._tls != self._place.tls():
+            try:
+                self._give_certificate()
+                self._compute.reload()
+            except OSError as error:
+                log.error("%s keeps its certificate until its next start: %s", self.id, error)
+
+    def _give_certificate(self) -> None:
+        if content := self._place.tls():
+            self._directory.write(TLS_FILE, content)
+            self._tls = content
 
     async def look(self) -> None:
         """Ask its compute when it was last used."""
         compute = self._compute
         if compute is not None and compute.serves:
             try:
-                await compute.ask_last_active()
+                await compute.ask_last_active(_LOOK_TIMEOUT_S)
             except ComputeFailed as error:  # it may be ending just now
                 log.info("%s: %s", self.id, error)
 
@@ -189,23 +214,21 @@ class Endpoint:
         place = self._place
         if len(place.running) >= place.most:
             raise ApiError(507, f"{len(place.running)} endpoints run on this compute host, and it has room for no more")
-        self._directory.mkdir(mode=0o700, exist_ok=True)
-        self._save(EndpointFile(wanted, self._choose_port()))
-        compute, began = Compute(self._directory), time.monotonic()
+        compute, began = None, time.monotonic()
         place.running.add(self.id)
         try:
             log.info("%s: starting", self.id)
-            log_file = self._directory / "compute.log"
-            if log_file.exists():
-                log_file.replace(log_file.with_suffix(".log.old"))
-            postgres = self._place.settings.pg_distrib_dir / str(wanted.pg_version) / "bin" / "postgres"
-            start = Start(self.id, str(postgres), self._arguments(postgres), compute.environment(), str(log_file))
-            compute.watch(await self._place.launcher.launch(start))
-            self._place.launcher.limit(self.id, wanted.compute_units)
+            await self._prepare(wanted)
+            compute = Compute(self._directory, place.launcher)
+            postgres = place.settings.pg_distrib_dir / str(wanted.pg_version) / "bin" / "postgres"
+            start = Start(str(self._directory.path), str(postgres), self._arguments(postgres), compute.environment())
+            compute.watch(await place.launcher.launch(start))
+            place.launcher.limit(self.id, wanted.compute_units)
             await compute.wait_ready()
         except BaseException as error:
-            await compute.stop()
-            self._ended()
+            if compute is not None:
+                await compute.stop()
+            await self._ended(crashed=True)
             self._error = str(error)
             if isinstance(error, NeonError):
                 self._failure = _Failure(wanted, time.time(), error)
@@ -213,26 +236,44 @@ class Endpoint:
         log.info("%s: active after %.0f ms", self.id, 1000 * (time.monotonic() - began))
         self._compute, self._used_at, self._failure = compute, time.time(), None
         self._watch(compute)
+        self.reload()
+
+    async def _prepare(self, wanted: Wanted) -> None:
+        """Have a port, and a directory with all that compute_ctl needs."""
+        await self._clear(crashed=True)
+        if shutil.disk_usage(self._file_path.parent).free < _ROOM_BYTES:
+            await self._place.trash.empty()
+        file = EndpointFile(wanted, self._choose_port())
+        self._leave_port()
+        self._save(file)
+        self._directory.make(self._place.launcher.user(file.first_port))
+        self._directory.write(CONFIG, self._file_path.read_bytes())
+        self._give_certificate()
+
+    def _leave_port(self) -> None:
+        if self.file is not None:
+            self._place.left_ports[self.file.first_port] = time.monotonic()
 
     def _choose_port(self) -> int:
         before = None if self.file is None else self.file.first_port
-        for port in port_candidates(self.id, self._place.first_port, before, self._place.taken_ports() - {before}):
+        resting = {port for port, left_at in self._place.left_ports.items() if time.monotonic() < left_at + _PORT_REST_S}
+        for port in port_candidates(self.id, self._place.first_port, before, (self._place.taken_ports() | resting) - {before}):
             if all(_is_free(self._place.settings.advertise_host, port + n) for n in range(PORTS_PER_ENDPOINT)):
                 return port
         raise ComputeFailed(f"no port is free from {self._place.first_port} on")
 
     def _save(self, file: EndpointFile) -> None:
-        staged = self._directory / f"{FILE}.new"
+        staged = self._file_path.with_suffix(".new")
         staged.touch(mode=0o600)
-        staged.write_text(file.text(self._place.settings, self._directory))
-        staged.rename(self._directory / FILE)
+        staged.write_text(file.text(self._place.settings, self._directory.path))
+        staged.rename(self._file_path)
         self.file = file
 
     def _arguments(self, postgres: Path) -> list[str]:
         assert self.file is not None
-        settings, port, directory = self._place.settings, self.file.first_port, self._directory
+        settings, port, directory = self._place.settings, self.file.first_port, self._directory.path
         return [
-            *("-D", str(directory / "pgdata"), "-i", self.id, "-c", str(directory / FILE), "-b", str(postgres)),
+            *("-D", str(directory / "pgdata"), "-i", self.id, "-c", str(directory / CONFIG), "-b", str(postgres)),
             *("-C", f"postgresql://cloud_admin@localhost:{port}/postgres", "--http-host", settings.advertise_host),
             *("--external-http-port", str(port + 1), "--internal-http-port", str(port + 2)),
             *("--http-socket", str(directory / "api")),
@@ -242,7 +283,7 @@ class Endpoint:
         assert self.file is not None
         file = EndpointFile(wanted, self.file.first_port)
         if wanted.config != self.file.wanted.config:
-            await compute.configure(file.text(self._place.settings, self._directory))
+            await compute.configure(file.text(self._place.settings, self._directory.path))
         self._place.launcher.limit(self.id, wanted.compute_units)
         self._save(file)  # only now: what could not be applied is tried again by the next agent, too
         self._watch(compute)  # the timeout may be another
@@ -254,22 +295,20 @@ class Endpoint:
         self._unwatch()
         in_order = compute.serves
         await compute.stop(patience_s)
-        self._ended()
         self._compute, self._error = None, compute.error
-        if in_order and not self._error:  # after a crash the next compute_ctl looks there for what still runs
-            await asyncio.to_thread(_retire_data, self._directory / "pgdata")
-            work = functools.partial(self._delete_retired, self._deletion)
-            self._deletion = supervise("deletion of old files", work, subject=self.id)
+        await self._ended(crashed=not in_order or bool(self._error))
         log.info("%s: %s%s", self.id, "suspended" if in_order else "ended", f": {self._error}" if self._error else "")
 
-    def _ended(self) -> None:
-        self._place.launcher.ended(self.id)
+    async def _ended(self, *, crashed: bool) -> None:
         self._place.running.discard(self.id)
+        try:
+            await self._clear(crashed=crashed)
+        except OSError as error:
+            log.error("%s: what is left of it stays until it is started or deleted: %s", self.id, error)
 
-    async def _delete_retired(self, earlier: "asyncio.Task[None] | None") -> None:
-        if earlier is not None:
-            await asyncio.wait([earlier])
-        await asyncio.to_thread(_delete_retired, self._directory)
+    async def _clear(self, *, crashed: bool) -> None:
+        if await self._place.launcher.clear(self._directory.path, crashed=crashed):
+            self._place.trash.take(self._directory.path)
 
     # -- suspension when idle
 
@@ -313,23 +352,3 @@ def _is_free(host: str, port: int) -> bool:
         except OSError:
             return False
     return True
-
-
-def _retire_data(pgdata: Path) -> None:
-    """Move the data directory of a compute that has ended out of the way. Nobody needs it, and it may be large."""
-    shared_memory = pgdata / "pg_dynshmem"  # a link out of the directory
-    if shared_memory.is_symlink():
-        shutil.rmtree(shared_memory.readlink(), ignore_errors=True)
-    if pgdata.exists():
-        pgdata.rename(pgdata.with_name(f"{_RETIRED}{time.time_ns()}"))
-
-
-def _delete_retired(directory: Path) -> None:
-    for retired in directory.glob(f"{_RETIRED}*"):
-        shutil.rmtree(retired)
-
-
-def _delete(directory: Path) -> None:
-    _retire_data(directory / "pgdata")
-    if directory.exists():
-        shutil.rmtree(directory)

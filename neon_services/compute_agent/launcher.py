@@ -1,5 +1,8 @@
 """How a compute_ctl is started: the one interface, and its plain form, a process that ends with the agent."""
 
+import os
+import shutil
+from pathlib import Path
 from typing import Protocol
 
 from neon_services.compute_agent.template import Start, Template
@@ -20,8 +23,24 @@ class Launcher(Protocol):
         """Let the endpoint's processes have so much processor time and memory, from now on."""
         ...
 
-    def ended(self, endpoint_id: str) -> None:
-        """The endpoint's compute_ctl has ended."""
+    def user(self, port: int) -> int:
+        """Who runs the Postgres of this port."""
+        ...
+
+    def wrapper(self, directory: Path) -> list[str]:
+        """What comes before a command that is to have the rights of the endpoint in this directory, and no more."""
+        ...
+
+    def has(self, endpoint_id: str, pid: int) -> bool:
+        """Whether a process that the endpoint names as its own may be taken for that."""
+        ...
+
+    def endpoints(self) -> set[str]:
+        """Those of which something may run, even if their files are gone."""
+        ...
+
+    async def clear(self, directory: Path, *, crashed: bool) -> bool:
+        """No compute_ctl runs there: remove what the last one has left elsewhere. Whether the directory is to go, too."""
         ...
 
     def close(self) -> None:
@@ -30,7 +49,7 @@ class Launcher(Protocol):
 
 
 class ProcessLauncher:
-    """Processes without limits. The kernel asks them to stop when the agent dies."""
+    """Processes of the agent's own user, without limits. The kernel asks them to stop when the agent dies."""
 
     def __init__(self) -> None:
         self._template = Template()
@@ -47,8 +66,28 @@ class ProcessLauncher:
     def limit(self, endpoint_id: str, compute_units: float) -> None:
         """Nothing: these are for machines that are somebody's own."""
 
-    def ended(self, endpoint_id: str) -> None:
-        """Nothing: nothing was made."""
+    def user(self, port: int) -> int:
+        """The agent's."""
+        return os.geteuid()
+
+    def wrapper(self, directory: Path) -> list[str]:
+        """Nothing."""
+        return []
+
+    def has(self, endpoint_id: str, pid: int) -> bool:
+        """Always: the agent can do nothing to a process that the endpoint could not."""
+        return True
+
+    def endpoints(self) -> set[str]:
+        """None: they have ended with the last agent."""
+        return set()
+
+    async def clear(self, directory: Path, *, crashed: bool) -> bool:
+        """After a crash the next compute_ctl looks in the directory for what still runs."""
+        shared_memory = directory / "pgdata/pg_dynshmem"
+        if not crashed and shared_memory.is_symlink():
+            shutil.rmtree(shared_memory.readlink(), ignore_errors=True)
+        return not crashed
 
     def close(self) -> None:
         """End what still runs."""

@@ -50,7 +50,12 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--tls-key", type=Path, metavar="FILE", help="its private key")
     parser.add_argument("--ssl-cert-reload-period", default="60s", metavar="DURATION", help="how often keys are read again")
     parser.add_argument("--http-auth-public-key-path", type=Path, metavar="PATH", help="ask for tokens signed with these keys")
-    parser.add_argument("--launcher", choices=sorted(_LAUNCHERS), default="process", help="what endpoints run in")
+    parser.add_argument(
+        "--launcher",
+        choices=sorted(_LAUNCHERS),
+        default="process",
+        help="systemd: each endpoint has a user and limits of its own",
+    )
     parser.add_argument("--log-format", choices=["plain", "json"], default="plain")
     parser.add_argument("--version", action="version", version=f"compute_agent {__version__}")
     return parser
@@ -69,8 +74,7 @@ def _settings(arguments: argparse.Namespace) -> HostSettings:
         raise ConfigError("--tls-certificate and --tls-key: give both or none")
     if arguments.max_running < 1:
         raise ConfigError(f"--max-running: {arguments.max_running} is too few")
-    tls = [path and path.absolute() for path in (arguments.tls_certificate, arguments.tls_key)]
-    return HostSettings(arguments.advertise_host, arguments.pg_distrib_dir.absolute(), *tls)
+    return HostSettings(arguments.advertise_host, arguments.pg_distrib_dir.absolute(), tls=arguments.tls_key is not None)
 
 
 async def _serve(arguments: argparse.Namespace) -> int:
@@ -83,11 +87,9 @@ async def _serve(arguments: argparse.Namespace) -> int:
     pid_file = PidFile(workdir / "compute_agent.pid")
     key_path = arguments.http_auth_public_key_path
     keys = None if key_path is None else KeyRing(key_path, "--http-auth-public-key-path")
-    certificate = None
-    if settings.tls_certificate is not None and settings.tls_key is not None:
-        certificate = EndpointTls(settings.tls_key, settings.tls_certificate)
+    certificate = EndpointTls(arguments.tls_key.absolute(), arguments.tls_certificate.absolute()) if settings.tls else None
     launcher = _LAUNCHERS[arguments.launcher]()
-    agent = Agent(workdir, settings, launcher, arguments.first_port, arguments.max_running)
+    agent = Agent(workdir, settings, launcher, certificate, arguments.first_port, arguments.max_running)
     await agent.start()
     loop = asyncio.get_running_loop()
     if certificate is not None:

@@ -13,8 +13,10 @@ import signal
 import socket
 from collections.abc import Callable
 from pathlib import Path
+from typing import BinaryIO
 
 _PR_SET_NAME = 15
+_MESSAGES_MAX, _MESSAGE_BYTES = 64, 2048  # a compute sends three in its life; a superuser could send them without end
 
 
 def name_process(name: str) -> None:
@@ -55,36 +57,39 @@ class WatchedProcess:
         os.close(self._descriptor)
 
 
-def lock_holder(path: Path) -> int | None:
-    """The process that holds a pid file's lock (``ground/process.py``), or None."""
+def is_locked(file: BinaryIO) -> bool:
+    """Whether a process holds the lock of a pid file (``ground/process.py``)."""
     try:
-        with path.open("rb") as file:
-            try:
-                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except BlockingIOError:
-                return int(file.read(32))
-    except (FileNotFoundError, ValueError):  # the holder is just writing its pid: it has only begun
-        pass
-    return None
+        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    return False
 
 
 class NotifySocket:
     """The receiving end of ``NOTIFY_SOCKET``. ``on_message`` gets the variables of each message."""
 
-    def __init__(self, path: Path, on_message: Callable[[dict[str, str]], None]) -> None:
+    def __init__(self, path: Path, sender: int, on_message: Callable[[dict[str, str]], None]) -> None:
+        """``sender``: the user that may send. Raises OSError."""
         path.unlink(missing_ok=True)
         self._on_message = on_message
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
-        self._socket.bind(str(path))
+        self._left = _MESSAGES_MAX
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as made:
+            made.bind(str(path))
+            os.lchown(path, sender, -1)
+            self._socket = made.dup()
+        self._socket.setblocking(False)
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._socket, self.receive)
 
     def receive(self) -> None:
         """Take all messages that are here."""
         with contextlib.suppress(BlockingIOError):
-            while True:
-                lines = self._socket.recv(65536).decode(errors="replace").split("\n")
+            while self._left:
+                lines = self._socket.recv(_MESSAGE_BYTES).decode(errors="replace").split("\n")
+                self._left -= 1
                 self._on_message(dict(line.split("=", 1) for line in lines if "=" in line))
+            self._loop.remove_reader(self._socket)
 
     def close(self) -> None:
         """Listen no longer."""

@@ -1,29 +1,34 @@
 """The schema of a database, as its own version of pg_dump writes it."""
 
 import asyncio
-import contextlib
 from pathlib import Path
+from subprocess import DEVNULL, PIPE
 
-from neon_services.ground.http import ApiError
+from neon_services.ground.http import ApiError, read_at_most
 
 _TIMEOUT_S = 60.0
+_OUTPUT_BYTES, _ERROR_BYTES = 100 << 20, 1 << 20
 _SUPERUSER = "cloud_admin"
 
 
-async def dump_schema(program: Path, socket_directory: Path, port: int, database: str) -> str:
+async def dump_schema(pg_dump: list[str], socket_directory: Path, port: int, database: str) -> str:
     """Everything but the data. Raises ApiError with pg_dump's own words."""
-    command = [str(program), "--schema-only", "--host", str(socket_directory), "--port", str(port), "--username", _SUPERUSER]
+    command = [*pg_dump, "--schema-only", "--host", str(socket_directory), "--port", str(port), "--username", _SUPERUSER]
     running = await asyncio.create_subprocess_exec(
-        *command, "--dbname", f"dbname='{_quoted(database)}'", stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
+        *command, "--dbname", f"dbname='{_quoted(database)}'", stdin=DEVNULL, stdout=PIPE, stderr=PIPE, start_new_session=True
     )
+    assert running.stdout is not None and running.stderr is not None
     try:
         async with asyncio.timeout(_TIMEOUT_S):
-            output, errors = await running.communicate()
+            output, errors, _ = await asyncio.gather(
+                read_at_most(running.stdout, _OUTPUT_BYTES), read_at_most(running.stderr, _ERROR_BYTES), running.wait()
+            )
     except TimeoutError:
-        with contextlib.suppress(ProcessLookupError):
-            running.kill()
-        await running.wait()
         raise ApiError(503, f"pg_dump of {database} took longer than {_TIMEOUT_S:.0f} s: somebody may hold a lock") from None
+    except ValueError as error:
+        raise ApiError(500, f"pg_dump of {database}: {error}: run it yourself") from None
+    finally:
+        running._transport.close()  # type: ignore[attr-defined]  # kill() would leave pipes open that were not read to the end
     if running.returncode:
         raise ApiError(404 if b"does not exist" in errors else 500, errors.decode(errors="replace").strip())
     # psql's guard against hostile dumps has another random key each time, which would make any two schemas differ

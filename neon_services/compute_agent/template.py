@@ -2,6 +2,8 @@
 
 That spares a start a second of processor time, and computes share the memory that the programs take. The agent talks to it by a
 socket, one message for each start; the end of the socket is its own. It has one thread and no event loop.
+
+Invariant: it is told no secret, for every compute gets a copy of its memory.
 """
 
 import asyncio
@@ -18,6 +20,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from neon_services.compute_agent import sandbox
 from neon_services.compute_agent.processes import name_process
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.forking import become, close_descriptors
@@ -33,16 +36,13 @@ _MESSAGE_BYTES = 1 << 17
 class Start:
     """One compute_ctl to be started."""
 
-    endpoint_id: str
+    directory: str  #: named as the endpoint
     postgres: str
     arguments: list[str]
     environment: dict[str, str]
-    #: Where its output goes; None: to the journal, under the endpoint's id.
-    log: str | None
-    #: The directory of the control group that it joins.
+    #: The control group in which it runs, in a sandbox and with its output in the journal. Without one the output is in
+    #: DIRECTORY.log, and the kernel asks it to stop when the agent dies.
     cgroup: str | None = None
-    #: The kernel asks it to stop when the agent dies.
-    ends_with_agent: bool = True
 
 
 class Template:
@@ -91,6 +91,8 @@ class Template:
             if not answer:
                 self.close()  # the next start has a new one
                 raise NeonError("the process that starts computes has ended")
+            if not answer.isdigit():
+                raise NeonError(answer.decode())
             return int(answer)
 
     def close(self) -> None:
@@ -104,27 +106,30 @@ class Template:
 
 
 def _open_log(start: Start) -> int:
-    if start.log is not None:
-        return os.open(start.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-    # as systemd does for a service: identifier, unit, priority, whether lines may begin with one, and where else they go
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as journal:
-        journal.connect("/run/systemd/journal/stdout")
-        journal.sendall(f"{start.endpoint_id}\n\n6\n1\n0\n0\n0\n".encode())
-        return journal.detach()
+    if start.cgroup is None:
+        path = Path(f"{start.directory}.log")
+        if path.exists():
+            path.replace(f"{path}.old")
+        return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+    # By a process of the agent's user: journald keeps files of at least 8 MiB for each user that writes to it.
+    theirs, ours = os.pipe()
+    command = ["systemd-cat", f"--identifier={Path(start.directory).name}"]
+    subprocess.Popen(command, stdin=theirs, start_new_session=True, preexec_fn=sandbox.drop_capabilities)
+    os.close(theirs)
+    return ours
 
 
-def _run(start: Start, parent: int, main: Callable[[], int]) -> None:
+def _run(start: Start, parent: int, log: int, main: Callable[[], int]) -> None:
     """In the child."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.setsid()
-    if start.ends_with_agent:
-        die_with_parent(parent, "TERM")()
-    if start.cgroup is not None:
-        Path(start.cgroup, "cgroup.procs").write_text("0")
-    log = _open_log(start)
     for descriptor, standard in ((os.open(os.devnull, os.O_RDONLY), 0), (log, 1), (log, 2)):
         os.dup2(descriptor, standard)
     close_descriptors()
+    if start.cgroup is None:
+        die_with_parent(parent, "TERM")()
+    else:
+        sandbox.enter(Path(start.directory), Path(start.cgroup))
     name_process("compute_ctl")
     become("compute_ctl", main, start.arguments, start.environment)
 
@@ -142,9 +147,15 @@ def main() -> int:
         start = Start(**json.loads(message))
         with contextlib.suppress(ConfigError):  # compute_ctl says so itself
             server_version_text(start.postgres)  # asked once for all
+        try:
+            log = _open_log(start)
+        except OSError as error:  # such as a full disk: computes that end with this process must not end for it
+            requests.send(f"the compute can have no log: {error}".encode())
+            continue
         pid = os.fork()
         if pid == 0:
-            _run(start, own_pid, program.main)
+            _run(start, own_pid, log, program.main)
+        os.close(log)
         requests.send(str(pid).encode())
     return 0
 

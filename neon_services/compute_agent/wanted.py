@@ -18,6 +18,7 @@ DEFAULT_SUSPEND_TIMEOUT_S = 300
 NEVER = -1
 PORTS_PER_ENDPOINT = 3
 PORT_RANGE = 9000
+TLS_FILE = "tls.pem"  # key and certificate in the directory of a compute: Postgres wants a key that belongs to its user
 ENDPOINT_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")
 
 #: A compute that runs cannot take another value of these: compute_ctl's /configure refuses it.
@@ -74,8 +75,7 @@ class HostSettings:
 
     advertise_host: str
     pg_distrib_dir: Path
-    tls_certificate: Path | None = None
-    tls_key: Path | None = None
+    tls: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,17 +85,17 @@ class EndpointFile:
     wanted: Wanted
     first_port: int
 
-    def text(self, host: HostSettings, socket_directory: Path) -> str:
+    def text(self, host: HostSettings, directory: Path) -> str:
         """compute_ctl's configuration, with the settings that are this host's to choose; they win over the request's."""
         spec = self.wanted.config["spec"]
         cluster = spec.get("cluster") or {}
         local = {
             "port": str(self.first_port),
             "listen_addresses": host.advertise_host,
-            "unix_socket_directories": str(socket_directory),
+            "unix_socket_directories": str(directory),
         }
-        if host.tls_certificate is not None:
-            local |= {"ssl": "on", "ssl_cert_file": str(host.tls_certificate), "ssl_key_file": str(host.tls_key)}
+        if host.tls:
+            local |= {"ssl": "on", "ssl_cert_file": str(directory / TLS_FILE), "ssl_key_file": str(directory / TLS_FILE)}
         settings = [{"name": name, "value": value, "vartype": "string"} for name, value in local.items()]
         whole = {
             **self.wanted.config,

@@ -1,6 +1,6 @@
 """What the agent of a compute host may answer.
 
-Invariant: no other answer gets past the client. A Postgres superuser runs programs as the agent's user and can speak in its
+Invariant: no other answer gets past the client. Without the firewall a Postgres superuser can speak in the agent's
 place; that may harm the endpoints of that host, but not the control plane, which works for all.
 """
 

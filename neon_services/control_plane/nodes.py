@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from neon_services.control_plane import agent_answers
 from neon_services.ground.auth import Scope, sign_token
 from neon_services.ground.errors import NeonError
+from neon_services.ground.http import read_at_most
 from neon_services.ground.net import keep_alive
 
 _TOKEN_LIFE_S = 3600.0
@@ -86,7 +87,7 @@ class NodeClient:
         try:
             request = self._session.request(method, url, json=body, headers=headers, timeout=timeout, allow_redirects=False)
             async with request as answer:
-                content = await (_read_at_most(answer, agent_answers.size_max(url)) if is_agent else answer.read())
+                content = await (read_at_most(answer.content, agent_answers.size_max(url)) if is_agent else answer.read())
             if answer.status >= 400:
                 raise NodeError(f"{method} {url}: {answer.status} {_message(content)}", answer.status)
             if answer.status >= 300 and "Location" in answer.headers:
@@ -119,15 +120,6 @@ def _make_socket(address: AddrInfoType) -> socket.socket:
     keep_alive(connection)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _SILENCE_MAX_MS)  # also for what it has not received
     return connection
-
-
-async def _read_at_most(answer: aiohttp.ClientResponse, size_max: int) -> bytes:
-    content = bytearray()
-    async for chunk in answer.content.iter_any():
-        content += chunk
-        if len(content) > size_max:
-            raise ValueError(f"the answer has more than {size_max} bytes")
-    return bytes(content)
 
 
 def _message(content: bytes) -> str:

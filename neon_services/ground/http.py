@@ -3,6 +3,7 @@
 Neon's convention: an error is ``{"msg": "..."}`` with a fitting status; an empty success body is JSON ``null``.
 """
 
+import asyncio
 import json
 import logging
 from collections.abc import Awaitable, Callable
@@ -10,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import prometheus_client
-from aiohttp import web
+from aiohttp import StreamReader, web
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.log import server_logger
 
@@ -157,6 +158,16 @@ async def serve(application: web.Application, host: str, port: int) -> web.AppRu
     await runner.setup()
     await web.TCPSite(runner, host, port, reuse_address=True).start()
     return runner
+
+
+async def read_at_most(stream: StreamReader | asyncio.StreamReader, size_max: int) -> bytes:
+    """All that somebody says who is not trusted. Raises ValueError when it is too much."""
+    content = bytearray()
+    while chunk := await stream.read(1 << 16):
+        content += chunk
+        if len(content) > size_max:
+            raise ValueError(f"the answer has more than {size_max} bytes")
+    return bytes(content)
 
 
 async def serve_unix(application: web.Application, path: Path) -> web.AppRunner:

@@ -125,7 +125,9 @@ def test_data_written_before_a_suspension_is_there_after_the_wake(agent: Agent) 
     assert (asleep["state"], asleep["error"]) == ("idle", None)
     assert http("GET", f"{agent.url}/endpoint")["endpoints"] == [asleep]
     assert agent.process.popen is not None
-    assert len(descendants(agent.process.popen.pid)) == 1, "all but the template of the next start has ended"
+    pid = agent.process.popen.pid
+    wait_until(lambda: not list(agent.process.directory.glob("*/pgdata")), "its files to be deleted", 20)
+    wait_until(lambda: len(descendants(pid)) == 1, "all but the template of the next start to end", 20)
     again = agent.wake("ep-one")
     assert (again["cold"], again["port"]) == (True, first["port"])
     assert query(again, "select count(*) from kept") == [(1000,)]
@@ -198,7 +200,7 @@ def test_a_crashed_compute_is_idle_with_its_error_and_wakes(agent: Agent, victim
 def test_a_compute_that_is_asked_twice_stops_in_order(agent: Agent) -> None:
     query(agent.wake("ep-twice"), "create unlogged table twice as select 9 as value")
     os.kill(agent.pids("ep-twice")[0], signal.SIGTERM)  # as from the kernel, when the agent was killed
-    wait_until(lambda: "SIGTERM" in (agent.directory("ep-twice") / "compute.log").read_text(), "the first signal", 10)
+    wait_until(lambda: "SIGTERM" in agent.directory("ep-twice.log").read_text(), "the first signal", 10)
     agent.suspend("ep-twice")
     assert query(agent.wake("ep-twice"), "select value from twice") == [(9,)]
 
@@ -255,10 +257,41 @@ def test_failures_say_why_and_deletion_leaves_nothing(agent: Agent) -> None:
     agent.wake("ep-gone")
     for endpoint in ("ep-gone", "ep-wrong", "ep-never-was"):
         agent.delete(endpoint)
-        assert not agent.directory(endpoint).exists()
+        assert not list(agent.process.directory.glob(f"{endpoint}*"))
         with pytest.raises(urllib.error.HTTPError) as missing:
             agent.look(endpoint)
         assert missing.value.code == 404
+
+
+def test_one_silent_compute_does_not_make_the_host_silent(agent: Agent) -> None:
+    agent.wake("ep-silent")
+    compute_ctl, _ = agent.pids("ep-silent")
+    os.kill(compute_ctl, signal.SIGSTOP)
+    try:
+        assert len(http("GET", f"{agent.url}/endpoint", timeout=10)["endpoints"]) == 1
+    finally:
+        os.kill(compute_ctl, signal.SIGCONT)
+
+
+def test_a_port_that_proxies_may_remember_is_given_to_nobody(agent: Agent) -> None:
+    """A name always prefers the same port."""
+    first = agent.wake("ep-port")["port"]
+    agent.suspend("ep-port")
+    with socket.create_server(("127.0.0.1", first)):
+        second = agent.wake("ep-port")["port"]
+    agent.delete("ep-port")
+    assert len({first, second, agent.wake("ep-port")["port"]}) == 3
+
+
+def test_an_endpoint_of_an_older_agent_keeps_its_port(agent: Agent) -> None:
+    port = agent.wake("ep-older")["port"]
+    agent.process.stop(90)
+    for name in ("ep-older", "not-ours"):
+        make_directory(agent.directory(name))
+    agent.directory("ep-older.json").rename(agent.directory("ep-older") / "endpoint.json")
+    agent.start()
+    assert agent.look("ep-older")["port"] == port
+    assert agent.directory("not-ours").exists()
 
 
 def serial_number(endpoint: dict[str, Any]) -> int:

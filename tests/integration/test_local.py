@@ -90,7 +90,7 @@ def test_data_and_address_outlive_every_way_to_stop(local: Local) -> None:
     assert again.returncode == 2 and again.stderr.count("\n") == 1 and f"pid {local.popen.pid}" in again.stderr
     local.signal(signal.SIGINT)
     assert local.wait() == 0, local.text
-    (log,) = local.data.glob("compute_agent/*/compute.log")
+    (log,) = local.data.glob("compute_agent/*.log")
     assert "stopped at" in log.read_text(), "Postgres had the time to send its last WAL"
 
     assert local.start() == first

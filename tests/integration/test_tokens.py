@@ -29,7 +29,7 @@ class Superuser:
     """Whoever owns an endpoint's Postgres can read its files on the compute host, and goes on from there."""
 
     def __init__(self, whole: Whole, project: Project) -> None:
-        file = whole.control.agent.directory / project.endpoint()["id"] / "endpoint.json"
+        file = whole.control.agent.directory / f"{project.endpoint()['id']}.json"
         spec = json.loads(file.read_text())["spec"]
         self.token: str | None = spec["storage_auth_token"]
         self.tenant, self.timeline = spec["tenant_id"], spec["timeline_id"]

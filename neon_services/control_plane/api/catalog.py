@@ -26,7 +26,7 @@ _RESERVED = frozenset({"cloud_admin", "neon_superuser", "postgres", "template0",
 
 
 class RoleWish(msgspec.Struct):
-    """A new role. ``superuser`` is ours: such a role may also do what the user postgres may on the compute host."""
+    """A new role. ``superuser`` is ours: such a role may also run programs on the compute host."""
 
     name: str
     no_login: bool = False

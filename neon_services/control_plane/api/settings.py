@@ -1,7 +1,7 @@
 """Settings of endpoints as clients send them, checked.
 
 Invariant: whoever has a key for one project gets no further than its data. Many settings of Postgres name a command, a library
-or a file, and the user postgres of a compute host may do everything with the endpoints of others. So what is not known to be
+or a file, and whoever runs programs on a compute host can keep the endpoints of others from working. So what is not known to be
 harmless is refused: a superuser, whom only an unlimited key makes, sets it by ALTER SYSTEM.
 """
 

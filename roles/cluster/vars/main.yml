@@ -16,6 +16,9 @@ cluster_drill_dir: /var/lib/neon-recovery-drill
 # What this run shows to services: by scope, for an hour.
 cluster_operator_tokens: "{{ cluster_token_secret | neon_operator_tokens(cluster_token_epoch) }}"
 
+# Each compute runs as a user of its own: this number plus the port of its Postgres. The same as FIRST_UID of the compute agent.
+cluster_compute_first_uid: 2048000000
+
 # Every storage service runs in this sandbox. Each unit adds the paths that it writes and its system calls.
 cluster_sandbox: |
   NoNewPrivileges=yes

@@ -1,7 +1,15 @@
-- name: Write the spec, and create the directory of the compute
+- name: Create the user of the compute
+  ansible.builtin.user:
+    name: "{{ __compute_user }}"
+    uid: "{{ cluster_compute_first_uid + compute_pg_port | int }}"
+    system: true
+    home: /nonexistent
+    create_home: false
+    shell: /usr/sbin/nologin
+
+- name: Write the spec
   neon_files:
     files:
-      - {path: "{{ compute_data_dir }}", owner: postgres, mode: "0700"}
       - path: "{{ __compute_config }}"
         content: "{{ {'spec': __compute_spec, 'compute_ctl_config': {'jwks': {'keys': []}}} | to_nice_json }}\n"
         owner: postgres

@@ -1,4 +1,5 @@
 __compute_unit: compute@{{ compute_name }}.service
+__compute_user: neon-compute-{{ compute_pg_port }}
 __compute_config: "{{ cluster_config_dir }}/compute-{{ compute_name }}.json"
 __compute_tenant: "{{ neon_tenants | selectattr('id', 'eq', compute_tenant_id) | first }}"
 __compute_pageserver: "{{ cluster_topology.pageservers | selectattr('name', 'eq', __compute_tenant.pageserver) | first }}"

@@ -85,12 +85,12 @@ def test_a_compute_does_not_go_back_to_former_safekeepers() -> None:
 
 
 def test_the_file_is_compute_ctls_configuration_and_comes_back() -> None:
-    host = HostSettings("10.0.0.7", Path("/pg"), Path("/tls/cert.pem"), Path("/tls/key.pem"))
+    host = HostSettings("10.0.0.7", Path("/pg"), tls=True)
     written = EndpointFile(parse_wanted(body()), 55436)
     text = written.text(host, Path("/sockets"))
     spec = parse_config(json.loads(text)).spec
     local = [spec.setting(name) for name in ("port", "listen_addresses", "unix_socket_directories", "ssl", "ssl_key_file")]
-    assert local == ["55436", "10.0.0.7", "/sockets", "on", "/tls/key.pem"]
+    assert local == ["55436", "10.0.0.7", "/sockets", "on", "/sockets/tls.pem"]
     assert EndpointFile.parse(text) == written
     for end in range(len(text)):
         with pytest.raises(ConfigError):

@@ -1,0 +1,70 @@
+"""What keeps an endpoint from its neighbours: a Postgres superuser runs any program as the user of that Postgres.
+
+Invariants: every process of an endpoint's user is in the endpoint's control group, and has no capability. The only disk that it
+can write to is the endpoint's directory; its shared memory goes with its last process. So when the group is empty, whoever gets
+that user next finds nothing. The user is a number without an account, ``FIRST_UID`` plus the port of Postgres, so that the
+firewall knows who may answer at which port (roles/firewall).
+
+As a program, ``sandbox DIRECTORY CGROUP PROGRAM [ARGUMENT ...]`` runs another one in there.
+"""
+
+import ctypes
+import os
+import sys
+from pathlib import Path
+
+#: Above the ranges of subordinate ids and of directory services, and a multiple of 65536. roles/cluster has it, too.
+FIRST_UID = 2_048_000_000
+
+_MS_NOSUID, _MS_NODEV, _MS_BIND, _MS_REC, _MS_SLAVE = 1 << 1, 1 << 2, 1 << 12, 1 << 14, 1 << 19
+_CLONE_NEWNS, _CLONE_NEWIPC = 1 << 17, 1 << 27
+_CAPABILITY_VERSION_3 = 0x20080522
+_PR_SET_NO_NEW_PRIVS = 38
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+def _call(name: str, *arguments: object) -> None:
+    if getattr(_libc, name)(*arguments):
+        raise OSError(ctypes.get_errno(), f"{name}: {os.strerror(ctypes.get_errno())}")
+
+
+def _mount(source: str, target: Path | str, flags: int, options: str = "") -> None:
+    _call("mount", source.encode(), os.fsencode(target), b"tmpfs", ctypes.c_ulong(flags), options.encode())
+
+
+def drop_capabilities() -> None:
+    """For good. A change of the user does that only for root."""
+    _call("capset", (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0), (ctypes.c_uint32 * 6)())
+    _call("prctl", _PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+
+
+def enter(directory: Path, cgroup: Path) -> None:
+    """Become the owner of an endpoint's directory, and see nothing of the others. Raises OSError: then the process must end."""
+    (cgroup / "cgroup.procs").write_text("0")
+    _call("unshare", _CLONE_NEWNS | _CLONE_NEWIPC)
+    _mount("none", "/", _MS_REC | _MS_SLAVE)
+    own = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+    uid = os.fstat(own).st_uid
+    if not FIRST_UID <= uid < FIRST_UID + 65536:
+        raise PermissionError(f"{directory} belongs to user {uid}, which is not that of an endpoint")
+    temporary = os.open("tmp", os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=own)
+    _mount("tmpfs", directory.parent, _MS_NOSUID | _MS_NODEV, "mode=755")
+    directory.mkdir()
+    for descriptor, place in ((own, str(directory)), (temporary, "/tmp"), (temporary, "/var/tmp")):
+        _mount(f"/proc/self/fd/{descriptor}", place, _MS_BIND)
+    os.chdir(directory)
+    os.close(own)
+    os.close(temporary)
+    _mount("tmpfs", "/dev/shm", _MS_NOSUID | _MS_NODEV, "mode=1777")
+    os.setgroups([])
+    os.setresgid(uid, uid, uid)
+    os.setresuid(uid, uid, uid)
+    drop_capabilities()
+
+
+if __name__ == "__main__":
+    try:
+        enter(Path(sys.argv[1]), Path(sys.argv[2]))
+        os.execvp(sys.argv[3], sys.argv[3:])
+    except OSError as error:
+        sys.exit(str(error))
