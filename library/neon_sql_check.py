@@ -99,7 +99,9 @@ def main() -> None:
     checking = ThreadPool(1).apply_async(check, (connect, time.monotonic() + p["timeout_s"]))
     checking.wait(p["timeout_s"] + _LAST_ATTEMPT_S)
     if not checking.ready():
-        module.fail_json(msg=f"a commit at {p['host']}:{p['port']} waits: see that most safekeepers run and have room")
+        module.fail_json(
+            msg=f"SQL at {p['host']}:{p['port']} hangs: see that most safekeepers run and have room, then the compute's log"
+        )
     try:
         answer = checking.get()
     except psycopg.Error as error:

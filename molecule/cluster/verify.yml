@@ -160,6 +160,38 @@
         timeline: "{{ other.timelines | first }}"
         expected: {with: {pages: "{{ denied }}", wal: "{{ denied }}", agent: "403"}, without: "{{ without }}"}
 
+- name: Superusers of three tenants on one host reach nothing of each other
+  hosts: compute1
+  gather_facts: false
+  vars:
+    api: http://{{ hostvars | neon_address('broker1') }}:1234/api/v2
+  tasks:
+    - name: Have a second project
+      neon_project: {api_url: "{{ api }}", api_key_file: &key /etc/neon/ansible-api.key, name: rival}
+      delegate_to: broker1
+
+    - name: Ask for the endpoints
+      neon_connection: {api_url: "{{ api }}", api_key_file: *key, project: "{{ item }}"}
+      loop: [shop, rival]
+      register: connections
+      delegate_to: broker1
+      no_log: true
+
+    - name: Wake them
+      ansible.builtin.include_role:
+        name: nodes
+        tasks_from: wake
+      vars:
+        nodes_woken: "{{ connections.results | map(attribute='host') | map('split', '.') | map('first') }}"
+
+    - name: Let each try
+      ansible.builtin.script:
+        cmd: superuser.py {{ hostvars | neon_address(inventory_hostname) }}
+        executable: /usr/bin/python3
+      register: attempts
+      changed_when: false
+      failed_when: attempts.rc != 0 or (attempts.stdout | from_json).servers < 3 or (attempts.stdout | from_json).faults != []
+
 - name: No secret is where others could see it
   hosts: all
   gather_facts: false

@@ -3,6 +3,8 @@
   vars:
     api: http://{{ ansible_host }}:3079/v1
     token: "{{ cluster_token_secret | neon_agent_token(1, inventory_hostname) }}"
+    config: "{{ specification.content | b64decode | from_json }}"
+    superuser: "{{ config.spec.cluster.roles[0] | combine({'options': [{'name': 'SUPERUSER', 'value': '', 'vartype': 'bool'}]}) }}"
   tasks:
     - name: Rate the sandbox
       ansible.builtin.command:
@@ -27,7 +29,7 @@
         token: "{{ token }}"
         timeout_s: 120
         body:
-          config: "{{ specification.content | b64decode | from_json }}"
+          config: "{{ config | combine({'spec': {'cluster': {'roles': [superuser]}}}, recursive=true) }}"
           pg_version: 15
           compute_units: 0.5
           suspend_timeout_seconds: -1
@@ -40,6 +42,8 @@
         sql_port: "{{ first.json.port }}"
         statements:
           - CREATE TABLE IF NOT EXISTS lake AS SELECT generate_series(1, 300000) AS drop
+          - COPY (SELECT WHERE false) TO PROGRAM 'setsid --fork sleep 900 >/dev/null 2>&1'
+          - COPY lake TO '/tmp/lake'
           - &count SELECT count(*) FROM lake
         expected: "300000"
 
@@ -70,12 +74,23 @@
       delay: 1
       failed_when: found is failed or found.json.state != 'active' or found.json.started_at != first.json.started_at
 
-    - name: Read with parallel workers, whose shared memory it still has
+    - name: Read with parallel workers, whose shared memory it still has, as it has its /tmp
       ansible.builtin.include_tasks: ../cluster/tasks/sql.yml
       vars:
         sql_port: "{{ first.json.port }}"
-        statements: [SET force_parallel_mode = on, *count]
+        statements: [TRUNCATE lake, COPY lake FROM '/tmp/lake', SET force_parallel_mode = on, *count]
         expected: "300000"
+
+    - name: Ask for its schema
+      neon_api:
+        url: "{{ api }}/endpoint/ep-lake/schema?database={{ compute_databases[0].name }}"
+        token: "{{ token }}"
+      register: schema
+      failed_when: schema is failed or 'public.lake' not in schema.json.sql
+
+    - name: Find the program that its superuser has started
+      ansible.builtin.command: pgrep --uid {{ 2048000000 + first.json.port }} sleep
+      changed_when: false
 
     - name: Suspend the endpoint
       neon_api:
@@ -85,6 +100,12 @@
         timeout_s: 120
       register: asleep
       failed_when: asleep is failed or asleep.json.state != 'idle' or asleep.json.error is not none
+
+    - name: Find no process of its user
+      ansible.builtin.command: pgrep --uid {{ 2048000000 + first.json.port }}
+      register: left
+      changed_when: false
+      failed_when: left.rc != 1
 
     - name: Wake it again
       neon_api: *wake

@@ -7,6 +7,11 @@
     create_home: false
     shell: /usr/sbin/nologin
 
+- name: Create its directory, to which the unit gives an owner
+  ansible.builtin.command:
+    argv: [install, --directory, --mode=0700, "{{ compute_data_dir }}"] # the module file would close those above it, too
+    creates: "{{ compute_data_dir }}"
+
 - name: Write the spec
   neon_files:
     files:

@@ -33,7 +33,7 @@ argument_specs:
         type: str
         default: ""
       compute_agent_tls_key:
-        description: Its private key, which must belong to the user postgres.
+        description: Its private key, which that user can read, too. Each endpoint gets a copy.
         type: str
         default: ""
       compute_agent_http_auth_public_key_path:

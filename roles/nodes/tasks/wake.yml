@@ -1,9 +1,20 @@
+- name: Find the control planes that answer
+  neon_api:
+    url: "{{ item.url }}/status"
+    timeout_s: 10
+  delegate_to: "{{ item.name }}"
+  loop: "{{ cluster_topology.control_planes }}"
+  register: __nodes_statuses
+  failed_when: false
+  ignore_unreachable: true
+
 - name: Start endpoints, as a proxy does for a client
   neon_api:
-    url: "{{ nodes_control_plane }}/proxy/api/v1/wake_compute?endpointish={{ item | urlencode }}"
+    url: "{{ asked.url }}/proxy/api/v1/wake_compute?endpointish={{ item | urlencode }}"
     token: "{{ cluster_operator_tokens.proxy }}"
     accept: [404, 406, 422] # deleted, disabled, no room
     timeout_s: 300
-  delegate_to: "{{ ([inventory_hostname] | intersect(__nodes_control_planes) + __nodes_control_planes) | first }}"
-  when: __nodes_control_planes | length > 0
+  delegate_to: "{{ asked.name }}"
   loop: "{{ nodes_woken }}"
+  vars:
+    asked: "{{ (__nodes_statuses.results | selectattr('json', 'defined') | map(attribute='item') | list + cluster_topology.control_planes) | first }}"

@@ -5,6 +5,7 @@ import json
 import time
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -12,6 +13,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from neon_services.compute.postgres_conf import (
     PostgresSettings,
+    find_system_user,
     make_postgres_settings,
     make_system_settings,
     read_system_settings,
@@ -276,3 +278,12 @@ def test_what_alter_system_has_set() -> None:
         parse_spec(make_spec()), library=LIBRARY, pgdata=Path("/var/db"), connstr_port=1, system_settings=library
     )
     assert made.fixed["shared_preload_libraries"] == f'"{LIBRARY}","pg_stat_statements"'
+
+
+def test_a_user_without_a_name_needs_a_socket_that_nobody_else_reaches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pwd.getpwuid", Mock(side_effect=KeyError))
+    tmp_path.chmod(0o700)
+    assert find_system_user(str(tmp_path)) is None
+    tmp_path.chmod(0o711)
+    with pytest.raises(ConfigError, match="has no name"):
+        find_system_user(str(tmp_path))
