@@ -6,9 +6,15 @@
     config: "{{ specification.content | b64decode | from_json }}"
     superuser: "{{ config.spec.cluster.roles[0] | combine({'options': [{'name': 'SUPERUSER', 'value': '', 'vartype': 'bool'}]}) }}"
   tasks:
-    - name: Rate the sandbox
+    - name: See that computes stop before the safekeepers of their host
+      ansible.builtin.command: systemctl show --property=Before safekeeper@1.service
+      register: order
+      changed_when: false
+      failed_when: "'compute_agent.service' not in order.stdout or 'compute@compute-1.service' not in order.stdout"
+
+    - name: Rate the sandbox, in which the agent has capabilities that endpoints do not
       ansible.builtin.command:
-        argv: [systemd-analyze, security, --threshold=30, compute_agent.service]
+        argv: [systemd-analyze, security, --threshold=35, compute_agent.service]
       changed_when: false
 
     # It would write to the same branch as the endpoint.

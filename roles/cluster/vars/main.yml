@@ -18,6 +18,10 @@ cluster_operator_tokens: "{{ cluster_token_secret | neon_operator_tokens(cluster
 
 # Each compute runs as a user of its own: this number plus the port of its Postgres. The same as FIRST_UID of the compute agent.
 cluster_compute_first_uid: 2048000000
+# Units stop in the reverse order, and the last WAL of a compute needs the safekeepers of its own machine.
+cluster_safekeeper_units: >-
+  {{ ['safekeeper@'] | product(cluster_topology.safekeepers | selectattr('name', 'in', cluster_machine.instances) | map(attribute='id'), ['.service'])
+     | map('join') | join(' ') }}
 
 # Every storage service runs in this sandbox. Each unit adds the paths that it writes and its system calls.
 cluster_sandbox: |

@@ -9,9 +9,4 @@ __compute_agent_arguments: >-
     + (['--max-running', compute_agent_max_running | string] if compute_agent_max_running else [])
     + (__compute_agent_tls if compute_agent_tls_certificate else [])
   }}
-__compute_agent_safekeepers: >-
-  {{
-    cluster_topology.safekeepers | selectattr('name', 'in', cluster_machine.instances) | map(attribute='id')
-    | map('string') | map('regex_replace', '^(.*)$', 'safekeeper@\\1.service')
-  }}
 __compute_agent_capabilities: CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER CAP_KILL CAP_SETGID CAP_SETUID CAP_SYS_ADMIN
