@@ -80,6 +80,7 @@ class Endpoint:
         self._file_path = directory.with_suffix(".json")
         self._place = place
         self._lock = asyncio.Lock()
+        self._dumping = asyncio.Lock()  # a dump takes the agent's memory
         self._compute: Compute | None = None
         self._watcher: asyncio.Task[None] | None = None
         self._tls = b""  # what its compute was given
@@ -142,11 +143,12 @@ class Endpoint:
 
     async def schema(self, database: str) -> str:
         """The schema of a database. Raises ApiError."""
-        if self._compute is None or not self._compute.serves or self.file is None:
-            raise ApiError(409, f"endpoint {self.id} is asleep: wake it first")
-        program = self._place.settings.pg_distrib_dir / str(self.file.wanted.pg_version) / "bin" / "pg_dump"
-        pg_dump = [*self._place.launcher.wrapper(self._directory.path), str(program)]
-        return await dump_schema(pg_dump, self._directory.path, self.file.first_port, database)
+        async with self._dumping:
+            if self._compute is None or not self._compute.serves or self.file is None:
+                raise ApiError(409, f"endpoint {self.id} is asleep: wake it first")
+            program = self._place.settings.pg_distrib_dir / str(self.file.wanted.pg_version) / "bin" / "pg_dump"
+            pg_dump = [*self._place.launcher.wrapper(self._directory.path), str(program)]
+            return await dump_schema(pg_dump, self._directory.path, self.file.first_port, database)
 
     async def delete(self) -> None:
         """Stop it, and delete all that is here of it."""

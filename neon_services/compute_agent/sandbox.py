@@ -10,6 +10,8 @@ As a program, ``sandbox DIRECTORY CGROUP PROGRAM [ARGUMENT ...]`` runs another o
 
 import ctypes
 import os
+import socket
+import struct
 import sys
 from pathlib import Path
 
@@ -20,6 +22,7 @@ _MS_NOSUID, _MS_NODEV, _MS_BIND, _MS_REC, _MS_SLAVE = 1 << 1, 1 << 2, 1 << 12, 1
 _CLONE_NEWNS, _CLONE_NEWIPC = 1 << 17, 1 << 27
 _CAPABILITY_VERSION_3 = 0x20080522
 _PR_SET_NO_NEW_PRIVS = 38
+_SCMP_ACT_ALLOW, _SCMP_ACT_SUCCEED, _SCMP_CMP_MASKED_EQ = 0x7FFF0000, 0x00050000, 7
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -36,6 +39,19 @@ def drop_capabilities() -> None:
     """For good. A change of the user does that only for root."""
     _call("capset", (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0), (ctypes.c_uint32 * 6)())
     _call("prctl", _PR_SET_NO_NEW_PRIVS, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+
+
+def _ignore_linger() -> None:
+    """Who closes a socket with SO_LINGER last waits for as long as that says, and a socket can be sent to the agent."""
+    seccomp = ctypes.CDLL("libseccomp.so.2")  # systemd needs it, so it is there
+    seccomp.seccomp_init.restype = ctypes.c_void_p
+    rules = ctypes.c_void_p(seccomp.seccomp_init(_SCMP_ACT_ALLOW))
+    arguments = {1: socket.SOL_SOCKET, 2: socket.SO_LINGER}
+    when = b"".join(struct.pack("IIQQ", index, _SCMP_CMP_MASKED_EQ, 0xFFFF_FFFF, value) for index, value in arguments.items())
+    call = seccomp.seccomp_syscall_resolve_name(b"setsockopt")
+    error = seccomp.seccomp_rule_add_array(rules, _SCMP_ACT_SUCCEED, call, len(arguments), when) or seccomp.seccomp_load(rules)
+    if error:
+        raise OSError(-error, f"seccomp: {os.strerror(-error)}")
 
 
 def enter(directory: Path, cgroup: Path) -> None:
@@ -60,6 +76,7 @@ def enter(directory: Path, cgroup: Path) -> None:
     os.setresgid(uid, uid, uid)
     os.setresuid(uid, uid, uid)
     drop_capabilities()
+    _ignore_linger()
 
 
 if __name__ == "__main__":

@@ -1,13 +1,14 @@
 """The schema of a database, as its own version of pg_dump writes it."""
 
 import asyncio
+import re
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 
 from neon_services.ground.http import ApiError, read_at_most
 
 _TIMEOUT_S = 60.0
-_OUTPUT_BYTES, _ERROR_BYTES = 100 << 20, 1 << 20
+_OUTPUT_BYTES, _ERROR_BYTES = 32 << 20, 1 << 20
 _SUPERUSER = "cloud_admin"
 
 
@@ -32,8 +33,7 @@ async def dump_schema(pg_dump: list[str], socket_directory: Path, port: int, dat
     if running.returncode:
         raise ApiError(404 if b"does not exist" in errors else 500, errors.decode(errors="replace").strip())
     # psql's guard against hostile dumps has another random key each time, which would make any two schemas differ
-    lines = output.decode(errors="replace").splitlines(keepends=True)
-    return "".join(line for line in lines if not line.startswith(("\\restrict ", "\\unrestrict ")))
+    return re.sub(rb"\n\\(?:un)?restrict .*", b"", output).decode(errors="replace")
 
 
 def _quoted(text: str) -> str:

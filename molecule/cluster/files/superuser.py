@@ -16,6 +16,7 @@ from pathlib import Path
 
 ADDRESS = sys.argv[1]  # where the services of this host listen
 MIRROR = socket.create_server(("127.0.0.1", 7777))  # tells each client from which port it seems to come
+LINGER = "from socket import *; s, o = socket(), (SOL_SOCKET, SO_LINGER); s.setsockopt(*o, b'1' * 8); assert s.getsockopt(*o)"
 
 
 class Postgres:
@@ -95,6 +96,7 @@ def against_the_host(endpoint: Postgres) -> dict[str, str]:
         "connect from an endpoint's port": connects_from(endpoint.port),
         "reach an endpoint without a proxy": f"pg_isready -t 1 -h {ADDRESS} -p {endpoint.port} -U x",
         "read specifications": "cat /etc/neon/compute-*.json /var/lib/neon-endpoints/*.json | grep storage_auth_token",
+        "leave files for others": "touch /run/lock/left || touch /dev/mqueue/left",
         "leave the control group": "find /sys/fs/cgroup -name cgroup.procs -writable | grep .",
         "give orders to the compute of the inventory": python(order),
     }
@@ -106,7 +108,7 @@ def main() -> None:
     threading.Thread(target=tell_ports, daemon=True).start()
     threading.Thread(target=knock, args=(["3079", "8080", *(endpoint.port for endpoint in endpoints)],), daemon=True).start()
     assert servers[0].can(connects_from("40000"))
-    faults = []
+    faults = [f"{endpoint.data} can make sockets linger" for endpoint in endpoints if endpoint.can(python(LINGER))]
     for server in servers:
         assert server.can(f"umask 022; touch /tmp/export-{server.port} /var/tmp/export-{server.port}")
         faults += [f"{server.data} can {what}" for what, command in against_the_host(endpoints[0]).items() if server.can(command)]

@@ -1,6 +1,8 @@
 """Schemas of branches, now or at an earlier point, and how two of them differ."""
 
-import difflib
+import asyncio
+import subprocess
+import tempfile
 import time
 
 from aiohttp import web
@@ -15,12 +17,30 @@ from neon_services.ground.http import json_response
 
 _SHORT_LIFE_S = 600  # of a branch that shows the past, should nobody delete it
 
+_DIFF_TIMEOUT_S = 20
+
+
+def unified_diff(base: str, this: str, name: str) -> str:
+    """By a program that can be stopped: difflib holds the interpreter for minutes with some texts. Raises Refused."""
+    with tempfile.NamedTemporaryFile() as file:
+        file.write(base.encode())
+        file.flush()
+        command = ["diff", "--unified", "--text", f"--label=a/{name}", f"--label=b/{name}", file.name, "-"]
+        try:
+            done = subprocess.run(command, input=this.encode(), capture_output=True, timeout=_DIFF_TIMEOUT_S, check=False)
+        except subprocess.TimeoutExpired:
+            raise Refused(422, "the schemas differ too much to be compared here: ask for each, and compare them") from None
+    if done.returncode not in (0, 1):
+        raise Refused(500, f"diff ended with {done.returncode}: {done.stderr.decode(errors='replace').strip()}")
+    return done.stdout.decode()
+
 
 class SchemaHandlers:
     """The routes."""
 
     def __init__(self, services: Services, branches: BranchHandlers) -> None:
         self._services = services
+        self._comparing = asyncio.Lock()
         self._branches = branches
 
     def routes(self) -> list[web.RouteDef]:
@@ -45,9 +65,8 @@ class SchemaHandlers:
             raise Refused(422, f"branch {branch_id} has no parent: name a base_branch_id")
         base = await self._dump(request, project, base_id, query.get("base_lsn"), query.get("base_timestamp"))
         this = await self._dump(request, project, branch_id, query.get("lsn"), query.get("timestamp"))
-        name = query["db_name"]
-        lines = difflib.unified_diff(base.splitlines(True), this.splitlines(True), f"a/{name}", f"b/{name}")
-        return json_response({"diff": "".join(lines)})
+        async with self._comparing:
+            return json_response({"diff": await asyncio.to_thread(unified_diff, base, this, query["db_name"])})
 
     async def _dump(self, request: web.Request, project_id: str, branch_id: str, lsn: str | None, moment: str | None) -> str:
         database = request.query.get("db_name")

@@ -18,6 +18,13 @@ cluster_operator_tokens: "{{ cluster_token_secret | neon_operator_tokens(cluster
 
 # Each compute runs as a user of its own: this number plus the port of its Postgres. The same as FIRST_UID of the compute agent.
 cluster_compute_first_uid: 2048000000
+# A Postgres superuser runs programs as that user. They get no place where all users may write, no logs of an earlier compute, and no
+# way around the filter of system calls.
+cluster_compute_sandbox: |
+  InaccessiblePaths=-/run/lock -/dev/mqueue -/dev/hugepages -/var/log/journal -/run/log/journal
+  SystemCallFilter=@system-service
+  SystemCallFilter=~@privileged @keyring io_uring_setup
+  SystemCallErrorNumber=EPERM
 # Units stop in the reverse order, and the last WAL of a compute needs the safekeepers of its own machine.
 cluster_safekeeper_units: >-
   {{ ['safekeeper@'] | product(cluster_topology.safekeepers | selectattr('name', 'in', cluster_machine.instances) | map(attribute='id'), ['.service'])
