@@ -17,11 +17,23 @@
         argv: [systemd-analyze, security, --threshold=35, compute_agent.service]
       changed_when: false
 
+    - name: Leave what a superuser could
+      ansible.builtin.command:
+        cmd: runuser --user neon-compute-55433 -- sh -c 'touch export.csv && ln -s /tmp/loot pgdata.token.new'
+        chdir: /var/lib/neon-compute/compute-1
+      changed_when: true
+
     # It would write to the same branch as the endpoint.
     - name: Stop the compute that Ansible runs
       ansible.builtin.systemd_service:
         name: compute@compute-1.service
         state: stopped
+
+    - name: Find nothing of it but its term
+      ansible.builtin.command: ls -A /var/lib/neon-compute/compute-1
+      register: kept
+      changed_when: false
+      failed_when: kept.stdout != 'pgdata.term'
 
     - name: Read its specification
       ansible.builtin.slurp:

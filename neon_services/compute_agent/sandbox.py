@@ -72,6 +72,8 @@ def enter(directory: Path, cgroup: Path) -> None:
     os.close(own)
     os.close(temporary)
     _mount("tmpfs", "/dev/shm", _MS_NOSUID | _MS_NODEV, "mode=1777")
+    if Path("/run/dbus").exists():  # there a user could ask for a session outside of the control group
+        _mount("tmpfs", "/run/dbus", _MS_NOSUID | _MS_NODEV, "mode=0")
     os.setgroups([])
     os.setresgid(uid, uid, uid)
     os.setresuid(uid, uid, uid)
