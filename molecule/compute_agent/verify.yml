@@ -7,10 +7,10 @@
     superuser: "{{ config.spec.cluster.roles[0] | combine({'options': [{'name': 'SUPERUSER', 'value': '', 'vartype': 'bool'}]}) }}"
   tasks:
     - name: See that computes stop before the safekeepers of their host
-      ansible.builtin.command: systemctl show --property=Before safekeeper@1.service
-      register: order
-      changed_when: false
-      failed_when: "'compute_agent.service' not in order.stdout or 'compute@compute-1.service' not in order.stdout"
+      ansible.builtin.systemd_service:
+        name: safekeeper@1.service
+      register: safekeeper
+      failed_when: safekeeper.status.Before.split() is not superset(['compute_agent.service', 'compute@compute-1.service'])
 
     - name: Rate the sandbox, in which the agent has capabilities that endpoints do not
       ansible.builtin.command:
