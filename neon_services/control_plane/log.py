@@ -48,7 +48,8 @@ def entry_key(number: int) -> str:
     return f"{ENTRIES}{number:012d}.json"
 
 
-def _encode(body: Document) -> bytes:
+def encode_object(body: Document) -> bytes:
+    """JSON with its checksum."""
     text = msgspec.json.encode(body)
     return msgspec.json.encode({"crc32c": crc32c.crc32c(text), "body": msgspec.Raw(text)})
 
@@ -58,7 +59,8 @@ class _Sealed(msgspec.Struct):
     body: msgspec.Raw
 
 
-def _decode(key: str, content: bytes) -> Document:
+def decode_object(key: str, content: bytes) -> Document:
+    """What ``encode_object`` was given. Raises CorruptionError."""
     try:
         sealed = msgspec.json.decode(content, type=_Sealed)
         if crc32c.crc32c(bytes(sealed.body)) != sealed.crc32c:
@@ -95,7 +97,7 @@ class ControlLog:
     """One control plane's view of the log: the state as far as it has read, and the way to change it."""
 
     def __init__(self, storage: RemoteStorage, *, writer: str, now: Callable[[], float] = time.time) -> None:
-        self._storage = storage
+        self.storage = storage
         self._writer = writer
         self._now = now
         self._document: Document = {}
@@ -189,23 +191,23 @@ class ControlLog:
         )
 
     async def _entry(self, number: int) -> Document:
-        return _decode(entry_key(number), await self._storage.get(entry_key(number)))
+        return decode_object(entry_key(number), await self.storage.get(entry_key(number)))
 
     async def _write(self, number: int, entry: Document) -> bool:
         """Whether this is now entry ``number``. Raises Undecided."""
-        key, content = entry_key(number), _encode(entry)
+        key, content = entry_key(number), encode_object(entry)
         # one that could be written and not read would end all control planes, for good
         try:
-            following = self._after(_decode(key, content))
+            following = self._after(decode_object(key, content))
         except CorruptionError as error:
             raise ValueError(f"{entry['what']}: {error.__cause__ or error}") from error
         deadline = time.monotonic() + _WRITE_PATIENCE_S
         while True:
             try:
-                if await self._storage.put_new(key, content):
+                if await self.storage.put_new(key, content):
                     break
                 # a try whose answer was lost may have created it
-                if await self._storage.get(key) == content:
+                if await self.storage.get(key) == content:
                     break
                 return False
             except (RemoteStorageError, ObjectNotFound) as error:
@@ -221,9 +223,9 @@ class ControlLog:
     # -- snapshots: nothing but a shorter way to the same state
 
     async def _read_snapshot(self) -> None:
-        for key in reversed(await self._storage.list_keys(SNAPSHOTS)):
+        for key in reversed(await self.storage.list_keys(SNAPSHOTS)):
             try:
-                body = _decode(key, await self._storage.get(key))
+                body = decode_object(key, await self.storage.get(key))
                 self._last_id = (await self._entry(body["number"]))["id"]
             except (CorruptionError, ObjectNotFound) as error:
                 log.error("%s; reading the log from further back", error)
@@ -235,7 +237,7 @@ class ControlLog:
     async def _write_snapshot(self) -> None:
         try:
             body: dict[str, Any] = {"number": self.number, "document": self._document}
-            await self._storage.put(f"{SNAPSHOTS}{self.number:012d}.json", _encode(body))
-            await self._storage.delete((await self._storage.list_keys(SNAPSHOTS))[:-_SNAPSHOTS_KEPT])
+            await self.storage.put(f"{SNAPSHOTS}{self.number:012d}.json", encode_object(body))
+            await self.storage.delete((await self.storage.list_keys(SNAPSHOTS))[:-_SNAPSHOTS_KEPT])
         except RemoteStorageError as error:
             log.warning("no snapshot of the control log at entry %d: %s", self.number, error)

@@ -19,6 +19,7 @@ from neon_services.control_plane.api.limits import Limits
 from neon_services.control_plane.api.objects import Front
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.attachments import Attachments
+from neon_services.control_plane.commit_notes import keep_notes
 from neon_services.control_plane.computes import Computes
 from neon_services.control_plane.log import ControlLog, check_store
 from neon_services.control_plane.memberships import Memberships
@@ -116,7 +117,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     limits = Limits(arguments.projects_limit, arguments.branches_limit, arguments.max_autoscaling_limit)
     services = Services(control_log, nodes, timelines, computes, reconciler, seal, front, limits)
     server: web.AppRunner = await serve(make_server(services, keys), host, port)
-    work = [supervise("reconciling", reconciler.run)]
+    work = [supervise("reconciling", reconciler.run), supervise("noting of commits", partial(keep_notes, storage, watch))]
     if keys is not None:
         work.append(supervise("reloading of keys", partial(watch_files, [keys], _RELOAD_PERIOD_S)))
     log.info("serving on %s after %d decisions", arguments.listen, control_log.number)

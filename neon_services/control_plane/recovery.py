@@ -11,16 +11,17 @@ recovery that was cut off could not tell any more what it had found.
 import contextlib
 import logging
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
+from neon_services.control_plane.commit_notes import Note, Notes, read_notes
 from neon_services.control_plane.log import ControlLog
 from neon_services.control_plane.nodes import NodeClient, NodeError
 from neon_services.control_plane.reconciler import Reconciler
 from neon_services.control_plane.state import Project, Refused, State
 from neon_services.control_plane.timelines import TimelineKeeper, membership_of, safekeeper_url
 from neon_services.ground.auth import Scope
-from neon_services.ground.lsn import parse_lsn
+from neon_services.ground.lsn import format_lsn, parse_lsn
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +33,8 @@ class Kept:
     """A branch after the recovery.
 
     ``restored``: a quorum of its safekeepers had lost it just now. ``lost_at``: when that was found last, in seconds since
-    1970; 0 for never. What was committed behind ``lsn`` was lost then.
+    1970; 0 for never. What was committed behind ``lsn`` was lost then: at least up to ``lost_lsn``, which is ``lost_bytes``
+    further and was committed by ``committed_at``. Where nothing is known to be lost, ``lost_bytes`` is 0.
     """
 
     project: str
@@ -41,6 +43,15 @@ class Kept:
     lsn: str
     lost_at: float
     url: str  # of the timeline at its pageserver
+    lost_lsn: str = ""
+    lost_bytes: int = 0
+    committed_at: float = 0
+
+
+def _with_loss(kept: Kept, note: Note | None) -> Kept:
+    if note is None:
+        return kept
+    return replace(kept, lost_lsn=format_lsn(note.lsn), lost_bytes=note.lsn - parse_lsn(kept.lsn), committed_at=note.at)
 
 
 class Recovery:
@@ -55,6 +66,7 @@ class Recovery:
     async def recover(self, state: State) -> list[Kept]:
         """Look after all timelines; what is kept of each branch. Doing it again changes nothing. Raises Refused, NodeError."""
         kept: list[Kept] = []
+        notes: Notes | None = None
         for project_id, project in state.projects.items():
             with contextlib.suppress(NodeError):  # new branches may wait for the WAL of older ones, which comes below
                 await self._reconciler.reconcile(project_id)  # its pageserver is to have it
@@ -64,7 +76,11 @@ class Recovery:
                     restored, lsn, lost_at = await self._timeline(state, project_id, timeline_id)
                     if timeline_id in names:
                         url = f"{self._timelines.tenant_url(state, project)}/timeline/{timeline_id}"
-                        kept.append(Kept(project.name, names[timeline_id], restored, lsn, lost_at, url))
+                        branch = Kept(project.name, names[timeline_id], restored, lsn, lost_at, url)
+                        if lost_at:
+                            notes = notes or await read_notes(self._log.storage)
+                            branch = _with_loss(branch, notes.loss(timeline_id, lost_at, lsn))
+                        kept.append(branch)
         return kept
 
     async def _timeline(self, state: State, project_id: str, timeline_id: str) -> tuple[bool, str, float]:

@@ -29,7 +29,7 @@ class Seen:
 
     locations: dict[int, dict[str, dict[str, Any]]]  #: by pageserver, then by tenant
     endpoints: dict[str, dict[str, dict[str, Any]]]  #: by compute host, then by id
-    timelines: dict[int, set[str]]  #: by safekeeper
+    timelines: dict[int, dict[str, str]]  #: by safekeeper, the commit LSN of each
 
     @cached_property
     def of_project(self) -> dict[str, list[tuple[str, str, dict[str, Any]]]]:
@@ -52,6 +52,7 @@ class NodeWatch:
         self._patience_s = patience_s
         self._heard_s: dict[int, float] = {}
         self._met: set[int] = set()  # those that have answered at least once
+        self.latest = (State(), NOTHING_SEEN)  #: what the last look began with, and what it found
 
     async def look(self, state: State) -> Seen:
         """Ask all."""
@@ -78,13 +79,14 @@ class NodeWatch:
             url = f"{safekeeper_url(node)}/tenant/timeline"
             answer = await self._hear(self._nodes.call(Scope.SAFEKEEPER_DATA, "GET", url, timeout_s=_LOOK_TIMEOUT_S))
             if answer is not None:
-                seen.timelines[node_id] = {found["timeline_id"] for found in answer}
+                seen.timelines[node_id] = {found["timeline_id"]: found.get("commit_lsn", "0/0") for found in answer}
 
         await asyncio.gather(
             *(ask_pageserver(node_id, server) for node_id, server in state.pageservers.items()),
             *(ask_safekeeper(node_id, node) for node_id, node in state.safekeepers.items()),
             *(ask_compute_host(name, host) for name, host in state.compute_hosts.items()),
         )
+        self.latest = (state, seen)
         return seen
 
     async def _hear(self, answer: Awaitable[Any]) -> Any:

@@ -10,6 +10,7 @@ from typing import Any
 
 import psycopg
 
+from neon_services.control_plane.commit_notes import read_notes
 from neon_services.control_plane.log import ControlLog
 from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.local.control_plane import ControlPlane
@@ -52,6 +53,11 @@ class Whole(Cluster):
         tenant, timeline = self.branch_of(project, branch)
         parts = (self.base / "remote-wal" / tenant / timeline).glob("*.partial")
         return max((int(path.name.split("_")[2], 16) for path in parts), default=0)
+
+    def noted(self, project: str, branch: str) -> int:
+        """Up to where the bucket knows that a branch was committed."""
+        note = asyncio.run(read_notes(LocalFsStorage(self.base / "remote"))).latest.get(self.branch_of(project, branch)[1])
+        return 0 if note is None else note.lsn
 
     def members(self, tenant: str, timeline: str) -> list[int]:
         """The safekeepers of a timeline, once no change is under way."""

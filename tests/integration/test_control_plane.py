@@ -280,6 +280,7 @@ def test_everything_is_gone_but_the_bucket(whole: Whole) -> None:
         for n in range(1001, 1101):
             session.execute("insert into kept values (%s)", (n,))
             promised[n] = parse_lsn(session.execute("select pg_current_wal_insert_lsn()::text").fetchall()[0][0])
+    wait_until(lambda: whole.noted(project.path, project.main) >= promised[1099], "a note of the commits", 60)
     processes = [control.proxy, control.agent, control.process, *reversed(whole.services)]
     for process in processes:
         process.stop()
@@ -296,6 +297,7 @@ def test_everything_is_gone_but_the_bucket(whole: Whole) -> None:
     ours = {entry["branch"]: entry for entry in recovered if entry["project"] == "lost"}
     assert ours.keys() == {"main", "dev"} and all(entry["restored"] for entry in ours.values())
     kept_lsn = parse_lsn(ours["main"]["lsn"])
+    assert kept_lsn + ours["main"]["lost_bytes"] >= promised[1099] and ours["dev"]["lost_bytes"] == 0
     with psycopg.connect(uri, connect_timeout=60) as session:
         there = {n for (n,) in session.execute("select n from kept")}
         assert there >= {*range(1, 1001)} | {n for n, lsn in promised.items() if lsn <= kept_lsn}

@@ -35,9 +35,8 @@ async def test_timelines_made_by_the_api_with_generations(fleet: Fleet) -> None:
     for node in fleet.nodes:
         assert http("POST", node.url("/v1/tenant/timeline"), body) is None
         assert http("POST", node.url("/v1/tenant/timeline"), body) is None, "an existing timeline is fine"
-        assert {"tenant_id": body["tenant_id"], "timeline_id": body["timeline_id"]} in http(
-            "GET", node.url("/v1/tenant/timeline")
-        )
+        listed = {"tenant_id": body["tenant_id"], "timeline_id": body["timeline_id"], "commit_lsn": format_lsn(START)}
+        assert listed in http("GET", node.url("/v1/tenant/timeline"))
     await leader.elect(fleet.nodes)
     assert leader.term_start == START
     await leader.stream(wal.record_ends[9])

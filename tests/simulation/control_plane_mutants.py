@@ -12,7 +12,7 @@ from neon_services.consensus.migration import Effect, PullTimeline, Standing, Sw
 from neon_services.control_plane import drafts, log, moves, plans, recovery, timelines
 from neon_services.control_plane.computes import Computes
 from neon_services.control_plane.drafts import make_draft, patch_of
-from neon_services.control_plane.log import ControlLog, _encode, entry_key
+from neon_services.control_plane.log import ControlLog, encode_object, entry_key
 from neon_services.control_plane.memberships import Memberships
 from neon_services.control_plane.nodes import NodeError
 from neon_services.control_plane.plans import CreateTimeline, Step
@@ -37,7 +37,7 @@ async def takes_its_own_write_for_lost(self: ControlLog, number: int, entry: dic
     """Finds an entry where its own was to be, and does not look whose it is: a try without an answer may have worked."""
     while True:
         try:
-            if await self._storage.put_new(entry_key(number), _encode(entry)):
+            if await self.storage.put_new(entry_key(number), encode_object(entry)):
                 self._append(self._after(entry))
                 return True
             return False
@@ -48,7 +48,7 @@ async def takes_its_own_write_for_lost(self: ControlLog, number: int, entry: dic
 @_replaces((ControlLog, "_write"), within=50)
 async def writes_without_the_condition(self: ControlLog, number: int, entry: dict[str, Any]) -> bool:
     """Writes its entry whether or not there is one."""
-    await self._storage.put(entry_key(number), _encode(entry))
+    await self.storage.put(entry_key(number), encode_object(entry))
     self._append(self._after(entry))
     return True
 
@@ -78,7 +78,7 @@ async def numbers_snapshots_wrongly(self: ControlLog) -> None:
     self.number -= 1
 
 
-@_replaces((log, "_decode"), within=100)
+@_replaces((log, "decode_object"), within=100)
 def believes_damaged_snapshots(_: str, content: bytes) -> Any:
     """Does not look at checksums."""
     return json.loads(content)["body"]

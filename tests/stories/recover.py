@@ -15,7 +15,7 @@ from tests.stories.cluster import Cluster, Failed, Groups, Log, say
 from tests.waiting import wait_until
 
 NAME = "recover"
-_KEPT = re.compile(r"shop/(\w+): kept up to LSN ([0-9A-F/]+), with the last commit at (\S+|\(none is known\));")
+_KEPT = re.compile(r"shop/(\w+): kept up to LSN (\S+), with the last commit at ([^;]+); (?:lost up to LSN (\S+))?")
 _LIST = """
 import asyncio, sys
 from neon_services.ground.remote_storage import RemoteStorageError, S3Storage
@@ -57,9 +57,13 @@ def run() -> None:
             cluster.make_hosts(*new)
             cluster.play("playbooks/recover.yml", fails_with="still answer")
             write_segments(log, 2)
+            say("without the broker the bucket gets no WAL, only notes of how far it is committed")
+            cluster.lab("exec", old[0], "--", "systemctl", "stop", "storage_broker")
+            write_segments(log, 2)
             say("the object store is gone for a while, and then every other host is cut off")
             cluster.lab("exec", "store", "--", "systemctl", "stop", "object_store")
-            write_segments(log, 3)
+            cluster.lab("exec", old[0], "--", "systemctl", "start", "storage_broker")
+            write_segments(log, 1)
             cluster.lab("cut", *old)
             cluster.lab("exec", "store", "--", "systemctl", "start", "object_store")
             wait_until(lambda: store_answers(cluster), "the object store to answer")
@@ -68,16 +72,25 @@ def run() -> None:
         cluster.play("playbooks/recover.yml", fails_with="Set cluster_epoch: 2 in the inventory")
         cluster.variables["cluster_epoch"] = 2
         cluster.play_once("playbooks/recover.yml", kill_at="TASK [nodes : Bring back what safekeepers have lost")
-        kept = _KEPT.findall(" ".join(cluster.play("playbooks/recover.yml").split()))
+        kept, lost_lsn, said = recover(cluster)
+        if not kept["main"] < lost_lsn <= end_of(log):
+            raise Failed(f"it has kept {kept} and lost up to {lost_lsn}, and clients had written up to {end_of(log)}")
         if cluster.connection.read_text().partition("hostaddr=")[0] != uri.partition("hostaddr=")[0]:
             raise Failed("clients would need another connection string")
-        compare(cluster, log, {branch: parse_lsn(lsn) for branch, lsn, _ in kept}["main"])
+        compare(cluster, log, kept["main"])
         with cluster.clients() as log:
             log.goes_on()
-        come_back(cluster, old, former, max(parse_lsn(line["lsn"]) for line in log.read() if "lsn" in line))
-        again = _KEPT.findall(" ".join(cluster.play("playbooks/recover.yml").split()))
-        if again != kept or {branch for branch, _, _ in kept} != {"main", "dev"}:
-            raise Failed(f"it said {kept}, and then {again}")
+        come_back(cluster, old, former, end_of(log))
+        if (again := recover(cluster)[2]) != said or kept.keys() != {"main", "dev"}:
+            raise Failed(f"it said {said}, and then {again}")
+
+
+def recover(cluster: Cluster) -> tuple[dict[str, int], int, list[tuple[str, ...]]]:
+    """Up to where each branch is kept and up to where main is lost, as the playbook says; and its words."""
+    said = _KEPT.findall(" ".join(cluster.play("playbooks/recover.yml").split()))
+    say(str(said))
+    lost = {branch: parse_lsn(lsn or "0/0") for branch, _, _, lsn in said}
+    return {branch: parse_lsn(lsn) for branch, lsn, _, _ in said}, lost["main"], said
 
 
 def come_back(cluster: Cluster, old: tuple[str, ...], former: Path, lost_lsn: int) -> None:
@@ -129,14 +142,15 @@ def segments(cluster: Cluster) -> list[int]:
     return [(int(high, 16) << 32) + int(low, 16) * WAL_SEGMENT_SIZE for high, low in found]
 
 
+def end_of(log: Log) -> int:
+    """How far clients have written."""
+    return max(parse_lsn(line["lsn"]) for line in log.read() if "lsn" in line)
+
+
 def write_segments(log: Log, count: int) -> None:
     """Wait until clients have written so much that full segments are in the bucket."""
-
-    def end() -> int:
-        return max(parse_lsn(line["lsn"]) for line in log.read() if "lsn" in line)
-
-    goal = end() + count * WAL_SEGMENT_SIZE
-    while end() < goal:
+    goal = end_of(log) + count * WAL_SEGMENT_SIZE
+    while end_of(log) < goal:
         log.goes_on()
 
 

@@ -193,9 +193,11 @@ class HttpApi:
         return json_response(None)
 
     async def list_timelines(self, _: web.Request) -> web.Response:
-        """GET /v1/tenant/timeline."""
-        ttids = sorted(timeline.ttid for timeline in self._timelines.all())
-        return json_response([{"tenant_id": str(t.tenant_id), "timeline_id": str(t.timeline_id)} for t in ttids])
+        """GET /v1/tenant/timeline; Neon's has no ``commit_lsn``."""
+        found = sorted((timeline.ttid, timeline.acceptor.commit_lsn) for timeline in self._timelines.all())
+        return json_response(
+            [{"tenant_id": str(t.tenant_id), "timeline_id": str(t.timeline_id), "commit_lsn": format_lsn(at)} for t, at in found]
+        )
 
     async def timeline_status(self, request: web.Request) -> web.Response:
         """GET one timeline."""

@@ -183,7 +183,7 @@ def _paths() -> dict[str, dict[str, Any]]:
     add("get", "/v1/debug_dump", "Everything known about timelines", dump, query=query)
     create = _ref("TimelineCreateRequest")
     add("post", "/v1/tenant/timeline", "Create a timeline; an existing one is fine", NULL, body=create, errors=(403, 409, 412))
-    add("get", "/v1/tenant/timeline", "All timelines", _list(_object({"tenant_id": ID, "timeline_id": ID})))
+    add("get", "/v1/tenant/timeline", "All timelines", _list(_object({"tenant_id": ID, "timeline_id": ID, "commit_lsn": LSN})))
     local = (_parameter("only_local", "query", _FLAG),)
     removed = {"type": "object", "additionalProperties": _ref("Deleted")}
     add("delete", "/v1/tenant/{tenant_id}", "Delete a tenant's timelines", removed, query=local)

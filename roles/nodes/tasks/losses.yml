@@ -18,11 +18,13 @@
     label: "{{ item.project }}/{{ item.branch }}"
   register: __nodes_last_commits
 
-- name: Say what is kept, and from where on it is lost
+- name: Say what is kept, and what is lost
   ansible.builtin.debug:
     msg: >-
       {{ item.item.project }}/{{ item.item.branch }}: kept up to LSN {{ item.item.lsn }}, with the last commit at
-      {{ item.json or '(none is known)' }}; lost is what was committed behind LSN {{ item.item.lsn }}
+      {{ item.json or '(none is known)' }}; {{ __nodes_loss }}
+  vars:
+    __nodes_branch: "{{ item.item }}"
   loop: "{{ __nodes_last_commits.results }}"
   loop_control:
     label: "{{ item.item.project }}/{{ item.item.branch }}"

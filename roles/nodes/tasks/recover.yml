@@ -23,7 +23,9 @@
 
 - name: Say up to where they were kept
   ansible.builtin.debug:
-    msg: "Branch {{ item.branch }} of project {{ item.project }} is kept up to LSN {{ item.lsn }}"
+    msg: "Branch {{ item.branch }} of project {{ item.project }} is kept up to LSN {{ item.lsn }}; {{ __nodes_loss }}"
+  vars:
+    __nodes_branch: "{{ item }}"
   loop: "{{ __nodes_restored }}"
   loop_control:
     label: "{{ item.branch }}"
