@@ -3,7 +3,7 @@ galaxy_info:
   author: Neon services contributors
   description: Run one compute
   license: Apache-2.0
-  min_ansible_version: "2.17"
+  min_ansible_version: "2.19"
   platforms:
     - name: Debian
       versions: [bookworm, trixie]
