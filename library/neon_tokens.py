@@ -42,6 +42,10 @@ options:
     description: Who reads those.
     type: str
     required: true
+  groups:
+    description: By name of a file, a group that reads it, too.
+    type: dict
+    default: {}
   asked:
     description: Whether services ask for tokens, once everybody has one.
     type: bool
@@ -54,6 +58,7 @@ ARGUMENTS = {
     "private_files": {"type": "dict", "required": True, "no_log": True},
     "others": {"type": "list", "elements": "str", "default": []},
     "user": {"type": "str", "required": True},
+    "groups": {"type": "dict", "default": {}},
     "asked": {"type": "bool", "default": True},
 }
 KEYS, OPEN, RENEW = "keys.pem", "keys.pem.open", "renew"
@@ -98,19 +103,21 @@ def plan(
 def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
     p = module.params
-    directory = Path(p["directory"])
+    directory, private = Path(p["directory"]), p["private_files"]
     os.umask(0o022)
     try:
         seen = {path.name: path.read_text() for path in directory.iterdir()} if directory.exists() else {}
         runs = any(next(UNITS.glob(unit), None) for unit in ASKING)
-        wanted = plan(seen, p["public_keys"], p["private_files"], asked=p["asked"], runs=runs, others=p["others"])
+        wanted = plan(seen, p["public_keys"], private, asked=p["asked"], runs=runs, others=p["others"])
         # what opens or renews comes first: a run that is cut off must not leave keys without it
         changed = [name for name in (OPEN, RENEW, *wanted) if name in wanted and seen.get(name) != wanted[name]]
+        changed += [name for name, group in p["groups"].items() if name in seen and (directory / name).group() != group]
         gone = seen.keys() - wanted.keys()
         if not module.check_mode:
             directory.mkdir(mode=0o755, parents=True, exist_ok=True)
             for name in changed:
-                secret = {"owner": p["user"], "mode": 0o600} if name in p["private_files"] else {}
+                group = p["groups"].get(name, "")
+                secret = {"owner": p["user"], "group": group, "mode": 0o640 if group else 0o600} if name in private else {}
                 write(directory / name, wanted[name], **secret)
             for name in gone:
                 (directory / name).unlink()

@@ -5,12 +5,12 @@ import shutil
 from pathlib import Path
 
 
-def write(path: Path, text: str, *, owner: str = "root", mode: int = 0o644) -> None:
+def write(path: Path, text: str, *, owner: str = "root", group: str = "", mode: int = 0o644) -> None:
     """Replace a file with one that has this text, owner and mode from its first moment."""
     staged = path.with_name(f".{path.name}.new")
     staged.unlink(missing_ok=True)
     with open(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
         file.write(text)
-    shutil.chown(staged, owner, owner)
+    shutil.chown(staged, owner, group or owner)
     staged.chmod(mode)
     staged.rename(path)

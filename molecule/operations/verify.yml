@@ -6,6 +6,21 @@
     - name: Start a client
       ansible.builtin.include_tasks: ../shared/tasks/client.yml
 
+- name: Whoever breaks into a proxy finds nothing of the safekeeper, the control plane and the store beside it
+  hosts: one
+  gather_facts: false
+  tasks:
+    - name: List the files that its user can read, and not everybody
+      ansible.builtin.shell:
+        cmd: |
+          user=$(ps -o uid= -p "$(systemctl show --value --property MainPID proxy)")
+          readable() { setpriv --reuid $1 --regid $(id -g $1) --init-groups find /etc /var/lib /run -type f -readable 2>/dev/null | sort; }
+          comm -23 <(readable $user) <(readable nobody)
+        executable: /bin/bash
+      register: readable
+      changed_when: false
+      failed_when: readable.stdout_lines != ['/etc/neon/endpoints-neon-proxy.key', '/etc/neon/tokens/proxy.token']
+
 - name: A Postgres superuser cannot answer in the place of a service of that host
   hosts: two
   gather_facts: false

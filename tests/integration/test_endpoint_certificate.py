@@ -25,7 +25,7 @@ def deploy(directory: Path, **variables: Any) -> tuple[int, Certificate, bytes]:
         "mesh_network": "",
         "control_plane_password_key": "0" * 64,
         "cluster_config_dir": str(directory),
-        "cluster_user": getpass.getuser(),
+        "endpoint_certificate_user": getpass.getuser(),
         "endpoint_certificate_dir": str(directory / "private"),
     }
     inventory, playbook = directory / "inventory.json", directory / "playbook.json"

@@ -1,4 +1,4 @@
-# The user that storage services run as. Computes run as the distribution's postgres.
+# The user that storage services run as. Proxies have another, with -proxy behind this name.
 cluster_user: neon
 # Where the configuration of every service is.
 cluster_config_dir: /etc/neon

@@ -16,6 +16,8 @@ cluster_drill_dir: /var/lib/neon-recovery-drill
 # What this run shows to services: by scope, for an hour.
 cluster_operator_tokens: "{{ cluster_token_secret | neon_operator_tokens(cluster_token_epoch) }}"
 
+# Proxies face clients: whoever breaks into one is to find no keys or data of the services beside it.
+cluster_proxy_user: "{{ cluster_user }}-proxy"
 # Each compute runs as a user of its own: this number plus the port of its Postgres. The same as FIRST_UID of the compute agent.
 cluster_compute_first_uid: 2048000000
 # A Postgres superuser runs programs as that user. They get no place where all users may write, no logs of an earlier compute, and no

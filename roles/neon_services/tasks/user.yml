@@ -4,3 +4,12 @@
     system: true
     home: /var/lib/neon
     shell: /usr/sbin/nologin
+
+- name: Create the user of the proxy
+  ansible.builtin.user:
+    name: "{{ cluster_proxy_user }}"
+    system: true
+    home: /nonexistent
+    create_home: false
+    shell: /usr/sbin/nologin
+  when: "'proxies' in cluster_machine.runs"

@@ -6,6 +6,7 @@
     private_files: "{{ cluster_token_secret | neon_token_files(cluster_token_epoch, cluster_machine.runs) }}"
     others: "{{ groups.all | map('extract', hostvars) | map(attribute='__cluster_seen.token_keys', default='') | select | list }}"
     user: "{{ cluster_user }}"
+    groups: "{{ {'proxy.token': cluster_proxy_user} if 'proxies' in cluster_machine.runs else {} }}"
     asked: "{{ cluster_tokens }}"
   register: __tokens_state
   tags: [always]
