@@ -2,11 +2,12 @@
 
 import sys
 
-from tests.stories import deploy, disks, interruptions, postgres, recover, safekeepers, secrets, servers, upgrade
+from tests.stories import alerts, deploy, disks, interruptions, postgres, recover, safekeepers, secrets, servers, upgrade
 from tests.stories.cluster import say
 
 STORIES = {
-    story.NAME: story.run for story in (recover, safekeepers, upgrade, postgres, secrets, disks, servers, deploy, interruptions)
+    story.NAME: story.run
+    for story in (recover, safekeepers, upgrade, postgres, secrets, disks, alerts, servers, deploy, interruptions)
 }
 
 

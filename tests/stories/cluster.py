@@ -93,8 +93,9 @@ class Cluster:
             argv, env=self._environment, text=True, check=True, stdin=stdin, stdout=subprocess.PIPE, timeout=patience_s
         ).stdout
 
-    def make_hosts(self, *names: str, suite: str = "bookworm") -> None:
-        packages = f"postgresql-{RELEASES[suite][0]},wireguard-tools,wireguard-go"
+    def make_hosts(self, *names: str, suite: str = "bookworm", also: str = "") -> None:
+        """Their apt offers what every cluster needs, and ``also`` these packages."""
+        packages = f"postgresql-{RELEASES[suite][0]},wireguard-tools,wireguard-go,{also}".rstrip(",")
         self.lab("up", "--suppress-sync", *names, "--suite", suite, "--mirror", packages)
 
     def play(self, playbook: str, *options: str, fails_with: str = "") -> str:

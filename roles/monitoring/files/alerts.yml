@@ -109,11 +109,13 @@ groups:
         annotations:
           summary: "The disk {{ $labels.mountpoint }} of {{ $labels.instance }} has {{ humanizePercentage $value }} left"
           runbook_url: "{{ $externalURL }}/consoles/index.html#DiskFills"
-      - alert: RecoveryDrillFails
-        expr: recovery_drill_success == 0 or time() - recovery_drill_last_success_timestamp_seconds > 3 * 86400
+      - alert: RecoveryDrillFails # the last case: none has ever come as far as to say how it ended
+        expr: |
+          recovery_drill_success == 0 or time() - recovery_drill_last_success_timestamp_seconds > 3 * 86400
+          or (up{job="pageserver"} and up offset 3d unless on () last_over_time(recovery_drill_success[3d]))
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} could not restore a branch from the bucket"
+          summary: "{{ $labels.instance }} has not restored a branch from the bucket"
           runbook_url: "{{ $externalURL }}/consoles/index.html#RecoveryDrillFails"
       - alert: CertificateExpires
         expr: (tls_certificate_not_after_seconds - time()) / 86400 < 14

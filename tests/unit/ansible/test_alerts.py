@@ -119,6 +119,7 @@ FAULTS = {
     "TokensNotAsked": Fault({'neon_tokens_asked{instance="1"}': "1 0x20"}, silent=15, fires=16),
     "TaskKeepsFailing": Fault({'neon_background_task_failures_total{task="x"}': "0x10 1+1x20"}, silent=14, fires=25),
 }
+NO_DRILL = Fault({'up{job="pageserver", instance="1"}': "1x4400"}, silent=3 * 1440 - 1, fires=3 * 1440)
 
 
 def test_everybody_knows_the_same_alerts() -> None:
@@ -139,9 +140,8 @@ def promtool(action: str, content: Any, directory: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("name", FAULTS)
-def test_it_fires_when_it_should_and_not_before(name: str, tmp_path: Path) -> None:
-    fault = FAULTS[name]
+@pytest.mark.parametrize(("name", "fault"), [*FAULTS.items(), ("RecoveryDrillFails", NO_DRILL)])
+def test_it_fires_when_it_should_and_not_before(name: str, fault: Fault, tmp_path: Path) -> None:
     firing = f"count(ALERTS{{alertname='{name}', alertstate='firing'}})"
     questions = {
         "rule_files": [str(ALERTS)],

@@ -1,0 +1,164 @@
+"""Things really break, and the cluster's own Prometheus fires each alert; while all is well it fires none.
+
+It is less patient than on servers: tests/unit/ansible/test_alerts.py looks at how long each alert waits.
+"""
+
+import contextlib
+import json
+import re
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+
+from tests.credentials import Authority
+from tests.stories.cluster import REPOSITORY, Cluster, Failed, Log, say
+from tests.stories.upgrade import GROUPS
+from tests.waiting import wait_until
+
+NAME = "alerts"
+_DISK = "/var/lib/neon"
+_SCRAPE_S = 3
+_ALERTS = set(re.findall(r"alert: (\w+)", (REPOSITORY / "roles/monitoring/files/alerts.yml").read_text()))
+_HURRY = r"""
+sed -Ei 's/for: [0-9]+m/for: 6s/; s/offset [0-9]+m/offset 20s/; s/\[(5m|15m)\]/[90s]/' /etc/prometheus/neon/alerts.yml
+pkill -HUP --exact prometheus
+"""
+_ASK = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:9090/api/v1/alerts').read().decode())"
+
+
+class Night:
+    """Who breaks things, and sees what fires."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.seen: set[str] = set()
+
+    def on(self, hosts: str, script: str) -> None:
+        for host in hosts.split():
+            self.cluster.lab("exec", host, "--", "sh", "-ec", script)
+
+    def firing(self) -> dict[str, str]:
+        alerts = json.loads(self.cluster.lab("exec", "one", "--", "python3", "-c", _ASK))["data"]["alerts"]
+        return {alert["labels"]["alertname"]: alert["annotations"]["summary"] for alert in alerts if alert["state"] == "firing"}
+
+    def wait(self, enough: Callable[[set[str]], bool], what: str) -> None:
+        deadline = time.monotonic() + 300
+        while not enough(set(firing := self.firing())):
+            if time.monotonic() > deadline:
+                raise Failed(f"waited in vain for {what}; what fires is {firing}")
+            time.sleep(_SCRAPE_S)
+
+    @contextlib.contextmanager
+    def causing(self, *alerts: str) -> Iterator[None]:
+        """What the block does makes these fire, and they did not before."""
+        self.wait(lambda firing: not firing & {*alerts}, f"silence of {alerts}")
+        yield
+        self.wait(lambda firing: firing >= {*alerts}, str(alerts))
+        say("\n  ".join([f"{', '.join(alerts)} came; what fires:", *(f"{n}: {text}" for n, text in self.firing().items())]))
+        self.seen |= {*alerts}
+
+
+def run() -> None:
+    with Cluster(NAME, GROUPS | {"monitoring": {"one": {}}}) as cluster:
+        night = Night(cluster)
+        cluster.variables |= {"monitoring_scrape_interval_s": _SCRAPE_S, "pageserver_settings": {"checkpoint_timeout": "10s"}}
+        cluster.make_hosts("one", "two", "three", also="prometheus,prometheus-node-exporter")
+        night.on("three", f"mount --mkdir -t tmpfs -o size=1500M,mode=755 tmpfs {_DISK}")
+        cluster.play_once("site.yml")
+        night.on("one", _HURRY)
+        with cluster.clients() as log:
+            night.on("two three", "systemctl start recovery_drill")
+            log.goes_on(1000)
+            expect_silence(night)
+            neglect(night)
+            lose_the_bucket(night, log)
+            lose_services(night, log)
+            spoil_disks(night, log)
+            expect_silence(night)
+        log.judge(cluster)
+        set_a_safekeeper_back(night)
+    if missing := _ALERTS - night.seen:
+        raise Failed(f"nothing in this story makes {sorted(missing)} fire")
+
+
+def expect_silence(night: Night) -> None:
+    # DiskFills is about the machine's own disk, too, and about its trend over hours.
+    night.wait(lambda firing: firing <= {"DiskFills"}, "silence, for all is well")
+
+
+def neglect(night: Night) -> None:
+    cluster, installed = night.cluster, "/etc/neon/endpoints-neon-proxy"
+    Authority(cluster.home, days=10).install(cluster.home, "*.db.test")
+    with night.causing("TokensNotAsked", "CertificateExpires"):
+        night.on("two", "touch /etc/neon/tokens/keys.pem.open")
+        for suffix in ("key", "crt"):
+            with (cluster.home / f"server.{suffix}").open("rb") as content:
+                copy = f"cp {installed}.{suffix} /root/good.{suffix} && cat > {installed}.{suffix}"
+                cluster.lab("exec", "one", "--", "sh", "-c", copy, stdin=content)
+    night.on("two", "rm /etc/neon/tokens/keys.pem.open")
+    night.on("one", f"for suffix in key crt; do cat /root/good.$suffix > {installed}.$suffix; done")
+
+
+def lose_the_bucket(night: Night, log: Log) -> None:
+    cluster = night.cluster
+    sleeper = cluster.home / "sleeper"  # only a control plane could say where it is
+    sleeper.write_text(re.sub(r"@ep-", "@ep-other-", cluster.connection.read_text()))
+    with night.causing("WalNotInBucket", "LayersNotInBucket", "RecoveryDrillFails", "ClientsTurnedAway"):
+        night.on("one", "systemctl stop object_store")
+        night.on("two three", "systemctl start --no-block recovery_drill")
+        log.goes_on(1000)
+        for _ in range(8):
+            with contextlib.suppress(subprocess.CalledProcessError):
+                cluster.ask("SELECT 1", sleeper)
+    night.on("one", "systemctl start object_store")
+    night.wait(lambda firing: "LayersNotInBucket" not in firing, "uploads")
+    night.on("two three", "systemctl restart recovery_drill")
+
+
+def lose_services(night: Night, log: Log) -> None:
+    with night.causing("PageserverBehind", "ServiceDown"):
+        night.on("two three", "systemctl stop pageserver@*")
+    night.on("two three", "systemctl start --all pageserver@*")
+    log.goes_on()
+    with night.causing("CommitsWait"):
+        night.on("two three", "systemctl stop safekeeper@*")
+    night.on("two three", "systemctl start --all safekeeper@*")
+    log.goes_on()
+
+
+def spoil_disks(night: Night, log: Log) -> None:
+    with night.causing("TaskKeepsFailing"):
+        night.on("two three", f"find {_DISK}/pageserver-* -path '*/timelines/*' -type d -exec chmod u-w {{}} +")
+    night.on("two three", f"chmod -R u+w {_DISK}/pageserver-*")
+    with night.causing("DataDamaged", "ProjectsNotAsDecided"):  # no copy can replace it while another member is away
+        night.on("one three", "systemctl stop safekeeper@*")
+        night.on("three", f"truncate -s 30 {_DISK}/safekeeper-3/*/*/safekeeper.control && systemctl start safekeeper@3")
+    night.on("one", "systemctl start safekeeper@1")
+    night.wait(lambda firing: "DataDamaged" not in firing, "a copy of the damaged timelines")
+    with night.causing("WalRefused"):
+        night.on("three", f"! cat /dev/zero > {_DISK}/filler 2>/dev/null")
+    night.wait(lambda firing: "DiskFills" in firing and "three" in night.firing()["DiskFills"], "DiskFills")
+    night.seen.add("DiskFills")
+    night.on("three", f"rm {_DISK}/filler")
+    log.goes_on()
+
+
+def set_a_safekeeper_back(night: Night) -> None:
+    """What the documents forbid. A commit is on safekeepers 1 and 3 only; 1 forgets it, and goes on with 2."""
+    cluster, data = night.cluster, f"{_DISK}/safekeeper-1"
+    insert = "INSERT INTO commits VALUES (-1) RETURNING number"
+    with night.causing("SafekeepersDiverged"):
+        cluster.ask(insert)
+        night.on("two three", "systemctl stop pageserver@*")
+        night.on("two", "systemctl stop safekeeper@2")
+        night.on("one", f"systemctl stop safekeeper@1 && cp -a {data} /root/backup && systemctl start safekeeper@1")
+        cluster.ask(insert)
+        night.on("three", "systemctl stop safekeeper@3")
+        night.on("two three", "systemctl kill --kill-whom=all --signal=KILL compute_agent")
+        night.on(
+            "one", f"systemctl stop safekeeper@1 && rm -r {data} && mv /root/backup {data} && systemctl start safekeeper@1"
+        )
+        night.on("two", "systemctl start safekeeper@2")
+        night.on("two three", "systemctl start --all pageserver@*")
+        wait_until(lambda: cluster.ask(insert), "a commit of the next compute", 120)
+        night.on("three", "systemctl start safekeeper@3")
