@@ -7,7 +7,9 @@
 # the inventory must have: by that number old hosts that were only cut off see, when they come back, that they must not go on.
 #
 # Projects, branches, endpoints, passwords and connection strings are as before. At the end it says for each branch up to which LSN it is
-# kept; what was committed behind that is lost. Run it again to finish a run that was cut off; it says the same again.
+# kept, and up to which it is lost. Run it again to finish a run that was cut off; it says the same again.
+#
+# More: docs/operations/recover.md
 
 - name: Judge what is asked for
   hosts: all

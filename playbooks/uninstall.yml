@@ -7,6 +7,8 @@
 # Hosts that carry something for the others are to be removed by playbooks/remove_host.yml first. Packages of the distribution and
 # the bucket always stay. Run it again to finish a run that was cut off. With site.yml the same hosts come back, with the data that
 # stayed.
+#
+# More: docs/operations/uninstall.md
 
 - name: Judge what is asked for
   hosts: all

@@ -196,7 +196,10 @@ class HttpApi:
         """GET /v1/tenant/timeline; Neon's has no ``commit_lsn``."""
         found = sorted((timeline.ttid, timeline.acceptor.commit_lsn) for timeline in self._timelines.all())
         return json_response(
-            [{"tenant_id": str(t.tenant_id), "timeline_id": str(t.timeline_id), "commit_lsn": format_lsn(at)} for t, at in found]
+            [
+                {"tenant_id": str(t.tenant_id), "timeline_id": str(t.timeline_id), "commit_lsn": format_lsn(at)}
+                for t, at in found
+            ]
         )
 
     async def timeline_status(self, request: web.Request) -> web.Response:
