@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import pwd
 import re
 import shutil
 import socket
@@ -27,7 +28,12 @@ description:
   - C(stores) says whether services are here already that have data in the object store.
   - C(busy) says on what modules of other runs still work.
   - C(token_keys) are the public keys for tokens, C(chains) the certificates for clients.
+  - C(has_user) says whether C(user) is there.
 options:
+  user:
+    description: A user that would have to be made.
+    type: str
+    required: true
   asked_at:
     description: The time of the control node, in seconds since 1970.
     type: float
@@ -132,6 +138,7 @@ ARGUMENTS = {
     "fingerprint": {"type": "str", "default": ""},
     "objects": {"type": "str", "default": ""},
     "config_dir": {"type": "path", "required": True},
+    "user": {"type": "str", "required": True},
     "own_store": {"type": "dict", "options": STORE},
     "store": {
         "type": "dict",
@@ -307,6 +314,14 @@ def refusing(chains: str) -> list[str]:
     ]
 
 
+def has_user(name: str) -> bool:
+    """Asked here, that spares each later run a remote command."""
+    try:
+        return bool(pwd.getpwnam(name))
+    except KeyError:
+        return False
+
+
 def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
     p = module.params
@@ -333,7 +348,7 @@ def main() -> None:
     keys = "".join(path.read_text() for path in Path(p["config_dir"]).glob("tokens/keys.pem"))
     chains = [path.read_text() for path in sorted(Path(p["config_dir"]).glob("endpoints-*.crt"))]
     found = {"faults": faults, "stores": stores, "busy": busy, "token_keys": keys, "chains": chains}
-    module.exit_json(ahead_s=ahead_s, asked_at=p["asked_at"], **found)
+    module.exit_json(ahead_s=ahead_s, asked_at=p["asked_at"], has_user=has_user(p["user"]), **found)
 
 
 if __name__ == "__main__":

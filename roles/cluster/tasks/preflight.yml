@@ -18,6 +18,7 @@
     fingerprint: "{{ control_plane_password_key | neon_fingerprint if control_plane_password_key is defined else '' }}"
     objects: "{{ __cluster_questions.objects }}"
     config_dir: "{{ cluster_config_dir }}"
+    user: "{{ cluster_proxy_user }}"
   register: __cluster_seen
   ignore_errors: true # said below, for all hosts together; failed_when would not catch a sudo that wants a password
   become: true

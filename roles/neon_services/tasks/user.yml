@@ -12,4 +12,4 @@
     home: /nonexistent
     create_home: false
     shell: /usr/sbin/nologin
-  when: "'proxies' in cluster_machine.runs"
+  when: "'proxies' in cluster_machine.runs and not __cluster_seen.has_user | default(false)"
