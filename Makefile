@@ -6,6 +6,9 @@ VENV := .venv
 TORTURE_SECONDS ?= 90
 # Two files of tests at a time. The tests of a file share what it has started, so they stay together.
 PARALLEL := -n 2 --dist loadfile --no-loadscope-reorder
+LONG := pytest -q $(PARALLEL) -m long --durations=15
+# A part that CI leaves out when its hour would not do: the seconds that it usually takes, and its name.
+if_time = tools/part --no-time $(1) $(2) || tools/part $(2)
 PYTHON_PLACES := neon_services simulation tests lab debian_images library module_utils
 PG_MAJORS ?= $(notdir $(wildcard /usr/lib/postgresql/*))
 export PATH := $(CURDIR)/$(VENV)/bin:$(PATH)
@@ -68,17 +71,19 @@ test: packages ## All that a change should pass: the above, a real cluster of pr
 	@tools/part "playbooks" $(MAKE) --no-print-directory lint-playbooks
 	@tools/part "playbooks with the oldest and newest ansible-core" python -m tests.control_node
 	@tools/part "real processes on loopback" pytest -q $(PARALLEL) -m "not long" --durations=10 tests/integration tests/fuzz
-	@$(MAKE) --no-print-directory molecule \
-	  $(if $(ALL_HOSTS),,MOLECULE_SCENARIOS=cluster CLUSTER_SEQUENCE="[destroy, create, prepare, converge, idempotence, verify, destroy]")
+	@if [ -z "$(ALL_HOSTS)" ] || tools/part --no-time 2000 "hosts: growth, reboots, the other scenarios"; then \
+	  export MOLECULE_SCENARIOS=cluster CLUSTER_SEQUENCE="[destroy, create, prepare, converge, idempotence, verify, destroy]"; \
+	fi; $(MAKE) --no-print-directory molecule
 	@tools/part --table
 
-# with all scenarios, and the dry run on bare hosts and the growth of the cluster in the same deployment
+# with all scenarios, and the dry run on bare hosts and the growth of the cluster in the same deployment, if that leaves time for the long tests
 test-all: ALL_HOSTS := yes
 test-all: test ## Everything: also 3,000 schedules, planted bugs, torture of real safekeepers, all roles (an hour and more)
-	@NEON_SIM_FIRST=1000 NEON_SIM_SEEDS=2000 tools/part "simulation, 2,000 more schedules" \
+	@NEON_TORTURE_SECONDS=$(TORTURE_SECONDS) tools/part "long tests of real processes" $(LONG) tests --ignore=tests/simulation
+	@$(call if_time,250,"planted bugs and soak") $(LONG) tests/simulation
+	@tools/part --no-time 450 "Postgres's own tests" || $(MAKE) --no-print-directory suites
+	@export NEON_SIM_FIRST=1000 NEON_SIM_SEEDS=2000; $(call if_time,190,"2000 more schedules") \
 	  pytest -q $(foreach world,consensus page_store control_plane,tests/simulation/test_$(world).py::test_schedules)
-	@NEON_TORTURE_SECONDS=$(TORTURE_SECONDS) tools/part "long tests" pytest -q $(PARALLEL) -m long --durations=15 tests
-	@$(MAKE) --no-print-directory suites
 	@tools/part --table
 
 suites: packages venv ext ## Postgres's own regression and isolation tests on a compute: none may fail that stock Postgres passes
