@@ -12,7 +12,7 @@
 # More: docs/operations/reboot.md
 
 - name: Restart one host after another
-  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies
+  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:monitoring
   become: true
   gather_facts: false
   serial: 1

@@ -39,22 +39,24 @@ class Notes(msgspec.Struct):
     latest: dict[str, Note] = {}
     lost: dict[str, Note] = {}
 
-    def loss(self, timeline_id: str, lost_at: float, kept_lsn: str) -> Note | None:
-        """What was committed behind the place where a timeline was kept, if anything is known to have been."""
-        for note in (self.latest.get(timeline_id), self.lost.get(timeline_id)):
-            if note is not None and note.lost_at < lost_at and note.lsn > parse_lsn(kept_lsn):
-                return note
-        return None
+    def before(self, timeline_id: str, lost_at: float) -> Note | None:
+        """The last note from before a timeline's loss."""
+        notes = (self.latest.get(timeline_id), self.lost.get(timeline_id))
+        return next((note for note in notes if note is not None and note.lost_at < lost_at), None)
 
     def after(self, state: State, safekeepers: Iterable[Mapping[str, str]], now: float) -> "Notes":
         """With the commit LSNs that safekeepers have told, by timeline. ``state`` was read before they were asked."""
         notes, told = Notes(), list(safekeepers)
         for _, project in state.peek():
             for timeline_id, timeline in project.timelines.items():
-                if loss := self.loss(timeline_id, timeline.lost_at, timeline.kept_lsn) or self.lost.get(timeline_id):
-                    notes.lost[timeline_id] = loss
+                if lost := self.before(timeline_id, timeline.lost_at) or self.lost.get(timeline_id):
+                    notes.lost[timeline_id] = lost
                 known = [self.latest[timeline_id]] if timeline_id in self.latest else []
-                known += [Note(timeline.lost_at, parse_lsn(lsns[timeline_id]), now) for lsns in told if timeline_id in lsns]
+                lsns = [parse_lsn(one[timeline_id]) for one in told if timeline_id in one]
+                if 2 * len(lsns) > len(
+                    timeline.safekeepers
+                ):  # otherwise a recovery may be under way, and no history goes on yet
+                    known.append(Note(timeline.lost_at, max(lsns), now))
                 if known:
                     notes.latest[timeline_id] = max(known, key=lambda note: (note.lost_at, note.lsn))
         return notes

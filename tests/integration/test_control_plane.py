@@ -297,7 +297,9 @@ def test_everything_is_gone_but_the_bucket(whole: Whole) -> None:
     ours = {entry["branch"]: entry for entry in recovered if entry["project"] == "lost"}
     assert ours.keys() == {"main", "dev"} and all(entry["restored"] for entry in ours.values())
     kept_lsn = parse_lsn(ours["main"]["lsn"])
-    assert kept_lsn + ours["main"]["lost_bytes"] >= promised[1099] and ours["dev"]["lost_bytes"] == 0
+    assert (
+        kept_lsn + ours["main"]["lost_bytes"] >= promised[1099] and ours["dev"]["noted_lsn"] and not ours["dev"]["lost_bytes"]
+    )
     with psycopg.connect(uri, connect_timeout=60) as session:
         there = {n for (n,) in session.execute("select n from kept")}
         assert there >= {*range(1, 1001)} | {n for n, lsn in promised.items() if lsn <= kept_lsn}

@@ -12,7 +12,7 @@
   neon_api:
     url: "{{ item.url }}/get_timestamp_of_lsn?lsn={{ item.lsn }}"
     token: "{{ cluster_operator_tokens.pageserverapi }}"
-    accept: [412] # none is known
+    accept: [406, 412] # history of that time is forgotten, or none is known
   loop: "{{ __nodes_recovery.json.branches | selectattr('lost_at') }}"
   loop_control:
     label: "{{ item.project }}/{{ item.branch }}"

@@ -9,7 +9,7 @@
     accept: "{{ [] if remote_storage_take_over | default(false) else [409] }}"
     timeout_s: 1800
   register: __nodes_recovery
-  changed_when: __nodes_restored | length > 0
+  changed_when: __nodes_branches | selectattr('restored') | length > 0
   when: not ansible_check_mode
   tags: [tenants, safekeeper]
 
@@ -21,12 +21,15 @@
   when: __nodes_recovery.refusal is defined
   tags: [tenants, safekeeper]
 
+# For a day: the run that brought them back may have been cut off before it came here.
 - name: Say up to where they were kept
   ansible.builtin.debug:
-    msg: "Branch {{ item.branch }} of project {{ item.project }} is kept up to LSN {{ item.lsn }}; {{ __nodes_loss }}"
+    msg: >-
+      Branch {{ item.branch }} of project {{ item.project }} was found lost at {{ '%Y-%m-%dT%H:%M:%SZ' | strftime(item.lost_at, utc=true) }},
+      and is kept up to LSN {{ item.lsn }}; {{ __nodes_loss }}
   vars:
     __nodes_branch: "{{ item }}"
-  loop: "{{ __nodes_restored }}"
+  loop: "{{ __nodes_branches | selectattr('lost_at', 'gt', now().timestamp() - 86400) }}"
   loop_control:
     label: "{{ item.branch }}"
   tags: [tenants, safekeeper]

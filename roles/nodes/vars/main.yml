@@ -1,10 +1,11 @@
 __nodes_known: "{{ groups | neon_nodes(hostvars) }}"
-__nodes_restored: "{{ (__nodes_recovery.json | default({})).branches | default([]) | selectattr('restored') }}"
+__nodes_branches: "{{ (__nodes_recovery.json | default({})).branches | default([]) }}"
 # Control planes note every few seconds how far branches are committed: more than that may be lost.
 __nodes_loss: >-
-  {% if __nodes_branch.lost_bytes | default(0) %}lost up to LSN {{ __nodes_branch.lost_lsn }} at least:
-  {{ __nodes_branch.lost_bytes | human_readable }} of WAL, committed by {{ '%Y-%m-%dT%H:%M:%SZ' | strftime(__nodes_branch.committed_at, utc=true) }}
-  {%- else %}whatever was committed behind that is lost, but the bucket knows of nothing{% endif %}
+  {% if __nodes_branch.lost_bytes | default(0) %}lost up to LSN {{ __nodes_branch.noted_lsn }} at least:
+  {{ __nodes_branch.lost_bytes | human_readable }} of WAL, committed by {{ '%Y-%m-%dT%H:%M:%SZ' | strftime(__nodes_branch.noted_at, utc=true) }}
+  {%- elif __nodes_branch.noted_lsn | default('') %}the last note in the bucket knows of no commit behind that
+  {%- else %}whatever was committed behind that is lost: the bucket has no note of how much{% endif %}
 __nodes_control_planes: "{{ groups.control_plane | default([]) }}"
 __nodes_address: >-
   {{ cluster_local_address if inventory_hostname in __nodes_control_planes or not cluster_mesh

@@ -14,45 +14,49 @@ from neon_services.ground.remote_storage import LocalFsStorage
 from tests.waiting import eventually
 
 
-def state(lost_at: float = 0, kept_lsn: str = "") -> State:
-    timeline = Timeline([1, 2, 3], ready=True, lost_at=lost_at, kept_lsn=kept_lsn)
+def state(lost_at: float = 0) -> State:
+    timeline = Timeline([1, 2, 3], ready=True, lost_at=lost_at)
     return State(projects={"p": Project("shop", "tenant", 15, 1, 1, pageserver=1, timelines={"t": timeline})})
 
 
-BEFORE = Notes().after(state(), [{"t": "0/800"}, {"t": "0/900"}, {}], now=5)
+def told(*lsns: str) -> list[dict[str, str]]:
+    return [{"t": lsn} if lsn else {} for lsn in lsns]
+
+
+BEFORE = Notes().after(state(), told("0/800", "0/900", ""), now=5)
 LOST = Note(lost_at=0, lsn=0x900, at=5)
 
 
-@pytest.mark.parametrize("told", [[], [{}, {}, {}], [{"t": "0/300"}], [{"t": "0/900"}]])
-def test_safekeepers_that_are_silent_empty_behind_or_idle_change_nothing(told: list[dict[str, str]]) -> None:
-    assert BEFORE.after(state(), told, now=6) == BEFORE
+@pytest.mark.parametrize("lsns", [(), ("", "", ""), ("0/300", "0/300"), ("0/900", "0/900")])
+def test_safekeepers_that_are_silent_empty_behind_or_idle_change_nothing(lsns: tuple[str, ...]) -> None:
+    assert BEFORE.after(state(), told(*lsns), now=6) == BEFORE
 
 
 def test_the_history_after_a_loss_does_not_hide_it() -> None:
     notes = BEFORE
     for lsn in ("0/300", "0/400", "0/A00"):
-        assert notes.loss("t", 7, "0/300") == LOST
-        notes = notes.after(state(7, "0/300"), [{"t": lsn}], now=8)
-    assert notes.loss("t", 7, "0/300") == LOST
-    assert notes.loss("t", 9, "0/950") == Note(lost_at=7, lsn=0xA00, at=8), "the next loss"
+        assert notes.before("t", 7) == LOST
+        notes = notes.after(state(7), told(lsn, lsn), now=8)
+    assert notes.before("t", 7) == LOST
 
 
 def test_nor_does_a_recovery_that_finds_more_in_a_second_step() -> None:
-    notes = BEFORE.after(state(7, "0/300"), [{"t": "0/500"}], now=8).after(state(9, "0/500"), [{"t": "0/500"}], now=10)
-    assert notes.loss("t", 9, "0/500") == LOST
+    notes = BEFORE.after(state(7), told("0/500"), now=8).after(state(9), told("0/500", "0/500"), now=10)
+    assert notes.before("t", 9) == LOST
 
 
 def test_nor_a_control_plane_that_has_not_heard_of_the_loss() -> None:
-    notes = BEFORE.after(state(7, "0/300"), [{"t": "0/400"}], now=8)
-    assert notes.after(state(), [{"t": "0/900"}], now=9).loss("t", 7, "0/300") == LOST
+    notes = BEFORE.after(state(7), told("0/400", "0/400"), now=8)
+    assert notes.after(state(), told("0/900", "0/900"), now=9).before("t", 7) == LOST
 
 
-def test_what_was_kept_is_not_lost() -> None:
-    assert BEFORE.loss("t", 7, "0/900") is None
+def test_the_next_loss_is_not_charged_with_the_one_before() -> None:
+    notes = BEFORE.after(state(7), told("0/400", "0/400"), now=8)
+    assert notes.before("t", 9) == notes.after(state(9), told("0/400", "0/400"), now=10).before("t", 9) == Note(7, 0x400, 8)
 
 
 def test_deleted_timelines_are_forgotten() -> None:
-    assert BEFORE.after(State(), [{"t": "0/900"}], now=6) == Notes()
+    assert BEFORE.after(State(), told("0/900", "0/900"), now=6) == Notes()
 
 
 async def test_a_damaged_object_is_written_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -60,7 +64,7 @@ async def test_a_damaged_object_is_written_anew(tmp_path: Path, monkeypatch: pyt
     storage, watch = LocalFsStorage(tmp_path), NodeWatch(NodeClient(Tokens()), patience_s=10)
     await storage.put(KEY, b"{")
     assert await read_notes(storage) == Notes()
-    watch.latest = (state(), Seen({}, {}, {1: {"t": "0/900"}}))
+    watch.latest = (state(), Seen({}, {}, {1: {"t": "0/900"}, 2: {"t": "0/900"}}))
     keeping = asyncio.create_task(keep_notes(storage, watch))
     try:
         await eventually(lambda: (tmp_path / KEY).read_bytes() != b"{", "a note")
