@@ -19,10 +19,7 @@ NAME = "alerts"
 _DISK = "/var/lib/neon"
 _SCRAPE_S = 3
 _ALERTS = set(re.findall(r"alert: (\w+)", (REPOSITORY / "roles/monitoring/files/alerts.yml").read_text()))
-_HURRY = r"""
-sed -Ei 's/for: [0-9]+m/for: 6s/; s/offset [0-9]+m/offset 20s/; s/\[(5m|15m)\]/[90s]/' /etc/prometheus/neon/alerts.yml
-pkill -HUP --exact prometheus
-"""
+_HURRY = r"sed -Ei 's/for: [0-9]+m/for: 6s/; s/offset [0-9]+m/offset 20s/; s/\[1?5m\]/[2m]/' /etc/prometheus/neon/alerts.yml"
 _ASK = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:9090/api/v1/alerts').read().decode())"
 
 
@@ -38,7 +35,7 @@ class Night:
             self.cluster.lab("exec", host, "--", "sh", "-ec", script)
 
     def firing(self) -> dict[str, str]:
-        alerts = json.loads(self.cluster.lab("exec", "one", "--", "python3", "-c", _ASK))["data"]["alerts"]
+        alerts = json.loads(self.cluster.lab("exec", "watch", "--", "python3", "-c", _ASK))["data"]["alerts"]
         return {alert["labels"]["alertname"]: alert["annotations"]["summary"] for alert in alerts if alert["state"] == "firing"}
 
     def wait(self, enough: Callable[[set[str]], bool], what: str) -> None:
@@ -59,13 +56,14 @@ class Night:
 
 
 def run() -> None:
-    with Cluster(NAME, GROUPS | {"monitoring": {"one": {}}}) as cluster:
+    with Cluster(NAME, GROUPS | {"monitoring": {"watch": {}}}) as cluster:
         night = Night(cluster)
         cluster.variables |= {"monitoring_scrape_interval_s": _SCRAPE_S, "pageserver_settings": {"checkpoint_timeout": "10s"}}
-        cluster.make_hosts("one", "two", "three", also="prometheus,prometheus-node-exporter")
+        cluster.make_hosts("watch", "one", "two", "three", also="prometheus,prometheus-node-exporter")
         night.on("three", f"mount --mkdir -t tmpfs -o size=1500M,mode=755 tmpfs {_DISK}")
         cluster.play_once("site.yml")
-        night.on("one", _HURRY)
+        night.on("watch", _HURRY)
+        cluster.play_once("playbooks/reboot.yml", "--limit", "watch")  # which reads them
         with cluster.clients() as log:
             night.on("two three", "systemctl start recovery_drill")
             log.goes_on(1000)
