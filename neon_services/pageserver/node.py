@@ -47,13 +47,14 @@ from neon_services.pageserver.timeline import Timeline
 from neon_services.pageserver.upcalls import ControlPlane, UpcallError
 from neon_services.pageserver.walreceiver import WalReceiver
 from neon_services.protocols.broker_client import BrokerClient
-from neon_services.wal.redo import PAGE_SIZE, RedoPool
+from neon_services.wal.redo import PAGE_SIZE, RedoPool, TenantPools
 
 log = logging.getLogger(__name__)
 
 _LAYER_THREADS = 4
 _WRITER_THREADS = 2
-_REDO_HELPERS = 2  # per Postgres major; started when first needed
+_REDO_HELPERS = 2  # per tenant; started when first needed
+_IDLE_HELPERS_INTERVAL_S = 1.0
 _FREEZE_INTERVAL_S = 1.0
 _VALIDATION_INTERVAL_S = 2.0
 _RELOAD_PERIOD_S = 60.0
@@ -76,8 +77,9 @@ class PageserverNode:
             memory=LayerMemory(settings.layer_memory_bytes),
             descriptors=LruCache(resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2),  # the others are for connections
         )
-        self._redo_pools: list[RedoPool] = []
-        self._reconstructors: dict[int, Reconstructor] = {}
+        self._redo_pools = TenantPools(
+            lambda major: RedoPool(self._pg_bin_dir(major), major, _REDO_HELPERS, settings.wal_redo_timeout_s)
+        )
         self._control_plane: ControlPlane | None = None
         if settings.control_plane_api is not None and not settings.control_plane_emergency_mode:
             self._control_plane = ControlPlane(settings.control_plane_api, settings.control_plane_api_token)
@@ -115,6 +117,7 @@ class PageserverNode:
         except OSError as error:
             raise ConfigError(f"listen_pg_addr: cannot listen on {host}:{port}: {error.strerror or error}") from error
         self._tasks.append(supervise("freezing layers", self._freeze_when_due))
+        self._tasks.append(supervise("ending idle redo helpers", self._end_idle_helpers))
         self._tasks.append(supervise("housekeeping", Housekeeper(lambda: list(self.tenants.tenants.values())).run))
         evicting = partial(
             evict_when_due, self.tenants.timelines, self.environment, self.settings.tenants_dir, self.settings.disk_limits
@@ -139,8 +142,7 @@ class PageserverNode:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self.tenants.shutdown()
         await self.broker.close()
-        for pool in self._redo_pools:
-            await pool.close()
+        await self._redo_pools.close()
         if self._http is not None:
             await self._http.cleanup()
         await self.remote.close()
@@ -165,6 +167,11 @@ class PageserverNode:
             for timeline in self.tenants.timelines():
                 timeline.freeze_if_due()
 
+    async def _end_idle_helpers(self) -> None:
+        while True:
+            await asyncio.sleep(_IDLE_HELPERS_INTERVAL_S)
+            await self._redo_pools.end_idle()
+
     def _pg_bin_dir(self, pg_version: int) -> Path:
         return self.settings.pg_distrib_dir / str(pg_version) / "bin"
 
@@ -177,13 +184,8 @@ class PageserverNode:
             )
         return max(installed)
 
-    def _reconstructor(self, pg_version: int) -> Reconstructor:
-        found = self._reconstructors.get(pg_version)
-        if found is None:
-            pool = RedoPool(self._pg_bin_dir(pg_version), pg_version, _REDO_HELPERS, self.settings.wal_redo_timeout_s)
-            self._redo_pools.append(pool)
-            found = self._reconstructors[pg_version] = Reconstructor(pool, native_records.apply)
-        return found
+    def _reconstructor(self, tenant: TenantId, pg_version: int) -> Reconstructor:
+        return Reconstructor(self._redo_pools.of(tenant, pg_version), native_records.apply)
 
     async def find_timeline(self, tenant_id: TenantId, timeline_id: TimelineId) -> Timeline:
         """An active timeline of an unsharded tenant. Raises ApiError 404 when it is not here, 503 when it is not active."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from neon_services.ground.http import ApiError
-from neon_services.ground.ids import TimelineId
+from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.ground.remote_storage import RemoteStorage
 from neon_services.pageserver.index_part import IndexPart
@@ -48,7 +48,7 @@ class NodeResources:
     """What all tenants of the process share."""
 
     environment: LayerEnvironment
-    reconstructor: Callable[[int], Reconstructor]  #: by Postgres major
+    reconstructor: Callable[[TenantId, int], Reconstructor]  #: by tenant and Postgres major
     remote: RemoteStorage
     services: TimelineServices
     node_conf: dict[str, Any] = field(default_factory=dict)
@@ -94,7 +94,7 @@ class TenantTimelines:
         self.make_directory(timeline_id)
         resources = TimelineResources(
             environment=node.environment,
-            reconstructor=node.reconstructor(index.pg_version),
+            reconstructor=node.reconstructor(self.shard.tenant_id, index.pg_version),
             directory=self.timeline_directory(timeline_id),
             conf=self.effective,
             needs_validation=node.needs_validation,

@@ -1,21 +1,24 @@
 """WAL redo of pages by a pool of helper processes.
 
-Invariant: one request, one result, in the order of the requests, whatever happens to a helper. A request that kills its
-helper or makes it hang costs its own page and nothing else: the unfinished pages of its frame are tried one by one, and
-a page that fails twice that way is reported.
+Invariants: a helper sees the bytes of one tenant only. One request, one result, in the order of the requests, whatever
+happens to a helper. A request that kills its helper or makes it hang costs its own page and nothing else: the unfinished pages
+of its frame are tried one by one, and a page that fails twice that way is reported.
 """
 
 import asyncio
 import logging
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from neon_services.ground.errors import Cancelled
+from neon_services.ground.ids import TenantId
 from neon_services.ground.postgres_majors import REDO_MAJORS, postgres_major
 from neon_services.wal.redo_frames import PAGE_SIZE, RedoRequest, RedoResult, RedoStatus, cut_into_frames
 from neon_services.wal.redo_helper import RedoHelper, RedoHelperError
 
-__all__ = ["PAGE_SIZE", "RedoHelper", "RedoHelperError", "RedoPool", "RedoRequest", "RedoResult", "RedoStatus"]
+__all__ = ["PAGE_SIZE", "RedoHelper", "RedoHelperError", "RedoPool", "RedoRequest", "RedoResult", "RedoStatus", "TenantPools"]
 
 log = logging.getLogger(__name__)
 
@@ -140,3 +143,71 @@ class RedoPool:
                 helper, slot.helper = slot.helper, None
             if helper is not None:
                 await helper.kill()
+
+
+@dataclass(slots=True)
+class _Use:
+    pool: RedoPool
+    calls: int = 0
+    ended_at: float = 0
+
+
+class TenantPools:
+    """A pool for each tenant that has needed one of late.
+
+    A Postgres superuser writes whatever WAL he likes, and Postgres's redo believes the lengths in a record. So he can read and
+    change all memory of a helper, with what it has replayed before, and make it hang.
+    """
+
+    def __init__(self, make_pool: Callable[[int], RedoPool], *, idle_s: float = 60.0, most_idle: int = 32) -> None:
+        """``make_pool`` gets a Postgres major. Pools without work end after ``idle_s``, or when there are more of them."""
+        self._make_pool = make_pool
+        self._idle_s = idle_s
+        self._most_idle = most_idle
+        self._uses: dict[tuple[TenantId, int], _Use] = {}
+        self._closed = False
+
+    def of(self, tenant: TenantId, pg_major: int) -> "TenantRedo":
+        """What a tenant's timelines use. It costs nothing until they do."""
+        return TenantRedo(self, tenant, pg_major)
+
+    async def apply(self, tenant: TenantId, pg_major: int, requests: Sequence[RedoRequest]) -> list[RedoResult]:
+        """As ``RedoPool.apply``."""
+        if self._closed:
+            raise Cancelled("the redo pools are closed")
+        use = self._uses.get((tenant, pg_major))
+        if use is None:
+            use = self._uses[tenant, pg_major] = _Use(self._make_pool(pg_major))
+        use.calls += 1
+        try:
+            return await use.pool.apply(requests)
+        finally:
+            use.calls -= 1
+            use.ended_at = time.monotonic()
+
+    async def end_idle(self) -> None:
+        """To be called every second or so."""
+        idle = sorted((key for key, use in self._uses.items() if not use.calls), key=lambda key: -self._uses[key].ended_at)
+        oldest = time.monotonic() - self._idle_s
+        over = [key for place, key in enumerate(idle) if place >= self._most_idle or self._uses[key].ended_at < oldest]
+        for use in [self._uses.pop(key) for key in over]:  # all at once: none of them may get a call while another ends
+            await use.pool.close()
+
+    async def close(self) -> None:
+        """End all helpers. Calls under way fail with Cancelled."""
+        self._closed = True
+        while self._uses:
+            await self._uses.popitem()[1].pool.close()
+
+
+@dataclass(frozen=True, slots=True)
+class TenantRedo:
+    """WAL redo for one tenant."""
+
+    pools: TenantPools
+    tenant: TenantId
+    pg_major: int
+
+    async def apply(self, requests: Sequence[RedoRequest]) -> list[RedoResult]:
+        """As ``RedoPool.apply``."""
+        return await self.pools.apply(self.tenant, self.pg_major, requests)

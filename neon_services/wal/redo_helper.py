@@ -22,6 +22,7 @@ from neon_services.wal.redo_frames import FRAME, MAGIC, PAGE_SIZE, RedoRequest, 
 _PIPE_SIZE = 1 << 20
 _START_TIMEOUT_S = 20.0
 _WRITEV_MAX = 512
+_ANSWER_MAX = 64 << 20  # WAL that has taken a helper over must not take our memory
 _NO_MORE = "a WAL redo helper ended before it was asked"
 
 
@@ -119,7 +120,7 @@ class _Pipes:
             return
         if answer.head is None:
             answer.head = FRAME.unpack(answer.body)
-            if answer.head[0] != MAGIC or not self._waiting:
+            if answer.head[0] != MAGIC or answer.head[3] > _ANSWER_MAX or not self._waiting:
                 self.fail("a WAL redo helper wrote something that is not an answer")
                 return
             answer.body, answer.have = bytearray(answer.head[3]), 0

@@ -1,7 +1,8 @@
 /*
  * After this the process can read and write its three descriptors, manage its
  * own memory and exit; any other system call kills it.  So bytes that fool a
- * redo routine gain nothing.
+ * redo routine gain nothing but this process's memory, which is why it serves
+ * one tenant only.
  */
 #include "redo.h"
 

@@ -93,7 +93,7 @@ class Process:
         )
         reconstructor = Reconstructor(_Redo(), _apply_native)
         resources = NodeResources(
-            self.environment, lambda _: reconstructor, remote, self, world.profile.tenant_conf, needs_validation=not self.alone
+            self.environment, lambda *_: reconstructor, remote, self, world.profile.tenant_conf, needs_validation=not self.alone
         )
         self.tenants = TenantManager(resources, TENANTS)
         self.tenants.starting = True

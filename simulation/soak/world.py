@@ -156,7 +156,7 @@ class Soak(Schedule):
         remote = BucketClient(self.bucket, self._loop, disk)
         environment = LayerEnvironment(LruCache(1 << 20), threads, threads, threads, remote, disk=disk)
         reconstructor = Reconstructor(Redo(), native_records.apply)
-        self._tenants = TenantManager(NodeResources(environment, lambda _: reconstructor, remote, self, self._conf), _TENANTS)
+        self._tenants = TenantManager(NodeResources(environment, lambda *_: reconstructor, remote, self, self._conf), _TENANTS)
         self._tenants.start()
         self._housekeeper = Housekeeper(lambda: list(self._tenants.tenants.values()))
         evicting = partial(evict_when_due, self._tenants.timelines, environment, _TENANTS, DiskLimits())

@@ -14,11 +14,12 @@ from typing import NamedTuple
 import pytest
 
 from neon_services.ground.errors import Cancelled, ConfigError
+from neon_services.ground.ids import TenantId
 from neon_services.ground.libraries import server_version_text
 from neon_services.ground.lsn import LONG_PAGE_HEADER, WAL_SEGMENT_SIZE
 from neon_services.wal import framing, redo, redo_helper
 from neon_services.wal.decoder import REF_FPI, REF_WILL_INIT, WalDecoder
-from neon_services.wal.redo import RedoHelper, RedoPool, RedoRequest, RedoResult, RedoStatus
+from neon_services.wal.redo import RedoHelper, RedoPool, RedoRequest, RedoResult, RedoStatus, TenantPools
 from neon_services.wal.scanner import find_end_of_wal
 from tests.unit.wal.stock_postgres import bin_dir, stock_postgres
 from tests.waiting import eventually, is_running
@@ -26,7 +27,7 @@ from tests.waiting import eventually, is_running
 BUILT = Path(__file__).parents[2] / "build" / "lib"
 pytestmark = pytest.mark.postgres
 BIN = bin_dir()
-RM_HEAP2, RM_HEAP = 9, 10
+RM_HEAP2, RM_HEAP, RM_GENERIC = 9, 10, 20
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -194,6 +195,50 @@ async def test_records_that_change_no_pages_are_refused(pool: RedoPool) -> None:
     entries = struct.pack("<Q", end) + record + bytes(-len(record) % 8)
     (result,) = await pool.apply([RedoRequest(1663, 5, 16384, 0, 0, None, entries, 1)])
     assert result.status == RedoStatus.ERROR and "resource manager 1" in result.error
+
+
+def generic_record(fragment: bytes, claimed: int) -> RedoRequest:
+    """It makes a page full, and then copies ``claimed`` bytes behind its header."""
+    data = struct.pack("<6H", 12, 4, 24, 24, 24, claimed) + fragment
+    has_data = 0x20
+    record = framing.seal_record(
+        RM_GENERIC, 0, struct.pack("<BBH4I", 0, has_data, len(data), 1663, 5, 16384, 0) + data, prev_lsn=0
+    )
+    entries = struct.pack("<Q", 2 * WAL_SEGMENT_SIZE) + record + bytes(-len(record) % 8)
+    empty_page = struct.pack("<12x4H", 24, 8192, 8192, 8192 | 4).ljust(8192, b"\0")
+    return RedoRequest(1663, 5, 16384, 0, 0, empty_page, entries, 1)
+
+
+async def test_forged_wal_reads_what_its_own_tenant_has_replayed_and_no_more() -> None:
+    pools, victim = TenantPools(lambda major: RedoPool(BIN, major)), TenantId.generate()
+    try:
+        await pools.of(victim, 15).apply([generic_record(b"secret.." * 1000, 8000)])
+        for tenant in (TenantId.generate(), victim):
+            (result,) = await pools.of(tenant, 15).apply([generic_record(b"", 8000)])
+            assert (b"secret" in (result.page or b"")) == (tenant == victim)
+    finally:
+        await pools.close()
+
+
+async def test_helpers_of_idle_tenants_end(requests: list[RedoRequest]) -> None:
+    made: list[RedoPool] = []
+    pools = TenantPools(lambda major: made.append(RedoPool(BIN, major)) or made[-1], most_idle=1)
+    first, second, busy = (pools.of(TenantId.generate(), 15) for _ in range(3))
+    try:
+        for tenant in (busy, first, second):
+            (expected,) = await tenant.apply([heap_page(requests)])
+        pids = [pool._slots[0].helper.pid for pool in made]  # type: ignore[union-attr]
+        os.kill(pids[0], signal.SIGSTOP)
+        waiting = asyncio.create_task(busy.apply([heap_page(requests)]))
+        await eventually(lambda: made[0]._slots[0].load, "the call to begin")
+        await pools.end_idle()
+        assert [is_running(pid) for pid in pids] == [True, False, True]
+        assert await first.apply([heap_page(requests)]) == [expected]
+        os.kill(pids[0], signal.SIGCONT)
+        assert await waiting == [expected]
+    finally:
+        await pools.close()
+    assert not any(map(is_running, pids))
 
 
 async def frames_in_flight(helper: RedoHelper) -> None:

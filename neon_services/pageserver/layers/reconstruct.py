@@ -26,7 +26,7 @@ class RedoFailed(NeonError):
 
 
 class Redo(Protocol):
-    """WAL redo as this module needs it: ``wal.redo.RedoPool`` in production."""
+    """WAL redo as this module needs it: ``wal.redo.TenantRedo`` in production."""
 
     async def apply(self, requests: Sequence[RedoRequest]) -> list[RedoResult]:
         """Result i belongs to request i; errors of a page are in its result."""
@@ -42,7 +42,7 @@ class History:
 
 
 class Reconstructor:
-    """Applies histories. One per process; holds the ways to apply each type of record."""
+    """Applies histories; holds the ways to apply each type of record."""
 
     def __init__(self, redo: Redo | None = None, native_apply: NativeApply | None = None) -> None:
         self._redo = redo

@@ -77,7 +77,7 @@ class Engine:
             LruCache(1 << 20), ThreadPoolExecutor(2), ThreadPoolExecutor(2), ThreadPoolExecutor(1), self.remote, sync=False
         )
         reconstructor = Reconstructor(self.redo, concatenate)
-        self.node = NodeResources(self.environment, lambda _: reconstructor, self.remote, self.services, node_conf or {})
+        self.node = NodeResources(self.environment, lambda *_: reconstructor, self.remote, self.services, node_conf or {})
         self.tenants = TenantManager(self.node, base / "tenants")
 
     async def attach(self, shard: TenantShardId, generation: int = 1, mode: str = "AttachedSingle") -> Tenant:
