@@ -10,6 +10,7 @@ As a program, ``sandbox DIRECTORY CGROUP PROGRAM [ARGUMENT ...]`` runs another o
 
 import ctypes
 import os
+import resource
 import socket
 import struct
 import sys
@@ -18,6 +19,7 @@ from pathlib import Path
 #: Above the ranges of subordinate ids and of directory services, and a multiple of 65536. roles/cluster has it, too.
 FIRST_UID = 2_048_000_000
 
+_SHARE_OF_PROCESSES = 8  # of all that the host can have: systemd allows a user half
 _MS_NOSUID, _MS_NODEV, _MS_BIND, _MS_REC, _MS_SLAVE = 1 << 1, 1 << 2, 1 << 12, 1 << 14, 1 << 19
 _CLONE_NEWNS, _CLONE_NEWIPC = 1 << 17, 1 << 27
 _CAPABILITY_VERSION_3 = 0x20080522
@@ -74,6 +76,9 @@ def enter(directory: Path, cgroup: Path) -> None:
     _mount("tmpfs", "/dev/shm", _MS_NOSUID | _MS_NODEV, "mode=1777")
     if Path("/run/dbus").exists():  # there a user could ask for a session outside of the control group
         _mount("tmpfs", "/run/dbus", _MS_NOSUID | _MS_NODEV, "mode=0")
+    most = int(Path("/proc/sys/kernel/threads-max").read_text()) // _SHARE_OF_PROCESSES
+    if not 0 <= resource.getrlimit(resource.RLIMIT_NPROC)[1] < most:  # a lower limit could not be raised
+        resource.setrlimit(resource.RLIMIT_NPROC, (most, most))
     os.setgroups([])
     os.setresgid(uid, uid, uid)
     os.setresuid(uid, uid, uid)

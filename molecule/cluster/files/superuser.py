@@ -109,6 +109,8 @@ def main() -> None:
     threading.Thread(target=knock, args=(["3079", "8080", *(endpoint.port for endpoint in endpoints)],), daemon=True).start()
     assert servers[0].can(connects_from("40000"))
     faults = [f"{endpoint.data} can make sockets linger" for endpoint in endpoints if endpoint.can(python(LINGER))]
+    many = "test $(prlimit --nproc --noheadings --output HARD) -gt $(($(cat /proc/sys/kernel/threads-max) / 8))"
+    faults += [f"{endpoint.data} can have too many processes" for endpoint in endpoints if endpoint.can(many)]
     for server in servers:
         assert server.can(f"umask 022; touch /tmp/export-{server.port} /var/tmp/export-{server.port}")
         faults += [f"{server.data} can {what}" for what, command in against_the_host(endpoints[0]).items() if server.can(command)]
