@@ -21,9 +21,11 @@
       changed_when: false
       failed_when: readable.stdout_lines != ['/etc/neon/endpoints-neon-proxy.key', '/etc/neon/tokens/proxy.token']
 
-- name: A Postgres superuser cannot answer in the place of a service of that host
-  hosts: two
+- name: Neither a proxy nor a Postgres superuser can answer in the place of a service of that host
+  hosts: one:two
   gather_facts: false
+  vars:
+    intruder: "{{ 'neon-proxy' if inventory_hostname == 'one' else '2048055500' }}"
   tasks:
     - name: Listen on the safekeeper's port and connect there; a backlog of 0 has the kernel answer with a SYN cookie
       ansible.builtin.command:
@@ -36,7 +38,7 @@
       register: connected
       changed_when: false
       failed_when: connected.stdout != (item.user == 'neon') | string
-      loop: [{user: neon, backlog: 9}, {user: "2048055500", backlog: 9}, {user: "2048055500", backlog: 0}]
+      loop: [{user: neon, backlog: 9}, {user: "{{ intruder }}", backlog: 9}, {user: "{{ intruder }}", backlog: 0}]
 
 - name: Nothing takes another way while the mesh is down, and it starts again
   hosts: four
