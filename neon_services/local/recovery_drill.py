@@ -141,7 +141,7 @@ async def drill(living: Pageserver, settings: dict[str, Any], directory: Path) -
     shutil.rmtree(work, ignore_errors=True)  # of a drill that was cut off
     process, second = start_second(settings, work / "pageserver", living.token)
     try:
-        wait_ready(process, f"http://{HOST}:{second.http[1]}/v1/status")
+        wait_ready(process, f"http://{HOST}:{second.http[1]}/v1/status", _PREPARE_TIMEOUT_S)  # it has the lowest priority
         conf = {"mode": "AttachedStale", "generation": generation, "tenant_conf": {}}
         second.ask("PUT", f"tenant/{tenant}/location_config", conf)
         found = random.choice(second.ask("GET", f"tenant/{tenant}/timeline"))

@@ -58,10 +58,12 @@ class Night:
 def run() -> None:
     with Cluster(NAME, GROUPS | {"monitoring": {"watch": {}}}) as cluster:
         night = Night(cluster)
-        cluster.variables |= {"monitoring_scrape_interval_s": _SCRAPE_S, "pageserver_settings": {"checkpoint_timeout": "10s"}}
+        cluster.variables["monitoring_scrape_interval_s"] = _SCRAPE_S
+        cluster.variables["pageserver_settings"] = {"tenant_config": {"checkpoint_timeout": "10s"}}
         cluster.make_hosts("watch", "one", "two", "three", also="prometheus,prometheus-node-exporter")
         night.on("three", f"mount --mkdir -t tmpfs -o size=1500M,mode=755 tmpfs {_DISK}")
         cluster.play_once("site.yml")
+        night.on("two three", "sed -i /^Nice=/d /etc/systemd/system/recovery_drill.service && systemctl daemon-reload")
         night.on("watch", _HURRY)
         cluster.play_once("playbooks/reboot.yml", "--limit", "watch")  # which reads them
         with cluster.clients() as log:
