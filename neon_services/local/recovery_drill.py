@@ -130,13 +130,26 @@ def start_second(settings: dict[str, Any], directory: Path, token: str | None) -
 
 async def drill(living: Pageserver, settings: dict[str, Any], directory: Path) -> None:
     """Compare one branch. Raises NeonError when it is not the same."""
+    while tenants := attached(living):
+        tenant, generation = random.choice(tenants)
+        try:
+            await compare(living, settings, directory, tenant, generation)
+            return
+        except (NeonError, OSError) as error:
+            if (tenant, generation) in attached(living):
+                raise
+            log.info("tenant %s has moved meanwhile, so this proves nothing: %s", tenant, error)
+    log.info("this pageserver has no branch: there is nothing to prove")
+
+
+def attached(living: Pageserver) -> list[tuple[str, int]]:
+    """Its tenants, each with its generation."""
     locations = living.ask("GET", "location_config")["tenant_shards"]
-    attached = [shard for shard, conf in locations if conf["mode"] == "AttachedSingle"]
-    if not attached:
-        log.info("this pageserver has no branch: there is nothing to prove")
-        return
-    tenant = random.choice(attached)
-    generation = living.ask("GET", f"location_config/{tenant}")["generation"]
+    return [(shard, conf["generation"]) for shard, conf in locations if conf["mode"] == "AttachedSingle"]
+
+
+async def compare(living: Pageserver, settings: dict[str, Any], directory: Path, tenant: str, generation: int) -> None:
+    """One branch of a tenant. Raises NeonError when it is not the same."""
     work = directory / "second"
     shutil.rmtree(work, ignore_errors=True)  # of a drill that was cut off
     process, second = start_second(settings, work / "pageserver", living.token)

@@ -3,10 +3,13 @@
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import parse_lsn
+from neon_services.local import recovery_drill
 from neon_services.local.processes import AS_USER, LIBRARIES
 from tests.integration.cluster import Cluster, http, temporary_cluster, wait_until
 
@@ -37,6 +40,21 @@ def drill(cluster: Cluster) -> tuple[subprocess.CompletedProcess[str], dict[str,
 def in_bucket(cluster: Cluster) -> list[Path]:
     """The layers in the bucket."""
     return [path for path in (cluster.base / "remote").rglob("*-*__*") if path.is_file()]
+
+
+async def test_a_tenant_that_moves_away_meanwhile_is_no_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    tenants, compared = [("a", 1), ("b", 1)], []
+
+    async def compare(*arguments: Any) -> None:
+        compared.append(arguments[-2:])
+        if len(compared) == 1:
+            tenants.remove(compared[0])
+            raise NeonError("timeline is shutting down")
+
+    monkeypatch.setattr(recovery_drill, "attached", lambda _: tenants)
+    monkeypatch.setattr(recovery_drill, "compare", compare)
+    await recovery_drill.drill(recovery_drill.Pageserver(("", 0), ("", 0), None), {}, tmp_path)
+    assert sorted(compared) == [("a", 1), ("b", 1)]
 
 
 @pytest.mark.long
