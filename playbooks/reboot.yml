@@ -30,7 +30,9 @@
       register: __reboot_required
 
     - name: Restart the host, and wait for its services
-      when: cluster_machine.leader and (__reboot_required.stat.exists or not reboot_when_required | default(false) | bool)
+      when:
+        - cluster_machine.leader or (cluster_machine.instances | length == 0 and monitoring_enabled | default(true)) # it only watches
+        - __reboot_required.stat.exists or not reboot_when_required | default(false) | bool
       block:
         - &dispensable
           name: Wait until the other safekeepers can do without those of this host
@@ -62,7 +64,9 @@
         # Those that are enabled: a host may have none of some, or have had them removed.
         - name: Find out which services are to run
           ansible.builtin.command:
-            argv: "{{ ['systemctl', 'list-unit-files', '--state=enabled', '--no-legend'] + groups | neon_units(hostvars, cluster_machine.instances) }}"
+            argv: "{{ ['systemctl', 'list-unit-files', '--state=enabled', '--no-legend'] + groups | neon_units(hostvars, __reboot_hosts) }}"
+          vars:
+            __reboot_hosts: "{{ cluster_machine.instances or [inventory_hostname] }}"
           register: __reboot_enabled
           changed_when: false
           failed_when: __reboot_enabled.stderr | length > 0 # it returns 1 when there are none

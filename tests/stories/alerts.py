@@ -34,9 +34,14 @@ class Night:
         for host in hosts.split():
             self.cluster.lab("exec", host, "--", "sh", "-ec", script)
 
-    def firing(self) -> dict[str, str]:
+    def firing(self) -> dict[str, list[str]]:
+        """The summaries, by alert."""
         alerts = json.loads(self.cluster.lab("exec", "watch", "--", "python3", "-c", _ASK))["data"]["alerts"]
-        return {alert["labels"]["alertname"]: alert["annotations"]["summary"] for alert in alerts if alert["state"] == "firing"}
+        found: dict[str, list[str]] = {}
+        for alert in alerts:
+            if alert["state"] == "firing":
+                found.setdefault(alert["labels"]["alertname"], []).append(alert["annotations"]["summary"])
+        return found
 
     def wait(self, enough: Callable[[set[str]], bool], what: str) -> None:
         deadline = time.monotonic() + 300
@@ -137,7 +142,7 @@ def spoil_disks(night: Night, log: Log) -> None:
     night.wait(lambda firing: "DataDamaged" not in firing, "a copy of the damaged timelines")
     with night.causing("WalRefused"):
         night.on("three", f"! cat /dev/zero > {_DISK}/filler 2>/dev/null")
-    night.wait(lambda firing: "DiskFills" in firing and "three" in night.firing()["DiskFills"], "DiskFills")
+    night.wait(lambda _: f"{_DISK} of three has 0%" in str(night.firing().get("DiskFills")), "DiskFills")
     night.seen.add("DiskFills")
     night.on("three", f"rm {_DISK}/filler")
     log.goes_on()
