@@ -13,6 +13,7 @@
     - name: List the files that its user can read, and not everybody
       ansible.builtin.shell:
         cmd: |
+          set -o pipefail
           user=$(ps -o uid= -p "$(systemctl show --value --property MainPID proxy)")
           readable() { setpriv --reuid $1 --regid $(id -g $1) --init-groups find /etc /var/lib /run -type f -readable 2>/dev/null | sort; }
           comm -23 <(readable $user) <(readable nobody)

@@ -6,7 +6,6 @@ It is less patient than on servers: tests/unit/ansible/test_alerts.py looks at h
 import contextlib
 import json
 import re
-import subprocess
 import time
 from collections.abc import Callable, Iterator
 
@@ -20,6 +19,7 @@ _DISK = "/var/lib/neon"
 _SCRAPE_S = 3
 _ALERTS = set(re.findall(r"alert: (\w+)", (REPOSITORY / "roles/monitoring/files/alerts.yml").read_text()))
 _HURRY = r"sed -Ei 's/for: [0-9]+m/for: 6s/; s/offset [0-9]+m/offset 20s/; s/\[1?5m\]/[2m]/' /etc/prometheus/neon/alerts.yml"
+_KNOCK = 'for round in 1 2; do for client in $(seq 8); do timeout 40 psql "$(cat $0)" -c "" 2>/dev/null & done; wait; done'
 _ASK = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:9090/api/v1/alerts').read().decode())"
 
 
@@ -73,7 +73,7 @@ def run() -> None:
         cluster.play_once("playbooks/reboot.yml", "--limit", "watch")  # which reads them
         with cluster.clients() as log:
             night.on("two three", "systemctl start recovery_drill")
-            log.goes_on(1000)
+            log.goes_on(1000, patience_s=400)
             expect_silence(night)
             neglect(night)
             lose_the_bucket(night, log)
@@ -105,22 +105,22 @@ def neglect(night: Night) -> None:
 
 
 def lose_the_bucket(night: Night, log: Log) -> None:
-    cluster = night.cluster
-    sleeper = cluster.home / "sleeper"  # only a control plane could say where it is
-    sleeper.write_text(re.sub(r"@ep-", "@ep-other-", cluster.connection.read_text()))
-    with night.causing("WalNotInBucket", "LayersNotInBucket", "RecoveryDrillFails", "ClientsTurnedAway"):
+    with night.causing("WalNotInBucket", "LayersNotInBucket", "RecoveryDrillFails"):
         night.on("one", "systemctl stop object_store")
         night.on("two three", "systemctl start --no-block recovery_drill")
-        log.goes_on(1000)
-        for _ in range(8):
-            with contextlib.suppress(subprocess.CalledProcessError):
-                cluster.ask("SELECT 1", sleeper)
+        log.goes_on(1000, patience_s=400)
     night.on("one", "systemctl start object_store")
     night.wait(lambda firing: "LayersNotInBucket" not in firing, "uploads")
     night.on("two three", "systemctl restart recovery_drill")
 
 
 def lose_services(night: Night, log: Log) -> None:
+    sleeper = night.cluster.home / "sleeper"  # only a control plane could say where it is
+    sleeper.write_text(night.cluster.connection.read_text().replace("@ep-", "@ep-other-"))
+    with night.causing("ClientsTurnedAway"):
+        night.on("one", "systemctl stop control_plane")
+        night.cluster.lab("run", "--", "sh", "-c", _KNOCK, str(sleeper))
+    night.on("one", "systemctl start control_plane")
     with night.causing("PageserverBehind", "ServiceDown"):
         night.on("two three", "systemctl stop pageserver@*")
     night.on("two three", "systemctl start --all pageserver@*")

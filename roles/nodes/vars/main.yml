@@ -2,10 +2,12 @@ __nodes_known: "{{ groups | neon_nodes(hostvars) }}"
 __nodes_branches: "{{ (__nodes_recovery.json | default({})).branches | default([]) }}"
 # Control planes note every few seconds how far branches are committed: more than that may be lost.
 __nodes_loss: >-
-  {% if __nodes_branch.lost_bytes | default(0) %}lost up to LSN {{ __nodes_branch.noted_lsn }} at least:
-  {{ __nodes_branch.lost_bytes | human_readable }} of WAL, committed by {{ '%Y-%m-%dT%H:%M:%SZ' | strftime(__nodes_branch.noted_at, utc=true) }}
-  {%- elif __nodes_branch.noted_lsn | default('') %}the last note in the bucket knows of no commit behind that
-  {%- else %}whatever was committed behind that is lost: the bucket has no note of how much{% endif %}
+  {{ __nodes_lost if __nodes_branch.lost_bytes | default(0)
+     else 'the last note in the bucket knows of no commit behind that' if __nodes_branch.noted_lsn | default('')
+     else 'whatever was committed behind that is lost: the bucket has no note of how much' }}
+__nodes_lost: >-
+  lost up to LSN {{ __nodes_branch.noted_lsn }} at least: {{ __nodes_branch.lost_bytes | human_readable }} of WAL, committed by
+  {{ '%Y-%m-%dT%H:%M:%SZ' | strftime(__nodes_branch.noted_at, utc=true) }}
 __nodes_control_planes: "{{ groups.control_plane | default([]) }}"
 __nodes_address: >-
   {{ cluster_local_address if inventory_hostname in __nodes_control_planes or not cluster_mesh
