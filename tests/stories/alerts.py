@@ -19,7 +19,7 @@ _DISK = "/var/lib/neon"
 _SCRAPE_S = 3
 _ALERTS = set(re.findall(r"alert: (\w+)", (REPOSITORY / "roles/monitoring/files/alerts.yml").read_text()))
 _HURRY = r"sed -Ei 's/for: [0-9]+m/for: 6s/; s/offset [0-9]+m/offset 20s/; s/\[1?5m\]/[2m]/' /etc/prometheus/neon/alerts.yml"
-_KNOCK = 'for round in 1 2; do for client in $(seq 8); do timeout 40 psql "$(cat $0)" -c "" 2>/dev/null & done; wait; done'
+_KNOCK = 'for round in 1 2; do for client in $(seq 8); do timeout 5 psql "$(cat $0)" -c "" 2>/dev/null & done; wait; done'
 _ASK = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:9090/api/v1/alerts').read().decode())"
 
 

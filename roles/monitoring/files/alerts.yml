@@ -63,7 +63,7 @@ groups:
           summary: "{{ $labels.project }}/{{ $labels.branch }}, timeline {{ $labels.timeline_id }}: the pageserver is behind"
           runbook_url: "{{ $externalURL }}/consoles/index.html#PageserverBehind"
       - alert: ClientsTurnedAway
-        expr: sum by (instance, type) (increase(proxy_errors_total{type=~"control_plane|compute|internal|limit"}[5m])) > 5
+        expr: sum by (instance, type) (increase(proxy_errors_total{type=~"control_plane|compute|internal|limit|left"}[5m])) > 5
         for: 2m
         labels: {severity: critical}
         annotations:

@@ -66,11 +66,13 @@ FAULTS = {
     "ClientsTurnedAway": Fault(
         {
             'proxy_errors_total{instance="1", type="compute"}': "0+3x20",
+            'proxy_errors_total{instance="1", type="left"}': "0+3x20",
             'proxy_errors_total{instance="1", type="client"}': "0+100x20",
             'proxy_errors_total{instance="1", type="no_endpoint"}': "0+100x20",
         },
         silent=1,
         fires=8,
+        times=2,
     ),
     "ServiceDown": Fault({'up{job="proxy", instance="1"}': "1 0x9"}, silent=2, fires=3),
     "WalNotInBucket": Fault(
