@@ -130,9 +130,8 @@ class Recovery:
         if having and lost:
             await self._complete(state, project_id, timeline_id, {urls[i] + path: found[i] for i in having})
             found = {i: await self._nodes.call(Scope.SAFEKEEPER_DATA, "GET", urls[i] + path) for i in having}
-            end = max((found[i] for i in having), key=_rank)[
-                "flush_lsn"
-            ]  # the others copy that, and the next compute commits it
+            # the others copy that, and the next compute commits it
+            end = max((found[i] for i in having), key=_rank)["flush_lsn"]
         elif having:
             end = max((str(found[i]["commit_lsn"]) for i in having), key=parse_lsn)
         else:
@@ -169,9 +168,8 @@ class Recovery:
         """Make a timeline again that all safekeepers have lost; which of them have it then, and where it ends."""
         project = state.projects[project_id]
         end = await self._pageserver_end(state, project, timeline_id)
-        await self._note(
-            state, project_id, timeline_id, end
-        )  # so much is kept in any case, and one safekeeper may be all there are
+        # so much is kept in any case, and one safekeeper may be all there are
+        await self._note(state, project_id, timeline_id, end)
         first = next(iter(urls))
         offloaded = await self._nodes.call(Scope.SAFEKEEPER_DATA, "GET", f"{urls[first]}/offloaded_wal")
         if offloaded["end_lsn"] == "0/0":  # there was never a full segment, nor a rest
