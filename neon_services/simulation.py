@@ -5,6 +5,8 @@ from pathlib import Path
 
 from neon_services.ground.moved import run_moved
 
+__path__: list[str] = []  # it was a package, whose modules are in former_paths
+
 if __name__ == "__main__":
     clone = Path(__file__).resolve().parents[1]
     if not (clone / "simulation").is_dir():

@@ -25,10 +25,13 @@ TOOLS = ("local",)
 #: Read what services have written, and need their formats for that; no service imports them.
 READERS = {"storage_scrubber": ("safekeeper", "pageserver"), "admin": ("local",)}
 PACKAGES = (*LAYERS, *SERVICES, *TOOLS, *READERS)
+FOLDERS = sorted(
+    str(path.parent.relative_to(REPOSITORY / "neon_services")) for path in REPOSITORY.glob("neon_services/*/**/__init__.py")
+)
 
 
-def imported(path: Path) -> Iterator[tuple[str, ...]]:
-    """The modules of neon_services that a file imports, also inside functions and for types only."""
+def imported_names(path: Path) -> Iterator[str]:
+    """The full name of all that a file imports with ``from``, also inside functions and for types only."""
     gc.disable()  # CPython 3.11.2 raises a SystemError when it collects garbage inside ast.parse
     try:
         tree = ast.parse(path.read_text())
@@ -36,10 +39,12 @@ def imported(path: Path) -> Iterator[tuple[str, ...]]:
         gc.enable()
     for node in ast.walk(tree):
         if isinstance(node, ast.ImportFrom) and node.module is not None:
-            for alias in node.names:
-                parts = (*node.module.split("."), alias.name)
-                if parts[0] == "neon_services":
-                    yield parts[1:]
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+
+
+def imported(path: Path) -> list[tuple[str, ...]]:
+    """The modules of neon_services that a file imports."""
+    return [tuple(name.split(".")[1:]) for name in imported_names(path) if name.startswith("neon_services.")]
 
 
 def test_the_list_of_packages_is_complete() -> None:
@@ -61,9 +66,7 @@ def test_imports_between_packages(package: str) -> None:
     assert not upward
 
 
-@pytest.mark.parametrize(
-    "package", [*PACKAGES, "pageserver/layers", "pageserver/ingest", "safekeeper/log", "safekeeper/offload"]
-)
+@pytest.mark.parametrize("package", FOLDERS)
 def test_no_cycles_between_the_rooms_of_a_package(package: str) -> None:
     """A room is a file of the package, or a folder with all that is in it."""
     folder, prefix = REPOSITORY / "neon_services" / package, tuple(package.split("/"))

@@ -1,0 +1,128 @@
+"""Keeps the module paths of earlier releases importable. Both paths give the same module object.
+
+Names with a leading dot are below this package. They are not spelled out, because a service is restarted when any module changes
+that its files name (module_utils/neon_sources.py).
+"""
+
+import sys
+from collections.abc import Callable
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec, resolve_name
+from types import ModuleType
+
+#: Former path: current path. No line is ever removed.
+MOVED = {
+    ".compute.first_checkpoint": ".wal.first_checkpoint",
+    ".compute.walproposer": ".walproposer.walproposer",
+    ".compute.walproposer_config": ".walproposer.config",
+    ".compute.walproposer_lanes": ".walproposer.lanes",
+    ".compute.walproposer_postgres": ".walproposer.postgres",
+    ".compute.walproposer_ring": ".walproposer.ring",
+    ".compute.walproposer_safekeeper": ".walproposer.safekeeper",
+    ".pageserver.checkpoint_state": ".pageserver.ingest.checkpoint_state",
+    ".pageserver.image_creation": ".pageserver.rewriting.image_creation",
+    ".pageserver.import_datadir": ".pageserver.ingest.import_datadir",
+    ".pageserver.ingest": ".pageserver.ingest.wal_ingest",
+    ".pageserver.ingest_blocks": ".pageserver.ingest.blocks",
+    ".pageserver.ingest_clog": ".pageserver.ingest.clog",
+    ".pageserver.ingest_database": ".pageserver.ingest.database",
+    ".pageserver.ingest_records": ".pageserver.ingest.records",
+    ".pageserver.ingest_rows": ".pageserver.ingest.rows",
+    ".pageserver.ingest_tip": ".pageserver.ingest.tip",
+    ".pageserver.ingest_xact": ".pageserver.ingest.xact",
+    ".pageserver.read_path": ".pageserver.layers.read_path",
+    ".pageserver.reconstruct": ".pageserver.layers.reconstruct",
+    ".pageserver.remote_layout": ".pageserver.layers.remote_layout",
+    ".pageserver.shard": ".pageserver.layers.shard",
+    ".pageserver.values": ".pageserver.layers.values",
+    ".protocols.lanes": ".lanes.event_loop",
+    ".safekeeper.admin_api": ".safekeeper.api.admin_api",
+    ".safekeeper.append_lane": ".safekeeper.streams.append_lane",
+    ".safekeeper.control_file": ".safekeeper.log.control_file",
+    ".safekeeper.control_patch": ".safekeeper.api.control_patch",
+    ".safekeeper.eviction": ".safekeeper.offload.eviction",
+    ".safekeeper.http_access": ".safekeeper.api.http_access",
+    ".safekeeper.http_api": ".safekeeper.api.http_api",
+    ".safekeeper.http_fields": ".safekeeper.api.http_fields",
+    ".safekeeper.interpreted_chunks": ".safekeeper.log.interpreted_chunks",
+    ".safekeeper.interpreted_sender": ".safekeeper.streams.interpreted_sender",
+    ".safekeeper.membership_api": ".safekeeper.api.membership_api",
+    ".safekeeper.offload": ".safekeeper.offload.tasks",
+    ".safekeeper.offloaded_segment": ".safekeeper.log.offloaded_segment",
+    ".safekeeper.openapi": ".safekeeper.api.openapi",
+    ".safekeeper.partial_backup": ".safekeeper.offload.partial_backup",
+    ".safekeeper.peer_recovery": ".safekeeper.copies.peer_recovery",
+    ".safekeeper.pg_access": ".protocols.pg_access",
+    ".safekeeper.pull_timeline": ".safekeeper.copies.pull_timeline",
+    ".safekeeper.remote_deletion": ".safekeeper.offload.remote_deletion",
+    ".safekeeper.remote_wal": ".safekeeper.log.remote_wal",
+    ".safekeeper.removal": ".safekeeper.offload.removal",
+    ".safekeeper.segment_check": ".safekeeper.log.segment_check",
+    ".safekeeper.segments": ".safekeeper.log.segments",
+    ".safekeeper.snapshot": ".safekeeper.copies.snapshot",
+    ".safekeeper.snapshot_tar": ".safekeeper.copies.snapshot_tar",
+    ".safekeeper.snapshot_unpack": ".safekeeper.copies.snapshot_unpack",
+    ".safekeeper.startup_recovery": ".safekeeper.copies.startup_recovery",
+    ".safekeeper.status": ".safekeeper.api.status",
+    ".safekeeper.timeline_storage": ".safekeeper.log.timeline_storage",
+    ".safekeeper.traffic": ".safekeeper.streams.traffic",
+    ".safekeeper.wal_backup": ".safekeeper.offload.wal_backup",
+    ".safekeeper.wal_pieces": ".safekeeper.log.wal_pieces",
+    ".safekeeper.wal_reader": ".safekeeper.log.wal_reader",
+    ".safekeeper.wal_service": ".safekeeper.streams.wal_service",
+    ".safekeeper.wal_store": ".safekeeper.log.wal_store",
+    ".safekeeper.walreceiver": ".safekeeper.streams.walreceiver",
+    ".safekeeper.walsender": ".safekeeper.streams.walsender",
+    ".simulation.campaign": "simulation.campaign",
+    ".simulation.checker": "simulation.checker",
+    ".simulation.controller": "simulation.controller",
+    ".simulation.disk": "simulation.disk",
+    ".simulation.model_storage": "simulation.model_storage",
+    ".simulation.network": "simulation.network",
+    ".simulation.platters": "simulation.file_system",
+    ".simulation.profile": "simulation.profile",
+    ".simulation.proposer": "simulation.proposer",
+    ".simulation.real_storage": "simulation.real_storage",
+    ".simulation.records": "simulation.records",
+    ".simulation.safekeeper": "simulation.safekeeper",
+    ".simulation.stats": "simulation.stats",
+    ".simulation.trace": "simulation.trace",
+    ".simulation.world": "simulation.world",
+    ".storage_broker.client": ".protocols.broker_client",
+    ".wal.interpret_metadata": ".wal.meaning",
+    ".wal.libraries": ".ground.libraries",
+}
+ALIASES = {resolve_name(old, __package__): resolve_name(new, __package__) for old, new in MOVED.items()}
+
+
+class _Importer:
+    """A finder and loader of the import system."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if name not in ALIASES or ALIASES[name].startswith(f"{name}."):
+            return None
+        return ModuleSpec(name, self)  # type: ignore[arg-type]  # importlib.abc would slow down the start of every process
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = import_module(ALIASES[module.__name__])
+
+
+def install() -> None:
+    # First, or a file below the former name of a package would be loaded a second time.
+    sys.meta_path.insert(0, _Importer())
+
+
+def forward_names(package: str) -> Callable[[str], object]:
+    """``__getattr__`` for a package that has the name of a former module: it offers that module's names."""
+
+    def attribute(name: str) -> object:
+        # "from package import submodule" asks for the attribute first, and must not import the former module for that.
+        if name.startswith("__") or find_spec(f"{package}.{name}"):
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        return getattr(import_module(ALIASES[package]), name)
+
+    return attribute

@@ -1,0 +1,56 @@
+"""The module paths of released commits still import, and the working tree itself uses none of the former ones."""
+
+import subprocess
+import sys
+from importlib import import_module
+
+import pytest
+
+from neon_services.former_paths import ALIASES
+from tests.releases import RELEASES, REPOSITORY, released_tree
+from tests.unit.test_imports import imported_names
+
+#: Release 0.2.0 already lacked them, and no module has their classes.
+WITHOUT_SUCCESSOR = {"neon_services.pageserver.leases", "neon_services.pageserver.layers.block_cache"}
+
+
+def modules_of(tree, *packages):
+    for path in (path for package in packages for path in sorted((tree / package).rglob("*.py"))):
+        if path.name != "__main__.py":
+            yield ".".join(path.relative_to(tree).with_suffix("").parts).removesuffix(".__init__")
+
+
+@pytest.mark.parametrize("commit", RELEASES.values())
+def test_every_released_module_imports_in_a_new_process(commit):
+    names = sorted(set(modules_of(released_tree(commit), "neon_services", "simulation")) - WITHOUT_SUCCESSOR)
+    assert len(names) > 200
+    subprocess.run([sys.executable, "-c", f"import {', '.join(names)}"], cwd=REPOSITORY, check=True)
+
+
+def test_a_former_path_gives_the_same_objects():
+    for old, new in ALIASES.items():
+        former, current = import_module(old), import_module(new)
+        assert current.__name__ == new, "an alias must not lead to another alias"
+        if new.startswith(f"{old}."):
+            own = [name for name, value in vars(current).items() if getattr(value, "__module__", None) == new]
+            assert own and all(getattr(former, name) is getattr(current, name) for name in own), old
+        else:
+            assert former is current, old
+
+
+def test_an_unknown_name_in_a_former_module_is_an_import_error():
+    with pytest.raises(ImportError, match="cannot import name 'Nothing'"):
+        from neon_services.safekeeper.offload import Nothing  # noqa: F401
+
+
+def test_the_working_tree_uses_the_current_paths():
+    current = set(modules_of(REPOSITORY, "neon_services", "simulation"))
+    found = [
+        f"{path.relative_to(REPOSITORY)}: {name}"
+        for package in ("neon_services", "simulation", "tests")
+        for path in (REPOSITORY / package).rglob("*.py")
+        if path.name != "test_former_paths.py"
+        for name in imported_names(path)
+        if name not in current and {name, name.rpartition(".")[0]} & ALIASES.keys()
+    ]
+    assert not found
