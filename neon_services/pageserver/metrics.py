@@ -7,7 +7,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from neon_services.pageserver.layers.layer import LayerEnvironment
-from neon_services.pageserver.tenant_manager import TenantManager
+from neon_services.pageserver.tenants.manager import TenantManager
 
 _LABELS = ["tenant_id", "shard_id", "timeline_id"]
 

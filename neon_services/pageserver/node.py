@@ -25,28 +25,28 @@ from neon_services.ground.postgres_majors import REDO_MAJORS
 from neon_services.ground.reload import watch
 from neon_services.ground.remote_storage import open_remote_storage
 from neon_services.ground.supervision import supervise
-from neon_services.pageserver import keys, native_records
-from neon_services.pageserver.abandoned_uploads import abort_abandoned_uploads
-from neon_services.pageserver.bootstrap import bootstrap_timeline
-from neon_services.pageserver.eviction import evict_when_due
-from neon_services.pageserver.housekeeping import Housekeeper
-from neon_services.pageserver.http_api import ManagementApi
-from neon_services.pageserver.import_cluster import import_basebackup
+from neon_services.pageserver.api.http_api import ManagementApi
+from neon_services.pageserver.keyspace import keys, native_records
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.memory import LayerMemory
 from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.values import SPARSE_FIELD1
+from neon_services.pageserver.maintenance.abandoned_uploads import abort_abandoned_uploads
+from neon_services.pageserver.maintenance.eviction import evict_when_due
+from neon_services.pageserver.maintenance.scheduler import Housekeeper
+from neon_services.pageserver.maintenance.scrubber import Pace, Scrubber
 from neon_services.pageserver.metrics import EngineCollector
-from neon_services.pageserver.page_service import PageService
-from neon_services.pageserver.scrubber import Pace, Scrubber
+from neon_services.pageserver.page_service.server import PageService
 from neon_services.pageserver.settings import Settings
-from neon_services.pageserver.tenant_manager import TenantManager
-from neon_services.pageserver.tenant_timelines import NodeResources, TimelineFactory
-from neon_services.pageserver.timeline import Timeline
-from neon_services.pageserver.upcalls import ControlPlane, UpcallError
-from neon_services.pageserver.walreceiver import WalReceiver
+from neon_services.pageserver.tenants.bootstrap import bootstrap_timeline
+from neon_services.pageserver.tenants.import_cluster import import_basebackup
+from neon_services.pageserver.tenants.manager import TenantManager
+from neon_services.pageserver.tenants.timelines import NodeResources, TimelineFactory
+from neon_services.pageserver.tenants.upcalls import ControlPlane, UpcallError
+from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.pageserver.walreceiver.manager import WalReceiver
 from neon_services.protocols.broker_client import BrokerClient, broker_endpoints
 from neon_services.wal.redo import PAGE_SIZE, RedoPool, TenantPools
 

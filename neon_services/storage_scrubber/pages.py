@@ -11,14 +11,14 @@ from functools import partial
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage
-from neon_services.pageserver.index_part import IndexPart, written_generations
-from neon_services.pageserver.key_words import describe
 from neon_services.pageserver.layers import check
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import layer_key, timeline_prefix, timelines_prefix
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.takeover import DELETED, read_newest
+from neon_services.pageserver.maintenance.describe_loss import describe
+from neon_services.pageserver.remote.index_part import IndexPart, written_generations
+from neon_services.pageserver.remote.takeover import DELETED, read_newest
 from neon_services.storage_scrubber.findings import Damage, Findings
 
 _PARALLEL_LAYERS = 8

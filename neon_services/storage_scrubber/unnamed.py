@@ -19,7 +19,6 @@ from dataclasses import dataclass, field
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage, StoredObject
-from neon_services.pageserver.index_part import IndexPart
 from neon_services.pageserver.layers.names import parse_layer_name
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import (
@@ -28,7 +27,8 @@ from neon_services.pageserver.layers.remote_layout import (
     timelines_prefix,
 )
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.takeover import CLAIM, DELETED
+from neon_services.pageserver.remote.index_part import IndexPart
+from neon_services.pageserver.remote.takeover import CLAIM, DELETED
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,5 @@
 /*
- * Pages as a layer file stores them, and answering requests for them: see neon_services/pageserver/stored_pages.py.
+ * Pages as a layer file stores them, and answering requests for them: see neon_services/pageserver/timeline/stored_pages.py.
  */
 #ifndef NEON_STORED_PAGES_H
 #define NEON_STORED_PAGES_H

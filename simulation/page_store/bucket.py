@@ -14,11 +14,11 @@ from dataclasses import dataclass
 
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
-from neon_services.pageserver.index_part import IndexPart
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import layer_key, parse_index_generation
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.takeover import CLAIM, DELETED
+from neon_services.pageserver.remote.index_part import IndexPart
+from neon_services.pageserver.remote.takeover import CLAIM, DELETED
 from simulation.bucket import Bucket, BucketFaults
 from simulation.loop import Clock
 

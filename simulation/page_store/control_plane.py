@@ -11,11 +11,11 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
+from neon_services.pageserver.compaction.detach import detach_from_ancestor
 from neon_services.pageserver.layers.remote_layout import timeline_prefix
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.location_config import LocationConf
-from neon_services.pageserver.rewriting.detach import detach_from_ancestor
-from neon_services.pageserver.upcalls import Assignment, ControlPlane, UpcallError
+from neon_services.pageserver.tenants.upcalls import Assignment, ControlPlane, UpcallError
 from simulation.loop import SimulatedLoop
 from simulation.page_store.history import History
 

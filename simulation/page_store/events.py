@@ -5,10 +5,10 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 from neon_services.ground.errors import NeonError
-from neon_services.pageserver.mending import scrub_timeline
-from neon_services.pageserver.rewriting.image_creation import create_image_layers
-from neon_services.pageserver.rewriting.maintenance import forget_history, maintain
-from neon_services.pageserver.timeline import Timeline
+from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
+from neon_services.pageserver.compaction.image_creation import create_image_layers
+from neon_services.pageserver.maintenance.repair import scrub_timeline
+from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.storage_scrubber.unnamed import find_unnamed
 from simulation.bucket import BucketClient
 from simulation.page_store.history import History

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.values import KEY_MAX, KEY_MIN, MissingKey, format_key, split_key
-from neon_services.pageserver.retention import GarbageCollected
-from neon_services.pageserver.timeline import Timeline
+from neon_services.pageserver.timeline.retention import GarbageCollected
+from neon_services.pageserver.timeline.timeline import Timeline
 from simulation.page_store.history import INITDB_LSN, KEYS, History
 
 if TYPE_CHECKING:

@@ -15,20 +15,20 @@ from neon_services.ground.errors import Cancelled
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.ground.supervision import supervise
-from neon_services.pageserver.eviction import evict_when_due
-from neon_services.pageserver.housekeeping import Housekeeper
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.memory import LayerMemory
 from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.values import ValueBatch
+from neon_services.pageserver.maintenance.eviction import evict_when_due
+from neon_services.pageserver.maintenance.scheduler import Housekeeper
 from neon_services.pageserver.settings import DiskLimits
-from neon_services.pageserver.tenant import Tenant
-from neon_services.pageserver.tenant_manager import TenantManager
-from neon_services.pageserver.tenant_timelines import NodeResources, TimelineFactory
-from neon_services.pageserver.timeline import Timeline
-from neon_services.pageserver.upcalls import UpcallError
+from neon_services.pageserver.tenants.manager import TenantManager
+from neon_services.pageserver.tenants.tenant import Tenant
+from neon_services.pageserver.tenants.timelines import NodeResources, TimelineFactory
+from neon_services.pageserver.tenants.upcalls import UpcallError
+from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.wal.redo import RedoRequest, RedoResult, RedoStatus
 from simulation.bucket import BucketClient
 from simulation.disk import ProcessDied, SimulatedDisk

@@ -10,11 +10,11 @@ from unittest import mock
 from neon_services.ground import supervision
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import Lsn
-from neon_services.pageserver import housekeeping
+from neon_services.pageserver.compaction import plan
 from neon_services.pageserver.layers import rows
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.rewriting import plan
-from neon_services.pageserver.timeline import Timeline
+from neon_services.pageserver.maintenance import scheduler as housekeeping
+from neon_services.pageserver.timeline.timeline import Timeline
 from simulation.bucket import BucketFaults
 from simulation.page_store.bucket import PageStoreBucket
 from simulation.page_store.control_plane import SimulatedControlPlane

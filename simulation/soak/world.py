@@ -25,9 +25,7 @@ from neon_services.ground import supervision
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.ground.supervision import supervise
-from neon_services.pageserver import housekeeping, keys, native_records
-from neon_services.pageserver.eviction import evict_when_due
-from neon_services.pageserver.housekeeping import Housekeeper
+from neon_services.pageserver.keyspace import keys, native_records
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.read_path import search_timeline
@@ -36,10 +34,13 @@ from neon_services.pageserver.layers.remote_layout import timeline_prefix
 from neon_services.pageserver.layers.rows import RECORDS_PER_IMAGE
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.location_config import TENANT_CONF, LocationConf, parse_duration
+from neon_services.pageserver.maintenance import scheduler as housekeeping
+from neon_services.pageserver.maintenance.eviction import evict_when_due
+from neon_services.pageserver.maintenance.scheduler import Housekeeper
 from neon_services.pageserver.settings import DiskLimits
-from neon_services.pageserver.tenant_manager import TenantManager
-from neon_services.pageserver.tenant_timelines import NodeResources, TimelineFactory
-from neon_services.pageserver.timeline import Timeline
+from neon_services.pageserver.tenants.manager import TenantManager
+from neon_services.pageserver.tenants.timelines import NodeResources, TimelineFactory
+from neon_services.pageserver.timeline.timeline import Timeline
 from simulation.bucket import BucketClient, BucketFaults
 from simulation.disk import SimulatedDisk
 from simulation.file_system import DiskFaults, SimulatedFileSystem

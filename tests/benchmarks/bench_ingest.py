@@ -16,11 +16,11 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from neon_services.pageserver import native_records
-from neon_services.pageserver.bootstrap import import_stopped_cluster, run_initdb
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
+from neon_services.pageserver.keyspace import native_records
 from neon_services.pageserver.layers.reconstruct import Reconstructor
-from neon_services.pageserver.timeline import Timeline, in_memory_timeline
+from neon_services.pageserver.tenants.bootstrap import import_stopped_cluster, run_initdb
+from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline
 from neon_services.wal.decoder import WalDecodeError, WalDecoder
 from tests.integration.real_postgres import PG_BIN, PG_MAJOR, RealPostgres, give_to_postgres
 

@@ -18,7 +18,7 @@ from unittest.mock import patch
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn
 from neon_services.pageserver.layers.values import IMAGE, ValueBatch
-from neon_services.pageserver.mending import scrub_timeline
+from neon_services.pageserver.maintenance.repair import scrub_timeline
 from neon_services.safekeeper.offload.partial_backup import back_up_partial, collect_garbage, send_partial
 from neon_services.safekeeper.offload.wal_backup import upload_segment
 from neon_services.storage_scrubber.probe import probe

@@ -16,15 +16,15 @@ import numpy as np
 import uvloop
 
 from neon_services.ground.ids import TenantId, TimelineId
-from neon_services.pageserver.index_part import IndexPart
+from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.values import IMAGE, WAL, ValueBatch
-from neon_services.pageserver.rewriting.image_creation import create_image_layers
-from neon_services.pageserver.timeline import Timeline, TimelineResources
+from neon_services.pageserver.remote.index_part import IndexPart
+from neon_services.pageserver.timeline.timeline import Timeline, TimelineResources
 from neon_services.wal.redo import RedoRequest, RedoResult, RedoStatus
 
 RECORD_BYTES, REFS_PER_RECORD, CHUNK_BYTES = 1120, 1.7, 128 * 1024

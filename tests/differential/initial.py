@@ -11,7 +11,7 @@ from pathlib import Path
 
 from neon_services.local.processes import AS_USER, give_to_services, make_directory
 from neon_services.local.services import POSTGRES
-from neon_services.pageserver.bootstrap import run_initdb
+from neon_services.pageserver.tenants.bootstrap import run_initdb
 from tests.differential.script import Start
 
 PAGE_BYTES, PAGES_PER_SEGMENT = 8192, 32

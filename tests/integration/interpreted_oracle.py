@@ -6,15 +6,15 @@ from typing import Any
 
 import numpy as np
 
-from neon_services.pageserver import keys
-from neon_services.pageserver.layers.values import IMAGE, NATIVE, TOMBSTONE, WAL, WAL_INIT, ValueBatch
-from neon_services.pageserver.native_records import (
+from neon_services.pageserver.keyspace import keys
+from neon_services.pageserver.keyspace.native_records import (
     CLOG_SET_ABORTED,
     CLOG_SET_COMMITTED,
     MULTIXACT_MEMBERS_CREATE,
     MULTIXACT_OFFSET_CREATE,
     MULTIXACT_OFFSETS_SET,
 )
+from neon_services.pageserver.layers.values import IMAGE, NATIVE, TOMBSTONE, WAL, WAL_INIT, ValueBatch
 from neon_services.protocols import interpreted_metadata as md
 from neon_services.protocols.bincode import I64, U32, Cursor, List
 from neon_services.protocols.interpreted_wal import InterpretedRecord

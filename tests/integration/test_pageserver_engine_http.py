@@ -10,8 +10,8 @@ import pytest
 
 from neon_services.ground import http
 from neon_services.ground.ids import TenantId, TimelineId
-from neon_services.pageserver import http_api
-from neon_services.pageserver.http_api import ManagementApi
+from neon_services.pageserver.api import http_api
+from neon_services.pageserver.api.http_api import ManagementApi
 from tests.unit.pageserver.engine_fixtures import Engine
 
 

@@ -21,16 +21,17 @@ from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn, skip_page_header
 from neon_services.ground.remote_storage import LocalFsStorage
-from neon_services.pageserver import keys, native_records, wal_connection
-from neon_services.pageserver.bootstrap import bootstrap_timeline
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
-from neon_services.pageserver.keys import RelTag
+from neon_services.pageserver.keyspace import keys, native_records
+from neon_services.pageserver.keyspace.keys import RelTag
 from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.remote_layout import initdb_key
-from neon_services.pageserver.lsn_waiters import LsnTimeout
-from neon_services.pageserver.page_service import PageService
-from neon_services.pageserver.timeline import Timeline, in_memory_timeline
-from neon_services.pageserver.walreceiver import WalReceiver
+from neon_services.pageserver.page_service.server import PageService
+from neon_services.pageserver.tenants.bootstrap import bootstrap_timeline
+from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout
+from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline
+from neon_services.pageserver.walreceiver import connection as wal_connection
+from neon_services.pageserver.walreceiver.manager import WalReceiver
 from neon_services.protocols import broker_messages as bm
 from neon_services.protocols import pagestream, pgclient, pgwire
 from neon_services.protocols.broker_client import BrokerError

@@ -11,19 +11,21 @@ from typing import Any
 import numpy as np
 
 from neon_services.ground.lsn import INVALID_LSN, Lsn
-from neon_services.pageserver import takeover, tenant, tenant_manager
-from neon_services.pageserver.index_part import IndexPart, find_indexes
+from neon_services.pageserver.compaction import detach, image_creation
+from neon_services.pageserver.compaction.image_creation import partitions_of, write_images
 from neon_services.pageserver.layers import read_path
 from neon_services.pageserver.layers.layer import Layer
 from neon_services.pageserver.layers.remote_layout import index_key
+from neon_services.pageserver.layers.remote_writes import RemoteWrites
 from neon_services.pageserver.layers.rows import Rows
-from neon_services.pageserver.remote_writes import RemoteWrites
-from neon_services.pageserver.retention import Retention
-from neon_services.pageserver.rewriting import detach, image_creation
-from neon_services.pageserver.rewriting.image_creation import partitions_of, write_images
-from neon_services.pageserver.timeline import Timeline
-from neon_services.pageserver.timeline_uploads import TimelineUploads
-from neon_services.pageserver.upload import UploadQueue
+from neon_services.pageserver.remote import takeover
+from neon_services.pageserver.remote.index_part import IndexPart, find_indexes
+from neon_services.pageserver.remote.upload_queue import UploadQueue
+from neon_services.pageserver.tenants import manager as tenant_manager
+from neon_services.pageserver.tenants import tenant
+from neon_services.pageserver.timeline.retention import Retention
+from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.pageserver.timeline.uploads import TimelineUploads
 from neon_services.storage_scrubber.unnamed import Unnamed
 from simulation.page_store import events
 from tests.simulation.replacements import Mutants

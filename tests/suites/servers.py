@@ -11,7 +11,7 @@ from pathlib import Path
 from neon_services.compute.postgres_conf import quote
 from neon_services.local.processes import AS_USER, give_to_services, make_directory
 from neon_services.local.services import POSTGRES, SUPERUSER
-from neon_services.pageserver.bootstrap import run_initdb
+from neon_services.pageserver.tenants.bootstrap import run_initdb
 from tests.integration.cluster import Compute, free_port
 from tests.suites.outcomes import Outcome, read_results, read_schedule
 

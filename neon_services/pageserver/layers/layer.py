@@ -35,8 +35,8 @@ from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.reader import LayerFile
 from neon_services.pageserver.layers.remote_layout import layer_key
 from neon_services.pageserver.layers.remote_reader import RemoteLayerFile
+from neon_services.pageserver.layers.remote_writes import RemoteWrites
 from neon_services.pageserver.layers.values import U32Array, U64Array
-from neon_services.pageserver.remote_writes import RemoteWrites
 
 log = logging.getLogger(__name__)
 

@@ -123,7 +123,7 @@ def copy(tmp_path: Path) -> Path:
     [
         ("neon_services/storage_broker/hub.py", {"storage_broker"}),
         ("neon_services/safekeeper/timeline.py", {"safekeeper"}),
-        ("neon_services/pageserver/timeline.py", {"pageserver"}),
+        ("neon_services/pageserver/timeline/timeline.py", {"pageserver"}),
         ("neon_services/walproposer/main.py", {"compute"}),
         ("neon_services/consensus/proposer.py", {"compute"}),
         ("neon_services/ground/process.py", {"storage_broker", "safekeeper", "pageserver", "compute"}),

@@ -13,10 +13,10 @@ from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.values import IMAGE, ValueBatch
 from neon_services.pageserver.location_config import LocationConf
-from neon_services.pageserver.tenant import Tenant
-from neon_services.pageserver.tenant_manager import TenantManager
-from neon_services.pageserver.tenant_timelines import NodeResources
-from neon_services.pageserver.timeline import Timeline
+from neon_services.pageserver.tenants.manager import TenantManager
+from neon_services.pageserver.tenants.tenant import Tenant
+from neon_services.pageserver.tenants.timelines import NodeResources
+from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.wal.redo import RedoRequest, RedoResult, RedoStatus
 
 INITDB_LSN = 1000

@@ -12,11 +12,11 @@ import pytest
 from neon_services.ground import supervision
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
+from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.layers.format import LayerWriter
 from neon_services.pageserver.layers.remote_layout import index_key
 from neon_services.pageserver.layers.values import IMAGE, WAL, ValueBatch
-from neon_services.pageserver.rewriting.image_creation import create_image_layers
-from neon_services.pageserver.timeline import LsnTimeout, Timeline
+from neon_services.pageserver.timeline.timeline import LsnTimeout, Timeline
 from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, new_shard
 
 
@@ -176,7 +176,7 @@ async def test_a_disk_that_is_emptied_meanwhile_stops_nothing(tmp_path: Path):
 
 
 async def test_shutdown_ends_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("neon_services.pageserver.timeline._SHUTDOWN_FLUSH_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("neon_services.pageserver.timeline.timeline._SHUTDOWN_FLUSH_TIMEOUT_S", 0.05)
     engine, shard, main = Engine(tmp_path), new_shard(), TimelineId.generate()
     timeline = await (await engine.attach(shard)).create_timeline(main, pg_version=15)
 

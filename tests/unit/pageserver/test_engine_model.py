@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from neon_services.ground.ids import TimelineId
+from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
+from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.layers import rows
 from neon_services.pageserver.layers.values import IMAGE, NATIVE, TOMBSTONE, WAL, WAL_INIT, MissingKey, ValueBatch, split_key
-from neon_services.pageserver.rewriting.image_creation import create_image_layers
-from neon_services.pageserver.rewriting.maintenance import forget_history, maintain
-from neon_services.pageserver.timeline import Timeline
+from neon_services.pageserver.timeline.timeline import Timeline
 from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, new_shard
 
 AUX = 0x62 << 120

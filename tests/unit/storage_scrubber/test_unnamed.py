@@ -9,10 +9,10 @@ import pytest
 
 from neon_services.ground.ids import TimelineId
 from neon_services.pageserver.layers.remote_layout import index_key, timeline_prefix
-from neon_services.pageserver.timeline import Timeline
+from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.storage_scrubber.unnamed import Unnamed, find_unnamed
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
-from tests.unit.pageserver.test_takeover import CONF, rewrite, write
+from tests.unit.pageserver.remote.test_takeover import CONF, rewrite, write
 
 DAY_S = 24 * 3600.0
 

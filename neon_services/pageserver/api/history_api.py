@@ -1,0 +1,164 @@
+"""The part of the management API that is about a timeline's history: leases, times, catalogs, compaction and checks."""
+
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import asdict
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+from aiohttp import web
+
+from neon_services.ground.http import ApiError, json_response, optional_field, query_flag, read_json_object, require_field
+from neon_services.ground.lsn import Lsn, branch_lsn, format_lsn, parse_lsn
+from neon_services.pageserver.catalogs.shared_catalogs import read_shared_catalogs
+from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
+from neon_services.pageserver.compaction.detach import detach_from_ancestor
+from neon_services.pageserver.compaction.image_creation import create_image_layers
+from neon_services.pageserver.maintenance.repair import scrub_timeline
+from neon_services.pageserver.tenants.tenant import Tenant
+from neon_services.pageserver.timeline.retention import GarbageCollected
+from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.pageserver.timeline.timestamps import find_lsn, newest_commit_us
+
+_WAIT_FOR_WAL_S = 20.0
+
+
+class HistoryApi:
+    """Handlers; the callables find what a request is about."""
+
+    def __init__(
+        self,
+        tenant_of: Callable[[web.Request], Awaitable[Tenant]],
+        timeline_of: Callable[[web.Request], Awaitable[Timeline]],
+    ) -> None:
+        self._tenant_of = tenant_of
+        self._timeline_of = timeline_of
+
+    def add_routes(self, router: web.UrlDispatcher, timeline: str) -> None:
+        """``timeline`` is the path of one."""
+        router.add_put(timeline + "/checkpoint", self.checkpoint)
+        router.add_put(timeline + "/compact", self.compact)
+        router.add_put(timeline + "/do_gc", self.do_gc)
+        router.add_put(timeline + "/scrub", self.scrub)
+        router.add_put(timeline + "/detach_ancestor", self.detach_ancestor)
+        router.add_put(timeline + "/archival_config", self.archival_config)
+        router.add_post(timeline + "/lsn_lease", self.lsn_lease)
+        router.add_get(timeline + "/catalog", self.catalog)
+        router.add_get(timeline + "/get_lsn_by_timestamp", self.get_lsn_by_timestamp)
+        router.add_get(timeline + "/get_timestamp_of_lsn", self.get_timestamp_of_lsn)
+
+    async def checkpoint(self, request: web.Request) -> web.Response:
+        """Write what is in memory into layer files; on request also what ``compact`` does."""
+        timeline = await self._timeline_of(request)
+        if query_flag(request, "wait_until_flushed", True):
+            await timeline.freeze_and_flush()
+        else:
+            timeline.freeze()
+        return await self._rewrite(timeline, request, by_default=False)
+
+    async def compact(self, request: web.Request) -> web.Response:
+        """Do at once what housekeeping would do soon, or write images of everything."""
+        return await self._rewrite(await self._timeline_of(request), request, by_default=True)
+
+    async def _rewrite(self, timeline: Timeline, request: web.Request, *, by_default: bool) -> web.Response:
+        if query_flag(request, "force_image_layer_creation", False):
+            await create_image_layers(timeline)
+        if query_flag(request, "compact", by_default):
+            while await maintain(timeline):
+                pass
+        if query_flag(request, "wait_until_uploaded", False):
+            await timeline.uploads.wait()
+        return json_response(None)
+
+    async def detach_ancestor(self, request: web.Request) -> web.Response:
+        """Let a branch stand on its own, so that its ancestor can be deleted."""
+        tenant, timeline = await self._tenant_of(request), await self._timeline_of(request)
+        tenant.refuse_if_superseded(timeline)
+        await detach_from_ancestor(timeline)
+        return json_response({"reparented_timelines": []})
+
+    async def archival_config(self, request: web.Request) -> web.Response:
+        """``{"state": "Archived" | "Unarchived"}``."""
+        state = require_field(await read_json_object(request), "state", str)
+        if state not in ("Archived", "Unarchived"):
+            raise ApiError(400, f"state must be 'Archived' or 'Unarchived', not {state!r}")
+        tenant, timeline = await self._tenant_of(request), await self._timeline_of(request)
+        await tenant.archive_timeline(timeline.timeline_id, archived=state == "Archived")
+        return json_response(None)
+
+    async def do_gc(self, request: web.Request) -> web.Response:
+        """Forget history at once. Nothing happens while it must not, as in housekeeping."""
+        tenant, timeline = await self._tenant_of(request), await self._timeline_of(request)
+        horizon = optional_field(await read_json_object(request), "gc_horizon", int)
+        started = time.monotonic()
+        total = len(timeline.layer_map.layers)
+        removed = await forget_history(timeline, horizon_bytes=horizon) if tenant.may_forget else []
+        elapsed = time.monotonic() - started
+        return json_response(
+            {
+                "layers_total": total,
+                "layers_removed": len(removed),
+                "elapsed": {"secs": int(elapsed), "nanos": int(elapsed % 1 * 1e9)},
+            }
+        )
+
+    async def scrub(self, request: web.Request) -> web.Response:
+        """Check all layers and the index, here and in the bucket, as fast as can be; mend what can be mended."""
+        layers, findings = await scrub_timeline(await self._timeline_of(request))
+        return json_response({"layers": layers, "damage": [asdict(finding) for finding in findings]})
+
+    async def lsn_lease(self, request: web.Request) -> web.Response:
+        timeline = await self._timeline_of(request)
+        lsn = parse_lsn(require_field(await read_json_object(request), "lsn", str))
+        return json_response({"valid_until": _lease(timeline, lsn)})
+
+    async def catalog(self, request: web.Request) -> web.Response:
+        """Roles and databases at ``lsn``, or at the end once that has reached ``committed_lsn``."""
+        timeline = await self._timeline_of(request)
+        if "lsn" in request.query:
+            lsn = branch_lsn(parse_lsn(request.query["lsn"]))  # as for a branch
+            await timeline.wait_lsn(lsn, _WAIT_FOR_WAL_S)
+        else:
+            lsn = await timeline.latest_lsn(_WAIT_FOR_WAL_S, parse_lsn(request.query.get("committed_lsn", "0/0")))
+        return json_response(msgspec.to_builtins(await read_shared_catalogs(timeline, lsn)))
+
+    async def get_lsn_by_timestamp(self, request: web.Request) -> web.Response:
+        timeline = await self._timeline_of(request)
+        # what was committed before that moment may be on its way
+        await timeline.latest_lsn(_WAIT_FOR_WAL_S, parse_lsn(request.query.get("committed_lsn", "0/0")))
+        found = await find_lsn(timeline, parse_time(request.query.get("timestamp"), "query parameter 'timestamp'"))
+        answer: dict[str, Any] = {"lsn": format_lsn(found.lsn), "kind": found.kind}
+        if query_flag(request, "with_lease", False):
+            answer["valid_until"] = _lease(timeline, found.lsn)
+        return json_response(answer)
+
+    async def get_timestamp_of_lsn(self, request: web.Request) -> web.Response:
+        timeline = await self._timeline_of(request)
+        lsn = parse_lsn(request.query.get("lsn", ""))
+        found = await newest_commit_us(timeline, min(lsn, timeline.last_record_lsn))
+        if found is None:
+            raise ApiError(412, f"no commit is known at or before {format_lsn(lsn)}")
+        return json_response(_format_time(found))
+
+
+def parse_time(text: str | None, what: str) -> int:
+    """A moment as RFC 3339 says it, in microseconds since 1970. Raises ApiError."""
+    try:
+        moment = datetime.fromisoformat(text or "")
+        if moment.tzinfo is None:
+            raise ValueError
+    except ValueError:
+        raise ApiError(400, f"{what} must be a time like 2026-01-31T15:00:00Z, not {text!r}") from None
+    return round(moment.timestamp() * 1_000_000)
+
+
+def _format_time(time_us: int) -> str:
+    return datetime.fromtimestamp(time_us / 1e6, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def _lease(timeline: Timeline, lsn: Lsn) -> str:
+    until_ms = timeline.grant_lease(lsn)
+    if until_ms is None:
+        raise ApiError(406, str(GarbageCollected(lsn, timeline.retention_at(lsn).cutoff_lsn)))
+    return _format_time(until_ms * 1000)

@@ -1,0 +1,1 @@
+"""Reading Postgres's catalogs from pages, without a compute."""

@@ -1,0 +1,168 @@
+"""Writing image layers: all pages of a key range at one LSN.
+
+Invariant: the new layers cover the range without gaps, because what an image layer's range does not contain counts as not
+existing; and they appear in the layer map all at once. Pages that are beyond the end of their relation, or of dropped ones, are
+left out: nobody reads them, and so they leave the bucket with the older layers.
+"""
+
+import itertools
+import logging
+import time
+from bisect import bisect_left, bisect_right
+from typing import Any
+
+import numpy as np
+
+from neon_services.ground.errors import NeonError
+from neon_services.ground.lsn import INVALID_LSN, Lsn
+from neon_services.pageserver.compaction.partitions import RELATIONS_END, Partition, partitions
+from neon_services.pageserver.keyspace import keys
+from neon_services.pageserver.keyspace.keys import SIZE_BLOCK
+from neon_services.pageserver.layers.image import ImageLayerWriter
+from neon_services.pageserver.layers.layer import Layer, run_to_end
+from neon_services.pageserver.layers.names import LayerName
+from neon_services.pageserver.layers.read_path import keys_in_range
+from neon_services.pageserver.layers.reconstruct import RedoFailed
+from neon_services.pageserver.layers.values import MissingKey, U64Array, split_key
+from neon_services.pageserver.timeline.metrics import STORAGE_OPERATIONS
+from neon_services.pageserver.timeline.timeline import Timeline
+
+log = logging.getLogger(__name__)
+
+_KEYS_PER_READ = 256
+_PAGE_BYTES = 8192
+_SHRUNK, _SHRUNK_MIN_BYTES = 2, 1 << 20  # an image is made anew when it is so many times larger than its live pages
+_FSM_FORK, _VM_FORK = 1, 2
+_BLOCK = np.uint64(0xFFFF_FFFF)
+
+
+def partitions_of(timeline: Timeline) -> list[Partition]:
+    """The partitions of a timeline as its layers and its ancestors' say. Takes time: threads may call it."""
+    inherited = [] if timeline.ancestor is None else partitions_of(timeline.ancestor)
+    return partitions([(name, layer.file_size) for name, layer in timeline.layer_map.view.layers.items()], inherited)
+
+
+async def create_image_layers(timeline: Timeline) -> list[Layer]:
+    """Flush, then write image layers of everything at ``disk_consistent_lsn``; the new layers, on their way up."""
+    return await timeline.rewrite_layers(_image_everything)
+
+
+async def _image_everything(timeline: Timeline) -> list[Layer]:
+    lsn = await timeline.freeze_and_flush()
+    created: list[Layer] = []
+    try:
+        for partition in partitions_of(timeline):
+            if partition.image_lsn != lsn:
+                created += await write_images(timeline, partition.key_start, partition.key_end, lsn, partition.size)
+    except BaseException:
+        remove_files(timeline, created)
+        raise
+    timeline.replace_layers(add=created)
+    return created
+
+
+async def rewrite_shrunk(timeline: Timeline) -> None:
+    """Write new images where most of the last one is pages of relations that were truncated or dropped since."""
+    lsn = timeline.disk_consistent_lsn
+    sizes = sorted(
+        (*keys.relation_block(tag, 0), blocks) for tag, blocks in (await timeline.relations.relation_sizes(lsn)).items()
+    )
+    starts = [high << 64 | low for high, low, _ in sizes]
+    for partition in partitions_of(timeline):
+        if partition.key_start >= RELATIONS_END or not partition.image_lsn < lsn or partition.image_lsn == INVALID_LSN:
+            continue
+        first, last = max(0, bisect_right(starts, partition.key_start) - 1), bisect_left(starts, partition.key_end)
+        live = sum(
+            max(0, min(start + blocks, partition.key_end) - max(start, partition.key_start))
+            for start, (_, _, blocks) in zip(starts[first:last], sizes[first:last], strict=True)
+        )
+        if partition.image_bytes > _SHRUNK * live * _PAGE_BYTES + _SHRUNK_MIN_BYTES:
+            created = await write_images(timeline, partition.key_start, partition.key_end, lsn, partition.size)
+            timeline.replace_layers(add=created)
+            log.info("timeline %s: of an image of %d bytes, %d pages are left", timeline, partition.image_bytes, live)
+
+
+async def write_images(timeline: Timeline, key_start: int, key_end: int, lsn: Lsn, source_bytes: int) -> list[Layer]:
+    """Write image layers of a key range, each of about ``compaction_target_size``; readers do not see them yet.
+
+    ``source_bytes``, the size of the layers that they are made from, says how well the pages can be compressed.
+
+    A key whose history cannot be rebuilt stops the work, except pages of free space and visibility maps, which become zero
+    pages: both are hints that Postgres repairs by itself.
+    """
+    started = time.monotonic()
+    key_hi, key_lo = await keys_in_range(timeline, split_key(key_start), split_key(key_end), lsn)
+    exists = await _existing(timeline, key_hi, key_lo, lsn)
+    key_hi, key_lo = key_hi[exists], key_lo[exists]
+    size = min(len(key_hi) * _PAGE_BYTES, source_bytes)
+    parts = max(1, min(len(key_hi), round(size / timeline.conf.integer("compaction_target_size"))))
+    cuts = [len(key_hi) * number // parts for number in range(parts + 1)]
+    edges = [key_start, *(int(key_hi[cut]) << 64 | int(key_lo[cut]) for cut in cuts[1:-1]), key_end]
+    created: list[Layer] = []
+    try:
+        for (first, last), (start, end) in zip(itertools.pairwise(cuts), itertools.pairwise(edges), strict=True):
+            name = LayerName.image(start, end, lsn)
+            created.append(await _write_one(timeline, name, key_hi[first:last], key_lo[first:last]))
+    except BaseException:
+        remove_files(timeline, created)
+        raise
+    STORAGE_OPERATIONS.labels("create images").observe(time.monotonic() - started)
+    return created
+
+
+def remove_files(timeline: Timeline, layers: list[Layer]) -> None:
+    """Of new layers that are not wanted after all."""
+    for layer in layers:
+        timeline.layer_map.environment.disk.unlink(layer.path)
+
+
+async def _existing(timeline: Timeline, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> np.ndarray:
+    """Which keys are not pages beyond the end of their relation, as a mask."""
+    block = key_lo & _BLOCK
+    is_block = (key_hi >> np.uint64(56) == 0) & ((key_hi & np.uint64(0xFF) != 0) | (key_lo >> np.uint64(40) != 0))
+    fork_hi, fork_lo = key_hi[is_block], key_lo[is_block] | _BLOCK
+    first = np.ones(len(fork_hi), bool)  # of its fork: keys are sorted
+    first[1:] = (fork_hi[1:] != fork_hi[:-1]) | (fork_lo[1:] != fork_lo[:-1])
+    number = np.cumsum(first) - 1
+    sizes = await timeline.values_at(fork_hi[first], fork_lo[first], lsn)
+    blocks = np.zeros(len(sizes), np.uint64)
+    for fork, size in enumerate(sizes):
+        if isinstance(size, bytes):
+            blocks[fork] = int.from_bytes(size, "little")
+        elif not isinstance(size, MissingKey):
+            raise size
+    exists = np.ones(len(key_hi), bool)
+    exists[is_block] = (block[is_block] < blocks[number]) | (block[is_block] == SIZE_BLOCK)
+    return exists
+
+
+async def _write_one(timeline: Timeline, name: LayerName, key_hi: U64Array, key_lo: U64Array) -> Layer:
+    layer_map = timeline.layer_map
+    environment = layer_map.environment
+    writer = ImageLayerWriter(layer_map.directory, name, timeline.owner, sync=environment.sync, disk=environment.disk)
+    threads = environment.writers
+    try:
+        for first in range(0, len(key_hi), _KEYS_PER_READ):
+            hi, lo = key_hi[first : first + _KEYS_PER_READ], key_lo[first : first + _KEYS_PER_READ]
+            values = await timeline.values_at(hi, lo, name.lsn_start)
+            values = [_usable(value, *key) for value, *key in zip(values, hi.tolist(), lo.tolist(), strict=True)]
+            present = np.array([value is not None for value in values], bool)
+            kept = [value for value in values if value is not None]
+            await run_to_end(threads, writer.add, hi[present], lo[present], kept)
+        size = await run_to_end(threads, writer.finish)
+    except BaseException:
+        writer.abandon()
+        raise
+    return layer_map.written(name, size)
+
+
+def _usable(value: Any, key_hi: int, key_lo: int) -> bytes | None:
+    if isinstance(value, bytes):
+        return value
+    if isinstance(value, MissingKey):
+        return None
+    fork = key_lo >> 32 & 0xFF
+    if isinstance(value, RedoFailed) and key_hi >> 56 == 0 and fork in (_FSM_FORK, _VM_FORK):
+        return bytes(_PAGE_BYTES)
+    assert isinstance(value, NeonError)
+    raise value

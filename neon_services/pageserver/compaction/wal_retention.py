@@ -1,0 +1,27 @@
+"""From where on a timeline's WAL must stay in object storage, although its pages are in layers."""
+
+import logging
+
+from neon_services.ground.errors import CorruptionError, ProtocolViolation
+from neon_services.ground.lsn import INVALID_LSN, Lsn
+from neon_services.pageserver.keyspace import keys
+from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.protocols.aux_files import decode_aux_files
+from neon_services.protocols.replication_slots import slots_of
+
+log = logging.getLogger(__name__)
+
+
+async def needed_wal(timeline: Timeline) -> Lsn:
+    """Readers of its replication slots and, should layers be lost, the history that is kept begin there. Invalid: all stays."""
+    cutoff, files = timeline.retention.cutoff_lsn, dict[str, bytes]()
+    start, end = keys.AUX_FILES_RANGE
+    try:
+        for _, _, value in await timeline.scan(*start, *end, timeline.last_record_lsn):
+            files.update(decode_aux_files(value))
+        return min([cutoff, *(slot.restart_lsn for slot in slots_of(files) if slot.restart_lsn)])
+    except (CorruptionError, ProtocolViolation) as error:
+        log.error(
+            "timeline %s: no WAL leaves object storage, because its replication slots are unreadable: %s", timeline, error
+        )
+        return INVALID_LSN

@@ -1,0 +1,1 @@
+"""Background work: scheduling of compaction and garbage collection, eviction, scrubbing and repair."""

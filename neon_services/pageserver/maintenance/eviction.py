@@ -1,0 +1,61 @@
+"""Gives disk space back: drops local copies of layers that were not read for long, and more when the disk is short.
+
+Invariant: only copies go. ``Layer.evict`` refuses a layer that no index in remote storage names, and readers of an evicted one
+go on there.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Collection, Iterable
+from pathlib import Path
+
+from prometheus_client import Counter
+
+from neon_services.pageserver.layers.layer import Layer, LayerEnvironment
+from neon_services.pageserver.settings import DiskLimits
+from neon_services.pageserver.timeline.timeline import Timeline
+
+_EVICTED = Counter("pageserver_evictions", "Local copies dropped: of idle layers, or because the disk is short", ["reason"])
+
+
+async def evict_when_due(
+    timelines: Callable[[], Collection[Timeline]], environment: LayerEnvironment, directory: Path, limits: DiskLimits
+) -> None:
+    """For ever: evict idle layers, and the oldest ones while the disk of ``directory`` is short."""
+    while True:
+        periods = [policy[1] for policy in {x.conf.eviction_policy for x in timelines()} if policy is not None]
+        await asyncio.sleep(min([limits.period_s, *periods]))
+        for timeline in timelines():
+            timeline.stored_pages.forget()  # so that what is still read is seen to be, and files that are gone free their space
+        evict_idle(timelines(), time.time())
+        excess = limits.excess_bytes(*await asyncio.to_thread(environment.disk.usage, directory))
+        environment.short_of_disk = evict_oldest(timelines(), excess) < excess
+
+
+def evict_idle(timelines: Iterable[Timeline], now_s: float) -> None:
+    """Evict the layers that were not read for as long as their tenant's ``eviction_policy`` says."""
+    for timeline in timelines:
+        if timeline.conf.eviction_policy is not None:
+            threshold_s, _ = timeline.conf.eviction_policy
+            for layer in timeline.layer_map.layers:
+                if layer.access_time < now_s - threshold_s:
+                    _evict(layer, "idle")
+
+
+def evict_oldest(timelines: Iterable[Timeline], wanted_bytes: int) -> int:
+    """Evict layers, those read longest ago first, until so many bytes are free; how many are."""
+    freed = 0
+    if wanted_bytes:
+        layers = [layer for timeline in timelines for layer in timeline.layer_map.layers if layer.resident]
+        for layer in sorted(layers, key=lambda layer: layer.access_time):
+            if freed >= wanted_bytes:
+                break
+            freed += layer.file_size * _evict(layer, "disk")
+    return freed
+
+
+def _evict(layer: Layer, reason: str) -> bool:
+    evicted = layer.evict()
+    if evicted:
+        _EVICTED.labels(reason).inc()
+    return evicted

@@ -1,0 +1,95 @@
+"""Looks after the layers of all timelines: merges and images soon after they are due, forgetting now and then.
+
+Invariants: timelines take turns, one step each, so a busy one does not keep the others waiting, nor does one that fails: it is
+tried again later and later. A timeline whose layers are as they were when there was nothing to do costs next to nothing.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+
+from neon_services.ground.supervision import report_failure
+from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
+from neon_services.pageserver.maintenance.orphans import delete_unnamed_objects
+from neon_services.pageserver.tenants.tenant import Tenant
+from neon_services.pageserver.timeline.timeline import Timeline
+
+_LOOK_INTERVAL_S = 1.0
+_FIRST_DELAY_S = 10.0
+_MAX_DELAY_S = 3600.0
+
+
+@dataclass(slots=True)
+class _Care:
+    """What is known of one timeline."""
+
+    look_at: float = 0.0  #: when its layers are looked at again
+    forget_at: float = 0.0
+    finished_version: int = -1  #: of the layers with which there was nothing to do
+    without_images: set[int] = field(default_factory=set)  #: partitions of which none could be made
+    failures: int = 0
+
+
+@dataclass(slots=True)
+class Housekeeper:
+    """Maintains the timelines of these tenants."""
+
+    tenants: Callable[[], Iterable[Tenant]]
+    _cares: dict[Timeline, _Care] = field(default_factory=dict)
+
+    async def run(self) -> None:
+        """For ever."""
+        while True:
+            if not await self.look_at_all():
+                await asyncio.sleep(_LOOK_INTERVAL_S)
+
+    async def look_at_all(self) -> bool:
+        """Do one thing for each timeline where something is due, most layers of level 0 first; whether any was."""
+        now = asyncio.get_running_loop().time()
+        served = [
+            (tenant, timeline)
+            for tenant in self.tenants()
+            if tenant.state == "Active" and tenant.conf.mode != "AttachedStale"
+            for timeline in tenant.timelines.values()
+            if timeline.state == "Active" and not timeline.is_archived
+        ]
+        self._cares = {timeline: self._cares.get(timeline) or _Care() for _, timeline in served}
+        due = [(tenant, timeline) for tenant, timeline in served if self._cares[timeline].look_at <= now]
+        busy = False
+        for tenant, timeline in sorted(due, key=lambda x: -sum(name.is_l0 for name in x[1].layer_map.view.layers)):
+            busy |= await self._look_at(tenant, timeline, self._cares[timeline])
+        return busy
+
+    async def _look_at(self, tenant: Tenant, timeline: Timeline, care: _Care) -> bool:
+        """Whether there may be more to do at once."""
+        if timeline.is_being_rewritten:  # on request: the others must not wait for that
+            return False
+        clock, conf = asyncio.get_running_loop().time, timeline.conf
+        try:
+            may_forget = tenant.may_forget and timeline.retention.knows_leases(time.time_ns() // 1_000_000)
+            if may_forget and conf.seconds("gc_period") and clock() >= care.forget_at:
+                if not care.forget_at:
+                    await delete_unnamed_objects(timeline)
+                care.forget_at = clock() + conf.seconds("gc_period")
+                care.without_images.clear()
+                await forget_history(timeline)
+            version = timeline.layer_map.version
+            if conf.seconds("compaction_period") and care.finished_version != version:
+                if await maintain(timeline, care.without_images):
+                    care.failures = 0
+                    return True
+                care.finished_version = version
+            care.look_at = clock() + (conf.seconds("compaction_period") or conf.seconds("gc_period") or _MAX_DELAY_S)
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise  # we are to end, and not only the timeline
+        except Exception as error:
+            if timeline.state != "Active":
+                return False
+            care.failures += 1
+            delay_s = min(_FIRST_DELAY_S * 2**care.failures, _MAX_DELAY_S)
+            report_failure("maintenance", error, subject=f"timeline {timeline}", then=f"; tried again in {delay_s:g} s")
+            care.look_at = clock() + delay_s
+        return False

@@ -1,0 +1,223 @@
+"""Answers to pagestream requests: which LSN is meant, and what is there.
+
+Invariant: a page served at LSN L has exactly the effects of all records that end at or before L; a block at or beyond the
+relation's size at L is a page of zeros. Consecutive GetPage requests are answered by one vectored read per effective LSN.
+"""
+
+import itertools
+import logging
+import struct
+from collections.abc import Sequence
+
+import numpy as np
+
+from neon_services.ground.errors import Cancelled, NeonError
+from neon_services.ground.lsn import Lsn, format_lsn
+from neon_services.pageserver.keyspace import keys
+from neon_services.pageserver.keyspace.keys import PAGE_SIZE, RelTag
+from neon_services.pageserver.keyspace.relations import UNKNOWN
+from neon_services.pageserver.layers.values import U8Array
+from neon_services.pageserver.timeline import slru
+from neon_services.pageserver.timeline.retention import GarbageCollected
+from neon_services.pageserver.timeline.stored_pages import PagesAtLsn
+from neon_services.pageserver.timeline.timeline import LsnTimeout, MissingKey, Timeline
+from neon_services.protocols import pagestream
+from neon_services.protocols.pagestream import Request
+from neon_services.protocols.pgwire import copy_data
+
+log = logging.getLogger(__name__)
+
+_ALIKE = struct.Struct("!QQIIIB")  # of a GetPage request: all but its identity and the block
+_ALIKE_AND_BLOCK = struct.Struct("!QQIIIBI")
+_FAILURES_MAX = 4  # then the other pages of a batch will probably have to be waited for, too
+
+
+class BadRequest(NeonError):
+    """The client's fault."""
+
+
+class NotFound(NeonError):
+    """What was asked for is not there at this LSN."""
+
+
+class PageRequests:
+    """Answers the requests of one connection about one timeline."""
+
+    def __init__(self, timeline: Timeline, version: int, wait_lsn_timeout_s: float) -> None:
+        self._timeline = timeline
+        self._stored_pages: PagesAtLsn | None = None  # at the last LSN that was asked for: it lives as long as somebody has it
+        self._relations = timeline.relations
+        self._version = version
+        self._wait_lsn_timeout_s = wait_lsn_timeout_s
+
+    # -- LSNs
+
+    async def _effective_lsn(self, wanted: Lsn, since: Lsn) -> Lsn:
+        """The LSN to read at: not before ``not_modified_since``, not after the tip."""
+        timeline = self._timeline
+        if wanted < since:
+            raise BadRequest(f"request LSN {format_lsn(wanted)} is below not_modified_since {format_lsn(since)}")
+        if wanted == 0:
+            raise BadRequest("invalid LSN(0) in request")
+        if not (retention := timeline.retention_at(wanted)).keeps(wanted):
+            raise BadRequest(str(GarbageCollected(wanted, retention.cutoff_lsn)))
+        if since > timeline.last_record_lsn:
+            await timeline.wait_lsn(since, self._wait_lsn_timeout_s)
+            return since
+        return min(timeline.last_record_lsn, wanted)
+
+    def _error(self, request: Request, error: NeonError) -> bytes:
+        prefix = "Read error: "
+        if isinstance(error, BadRequest):
+            prefix = "Bad request: "
+        elif isinstance(error, NotFound):
+            prefix = "Not found: "
+        elif isinstance(error, LsnTimeout):
+            prefix = "LSN timeout: "
+        return pagestream.error_response(request, f"{prefix}{error}", self._version)
+
+    # -- pages
+
+    def page_now(self, request: bytes) -> bytes | None:
+        """What ``get_pages`` answers to one request, if that needs no waiting and is a page."""
+        place = self._place_now(request, 1)
+        page = None if place is None else self._timeline.page_now(*place)
+        return None if page is None else pagestream.page_response(request, page, self._version)
+
+    def _place_now(self, request: bytes, count: int) -> tuple[int, int, Lsn] | None:
+        """Key and LSN to read for a request, if they are known and the relation goes on for ``count`` blocks from there."""
+        wanted, since, *relation, block = _ALIKE_AND_BLOCK.unpack_from(request, len(request) - _ALIKE_AND_BLOCK.size)
+        tag, tip = RelTag(*relation), self._timeline.last_record_lsn
+        if not 0 < wanted >= since <= tip:
+            return None
+        lsn = min(tip, Lsn(wanted))
+        size = self._relations.cached_size(tag, lsn)
+        if size is None or not block + count <= size or tag.rel == 0:
+            return None
+        return *keys.relation_block(tag, block), lsn
+
+    def _fill_now(self, requests: Sequence[bytes], columns: np.ndarray, pages: U8Array) -> list[int]:
+        """Fill the rows of ``pages`` that need no waiting, neighbours together; the numbers of the others."""
+        alike = columns.view(np.uint8).reshape(len(requests), -1)[:, -_ALIKE_AND_BLOCK.size : -4]
+        neighbours = (np.diff(columns["block"].astype(np.int64)) == 1) & (alike[1:] == alike[:-1]).all(axis=1)
+        edges = [0, *(np.flatnonzero(~neighbours) + 1).tolist(), len(requests)]
+        left: list[int] = []
+        for begin, end in itertools.pairwise(edges):
+            if len(left) > _FAILURES_MAX:
+                return [*left, *range(begin, len(requests))]
+            place = self._place_now(requests[begin], end - begin)
+            if place is None or not self._timeline.pages_now(*place, pages[begin:end]):
+                left += range(begin, end)
+        return left
+
+    def stored_pages(self, request: bytes) -> PagesAtLsn | None:
+        """Where this page and its neighbours are stored, if that is or may become known."""
+        wanted, _, *relation, block = _ALIKE_AND_BLOCK.unpack_from(request, len(request) - _ALIKE_AND_BLOCK.size)
+        if not 0 < wanted <= self._timeline.last_record_lsn:
+            return None
+        if self._stored_pages is None or self._stored_pages.lsn != wanted:
+            self._stored_pages = self._timeline.stored_pages.at(Lsn(wanted))
+        return self._stored_pages if self._stored_pages.asked_for(RelTag(*relation), block) else None
+
+    async def get_pages(self, requests: Sequence[bytes]) -> bytes | memoryview:
+        """The answers to encoded GetPage requests, as CopyData messages one after another; some may be error responses.
+
+        Raises Cancelled when the timeline shuts down: the connection must end, the client reconnects.
+        """
+        columns = np.frombuffer(b"".join(requests), pagestream.GET_PAGE_DTYPES[self._version])
+        messages, pages = pagestream.page_responses(columns, self._version)
+        left = self._fill_now(requests, columns, pages)
+        if not left:
+            return messages.reshape(-1).data
+        errors: dict[int, NeonError] = {}
+        alike: dict[bytes, list[int]] = {}  # numbers of the requests with equal LSNs and relation
+        for number in left:
+            alike.setdefault(requests[number][-_ALIKE.size - 4 : -4], []).append(number)
+        by_lsn: dict[Lsn, list[int]] = {}
+        for key, numbers in alike.items():
+            wanted, since, *relation = _ALIKE.unpack(key)
+            try:
+                lsn = await self._effective_lsn(Lsn(wanted), Lsn(since))
+                size = await self._size(RelTag(*relation), lsn)
+            except Cancelled:
+                raise
+            except NeonError as error:
+                errors |= dict.fromkeys(numbers, error)
+                continue
+            exists = columns["block"][numbers] < size
+            if not exists.all():
+                absent = np.array(numbers)[~exists]
+                pages[absent] = 0
+                numbers = np.array(numbers)[exists].tolist()
+            by_lsn.setdefault(lsn, []).extend(numbers)
+        for lsn, numbers in by_lsn.items():
+            if numbers:
+                errors |= await self._read_pages(columns, sorted(numbers), lsn, pages)
+        if not errors:
+            return messages.reshape(-1).data
+        answers: list[bytes | memoryview] = [message.data for message in messages]
+        for number, why in errors.items():
+            answers[number] = copy_data(self._error(pagestream.parse_request(requests[number], self._version), why))
+        return b"".join(answers)
+
+    async def _size(self, tag: RelTag, lsn: Lsn) -> int:
+        """The blocks of a fork, 0 when it does not exist. Raises BadRequest."""
+        if tag.rel == 0 or tag.fork > keys.INIT_FORK:
+            raise BadRequest(f"invalid relation {tag}")
+        size = self._relations.cached_size(tag, lsn)
+        return (await self._relations.size(tag, lsn) if size == UNKNOWN else size) or 0
+
+    async def _read_pages(self, columns: np.ndarray, numbers: list[int], lsn: Lsn, pages: U8Array) -> dict[int, NeonError]:
+        """Fill these rows of ``pages`` (the numbers ascend); the errors of those that cannot be had."""
+        everything = len(numbers) == len(columns)
+        some = columns if everything else columns[numbers]
+        room = pages if everything else np.empty((len(numbers), PAGE_SIZE), np.uint8)
+        key_hi, key_lo = keys.block_keys(some["spc"], some["db"], some["rel"], some["fork"], some["block"])
+        try:
+            errors = await self._timeline.read_pages(key_hi, key_lo, lsn, room)
+        except Cancelled:
+            raise
+        except NeonError as error:
+            log.error("pagestream of %s: %s", self._timeline, error)
+            errors = dict.fromkeys(range(len(numbers)), error)
+        if not everything:
+            pages[numbers] = room
+        return {numbers[number]: error for number, error in errors.items()}
+
+    # -- everything else
+
+    async def answer(self, request: Request) -> bytes:
+        """The CopyData payload for any other request; it may be an error response. Raises Cancelled as ``get_pages``."""
+        try:
+            lsn = await self._effective_lsn(Lsn(request.request_lsn), Lsn(request.not_modified_since))
+            payload = await self._payload(request, lsn)
+        except Cancelled:
+            raise
+        except NeonError as error:
+            if not isinstance(error, (BadRequest, NotFound, LsnTimeout, MissingKey)):
+                log.error("pagestream of %s: %s", self._timeline, error)
+            return self._error(request, error)
+        return pagestream.response_prefix(request, self._version) + payload
+
+    async def _payload(self, request: Request, lsn: Lsn) -> bytes:
+        if request.tag in (pagestream.EXISTS, pagestream.NBLOCKS):
+            tag = RelTag(*request.body)
+            if tag.rel == 0:
+                raise BadRequest("invalid relation node 0")
+            size = await self._relations.size(tag, lsn)
+            if request.tag == pagestream.EXISTS:
+                return pagestream.encode_exists(size is not None)
+            if size is None and tag.fork not in (keys.FSM_FORK, keys.VM_FORK):
+                raise NotFound(f"relation {tag} does not exist at {format_lsn(lsn)}")
+            return pagestream.encode_nblocks(size or 0)
+        if request.tag == pagestream.DB_SIZE:
+            size_bytes = await self._relations.database_size_bytes(keys.DEFAULT_TABLESPACE, request.body[0], lsn)
+            return pagestream.encode_db_size(size_bytes)
+        kind, segment = request.body
+        if kind >= len(keys.SLRU_DIRECTORIES):
+            raise BadRequest(f"unknown SLRU kind {kind}")
+        segments = dict(await slru.list_segments(self._timeline, kind, lsn))
+        if segment not in segments:
+            raise NotFound(f"segment {segment:04X} of {keys.SLRU_DIRECTORIES[kind]} does not exist at {format_lsn(lsn)}")
+        pages = await slru.read_segment(self._timeline, kind, segment, segments[segment], lsn)
+        return pagestream.encode_slru_segment(pages)

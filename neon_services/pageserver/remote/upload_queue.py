@@ -1,0 +1,334 @@
+"""The upload queue of one timeline.
+
+Invariants: a layer is uploaded before an index that names it, an object is deleted only after an index that does not name it
+was uploaded, and an older index never lands after a newer one. Within that, layers are uploaded in parallel and indexes
+coalesce: each round takes all that is queued, uploads its layers, then the newest of its indexes, then releases its deletions.
+
+A task of its own carries out the released deletions, so a store that refuses or stalls them holds up no upload. The exception
+is a layer that is written again under a key whose deletion is in flight: it waits for the end of that one request.
+
+Nothing is deleted once a newer attachment of the tenant has written an index: what ours does not need any more, its may name.
+
+A layer that was damaged on the disk since it was written is not uploaded: nobody would keep the WAL that has the same any more.
+
+Failures are retried for ever with back-off: the object store being away stops nothing but the progress of
+``remote_consistent_lsn``, which keeps the WAL on the safekeepers. A round that fails in a way that nobody foresaw begins anew.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import logging
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from neon_services.ground.disk import REAL_DISK, Disk
+from neon_services.ground.errors import Cancelled, ClusterTakenOver, CorruptionError, NeonError
+from neon_services.ground.remote_storage import RemoteStorage, RemoteStorageError
+from neon_services.ground.supervision import supervise
+from neon_services.pageserver.layers.owner import LayerOwner
+from neon_services.pageserver.layers.remote_layout import index_key
+from neon_services.pageserver.layers.remote_writes import RemoteWrites
+from neon_services.pageserver.remote.index_part import IndexPart, newest_generation
+
+log = logging.getLogger(__name__)
+
+_PARALLEL_UPLOADS = 4
+_BACKOFF_MIN_S = 0.1
+_BACKOFF_MAX_S = 10.0
+_WARN_AFTER = 3
+_WRITTEN_MAX = 10_000
+_DELETION_PATIENCE_S = 10.0
+
+T = TypeVar("T")
+
+
+class UploadTimeout(NeonError):
+    """Remote storage has not taken everything in time."""
+
+
+@dataclass(slots=True)
+class _Round:
+    layers: list[tuple[str, Path]] = field(default_factory=list)
+    index: IndexPart | None = None
+    deletions: list[tuple[str, Path]] = field(default_factory=list)
+
+    def __bool__(self) -> bool:
+        return bool(self.layers or self.index is not None or self.deletions)
+
+    def followed_by(self, later: "_Round") -> "_Round":
+        """Both in one round."""
+        deletions = _without(self.deletions, later.layers) + later.deletions
+        return _Round(self.layers + later.layers, later.index or self.index, deletions)
+
+
+def _without(deletions: list[tuple[str, Path]], layers: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
+    """The deletions that are still right when these layers are uploaded after them."""
+    uploaded = {key for key, _ in layers}
+    return [(key, path) for key, path in deletions if key not in uploaded]
+
+
+class UploadQueue:
+    """Uploads and deletions of one timeline in one generation."""
+
+    def __init__(
+        self,
+        remote: RemoteStorage,
+        owner: LayerOwner,
+        on_index_uploaded: Callable[[IndexPart, bool], None],
+        writes: RemoteWrites,
+        *,
+        check: Callable[[Path], Coroutine[Any, Any, None]],
+        may_delete: bool = True,
+        disk: Disk = REAL_DISK,
+    ) -> None:
+        self._remote = remote
+        self._disk = disk
+        self._generation = owner.generation
+        self._index_key = index_key(owner)
+        self._newest_generation = partial(newest_generation, remote, owner)
+        self._on_index_uploaded = on_index_uploaded
+        self._writes = writes
+        self._check = check  # raises CorruptionError for a layer file that is not as it was written
+        self._name = str(owner)
+        self._may_delete = may_delete
+        self._queued = _Round()
+        self._released: dict[str, int] = {}  # keys that may be deleted, each with the ``_scheduled`` of its round
+        self._in_flight: set[str] = set()  # keys of the deletion request that is under way
+        self._wake = asyncio.Event()
+        self._wake_deletions = asyncio.Event()
+        self._scheduled = 0  # operations so far
+        self._done = 0  # operations done, in the order in which they were scheduled
+        self._progress = asyncio.Condition()  # notified when a round or an attempt to delete ends, and when the queue stops
+        self._tasks: list[asyncio.Task[None]] = []
+        self._running = asyncio.Event()
+        self._stopped = False
+        self.superseded = False  #: a newer attachment of the tenant has written an index
+        self._upload_failures = self._deletion_failures = 0
+        #: Keys of all layers that were ever scheduled; None: they were too many to remember.
+        self.written: set[str] | None = set()
+
+    def start(self) -> None:
+        """Begin or go on to work; without this (attach mode Stale) operations only queue."""
+        self._running.set()
+        if not self._tasks and not self._stopped:
+            self._tasks.append(supervise("uploads", self._work, subject=self._name))
+            self._tasks.append(supervise("deletions", self._work_on_deletions, subject=self._name))
+
+    @property
+    def failures(self) -> int:
+        """Failed attempts since the last upload that worked, plus those since the last deletion that worked."""
+        return self._upload_failures + self._deletion_failures
+
+    def allow_deletions(self, allowed: bool) -> None:
+        """False in attach mode Multi: deletions wait until Single."""
+        self._may_delete = allowed
+        self._wake_deletions.set()
+
+    def pause(self) -> None:
+        """Begin no further operation until ``start``: another node may be the writer now."""
+        self._running.clear()
+
+    @property
+    def paused(self) -> bool:
+        return not self._running.is_set()
+
+    # -- scheduling
+
+    def upload_layer(self, key: str, path: Path) -> None:
+        """Upload a layer file."""
+        layer = [(key, path)]
+        self._queued.deletions = _without(self._queued.deletions, layer)
+        self._released.pop(key, None)
+        self._queued.layers += layer
+        if self.written is not None:
+            self.written.add(key)
+            if len(self.written) > _WRITTEN_MAX:
+                self.written = None
+        self._notify()
+
+    def upload_index(self, index: IndexPart) -> None:
+        """Upload this index."""
+        self._queued.index = index
+        self._notify()
+
+    def delete(self, key: str, path: Path) -> None:
+        """Delete an object that the last scheduled index does not name, and its local file."""
+        self._queued.deletions.append((key, path))
+        self._notify()
+
+    def _notify(self) -> None:
+        self._scheduled += 1
+        self._wake.set()
+
+    @property
+    def pending(self) -> bool:
+        """Whether an upload is queued or under way."""
+        return self._done < self._scheduled
+
+    async def wait_done(self, timeout_s: float | None = None) -> None:
+        """Return when all that is scheduled by now is uploaded. Raises UploadTimeout, or Cancelled when the queue is stopped.
+
+        It also waits for the deletions, but not after one has failed, and for ``_DELETION_PATIENCE_S`` at most.
+        """
+        scheduled, now = self._scheduled, asyncio.get_running_loop().time
+        began = now()
+        try:
+            async with asyncio.timeout(timeout_s), self._progress:
+                await self._progress.wait_for(lambda: self._done >= scheduled or self._stopped)
+        except TimeoutError:
+            raise UploadTimeout(f"uploads of {self._name} have not ended within {timeout_s:g} s") from None
+        if self._done < scheduled:
+            raise Cancelled(f"the upload queue of {self._name} is stopped")
+
+        def settled() -> bool:
+            cannot_go_on = self._stopped or self.paused or not self._may_delete or self._deletion_failures > 0
+            return cannot_go_on or all(released > done for released in self._released.values())
+
+        done = self._done
+        patience_s = _DELETION_PATIENCE_S if timeout_s is None else min(_DELETION_PATIENCE_S, began + timeout_s - now())
+        with contextlib.suppress(TimeoutError):  # they go on in the background
+            async with asyncio.timeout(patience_s), self._progress:
+                await self._progress.wait_for(settled)
+
+    async def stop(self) -> None:
+        """Begin nothing more; what is not uploaded yet is uploaded after the next start, from WAL or from local files."""
+        self._stopped = True
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        async with self._progress:
+            self._progress.notify_all()
+
+    # -- working
+
+    async def _work(self) -> None:
+        while True:
+            while self._queued:
+                await self._carry_out_round()
+            self._wake.clear()
+            await self._wake.wait()
+
+    async def _carry_out_round(self) -> None:
+        current, self._queued = self._queued, _Round()
+        scheduled = self._scheduled
+        obsolete = {key for key, _ in current.deletions}  # the newest index does not name them: nobody will read them
+        current.layers = [(key, path) for key, path in current.layers if key not in obsolete]
+        try:
+            await self._upload_layers(current.layers)
+            current.layers = []
+            if current.index is not None:
+                content = current.index.to_json()
+                await self._write("index", lambda: self._remote.put(self._index_key, content))
+                self._on_index_uploaded(current.index, await self._is_ours())
+                current.index = None
+            for key, path in _without(current.deletions, self._queued.layers):
+                self._disk.unlink(path)  # now, or a store that deletes nothing would fill the disk
+                self._released[key] = scheduled
+                self._wake_deletions.set()
+        except BaseException:
+            self._queued = current.followed_by(self._queued)  # what is left of it
+            raise
+        self._upload_failures = 0
+        async with self._progress:
+            self._done = scheduled
+            self._progress.notify_all()
+
+    async def _work_on_deletions(self) -> None:
+        delay = _BACKOFF_MIN_S
+        while True:
+            while not (self._released and self._may_delete):
+                self._wake_deletions.clear()
+                await self._wake_deletions.wait()
+            try:
+                await self._delete_released()
+                self._deletion_failures, delay = 0, _BACKOFF_MIN_S
+            except (RemoteStorageError, ClusterTakenOver, OSError) as error:
+                self._deletion_failures += 1
+                if self._deletion_failures >= _WARN_AFTER:
+                    log.warning(
+                        "deleting %d objects of %s failed %d times, trying again; uploads go on: %s",
+                        len(self._released), self._name, self._deletion_failures, error,
+                    )  # fmt: skip
+            except Exception:
+                self._deletion_failures += 1
+                raise
+            finally:
+                self._in_flight = set()
+                async with self._progress:
+                    self._progress.notify_all()
+            if self._deletion_failures:
+                await asyncio.sleep(delay)
+                delay = min(2 * delay, _BACKOFF_MAX_S)
+
+    async def _delete_released(self) -> None:
+        """One attempt."""
+        # only what was released before the look at the generation: a newer attachment has read those indexes
+        checked = dict(self._released)
+        ours = await self._is_ours()
+        await self._running.wait()
+        if not self._may_delete:
+            return
+        keys = [key for key, released in checked.items() if self._released.get(key) == released]
+        if ours and keys:
+            self._in_flight = set(keys)
+            await self._writes.carry_out(self._index_key, self._remote.delete(keys))
+        for key in keys:
+            if self._released.get(key) == checked[key]:
+                del self._released[key]
+
+    async def _is_ours(self) -> bool:
+        """Whether no newer attachment of the tenant has written an index yet."""
+        if not self.superseded:
+            failures = self._upload_failures
+            newest = await self._retry("check of the generation", self._newest_generation)
+            self._upload_failures = min(self._upload_failures, failures)  # those of this check are over
+            if newest > self._generation:
+                self.superseded = True
+                log.error(
+                    "%s is attached elsewhere with generation %d, here with %d: from here nothing is deleted any more, and "
+                    "safekeepers are told nothing; detach it here",
+                    self._name, newest, self._generation,
+                )  # fmt: skip
+        return not self.superseded
+
+    async def _upload_layers(self, layers: list[tuple[str, Path]]) -> None:
+        slots = asyncio.Semaphore(_PARALLEL_UPLOADS)
+
+        async def store(key: str, path: Path) -> None:
+            await self._check(path)
+            await self._remote.put_file(key, path)
+
+        async def upload(key: str, path: Path) -> None:
+            async with self._progress:
+                await self._progress.wait_for(lambda: key not in self._in_flight)
+            async with slots:
+                await self._write(f"layer {path.name}", lambda: store(key, path))
+
+        async with asyncio.TaskGroup() as group:
+            for key, path in layers:
+                group.create_task(upload(key, path))
+
+    async def _write(self, what: str, operation: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        await self._retry(what, lambda: self._writes.carry_out(self._index_key, operation()))
+        self._upload_failures = 0
+
+    async def _retry(self, what: str, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        delay = _BACKOFF_MIN_S
+        for attempt in itertools.count(1):
+            await self._running.wait()
+            try:
+                return await operation()
+            except (RemoteStorageError, CorruptionError, ClusterTakenOver, OSError) as error:
+                self._upload_failures += 1
+                if attempt >= _WARN_AFTER:
+                    log.warning("upload of %s of %s failed %d times, trying again: %s", what, self._name, attempt, error)
+            except Exception:
+                self._upload_failures += 1
+                raise
+            await asyncio.sleep(delay)
+            delay = min(2 * delay, _BACKOFF_MAX_S)
+        raise AssertionError("unreachable")

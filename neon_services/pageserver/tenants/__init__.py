@@ -1,0 +1,1 @@
+"""The life cycle of tenants and their timelines: attach, create, branch, import, delete."""

@@ -1,0 +1,150 @@
+"""An existing Postgres becomes a timeline: from a base backup with its WAL, in one tar, as pg_basebackup writes it.
+
+Invariant: what is imported is what Postgres itself recovers from the backup. It is read only after the server of its major has
+replayed the backup's WAL and has shut down cleanly, and only then does the timeline exist.
+
+Of the old server stay behind: configuration, replication slots, the contents of unlogged tables, and its WAL. The timeline
+begins behind the WAL's end with a shutdown checkpoint of its own, on Postgres's first timeline, whatever the old one was.
+"""
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import os
+import pwd
+import shutil
+import subprocess
+import tempfile
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+
+from neon_services.ground.errors import NeonError
+from neon_services.ground.lsn import LONG_PAGE_HEADER, WAL_SEGMENT_SIZE, Lsn, format_lsn
+from neon_services.pageserver.tenants.bootstrap import SUPERUSER, import_state, unprivileged_user
+from neon_services.pageserver.tenants.timelines import TimelineFactory
+from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.wal import framing
+from neon_services.wal.control_data import ControlFile, DBState
+
+log = logging.getLogger(__name__)
+
+_LSNS = 1 << 20  # in front of the checkpoint: one for each piece of data, so that layers can end between them
+_MAKE_SUPERUSER = f"""\
+do $$begin if not exists (select from pg_roles where rolname = '{SUPERUSER}') then \
+create role {SUPERUSER} login superuser createdb createrole replication bypassrls; end if; end$$
+"""
+
+
+class ImportRefused(NeonError):
+    """The backup cannot become a timeline."""
+
+
+async def import_basebackup(
+    content: AsyncIterator[bytes], *, pg_bin_dir: Callable[[int], Path], work_dir: Path, make: TimelineFactory
+) -> Timeline:
+    """Unpack a base backup below ``work_dir``, recover it, and import it into the timeline that ``make`` makes.
+
+    Raises ImportRefused, CorruptionError, OSError.
+    """
+    work_dir.mkdir(parents=True, exist_ok=True)
+    scratch = Path(tempfile.mkdtemp(prefix="import-", suffix=".___temp", dir=work_dir))
+    try:
+        data = scratch / "pgdata"
+        data.mkdir(mode=0o700)
+        user = unprivileged_user(scratch)
+        await _unpack(content, data, user)
+        major = _major(data)
+        program = pg_bin_dir(major) / "postgres"
+        if not program.is_file():
+            raise ImportRefused(f"the backup is of Postgres {major}: install that on this pageserver's host ({program})")
+        await asyncio.to_thread(_recover, program, data, user)
+        control, record = _own_checkpoint(ControlFile.parse((data / "global/pg_control").read_bytes()))
+        lsn = control.checkpoint_lsn
+        timeline = make(lsn, first_lsn=Lsn(lsn - _LSNS), pg_version=major)
+        await import_state(timeline, data, control, record, first_lsn=Lsn(lsn - _LSNS))
+        log.info("timeline %s: imported a backup of Postgres %d, it begins at %s", timeline, major, format_lsn(lsn))
+        return timeline
+    finally:
+        await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)
+
+
+async def _unpack(content: AsyncIterator[bytes], data: Path, user: pwd.struct_passwd | None) -> None:
+    with tempfile.TemporaryFile() as complaints:
+        command = ["tar", "-x", "--no-same-owner", "-C", str(data)]
+        tar = await asyncio.to_thread(subprocess.Popen, command, stdin=subprocess.PIPE, stderr=complaints)
+        assert tar.stdin is not None
+        try:
+            # tar may end before its input does: at the archive's end mark, or with an error that it names
+            with contextlib.suppress(BrokenPipeError), tar.stdin:
+                async for piece in content:
+                    await asyncio.to_thread(tar.stdin.write, piece)
+        finally:
+            status = await asyncio.to_thread(tar.wait)
+        complaints.seek(0)
+        text = complaints.read().decode("utf-8", "replace").strip()
+    if status:
+        raise ImportRefused(f"the backup cannot be unpacked: {text[-500:]}")
+    if user is not None:
+        await asyncio.to_thread(subprocess.run, ["chown", "-R", f"{user.pw_uid}:{user.pw_gid}", str(data)], check=True)
+
+
+def _major(data: Path) -> int:
+    try:
+        major = int((data / "PG_VERSION").read_text())
+    except (OSError, ValueError):
+        raise ImportRefused(
+            "the backup is no data directory: send the output of pg_basebackup --format=tar --wal-method=fetch --pgdata=-"
+        ) from None
+    if any((data / "pg_tblspc").iterdir()):
+        raise ImportRefused("the backup has tablespaces, and only pg_default can be stored: move what is in them there first")
+    return major
+
+
+def _recover(program: Path, data: Path, user: pwd.struct_passwd | None) -> None:
+    """Let Postgres replay the WAL, add the role that computes connect with, and shut down."""
+    control = ControlFile.parse((data / "global/pg_control").read_bytes())
+    for name in ("postgresql.auto.conf", "postmaster.pid", "standby.signal", "recovery.signal"):
+        (data / name).unlink(missing_ok=True)
+    for slot in (data / "pg_replslot").iterdir():
+        shutil.rmtree(slot)
+    (data / "postgresql.conf").write_text("")
+    settings = {
+        "max_prepared_transactions": control.max_prepared_xacts,
+        "track_commit_timestamp": control.track_commit_timestamp,
+        "fsync": False,  # what this leaves behind is read once
+    }
+    options = [f"-c{name}={str(value).lower()}" for name, value in settings.items()]
+    done = subprocess.run(
+        [str(program), "--single", "-D", str(data), *options, "template1"],
+        input=_MAKE_SUPERUSER.encode(),
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        cwd="/",
+        env={"PATH": os.environ.get("PATH", "/usr/bin:/bin"), "LC_ALL": "C.UTF-8", "TZ": "UTC"},
+        user=None if user is None else user.pw_uid,
+        group=None if user is None else user.pw_gid,
+        extra_groups=None if user is None else [],
+        check=False,
+    )
+    text = done.stdout.decode("utf-8", "replace").strip()
+    if done.returncode or "ERROR:" in text:
+        raise ImportRefused(f"Postgres cannot recover the backup (was its WAL fetched, too?): {text[-1000:]}")
+
+
+def _own_checkpoint(control: ControlFile) -> tuple[ControlFile, bytes]:
+    """A shutdown checkpoint behind the old server's WAL, and its record."""
+    if control.state != DBState.SHUTDOWNED:
+        raise ImportRefused(f"Postgres did not shut down cleanly after recovery (pg_control state {control.state})")
+    lsn = Lsn((control.checkpoint_lsn // WAL_SEGMENT_SIZE + 2) * WAL_SEGMENT_SIZE + LONG_PAGE_HEADER)
+    checkpoint = dataclasses.replace(control.checkpoint, redo=lsn, tli=framing.TLI, prev_tli=framing.TLI)
+    record = framing.build_shutdown_checkpoint_record(checkpoint.to_bytes(), prev_lsn=0)
+    record += bytes(-len(record) % 8)
+    own = dataclasses.replace(
+        control,
+        checkpoint_lsn=lsn,
+        checkpoint=checkpoint,
+        xlog_seg_size=WAL_SEGMENT_SIZE,
+        data_checksum_version=0,  # pages made by WAL redo carry none
+    )
+    return own, record

@@ -1,0 +1,439 @@
+"""A timeline: one branch's history in one tenant shard, as this node ingests and serves it.
+
+Invariants:
+* a value is in exactly one of: the open layer, a frozen layer, a layer file (per LSN), so a read finds it once;
+* a batch of WAL becomes visible at once: its values are there before ``last_record_lsn`` moves over them;
+* the state that survives a restart is what ``index()`` says, and a timeline begins as an index says.
+
+What has a state of its own is in open_layer.py (ingested, not yet frozen), flush.py (frozen, becoming files),
+timeline_uploads.py (remote storage), retention.py and relations.py. Layers are rewritten by the package ``rewriting``.
+"""
+
+import asyncio
+import dataclasses
+import logging
+import time
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+import numpy as np
+
+from neon_services.ground.errors import Cancelled, NeonError
+from neon_services.ground.ids import TenantId, TimelineId
+from neon_services.ground.lsn import INVALID_LSN, Lsn
+from neon_services.pageserver.keyspace.relations import Relations
+from neon_services.pageserver.layers import fast_read as at_once
+from neon_services.pageserver.layers.in_memory import InMemoryLayer
+from neon_services.pageserver.layers.layer import Layer, LayerEnvironment
+from neon_services.pageserver.layers.layer_map import LayerMap
+from neon_services.pageserver.layers.lru_cache import LruCache
+from neon_services.pageserver.layers.names import LayerName
+from neon_services.pageserver.layers.owner import LayerOwner
+from neon_services.pageserver.layers.page_copies import copy_images
+from neon_services.pageserver.layers.read_path import keys_in_range, search_timeline
+from neon_services.pageserver.layers.reconstruct import Reconstructor
+from neon_services.pageserver.layers.shard import TenantShardId
+from neon_services.pageserver.layers.values import MissingKey, U8Array, U64Array, ValueBatch
+from neon_services.pageserver.location_config import TenantConf
+from neon_services.pageserver.remote.index_part import IndexPart, layer_metadata, listed_layers, naive_now
+from neon_services.pageserver.remote.upload_queue import UploadTimeout
+from neon_services.pageserver.timeline.flush import Flusher
+from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout, LsnWaiters
+from neon_services.pageserver.timeline.open_layer import OpenLayer
+from neon_services.pageserver.timeline.page_images import make_images
+from neon_services.pageserver.timeline.retention import Retention
+from neon_services.pageserver.timeline.stored_pages import StoredPages
+from neon_services.pageserver.timeline.uploads import TimelineUploads
+from neon_services.pageserver.timeline.wal_arrivals import WalArrivals
+
+__all__ = ["LsnTimeout", "MissingKey", "Timeline", "TimelineResources", "WalSource"]
+
+log = logging.getLogger(__name__)
+
+DEFAULT_WAIT_LSN_TIMEOUT_S = 300.0
+_SHUTDOWN_FLUSH_TIMEOUT_S = 60.0  # of the 120 s that the unit gives the process to stop
+
+T = TypeVar("T")
+
+
+class WalSource(Protocol):
+    """The connection to a safekeeper whose WAL a timeline ingests. It may hold WAL back to ingest more at a time."""
+
+    def lsn_is_awaited(self) -> None:
+        """Somebody has begun to wait for an LSN above ``last_record_lsn``: hold nothing back."""
+
+    async def ingest_latest(self, timeout_s: float) -> None:
+        """Return when all WAL that the safekeeper has by now is ingested. Raises LsnTimeout."""
+
+
+@dataclass(slots=True)
+class TimelineResources:
+    """What a timeline needs from tenant and process."""
+
+    environment: LayerEnvironment
+    reconstructor: Reconstructor
+    directory: Path  #: of the timeline's layer files
+    conf: TenantConf = field(default_factory=TenantConf)
+    needs_validation: bool = False  #: a control plane may have given the tenant to another node
+
+
+class Timeline:
+    """One timeline of one tenant shard on this node."""
+
+    def __init__(
+        self, owner: LayerOwner, index: IndexPart, resources: TimelineResources, ancestor: "Timeline | None" = None
+    ) -> None:
+        self.owner = owner
+        self.tenant_shard_id = owner.shard
+        self.tenant_id = owner.shard.tenant_id
+        self.timeline_id = owner.timeline_id
+        self.pg_version = index.pg_version  #: major
+        self.initdb_lsn = index.initdb_lsn
+        self.ancestor = ancestor
+        self.ancestor_lsn = index.ancestor_lsn
+        self.branches: set[Timeline] = set()  #: timelines that began in this one: it keeps what they inherit
+        if ancestor is not None:
+            ancestor.branches.add(self)
+        self.prev_record_lsn = index.prev_record_lsn or INVALID_LSN  #: the start of the last ingested record, if known
+        self.conf = resources.conf  #: the tenant's effective settings; its tenant replaces them when they change
+        self.state = "Loading"  #: "Loading", "Active" or "Stopping"
+        lease_ends_ms = time.time_ns() // 1_000_000 + int(self.conf.seconds("lsn_lease_length") * 1000)
+        self.retention = Retention(index.latest_gc_cutoff_lsn, index.leased_lsns, lease_ends_ms)
+        self.wal_arrivals = WalArrivals(index.wal_arrivals)
+        self.wal_needed_lsn = (
+            INVALID_LSN  #: no history that is kept and no replication slot needs WAL below; set by housekeeping
+        )
+        self.tidied_lsns: tuple[Lsn, ...] = ()  #: what was forgotten, received and flushed when housekeeping last read pages
+        self.relations = Relations(self)
+        self.stored_pages = StoredPages(self)
+        self.wal_source: WalSource | None = None
+        #: Called when somebody begins to wait for WAL while there is no source.
+        self.on_wal_wanted: Callable[[], None] = lambda: None
+        self._reconstructor = resources.reconstructor
+        self._index = index
+        self._last_record = LsnWaiters(index.disk_consistent_lsn, self._lsn_is_awaited)
+        #: All WAL up to here was taken in; last_record_lsn may be lower, in front of an incomplete record.
+        self._taken_in = LsnWaiters(index.disk_consistent_lsn, self._lsn_is_awaited)
+        self._open = OpenLayer(Lsn(index.disk_consistent_lsn + 1) if index.disk_consistent_lsn else index.initdb_lsn)
+        self.layer_map = LayerMap(resources.environment, resources.directory, owner)
+        self.layer_map.replace(add=listed_layers(index, self.layer_map))
+        self.uploads = TimelineUploads(self.layer_map, self.index, needs_validation=resources.needs_validation)
+        self._flusher = Flusher(
+            self.layer_map, index.disk_consistent_lsn, self.prev_record_lsn, self.uploads.upload, partial(make_images, self)
+        )
+        self._one_rewrite = asyncio.Lock()
+        self._rewrite: asyncio.Task[Any] | None = None
+
+    def __str__(self) -> str:
+        return str(self.owner)
+
+    @property
+    def last_record_lsn(self) -> Lsn:
+        """The end LSN of the last ingested record: reads up to here see everything."""
+        return self._last_record.lsn
+
+    @property
+    def disk_consistent_lsn(self) -> Lsn:
+        """Everything up to here is in synced local layer files."""
+        return self._flusher.disk_consistent_lsn
+
+    def is_at_branch_point(self, lsn: Lsn) -> bool:
+        """Whether this timeline is a branch, and has no WAL of its own up to this LSN."""
+        return INVALID_LSN < lsn == self.ancestor_lsn
+
+    def index(self) -> IndexPart:
+        """The index of the timeline's present state on disk."""
+        return dataclasses.replace(
+            self._index,
+            disk_consistent_lsn=self.disk_consistent_lsn,
+            prev_record_lsn=self._flusher.prev_record_lsn or None,
+            latest_gc_cutoff_lsn=self.retention.cutoff_lsn,
+            leased_lsns=tuple(self.retention.leased_lsns()),
+            wal_arrivals=tuple(self.wal_arrivals.notes),
+            layers=layer_metadata(self.layer_map.layers),
+        )
+
+    # -- life
+
+    def start(self) -> None:
+        """Begin to flush; the timeline is Active. Reads and ingest work before, too."""
+        self.state = "Active"
+        self._flusher.start()
+
+    async def shutdown(self, *, flush: bool, upload_timeout_s: float = 5.0) -> None:
+        """Stop. With ``flush`` everything is first written to layer files and, if there is time, uploaded."""
+        self.state = "Stopping"
+        self.stored_pages.close()
+        if self._rewrite is not None:
+            self._rewrite.cancel()
+            await asyncio.gather(self._rewrite, return_exceptions=True)
+        try:
+            if flush:
+                async with asyncio.timeout(_SHUTDOWN_FLUSH_TIMEOUT_S):
+                    await self.freeze_and_flush()
+                if not self.uploads.paused:
+                    await self.uploads.wait(upload_timeout_s)
+        except (Cancelled, UploadTimeout, TimeoutError) as error:
+            reason = str(error) or "layer files cannot be written in time"
+            log.warning("timeline %s: not everything is uploaded at shutdown; it will come from WAL again: %s", self, reason)
+        finally:
+            self.layer_map.environment.memory.opened(self, 0)
+            self._last_record.close(self._stopped())
+            self._taken_in.close(self._stopped())
+            await self._flusher.stop(self._stopped())
+            await self.uploads.stop(self._stopped())
+            for layer in self.layer_map.layers:
+                layer.close()
+
+    def _stopped(self) -> Cancelled:
+        return Cancelled(f"timeline {self} is shutting down")
+
+    @property
+    def is_deleted(self) -> bool:
+        """Whether its deletion has begun: all that is left to do is to finish it."""
+        return self._index.deleted_at is not None
+
+    @property
+    def is_archived(self) -> bool:
+        """Whether nobody uses it for now: it is kept in remote storage alone."""
+        return self._index.archived_at is not None
+
+    async def set_archived(self, archived: bool) -> None:
+        """Make it durable."""
+        self._index = dataclasses.replace(self._index, archived_at=naive_now() if archived else None)
+        self.uploads.upload([])
+        await self.uploads.wait()
+
+    def stand_alone(self) -> None:
+        """Everything that was inherited is in layers of its own: forget the ancestor, here and in the index."""
+        self.ancestor = None
+        self._index = dataclasses.replace(self._index, ancestor_timeline=None)
+        self.retention.advance(self.ancestor_lsn, time.time_ns() // 1_000_000)
+        self.uploads.upload([])
+
+    async def mark_deleted(self) -> None:
+        """Make the deletion durable: from here on a restart resumes it."""
+        if not self.is_deleted:
+            self._index = dataclasses.replace(self._index, deleted_at=naive_now())
+        self.uploads.upload([])
+        await self.uploads.wait()
+
+    # -- ingest
+
+    def ingest(self, batch: ValueBatch, last_record_lsn: Lsn, prev_record_lsn: Lsn) -> None:
+        """Add rows and move ``last_record_lsn`` there (both at once: a read sees all of the batch or nothing).
+
+        Synchronous and cheap. Rows must lie above the last frozen layer and not above ``last_record_lsn``. ``prev_record_lsn``
+        is the *start* of the last record, as the next record's ``xl_prev`` will name it. An empty batch only moves the LSNs.
+        """
+        if self.state == "Stopping":
+            raise self._stopped()
+        if len(batch):
+            assert int(batch.lsn.max()) <= last_record_lsn, "a value above the batch's last record"
+            if (
+                self._open.layer is not None
+                and int(batch.lsn.min()) > self.last_record_lsn  # a layer never ends inside one LSN
+                and self._open.is_due(last_record_lsn, self.conf, self.tenant_shard_id.count, batch.data_bytes)
+            ):
+                self.freeze()
+            self.layer_map.environment.memory.opened(self, self._open.append(batch))
+        self.prev_record_lsn = prev_record_lsn
+        self._last_record.advance(last_record_lsn)
+        self._taken_in.advance(last_record_lsn)
+
+    async def ingest_backpressure(self) -> None:
+        """Wait while flushing cannot follow and memory is short. Call after each ``ingest``."""
+        await asyncio.sleep(0)
+        await self._flusher.wait_for_room()
+        await self.layer_map.environment.memory.wait_for_room()
+
+    def freeze(self) -> Lsn:
+        """Close the open layer at ``last_record_lsn``; the LSN that ``disk_consistent_lsn`` reaches when all is flushed."""
+        frozen = self._open.freeze(self.last_record_lsn)
+        self.layer_map.environment.memory.opened(self, 0)
+        if frozen is not None:
+            self._flusher.add(frozen, self.prev_record_lsn)
+        return Lsn(self._open.start_lsn - 1)
+
+    def freeze_if_due(self) -> None:
+        """Freeze the open layer of a timeline into which little or nothing is ingested; called now and then."""
+        if self.state == "Active" and self._open.is_due(self.last_record_lsn, self.conf, self.tenant_shard_id.count):
+            self.freeze()
+
+    async def freeze_and_flush(self) -> Lsn:
+        """Freeze and wait until everything is in layer files; the new ``disk_consistent_lsn``."""
+        target = self.freeze()
+        await self._flusher.wait()
+        return target
+
+    @property
+    def is_being_rewritten(self) -> bool:
+        """Whether ``rewrite_layers`` would have to wait: for hours, when somebody has asked for a copy of what is inherited."""
+        return self._one_rewrite.locked()
+
+    async def rewrite_layers(self, rewrite: "Callable[[Timeline], Coroutine[Any, Any, T]]") -> T:
+        """Carry out a rewrite of layer files: at most one at a time, and none after ``shutdown`` has begun."""
+        async with self._one_rewrite:
+            if self.state == "Stopping":
+                raise self._stopped()
+            self._rewrite = asyncio.get_running_loop().create_task(rewrite(self), name=f"rewrite {self}")
+            return await asyncio.shield(self._rewrite)
+
+    def replace_layers(self, *, add: Sequence[Layer] = (), remove: Sequence[Layer] = ()) -> None:
+        """Let readers change over to other layer files in one step; upload the new ones, and delete the old ones everywhere."""
+        self.layer_map.replace(add=add, remove=remove)
+        self.stored_pages.forget()
+        self.uploads.upload(add)
+        self.uploads.delete(remove)
+
+    @property
+    def loaded_layers(self) -> dict[LayerName, int]:
+        """The layers that the index named when the timeline was loaded, with their generations."""
+        return {name: metadata.generation for name, metadata in self._index.layers.items()}
+
+    # -- waiting for WAL
+
+    async def wait_lsn(self, lsn: Lsn, timeout_s: float = DEFAULT_WAIT_LSN_TIMEOUT_S) -> None:
+        """Return when ``last_record_lsn >= lsn``. Raises LsnTimeout, or Cancelled when the timeline shuts down."""
+        await self._last_record.wait(lsn, timeout_s, f"timeline {self}")
+
+    @property
+    def has_lsn_waiters(self) -> bool:
+        """Whether somebody waits for WAL that has not been ingested."""
+        return self._last_record.waiting or self._taken_in.waiting
+
+    def wal_taken_in(self, lsn: Lsn) -> None:
+        """All WAL up to there has gone through the decoder."""
+        self._taken_in.advance(lsn)
+
+    def _lsn_is_awaited(self) -> None:
+        if self.wal_source is not None:
+            self.wal_source.lsn_is_awaited()
+        else:
+            self.on_wal_wanted()
+
+    async def latest_lsn(self, timeout_s: float, committed_lsn: Lsn = INVALID_LSN) -> Lsn:
+        """``last_record_lsn``, once all WAL that the safekeeper has by now is ingested. Raises LsnTimeout.
+
+        Without a safekeeper nobody here knows what there is, so who must not miss anything says what is committed.
+        """
+        await self._taken_in.wait(committed_lsn, timeout_s, f"timeline {self}")
+        if self.wal_source is not None:
+            await self.wal_source.ingest_latest(timeout_s)
+        return self.last_record_lsn
+
+    # -- reads
+
+    def retention_at(self, lsn: Lsn) -> Retention:
+        """What says whether an LSN can be read: of the timeline whose history a read there sees, maybe an ancestor."""
+        return self.retention if self.ancestor is None or lsn >= self.ancestor_lsn else self.ancestor.retention_at(lsn)
+
+    def grant_lease(self, lsn: Lsn) -> int | None:
+        """Keep the history at an LSN for ``lsn_lease_length``; until when (ms since 1970), or None when it may be gone."""
+        length_ms = int(self.conf.seconds("lsn_lease_length") * 1000)
+        return self.retention_at(lsn).grant_lease(lsn, now_ms=time.time_ns() // 1_000_000, length_ms=length_ms)
+
+    async def get_many(self, key_hi: U64Array | Sequence[int], key_lo: U64Array | Sequence[int], lsn: Lsn) -> list[Any]:
+        """The values of keys at an LSN (``lsn <= last_record_lsn`` is the caller's business).
+
+        An item is ``bytes``, or a ``MissingKey`` (also for a tombstone), or a ``RedoFailed``; errors of layers are raised, and
+        GarbageCollected when the history at this LSN is not kept any more.
+        """
+        if self.state == "Stopping":
+            raise self._stopped()  # whoever still holds a detached timeline must look it up again
+        with self.retention_at(lsn).reading(lsn):
+            return await self.values_at(np.asarray(key_hi, np.uint64), np.asarray(key_lo, np.uint64), lsn)
+
+    async def values_at(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> list[Any]:
+        """The same for those who write and rewrite layers: whatever is kept, and while the timeline stops, too."""
+        search = await search_timeline(self, key_hi, key_lo, lsn)
+        return await self._reconstructor.reconstruct(key_hi.tolist(), key_lo.tolist(), await search.histories(), lsn)
+
+    async def read_pages(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn, pages: U8Array) -> dict[int, NeonError]:
+        """``get_many`` for pages, which come to the rows of ``pages``; the errors of those that cannot be had, by number."""
+        if self.state == "Stopping":
+            raise self._stopped()
+        with self.retention_at(lsn).reading(lsn):
+            search = await search_timeline(self, key_hi, key_lo, lsn)
+            left = await copy_images(search, pages)
+            if not len(left):
+                return {}
+            found = await search.histories()
+            histories = [found[number] for number in left.tolist()]
+            values = await self._reconstructor.reconstruct(key_hi[left].tolist(), key_lo[left].tolist(), histories, lsn)
+        errors: dict[int, NeonError] = {}
+        for number, value in zip(left.tolist(), values, strict=True):
+            if isinstance(value, bytes):
+                pages[number] = np.frombuffer(value, np.uint8)
+            else:
+                errors[number] = value
+        return errors
+
+    def page_now(self, key_hi: int, key_lo: int, lsn: Lsn) -> bytes | None:
+        """One page if it can be had at once; ``read_pages`` says more about those that cannot."""
+        return at_once.page_now(self, key_hi, key_lo, lsn) if self._can_read(lsn) else None
+
+    def pages_now(self, key_hi: int, key_lo: int, lsn: Lsn, pages: U8Array) -> bool:
+        """The pages of neighbouring keys to the rows of ``pages``, if they can be had at once."""
+        return self._can_read(lsn) and at_once.pages_now(self, key_hi, key_lo, lsn, pages)
+
+    def _can_read(self, lsn: Lsn) -> bool:
+        return self.state != "Stopping" and self.retention_at(lsn).keeps(lsn)
+
+    async def get(self, key_hi: int, key_lo: int, lsn: Lsn) -> bytes:
+        """One value. Raises MissingKey or RedoFailed."""
+        (value,) = await self.get_many([key_hi], [key_lo], lsn)
+        if isinstance(value, bytes):
+            return value
+        raise value
+
+    async def scan(self, start_hi: int, start_lo: int, end_hi: int, end_lo: int, lsn: Lsn) -> list[tuple[int, int, bytes]]:
+        """All existing values of the keys in ``[start, end)`` in key order; for ranges of metadata keys."""
+        with self.retention_at(lsn).reading(lsn):
+            hi, lo = await keys_in_range(self, (start_hi, start_lo), (end_hi, end_lo), lsn)
+            values = await self.get_many(hi, lo, lsn)
+        rows = []
+        for key_hi, key_lo, value in zip(hi.tolist(), lo.tolist(), values, strict=True):
+            if isinstance(value, bytes):
+                rows.append((key_hi, key_lo, value))
+            elif not isinstance(value, MissingKey):
+                raise value
+        return rows
+
+    def in_memory_layers(self) -> list[InMemoryLayer]:
+        """Open and frozen layers, newest first."""
+        return self._flusher.frozen if self._open.layer is None else [self._open.layer, *self._flusher.frozen]
+
+
+def in_memory_timeline(
+    pg_version: int,
+    initdb_lsn: Lsn,
+    *,
+    reconstructor: Reconstructor | None = None,
+    ancestor: Timeline | None = None,
+    ancestor_lsn: Lsn = INVALID_LSN,
+) -> Timeline:
+    """A timeline that never freezes a layer, without files or remote storage; for tests of what is built on timelines."""
+    threads = ThreadPoolExecutor(1)
+    never = TenantConf({"checkpoint_distance": 1 << 62, "checkpoint_timeout": "52 weeks"})
+    resources = TimelineResources(
+        LayerEnvironment(LruCache(1 << 20), threads, threads, threads),
+        reconstructor or Reconstructor(),
+        Path("/dev/null"),
+        never,
+    )
+    owner = LayerOwner(TenantShardId(TenantId.generate()), TimelineId.generate(), 1)
+    index = IndexPart(
+        disk_consistent_lsn=ancestor_lsn,
+        prev_record_lsn=None,
+        ancestor_timeline=None if ancestor is None else ancestor.timeline_id,
+        ancestor_lsn=ancestor_lsn,
+        latest_gc_cutoff_lsn=initdb_lsn,
+        initdb_lsn=initdb_lsn,
+        pg_version=pg_version,
+    )
+    return Timeline(owner, index, resources, ancestor)
