@@ -18,20 +18,20 @@ from prometheus_client import REGISTRY
 from neon_services import __version__
 from neon_services.control_plane.api.account import add_api_key
 from neon_services.control_plane.api.limits import Limits
-from neon_services.control_plane.api.objects import Front
+from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.api.services import PRELOAD_LIBRARIES, Services
-from neon_services.control_plane.attachments import Attachments
-from neon_services.control_plane.commit_notes import keep_notes
-from neon_services.control_plane.computes import Computes
-from neon_services.control_plane.log import ControlLog, check_store
-from neon_services.control_plane.memberships import Memberships
-from neon_services.control_plane.metrics import BranchCollector
-from neon_services.control_plane.nodes import NodeClient, Tokens
-from neon_services.control_plane.reconciler import Reconciler
-from neon_services.control_plane.secrets import PasswordSeal, new_api_key
+from neon_services.control_plane.nodes.attachments import Attachments
+from neon_services.control_plane.nodes.client import NodeClient, Tokens
+from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.nodes.heartbeats import NodeWatch
+from neon_services.control_plane.nodes.memberships import Memberships
+from neon_services.control_plane.nodes.timelines import TimelineKeeper
+from neon_services.control_plane.reconcile.commit_watermarks import keep_notes
+from neon_services.control_plane.reconcile.metrics import BranchCollector
+from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.server import make_server
-from neon_services.control_plane.timelines import TimelineKeeper
-from neon_services.control_plane.watch import NodeWatch
+from neon_services.control_plane.state.log import ControlLog, check_store
+from neon_services.control_plane.state.secrets import PasswordSeal, new_api_key
 from neon_services.ground.auth import KeyRing
 from neon_services.ground.cluster_epoch import wait_for_end
 from neon_services.ground.errors import ConfigError

@@ -10,17 +10,22 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.adoption import Adoption, adopt
-from neon_services.control_plane.attachments import move_project, pageserver_url
-from neon_services.control_plane.computes import Computes
-from neon_services.control_plane.ids import new_id
-from neon_services.control_plane.log import ControlLog
-from neon_services.control_plane.nodes import NodeClient, NodeError
-from neon_services.control_plane.placement import NoRoom
-from neon_services.control_plane.recovery import Recovery
-from neon_services.control_plane.removal import forget_compute_host, forget_pageserver, forget_safekeeper, purge_project
-from neon_services.control_plane.state import ComputeHost, Pageserver, Project, Refused, Safekeeper, State
-from neon_services.control_plane.timelines import safekeeper_url
+from neon_services.control_plane.nodes.attachments import move_project, pageserver_url
+from neon_services.control_plane.nodes.client import NodeClient, NodeError
+from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.nodes.timelines import safekeeper_url
+from neon_services.control_plane.reconcile.adoption import Adoption, adopt
+from neon_services.control_plane.reconcile.recovery import Recovery
+from neon_services.control_plane.reconcile.removal import (
+    forget_compute_host,
+    forget_pageserver,
+    forget_safekeeper,
+    purge_project,
+)
+from neon_services.control_plane.state.ids import new_id
+from neon_services.control_plane.state.log import ControlLog
+from neon_services.control_plane.state.model import ComputeHost, Pageserver, Project, Refused, Safekeeper, State
+from neon_services.control_plane.state.placement import NoRoom
 from neon_services.ground.auth import Scope
 from neon_services.ground.http import ApiError, json_response, optional_field, read_json_object, require_field
 

@@ -4,10 +4,10 @@ import logging
 
 from aiohttp import web
 
-from neon_services.control_plane.api.objects import Front
-from neon_services.control_plane.computes import CANNOT_START, HOST_IS_FULL, Computes
-from neon_services.control_plane.nodes import NodeError
-from neon_services.control_plane.state import Missing, Project, State
+from neon_services.control_plane.api.responses import Front
+from neon_services.control_plane.nodes.client import NodeError
+from neon_services.control_plane.nodes.computes import CANNOT_START, HOST_IS_FULL, Computes
+from neon_services.control_plane.state.model import Missing, Project, State
 from neon_services.ground.http import ApiError, json_response
 from neon_services.ground.net import Endpoint as Address
 

@@ -11,16 +11,16 @@ from neon_services.control_plane.api.account import AccountHandlers
 from neon_services.control_plane.api.branches import BranchHandlers
 from neon_services.control_plane.api.catalog import CatalogHandlers
 from neon_services.control_plane.api.endpoints import EndpointHandlers
+from neon_services.control_plane.api.middleware import Access
 from neon_services.control_plane.api.projects import ProjectHandlers
 from neon_services.control_plane.api.restore import RestoreHandlers
 from neon_services.control_plane.api.schema import SchemaHandlers
 from neon_services.control_plane.api.services import Services
-from neon_services.control_plane.api.shape import Access
 from neon_services.control_plane.api.snapshots import SnapshotHandlers
 from neon_services.control_plane.node_api import NodeApi
 from neon_services.control_plane.proxy_api import ProxyApi
-from neon_services.control_plane.recovery import Recovery
-from neon_services.control_plane.state import Refused
+from neon_services.control_plane.reconcile.recovery import Recovery
+from neon_services.control_plane.state.model import Refused
 from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application
 

@@ -5,8 +5,8 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from neon_services.control_plane.api.shape import format_time
-from neon_services.control_plane.state import Branch, Project, State
+from neon_services.control_plane.api.middleware import format_time
+from neon_services.control_plane.state.model import Branch, Project, State
 from simulation.control_plane.process import SEAL
 from simulation.loop import SimulatedLoop
 

@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from neon_services.control_plane.log import ENTRIES, SNAPSHOTS
-from neon_services.control_plane.merge_patch import Document, apply_patch
-from neon_services.control_plane.state import Project, State
+from neon_services.control_plane.state.log import ENTRIES, SNAPSHOTS
+from neon_services.control_plane.state.merge_patch import Document, apply_patch
+from neon_services.control_plane.state.model import Project, State
 from simulation.bucket import Bucket
 from simulation.control_plane.nodes import ComputeHost, Node
 from simulation.control_plane.safekeepers import Name, is_quorum, sets_of

@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from neon_services.control_plane.nodes import NodeClient, NodeError, Tokens
+from neon_services.control_plane.nodes.client import NodeClient, NodeError, Tokens
 from neon_services.ground.auth import Scope
 from simulation.loop import Clock, SimulatedLoop
 

@@ -12,17 +12,17 @@ from aiohttp.streams import EMPTY_PAYLOAD
 from multidict import CIMultiDict, CIMultiDictProxy
 from yarl import URL
 
-from neon_services.control_plane.api.objects import Front
+from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.api.services import Services
-from neon_services.control_plane.attachments import Attachments
-from neon_services.control_plane.computes import Computes
-from neon_services.control_plane.log import ControlLog
-from neon_services.control_plane.memberships import Memberships
-from neon_services.control_plane.reconciler import Reconciler
-from neon_services.control_plane.secrets import PasswordSeal
+from neon_services.control_plane.nodes.attachments import Attachments
+from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.nodes.heartbeats import NodeWatch
+from neon_services.control_plane.nodes.memberships import Memberships
+from neon_services.control_plane.nodes.timelines import TimelineKeeper
+from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.server import make_server
-from neon_services.control_plane.timelines import TimelineKeeper
-from neon_services.control_plane.watch import NodeWatch
+from neon_services.control_plane.state.log import ControlLog
+from neon_services.control_plane.state.secrets import PasswordSeal
 from neon_services.ground.remote_storage import RemoteStorageError
 from neon_services.ground.supervision import supervise
 from simulation.bucket import BucketClient

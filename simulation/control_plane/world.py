@@ -10,10 +10,12 @@ from contextlib import contextmanager
 from typing import Any
 from unittest import mock
 
-from neon_services.control_plane import log as control_log
-from neon_services.control_plane import moves, plans, secrets
 from neon_services.control_plane.api.account import add_api_key
-from neon_services.control_plane.log import SNAPSHOTS, ControlLog
+from neon_services.control_plane.reconcile import plans
+from neon_services.control_plane.reconcile import rebalance as moves
+from neon_services.control_plane.state import log as control_log
+from neon_services.control_plane.state import secrets
+from neon_services.control_plane.state.log import SNAPSHOTS, ControlLog
 from neon_services.ground import supervision
 from neon_services.ground.errors import NeonError
 from simulation.bucket import BucketClient, BucketFaults

@@ -10,9 +10,9 @@ from typing import Any
 
 import psycopg
 
-from neon_services.control_plane.commit_notes import read_notes
-from neon_services.control_plane.log import ControlLog
-from neon_services.control_plane.state import State
+from neon_services.control_plane.reconcile.commit_watermarks import read_notes
+from neon_services.control_plane.state.log import ControlLog
+from neon_services.control_plane.state.model import State
 from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.local.control_plane import ControlPlane
 from neon_services.local.processes import give_to_services, kill, make_directory

@@ -9,17 +9,20 @@ from typing import Any
 import msgspec
 
 from neon_services.consensus.migration import Effect, PullTimeline, Standing, SwitchMembership
-from neon_services.control_plane import drafts, log, moves, plans, recovery, timelines
-from neon_services.control_plane.computes import Computes
-from neon_services.control_plane.drafts import make_draft, patch_of
-from neon_services.control_plane.log import ControlLog, encode_object, entry_key
-from neon_services.control_plane.memberships import Memberships
-from neon_services.control_plane.nodes import NodeError
-from neon_services.control_plane.plans import CreateTimeline, Step
-from neon_services.control_plane.reconciler import Reconciler
-from neon_services.control_plane.recovery import Recovery
-from neon_services.control_plane.state import Project, State, Timeline
-from neon_services.control_plane.timelines import TimelineKeeper
+from neon_services.control_plane.nodes import timelines
+from neon_services.control_plane.nodes.client import NodeError
+from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.nodes.memberships import Memberships
+from neon_services.control_plane.nodes.timelines import TimelineKeeper
+from neon_services.control_plane.reconcile import plans, recovery
+from neon_services.control_plane.reconcile import rebalance as moves
+from neon_services.control_plane.reconcile.plans import CreateTimeline, Step
+from neon_services.control_plane.reconcile.reconciler import Reconciler
+from neon_services.control_plane.reconcile.recovery import Recovery
+from neon_services.control_plane.state import drafts, log
+from neon_services.control_plane.state.drafts import make_draft, patch_of
+from neon_services.control_plane.state.log import ControlLog, encode_object, entry_key
+from neon_services.control_plane.state.model import Project, State, Timeline
 from neon_services.ground.lsn import Lsn
 from neon_services.ground.remote_storage import RemoteStorageError
 from tests.simulation.replacements import Mutants

@@ -7,12 +7,12 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api import objects
+from neon_services.control_plane.api import responses as objects
 from neon_services.control_plane.api.catalog import check_name, password_of
+from neon_services.control_plane.api.middleware import API_KEY, STATE, format_time, read_body
 from neon_services.control_plane.api.services import Services
-from neon_services.control_plane.api.shape import API_KEY, STATE, format_time, read_body
-from neon_services.control_plane.secrets import api_key_hash, new_api_key
-from neon_services.control_plane.state import ApiKey, Refused, State
+from neon_services.control_plane.state.model import ApiKey, Refused, State
+from neon_services.control_plane.state.secrets import api_key_hash, new_api_key
 from neon_services.ground.http import json_response
 
 _USER = "operator"

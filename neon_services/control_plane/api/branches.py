@@ -10,22 +10,30 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api import objects
+from neon_services.control_plane.api import responses as objects
 from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.copies import Point, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers, EndpointWish, add_endpoint
+from neon_services.control_plane.api.middleware import (
+    API_KEY,
+    STATE,
+    format_time,
+    page_after,
+    query_number,
+    read_body,
+    read_time,
+)
 from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.api.settings import check_annotations
-from neon_services.control_plane.api.shape import API_KEY, STATE, format_time, page_after, query_number, read_body, read_time
-from neon_services.control_plane.catalogs import Catalog
-from neon_services.control_plane.history import former_timelines, timeline_at
-from neon_services.control_plane.ids import new_id
-from neon_services.control_plane.passwords import known_password
-from neon_services.control_plane.placement import choose_safekeepers
-from neon_services.control_plane.removal import delete_branch
-from neon_services.control_plane.state import ApiKey, Branch, Project, Refused, State, Timeline
-from neon_services.control_plane.timelines import BeforeBranchPoint
+from neon_services.control_plane.nodes.timelines import BeforeBranchPoint
+from neon_services.control_plane.reconcile.removal import delete_branch
+from neon_services.control_plane.state.catalogs import Catalog
+from neon_services.control_plane.state.history import former_timelines, timeline_at
+from neon_services.control_plane.state.ids import new_id
+from neon_services.control_plane.state.model import ApiKey, Branch, Project, Refused, State, Timeline
+from neon_services.control_plane.state.passwords import known_password
+from neon_services.control_plane.state.placement import choose_safekeepers
 from neon_services.ground.http import json_response
 from neon_services.ground.ids import TimelineId
 

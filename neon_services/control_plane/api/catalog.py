@@ -6,14 +6,14 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from neon_services.control_plane.api import objects
+from neon_services.control_plane.api import responses as objects
 from neon_services.control_plane.api.catalog_work import change_catalog
+from neon_services.control_plane.api.middleware import API_KEY, STATE, read_body
 from neon_services.control_plane.api.services import Services
-from neon_services.control_plane.api.shape import API_KEY, STATE, read_body
-from neon_services.control_plane.catalogs import SYSTEM_DATABASES, SYSTEM_ROLES, Catalog
-from neon_services.control_plane.passwords import known_password, with_new_password
-from neon_services.control_plane.secrets import PasswordSeal
-from neon_services.control_plane.state import ApiKey, Branch, CatalogChange, Database, Refused, Role
+from neon_services.control_plane.state.catalogs import SYSTEM_DATABASES, SYSTEM_ROLES, Catalog
+from neon_services.control_plane.state.model import ApiKey, Branch, CatalogChange, Database, Refused, Role
+from neon_services.control_plane.state.passwords import known_password, with_new_password
+from neon_services.control_plane.state.secrets import PasswordSeal
 from neon_services.ground.http import json_response
 from neon_services.protocols.catalogs import NOT_UTF8
 

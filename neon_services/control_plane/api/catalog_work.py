@@ -12,8 +12,8 @@ import time
 from msgspec.structs import replace
 
 from neon_services.control_plane.api.services import SETTLE_S, Services, add_operation
-from neon_services.control_plane.removal import ensure_endpoint, remove_endpoint
-from neon_services.control_plane.state import CatalogChange, Endpoint, Project, Refused, State
+from neon_services.control_plane.reconcile.removal import ensure_endpoint, remove_endpoint
+from neon_services.control_plane.state.model import CatalogChange, Endpoint, Project, Refused, State
 from neon_services.ground.errors import NeonError
 
 log = logging.getLogger(__name__)

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from neon_services.control_plane.api.services import Services
-from neon_services.control_plane.catalog_changes import copy_catalog
-from neon_services.control_plane.catalogs import Catalog, catalog_of
-from neon_services.control_plane.configuration import inheritable_settings
-from neon_services.control_plane.passwords import Roles, choose_passwords, recorded_verifiers, take_over
-from neon_services.control_plane.state import Branch, Project, Refused
+from neon_services.control_plane.state.catalog_changes import copy_catalog
+from neon_services.control_plane.state.catalogs import Catalog, catalog_of
+from neon_services.control_plane.state.configuration import inheritable_settings
+from neon_services.control_plane.state.model import Branch, Project, Refused
+from neon_services.control_plane.state.passwords import Roles, choose_passwords, recorded_verifiers, take_over
 
 
 @dataclass(frozen=True, slots=True)

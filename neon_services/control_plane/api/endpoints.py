@@ -6,17 +6,17 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api import objects
+from neon_services.control_plane.api import responses as objects
 from neon_services.control_plane.api.catalog import check_name
+from neon_services.control_plane.api.middleware import STATE, read_body
 from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.api.settings import EndpointSettings, apply_settings, defaults_of
-from neon_services.control_plane.api.shape import STATE, read_body
-from neon_services.control_plane.configuration import keep_settings
-from neon_services.control_plane.ids import new_id
-from neon_services.control_plane.placement import choose_compute_host
-from neon_services.control_plane.removal import check_unprotected, delete_endpoint, remove_endpoint
-from neon_services.control_plane.state import Action, Endpoint, Project, Refused, State
+from neon_services.control_plane.reconcile.removal import check_unprotected, delete_endpoint, remove_endpoint
+from neon_services.control_plane.state.configuration import keep_settings
+from neon_services.control_plane.state.ids import new_id
+from neon_services.control_plane.state.model import Action, Endpoint, Project, Refused, State
+from neon_services.control_plane.state.placement import choose_compute_host
 from neon_services.ground.http import json_response
 
 

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from neon_services.control_plane.state import Refused, State
+from neon_services.control_plane.state.model import Refused, State
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,10 +6,10 @@ from typing import TypeVar
 
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.api.settings import apply_settings, defaults_of
-from neon_services.control_plane.configuration import DEFAULT_LIBRARIES, PRELOAD, settings_of
-from neon_services.control_plane.drafts import make_draft
-from neon_services.control_plane.nodes import NodeError
-from neon_services.control_plane.state import Endpoint, Project, Refused, State
+from neon_services.control_plane.nodes.client import NodeError
+from neon_services.control_plane.state.configuration import DEFAULT_LIBRARIES, PRELOAD, settings_of
+from neon_services.control_plane.state.drafts import make_draft
+from neon_services.control_plane.state.model import Endpoint, Project, Refused, State
 
 T = TypeVar("T")
 

@@ -7,9 +7,10 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api import objects
+from neon_services.control_plane.api import responses as objects
 from neon_services.control_plane.api.catalog import add_database, add_role, check_identifier, check_name
 from neon_services.control_plane.api.endpoints import add_endpoint
+from neon_services.control_plane.api.middleware import API_KEY, STATE, page_after, query_number, read_body
 from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.api.settings import (
@@ -20,12 +21,11 @@ from neon_services.control_plane.api.settings import (
     preload_of,
     without_nulls,
 )
-from neon_services.control_plane.api.shape import API_KEY, STATE, page_after, query_number, read_body
-from neon_services.control_plane.configuration import DEFAULT_LIBRARIES
-from neon_services.control_plane.ids import new_id
-from neon_services.control_plane.placement import choose_pageserver, choose_safekeepers
-from neon_services.control_plane.removal import delete_project, recover_project
-from neon_services.control_plane.state import Branch, Endpoint, Project, Refused, State, Timeline
+from neon_services.control_plane.reconcile.removal import delete_project, recover_project
+from neon_services.control_plane.state.configuration import DEFAULT_LIBRARIES
+from neon_services.control_plane.state.ids import new_id
+from neon_services.control_plane.state.model import Branch, Endpoint, Project, Refused, State, Timeline
+from neon_services.control_plane.state.placement import choose_pageserver, choose_safekeepers
 from neon_services.ground.http import json_response
 from neon_services.ground.ids import TenantId, TimelineId
 

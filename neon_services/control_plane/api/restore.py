@@ -8,15 +8,15 @@ from msgspec.structs import replace
 
 from neon_services.control_plane.api.branches import BranchHandlers, RestoreBody, branch_off, check_free
 from neon_services.control_plane.api.copies import Copy, plan_copy
+from neon_services.control_plane.api.middleware import read_body
 from neon_services.control_plane.api.services import Services, add_operation
-from neon_services.control_plane.api.shape import read_body
-from neon_services.control_plane.catalog_changes import abandon_changes
-from neon_services.control_plane.configuration import inheritable_settings
-from neon_services.control_plane.history import former_timelines, replace_timeline
-from neon_services.control_plane.ids import new_id
-from neon_services.control_plane.passwords import take_over
-from neon_services.control_plane.removal import check_unprotected
-from neon_services.control_plane.state import Branch, Project, Refused, State
+from neon_services.control_plane.reconcile.removal import check_unprotected
+from neon_services.control_plane.state.catalog_changes import abandon_changes
+from neon_services.control_plane.state.configuration import inheritable_settings
+from neon_services.control_plane.state.history import former_timelines, replace_timeline
+from neon_services.control_plane.state.ids import new_id
+from neon_services.control_plane.state.model import Branch, Project, Refused, State
+from neon_services.control_plane.state.passwords import take_over
 from neon_services.ground.http import json_response
 
 

@@ -9,10 +9,10 @@ from aiohttp import web
 
 from neon_services.control_plane.api.branches import BranchHandlers, BranchWish, NewBranchBody
 from neon_services.control_plane.api.endpoints import EndpointWish
+from neon_services.control_plane.api.middleware import format_time
 from neon_services.control_plane.api.services import Services
-from neon_services.control_plane.api.shape import format_time
-from neon_services.control_plane.removal import delete_branch
-from neon_services.control_plane.state import Refused
+from neon_services.control_plane.reconcile.removal import delete_branch
+from neon_services.control_plane.state.model import Refused
 from neon_services.ground.http import json_response
 
 _SHORT_LIFE_S = 600  # of a branch that shows the past, should nobody delete it

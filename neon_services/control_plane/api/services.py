@@ -8,16 +8,16 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from neon_services.control_plane.api import objects
+from neon_services.control_plane.api import responses as objects
 from neon_services.control_plane.api.limits import Limits
-from neon_services.control_plane.catalogs import Catalog, catalog_of
-from neon_services.control_plane.computes import Computes
-from neon_services.control_plane.log import ControlLog
-from neon_services.control_plane.nodes import NodeClient, NodeError
-from neon_services.control_plane.reconciler import Reconciler
-from neon_services.control_plane.secrets import PasswordSeal
-from neon_services.control_plane.state import Action, Operation, Project, State
-from neon_services.control_plane.timelines import TimelineKeeper
+from neon_services.control_plane.nodes.client import NodeClient, NodeError
+from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.nodes.timelines import TimelineKeeper
+from neon_services.control_plane.reconcile.reconciler import Reconciler
+from neon_services.control_plane.state.catalogs import Catalog, catalog_of
+from neon_services.control_plane.state.log import ControlLog
+from neon_services.control_plane.state.model import Action, Operation, Project, State
+from neon_services.control_plane.state.secrets import PasswordSeal
 from neon_services.ground.errors import NeonError
 
 log = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from neon_services.control_plane.state import Endpoint, Preload, Project, Refused
+from neon_services.control_plane.state.model import Endpoint, Preload, Project, Refused
 
 _HARMLESS = """
 application_name array_nulls auto_explain.* autovacuum* backend_flush_after backslash_quote bgwriter_* bytea_output

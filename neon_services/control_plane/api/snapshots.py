@@ -10,20 +10,20 @@ import time
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api import objects
+from neon_services.control_plane.api import responses as objects
 from neon_services.control_plane.api.branches import BranchHandlers, branch_off, check_free
 from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.copies import Copy, Point, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers
+from neon_services.control_plane.api.middleware import STATE, format_time, read_body, read_time
 from neon_services.control_plane.api.services import Services, add_operation
-from neon_services.control_plane.api.shape import STATE, format_time, read_body, read_time
-from neon_services.control_plane.catalog_changes import abandon_changes, copy_catalog
-from neon_services.control_plane.configuration import inheritable_settings, keep_settings
-from neon_services.control_plane.history import former_timelines
-from neon_services.control_plane.ids import new_id
-from neon_services.control_plane.passwords import take_over
-from neon_services.control_plane.removal import check_unprotected
-from neon_services.control_plane.state import Branch, Missing, Project, Refused, State
+from neon_services.control_plane.reconcile.removal import check_unprotected
+from neon_services.control_plane.state.catalog_changes import abandon_changes, copy_catalog
+from neon_services.control_plane.state.configuration import inheritable_settings, keep_settings
+from neon_services.control_plane.state.history import former_timelines
+from neon_services.control_plane.state.ids import new_id
+from neon_services.control_plane.state.model import Branch, Missing, Project, Refused, State
+from neon_services.control_plane.state.passwords import take_over
 from neon_services.ground.http import json_response
 
 _REPLACED_BY_OTHER = "it cannot be replaced by data of another branch"

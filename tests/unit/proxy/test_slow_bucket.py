@@ -10,10 +10,10 @@ import pytest
 from aiohttp.test_utils import TestServer
 
 from neon_services.compute_agent.resting_ports import REST_S
-from neon_services.control_plane import computes
-from neon_services.control_plane.log import ControlLog
-from neon_services.control_plane.nodes import NodeClient, Tokens
+from neon_services.control_plane.nodes import computes
+from neon_services.control_plane.nodes.client import NodeClient, Tokens
 from neon_services.control_plane.proxy_api import ProxyApi
+from neon_services.control_plane.state.log import ControlLog
 from neon_services.ground.auth import TokenSource
 from neon_services.ground.http import make_application
 from neon_services.proxy import shared_answers
@@ -21,7 +21,7 @@ from neon_services.proxy.control_plane import FRESH_S, USABLE_S, ControlPlane
 from neon_services.proxy.naming import Target
 from neon_services.proxy.refusals import Refusal
 from tests.s3_store import slow_bucket
-from tests.unit.control_plane.test_computes import _fill
+from tests.unit.control_plane.nodes.test_computes import _fill
 from tests.waiting import eventually
 
 TARGET, CLIENT = Target("e"), "192.0.2.1"

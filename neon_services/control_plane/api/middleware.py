@@ -1,0 +1,135 @@
+"""What all requests to ``/api/v2`` have in common: keys, bodies, errors, pages.
+
+Clients act on an error's status: 401 the key is refused, 404 and 409 what they say, 422 the request makes no sense, 423 and
+503 the same request may work later. A field of Neon's API has its effect or is refused, except those that place a
+project in the cloud (docs/api.md); unknown fields are ignored, as Neon does.
+"""
+
+import logging
+import re
+import time
+import uuid
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from typing import Any, TypeVar
+
+import msgspec
+from aiohttp import web
+
+from neon_services.control_plane.nodes.client import NodeError
+from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.state.log import Undecided
+from neon_services.control_plane.state.model import ApiKey, Missing, Refused, State
+from neon_services.control_plane.state.placement import NoRoom
+from neon_services.control_plane.state.secrets import api_key_hash
+from neon_services.ground.http import json_response
+from neon_services.ground.remote_storage import RemoteStorageError
+
+log = logging.getLogger(__name__)
+
+B = TypeVar("B", bound=msgspec.Struct)
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+STATE: web.RequestKey[State] = web.RequestKey("state", State)
+API_KEY: web.RequestKey[ApiKey] = web.RequestKey("api_key", ApiKey)
+_REQUEST_ID = re.compile(r"[\w.-]{1,100}")
+
+
+class Access:
+    """The middleware: who asks, and how errors look."""
+
+    def __init__(self, computes: Computes) -> None:
+        self._computes = computes
+
+    @web.middleware
+    async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Check the key, give the handler the newest state, and turn every error into Neon's shape."""
+        try:
+            request[STATE] = await self._computes.newest_state()
+            request[API_KEY] = _check_key(request, request[STATE])
+            return await handler(request)
+        except Refused as error:
+            return _error(request, error.status, str(error), error.code)
+        except Missing as error:
+            return _error(request, 404, str(error))
+        except web.HTTPException as error:
+            return _error(request, error.status, f"{request.method} {request.path}: {error.reason}")
+        except NodeError as error:
+            log.warning("%s %s: %s", request.method, request.path, error)
+            return _error(request, 503, str(error)) if error.may_pass else _error(request, 422, error.reason)
+        except (NoRoom, RemoteStorageError, Undecided) as error:
+            log.error("%s %s: %s", request.method, request.path, error)
+            return _error(request, 503, str(error))
+        except Exception as error:
+            log.exception("%s %s", request.method, request.path)
+            return _error(request, 500, f"internal error: {type(error).__name__}")
+
+
+def _error(request: web.Request, status: int, message: str, code: str = "") -> web.Response:
+    given = request.headers.get("X-Request-ID", "")
+    request_id = given if _REQUEST_ID.fullmatch(given) else str(uuid.uuid4())
+    return json_response({"request_id": request_id, "code": code, "message": message}, status)
+
+
+def _check_key(request: web.Request, state: State) -> ApiKey:
+    kind, _, key = request.headers.get("Authorization", "").partition(" ")
+    digest = api_key_hash(key.strip())
+    found = next((known for known in state.api_keys.values() if known.sha256 == digest), None)
+    if kind.lower() != "bearer" or found is None:
+        raise Refused(
+            401, "this API key is not known here: send `Authorization: Bearer KEY`, with a key from `control_plane api-key`"
+        )
+    if found.read_only and request.method not in ("GET", "HEAD"):
+        raise Refused(403, f"the API key {found.name!r} may only read")
+    if found.project:
+        project = request.match_info.get("project")  # as the handler will see it, however it was written
+        harmless = request.method == "GET" and project is None and not request.path.endswith("/api_keys")
+        if not harmless and project != found.project:
+            raise Refused(403, f"the API key {found.name!r} is for project {found.project} only")
+    return found
+
+
+async def read_body(request: web.Request, kind: type[B]) -> B:
+    """The request's body; an absent one is an empty object. Raises Refused that names the field."""
+    try:
+        return msgspec.json.decode(await request.read() or b"{}", type=kind)
+    except msgspec.ValidationError as error:
+        raise Refused(422, f"the body: {error}") from None
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise Refused(400, f"the body is not JSON: {error}") from None
+
+
+def query_number(request: web.Request, name: str, default: int, maximum: int) -> int:
+    """A number of the query. Raises Refused."""
+    text = request.query.get(name)
+    if text is None:
+        return default
+    if not text.isdecimal() or len(text) > len(str(maximum)) or not 1 <= int(text) <= maximum:
+        raise Refused(422, f"query parameter {name!r} must be a number from 1 to {maximum}, not {text!r}")
+    return int(text)
+
+
+def page_after(items: list[dict[str, Any]], cursor: str | None, limit: int) -> list[dict[str, Any]]:
+    """The items that follow the one whose id is the cursor: what was added or deleted meanwhile does no harm."""
+    ids = [item["id"] for item in items]
+    start = ids.index(cursor) + 1 if cursor in ids else (len(items) if cursor else 0)
+    return items[start : start + limit]
+
+
+def format_time(seconds: float) -> str:
+    """RFC 3339."""
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def read_time(text: str, what: str, *, future: bool) -> float:
+    """A moment in seconds since 1970. Raises Refused."""
+    try:
+        moment = datetime.fromisoformat(text)
+        if moment.tzinfo is None:
+            raise ValueError
+        moment = moment.astimezone(UTC)  # in which 9999 may be over: then format_time() could not write it
+    except (ValueError, OverflowError):
+        raise Refused(422, f"{what} must be a time like 2026-12-17T15:00:00Z, not {text!r}") from None
+    if (moment.timestamp() > time.time()) != future:
+        raise Refused(422, f"{what}: {text} is in the {'past' if future else 'future'}")
+    return moment.timestamp()

@@ -1,0 +1,216 @@
+"""The objects of ``/api/v2`` as clients expect them, made of the state. Numbers that nobody measures are 0."""
+
+from dataclasses import dataclass
+from typing import Any
+from urllib.parse import quote
+
+from neon_services.control_plane.api.middleware import format_time
+from neon_services.control_plane.state.model import (
+    RECOVERY_WINDOW_S,
+    Branch,
+    Database,
+    Endpoint,
+    Operation,
+    Preload,
+    Project,
+    Role,
+)
+
+REGION = "self-local"
+PROVISIONER = "k8s-pod"  # the only value that typed clients accept
+CREATION_SOURCE = "console"
+
+
+@dataclass(frozen=True, slots=True)
+class Front:
+    """Where clients connect: every endpoint has a name in one zone, and all names lead to the proxies."""
+
+    zone: str
+    port: int = 5432
+
+    def host(self, endpoint_id: str) -> str:
+        """An endpoint's name."""
+        return f"{endpoint_id}.{self.zone}"
+
+    def uri(self, endpoint_id: str, role_name: str, password: str, database_name: str) -> str:
+        """What clients connect with."""
+        netloc = self.host(endpoint_id) + (f":{self.port}" if self.port != 5432 else "")
+        login = f"{quote(role_name, safe='')}:{quote(password, safe='')}"
+        return f"postgresql://{login}@{netloc}/{quote(database_name, safe='')}?sslmode=require"
+
+    def uris(self, endpoint_id: str, role_name: str, password: str, database_name: str) -> list[dict[str, Any]]:
+        """The list that comes with a new project or branch."""
+        parameters = {
+            "database": database_name,
+            "password": password,
+            "role": role_name,
+            "host": self.host(endpoint_id),
+            "pooler_host": self.host(f"{endpoint_id}-pooler"),
+        }
+        uri = self.uri(endpoint_id, role_name, password, database_name)
+        return [{"connection_uri": uri, "connection_parameters": parameters}]
+
+
+def region() -> dict[str, Any]:
+    """The one region that there is."""
+    return {"region_id": REGION, "name": "Your own servers", "default": True, "geo_lat": "", "geo_long": ""}
+
+
+def _zeros(text: str) -> dict[str, Any]:
+    return dict.fromkeys(text.split(), 0)
+
+
+def _preload(found: Preload) -> dict[str, Any]:
+    return {"use_defaults": found.use_defaults, "enabled_libraries": found.libraries}
+
+
+def project(project_id: str, found: Project, front: Front) -> dict[str, Any]:
+    """A Project."""
+    times = {"created_at": format_time(found.created_at), "updated_at": format_time(found.updated_at)}
+    measured = (
+        "cpu_used_sec active_time data_storage_bytes_hour data_transfer_bytes written_data_bytes compute_time_seconds"
+        " active_time_seconds branch_logical_size_limit branch_logical_size_limit_bytes"
+    )
+    if found.recoverable_until:
+        times["deleted_at"] = format_time(found.recoverable_until - RECOVERY_WINDOW_S)
+        times["recoverable_until"] = format_time(found.recoverable_until)
+    return _zeros(measured) | times | {
+        "id": project_id,
+        "name": found.name,
+        "platform_id": "self",
+        "region_id": REGION,
+        "provisioner": PROVISIONER,
+        "pg_version": found.pg_version,
+        "proxy_host": front.zone,
+        "store_passwords": True,
+        "creation_source": CREATION_SOURCE,
+        "owner_id": "owner",
+        "history_retention_seconds": found.history_retention_s,
+        "consumption_period_start": times["created_at"],
+        "consumption_period_end": times["updated_at"],
+        "settings": {
+            "allowed_ips": {"ips": found.allowed_ips, "protected_branches_only": False},
+            "enable_logical_replication": found.logical_replication,
+            "preload_libraries": _preload(found.preload or Preload()),
+        },
+        "default_endpoint_settings": found.endpoint_defaults,
+    }  # fmt: skip
+
+
+def branch(project_id: str, branch_id: str, found: Branch, owner: Project) -> dict[str, Any]:
+    """A Branch."""
+    body = _zeros("cpu_used_sec compute_time_seconds active_time_seconds written_data_bytes data_transfer_bytes") | {
+        "id": branch_id,
+        "project_id": project_id,
+        "name": found.name,
+        "current_state": "ready" if owner.timelines[found.timeline].ready else "init",
+        "state_changed_at": format_time(found.created_at),
+        "creation_source": CREATION_SOURCE,
+        "default": found.default,
+        "primary": found.default,
+        "protected": found.protected,
+        "init_source": "parent-data",
+        "created_at": format_time(found.created_at),
+        "updated_at": format_time(found.updated_at),
+    }
+    optional = {
+        "parent_id": found.parent,
+        "parent_lsn": found.parent_lsn,
+        "parent_timestamp": found.parent_time,
+        "expires_at": found.expires_at and format_time(found.expires_at),
+        "last_reset_at": found.last_reset_at and format_time(found.last_reset_at),
+    }
+    return body | {name: value for name, value in optional.items() if value}
+
+
+def annotation(branch_id: str, found: Branch) -> dict[str, Any]:
+    """The Annotation of a branch."""
+    return {"object": {"type": "console/branch", "id": branch_id}, "value": found.annotations}
+
+
+def endpoint(project_id: str, endpoint_id: str, found: Endpoint, front: Front, seen: dict[str, Any] | None) -> dict[str, Any]:
+    """An Endpoint. ``seen``: what its host says of it."""
+    running = {} if seen is None else seen
+    preload = {"preload_libraries": _preload(found.preload)} if found.preload else {}
+    body = {
+        "id": endpoint_id,
+        "host": front.host(endpoint_id),
+        "project_id": project_id,
+        "branch_id": found.branch,
+        "type": "read_write",
+        "current_state": running.get("state", "idle"),
+        "region_id": REGION,
+        "provisioner": PROVISIONER,
+        "autoscaling_limit_min_cu": found.compute_units_min,
+        "autoscaling_limit_max_cu": found.compute_units,
+        "settings": {"pg_settings": found.pg_settings} | preload,
+        "pooler_enabled": False,
+        "pooler_mode": "transaction",
+        "disabled": found.disabled,
+        "passwordless_access": True,
+        "creation_source": CREATION_SOURCE,
+        "created_at": format_time(found.created_at),
+        "updated_at": format_time(found.updated_at),
+        "proxy_host": front.zone,
+        "suspend_timeout_seconds": found.suspend_timeout_s,
+    }
+    optional = {
+        "name": found.name,
+        "last_active": running.get("last_active") and format_time(running["last_active"]),
+        "started_at": running.get("started_at") and format_time(running["started_at"]),
+    }
+    return body | {name: value for name, value in optional.items() if value}
+
+
+def snapshot(snapshot_id: str, found: Branch) -> dict[str, Any]:
+    """A Snapshot."""
+    body = {"id": snapshot_id, "name": found.name, "created_at": format_time(found.created_at), "manual": True}
+    optional = {
+        "lsn": found.parent_lsn,
+        "timestamp": found.parent_time,
+        "source_branch_id": found.parent,
+        "expires_at": found.expires_at and format_time(found.expires_at),
+    }
+    return body | {name: value for name, value in optional.items() if value}
+
+
+def role(branch_id: str, name: str, found: Role, password: str | None = None) -> dict[str, Any]:
+    """A Role, with its password only when that is new."""
+    body = {
+        "branch_id": branch_id,
+        "name": name,
+        "protected": found.protected,
+        "authentication_method": "no_login" if found.no_login else "password",
+        "created_at": format_time(found.created_at),
+        "updated_at": format_time(found.updated_at),
+    }
+    return body | ({} if password is None else {"password": password})
+
+
+def database(branch_id: str, name: str, found: Database) -> dict[str, Any]:
+    """A Database."""
+    return {
+        "id": found.id,
+        "branch_id": branch_id,
+        "name": name,
+        "owner_name": found.owner,
+        "created_at": format_time(found.created_at),
+        "updated_at": format_time(found.updated_at),
+    }
+
+
+def operation(project_id: str, operation_id: str, found: Operation) -> dict[str, Any]:
+    """An Operation."""
+    ended = found.finished_at or found.created_at
+    body = {
+        "id": operation_id,
+        "project_id": project_id,
+        "action": found.action,
+        "status": "failed" if found.error else "finished" if found.finished_at else "running",
+        "failures_count": 0,
+        "created_at": format_time(found.created_at),
+        "updated_at": format_time(ended),
+        "total_duration_ms": round((ended - found.created_at) * 1000),
+    }
+    optional = {"branch_id": found.branch, "endpoint_id": found.endpoint, "error": found.error}
+    return body | {name: value for name, value in optional.items() if value}

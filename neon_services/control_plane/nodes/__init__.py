@@ -1,0 +1,5 @@
+"""Calls to pageservers, safekeepers and compute agents."""
+
+from neon_services import former_paths
+
+__getattr__ = former_paths.forward_names(__name__)

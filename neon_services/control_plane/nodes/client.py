@@ -1,0 +1,132 @@
+"""Calls to the HTTP APIs of pageservers, safekeepers and compute agents.
+
+Invariant: an answer that is no success is a NodeError that names the request and the service's own message; ``status`` is
+None when there was no answer, and then nobody knows whether the request was carried out.
+"""
+
+import json
+import socket
+import time
+from typing import Any
+
+import aiohttp
+from aiohttp import AddrInfoType
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from neon_services.control_plane.nodes import agent_schema as agent_answers
+from neon_services.ground.auth import Scope, sign_token
+from neon_services.ground.errors import NeonError
+from neon_services.ground.http import read_at_most
+from neon_services.ground.net import keep_alive
+
+_TOKEN_LIFE_S = 3600.0
+_CONNECT_TIMEOUT_S = 5.0
+_SILENCE_MAX_MS = 180_000
+
+
+class NodeError(NeonError):
+    """A service refused, or did not answer."""
+
+    def __init__(self, message: str, status: int | None = None, reason: str = "") -> None:
+        super().__init__(message)
+        self.status = status
+        self.reason = reason or message  #: the service's own words, without its address
+
+    @property
+    def may_pass(self) -> bool:
+        """Whether the same request may work later."""
+        return self.status is None or self.status in (408, 423, 429) or self.status >= 500
+
+
+class Tokens:
+    """Makes the tokens that services ask for. Without a key there are none, for clusters whose network is closed instead."""
+
+    def __init__(self, key: Ed25519PrivateKey | None = None) -> None:
+        self._key = key
+
+    def for_service(self, scope: Scope, compute_host: str | None = None) -> str | None:
+        """A short-lived token for our own requests. One for the agent of a compute host names that host."""
+        named = {} if compute_host is None else {"compute_host": compute_host}
+        return self._sign({"scope": scope.value, "exp": int(time.time() + _TOKEN_LIFE_S)} | named)
+
+    def for_compute(self, tenant: str, timeline: str) -> str | None:
+        """What a compute shows to storage: its tenant's, for the WAL of its own branch. It is valid as long as the key."""
+        return self._sign({"scope": Scope.TENANT.value, "tenant_id": tenant, "timeline_id": timeline})
+
+    def _sign(self, claims: dict[str, Any]) -> str | None:
+        return None if self._key is None else sign_token(self._key, claims)
+
+
+class NodeClient:
+    """One HTTP session for all services."""
+
+    def __init__(self, tokens: Tokens) -> None:
+        self.tokens = tokens
+        self._session: aiohttp.ClientSession | None = None
+
+    async def call_agent(self, host: str, method: str, url: str, body: Any = None, *, timeout_s: float = 30.0) -> Any:
+        """The same as ``call``, for the agent of a compute host. Raises NodeError."""
+        return await self.call(Scope.COMPUTE_AGENT, method, url, body, timeout_s=timeout_s, compute_host=host)
+
+    async def call(
+        self,
+        scope: Scope,
+        method: str,
+        url: str,
+        body: Any = None,
+        *,
+        timeout_s: float = 30.0,
+        compute_host: str | None = None,
+    ) -> Any:
+        """Send a request and return the JSON of its answer. Raises NodeError."""
+        if self._session is None:
+            self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, socket_factory=_make_socket))
+        token = self.tokens.for_service(scope, compute_host)
+        headers = {} if token is None else {"Authorization": f"Bearer {token}"}
+        timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=_CONNECT_TIMEOUT_S)
+        is_agent = scope is Scope.COMPUTE_AGENT
+        try:
+            request = self._session.request(method, url, json=body, headers=headers, timeout=timeout, allow_redirects=False)
+            async with request as answer:
+                content = await (read_at_most(answer.content, agent_answers.size_max(url)) if is_agent else answer.read())
+            if answer.status >= 400:
+                reason = _message(content)
+                raise NodeError(f"{method} {url}: {answer.status} {reason}", answer.status, reason)
+            if answer.status >= 300 and "Location" in answer.headers:
+                raise NodeError(f"{method} {url}: a redirection, which no node answers with")
+            found = json.loads(content) if content.strip() else None
+            if is_agent:
+                agent_answers.check(method, url, found)
+            return found
+        except (aiohttp.ClientError, TimeoutError, ValueError, RecursionError) as error:
+            raise NodeError(f"{method} {url}: {str(error) or 'no answer in time'}") from error
+
+    async def find(self, scope: Scope, url: str, *, compute_host: str | None = None) -> Any:
+        """The object at a URL, or None when there is none (404). Raises NodeError."""
+        try:
+            return await self.call(scope, "GET", url, compute_host=compute_host)
+        except NodeError as error:
+            if error.status == 404:
+                return None
+            raise
+
+    async def close(self) -> None:
+        """End open connections."""
+        if self._session is not None:
+            await self._session.close()
+
+
+def _make_socket(address: AddrInfoType) -> socket.socket:
+    """One that notices when the other host is gone: some requests may take hours."""
+    connection = socket.socket(*address[:3])
+    keep_alive(connection)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _SILENCE_MAX_MS)  # also for what it has not received
+    return connection
+
+
+def _message(content: bytes) -> str:
+    try:
+        body = json.loads(content)
+        return str(body.get("msg") or body["error"])
+    except (ValueError, KeyError, AttributeError):
+        return content[:500].decode(errors="replace")

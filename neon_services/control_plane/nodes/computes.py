@@ -1,0 +1,280 @@
+"""Starts, suspends and changes endpoints through the agents of the compute hosts.
+
+Whether an endpoint runs is known to its host alone. So waking one needs no decision, and works while the bucket does not;
+only when its host is gone it is moved, which is a decision. Two computes on one branch are harmless: safekeepers obey the
+newer one only.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Coroutine, Mapping
+from typing import Any
+from urllib.parse import quote
+
+import msgspec
+
+from neon_services.control_plane.nodes.attachments import pageserver_connstring
+from neon_services.control_plane.nodes.client import NodeClient, NodeError
+from neon_services.control_plane.state.catalog_changes import due_changes, settle
+from neon_services.control_plane.state.configuration import settings_of
+from neon_services.control_plane.state.log import ControlLog
+from neon_services.control_plane.state.model import ComputeHost, Endpoint, Project, State
+from neon_services.control_plane.state.placement import NoRoom, choose_compute_host
+from neon_services.ground.auth import Scope
+from neon_services.ground.errors import NeonError
+from neon_services.ground.net import Endpoint as Address
+from neon_services.ground.remote_storage import RemoteStorageError
+from neon_services.protocols.catalogs import Outcome
+
+log = logging.getLogger(__name__)
+
+DEFAULT_SUSPEND_TIMEOUT_S = 300
+_START_TIMEOUT_S = 120.0
+_SILENCE_S = 5.0
+_LOOK_TIMEOUT_S = 2.0
+#: A bucket that is only slow must be waited for: others may have decided meanwhile.
+_READ_PATIENCE_S, _SILENT_S = 10.0, 10.0
+HOST_IS_FULL = 507  # the status that says that no more endpoints may run there
+CANNOT_START = 422  # and that Postgres itself refuses to start, so that trying again does not help
+
+
+def make_spec(
+    state: State, project_id: str, endpoint_id: str, storage_token: str | None, cluster_settings: Mapping[str, str] = {}
+) -> dict[str, Any]:
+    """The specification of an endpoint, with the catalog changes that are due."""
+    project = state.projects[project_id]
+    endpoint = project.endpoint(endpoint_id)
+    branch = project.branch(endpoint.branch)
+    timeline = project.timelines[branch.timeline]
+    pageserver = state.pageservers[project.pageserver]
+    members = [state.safekeepers[i] for i in dict.fromkeys([*timeline.safekeepers, *timeline.new_safekeepers])]
+    settings = settings_of(project, endpoint) | dict(cluster_settings)
+    spec: dict[str, Any] = {
+        "format_version": 1.0,
+        "operation_uuid": "00000000-0000-0000-0000-000000000000",
+        "suspend_timeout_seconds": endpoint.suspend_timeout_s,
+        "project_id": project_id,
+        "branch_id": endpoint.branch,
+        "endpoint_id": endpoint_id,
+        "tenant_id": project.tenant,
+        "timeline_id": branch.timeline,
+        "mode": "Primary",
+        "pageserver_connstring": pageserver_connstring(pageserver),
+        "safekeeper_connstrings": [Address(member.host, member.port).netloc for member in members],
+        "safekeepers_generation": timeline.safekeepers_generation,
+        "configuration_version": endpoint.version,
+        "restart_version": endpoint.restart_version,
+        "skip_pg_catalog_updates": True,
+        "catalog_changes": msgspec.to_builtins(due_changes(branch)),
+        "cluster": {"settings": [{"name": name, "value": value, "vartype": "string"} for name, value in settings.items()]},
+    }
+    return spec | ({} if storage_token is None else {"storage_auth_token": storage_token})
+
+
+class Computes:
+    """Gives orders to the agents."""
+
+    def __init__(self, control_log: ControlLog, nodes: NodeClient, cluster_settings: Mapping[str, str] = {}) -> None:
+        """``cluster_settings``: the operator's settings of Postgres, for all endpoints."""
+        self._log = control_log
+        self._nodes = nodes
+        self._cluster_settings = cluster_settings
+        self._look_again_at = 0.0  # else each client would wait for a silent bucket
+
+    async def newest_state(self) -> State:
+        """The newest state that can be had: an old one serves when the bucket does not answer."""
+        try:
+            return await self._log.read()
+        except RemoteStorageError as error:
+            if self._log.number == 0:
+                raise
+            log.warning("working with decisions up to %d: %s", self._log.number, error)
+            return self._log.state
+
+    async def state_soon(self) -> State:
+        """The same for clients that wait to connect: a bucket that is silent fails only after a minute.
+
+        Who changes something needs ``newest_state``, and the patience.
+        """
+        if time.monotonic() >= self._look_again_at:
+            try:
+                async with asyncio.timeout(_READ_PATIENCE_S if self._log.number else None):
+                    return await self.newest_state()
+            except TimeoutError:
+                self._look_again_at = time.monotonic() + _SILENT_S
+                log.warning("clients connect by decisions up to %d: the bucket is silent", self._log.number)
+        return self._log.state
+
+    async def wake(self, project_id: str, endpoint_id: str, state: State | None = None) -> dict[str, Any]:
+        """Have an endpoint run with its configuration in this state, or the newest; the agent's answer. Raises NodeError.
+
+        The changes of roles and databases that it has applied or refused are taken out of the log.
+        """
+        state = state or await self.newest_state()
+        project = state.project(project_id)
+        endpoint = project.endpoint(endpoint_id)
+        try:
+            answer = await self._start(state, project_id, endpoint_id)
+        except NodeError as error:
+            if error.status in (None, HOST_IS_FULL):
+                answer = await self._start_elsewhere(project_id, endpoint_id, endpoint.compute_host, error)
+            else:
+                newest = await self.newest_state()
+                if make_spec(newest, project_id, endpoint_id, None) == make_spec(state, project_id, endpoint_id, None):
+                    raise
+                log.info("endpoint %s starts again, with a newer specification: %s", endpoint_id, error)
+                answer = await self._start(newest, project_id, endpoint_id)
+        if outcomes := msgspec.convert(answer.get("catalog_changes") or {}, dict[int, Outcome], str_keys=True):
+            await self._settle(project_id, endpoint.branch, answer["timeline_id"], outcomes)
+        elif "catalog_changes" not in answer and project.branch(endpoint.branch).takeover is not None:
+            raise NodeError(f"compute host {endpoint.compute_host} cannot replace passwords yet: upgrade it", 503)
+        return answer
+
+    async def _start(self, state: State, project_id: str, endpoint_id: str) -> dict[str, Any]:
+        project = state.project(project_id)
+        endpoint = project.endpoint(endpoint_id)
+        timeline = project.branch(endpoint.branch).timeline
+        if not project.timelines[timeline].ready:
+            raise NodeError(f"branch {endpoint.branch} is still being created: try again", 423)
+        token = self._nodes.tokens.for_compute(project.tenant, timeline)
+        spec = make_spec(state, project_id, endpoint_id, token, self._cluster_settings)
+        body = {
+            "config": {"spec": spec, "compute_ctl_config": {"jwks": {"keys": []}}},
+            "pg_version": project.pg_version,
+            "compute_units": endpoint.compute_units,
+            "suspend_timeout_seconds": endpoint.suspend_timeout_s or DEFAULT_SUSPEND_TIMEOUT_S,
+        }
+        return await self._unless_silent(state, endpoint, self._agent(state, "PUT", endpoint_id, endpoint, body))
+
+    async def _unless_silent(
+        self, state: State, endpoint: Endpoint, start: Coroutine[Any, Any, dict[str, Any]]
+    ) -> dict[str, Any]:
+        """The answer to a request that may take long, unless its host hangs, which takes connections, too. Raises NodeError."""
+        work = asyncio.ensure_future(start)
+        try:
+            while not (await asyncio.wait({work}, timeout=_SILENCE_S))[0]:
+                url = f"{state.compute_hosts[endpoint.compute_host].url}/v1/status"
+                await self._nodes.call_agent(endpoint.compute_host, "GET", url, timeout_s=_SILENCE_S)
+            return work.result()
+        finally:
+            work.cancel()
+
+    async def _without_room(self, state: State) -> frozenset[str]:
+        """Compute hosts that can start nothing now."""
+
+        async def ask(name: str, host: ComputeHost) -> bool:
+            try:
+                found = await self._nodes.call_agent(name, "GET", f"{host.url}/v1/status", timeout_s=_LOOK_TIMEOUT_S)
+            except NodeError:
+                return False
+            return bool(found.get("running", 0) < found.get("max_running", 1))  # one of an older version does not say
+
+        answers = await asyncio.gather(*(ask(name, host) for name, host in state.compute_hosts.items()))
+        return frozenset(name for name, has_room in zip(state.compute_hosts, answers, strict=True) if not has_room)
+
+    async def _start_elsewhere(self, project_id: str, endpoint_id: str, left: str, error: NodeError) -> dict[str, Any]:
+        unfit = await self._without_room(self._log.state) | {left}
+
+        def move(state: State) -> None:
+            project = state.project(project_id)
+            endpoint = project.endpoint(endpoint_id)
+            if endpoint.compute_host == left:
+                endpoint.compute_host = choose_compute_host(state, project.pg_version, but=unfit)
+                project.departed[endpoint_id] = left
+                endpoint.must_stop = False
+
+        try:
+            await self._log.decide(f"move endpoint {endpoint_id} away from {left}, which is full or does not answer", move)
+        except NoRoom:
+            raise error from None
+        log.warning("endpoint %s leaves compute host %s: %s", endpoint_id, left, error)
+        return await self._start(self._log.state, project_id, endpoint_id)
+
+    async def _settle(self, project_id: str, branch_id: str, timeline_id: str, outcomes: dict[int, Outcome]) -> None:
+        def take_out(state: State) -> None:
+            project = state.projects.get(project_id)
+            branch = None if project is None else project.branches.get(branch_id)
+            if project and branch and branch.timeline == timeline_id:  # else it was restored since, and they are due there
+                settle(project, branch, outcomes)
+
+        try:
+            await self._log.decide(f"roles and databases of {branch_id} are as they should be", take_out)
+        except (NeonError, OSError) as error:  # the next start reports the same outcomes, and applies nothing again
+            log.warning("branch %s: %s", branch_id, error)
+
+    async def ask_any_host(self, state: State, pg_version: int, method: str, path: str, body: Any = None) -> Any:
+        """Ask a compute host that has this major; the next one when it does not answer. Raises NodeError."""
+        problem = NodeError(f"no compute host has Postgres {pg_version}", 503)
+        for name, host in sorted(state.compute_hosts.items(), key=lambda item: item[1].scheduling != "active"):
+            if pg_version in host.pg_versions:
+                url = f"{host.url}/v1/postgres/{pg_version}/{path}"
+                try:
+                    await self._nodes.call_agent(name, "GET", f"{host.url}/v1/status", timeout_s=_SILENCE_S)
+                    return await self._nodes.call_agent(name, method, url, body, timeout_s=_START_TIMEOUT_S)
+                except NodeError as error:
+                    if not error.may_pass and error.status != 404:  # 404: it is not upgraded yet
+                        raise
+                    problem = NodeError(f"no compute host with Postgres {pg_version} answers: {error}", 503)
+        raise problem
+
+    async def stop_stray(self, state: State, project: Project, endpoint_id: str) -> None:
+        """Stop a compute that runs on a timeline which its branch has left, or that nobody may use. Raises NodeError."""
+        endpoint = project.endpoints[endpoint_id]
+        url = f"{state.compute_hosts[endpoint.compute_host].url}/v1/endpoint/{endpoint_id}"
+        found = await self._nodes.find(Scope.COMPUTE_AGENT, url, compute_host=endpoint.compute_host)
+        if found is not None and (endpoint.disabled or found["timeline_id"] != project.branches[endpoint.branch].timeline):
+            await self.suspend(state, endpoint_id, endpoint)
+
+    async def suspend(self, state: State, endpoint_id: str, endpoint: Endpoint) -> dict[str, Any] | None:
+        """Stop an endpoint in order; None when its host does not know it. Raises NodeError."""
+        try:
+            answer: dict[str, Any] = await self._agent(state, "POST", f"{endpoint_id}/suspend", endpoint)
+        except NodeError as error:
+            if error.status == 404:
+                return None
+            raise
+        return answer
+
+    async def schema(self, project_id: str, endpoint_id: str, database: str) -> str:
+        """The schema of a database as SQL; wakes the endpoint. Raises NodeError."""
+        await self.wake(project_id, endpoint_id)
+        state = self._log.state
+        endpoint = state.project(project_id).endpoint(endpoint_id)
+        answer = await self._agent(state, "GET", f"{endpoint_id}/schema?database={quote(database, safe='')}", endpoint)
+        return str(answer["sql"])
+
+    async def remove(self, state: State, endpoint_id: str, host: str) -> None:
+        """Stop an endpoint on a host, and delete its files there. Raises NodeError."""
+        if host in state.compute_hosts:
+            url = f"{state.compute_hosts[host].url}/v1/endpoint/{endpoint_id}"
+            await self._nodes.call_agent(host, "DELETE", url, timeout_s=_START_TIMEOUT_S)
+
+    async def configure_host(self, state: State, host: str) -> list[str]:
+        """Endpoints that run on a host take their present configuration; which ones. Raises NodeError."""
+        answer = await self._nodes.call_agent(host, "GET", f"{state.compute_hosts[host].url}/v1/endpoint")
+        active = {seen["endpoint_id"] for seen in answer["endpoints"] if seen["state"] == "active"}
+        told = []
+        for project_id, project in state.projects.items():
+            for endpoint_id in sorted(active & project.endpoints.keys()):
+                await self.wake(project_id, endpoint_id)
+                told.append(endpoint_id)
+        return told
+
+    async def look(self, state: State, project: Project) -> dict[str, dict[str, Any]]:
+        """What the hosts say of a project's endpoints, by id; nothing of those whose host does not answer."""
+        found: dict[str, dict[str, Any]] = {}
+        for host in {endpoint.compute_host for endpoint in project.endpoints.values()}:
+            if host not in state.compute_hosts:
+                continue
+            try:
+                answer = await self._nodes.call_agent(host, "GET", f"{state.compute_hosts[host].url}/v1/endpoint", timeout_s=3)
+            except NodeError as error:
+                log.warning("%s", error)
+                continue
+            found |= {seen["endpoint_id"]: seen for seen in answer["endpoints"] if seen["endpoint_id"] in project.endpoints}
+        return found
+
+    async def _agent(self, state: State, method: str, path: str, endpoint: Endpoint, body: Any = None) -> Any:
+        url = f"{state.compute_hosts[endpoint.compute_host].url}/v1/endpoint/{path}"
+        return await self._nodes.call_agent(endpoint.compute_host, method, url, body, timeout_s=_START_TIMEOUT_S)

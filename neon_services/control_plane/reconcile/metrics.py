@@ -1,0 +1,27 @@
+"""What cannot be done, and the names that people gave their branches, for whoever looks at metrics of timelines."""
+
+from collections.abc import Iterator
+
+from prometheus_client import Gauge
+from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from neon_services.control_plane.state.log import ControlLog
+
+FAILING_PROJECTS = Gauge("control_plane_failing_projects", "Projects for which something that was decided cannot be done")
+
+
+class BranchCollector(Collector):
+    """One sample for each branch, always 1: to be joined with other metrics by tenant and timeline."""
+
+    def __init__(self, control_log: ControlLog) -> None:
+        self._log = control_log
+
+    def collect(self) -> Iterator[Metric]:
+        """All branches of this moment."""
+        labels = ["project", "branch", "tenant_id", "timeline_id"]
+        family = GaugeMetricFamily("control_plane_branch_info", "Whose timeline it is", labels=labels)
+        for _, project in self._log.state.peek():
+            for branch in project.branches.values():
+                family.add_metric([project.name, branch.name, project.tenant, branch.timeline], 1)
+        yield family

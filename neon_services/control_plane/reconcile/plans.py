@@ -1,0 +1,255 @@
+"""Which steps are due for a project, and what becomes different in the log when they are done. Pure.
+
+Requests may land late, when others have been carried out since, and two control planes may do the same work at once. So nodes
+are asked what they have, and what differs from the log is done again; and what is deleted is deleted once more after a while.
+
+Invariants: a step is planned until the log says that it is done. A timeline is deleted only when no branch points to it and
+none begins in it. A pageserver keeps a tenant that has moved until no running compute reads from it.
+"""
+
+import time
+from collections.abc import Iterator, Set
+from dataclasses import dataclass
+
+from neon_services.control_plane.nodes.attachments import pageserver_connstring
+from neon_services.control_plane.nodes.heartbeats import Seen
+from neon_services.control_plane.state.model import OPERATIONS_KEPT, Project, State, Timeline
+
+_REQUEST_LIFE_S = 600.0  # no request to a node lands later than this
+
+
+@dataclass(frozen=True, slots=True)
+class Attach:
+    """Let the pageserver have the tenant with this generation, and running computes know of it."""
+
+    generation: int
+
+
+@dataclass(frozen=True, slots=True)
+class CreateTimeline:
+    """Make a timeline on pageserver and safekeepers."""
+
+    timeline: str
+
+
+@dataclass(frozen=True, slots=True)
+class CompleteTimeline:
+    """Give it to a safekeeper that was absent when it was made, or is one of those that have ``lost`` it."""
+
+    timeline: str
+    safekeeper: int
+    lost: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class StopEndpoint:
+    """End a compute that runs on a timeline which its branch has left."""
+
+    endpoint: str
+
+
+@dataclass(frozen=True, slots=True)
+class TellEndpoint:
+    """A compute runs and reads from a pageserver that the tenant has left, or has old settings."""
+
+    endpoint: str
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigureEndpoint:
+    """Give a compute, if one runs, this version of its configuration."""
+
+    endpoint: str
+    version: int
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeCatalog:
+    """Start a compute for the changes of roles and databases that a client waits for."""
+
+    endpoint: str
+
+
+@dataclass(frozen=True, slots=True)
+class RemoveEndpoint:
+    """End a compute that has left a host, and delete its files there."""
+
+    endpoint: str
+    host: str
+
+
+@dataclass(frozen=True, slots=True)
+class Detach:
+    """Have a pageserver forget a tenant that is elsewhere now."""
+
+    pageserver: int
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteTimeline:
+    """Nobody needs it any more."""
+
+    timeline: str
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteTenant:
+    """The project is to go, with everything in it."""
+
+
+@dataclass(frozen=True, slots=True)
+class ForgetTenant:
+    """It has gone, and nothing can bring back a part of it."""
+
+
+_TimelineStep = CreateTimeline | CompleteTimeline | DeleteTimeline
+_EndpointStep = StopEndpoint | TellEndpoint | ConfigureEndpoint | ChangeCatalog | RemoveEndpoint
+Step = _TimelineStep | _EndpointStep | Attach | Detach | DeleteTenant | ForgetTenant
+
+
+def plan(project: Project) -> list[Step]:
+    """What somebody waits for, in this order."""
+    if project.deleting:
+        return []
+    steps: list[Step] = [StopEndpoint(endpoint_id) for endpoint_id, endpoint in project.endpoints.items() if endpoint.must_stop]
+    if project.attached_generation != project.generation:
+        steps.append(Attach(project.generation))
+    unwanted = project.unwanted_timelines()
+    # in the order of their creation: ancestors first
+    steps += [CreateTimeline(i) for i, timeline in project.timelines.items() if not timeline.ready and i not in unwanted]
+    return steps + [ConfigureEndpoint(i, e.version) for i, e in project.endpoints.items() if e.version != e.told_version]
+
+
+def plan_later(state: State, project_id: str, seen: Seen, now: float) -> list[Step]:
+    """What can wait until the nodes that it needs are there; no step needs another.
+
+    ``seen`` is what nodes have said since the project was changed last, or nothing.
+    """
+    project = state.projects[project_id]
+    steps: list[Step] = [RemoveEndpoint(endpoint, host) for endpoint, host in project.departed.items()]
+    steps += [step for step in _put_right(state, project_id, seen) if step not in steps]
+    if project.deleting:
+        steps += [Detach(pageserver) for pageserver in project.former_pageservers]
+        if not project.deleted_at:
+            steps.append(DeleteTenant())
+        elif not steps and _is_over(project.deleted_at, now) and seen.locations.keys() >= state.pageservers.keys():
+            steps.append(ForgetTenant())
+        return steps
+    if project.attached_generation == project.generation and Attach(project.generation) not in steps:
+        steps += [Detach(i) for i in project.former_pageservers if not _may_be_read(state, project, i, seen)]
+    steps += [ChangeCatalog(i) for i, endpoint in project.endpoints.items() if project.branches[endpoint.branch].awaited()]
+    unwanted = project.unwanted_timelines()
+    for timeline_id, timeline in project.timelines.items():
+        if timeline_id not in unwanted:
+            steps += [CompleteTimeline(timeline_id, missing) for missing in timeline.safekeepers_missing]
+            lost = _lost(timeline_id, timeline, seen)
+            steps += [CompleteTimeline(timeline_id, safekeeper, lost) for safekeeper in lost]
+        elif not timeline.deleted_at or _is_over(timeline.deleted_at, now):
+            steps.append(DeleteTimeline(timeline_id))
+    return steps
+
+
+def _lost(timeline_id: str, timeline: Timeline, seen: Seen) -> tuple[int, ...]:
+    """Members that do not have a timeline any more. Those of a timeline whose members change are left to that change."""
+    if not timeline.ready or timeline.new_safekeepers:
+        return ()
+    had = [i for i in timeline.safekeepers if i not in timeline.safekeepers_missing]
+    return tuple(i for i in had if i in seen.timelines and timeline_id not in seen.timelines[i])
+
+
+def _is_over(deleted_at: float, now: float) -> bool:
+    """Whether nothing can come any more that was sent before a deletion."""
+    return 0 < deleted_at <= now - _REQUEST_LIFE_S
+
+
+def _may_be_read(state: State, project: Project, pageserver: int, seen: Seen) -> bool:
+    """Whether a running compute may still read from a pageserver: also when its host does not say."""
+    if pageserver not in state.pageservers:
+        return False
+    address = pageserver_connstring(state.pageservers[pageserver])
+    for endpoint_id, endpoint in project.endpoints.items():
+        if endpoint.compute_host in state.compute_hosts and endpoint.compute_host not in seen.endpoints:
+            return True
+        found = seen.endpoints.get(endpoint.compute_host, {}).get(endpoint_id)
+        if found is not None and found["state"] == "active" and found["pageserver_connstring"] == address:
+            return True
+    return False
+
+
+def _put_right(state: State, project_id: str, seen: Seen) -> Iterator[Step]:
+    """What nodes have that the log does not want, or not any more."""
+    project = state.projects[project_id]
+    attached = project.attached_generation == project.generation and not project.deleting
+    for host, endpoint_id, found in seen.of_project.get(project_id, ()):
+        endpoint = project.endpoints.get(endpoint_id)
+        if endpoint is None or endpoint.compute_host != host:
+            yield RemoveEndpoint(endpoint_id, host)
+        elif found["state"] == "active" and attached:
+            if found["timeline_id"] != project.branches[endpoint.branch].timeline:
+                yield StopEndpoint(endpoint_id)
+            elif (
+                found["pageserver_connstring"] != pageserver_connstring(state.pageservers[project.pageserver])
+                or found.get("configuration_version", endpoint.version) != endpoint.version  # its host was silent then
+            ):
+                yield TellEndpoint(endpoint_id)
+    for node_id, locations in seen.locations.items():
+        location = locations.get(project.tenant)
+        if node_id != project.pageserver or project.deleted_at:
+            if location is not None and node_id not in project.former_pageservers:
+                yield Detach(node_id)
+        elif attached:
+            wanted = ("AttachedSingle", project.generation)
+            if location is None or (location["mode"], location["generation"]) != wanted:
+                yield Attach(project.generation)
+
+
+def mark(state: State, project_id: str, done: list[Step], missing: dict[str, list[int]], operations: list[str]) -> None:
+    """Mark in a draft what was done. It may be newer than the state that the plan was made from."""
+    project = state.projects.get(project_id)
+    if project is None:
+        return
+    for step in done:
+        match step:
+            case ForgetTenant():
+                del state.projects[project_id]
+                return
+            case DeleteTenant():
+                project.deleted_at = project.deleted_at or time.time()
+            case Attach(generation):
+                project.attached_generation = max(project.attached_generation, generation)
+            case CreateTimeline(timeline) if timeline in project.timelines and not project.timelines[timeline].ready:
+                created = project.timelines[timeline]  # with the members that were asked: they stay until it is ready
+                created.ready, created.safekeepers_missing = True, missing[timeline]
+            case CompleteTimeline(timeline, safekeeper) if timeline in project.timelines:
+                others = [other for other in project.timelines[timeline].safekeepers_missing if other != safekeeper]
+                project.timelines[timeline].safekeepers_missing = others
+            case StopEndpoint(endpoint) if endpoint in project.endpoints:
+                project.endpoints[endpoint].must_stop = False
+            case ConfigureEndpoint(endpoint, version) if endpoint in project.endpoints:
+                project.endpoints[endpoint].told_version = max(project.endpoints[endpoint].told_version, version)
+            case RemoveEndpoint(endpoint, host) if project.departed.get(endpoint) == host:
+                del project.departed[endpoint]
+            case Detach(pageserver):
+                project.former_pageservers = [other for other in project.former_pageservers if other != pageserver]
+            case DeleteTimeline(timeline) if timeline in project.timelines:
+                deleted = project.timelines[timeline]
+                if _is_over(deleted.deleted_at, time.time()):
+                    del project.timelines[timeline]
+                else:
+                    deleted.ready, deleted.deleted_at = False, deleted.deleted_at or time.time()
+    for operation in operations:
+        project.finish(operation)
+    for oldest in list(project.operations)[:-OPERATIONS_KEPT]:
+        if project.operations[oldest].finished_at:
+            del project.operations[oldest]
+
+
+def unfinished(project: Project, impossible: Set[str] = frozenset()) -> list[str]:
+    """Operations that end when the plan is done: not those of impossible timelines, nor those that a compute ends."""
+    waiting = {branch_id for branch_id, branch in project.branches.items() if branch.timeline in impossible}
+    waiting |= {snapshot.parent for snapshot in project.snapshots.values() if snapshot.timeline in impossible}
+    running = [
+        i for i, operation in project.operations.items() if not operation.finished_at and operation.branch not in waiting
+    ]
+    awaited = {i for branch in project.branches.values() for i in branch.awaited()} if running else set()
+    return [i for i in running if i not in awaited]

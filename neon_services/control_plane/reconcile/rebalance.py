@@ -1,0 +1,76 @@
+"""Which tenants are to be on another pageserver: pure choices.
+
+They leave one that is gone, all at once, and one that an operator drains; and they go from full ones to empty ones, so that a
+new pageserver gets its share. Invariants: a tenant is moved for the load's sake only to a pageserver that has at least two
+fewer, so never back again. Of moves that nobody waits for a few are under way at a time.
+"""
+
+from collections.abc import Set
+from dataclasses import dataclass
+
+from neon_services.control_plane.nodes.attachments import move_project
+from neon_services.control_plane.state.model import State
+from neon_services.control_plane.state.placement import NoRoom, choose_pageserver, tenants_by_pageserver
+
+MOVES_AT_ONCE = 8
+_CALM_S = 300.0  # a pageserver that was gone gets nothing back for so long: it may go again
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """What a control plane knows of pageservers: which are gone, and which have answered just now."""
+
+    gone: frozenset[int]
+    answering: Set[int]
+
+
+def choose_moves(state: State, health: Health, now: float) -> dict[str, int]:
+    """Where projects are to go. Without a pageserver to go to they stay."""
+    load = tenants_by_pageserver(state)
+    lost, drained, under_way = list[str](), list[str](), 0
+    fillable = {
+        node_id
+        for node_id, node in state.pageservers.items()
+        if node.scheduling == "active" and node_id in health.answering and node.left_at <= now - _CALM_S
+    }
+    movable: dict[int, list[str]] = {node_id: [] for node_id in fillable}
+    for project_id, project in state.peek():
+        if project.fixed:
+            continue
+        if project.pageserver in health.gone:
+            lost.append(project_id)
+        elif state.pageservers[project.pageserver].scheduling == "draining":
+            drained.append(project_id)
+        elif project.attached_generation != project.generation:
+            under_way += 1
+        elif project.pageserver in fillable and not project.placed and not project.deleting:
+            movable[project.pageserver].append(project_id)
+    room = max(MOVES_AT_ONCE - under_way - len(lost), 0)
+    try:
+        moves = {project_id: choose_pageserver(state, load, but=health.gone) for project_id in [*lost, *drained[:room]]}
+    except NoRoom:
+        return {}
+    while len(moves) < len(lost) + room and (full := [node_id for node_id, there in movable.items() if there]):
+        source, target = max(full, key=lambda i: (load[i], i)), min(fillable, key=lambda i: (load[i], i))
+        if not _is_worth_it(load[source], load[target]):
+            break
+        moves[movable[source].pop()] = target
+        load[source] -= 1
+        load[target] += 1
+    return moves
+
+
+def _is_worth_it(source: int, target: int) -> bool:
+    """Whether a tenant is to go from a pageserver with so many to one with so many."""
+    return source >= target + 2
+
+
+def move_tenants(state: State, health: Health, now: float) -> dict[str, int]:
+    """Do that in a draft."""
+    moves = choose_moves(state, health, now)
+    for project_id, target in moves.items():
+        project = state.projects[project_id]
+        if project.pageserver in health.gone:
+            state.pageservers[project.pageserver].left_at = now
+        move_project(project, target)
+    return moves

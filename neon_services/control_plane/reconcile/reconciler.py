@@ -1,0 +1,264 @@
+"""Makes true what the log says: timelines, attachments, and what must end.
+
+``plans.py`` says which steps are due. Each may be repeated, by anybody, and what is done is marked in the log afterwards. So a
+control plane may die between any two steps, and another goes on.
+
+Invariant: operations that clients wait for end when everything that the project needed when they began is done.
+"""
+
+import asyncio
+import contextlib
+import logging
+import time
+from functools import partial
+
+from neon_services.control_plane.nodes.attachments import Attachments
+from neon_services.control_plane.nodes.client import NodeError
+from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.nodes.heartbeats import NOTHING_SEEN, NodeWatch
+from neon_services.control_plane.nodes.memberships import Memberships, vacate
+from neon_services.control_plane.nodes.timelines import TimelineKeeper, Unconfirmed
+from neon_services.control_plane.reconcile.metrics import FAILING_PROJECTS
+from neon_services.control_plane.reconcile.plans import (
+    Attach,
+    ChangeCatalog,
+    CompleteTimeline,
+    ConfigureEndpoint,
+    CreateTimeline,
+    DeleteTenant,
+    DeleteTimeline,
+    Detach,
+    ForgetTenant,
+    RemoveEndpoint,
+    Step,
+    StopEndpoint,
+    TellEndpoint,
+    mark,
+    plan,
+    plan_later,
+    unfinished,
+)
+from neon_services.control_plane.reconcile.rebalance import Health, choose_moves, move_tenants
+from neon_services.control_plane.reconcile.removal import any_expired, expire_branches
+from neon_services.control_plane.state.log import ControlLog
+from neon_services.control_plane.state.model import Project, State
+from neon_services.ground.errors import NeonError
+
+log = logging.getLogger(__name__)
+
+_ROUND_S = 5.0
+_PROJECTS_AT_ONCE = 100
+
+
+class Reconciler:
+    """Carries out the plans, one at a time for each project."""
+
+    def __init__(
+        self,
+        control_log: ControlLog,
+        attachments: Attachments,
+        timelines: TimelineKeeper,
+        computes: Computes,
+        memberships: Memberships,
+        watch: NodeWatch,
+    ) -> None:
+        self._log = control_log
+        self._attachments = attachments
+        self._watch = watch
+        self._memberships = memberships
+        self._timelines = timelines
+        self._computes = computes
+        self._locks: dict[str, asyncio.Lock] = {}
+        self._busy: set[str] = set()  # projects that are looked after now
+        self._failures: dict[str, list[str]] = {}  # by project, of the last round
+        self._hint = asyncio.Event()
+
+    async def run(self) -> None:
+        """Look after all projects for ever. What fails is logged, and tried again in the next round."""
+        async with asyncio.TaskGroup() as work:  # so nobody waits for the nodes of others
+            while True:
+                try:
+                    await self._begin_round(work)
+                except NeonError as error:
+                    log.warning("nothing can be decided now: %s", error)
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._hint.wait(), _ROUND_S)
+                self._hint.clear()
+
+    async def _begin_round(self, work: asyncio.TaskGroup) -> None:
+        before = await self._log.read()
+        seen = await self._watch.look(before)
+        state = await self._log.read()
+        health, now = Health(self._watch.silent(state), seen.locations.keys()), time.time()
+        if choose_moves(state, health, now):
+            moves = await self._log.decide("tenants move", partial(move_tenants, health=health, now=now))
+            log.warning("%d projects move to other pageservers; gone are %s", len(moves), sorted(health.gone) or "none")
+        if any(node.scheduling == "draining" for node in state.safekeepers.values()):
+            await self._log.decide("timelines leave safekeepers that are to go", vacate)
+        self._memberships.begin(self._log.state)
+        if any_expired(self._log.state, time.time()):
+            await self._log.decide("branches expire", lambda draft: expire_branches(draft, time.time()))
+        state = self._log.state
+        for project_id in seen.of_project.keys() - state.projects.keys():  # they were in the log before any host heard of them
+            for host, endpoint_id, _ in seen.of_project[project_id]:
+                work.create_task(self._remove_stray(state, endpoint_id, host))
+        for number, (project_id, project) in enumerate(state.projects.items()):
+            if number % _PROJECTS_AT_ONCE == 0:
+                await asyncio.sleep(0)  # there may be many, and others wait for answers
+            unchanged = project is before.projects.get(project_id)
+            later = plan_later(state, project_id, seen if unchanged else NOTHING_SEEN, time.time())
+            if project_id in self._busy:
+                continue
+            if not (later or plan(project) or unfinished(project)):
+                self._report(project_id, [])
+            else:
+                self._busy.add(project_id)
+                task = work.create_task(self._look_after(project_id, project, later))
+                task.add_done_callback(lambda _, done=project_id: self._busy.discard(done))  # type: ignore[misc]
+        for project_id in self._failures.keys() - state.projects.keys():
+            self._report(project_id, [])
+        FAILING_PROJECTS.set(len(self._failures))
+
+    async def _remove_stray(self, state: State, endpoint_id: str, host: str) -> None:
+        try:
+            await self._computes.remove(state, endpoint_id, host)
+        except NeonError as error:
+            log.warning("an endpoint of a project that is gone: %s", error)
+
+    async def _look_after(self, project_id: str, project: Project, later: list[Step]) -> None:
+        failures: list[str] = []
+        try:
+            if plan(project) or unfinished(project):
+                await self.reconcile(project_id)
+        except NeonError as error:
+            failures.append(str(error))
+        try:
+            failures += await self._do_later(project_id, project, later)
+        except NeonError as error:
+            failures.append(str(error))
+        self._report(project_id, failures)
+
+    def _report(self, project_id: str, failures: list[str]) -> None:
+        """Log what is new: the same line in each round would hide all others."""
+        before = self._failures.pop(project_id, [])
+        for failure in failures:
+            if failure not in before:
+                log.warning("project %s: %s; trying again until it works", project_id, failure)
+        if failures:
+            self._failures[project_id] = failures
+        elif before:
+            log.info("project %s: nothing fails any more", project_id)
+
+    def hurry(self) -> None:
+        """There is something to do: begin the next round now."""
+        self._hint.set()
+
+    async def reconcile(self, project_id: str) -> None:
+        """Do what somebody waits for. Raises what stopped it; what was done before that is marked."""
+        async with self._locks.setdefault(project_id, asyncio.Lock()):
+            state = await self._log.read()
+            project = state.projects.get(project_id)
+            if project is None:
+                return
+            done, missing, failure = list[Step](), dict[str, list[int]](), None
+            impossible: set[str] = set()
+            for step in plan(project):
+                try:
+                    await self._carry_out(step, state, project_id, project, missing)
+                    done.append(step)
+                except NeonError as error:
+                    alone = isinstance(error, Unconfirmed) or (isinstance(error, NodeError) and not error.may_pass)
+                    if isinstance(step, CreateTimeline) and alone:
+                        log.error("project %s: %s", project_id, error)
+                        impossible.add(step.timeline)  # the others do not wait for that
+                        continue
+                    failure = error
+                    if not isinstance(step, StopEndpoint | ConfigureEndpoint):  # its host may be gone; no other step needs it
+                        break
+            await self._mark(project_id, done, missing, [] if failure else unfinished(project, impossible))
+            if failure is not None:
+                raise failure
+
+    async def _do_later(self, project_id: str, planned: Project, steps: list[Step]) -> list[str]:
+        """Do all that can be done now of what can wait, while others do what cannot; what failed.
+
+        A project that has changed since is left to the next round.
+        """
+        state = await self._log.read()
+        if not steps or state.projects.get(project_id) is not planned:
+            return []
+        answers = await asyncio.gather(
+            *(self._carry_out(step, state, project_id, planned, {}) for step in steps), return_exceptions=True
+        )
+        for answer in answers:
+            if answer is not None and not isinstance(answer, NeonError):
+                raise answer
+        await self._mark(project_id, [step for step, answer in zip(steps, answers, strict=True) if answer is None], {}, [])
+        return [str(answer) for answer in answers if answer is not None]
+
+    async def _mark(self, project_id: str, done: list[Step], missing: dict[str, list[int]], operations: list[str]) -> None:
+        if done or operations:
+            what = ", ".join(dict.fromkeys(type(step).__name__ for step in done)) or "nothing was left to do"
+            await self._log.decide(f"{project_id}: {what}", lambda draft: mark(draft, project_id, done, missing, operations))
+
+    async def _carry_out(
+        self, step: Step, state: State, project_id: str, project: Project, missing: dict[str, list[int]]
+    ) -> None:
+        match step:
+            case Attach():
+                await self._attachments.attach(state, project)
+                await self._tell_computes(state, project_id, project)
+                await self._attachments.settle(state, project)
+            case CreateTimeline(timeline):
+                missing[timeline] = await self._timelines.create(state, project, timeline)
+            case CompleteTimeline(timeline, safekeeper, lost):
+                await self._timelines.complete(state, project, timeline, safekeeper, lost)
+            case StopEndpoint(endpoint_id):
+                await self._computes.stop_stray(state, project, endpoint_id)
+            case TellEndpoint(endpoint_id) | ChangeCatalog(endpoint_id):
+                await self._computes.wake(project_id, endpoint_id)
+            case ConfigureEndpoint(endpoint_id):
+                await self._configure(state, project_id, project, endpoint_id)
+            case RemoveEndpoint(endpoint_id, host):
+                await self._computes.remove(state, endpoint_id, host)
+            case Detach(pageserver):
+                await self._attachments.detach(state, project, pageserver)
+            case DeleteTimeline(timeline):
+                await self._timelines.delete(state, project, timeline)
+            case DeleteTenant():
+                await self._attachments.attach(state, project)  # what is not attached is not deleted
+                await self._timelines.delete_tenant(state, project)
+            case ForgetTenant():
+                await self._timelines.delete_wal(state, project)
+
+    async def _configure(self, state: State, project_id: str, project: Project, endpoint_id: str) -> None:
+        """A compute that sleeps, or whose host is silent, gets its configuration with the next connection."""
+        if (await self._computes.look(state, project)).get(endpoint_id, {}).get("state") != "active":
+            return
+        try:
+            await self._computes.wake(project_id, endpoint_id)
+        except NodeError as error:
+            if error.may_pass:
+                raise
+            reason = f"endpoint {endpoint_id} does not run with its new configuration: {error.reason}"
+
+            def fail(draft: State) -> None:
+                for operation_id in unfinished(project):
+                    operation = project.operations[operation_id]
+                    if operation.action == "apply_config" and operation.endpoint in ("", endpoint_id):
+                        draft.stored_project(project_id).finish(operation_id, reason)
+
+            log.error("%s", reason)
+            await self._log.decide(f"{endpoint_id} refuses its configuration", fail)
+
+    async def _tell_computes(self, state: State, project_id: str, project: Project) -> None:
+        """Running computes learn where their pages are now; those that sleep learn it when they wake."""
+        for endpoint_id, seen in (await self._computes.look(state, project)).items():
+            wanted = project.timelines[project.branch(project.endpoint(endpoint_id).branch).timeline]
+            if seen["state"] == "active" and wanted.ready:  # else it is on one that its branch has left, and is stopped later
+                try:
+                    await self._computes.wake(project_id, endpoint_id)
+                except NodeError as error:
+                    if error.may_pass:
+                        raise
+                    log.error("endpoint %s keeps its old configuration: %s", endpoint_id, error)

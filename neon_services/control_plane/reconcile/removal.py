@@ -1,0 +1,179 @@
+"""Takes projects, branches and endpoints out of a draft of the state. The reconciler removes what they leave on nodes."""
+
+import contextlib
+import time
+
+from neon_services.control_plane.nodes.attachments import move_project
+from neon_services.control_plane.state.catalog_changes import abandon_changes
+from neon_services.control_plane.state.history import former_timelines, heirs_of
+from neon_services.control_plane.state.ids import new_id
+from neon_services.control_plane.state.model import RECOVERY_WINDOW_S, Branch, Endpoint, Project, Refused, State
+from neon_services.control_plane.state.placement import NoRoom, choose_compute_host, choose_pageserver, units_by_compute_host
+
+
+def remove_endpoint(project: Project, endpoint_id: str) -> None:
+    """Remove an endpoint from a draft; its host is told in the background."""
+    project.departed[endpoint_id] = project.endpoints.pop(endpoint_id).compute_host
+
+
+def ensure_endpoint(state: State, project: Project, branch_id: str, now: float, life_s: float = 0, fallback: str = "") -> str:
+    """The endpoint of a branch of a draft. One without gets an internal endpoint, which lives for at least ``life_s``.
+
+    When no host takes new endpoints, it goes to the host ``fallback``. Raises NoRoom without one.
+    """
+    if existing := project.endpoints_of(branch_id):
+        return next(iter(existing))
+    try:
+        host = choose_compute_host(state, project.pg_version)
+    except NoRoom:
+        if not fallback:
+            raise
+        host = fallback
+    endpoint_id = new_id("ep-")
+    project.endpoints[endpoint_id] = Endpoint(branch_id, host, now, now, disabled=True, internal_until=now + life_s)
+    return endpoint_id
+
+
+def carry_changes_on(state: State, project: Project, now: float, fallback: str = "") -> None:
+    """Give an internal endpoint to each branch of a draft that has lost its own while a role or database was being changed.
+
+    Only a compute can tell whether Postgres has applied the change. The endpoint expires as soon as that is known.
+    """
+    for branch_id, branch in project.branches.items():
+        if branch.awaited():
+            ensure_endpoint(state, project, branch_id, now, fallback=fallback)
+
+
+def delete_endpoint(state: State, project: Project, endpoint_id: str, now: float) -> None:
+    """Delete a client's endpoint from a draft. It needs no room: a running change can end on the host that it leaves."""
+    remove_endpoint(project, endpoint_id)
+    carry_changes_on(state, project, now, fallback=project.departed[endpoint_id])
+
+
+def any_expired(state: State, now: float) -> bool:
+    """Whether the time of a branch, an internal endpoint or a deleted project has come."""
+    return any(_any_expired(project, now) for _, project in state.peek())
+
+
+def _any_expired(project: Project, now: float) -> bool:
+    if 0 < project.recoverable_until <= now or _spent_endpoints(project, now):
+        return True
+    return any(0 < branch.expires_at <= now for branch in (*project.branches.values(), *project.snapshots.values()))
+
+
+def _spent_endpoints(project: Project, now: float) -> list[str]:
+    """Internal endpoints that a control plane has left behind when it died."""
+    expired = {i: endpoint for i, endpoint in project.endpoints.items() if 0 < endpoint.internal_until <= now}
+    return [i for i, endpoint in expired.items() if not project.branches[endpoint.branch].awaited()]
+
+
+def expire_branches(state: State, now: float) -> None:
+    """Delete from a draft what has expired. A branch that others need by now stays."""
+    for project in [state.projects[i] for i, project in state.peek() if _any_expired(project, now)]:
+        if 0 < project.recoverable_until <= now:
+            purge_project(project)
+        for endpoint_id in _spent_endpoints(project, now):
+            remove_endpoint(project, endpoint_id)
+        for snapshot_id in [i for i, snapshot in project.snapshots.items() if 0 < snapshot.expires_at <= now]:
+            del project.snapshots[snapshot_id]
+        for branch_id in [i for i, branch in project.branches.items() if 0 < branch.expires_at <= now]:
+            with contextlib.suppress(Refused):
+                delete_branch(project, branch_id)
+
+
+def delete_branch(project: Project, branch_id: str) -> None:
+    """Remove a branch from a draft. Raises Refused when others need it."""
+    branch = project.branch(branch_id)
+    if branch.default:
+        raise Refused(422, f"branch {branch.name} is the default branch: make another one the default first")
+    heirs = heirs_of(project, branch_id)
+    # A restore has put the restored branch and its children below the branch that it kept; that is no reason to keep it.
+    children = [i for i in project.children_of(branch_id) if i not in heirs]
+    if own := [i for i in children if not heirs or project.branches[i].created_at > branch.created_at]:
+        raise Refused(422, f"branch {branch.name} has children, such as {project.branches[own[0]].name}: delete those first")
+    check_unprotected(branch, "it cannot be deleted")
+    for child in children:
+        project.branches[child].parent = _former_parent(project, heirs, project.branches[child].created_at)
+    for heir in heirs:
+        restored = project.branches[heir]
+        restored.former_timelines = former_timelines(project, restored)
+        restored.parent, restored.parent_lsn, restored.parent_time = branch.parent, branch.parent_lsn, branch.parent_time
+    for endpoint_id in project.endpoints_of(branch_id):
+        remove_endpoint(project, endpoint_id)
+    abandon_changes(project, branch, f"branch {branch.name} was deleted first")
+    del project.branches[branch_id]
+
+
+def _former_parent(project: Project, heirs: dict[str, float], created_at: float) -> str:
+    """The branch that a child was created from, before restores moved the child below a kept branch with these heirs."""
+    heir = next((i for i, until in heirs.items() if created_at <= until), next(reversed(heirs)))
+    later = heirs_of(project, heir)
+    return _former_parent(project, later, created_at) if later else heir
+
+
+def check_unprotected(branch: Branch, consequence: str) -> None:
+    """Raises Refused for a protected branch."""
+    if branch.protected:
+        raise Refused(422, f"branch {branch.name} is protected, so {consequence}: take the protection away first")
+
+
+def delete_project(project: Project, now: float) -> None:
+    """Delete a project of a draft so that it can be recovered: its endpoints stop, and its data stay. Raises Refused."""
+    for branch in project.branches.values():
+        check_unprotected(branch, "its project cannot be deleted")
+    project.deleted_endpoints = {i: project.endpoints[i] for i in project.public_endpoints()}
+    for endpoint_id in list(project.endpoints):
+        remove_endpoint(project, endpoint_id)
+    project.recoverable_until = now + RECOVERY_WINDOW_S
+
+
+def recover_project(state: State, project: Project) -> None:
+    """Take the deletion of a project of a draft back, with its endpoints under their old names. Raises NoRoom."""
+    for endpoint_id, endpoint in project.deleted_endpoints.items():
+        if endpoint.branch in project.branches:  # else it has expired meanwhile
+            endpoint.compute_host = project.departed.pop(endpoint_id, "") or choose_compute_host(state, project.pg_version)
+            project.endpoints[endpoint_id] = endpoint
+    project.deleted_endpoints, project.recoverable_until = {}, 0
+    carry_changes_on(state, project, time.time())
+
+
+def purge_project(project: Project) -> None:
+    """Have the data of a deleted project of a draft removed. Nothing brings them back."""
+    project.deleted_endpoints, project.recoverable_until, project.deleting = {}, 0, True
+
+
+def forget_pageserver(state: State, node_id: int) -> None:
+    """Take a pageserver that is gone for good out of a draft. Raises Refused while projects are on it."""
+    for project in state.projects.values():
+        if project.pageserver == node_id:
+            if not project.deleting:
+                raise Refused(409, f"project {project.name} is on pageserver {node_id}: drain it first")
+            move_project(project, choose_pageserver(state, but=frozenset({node_id})))  # another one deletes its objects
+        project.former_pageservers = [other for other in project.former_pageservers if other != node_id]
+    del state.pageservers[node_id]
+
+
+def forget_safekeeper(state: State, node_id: int) -> None:
+    """Take a safekeeper that is gone for good out of a draft. Raises Refused while timelines count on it."""
+    for project in state.projects.values():
+        for timeline_id, timeline in project.timelines.items():
+            if node_id in (*timeline.safekeepers, *timeline.new_safekeepers) and not project.deleting:
+                raise Refused(409, f"timeline {timeline_id} counts on safekeeper {node_id}: drain (decommission) it first")
+            for members in (timeline.safekeepers, timeline.former_safekeepers, timeline.safekeepers_missing):
+                if node_id in members:
+                    members.remove(node_id)
+            if node_id in timeline.wanted_safekeepers:
+                timeline.wanted_safekeepers = []
+    del state.safekeepers[node_id]
+
+
+def forget_compute_host(state: State, host: str) -> None:
+    """Take a compute host that is gone for good out of a draft. Its endpoints go to others."""
+    del state.compute_hosts[host]
+    load = units_by_compute_host(state)
+    for project in state.projects.values():
+        for endpoint in project.endpoints.values():
+            if endpoint.compute_host == host:
+                endpoint.compute_host = choose_compute_host(state, project.pg_version, load)
+                load[endpoint.compute_host] += endpoint.compute_units  # type: ignore[assignment]
+        project.departed = {endpoint_id: other for endpoint_id, other in project.departed.items() if other != host}

@@ -1,0 +1,51 @@
+"""The settings of Postgres that an endpoint runs with, from those of its project, its branch and itself. Pure."""
+
+from neon_services.control_plane.state.model import Endpoint, Preload, Project
+
+PRELOAD = "shared_preload_libraries"
+DEFAULT_LIBRARIES = ("pg_stat_statements",)
+#: Without these a copy of the data does not start, loses commit timestamps, or has its jobs in another database.
+_INHERITED = frozenset(
+    {
+        "max_prepared_transactions",
+        "max_locks_per_transaction",
+        "max_pred_locks_per_transaction",
+        "max_replication_slots",
+        "track_commit_timestamp",
+        "wal_level",
+        "cron.database_name",
+    }
+)
+
+
+def libraries_of(preload: Preload | None) -> list[str]:
+    """What Postgres loads at its start."""
+    preload = preload or Preload()
+    return list(dict.fromkeys([*(DEFAULT_LIBRARIES if preload.use_defaults else ()), *preload.libraries]))
+
+
+def settings_of(project: Project, endpoint: Endpoint) -> dict[str, str]:
+    """By lower-case name. A project's defaults are checked as an endpoint without a branch."""
+    branch = project.branches.get(endpoint.branch)
+    libraries = libraries_of(endpoint.preload or project.preload)
+    settings = {PRELOAD: ",".join(libraries)}
+    if branch is not None:
+        if "pg_cron" in libraries and branch.databases:
+            settings["cron.database_name"] = min(branch.databases, key=lambda name: branch.databases[name].id)
+        settings |= branch.inherited_settings
+    settings |= {name.lower(): value for name, value in endpoint.pg_settings.items()}
+    return settings | ({"wal_level": "logical"} if project.logical_replication else {})
+
+
+def inheritable_settings(project: Project, branch_id: str) -> dict[str, str]:
+    """What a copy of a branch's data takes along from its endpoint."""
+    source = project.branches.get(branch_id) or project.snapshots[branch_id]
+    own = [endpoint.pg_settings for endpoint in project.endpoints_of(branch_id).values()]
+    return source.inherited_settings | {
+        k.lower(): v for settings in own for k, v in settings.items() if k.lower() in _INHERITED
+    }
+
+
+def keep_settings(project: Project, branch_id: str) -> None:
+    """A branch of a draft is about to lose its endpoint; the next one still needs what the data depend on."""
+    project.branches[branch_id].inherited_settings = inheritable_settings(project, branch_id)

@@ -1,0 +1,255 @@
+"""The control plane's state: a log of decisions in the bucket that any number of control planes may write to.
+
+Entry N is the object ``control/log/N.json``, created only if there is none. Whoever creates it has decided; whoever loses
+reads on, thinks again, and tries the next number. An entry says what became different (a merge patch), not what was asked
+for: so the state is the same for everybody who has read as far, whatever version of this program he runs.
+
+Invariants: a decision is made on the state that all entries before it make, and on no other. An entry never changes. A
+decision is reported as made only when its entry is known to be in the bucket; when the bucket does not answer, nobody knows,
+and the caller is told just that. Who has read another log than the one in the bucket, because that was emptied or restored from
+a copy while he ran, decides nothing: his entry would lie in wait until the new log has come as far.
+"""
+
+import asyncio
+import logging
+import time
+import uuid
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import crc32c
+import msgspec
+
+from neon_services.control_plane.state.drafts import make_draft, patch_of, state_after
+from neon_services.control_plane.state.merge_patch import Document, apply_patch
+from neon_services.control_plane.state.model import State
+from neon_services.ground.errors import ConfigError, CorruptionError, NeonError
+from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage, RemoteStorageError
+from neon_services.ground.supervision import supervise
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+ENTRIES = "control/log/"
+SNAPSHOTS = "control/snapshot/"
+SNAPSHOT_EVERY = 200  # entries
+_READ_AHEAD = 32  # entries that are asked for at once, when there are many
+_PRUNING_PATIENCE_S = 1.0
+_SNAPSHOTS_KEPT = 3
+_WRITE_PATIENCE_S = 15.0
+_RETRY_S = 0.2
+
+
+class Undecided(NeonError):
+    """The bucket does not answer: the decision may have been made, or may still be made by a write that is under way."""
+
+
+def entry_key(number: int) -> str:
+    """Where an entry is."""
+    return f"{ENTRIES}{number:012d}.json"
+
+
+def encode_object(body: Document) -> bytes:
+    """JSON with its checksum."""
+    text = msgspec.json.encode(body)
+    return msgspec.json.encode({"crc32c": crc32c.crc32c(text), "body": msgspec.Raw(text)})
+
+
+class _Sealed(msgspec.Struct):
+    crc32c: int
+    body: msgspec.Raw
+
+
+def decode_object(key: str, content: bytes) -> Document:
+    """What ``encode_object`` was given. Raises CorruptionError."""
+    try:
+        sealed = msgspec.json.decode(content, type=_Sealed)
+        if crc32c.crc32c(bytes(sealed.body)) != sealed.crc32c:
+            raise ValueError("its checksum is wrong")
+        body = msgspec.json.decode(sealed.body)
+        if not isinstance(body, dict):
+            raise ValueError("it is no JSON object")
+    except ValueError as error:  # msgspec's errors are ValueErrors
+        raise CorruptionError(
+            f"object {key} is damaged ({error}): restore an older version of this object from the bucket's versions or a copy"
+        ) from None
+    return body
+
+
+def _state(before: State, document: Document, patch: Document) -> State:
+    try:
+        return state_after(before, document, patch)
+    except (msgspec.ValidationError, TypeError) as error:
+        raise CorruptionError(f"the entries of {ENTRIES} do not belong together, or are of a newer version: {error}") from error
+
+
+async def check_store(storage: RemoteStorage) -> None:
+    """Raise ConfigError when the store overlooks conditions: decisions of other control planes could be lost."""
+    key = "control/conditional-writes"
+    await storage.put_new(key, b"a store that keeps this text does not replace objects when it must not")
+    if await storage.put_new(key, b"replaced"):
+        raise ConfigError(
+            "remote_storage: this object store replaces objects although If-None-Match forbids it, so decisions could be lost. "
+            "Use a store with conditional writes: AWS S3, MinIO, Ceph, R2, SeaweedFS 4"
+        )
+
+
+class ControlLog:
+    """One control plane's view of the log: the state as far as it has read, and the way to change it."""
+
+    def __init__(self, storage: RemoteStorage, *, writer: str, now: Callable[[], float] = time.time) -> None:
+        self.storage = storage
+        self._writer = writer
+        self._now = now
+        self._document: Document = {}
+        self._lock = asyncio.Lock()
+        self._pruning: asyncio.Task[None] | None = None
+        self._reads_begun = self._last_read = 0
+        self.number = 0  # of the last entry that is in the state
+        self._last_id = ""  # of that entry
+        #: What all entries so far make. Read only: it is replaced, never changed.
+        self.state = State()
+
+    async def read(self) -> State:
+        """The state with all entries that are in the bucket now. Raises RemoteStorageError.
+
+        Who waits for his turn is content with what another has begun to read since: so a flood of requests, which anybody can
+        send, costs one look into the bucket after the other, and nobody waits for more than two.
+        """
+        begun = self._reads_begun
+        async with self._lock:
+            if self._last_read <= begun:
+                self._reads_begun += 1
+                await self._read_on()
+                self._last_read = self._reads_begun
+            return self.state
+
+    async def decide(self, what: str, change: Callable[[State], T]) -> T:
+        """Change the state, and return what ``change`` returns once the change is in the bucket.
+
+        ``change`` gets a draft of the newest state to alter, and is called again on a newer one when another control plane was
+        faster. It must not have other effects. What it raises ends the decision, and nothing changes.
+        Raises Undecided, and RemoteStorageError when the bucket cannot be read.
+        """
+        async with self._lock:
+            await self._read_on()
+            while True:
+                draft = make_draft(self.state)
+                result = change(draft)
+                patch = patch_of(draft)
+                if not patch:
+                    return result
+                await self._check_log()
+                entry = {
+                    "id": str(uuid.uuid4()),
+                    "after": self._last_id,
+                    "at": self._now(),
+                    "by": self._writer,
+                    "what": what,
+                    "patch": patch,
+                }
+                if await self._write(self.number + 1, entry):
+                    return result
+                await self._read_on()
+
+    async def _read_on(self) -> None:
+        if self.number == 0:
+            await self._read_snapshot()
+        ahead = 1
+        while True:
+            numbers = range(self.number + 1, self.number + 1 + ahead)
+            for entry in await asyncio.gather(*map(self._entry, numbers), return_exceptions=True):
+                if isinstance(entry, ObjectNotFound):
+                    return
+                if isinstance(entry, BaseException):
+                    raise entry
+                if entry.get("after", self._last_id) != self._last_id:
+                    raise self._another_log()
+                self._append(self._after(entry))
+                if self.number % SNAPSHOT_EVERY == 0:
+                    await self._write_snapshot()
+            ahead = min(2 * ahead, _READ_AHEAD)
+
+    def _after(self, entry: Document) -> tuple[Document, State, str]:
+        document = apply_patch(self._document, entry["patch"])
+        return document, _state(self.state, document, entry["patch"]), entry["id"]
+
+    def _append(self, following: tuple[Document, State, str]) -> None:
+        self._document, self.state, self._last_id = following
+        self.number += 1
+
+    async def _check_log(self) -> None:
+        """Raise CorruptionError when the log in the bucket is not the one that was read."""
+        try:
+            last_id = (await self._entry(self.number))["id"] if self.number else ""
+        except ObjectNotFound:
+            last_id = None
+        if last_id != self._last_id:
+            raise self._another_log()
+
+    def _another_log(self) -> CorruptionError:
+        return CorruptionError(
+            f"{entry_key(self.number)} is not what it was: the bucket was replaced. Restart this control plane to read it anew"
+        )
+
+    async def _entry(self, number: int) -> Document:
+        return decode_object(entry_key(number), await self.storage.get(entry_key(number)))
+
+    async def _write(self, number: int, entry: Document) -> bool:
+        """Whether this is now entry ``number``. Raises Undecided."""
+        key, content = entry_key(number), encode_object(entry)
+        # one that could be written and not read would end all control planes, for good
+        try:
+            following = self._after(decode_object(key, content))
+        except CorruptionError as error:
+            raise ValueError(f"{entry['what']}: {error.__cause__ or error}") from error
+        deadline = time.monotonic() + _WRITE_PATIENCE_S
+        while True:
+            try:
+                if await self.storage.put_new(key, content):
+                    break
+                # a try whose answer was lost may have created it
+                if await self.storage.get(key) == content:
+                    break
+                return False
+            except (RemoteStorageError, ObjectNotFound) as error:
+                if time.monotonic() > deadline:
+                    raise Undecided(f"{entry['what']}: the bucket does not say whether this was written: {error}") from error
+                log.warning("%s: %s; trying again", entry["what"], error)
+                await asyncio.sleep(_RETRY_S)
+        self._append(following)
+        if number % SNAPSHOT_EVERY == 0:
+            await self._write_snapshot()
+        return True
+
+    # -- snapshots: nothing but a shorter way to the same state
+
+    async def _read_snapshot(self) -> None:
+        for key in reversed(await self.storage.list_keys(SNAPSHOTS)):
+            try:
+                body = decode_object(key, await self.storage.get(key))
+                self._last_id = (await self._entry(body["number"]))["id"]
+            except (CorruptionError, ObjectNotFound) as error:
+                log.error("%s; reading the log from further back", error)
+                continue
+            self._document, self.number = body["document"], body["number"]
+            self.state = _state(State(), self._document, dict.fromkeys(self._document))
+            return
+
+    async def _write_snapshot(self) -> None:
+        try:
+            body: dict[str, Any] = {"number": self.number, "document": self._document}
+            await self.storage.put(f"{SNAPSHOTS}{self.number:012d}.json", encode_object(body))
+        except RemoteStorageError as error:
+            log.warning("no snapshot of the control log at entry %d: %s", self.number, error)
+            return
+        if self._pruning is None or self._pruning.done():
+            self._pruning = supervise("deleting old snapshots", self._prune_snapshots)
+            await asyncio.wait({self._pruning}, timeout=_PRUNING_PATIENCE_S)  # every read and decision waits meanwhile
+
+    async def _prune_snapshots(self) -> None:
+        try:
+            await self.storage.delete((await self.storage.list_keys(SNAPSHOTS))[:-_SNAPSHOTS_KEPT])
+        except RemoteStorageError as error:
+            log.warning("old snapshots of the control log stay until the next one: %s", error)

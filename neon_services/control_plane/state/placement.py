@@ -1,0 +1,81 @@
+"""Where new work goes: pure choices by load and zone.
+
+Whoever places many at once counts the load once; each choice of a pageserver or safekeeper adds to it.
+"""
+
+from collections import Counter
+from itertools import chain
+
+from neon_services.control_plane.state.model import State
+from neon_services.ground.errors import NeonError
+
+SAFEKEEPERS_PER_TIMELINE = 3
+
+
+class NoRoom(NeonError):
+    """No node may take it. The text says what to add."""
+
+
+def tenants_by_pageserver(state: State) -> Counter[int]:
+    """How many tenants each has."""
+    return Counter(project.pageserver for _, project in state.peek())
+
+
+def timelines_by_safekeeper(state: State) -> Counter[int]:
+    """How many timelines each has."""
+    timelines = chain.from_iterable(project.timelines.values() for _, project in state.peek())
+    return Counter(chain.from_iterable(timeline.safekeepers for timeline in timelines))
+
+
+def units_by_compute_host(state: State) -> Counter[str]:
+    """How many compute units all endpoints of each have together."""
+    units: Counter[str] = Counter()
+    for _, project in state.peek():
+        for endpoint in project.endpoints.values():
+            units[endpoint.compute_host] += endpoint.compute_units  # type: ignore[assignment]
+    return units
+
+
+def choose_pageserver(state: State, load: Counter[int] | None = None, *, but: frozenset[int] = frozenset()) -> int:
+    """The pageserver with the fewest tenants. Raises NoRoom."""
+    tenants = tenants_by_pageserver(state) if load is None else load
+    usable = [node_id for node_id, node in state.pageservers.items() if node.scheduling == "active" and node_id not in but]
+    if not usable:
+        raise NoRoom("no pageserver takes tenants: register one, or let one that is paused take them again")
+    chosen = min(usable, key=lambda node_id: (not state.pageservers[node_id].started, tenants[node_id], node_id))
+    tenants[chosen] += 1
+    return chosen
+
+
+def choose_safekeepers(state: State) -> list[int]:
+    """Three safekeepers in as many zones as there are, those with the fewest timelines first. Raises NoRoom."""
+    load, chosen = timelines_by_safekeeper(state), list[int]()
+    while len(chosen) < SAFEKEEPERS_PER_TIMELINE:
+        chosen.append(choose_substitute(state, chosen, load))
+    return sorted(chosen)
+
+
+def choose_substitute(state: State, members: list[int], load: Counter[int]) -> int:
+    """One more safekeeper beside these members. Raises NoRoom."""
+    zones = Counter(state.safekeepers[node_id].zone for node_id in members)
+    usable = {i: node for i, node in state.safekeepers.items() if node.scheduling == "active" and i not in members}
+    if not usable:
+        raise NoRoom(f"a timeline needs {SAFEKEEPERS_PER_TIMELINE} safekeepers that take timelines: register more")
+    chosen = min(usable, key=lambda node_id: (zones[usable[node_id].zone], load[node_id], node_id))
+    load[chosen] += 1
+    return chosen
+
+
+def choose_compute_host(
+    state: State, pg_version: int, load: Counter[str] | None = None, *, but: frozenset[str] = frozenset()
+) -> str:
+    """The compute host with the fewest compute units on it. Raises NoRoom."""
+    units = units_by_compute_host(state) if load is None else load
+    usable = [
+        name
+        for name, host in state.compute_hosts.items()
+        if host.scheduling == "active" and pg_version in host.pg_versions and name not in but
+    ]
+    if not usable:
+        raise NoRoom(f"no compute host takes endpoints of Postgres {pg_version}: register another")
+    return min(usable, key=lambda name: (units[name], name))

@@ -1,0 +1,106 @@
+"""What a limited API key opens, and what not."""
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import pytest
+from aiohttp.test_utils import TestClient, TestServer
+
+from neon_services.control_plane.api.account import add_api_key
+from neon_services.control_plane.api.catalog import add_database, add_role
+from neon_services.control_plane.api.responses import Front
+from neon_services.control_plane.api.services import Services
+from neon_services.control_plane.nodes.attachments import Attachments
+from neon_services.control_plane.nodes.client import NodeClient, Tokens
+from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.nodes.heartbeats import NodeWatch
+from neon_services.control_plane.nodes.memberships import Memberships
+from neon_services.control_plane.nodes.timelines import TimelineKeeper
+from neon_services.control_plane.reconcile.reconciler import Reconciler
+from neon_services.control_plane.server import make_server
+from neon_services.control_plane.state.log import ControlLog
+from neon_services.control_plane.state.model import Branch, Endpoint, Project, State, Timeline
+from neon_services.control_plane.state.secrets import PasswordSeal
+from neon_services.ground.remote_storage import LocalFsStorage
+from neon_services.protocols.catalogs import StoredCatalog
+
+KEYS = {
+    "all": {},
+    "reader": {"read_only": True},
+    "mine": {"project": "mine"},
+    "my reader": {"project": "mine", "read_only": True},
+}
+MINE, THEIRS = "/projects/mine/branches/br", "/projects/theirs/branches/br"
+
+
+def fill(state: State, seal: PasswordSeal) -> None:
+    for name in ("mine", "theirs"):
+        branch = Branch(name="main", timeline="t", created_at=1, updated_at=1, default=True)
+        add_role(branch, "owner", seal)
+        add_role(branch, "root", seal, superuser=True)
+        add_role(branch, "{odd}", seal)
+        add_database(branch, "db", "owner")
+        project = Project(name=name, tenant=name, pg_version=15, created_at=1, updated_at=1, pageserver=1)
+        project.timelines["t"] = Timeline(safekeepers=[1], ready=True)
+        project.branches["br"] = branch
+        project.endpoints[f"ep-{name}"] = Endpoint(branch="br", compute_host="c", created_at=1, updated_at=1)
+        state.projects[name] = project
+    for name, limits in KEYS.items():
+        add_api_key(state, name, name, **limits)  # type: ignore[arg-type]
+
+
+@pytest.fixture
+async def client(tmp_path: Path) -> AsyncIterator[TestClient]:
+    seal, nodes, log = PasswordSeal(bytes(32)), NodeClient(Tokens()), ControlLog(LocalFsStorage(tmp_path), writer="test")
+    await log.decide("begin", lambda state: fill(state, seal))
+    computes = Computes(log, nodes)
+    timelines = TimelineKeeper(nodes, computes)
+    timelines.catalog = AsyncMock(return_value=StoredCatalog([], []))  # no compute has started yet
+    watch = NodeWatch(nodes, patience_s=10)
+    reconciler = Reconciler(log, Attachments(nodes), timelines, computes, Memberships(log, nodes, computes), watch)
+    services = Services(log, nodes, timelines, computes, reconciler, seal, Front("example.org"))
+    async with TestClient(TestServer(make_server(services, None))) as client:
+        yield client
+    await nodes.close()
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "opens"),
+    [
+        ("GET", MINE, KEYS.keys()),
+        ("GET", THEIRS, {"all", "reader"}),
+        ("GET", "/api_keys", {"all", "reader"}),
+        ("GET", f"{MINE}/roles/owner/reveal_password", {"all", "mine"}),
+        ("GET", f"{MINE}/roles/root/reveal_password", {"all"}),
+        ("GET", f"{MINE}/roles/%7Bodd%7D", KEYS.keys()),
+        ("POST", f"{MINE}/roles/root/reveal_password", {"all"}),
+        ("GET", f"{THEIRS}/roles/owner/reveal_password", {"all"}),
+        ("GET", "/projects/mine/connection_uri?database_name=db&role_name=owner", {"all", "mine"}),
+        ("GET", "/projects/mine/connection_uri?database_name=db&role_name=root", {"all"}),
+        # a line feed, which ends the path for a pattern
+        ("GET", "/projects/theirs/branches/br%0A/buckets", {"all", "reader"}),
+    ],
+)
+async def test_who_gets_in(client: TestClient, method: str, path: str, opens: set[str]) -> None:
+    found = {}
+    for key in KEYS:
+        async with client.request(method, f"/api/v2{path}", headers={"Authorization": f"Bearer {key}"}) as answer:
+            found[key] = answer.status
+    assert found == {key: 200 if key in opens else 403 for key in KEYS}
+
+
+async def test_nobody_resets_the_password_of_a_superuser_with_a_key_for_one_project(client: TestClient) -> None:
+    headers = {"Authorization": "Bearer mine"}
+    async with client.post(f"/api/v2{MINE}/roles/root/reset_password", headers=headers) as answer:
+        assert answer.status == 403 and "compute host" in (await answer.json())["message"]
+
+
+async def test_times_and_numbers_that_nobody_could_write_again(client: TestClient) -> None:
+    """The end of 9999 somewhere else is the year 10000 here; with it, nobody could list the branches any more."""
+    headers = {"Authorization": "Bearer mine"}
+    body = {"branch": {"expires_at": "9999-12-31T23:59:59-14:00"}}
+    async with client.patch(f"/api/v2{MINE}", json=body, headers=headers) as answer:
+        assert answer.status == 422
+    async with client.get(f"/api/v2/projects/mine/branches?limit={'9' * 5000}", headers=headers) as answer:
+        assert answer.status == 422
