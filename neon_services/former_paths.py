@@ -178,6 +178,21 @@ MOVED = {
     ".control_plane.state": ".control_plane.state.model",
     ".control_plane.timelines": ".control_plane.nodes.timelines",
     ".control_plane.watch": ".control_plane.nodes.heartbeats",
+    ".proxy.api_passing": ".proxy.https.api_forward",
+    ".proxy.cancelling": ".proxy.tcp.cancel",
+    ".proxy.cleartext": ".proxy.https.cleartext",
+    ".proxy.client_hello": ".proxy.tcp.client_hello",
+    ".proxy.copying": ".proxy.tcp.native_relay",
+    ".proxy.early_bytes": ".proxy.https.preauth_limit",
+    ".proxy.https_front": ".proxy.https.listener",
+    ".proxy.lost_hosts": ".proxy.tcp.dead_peers",
+    ".proxy.peeking": ".proxy.tcp.peeking",
+    ".proxy.postgres_front": ".proxy.tcp.listener",
+    ".proxy.sql_http": ".proxy.https.sql_http",
+    ".proxy.sql_pool": ".proxy.https.sql_pool",
+    ".proxy.sql_session": ".proxy.https.sql_session",
+    ".proxy.sql_values": ".proxy.https.sql_values",
+    ".proxy.websocket": ".proxy.https.websocket",
 }
 ALIASES = {resolve_name(old, __package__): resolve_name(new, __package__) for old, new in MOVED.items()}
 

@@ -22,15 +22,15 @@ from neon_services.ground.http import make_application, serve
 from neon_services.ground.reload import watch
 from neon_services.ground.supervision import supervise
 from neon_services.ground.tls import ServerTls
-from neon_services.proxy.api_passing import ApiPassing
-from neon_services.proxy.cancelling import Cancelling
 from neon_services.proxy.computes import Computes, LimitSettings
 from neon_services.proxy.control_plane import ControlPlane
-from neon_services.proxy.https_front import accept, make_runner
-from neon_services.proxy.postgres_front import PostgresFront
-from neon_services.proxy.sql_http import SqlOverHttp
-from neon_services.proxy.sql_pool import SqlPool
-from neon_services.proxy.websocket import PostgresOverWebSocket
+from neon_services.proxy.https.api_forward import ApiPassing
+from neon_services.proxy.https.listener import accept, make_runner
+from neon_services.proxy.https.sql_http import SqlOverHttp
+from neon_services.proxy.https.sql_pool import SqlPool
+from neon_services.proxy.https.websocket import PostgresOverWebSocket
+from neon_services.proxy.tcp.cancel import Cancelling
+from neon_services.proxy.tcp.listener import PostgresFront
 
 T = TypeVar("T")
 

@@ -10,8 +10,8 @@ import pytest
 import uvloop
 
 from neon_services.proxy import relay as module
-from neon_services.proxy.peeking import peek, watched
 from neon_services.proxy.relay import Opening, relay
+from neon_services.proxy.tcp.peeking import peek, watched
 from tests.waiting import eventually
 
 

@@ -14,9 +14,9 @@ from typing import Any
 
 from neon_services.proxy.computes import CONNECT_TIMEOUT_S, Computes
 from neon_services.proxy.control_plane import Compute
+from neon_services.proxy.https.sql_session import SqlSession, StatementFailed, log_in
 from neon_services.proxy.metrics import POOLED_SESSIONS
 from neon_services.proxy.naming import Target
-from neon_services.proxy.sql_session import SqlSession, StatementFailed, log_in
 
 log = logging.getLogger(__name__)
 

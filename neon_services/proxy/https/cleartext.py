@@ -8,9 +8,9 @@ from neon_services.protocols import pgwire
 from neon_services.proxy import refusals
 from neon_services.proxy.computes import Computes
 from neon_services.proxy.control_plane import Compute
+from neon_services.proxy.https.sql_session import SqlSession, log_in
 from neon_services.proxy.naming import Startup, Target
 from neon_services.proxy.refusals import Refusal
-from neon_services.proxy.sql_session import SqlSession, log_in
 
 log = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ import struct
 
 import pytest
 
-from neon_services.proxy.copying import Copying, take_from_loop
 from neon_services.proxy.relay import Opening
+from neon_services.proxy.tcp.native_relay import Copying, take_from_loop
 from tests.unit.proxy.test_relay import accepted, on_uvloop
 from tests.waiting import eventually
 

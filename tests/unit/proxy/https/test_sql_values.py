@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from neon_services.proxy.sql_values import to_json, to_text
+from neon_services.proxy.https.sql_values import to_json, to_text
 
 TEXT_ARRAY, INT4_ARRAY, INT8_ARRAY, JSONB_ARRAY, BOOL_ARRAY = 1009, 1007, 1016, 3807, 1000
 

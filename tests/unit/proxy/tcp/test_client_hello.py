@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from neon_services.ground.errors import ProtocolViolation
-from neon_services.proxy.client_hello import read_hello, server_name
+from neon_services.proxy.tcp.client_hello import read_hello, server_name
 
 
 def real_hello(name: str | None, *, tls12: bool = False) -> bytes:

@@ -13,13 +13,13 @@ from neon_services.ground.errors import NeonError, ProtocolViolation
 from neon_services.ground.net import keep_alive
 from neon_services.protocols import pgwire
 from neon_services.proxy import refusals
-from neon_services.proxy.cleartext import begin_session, greeting, read_password
 from neon_services.proxy.computes import Computes
-from neon_services.proxy.early_bytes import LARGE_AT_ONCE, EarlyBytes
+from neon_services.proxy.https.cleartext import begin_session, greeting, read_password
+from neon_services.proxy.https.preauth_limit import LARGE_AT_ONCE, EarlyBytes
+from neon_services.proxy.https.sql_session import SqlSession
 from neon_services.proxy.metrics import CONNECTIONS, FAILURES, OPEN_CONNECTIONS
 from neon_services.proxy.naming import endpoint_of_host, read_startup, target_of
 from neon_services.proxy.refusals import Refusal
-from neon_services.proxy.sql_session import SqlSession
 
 log = logging.getLogger(__name__)
 

@@ -15,11 +15,11 @@ from aiohttp import web
 from neon_services.ground.http import KEEPALIVE_TIMEOUT_S, json_response
 from neon_services.ground.tls import HANDSHAKE_TIMEOUT_S, ServerTls
 from neon_services.proxy.accepting import clients
-from neon_services.proxy.api_passing import ApiPassing
 from neon_services.proxy.computes import Computes
+from neon_services.proxy.https.api_forward import ApiPassing
+from neon_services.proxy.https.sql_http import MAX_REQUEST_BYTES, SqlOverHttp
+from neon_services.proxy.https.websocket import PostgresOverWebSocket
 from neon_services.proxy.metrics import CONNECTIONS, FAILURES
-from neon_services.proxy.sql_http import MAX_REQUEST_BYTES, SqlOverHttp
-from neon_services.proxy.websocket import PostgresOverWebSocket
 
 SHUTDOWN_TIMEOUT_S = 0.5  # for short queries to finish; aiohttp takes it twice
 

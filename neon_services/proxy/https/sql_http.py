@@ -16,12 +16,12 @@ from aiohttp import web
 from neon_services.ground.errors import NeonError
 from neon_services.protocols.pgwire import ServerError, parse_data_row
 from neon_services.proxy import refusals
+from neon_services.proxy.https.sql_pool import Login, SqlPool
+from neon_services.proxy.https.sql_session import AnswerTooLarge, Result, SqlSession, StatementFailed
+from neon_services.proxy.https.sql_values import to_json, to_text
 from neon_services.proxy.metrics import FAILURES
 from neon_services.proxy.naming import endpoint_of_host, read_options, target_of
 from neon_services.proxy.refusals import Refusal
-from neon_services.proxy.sql_pool import Login, SqlPool
-from neon_services.proxy.sql_session import AnswerTooLarge, Result, SqlSession, StatementFailed
-from neon_services.proxy.sql_values import to_json, to_text
 
 log = logging.getLogger(__name__)
 

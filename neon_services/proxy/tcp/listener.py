@@ -22,17 +22,17 @@ from neon_services.ground.tls import HANDSHAKE_TIMEOUT_S, ClientTls, ServerTls
 from neon_services.protocols import pgwire
 from neon_services.proxy import refusals
 from neon_services.proxy.accepting import clients
-from neon_services.proxy.cancelling import Cancelling
-from neon_services.proxy.cleartext import begin_session, greeting, read_password
-from neon_services.proxy.client_hello import read_hello, server_name
 from neon_services.proxy.computes import Computes, Link, connect_in_clear, open_link
-from neon_services.proxy.copying import Copying, take_from_loop
-from neon_services.proxy.lost_hosts import LostHosts, Session
+from neon_services.proxy.https.cleartext import begin_session, greeting, read_password
 from neon_services.proxy.metrics import CONNECTIONS, FAILURES, OPEN_CONNECTIONS
 from neon_services.proxy.naming import BRANCH_PREFIX, Startup, Target, endpoint_of_host, read_startup, split_password, target_of
-from neon_services.proxy.peeking import peek, watched
 from neon_services.proxy.refusals import Refusal
 from neon_services.proxy.relay import LINGER_S, Opening, relay
+from neon_services.proxy.tcp.cancel import Cancelling
+from neon_services.proxy.tcp.client_hello import read_hello, server_name
+from neon_services.proxy.tcp.dead_peers import LostHosts, Session
+from neon_services.proxy.tcp.native_relay import Copying, take_from_loop
+from neon_services.proxy.tcp.peeking import peek, watched
 
 log = logging.getLogger(__name__)
 

@@ -1,0 +1,1 @@
+"""Port 443: SQL over HTTP, WebSocket and the public API."""

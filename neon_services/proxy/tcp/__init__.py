@@ -1,0 +1,1 @@
+"""Port 5432: clients of the Postgres protocol."""
