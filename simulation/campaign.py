@@ -12,8 +12,8 @@ from multiprocessing import get_context
 from typing import Any
 
 from simulation.checker import InvariantViolation
-from simulation.stats import Stats
-from simulation.world import World
+from simulation.consensus.stats import Stats
+from simulation.consensus.world import World
 
 CHUNK = 25  # schedules of one task of a worker process
 HASH_SEED = "0"  #: Python's own: sets of texts have an order that depends on it, and with them a schedule

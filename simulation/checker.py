@@ -14,9 +14,9 @@ from neon_services.ground.lsn import Lsn
 from neon_services.protocols.safekeeper_messages import AppendRequest, AppendResponse, VoteResponse
 
 if TYPE_CHECKING:
-    from simulation.proposer import SimulatedProposer
-    from simulation.safekeeper import SimulatedSafekeeper
-    from simulation.world import World
+    from simulation.consensus.proposer import SimulatedProposer
+    from simulation.consensus.safekeeper import SimulatedSafekeeper
+    from simulation.consensus.world import World
 
 
 class InvariantViolation(AssertionError):

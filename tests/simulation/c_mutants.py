@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from neon_services.lanes.structures import bind
-from simulation.lane_calls import CommitCode
-from simulation.world import Kinds
+from simulation.consensus.lane_calls import CommitCode
+from simulation.consensus.world import Kinds
 
 SOURCES = Path(__file__).parents[2] / "postgres_ext"
 CHANGED = SOURCES / "lane" / "proposer_lane.c"

@@ -34,7 +34,7 @@ from neon_services.protocols.safekeeper_messages import (
     VoteRequest,
     VoteResponse,
 )
-from simulation.controller import SimulatedController
+from simulation.consensus.controller import SimulatedController
 
 # --- proposers
 

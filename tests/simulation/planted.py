@@ -8,12 +8,12 @@ from typing import Any
 
 from simulation.campaign import default_processes, worker_pool
 from simulation.checker import InvariantViolation
+from simulation.consensus.profile import Profile
+from simulation.consensus.world import Kinds, World
 from simulation.control_plane.profile import Profile as ControlPlaneProfile
 from simulation.control_plane.world import World as ControlPlaneWorld
 from simulation.page_store.profile import Profile as PageStoreProfile
 from simulation.page_store.world import World as PageStoreWorld
-from simulation.profile import Profile
-from simulation.world import Kinds, World
 from tests.simulation import c_mutants, control_plane_mutants, mutants, page_store_mutants, storage_mutants
 from tests.simulation.replacements import Mutant
 from tests.simulation.storage_mutants import with_disk, with_segments, with_storage, with_store

@@ -18,10 +18,10 @@ from neon_services.safekeeper.log.wal_store import WalStore, WalStoreError
 from neon_services.safekeeper.peer_client import PeerStatus
 from neon_services.safekeeper.streams.append_lane import AppendLane
 from neon_services.wal.scanner import WalScanner
+from simulation.consensus.real_storage import RealStorage
+from simulation.consensus.safekeeper import SimulatedSafekeeper
+from simulation.consensus.world import Kinds
 from simulation.disk import SimulatedDisk
-from simulation.real_storage import RealStorage
-from simulation.safekeeper import SimulatedSafekeeper
-from simulation.world import Kinds
 
 # --- the log
 

@@ -18,7 +18,7 @@ _HEAD = """# Planted bugs that the simulation finds
 Written by `make mutations`; do not edit. Each line is the production code with one rule broken. The figure is the schedule,
 counted from seed 0, in which an invariant of `simulation/checker.py` is violated. When none is violated there any more, the
 code has changed, and another schedule is searched for; the tests fail when there is none up to the limit. The profiles are
-those of `simulation/profile.py`; `page_store` is the world of `simulation/page_store`, with invariants in `judge.py` and
+those of `simulation/consensus/profile.py`; `page_store` is the world of `simulation/page_store`, with invariants in `judge.py` and
 `bucket.py`, `control_plane` that of `simulation/control_plane`, with invariants in `judge.py`. Replay one with `python -m
 tests.simulation.table --replay NAME`.
 

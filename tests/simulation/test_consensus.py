@@ -12,9 +12,9 @@ import pytest
 from neon_services.consensus.proposer import Proposer
 from simulation.campaign import Outcome, run_campaign
 from simulation.checker import InvariantViolation
-from simulation.profile import Profile
-from simulation.stats import Stats
-from simulation.world import Kinds, World
+from simulation.consensus.profile import Profile
+from simulation.consensus.stats import Stats
+from simulation.consensus.world import Kinds, World
 from tests import seeds
 
 FIRST = int(os.environ.get("NEON_SIM_FIRST", seeds.requested() or 0))

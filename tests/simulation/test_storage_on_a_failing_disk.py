@@ -8,9 +8,9 @@ import pytest
 
 from neon_services.ground.lsn import Lsn
 from neon_services.safekeeper.log.wal_store import WalStore, WalStoreError
+from simulation.consensus.records import SEGMENT_SIZE, WalWriter
 from simulation.disk import SimulatedDisk
 from simulation.file_system import DiskFaults, SimulatedFile, SimulatedFileSystem
-from simulation.records import SEGMENT_SIZE, WalWriter
 
 START = Lsn(2 * SEGMENT_SIZE + 4096)
 DIRECTORY = Path("timeline")

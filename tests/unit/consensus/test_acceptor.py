@@ -32,7 +32,7 @@ from neon_services.protocols.safekeeper_messages import (
     VoteRequest,
     VoteResponse,
 )
-from simulation.model_storage import ModelStorage, ModelWal
+from simulation.consensus.model_storage import ModelStorage, ModelWal
 
 TTID = TenantTimelineId(TenantId(bytes(16)), TimelineId(bytes(16)))
 MEMBERS = tuple(SafekeeperId(i, f"s{i}", 5454) for i in (1, 2, 3))

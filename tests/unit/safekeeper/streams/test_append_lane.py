@@ -31,7 +31,7 @@ from neon_services.safekeeper.log.control_file import ControlFile
 from neon_services.safekeeper.log.timeline_storage import TimelineStorage
 from neon_services.safekeeper.log.wal_store import WalStoreError
 from neon_services.safekeeper.streams.append_lane import AppendLane
-from simulation.lane_calls import take_appends
+from simulation.consensus.lane_calls import take_appends
 from tests.unit.safekeeper.test_timelines import TTID
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 

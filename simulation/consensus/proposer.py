@@ -13,11 +13,11 @@ from neon_services.ground.lsn import Lsn
 from neon_services.protocols.pgwire import copy_data
 from neon_services.protocols.safekeeper_messages import AcceptorMessage, AppendResponse, ProposerElected, parse_append_request
 from neon_services.walproposer.ring import WalRing
-from simulation.lane_calls import CommitCode
-from simulation.network import Connection
+from simulation.consensus.lane_calls import CommitCode
+from simulation.consensus.network import Connection
 
 if TYPE_CHECKING:
-    from simulation.world import World
+    from simulation.consensus.world import World
 
 TICK_US = 100_000
 RING_BYTES = 32 * 1024  # little, so that it wraps around

@@ -18,16 +18,16 @@ from neon_services.protocols.safekeeper_messages import MembershipConfiguration,
 from neon_services.safekeeper.manager import removal_horizon
 from neon_services.safekeeper.streams.append_lane import AppendLane
 from simulation.checker import Checker
-from simulation.controller import SimulatedController
-from simulation.lane_calls import CommitCode
-from simulation.network import TO_PROPOSER, TO_SAFEKEEPER, Connection
-from simulation.profile import EFFECTS, Profile
-from simulation.proposer import SimulatedProposer
-from simulation.real_storage import RealStorage
-from simulation.records import ModelWriter, WalWriter, Writer
-from simulation.safekeeper import SimulatedSafekeeper
-from simulation.stats import Stats
-from simulation.trace import brief
+from simulation.consensus.controller import SimulatedController
+from simulation.consensus.lane_calls import CommitCode
+from simulation.consensus.network import TO_PROPOSER, TO_SAFEKEEPER, Connection
+from simulation.consensus.profile import EFFECTS, Profile
+from simulation.consensus.proposer import SimulatedProposer
+from simulation.consensus.real_storage import RealStorage
+from simulation.consensus.records import ModelWriter, WalWriter, Writer
+from simulation.consensus.safekeeper import SimulatedSafekeeper
+from simulation.consensus.stats import Stats
+from simulation.consensus.trace import brief
 
 TTID = TenantTimelineId(TenantId(bytes(16)), TimelineId(bytes(15) + b"\x01"))
 HEALING_LIMIT_US = 60_000_000

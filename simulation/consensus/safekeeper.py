@@ -29,15 +29,15 @@ from neon_services.safekeeper.log.wal_store import WalStoreError
 from neon_services.safekeeper.manager import must_save
 from neon_services.safekeeper.peer_client import PeerStatus
 from neon_services.safekeeper.streams.append_lane import AppendLane
+from simulation.consensus.lane_calls import take_appends
+from simulation.consensus.model_storage import ModelStorage
+from simulation.consensus.network import Connection
+from simulation.consensus.real_storage import RealStorage
 from simulation.disk import ProcessDied, SimulatedDisk
 from simulation.file_system import DiskFaults
-from simulation.lane_calls import take_appends
-from simulation.model_storage import ModelStorage
-from simulation.network import Connection
-from simulation.real_storage import RealStorage
 
 if TYPE_CHECKING:
-    from simulation.world import World
+    from simulation.consensus.world import World
 
 SAVE_INTERVAL_S = 0.3
 COPY_CHUNK_BYTES = 300  # of a pull; small, so that much can happen between two

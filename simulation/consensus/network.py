@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 from neon_services.protocols.safekeeper_messages import AcceptorMessage, ProposerMessage
 
 if TYPE_CHECKING:
-    from simulation.proposer import SimulatedProposer
-    from simulation.safekeeper import SimulatedSafekeeper
-    from simulation.world import World
+    from simulation.consensus.proposer import SimulatedProposer
+    from simulation.consensus.safekeeper import SimulatedSafekeeper
+    from simulation.consensus.world import World
 
 _NEVER = 1 << 60
 #: Directions; a partition may block one of them.

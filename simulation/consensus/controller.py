@@ -24,8 +24,8 @@ from neon_services.ground.lsn import Lsn
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration, SafekeeperId
 
 if TYPE_CHECKING:
-    from simulation.safekeeper import SimulatedSafekeeper
-    from simulation.world import World
+    from simulation.consensus.safekeeper import SimulatedSafekeeper
+    from simulation.consensus.world import World
 
 ABORTS = 0.1
 LATE_ANSWERS = 0.3
