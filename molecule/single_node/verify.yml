@@ -104,7 +104,7 @@
         argv:
           - "{{ releases.files[0].path }}/bin/python3"
           - -m
-          - tests.integration.redo_verification
+          - tests.support.redo_verification
           - --pg-bin-dir=/usr/lib/postgresql/17/bin
           - --rows=800
         chdir: /srv/verification

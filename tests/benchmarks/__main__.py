@@ -17,7 +17,7 @@ from tests.benchmarks import pgbench
 from tests.benchmarks.c_chain import CChain
 from tests.benchmarks.stock import StockServer
 from tests.benchmarks.table import row
-from tests.integration.cluster import Cluster, Compute, make_directory, running_cluster
+from tests.support.cluster import Cluster, Compute, make_directory, running_cluster
 
 
 def read_only(cluster: Cluster, compute: Compute, stock: StockServer, options: argparse.Namespace) -> None:
@@ -51,7 +51,7 @@ def warm(server: Compute | StockServer) -> None:
 
 def branches(cluster: Cluster, options: argparse.Namespace) -> None:
     """Time to create a branch at the tip, pageserver only."""
-    from tests.integration.cluster import http
+    from tests.support.cluster import http
 
     times = []
     for _ in range(10):
@@ -64,7 +64,7 @@ def branches(cluster: Cluster, options: argparse.Namespace) -> None:
 
 def compute_start(cluster: Cluster, compute: Compute) -> None:
     """From X known to SELECT 1, by compute_ctl's own clock, and the whole start as a user sees it."""
-    from tests.integration.cluster import http
+    from tests.support.cluster import http
 
     whole, inner = [], []
     for _ in range(5):

@@ -24,7 +24,7 @@ from neon_services.protocols.pgwire import copy_data
 from tests.benchmarks import pgbench
 from tests.benchmarks.stock import StockServer
 from tests.benchmarks.table import row
-from tests.integration.cluster import Cluster, Compute, http, installed_major, make_directory, running_cluster, wait_until
+from tests.support.cluster import Cluster, Compute, http, installed_major, make_directory, running_cluster, wait_until
 
 _RANDOM_ROWS = 5000
 _ANSWER_BYTES = 5 + 1 + 24 + 17 + pagestream.PAGE_SIZE

@@ -12,7 +12,7 @@ from pathlib import Path
 from neon_services.local.processes import descendants
 from tests.benchmarks.bench_cold_reads import processor_s
 from tests.benchmarks.table import row
-from tests.integration.control_plane_support import Project, Whole, running_whole
+from tests.support.control_plane_support import Project, Whole, running_whole
 
 
 def memory_mb(pid: int) -> float:

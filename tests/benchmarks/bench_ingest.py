@@ -22,7 +22,7 @@ from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.tenants.bootstrap import import_stopped_cluster, run_initdb
 from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline
 from neon_services.wal.decoder import WalDecodeError, WalDecoder
-from tests.integration.real_postgres import PG_BIN, PG_MAJOR, RealPostgres, give_to_postgres
+from tests.support.real_postgres import PG_BIN, PG_MAJOR, RealPostgres, give_to_postgres
 
 CHUNK_BYTES = 1 << 20
 PORT = 25530

@@ -17,7 +17,7 @@ from neon_services.wal.interpret import interpret
 from neon_services.wal.interpreted_encoding import encode_batch
 from neon_services.wal.scanner import find_end_of_wal
 from tests.benchmarks.bench_ingest import load, make_parser
-from tests.integration.real_postgres import PG_MAJOR
+from tests.support.real_postgres import PG_MAJOR
 
 CHUNK_BYTES = 128 * 1024
 ALONE = [ShardIdentity(0, 0, 2048)]

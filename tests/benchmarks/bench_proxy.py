@@ -15,8 +15,8 @@ import psycopg
 
 from tests.benchmarks.c_chain import compile_c
 from tests.benchmarks.table import row
-from tests.integration.cluster import free_port, wait_until
-from tests.integration.proxy_support import running_front
+from tests.support.cluster import free_port, wait_until
+from tests.support.proxy_support import running_front
 
 _RESULT = "select repeat('x', 10000) from generate_series(1, 20000)"  # 200 MB
 

@@ -39,8 +39,8 @@ from neon_services.protocols.safekeeper_messages import (
 from neon_services.safekeeper.log.wal_store import WalStore
 from tests.benchmarks.c_chain import compile_c
 from tests.benchmarks.table import row
-from tests.integration.cluster import http
-from tests.integration.safekeeper_support import Node, ScriptedProposer, new_ttid, running_fleet
+from tests.support.cluster import http
+from tests.support.safekeeper_support import Node, ScriptedProposer, new_ttid, running_fleet
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
 START = Lsn(WAL_SEGMENT_SIZE * 2)

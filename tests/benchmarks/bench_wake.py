@@ -10,7 +10,7 @@ import statistics
 import time
 
 from tests.benchmarks.table import row
-from tests.integration.control_plane_support import Project, running_whole
+from tests.support.control_plane_support import Project, running_whole
 
 _ROWS_PER_MB = 800  # of a kilobyte each, with their index
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import psycopg
 
-from tests.integration.cluster import USER, free_port, make_directory, wait_until
+from tests.support.cluster import USER, free_port, make_directory, wait_until
 
 
 class StockServer:

@@ -14,7 +14,7 @@ from tests.differential.bench import Bench, running_bench
 from tests.differential.generator import generate
 from tests.differential.script import Script
 from tests.differential.shrink import Failure, Shrinker
-from tests.integration.cluster import installed_major
+from tests.support.cluster import installed_major
 
 #: The run without arguments, as in CI: seeds with their numbers of steps.
 #: A change of the generator changes their scripts.

@@ -13,7 +13,7 @@ from tests.differential.runner import Runner
 from tests.differential.script import Script
 from tests.differential.shrink import Failure
 from tests.differential.stock import StockServers
-from tests.integration.control_plane_support import Whole, running_whole
+from tests.support.control_plane_support import Whole, running_whole
 
 _LOG_LINES = 8
 

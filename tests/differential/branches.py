@@ -15,7 +15,7 @@ from tests.differential.endpoint import Endpoint, Project
 from tests.differential.publisher import detach_subscriptions
 from tests.differential.server import Server
 from tests.differential.stock import WITHOUT_WORKERS, RestorePoint, Stock, StockServers
-from tests.integration.control_plane_support import Whole
+from tests.support.control_plane_support import Whole
 
 #: The settings of the first endpoint. Those of later branches are not given: they must be inherited.
 _FIRST_SETTINGS = {"max_prepared_transactions": "10", "track_commit_timestamp": "on"}

@@ -11,7 +11,7 @@ from neon_services.local import services
 from neon_services.local.processes import descendants, kill
 from tests.differential.server import TEST_SETTINGS, Server
 from tests.differential.sessions import DEADLINE_S, ROLE
-from tests.integration.control_plane_support import Whole
+from tests.support.control_plane_support import Whole
 from tests.waiting import is_running, wait_until
 
 _NEVER = -1

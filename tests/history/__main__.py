@@ -12,8 +12,8 @@ import time
 from debian_images.shell import say
 from tests import seeds
 from tests.history.scenarios import prove_mixed_load, prove_regression_suite
-from tests.integration.cluster import installed_major
 from tests.suites.other_release import run_in_other_release
+from tests.support.cluster import installed_major
 
 _SCENARIOS = {"mixed": prove_mixed_load, "suite": prove_regression_suite}
 

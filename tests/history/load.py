@@ -4,7 +4,7 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.integration.cluster import Compute, client_environment
+from tests.support.cluster import Compute, client_environment
 
 _SCRIPTS = Path(__file__).parents[1] / "integration"
 

@@ -25,7 +25,7 @@ from neon_services.pageserver.keyspace.keys import (
 from neon_services.protocols import pgclient
 from neon_services.protocols.pagestream import GET_PAGE, V2, Request, encode_request, parse_response
 from neon_services.wal.redo_helper import RedoHelper
-from tests.integration.cluster import Cluster
+from tests.support.cluster import Cluster
 
 Files = dict[str, bytes]
 

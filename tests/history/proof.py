@@ -16,8 +16,8 @@ from neon_services.wal.redo_helper import RedoHelper
 from tests.history.pages import Comparison, Files, files_below, fullbackup, members, pages_for_computes, relation_of
 from tests.history.standby import Standby, running_standby
 from tests.history.wal import Wal, fetch
-from tests.integration.cluster import Cluster, Compute
-from tests.integration.exported import unpack
+from tests.support.cluster import Cluster, Compute
+from tests.support.exported import unpack
 
 _ASKED = 300  # pages, at each LSN
 _SIGNALS = {"neon.signal", "zenith.signal"}  # they say what is known of the record before, which depends on the tip

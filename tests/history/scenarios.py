@@ -9,11 +9,11 @@ from neon_services.protocols.pgwire import ServerError
 from tests.history.load import mixed_load
 from tests.history.pages import Comparison, fullbackup
 from tests.history.proof import Proof, prove
-from tests.integration.cluster import Cluster, free_port, http, temporary_cluster, wait_until
-from tests.integration.exported import unpack
 from tests.suites.__main__ import SETTINGS
 from tests.suites.servers import Server, of_compute
 from tests.suites.sources import STORE, fetch_tests
+from tests.support.cluster import Cluster, free_port, http, temporary_cluster, wait_until
+from tests.support.exported import unpack
 
 #: Nothing is rewritten or forgotten but by us, and there are many small layers.
 _CONF = {

@@ -11,7 +11,7 @@ from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, segment_file_name, s
 from neon_services.wal.decoder import WalDecoder
 from neon_services.walproposer.config import parse_config
 from neon_services.walproposer.fetch import fetch_wal
-from tests.integration.cluster import Cluster
+from tests.support.cluster import Cluster
 
 _XLOG, _CHECKPOINT_ONLINE = 0, 0x10
 _HEAP, _INSERT, _OPCODE_MASK = 10, 0x00, 0x70

@@ -1,6 +1,6 @@
 import pytest
 
-from tests.integration.api_support import ApiProject
+from tests.support.api_support import ApiProject
 
 
 @pytest.fixture

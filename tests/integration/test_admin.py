@@ -13,11 +13,11 @@ from neon_services import __version__
 from neon_services.ground.ids import TimelineId
 from neon_services.local import services
 from neon_services.local.processes import AS_USER, SCRIPTS, make_directory
-from tests.integration.cluster import free_port, http
-from tests.integration.compute_fixture import running_stock
-from tests.integration.control_plane_support import Project, running_whole
 from tests.manual import documented
 from tests.manual.shell import Shell
+from tests.support.cluster import free_port, http
+from tests.support.compute_fixture import running_stock
+from tests.support.control_plane_support import Project, running_whole
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]

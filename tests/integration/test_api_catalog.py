@@ -5,8 +5,8 @@ import contextlib
 import psycopg
 import pytest
 
-from tests.integration.api_support import OWNER, now
-from tests.integration.control_plane_support import running_whole
+from tests.support.api_support import OWNER, now
+from tests.support.control_plane_support import running_whole
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

@@ -4,8 +4,8 @@ import psycopg
 import pytest
 
 from neon_services.ground.lsn import format_lsn, parse_lsn
-from tests.integration.api_support import OWNER, ApiProject, now
-from tests.integration.control_plane_support import running_whole
+from tests.support.api_support import OWNER, ApiProject, now
+from tests.support.control_plane_support import running_whole
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]

@@ -6,9 +6,9 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from tests.integration.api_support import ApiProject, now
-from tests.integration.compute_fixture import Database, run
-from tests.integration.control_plane_support import running_whole
+from tests.support.api_support import ApiProject, now
+from tests.support.compute_fixture import Database, run
+from tests.support.control_plane_support import running_whole
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]

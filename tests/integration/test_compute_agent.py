@@ -21,8 +21,8 @@ from neon_services.ground.ids import TimelineId
 from neon_services.local import services
 from neon_services.local.processes import give_to_services, make_directory
 from tests.credentials import Authority, TokenKey
-from tests.integration.cluster import PASSWORD, Cluster, Process, descendants, free_port, http, temporary_cluster, wait_until
 from tests.ports import first_agent_port
+from tests.support.cluster import PASSWORD, Cluster, Process, descendants, free_port, http, temporary_cluster, wait_until
 from tests.waiting import is_running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]

@@ -14,7 +14,7 @@ from neon_services.compute.node import SUPERSEDED
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import XLOG_BLCKSZ, parse_lsn
 from tests import seeds
-from tests.integration.cluster import Cluster, Compute, http, running_cluster, wait_until
+from tests.support.cluster import Cluster, Compute, http, running_cluster, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

@@ -20,8 +20,8 @@ import pytest
 
 from neon_services.ground.lsn import format_lsn, parse_lsn
 from neon_services.local.services import compute_ctl, password_hash
-from tests.integration.cluster import REPOSITORY, Process, free_port, http, make_directory, wait_until
-from tests.integration.compute_fixture import TENANT, TIMELINE, Database, SourceServer, running_source
+from tests.support.cluster import REPOSITORY, Process, free_port, http, make_directory, wait_until
+from tests.support.compute_fixture import TENANT, TIMELINE, Database, SourceServer, running_source
 from tests.unit.compute.source_server import Source
 
 PASSWORD_HASH = password_hash("cloud_admin")

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import Cluster, Compute, make_directory, running_cluster
 from tests.integration.test_safekeeper_disk_full import fill, mount
+from tests.support.cluster import Cluster, Compute, make_directory, running_cluster
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 

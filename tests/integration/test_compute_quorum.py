@@ -14,8 +14,8 @@ import psycopg
 import pytest
 
 from neon_services.ground.ids import TimelineId
-from tests.integration.cluster import PASSWORD, USER, Cluster, Compute, running_cluster, wait_until
-from tests.integration.compute_fixture import SUPERUSER, Database, run, running_stock
+from tests.support.cluster import PASSWORD, USER, Cluster, Compute, running_cluster, wait_until
+from tests.support.compute_fixture import SUPERUSER, Database, run, running_stock
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

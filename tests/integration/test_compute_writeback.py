@@ -15,9 +15,9 @@ from neon_services.compute.writeback import PERIOD_S
 from neon_services.ground.durable import sync_filesystem
 from neon_services.ground.errors import NeonError
 from neon_services.local.processes import USER, make_directory
-from tests.integration.cluster import wait_until
 from tests.integration.test_compute_agent import Agent, query
 from tests.integration.test_compute_agent import cluster as cluster
+from tests.support.cluster import wait_until
 from tests.waiting import is_running
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]

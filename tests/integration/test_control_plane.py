@@ -17,8 +17,8 @@ import pytest
 from neon_services.ground.lsn import parse_lsn
 from neon_services.local import services
 from neon_services.local.processes import kill
-from tests.integration.cluster import descendants, free_port, wait_until
-from tests.integration.control_plane_support import Project, Whole, running_whole
+from tests.support.cluster import descendants, free_port, wait_until
+from tests.support.control_plane_support import Project, Whole, running_whole
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

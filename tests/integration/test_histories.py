@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.histories import (
+from tests.support.histories import (
     ACCOUNTS,
     OPENING_BALANCE,
     Append,

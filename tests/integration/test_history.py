@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from neon_services.ground.ids import TimelineId
-from tests.integration.cluster import Cluster, Compute, http, running_cluster, wait_until
+from tests.support.cluster import Cluster, Compute, http, running_cluster, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

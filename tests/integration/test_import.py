@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from neon_services.ground.ids import TimelineId
-from tests.integration.cluster import Cluster, Compute, running_cluster
-from tests.integration.compute_fixture import SOURCE_SQL, Database, run, running_stock
+from tests.support.cluster import Cluster, Compute, running_cluster
+from tests.support.compute_fixture import SOURCE_SQL, Database, run, running_stock
 from tests.waiting import wait_until
 
 

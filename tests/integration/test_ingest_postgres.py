@@ -25,13 +25,13 @@ from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timel
 from neon_services.wal.decoder import WalDecodeError, WalDecoder
 from neon_services.wal.redo import RedoPool
 from neon_services.wal.redo_helper import RedoHelper
-from tests.integration.exported import unpack
-from tests.integration.ingest_compare import ManagerOfRelation, compare_slru, compare_with_disk
-from tests.integration.real_postgres import PG_BIN, PG_MAJOR, RealPostgres, give_to_postgres
+from tests.support.exported import unpack
+from tests.support.ingest_compare import ManagerOfRelation, compare_slru, compare_with_disk
+from tests.support.real_postgres import PG_BIN, PG_MAJOR, RealPostgres, give_to_postgres
 
 pytestmark = [pytest.mark.postgres]
 
-WORKLOAD = Path(__file__).with_name("ingest_workload.sql")
+WORKLOAD = Path(__file__).parents[1] / "support/ingest_workload.sql"
 ROWS = 4000
 PORT, RESTORED_PORT = 25520, 25521
 DIGEST = """

@@ -20,11 +20,11 @@ from neon_services.protocols.pgwire import ServerError
 from neon_services.protocols.sharding import ShardIdentity
 from neon_services.wal.redo import RedoPool
 from tests import seeds
-from tests.integration.cluster import http
-from tests.integration.interpreted_oracle import Ingested, compare_metadata, compare_values
-from tests.integration.interpreted_support import RealWal, Receiver, make_real_wal, signature
-from tests.integration.real_postgres import PG_BIN, PG_MAJOR
-from tests.integration.safekeeper_support import Fleet, Node, ScriptedProposer, dead, new_ttid, running_fleet, until
+from tests.support.cluster import http
+from tests.support.interpreted_oracle import Ingested, compare_metadata, compare_values
+from tests.support.interpreted_support import RealWal, Receiver, make_real_wal, signature
+from tests.support.real_postgres import PG_BIN, PG_MAJOR
+from tests.support.safekeeper_support import Fleet, Node, ScriptedProposer, dead, new_ttid, running_fleet, until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres, pytest.mark.asyncio(loop_scope="module")]
 

@@ -13,8 +13,8 @@ import psycopg
 import pytest
 
 from neon_services.ground.lsn import format_lsn, parse_lsn
-from tests.integration.cluster import USER, Cluster, Compute, temporary_cluster, wait_until
-from tests.integration.compute_fixture import build_compute, running_source
+from tests.support.cluster import USER, Cluster, Compute, temporary_cluster, wait_until
+from tests.support.compute_fixture import build_compute, running_source
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

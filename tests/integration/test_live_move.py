@@ -14,7 +14,7 @@ import pytest
 
 from neon_services.ground.lsn import parse_lsn
 from neon_services.local import services
-from tests.integration.cluster import Cluster, Compute, free_port, http, running_cluster
+from tests.support.cluster import Cluster, Compute, free_port, http, running_cluster
 from tests.waiting import wait_until
 
 ROWS = 200_000

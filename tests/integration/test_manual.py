@@ -8,12 +8,12 @@ import pytest
 
 from neon_services.ground.auth import KeyRing, Scope
 from neon_services.local.certificates import Authority
-from tests.integration.cluster import free_port, http, temporary_cluster
 from tests.integration.test_migrate_compute import write_row
 from tests.manual import REPOSITORY, documented
 from tests.manual.shell import Shell
 from tests.shards import commit_number
 from tests.simulation.planted import PLANTED
+from tests.support.cluster import free_port, http, temporary_cluster
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]

@@ -20,9 +20,9 @@ from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration
 from neon_services.safekeeper.migration_row import RowFile
-from tests.integration.cluster import LIBRARIES, http
-from tests.integration.safekeeper_support import Fleet, Node, ScriptedProposer, new_ttid, running_fleet, until
 from tests.integration.test_pull_timeline import START, create, members, present, proposer, refusal
+from tests.support.cluster import LIBRARIES, http
+from tests.support.safekeeper_support import Fleet, Node, ScriptedProposer, new_ttid, running_fleet, until
 from tests.unit.safekeeper.walmaker import WalMaker
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]

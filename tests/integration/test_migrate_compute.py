@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from tests import seeds
-from tests.integration.cluster import LIBRARIES, Cluster, Compute, make_directory, running_cluster
-from tests.integration.histories import Clients
+from tests.support.cluster import LIBRARIES, Cluster, Compute, make_directory, running_cluster
+from tests.support.histories import Clients
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]

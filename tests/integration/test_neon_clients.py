@@ -20,9 +20,9 @@ from schemathesis.generation import GenerationMode
 from schemathesis.specs.openapi.checks import response_schema_conformance
 
 from neon_services.control_plane.server import public_application
-from tests.integration.control_plane_support import Project, Whole, running_whole
 from tests.manual import documented
 from tests.manual.shell import Shell
+from tests.support.control_plane_support import Project, Whole, running_whole
 
 pytestmark = [
     pytest.mark.long,

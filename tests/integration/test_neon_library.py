@@ -18,9 +18,9 @@ import pytest
 
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, XLOG_BLCKSZ, format_lsn
 from tests import seeds
-from tests.integration import compute_fixture
-from tests.integration.cluster import LIBRARIES, REPOSITORY, make_directory, wait_until
-from tests.integration.compute_fixture import Database, SourceServer, build_compute, make_source, run, running_source
+from tests.support import compute_fixture
+from tests.support.cluster import LIBRARIES, REPOSITORY, make_directory, wait_until
+from tests.support.compute_fixture import Database, SourceServer, build_compute, make_source, run, running_source
 from tests.unit.compute.source_server import REFUSE_FILE, Source
 
 pytestmark = pytest.mark.postgres

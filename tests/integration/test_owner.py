@@ -9,8 +9,8 @@ from psycopg import pq
 
 from neon_services.compute.privileges import LOGICAL_ROLE, create_role, ensure_privileges, reaches_host
 from neon_services.local.services import SUPERUSER, password_hash
-from tests.integration.compute_fixture import running_stock
-from tests.integration.owner_support import Project, Session, running_project
+from tests.support.compute_fixture import running_stock
+from tests.support.owner_support import Project, Session, running_project
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from neon_services.local.services import SUPERUSER
-from tests.integration.owner_support import Project, Session, running_project
+from tests.support.owner_support import Project, Session, running_project
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]

@@ -12,7 +12,7 @@ from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import parse_lsn
 from neon_services.local import services
 from neon_services.local.processes import USER
-from tests.integration.cluster import Cluster, free_port, http, wait_until
+from tests.support.cluster import Cluster, free_port, http, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 

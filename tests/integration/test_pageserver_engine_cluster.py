@@ -12,9 +12,9 @@ import pytest
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import parse_lsn
 from tests import seeds
-from tests.integration.cluster import Cluster, http, running_cluster, wait_until
 from tests.integration.test_whole_system import Load, amcheck, dump
-from tests.integration.workload import AcknowledgedWriter, check_pgbench_invariants
+from tests.support.cluster import Cluster, http, running_cluster, wait_until
+from tests.support.workload import AcknowledgedWriter, check_pgbench_invariants
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 

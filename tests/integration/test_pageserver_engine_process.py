@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from neon_services.ground.ids import TenantId
-from tests.integration.cluster import free_port, http, wait_until
+from tests.support.cluster import free_port, http, wait_until
 
 pytestmark = pytest.mark.cluster
 

@@ -41,7 +41,7 @@ from neon_services.protocols.replication_stream import Keepalive, XLogData, pars
 from neon_services.wal import framing
 from neon_services.wal.control_data import ControlFile, DBState
 from tests.credentials import TokenKey
-from tests.integration.real_postgres import PG_BIN, PG_MAJOR, give_to_postgres
+from tests.support.real_postgres import PG_BIN, PG_MAJOR, give_to_postgres
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.postgres, pytest.mark.asyncio(loop_scope="module")]

@@ -16,9 +16,9 @@ import pytest
 
 from neon_services.ground.tls import client_context
 from neon_services.protocols import pgwire
-from tests.integration.cluster import free_port
-from tests.integration.link_proxy import LinkProxy, Way
-from tests.integration.proxy_support import (
+from tests.support.cluster import free_port
+from tests.support.link_proxy import LinkProxy, Way
+from tests.support.proxy_support import (
     DATABASE,
     ENDPOINT,
     PASSWORD,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.proxy_support import DATABASE, ENDPOINT, PASSWORD, USER, ZONE, running_front
+from tests.support.proxy_support import DATABASE, ENDPOINT, PASSWORD, USER, ZONE, running_front
 
 pytestmark = [
     pytest.mark.long,

@@ -18,8 +18,8 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from neon_services.ground.tls import client_context
 from neon_services.protocols import pgwire
 from neon_services.proxy.https.preauth_limit import LARGE_AT_ONCE
-from tests.integration.cluster import free_port
-from tests.integration.proxy_support import (
+from tests.support.cluster import free_port
+from tests.support.proxy_support import (
     DATABASE,
     ENDPOINT,
     PASSWORD,

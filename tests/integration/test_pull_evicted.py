@@ -14,10 +14,10 @@ from aiohttp import web
 from neon_services.ground.lsn import Lsn, segment_file_name
 from neon_services.safekeeper.copies.snapshot_tar import member_header, member_padding
 from neon_services.safekeeper.log.control_file import ControlFile
-from tests.integration.cluster import http
-from tests.integration.safekeeper_support import Fleet, Node, ScriptedProposer, new_ttid, running_fleet
 from tests.integration.test_pull_timeline import present, pull
 from tests.integration.test_safekeeper_offload import local_segments, objects, options, pageserver_has_everything, proposer
+from tests.support.cluster import http
+from tests.support.safekeeper_support import Fleet, Node, ScriptedProposer, new_ttid, running_fleet
 from tests.unit.safekeeper.walmaker import WalMaker
 from tests.waiting import until
 

@@ -15,8 +15,8 @@ from aiohttp import web
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration, SafekeeperId
-from tests.integration.cluster import free_port, http
-from tests.integration.safekeeper_support import Fleet, Node, ScriptedProposer, new_ttid, running_fleet, until
+from tests.support.cluster import free_port, http
+from tests.support.safekeeper_support import Fleet, Node, ScriptedProposer, new_ttid, running_fleet, until
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]

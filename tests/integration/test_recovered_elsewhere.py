@@ -8,9 +8,9 @@ import pytest
 
 from neon_services.ground.process import EXIT_TAKEN_OVER
 from neon_services.local.services import write_pageserver_config
-from tests.integration.cluster import SCRIPTS, free_port
-from tests.integration.safekeeper_support import Service
 from tests.s3_store import Store, running_store
+from tests.support.cluster import SCRIPTS, free_port
+from tests.support.safekeeper_support import Service
 
 pytestmark = pytest.mark.cluster
 

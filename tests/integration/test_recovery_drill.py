@@ -11,7 +11,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import parse_lsn
 from neon_services.local import recovery_drill
 from neon_services.local.processes import AS_USER, LIBRARIES
-from tests.integration.cluster import Cluster, http, temporary_cluster, wait_until
+from tests.support.cluster import Cluster, http, temporary_cluster, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

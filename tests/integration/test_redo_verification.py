@@ -7,7 +7,7 @@ import pytest
 
 from neon_services.ground.postgres_majors import MAJORS
 from tests import seeds
-from tests.integration.redo_verification import make_cluster, verify_cluster
+from tests.support.redo_verification import make_cluster, verify_cluster
 from tests.unit.wal.stock_postgres import bin_dir, stock_postgres
 
 pytestmark = pytest.mark.long

@@ -13,10 +13,10 @@ import pytest
 from neon_services.local.processes import LIBRARIES, SCRIPTS
 from neon_services.local.services import http
 from neon_services.local.state import PORTS
-from tests.integration.api_support import OWNER, ApiProject, now
 from tests.integration.test_local import local as local
 from tests.ports import free_port
 from tests.releases import released_python
+from tests.support.api_support import OWNER, ApiProject, now
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

@@ -13,8 +13,8 @@ from neon_services.compute.clean_stop import wal_behind_clean_stop
 from neon_services.compute.datadir import BASE_DIRECTORY, CONTROL_FILE, DataDirectory
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, format_lsn, segment_file_name, segment_number
 from neon_services.wal.control_data import ControlFile, DBState
-from tests.integration.cluster import Cluster, Compute, make_directory, running_cluster, wait_until
-from tests.integration.compute_fixture import Database, run
+from tests.support.cluster import Cluster, Compute, make_directory, running_cluster, wait_until
+from tests.support.compute_fixture import Database, run
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

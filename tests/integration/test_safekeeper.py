@@ -25,9 +25,9 @@ from neon_services.protocols.safekeeper_messages import (
     ProposerGreeting,
     VoteRequest,
 )
-from tests.integration.cluster import http
-from tests.integration.safekeeper_support import Fleet, dead, new_ttid, read_stream, running_fleet
-from tests.integration.scripted_wal import START, error_of, proposer
+from tests.support.cluster import http
+from tests.support.safekeeper_support import Fleet, dead, new_ttid, read_stream, running_fleet
+from tests.support.scripted_wal import START, error_of, proposer
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
 pytestmark = pytest.mark.cluster

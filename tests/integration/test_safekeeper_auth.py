@@ -22,10 +22,10 @@ from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP, Membershi
 from neon_services.safekeeper.api.http_access import NEEDS
 from neon_services.safekeeper.api.openapi import document
 from tests.credentials import TokenKey
-from tests.integration.cluster import http
-from tests.integration.safekeeper_support import dead, new_ttid, until
-from tests.integration.secure_support import SecureFleet, secure_fleet
 from tests.integration.test_pull_timeline import SEGMENT, START, create, members, proposer
+from tests.support.cluster import http
+from tests.support.safekeeper_support import dead, new_ttid, until
+from tests.support.secure_support import SecureFleet, secure_fleet
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]

@@ -17,8 +17,8 @@ from neon_services.protocols.safekeeper_messages import TermLsn
 from neon_services.safekeeper.log.control_file import ControlFile
 from neon_services.safekeeper.main import main as safekeeper_main
 from neon_services.storage_broker.main import main as storage_broker_main
-from tests.integration.cluster import SCRIPTS, free_port, http
-from tests.integration.safekeeper_support import Node, new_ttid
+from tests.support.cluster import SCRIPTS, free_port, http
+from tests.support.safekeeper_support import Node, new_ttid
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 

@@ -10,8 +10,8 @@ import pytest
 
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn
-from tests.integration.cluster import free_port, http
-from tests.integration.safekeeper_support import Node, ScriptedProposer, dead, new_ttid, read_stream, until
+from tests.support.cluster import free_port, http
+from tests.support.safekeeper_support import Node, ScriptedProposer, dead, new_ttid, read_stream, until
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]

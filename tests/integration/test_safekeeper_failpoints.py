@@ -13,8 +13,6 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols.replication_stream import Keepalive, XLogData, parse_sender_message
-from tests.integration.cluster import http
-from tests.integration.safekeeper_support import Fleet, Node, ScriptedProposer, dead, new_ttid, read_stream, running_fleet
 from tests.integration.test_pull_timeline import present, pull, refusal
 from tests.integration.test_safekeeper_offload import (
     local_segments,
@@ -25,6 +23,8 @@ from tests.integration.test_safekeeper_offload import (
     proposer,
     wait_for_backup,
 )
+from tests.support.cluster import http
+from tests.support.safekeeper_support import Fleet, Node, ScriptedProposer, dead, new_ttid, read_stream, running_fleet
 from tests.unit.safekeeper.walmaker import WalMaker
 from tests.waiting import until
 

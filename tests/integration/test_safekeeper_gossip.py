@@ -11,8 +11,8 @@ from neon_services.protocols import broker_messages as bm
 from neon_services.protocols.broker_client import BrokerClient, BrokerError
 from neon_services.protocols.feedback import PageserverFeedback
 from neon_services.protocols.replication_stream import pack_pageserver_feedback
-from tests.integration.safekeeper_support import Fleet, dead, new_ttid, read_stream, running_fleet, until
-from tests.integration.scripted_wal import START, proposer
+from tests.support.safekeeper_support import Fleet, dead, new_ttid, read_stream, running_fleet, until
+from tests.support.scripted_wal import START, proposer
 from tests.unit.safekeeper.walmaker import WalMaker
 from tests.waiting import eventually
 

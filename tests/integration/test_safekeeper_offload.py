@@ -14,8 +14,8 @@ from neon_services.ground.lsn import Lsn, format_lsn, segment_file_name
 from neon_services.protocols.feedback import PageserverFeedback
 from neon_services.protocols.replication_stream import pack_pageserver_feedback
 from tests import seeds
-from tests.integration.cluster import http
-from tests.integration.safekeeper_support import (
+from tests.support.cluster import http
+from tests.support.safekeeper_support import (
     Fleet,
     Node,
     ScriptedProposer,

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, parse_lsn
-from tests.integration.cluster import Cluster, Safekeeper, http, temporary_cluster, wait_until
+from tests.support.cluster import Cluster, Safekeeper, http, temporary_cluster, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

@@ -22,9 +22,9 @@ from neon_services.safekeeper.api.http_api import HttpApi
 from neon_services.safekeeper.api.openapi import document
 from neon_services.safekeeper.config import SafekeeperConfig
 from neon_services.safekeeper.timelines import Timelines
-from tests.integration.cluster import http
-from tests.integration.safekeeper_support import Fleet, new_ttid, running_fleet
 from tests.integration.test_pull_timeline import SEGMENT, START, create, members, proposer
+from tests.support.cluster import http
+from tests.support.safekeeper_support import Fleet, new_ttid, running_fleet
 from tests.unit.safekeeper.walmaker import WalMaker
 
 pytestmark = pytest.mark.long

@@ -13,7 +13,7 @@ import pytest
 
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, format_lsn
 from neon_services.wal.scanner import WalScanner, find_end_of_wal
-from tests.integration.safekeeper_support import ScriptedProposer, Service, new_ttid, read_stream, running_fleet, until
+from tests.support.safekeeper_support import ScriptedProposer, Service, new_ttid, read_stream, running_fleet, until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 SQL = """

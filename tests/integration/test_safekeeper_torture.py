@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests import seeds
-from tests.integration.cluster import Cluster, Compute, temporary_cluster, wait_until
-from tests.integration.histories import Clients
-from tests.integration.link_proxy import LinkProxy, Way, proxies
+from tests.support.cluster import Cluster, Compute, temporary_cluster, wait_until
+from tests.support.histories import Clients
+from tests.support.link_proxy import LinkProxy, Way, proxies
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster import SCRIPTS, Cluster, http, temporary_cluster, wait_until
+from tests.support.cluster import SCRIPTS, Cluster, http, temporary_cluster, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

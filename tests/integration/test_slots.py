@@ -13,8 +13,8 @@ import psycopg
 import pytest
 
 from neon_services.ground.ids import TimelineId
-from tests.integration.cluster import Cluster, Compute, running_cluster, wait_until
-from tests.integration.compute_fixture import running_stock
+from tests.support.cluster import Cluster, Compute, running_cluster, wait_until
+from tests.support.compute_fixture import running_stock
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from neon_services.local.services import password_hash
-from tests.integration.cluster import Cluster, Compute, http, temporary_cluster
+from tests.support.cluster import Cluster, Compute, http, temporary_cluster
 from tests.waiting import wait_until
 
 

@@ -18,8 +18,8 @@ from neon_services.local import services
 from neon_services.local.processes import Process, write_private
 from neon_services.protocols import pgclient
 from tests.credentials import TokenKey
-from tests.integration.cluster import descendants, http
-from tests.integration.control_plane_support import Project, Whole, running_whole
+from tests.support.cluster import descendants, http
+from tests.support.control_plane_support import Project, Whole, running_whole
 
 NEXT = TokenKey()
 

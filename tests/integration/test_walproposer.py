@@ -15,7 +15,7 @@ from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.protocols.feedback import PageserverFeedback
 from neon_services.protocols.safekeeper_messages import HotStandbyFeedback, MembershipConfiguration, SafekeeperId
 from neon_services.wal.framing import build_record
-from tests.integration.walproposer_support import MemorySafekeeper, PlainPostgres, WalProposerProcess
+from tests.support.walproposer_support import MemorySafekeeper, PlainPostgres, WalProposerProcess
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres

@@ -17,8 +17,8 @@ from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.local import services
 from neon_services.local.processes import give_to_services
 from neon_services.local.services import Safekeeper
-from tests.integration.cluster import free_port, wait_until
-from tests.integration.walproposer_support import PlainPostgres, WalProposerProcess
+from tests.support.cluster import free_port, wait_until
+from tests.support.walproposer_support import PlainPostgres, WalProposerProcess
 
 pytestmark = [pytest.mark.long, pytest.mark.postgres, pytest.mark.cluster]
 PG_MAJOR = max((int(p.name) for p in Path("/usr/lib/postgresql").glob("*") if (p / "bin" / "postgres").exists()), default=0)

@@ -11,8 +11,8 @@ import pytest
 
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import parse_lsn
-from tests.integration.cluster import Cluster, Compute, http, temporary_cluster, wait_until
-from tests.integration.workload import AcknowledgedWriter, check_pgbench_invariants
+from tests.support.cluster import Cluster, Compute, http, temporary_cluster, wait_until
+from tests.support.workload import AcknowledgedWriter, check_pgbench_invariants
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 

@@ -12,11 +12,11 @@ from pathlib import Path
 
 from debian_images.shell import UserError, say
 from neon_services.local.processes import make_directory
-from tests.integration.cluster import Compute, installed_major, temporary_cluster
 from tests.suites.other_release import run_in_other_release
 from tests.suites.outcomes import Outcome, allowed, differences
 from tests.suites.servers import DATABASES, Server, of_compute, stock_server
 from tests.suites.sources import STORE, fetch_tests
+from tests.support.cluster import Compute, installed_major, temporary_cluster
 
 #: Computes refuse tablespaces, whose files the storage does not keep. The tests of much else make one and drop it.
 SETTINGS = {"neon.regress_test_mode": "on"}

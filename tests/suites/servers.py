@@ -12,8 +12,8 @@ from neon_services.compute.postgres_conf import quote
 from neon_services.local.processes import AS_USER, give_to_services, make_directory
 from neon_services.local.services import POSTGRES, SUPERUSER
 from neon_services.pageserver.tenants.bootstrap import run_initdb
-from tests.integration.cluster import Compute, free_port
 from tests.suites.outcomes import Outcome, read_results, read_schedule
+from tests.support.cluster import Compute, free_port
 
 # Where the server is, what makes a compute one, and what durability costs: everything else is the same on both.
 _OWN_SETTINGS = """name not like 'neon.%' and name not like '%\\_file' and name not in (

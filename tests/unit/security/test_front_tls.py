@@ -12,7 +12,7 @@ import pytest
 from neon_services.ground.tls import ServerTls, client_context
 from neon_services.storage_broker.front import HTTP2_PREFACE_START, Front
 from tests.credentials import Authority
-from tests.integration.cluster import wait_until
+from tests.support.cluster import wait_until
 
 Script = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 SIZE = 20 << 20

@@ -43,7 +43,7 @@ from neon_services.safekeeper.log.control_file import ControlFile
 from neon_services.safekeeper.peer_client import PeerClient, PeerStatus
 from neon_services.safekeeper.timeline import Timeline
 from neon_services.safekeeper.timelines import Timelines
-from tests.integration.cluster import wait_until
+from tests.support.cluster import wait_until
 from tests.unit.safekeeper.test_timelines import TTID, Leader
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 

@@ -28,8 +28,8 @@ from neon_services.protocols.replication_stream import (
 from neon_services.wal.decoder import WalDecoder
 from neon_services.wal.redo import RedoPool
 from neon_services.wal.scanner import find_end_of_wal
-from tests.integration.real_postgres import PG_BIN, PG_MAJOR, RealPostgres, give_to_postgres
-from tests.integration.safekeeper_support import Node
+from tests.support.real_postgres import PG_BIN, PG_MAJOR, RealPostgres, give_to_postgres
+from tests.support.safekeeper_support import Node
 
 WORKLOAD = Path(__file__).with_name("ingest_workload.sql")
 # what the workload of the ingest tests has not

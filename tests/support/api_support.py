@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from neon_services.local.services import http
-from tests.integration.control_plane_support import Project, Whole
+from tests.support.control_plane_support import Project, Whole
 
 OWNER = "neondb_owner"
 

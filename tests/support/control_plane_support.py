@@ -17,8 +17,8 @@ from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.local.control_plane import ControlPlane
 from neon_services.local.processes import give_to_services, kill, make_directory
 from neon_services.local.tokens import Tokens
-from tests.integration.cluster import Cluster, descendants, free_port
 from tests.ports import first_agent_port
+from tests.support.cluster import Cluster, descendants, free_port
 
 
 class Whole(Cluster):

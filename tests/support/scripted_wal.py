@@ -9,7 +9,7 @@ import pytest
 
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols.safekeeper_messages import SafekeeperId
-from tests.integration.safekeeper_support import Fleet, ScriptedProposer, new_ttid
+from tests.support.safekeeper_support import Fleet, ScriptedProposer, new_ttid
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
 START = Lsn(0x1002028)

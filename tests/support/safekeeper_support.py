@@ -31,7 +31,7 @@ from neon_services.protocols.safekeeper_messages import (
     VoteResponse,
     parse_acceptor_message,
 )
-from tests.integration.cluster import LIBRARIES, SCRIPTS, free_port, http
+from tests.support.cluster import LIBRARIES, SCRIPTS, free_port, http
 from tests.waiting import until as until
 from tests.waiting import wait_until
 

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Coroutine
 from typing import Any
 
-from tests.integration.cluster import free_port
+from tests.support.cluster import free_port
 
 _CHUNK = 65536
 

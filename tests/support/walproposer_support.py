@@ -21,7 +21,7 @@ from neon_services.protocols.feedback import PageserverFeedback
 from neon_services.protocols.pgserver import EndConnection, PgServer, ServerConnection
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration, parse_proposer_message
 from simulation.consensus.model_storage import ModelStorage, ModelWal
-from tests.integration.cluster import USER, Process, free_port, make_directory, wait_until
+from tests.support.cluster import USER, Process, free_port, make_directory, wait_until
 
 SCRIPTS = Path(sys.executable).parent
 

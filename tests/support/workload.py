@@ -6,7 +6,7 @@ from typing import Any
 
 import psycopg
 
-from tests.integration.cluster import Compute
+from tests.support.cluster import Compute
 
 
 class AcknowledgedWriter:

@@ -4,7 +4,7 @@ A stock server runs a workload of everything that changes pages, with wal_consis
 record carries the image of its pages after it. Then each page is rebuilt from its history, compared after every single record
 with the image in the record, and at the end with the server's files. Run it alone with
 
-    python -m tests.integration.redo_verification --pg-bin-dir /usr/lib/postgresql/17/bin
+    python -m tests.support.redo_verification --pg-bin-dir /usr/lib/postgresql/17/bin
 
 Differences at the end that are inherent, the same after a crash of a stock server, are counted as such and nothing else is:
 visibility map bits that an image in WAL does not carry (ours has fewer), sequences (WAL is ahead by the prefetched values),
@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from neon_services.wal.redo import RedoHelper, RedoRequest, RedoResult, RedoStatus
-from tests.integration.redo_histories import FSM_FORK, VM_FORK, Directory, Histories, PageKey, redo_lsn_of
+from tests.support.redo_histories import FSM_FORK, VM_FORK, Directory, Histories, PageKey, redo_lsn_of
 from tests.unit.wal.stock_postgres import StockPostgres, bin_dir, stock_postgres
 
 WORKLOAD = Path(__file__).with_name("redo_workload.sql")

@@ -16,7 +16,7 @@ from typing import Any
 import psycopg
 
 from neon_services.ground.lsn import Lsn, format_lsn
-from tests.integration.cluster import (
+from tests.support.cluster import (
     LIBRARIES,
     REPOSITORY,
     USER,
@@ -222,7 +222,7 @@ def build_compute(base: Path, name: str, source: Database, server: SourceServer,
     }
     conf = "".join(f"{key} = '{value}'\n" for key, value in lines.items())
     run(
-        sys.executable, "-m", "tests.integration.compute_fixture", source.pgdata, compute.pgdata, str(gap), conf,
+        sys.executable, "-m", "tests.support.compute_fixture", source.pgdata, compute.pgdata, str(gap), conf,
         PYTHONPATH=str(REPOSITORY),
     )  # fmt: skip
     return compute

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from neon_services.local.services import SUPERUSER, password_hash
-from tests.integration.cluster import PASSWORD, Compute, temporary_cluster
+from tests.support.cluster import PASSWORD, Compute, temporary_cluster
 
 SETTINGS = {
     "wal_level": "logical",

@@ -20,7 +20,7 @@ from neon_services.local.processes import SCRIPTS, Process, give_to_services, ma
 from neon_services.local.services import wait_ready
 from tests.benchmarks.stock import StockServer
 from tests.credentials import Authority
-from tests.integration.cluster import free_port, installed_major
+from tests.support.cluster import free_port, installed_major
 from tests.waiting import wait_until
 
 ZONE = "db.test"

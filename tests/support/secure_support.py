@@ -7,8 +7,8 @@ from pathlib import Path
 
 from neon_services.ground.tls import ClientTls, SslMode
 from tests.credentials import Authority, TokenKey
-from tests.integration.cluster import SCRIPTS, free_port
-from tests.integration.safekeeper_support import Fleet, Node, Service
+from tests.support.cluster import SCRIPTS, free_port
+from tests.support.safekeeper_support import Fleet, Node, Service
 
 RELOAD = "100ms"
 
