@@ -1,5 +1,5 @@
 # Compiled parts, for exactly the Postgres whose pg_config is given, into $(OUT):
-#   libneon_waldec.so  WAL decoder, record scanner and lanes (the data path of commits), copying for the proxy, loaded by services with ctypes
+#   libneon_waldec.so  what services load with ctypes: waldec/ (WAL decoder), lane/ (commit fast path), pageserver/, proxy/
 #   neon_redo.so       makes the server binary a WAL redo helper (LD_PRELOAD)
 #   neon.so            the compute-side library (neon/)
 # Objects go to $(OUT) too; nothing is written next to the sources.
@@ -16,13 +16,14 @@ CPPFLAGS += -D_GNU_SOURCE -isystem $(shell $(PG_CONFIG) --includedir-server)
 CFLAGS += -std=gnu11 -O2 -g -fPIC -fno-strict-aliasing -fwrapv -fstack-protector-strong -Wall -Wextra -Werror -Wmissing-prototypes
 LDFLAGS += -shared -Wl,-z,relro -Wl,-z,now
 
-WALDEC := crc32c walstream walscan record unread waldec gather
-LAYERS := blocks stored_pages
-LANE := loop append_lane proposer_lane copying
-REDO := $(basename $(notdir $(wildcard redo/*.c)))
-WALDEC_OBJECTS := $(WALDEC:%=$(OBJECTS_DIR)/%.o) $(LAYERS:%=$(OBJECTS_DIR)/%.o) $(LANE:%=$(OBJECTS_DIR)/lane_%.o)
-REDO_OBJECTS := $(REDO:%=$(OBJECTS_DIR)/redo_%.o)
-HEADERS := $(wildcard waldec/*.h lane/*.h redo/*.h)
+WALDEC := $(wildcard waldec/*.c)
+PAGESERVER := $(wildcard pageserver/*.c)
+LANE := $(wildcard lane/*.c)
+PROXY := $(wildcard proxy/*.c)
+REDO := $(wildcard redo/*.c)
+WALDEC_OBJECTS := $(patsubst %.c,$(OBJECTS_DIR)/%.o,$(WALDEC) $(PAGESERVER) $(LANE) $(PROXY))
+REDO_OBJECTS := $(REDO:%.c=$(OBJECTS_DIR)/%.o)
+HEADERS := $(wildcard waldec/*.h pageserver/*.h lane/*.h proxy/*.h redo/*.h)
 
 all: $(OUT)/libneon_waldec.so $(if $(REDO),$(OUT)/neon_redo.so) neon
 
@@ -35,15 +36,7 @@ $(OUT)/neon_redo.so: $(REDO_OBJECTS)
 	$(CC) $(LDFLAGS) -Wl,-Bsymbolic -o $@.new $^ -ldl
 	mv -f $@.new $@
 
-$(OBJECTS_DIR)/%.o: waldec/%.c $(HEADERS) Makefile
-	@mkdir -p $(@D)
-	$(CC) $(CPPFLAGS) $(CFLAGS) -c -o $@ $<
-
-$(OBJECTS_DIR)/lane_%.o: lane/%.c $(HEADERS) Makefile
-	@mkdir -p $(@D)
-	$(CC) $(CPPFLAGS) $(CFLAGS) -Iwaldec -c -o $@ $<
-
-$(OBJECTS_DIR)/redo_%.o: redo/%.c $(HEADERS) Makefile
+$(OBJECTS_DIR)/%.o: %.c $(HEADERS) Makefile
 	@mkdir -p $(@D)
 	$(CC) $(CPPFLAGS) $(CFLAGS) -Iwaldec -c -o $@ $<
 
@@ -51,19 +44,19 @@ neon:
 	@if [ -f neon/Makefile ]; then $(MAKE) --no-print-directory -C neon PG_CONFIG=$(PG_CONFIG) OUT=$(abspath $(OUT)); fi
 
 # Decoder, lanes and the answers to page requests with the sanitizers, each with a fuzzing driver of its own: $(OUT)/fuzz/waldec_fuzz SEED ITERATIONS FILE...
-FUZZ_SOURCES := ../tests/fuzz/waldec_fuzz.c $(WALDEC:%=waldec/%.c)
-LANE_FUZZ_SOURCES := $(wildcard ../tests/fuzz/lane_fuzz/*.c) $(LANE:%=lane/%.c) $(WALDEC:%=waldec/%.c)
+FUZZ_SOURCES := ../tests/fuzz/waldec_fuzz.c $(WALDEC)
+LANE_FUZZ_SOURCES := $(wildcard ../tests/fuzz/lane_fuzz/*.c) $(LANE) $(WALDEC)
 SANITIZERS := -fsanitize=address,undefined -fno-sanitize-recover=all -fno-omit-frame-pointer
 
-sanitize: $(FUZZ_DIR)/waldec_fuzz $(FUZZ_DIR)/lane_fuzz $(FUZZ_DIR)/stored_pages_fuzz $(FUZZ_DIR)/copying_fuzz
+sanitize: $(FUZZ_DIR)/waldec_fuzz $(FUZZ_DIR)/lane_fuzz $(FUZZ_DIR)/stored_pages_fuzz $(FUZZ_DIR)/relay_fuzz
 
-$(FUZZ_DIR)/copying_fuzz: ../tests/fuzz/copying_fuzz.c lane/copying.c $(HEADERS) Makefile
+$(FUZZ_DIR)/relay_fuzz: ../tests/fuzz/relay_fuzz.c $(PROXY) $(HEADERS) Makefile
 	@mkdir -p $(@D)
-	$(CC) $(CPPFLAGS) $(CFLAGS) $(SANITIZERS) -Ilane -o $@ $(filter %.c,$^)
+	$(CC) $(CPPFLAGS) $(CFLAGS) $(SANITIZERS) -Iproxy -o $@ $(filter %.c,$^)
 
-$(FUZZ_DIR)/stored_pages_fuzz: ../tests/fuzz/stored_pages_fuzz.c $(LAYERS:%=waldec/%.c) waldec/crc32c.c $(HEADERS) Makefile
+$(FUZZ_DIR)/stored_pages_fuzz: ../tests/fuzz/stored_pages_fuzz.c $(PAGESERVER) waldec/crc32c.c $(HEADERS) Makefile
 	@mkdir -p $(@D)
-	$(CC) $(CPPFLAGS) $(CFLAGS) $(SANITIZERS) -Iwaldec -o $@ $(filter %.c,$^) -l:libzstd.so.1
+	$(CC) $(CPPFLAGS) $(CFLAGS) $(SANITIZERS) -Iwaldec -Ipageserver -o $@ $(filter %.c,$^) -l:libzstd.so.1
 
 $(FUZZ_DIR)/waldec_fuzz: $(FUZZ_SOURCES) $(HEADERS) Makefile
 	@mkdir -p $(@D)

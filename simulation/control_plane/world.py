@@ -12,7 +12,7 @@ from unittest import mock
 
 from neon_services.control_plane.api.account import add_api_key
 from neon_services.control_plane.reconcile import plans
-from neon_services.control_plane.reconcile import rebalance as moves
+from neon_services.control_plane.reconcile import rebalance
 from neon_services.control_plane.state import log as control_log
 from neon_services.control_plane.state import secrets
 from neon_services.control_plane.state.log import SNAPSHOTS, ControlLog
@@ -129,7 +129,7 @@ class World(Schedule):
             mock.patch.object(secrets, "_SCRAM_ITERATIONS", 1),
             mock.patch.object(control_log, "SNAPSHOT_EVERY", self.profile.snapshot_every),
             mock.patch.object(plans, "_REQUEST_LIFE_S", LATE_MAX_S),
-            mock.patch.object(moves, "_CALM_S", _CALM_S),
+            mock.patch.object(rebalance, "_CALM_S", _CALM_S),
             mock.patch.object(supervision, "report_failure", report),
         ):
             gc.disable()

@@ -13,7 +13,7 @@ from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.compaction import plan
 from neon_services.pageserver.layers import rows
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.maintenance import scheduler as housekeeping
+from neon_services.pageserver.maintenance import scheduler
 from neon_services.pageserver.timeline.timeline import Timeline
 from simulation.bucket import BucketFaults
 from simulation.page_store.bucket import PageStoreBucket
@@ -101,7 +101,7 @@ class World(Schedule):
 
         with (
             mock.patch.object(supervision, "report_failure", report),
-            mock.patch.object(housekeeping, "report_failure", report),
+            mock.patch.object(scheduler, "report_failure", report),
             mock.patch.object(rows, "RECORDS_PER_IMAGE", self.profile.records_per_image),
             mock.patch.object(plan, "_JOINED_MIN", 3),
         ):

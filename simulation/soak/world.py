@@ -34,7 +34,7 @@ from neon_services.pageserver.layers.remote_layout import timeline_prefix
 from neon_services.pageserver.layers.rows import RECORDS_PER_IMAGE
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.location_config import TENANT_CONF, LocationConf, parse_duration
-from neon_services.pageserver.maintenance import scheduler as housekeeping
+from neon_services.pageserver.maintenance import scheduler
 from neon_services.pageserver.maintenance.eviction import evict_when_due
 from neon_services.pageserver.maintenance.scheduler import Housekeeper
 from neon_services.pageserver.settings import DiskLimits
@@ -144,7 +144,7 @@ class Soak(Schedule):
 
         with (
             mock.patch.object(supervision, "report_failure", report),
-            mock.patch.object(housekeeping, "report_failure", report),
+            mock.patch.object(scheduler, "report_failure", report),
         ):
             yield
 

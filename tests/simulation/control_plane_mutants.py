@@ -15,7 +15,7 @@ from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.nodes.memberships import Memberships
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
 from neon_services.control_plane.reconcile import plans, recovery
-from neon_services.control_plane.reconcile import rebalance as moves
+from neon_services.control_plane.reconcile import rebalance
 from neon_services.control_plane.reconcile.plans import CreateTimeline, Step
 from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.reconcile.recovery import Recovery
@@ -96,7 +96,7 @@ def copies_the_surface(entry: Any) -> Any:
 # --- plans
 
 
-@_replaces((moves, "move_project"), within=50)
+@_replaces((rebalance, "move_project"), within=50)
 def moves_in_the_same_generation(project: Project, pageserver: int) -> None:
     """Gives a tenant to another pageserver with the generation of the old one."""
     if project.pageserver != pageserver:
@@ -129,7 +129,7 @@ def trusts_disks(*_: object) -> tuple[int, ...]:
     return ()
 
 
-@_replaces((moves, "_is_worth_it"), within=50)
+@_replaces((rebalance, "_is_worth_it"), within=50)
 def moves_to_and_fro(source: int, target: int) -> bool:
     """Moves a tenant to a pageserver that has one fewer, which then has one more."""
     return source > target

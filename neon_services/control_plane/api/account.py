@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api import responses as objects
+from neon_services.control_plane.api import responses
 from neon_services.control_plane.api.catalog import check_name, password_of
 from neon_services.control_plane.api.middleware import API_KEY, STATE, format_time, read_body
 from neon_services.control_plane.api.services import Services
@@ -67,7 +67,7 @@ class AccountHandlers:
         constant: dict[str, dict[str, Any]] = {
             "/users/me/organizations": {"organizations": []},
             "/auth": {"account_id": _USER_ID, "auth_method": "api_key_user"},
-            "/regions": {"regions": [objects.region()]},
+            "/regions": {"regions": [responses.region()]},
             f"{branch}/buckets": {"buckets": []},
             f"{branch}/functions": {"functions": []},
             f"{branch}/credentials": {"credentials": []},

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api import responses as objects
+from neon_services.control_plane.api import responses
 from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.copies import Point, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers, EndpointWish, add_endpoint
@@ -149,14 +149,14 @@ class BranchHandlers:
 
     def describe(self, project_id: str, branch_id: str) -> dict[str, Any]:
         project = self._services.log.state.project(project_id)
-        return objects.branch(project_id, branch_id, project.branch(branch_id), project)
+        return responses.branch(project_id, branch_id, project.branch(branch_id), project)
 
     async def list_branches(self, request: web.Request) -> web.Response:
         """All, or those with a part of a name."""
         project_id, search = request.match_info["project"], request.query.get("search", "").lower()
         project = request[STATE].project(project_id)
         found = [
-            objects.branch(project_id, branch_id, branch, project)
+            responses.branch(project_id, branch_id, branch, project)
             for branch_id, branch in project.branches.items()
             if search in f"{branch.name} {branch_id}".lower()
         ]
@@ -169,7 +169,7 @@ class BranchHandlers:
         if page and page[-1] is not found[-1]:
             pagination["next"] = page[-1]["id"]
         shown = {branch["id"]: project.branches[branch["id"]] for branch in page}
-        annotations = {i: objects.annotation(i, branch) for i, branch in shown.items() if branch.annotations}
+        annotations = {i: responses.annotation(i, branch) for i, branch in shown.items() if branch.annotations}
         return json_response({"branches": page, "annotations": annotations, "pagination": pagination})
 
     async def count(self, request: web.Request) -> web.Response:
@@ -181,7 +181,7 @@ class BranchHandlers:
     async def get(self, request: web.Request) -> web.Response:
         """One branch, with its size."""
         project_id, branch_id = request.match_info["project"], request.match_info["branch"]
-        annotation = objects.annotation(branch_id, self._services.log.state.project(project_id).branch(branch_id))
+        annotation = responses.annotation(branch_id, self._services.log.state.project(project_id).branch(branch_id))
         return json_response({"branch": self.describe(project_id, branch_id), "annotation": annotation})
 
     async def create(self, request: web.Request) -> web.Response:
@@ -192,8 +192,8 @@ class BranchHandlers:
             "branch": self.describe(project_id, branch_id),
             "endpoints": await self._endpoints.describe(project_id, endpoint_ids),
             "operations": self._services.operations(project_id, operations),
-            "roles": [objects.role(branch_id, name, role) for name, role in catalog.public_roles.items()],
-            "databases": [objects.database(branch_id, name, database) for name, database in catalog.databases.items()],
+            "roles": [responses.role(branch_id, name, role) for name, role in catalog.public_roles.items()],
+            "databases": [responses.database(branch_id, name, database) for name, database in catalog.databases.items()],
         }
         if endpoint_ids:
             answer["connection_uris"] = self._uris(endpoint_ids[0], catalog, request[API_KEY])
@@ -295,7 +295,7 @@ class BranchHandlers:
             if branch_id not in project.branches:
                 body = None
                 return
-            body = objects.branch(project_id, branch_id, project.branch(branch_id), project)
+            body = responses.branch(project_id, branch_id, project.branch(branch_id), project)
             delete_branch(project, branch_id)
             operation = add_operation(project, "delete_timeline", branch=branch_id)
 

@@ -6,7 +6,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from neon_services.control_plane.api import responses as objects
+from neon_services.control_plane.api import responses
 from neon_services.control_plane.api.catalog_work import change_catalog
 from neon_services.control_plane.api.middleware import API_KEY, STATE, read_body
 from neon_services.control_plane.api.services import Services
@@ -142,11 +142,11 @@ class CatalogHandlers:
     async def list_roles(self, request: web.Request) -> web.Response:
         """All roles, also those that SQL has made."""
         roles, branch_id = (await self._catalog(request)).public_roles, request.match_info["branch"]
-        return json_response({"roles": [objects.role(branch_id, name, role) for name, role in roles.items()]})
+        return json_response({"roles": [responses.role(branch_id, name, role) for name, role in roles.items()]})
 
     async def get_role(self, request: web.Request) -> web.Response:
         """One role."""
-        return json_response({"role": objects.role(*_role(request, await self._catalog(request)))})
+        return json_response({"role": responses.role(*_role(request, await self._catalog(request)))})
 
     async def create_role(self, request: web.Request) -> web.Response:
         """A role with a random password."""
@@ -157,7 +157,7 @@ class CatalogHandlers:
         if name in (await self._catalog(request)).roles:
             raise Refused(409, f"role {name} already exists")
         role, password = _new_role(name, self._services.seal, no_login=wish.no_login, superuser=wish.superuser)
-        body = objects.role(request.match_info["branch"], name, role, password)
+        body = responses.role(request.match_info["branch"], name, role, password)
         return await self._change(request, CatalogChange("role", name, creates=True, role=role), {"role": body})
 
     async def reset_password(self, request: web.Request) -> web.Response:
@@ -167,7 +167,7 @@ class CatalogHandlers:
         if role.no_login:
             raise Refused(422, f"role {name} cannot log in, so it has no password")
         role, password = with_new_password(name, role, self._services.seal)
-        body = objects.role(branch_id, name, role, password)
+        body = responses.role(branch_id, name, role, password)
         return await self._change(request, CatalogChange("role", name, role=role), {"role": body})
 
     async def reveal_password(self, request: web.Request) -> web.Response:
@@ -184,18 +184,18 @@ class CatalogHandlers:
             raise Refused(422, f"role {name} owns database {owned[0]}: give it another owner first")
         # Any key may delete a superuser that the API has made, but not one that belongs to the operator's SQL.
         change = CatalogChange("delete_role", name, may_reach_host=role.superuser and bool(role.password))
-        return await self._change(request, change, {"role": objects.role(branch_id, name, role)})
+        return await self._change(request, change, {"role": responses.role(branch_id, name, role)})
 
     # -- databases
 
     async def list_databases(self, request: web.Request) -> web.Response:
         """All databases, also those that SQL has made."""
         databases, branch_id = (await self._catalog(request)).databases, request.match_info["branch"]
-        return json_response({"databases": [objects.database(branch_id, name, found) for name, found in databases.items()]})
+        return json_response({"databases": [responses.database(branch_id, name, found) for name, found in databases.items()]})
 
     async def get_database(self, request: web.Request) -> web.Response:
         """One database."""
-        return json_response({"database": objects.database(*_database(request, await self._catalog(request)))})
+        return json_response({"database": responses.database(*_database(request, await self._catalog(request)))})
 
     async def create_database(self, request: web.Request) -> web.Response:
         """A database that belongs to a role."""
@@ -204,7 +204,7 @@ class CatalogHandlers:
         _check_free(catalog, name)
         number = max((found.id for found in catalog.databases.values() if found.id < _FIRST_OID), default=0) + 1
         database = Database(number, _check_owner(catalog, wish.owner_name or ""), time.time(), time.time())
-        body = objects.database(request.match_info["branch"], name, database)
+        body = responses.database(request.match_info["branch"], name, database)
         return await self._change(request, CatalogChange("database", name, creates=True, database=database), {"database": body})
 
     async def update_database(self, request: web.Request) -> web.Response:
@@ -217,12 +217,12 @@ class CatalogHandlers:
         if wish.name not in (None, old):
             _check_free(catalog, check_identifier(wish.name, "database name"))
             change = replace(change, kind="rename_db", new_name=wish.name)
-        return await self._change(request, change, {"database": objects.database(branch_id, wish.name or old, database)})
+        return await self._change(request, change, {"database": responses.database(branch_id, wish.name or old, database)})
 
     async def delete_database(self, request: web.Request) -> web.Response:
         """Delete a database with its subscriptions; its sessions are ended."""
         branch_id, name, database = _database(request, await self._catalog(request))
-        body = objects.database(branch_id, name, database)
+        body = responses.database(branch_id, name, database)
         return await self._change(request, CatalogChange("delete_db", name), {"database": body})
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api import responses as objects
+from neon_services.control_plane.api import responses
 from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.middleware import STATE, read_body
 from neon_services.control_plane.api.postgres_settings import configure
@@ -99,7 +99,7 @@ class EndpointHandlers:
         project = state.project(project_id)
         seen = await self._services.computes.look(state, project) if ids else {}
         front = self._services.front
-        return [objects.endpoint(project_id, i, project.endpoint(i), front, seen.get(i)) for i in ids]
+        return [responses.endpoint(project_id, i, project.endpoint(i), front, seen.get(i)) for i in ids]
 
     async def _answer(self, request: web.Request, endpoint_id: str, operation: str, status: int = 200) -> web.Response:
         project_id = request.match_info["project"]

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api import responses as objects
+from neon_services.control_plane.api import responses
 from neon_services.control_plane.api.catalog import add_database, add_role, check_identifier, check_name
 from neon_services.control_plane.api.endpoints import add_endpoint
 from neon_services.control_plane.api.middleware import API_KEY, STATE, page_after, query_number, read_body
@@ -157,7 +157,7 @@ class ProjectHandlers:
             if search in f"{project.name} {project_id}".lower() and only in ("", project_id)
         ]
         shown = page_after(found, request.query.get("cursor"), query_number(request, "limit", 10, 400))
-        page = [objects.project(item["id"], known[item["id"]], self._services.front) for item in shown]
+        page = [responses.project(item["id"], known[item["id"]], self._services.front) for item in shown]
         pagination = {"pagination": {"cursor": page[-1]["id"]}} if page else {}
         return json_response({"projects": page, "applications": {}, "integrations": {}} | pagination)
 
@@ -211,11 +211,11 @@ class ProjectHandlers:
         branch = project.branch(branch_id)
         front = self._services.front
         answer = {
-            "project": objects.project(project_id, project, front),
-            "branch": objects.branch(project_id, branch_id, branch, project),
-            "endpoints": [objects.endpoint(project_id, endpoint_id, project.endpoint(endpoint_id), front, None)],
-            "roles": [objects.role(branch_id, role, branch.roles[role], password)],
-            "databases": [objects.database(branch_id, database, branch.databases[database])],
+            "project": responses.project(project_id, project, front),
+            "branch": responses.branch(project_id, branch_id, branch, project),
+            "endpoints": [responses.endpoint(project_id, endpoint_id, project.endpoint(endpoint_id), front, None)],
+            "roles": [responses.role(branch_id, role, branch.roles[role], password)],
+            "databases": [responses.database(branch_id, database, branch.databases[database])],
             "connection_uris": front.uris(endpoint_id, role, password, database),
             "operations": self._services.operations(project_id, operations),
         }
@@ -224,7 +224,7 @@ class ProjectHandlers:
     async def get(self, request: web.Request) -> web.Response:
         """One project."""
         project_id = request.match_info["project"]
-        return json_response({"project": objects.project(project_id, request[STATE].project(project_id), self._services.front)})
+        return json_response({"project": responses.project(project_id, request[STATE].project(project_id), self._services.front)})
 
     async def update(self, request: web.Request) -> web.Response:
         """Change name and settings."""
@@ -241,7 +241,7 @@ class ProjectHandlers:
 
         await configure(self._services, project_id, f"change project {project_id}", change)
         project = self._services.log.state.project(project_id)
-        body = {"project": objects.project(project_id, project, self._services.front)}
+        body = {"project": responses.project(project_id, project, self._services.front)}
         return json_response(body | {"operations": self._services.operations(project_id, [operation])})
 
     async def delete(self, request: web.Request) -> web.Response:
@@ -251,7 +251,7 @@ class ProjectHandlers:
         def delete(state: State) -> dict[str, Any]:
             project = state.project(project_id)
             delete_project(project, time.time())
-            return objects.project(project_id, project, self._services.front)
+            return responses.project(project_id, project, self._services.front)
 
         return json_response({"project": await self._services.change(project_id, f"delete project {project_id}", delete)})
 
@@ -267,8 +267,8 @@ class ProjectHandlers:
 
         await self._services.change(project_id, f"recover project {project_id}", recover)
         project = self._services.log.state.project(project_id)
-        branches = [objects.branch(project_id, i, branch, project) for i, branch in project.branches.items()]
-        return json_response({"project": objects.project(project_id, project, self._services.front), "branches": branches})
+        branches = [responses.branch(project_id, i, branch, project) for i, branch in project.branches.items()]
+        return json_response({"project": responses.project(project_id, project, self._services.front), "branches": branches})
 
     async def available_libraries(self, request: web.Request) -> web.Response:
         """What the operator allows in ``preload_libraries``, and a compute host has."""
@@ -286,7 +286,7 @@ class ProjectHandlers:
         """Newest first."""
         project_id = request.match_info["project"]
         known = reversed(request[STATE].project(project_id).operations.items())
-        found = [objects.operation(project_id, operation_id, operation) for operation_id, operation in known]
+        found = [responses.operation(project_id, operation_id, operation) for operation_id, operation in known]
         page = page_after(found, request.query.get("cursor"), query_number(request, "limit", 1000, 1000))
         return json_response({"operations": page} | ({"pagination": {"cursor": page[-1]["id"]}} if page else {}))
 
@@ -296,4 +296,4 @@ class ProjectHandlers:
         known = request[STATE].project(project_id).operations
         if operation_id not in known:
             raise Refused(404, f"operation {operation_id} does not exist, or is older than the last ones that are kept")
-        return json_response({"operation": objects.operation(project_id, operation_id, known[operation_id])})
+        return json_response({"operation": responses.operation(project_id, operation_id, known[operation_id])})

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from neon_services.control_plane.api import responses as objects
+from neon_services.control_plane.api import responses
 from neon_services.control_plane.api.limits import Limits
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.computes import Computes
@@ -49,7 +49,7 @@ class Services:
     computes: Computes
     reconciler: Reconciler
     seal: PasswordSeal
-    front: objects.Front
+    front: responses.Front
     limits: Limits = field(default_factory=Limits)
     preload_libraries: tuple[str, ...] = PRELOAD_LIBRARIES  #: what projects may choose from
 
@@ -76,7 +76,7 @@ class Services:
         project = self.log.state.projects.get(project_id)
         known = project.operations if project is not None else {}
         return [
-            objects.operation(project_id, operation_id, known[operation_id]) for operation_id in ids if operation_id in known
+            responses.operation(project_id, operation_id, known[operation_id]) for operation_id in ids if operation_id in known
         ]
 
     async def catalog(self, project_id: str, branch_id: str, state: State | None = None) -> Catalog:

@@ -10,7 +10,7 @@ import time
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api import responses as objects
+from neon_services.control_plane.api import responses
 from neon_services.control_plane.api.branches import BranchHandlers, branch_off, check_free
 from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.copies import Copy, Point, plan_copy
@@ -79,7 +79,7 @@ class SnapshotHandlers:
     async def list_snapshots(self, request: web.Request) -> web.Response:
         """Newest first."""
         found = reversed(request[STATE].project(request.match_info["project"]).snapshots.items())
-        return json_response({"snapshots": [objects.snapshot(snapshot_id, snapshot) for snapshot_id, snapshot in found]})
+        return json_response({"snapshots": [responses.snapshot(snapshot_id, snapshot) for snapshot_id, snapshot in found]})
 
     async def create(self, request: web.Request) -> web.Response:
         """Keep what a branch is now, or was at an LSN or a time."""
@@ -106,7 +106,7 @@ class SnapshotHandlers:
     def _answer(self, project_id: str, snapshot_id: str, operations: list[str]) -> web.Response:
         snapshot = _find(self._services.log.state.project(project_id), snapshot_id)
         done = self._services.operations(project_id, operations)
-        return json_response({"snapshot": objects.snapshot(snapshot_id, snapshot), "operations": done})
+        return json_response({"snapshot": responses.snapshot(snapshot_id, snapshot), "operations": done})
 
     async def rename(self, request: web.Request) -> web.Response:
         """Give it another name, or another time to live."""

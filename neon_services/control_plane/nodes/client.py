@@ -13,7 +13,7 @@ import aiohttp
 from aiohttp import AddrInfoType
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from neon_services.control_plane.nodes import agent_schema as agent_answers
+from neon_services.control_plane.nodes import agent_schema
 from neon_services.ground.auth import Scope, sign_token
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import read_at_most
@@ -88,7 +88,7 @@ class NodeClient:
         try:
             request = self._session.request(method, url, json=body, headers=headers, timeout=timeout, allow_redirects=False)
             async with request as answer:
-                content = await (read_at_most(answer.content, agent_answers.size_max(url)) if is_agent else answer.read())
+                content = await (read_at_most(answer.content, agent_schema.size_max(url)) if is_agent else answer.read())
             if answer.status >= 400:
                 reason = _message(content)
                 raise NodeError(f"{method} {url}: {answer.status} {reason}", answer.status, reason)
@@ -96,7 +96,7 @@ class NodeClient:
                 raise NodeError(f"{method} {url}: a redirection, which no node answers with")
             found = json.loads(content) if content.strip() else None
             if is_agent:
-                agent_answers.check(method, url, found)
+                agent_schema.check(method, url, found)
             return found
         except (aiohttp.ClientError, TimeoutError, ValueError, RecursionError) as error:
             raise NodeError(f"{method} {url}: {str(error) or 'no answer in time'}") from error

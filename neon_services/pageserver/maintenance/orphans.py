@@ -2,7 +2,7 @@
 
 Invariant: what the index named when the timeline was loaded is left alone, and so is what was written since: whoever takes it
 out of the index deletes it. So nothing here depends on what happens meanwhile. A layer that is written again under the name of
-one that is to be deleted stays (upload.py).
+one that is to be deleted stays (upload_queue.py).
 """
 
 import logging

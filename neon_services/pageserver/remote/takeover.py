@@ -4,7 +4,7 @@ Two attachments agree through the bucket alone, each by writing first and lookin
 
 * the new one puts a claim where the index of its own generation will be, then reads the newest index of an older generation;
 * the old one uploads an index, then looks for anything of a newer generation, and only when there is nothing does it delete
-  objects or tell safekeepers that WAL is not needed any more (upload.py).
+  objects or tell safekeepers that WAL is not needed any more (upload_queue.py).
 
 Invariant: whatever an older attachment did on the strength of an index, a newer one has read that index.
 

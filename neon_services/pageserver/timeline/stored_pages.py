@@ -1,4 +1,4 @@
-"""Where pages are stored, for threads that answer requests without Python (postgres_ext/waldec/stored_pages.c).
+"""Where pages are stored, for threads that answer requests without Python (postgres_ext/pageserver/stored_pages.c).
 
 Who reads a table that is not in his cache waits for page after page, and most pages are whole in an image layer. When pages of
 a run of neighbours have been asked for twice, the places of all of them are looked up, and from then on a thread finds them.

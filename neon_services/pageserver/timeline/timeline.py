@@ -6,7 +6,7 @@ Invariants:
 * the state that survives a restart is what ``index()`` says, and a timeline begins as an index says.
 
 What has a state of its own is in open_layer.py (ingested, not yet frozen), flush.py (frozen, becoming files),
-timeline_uploads.py (remote storage), retention.py and relations.py. Layers are rewritten by the package ``rewriting``.
+timeline/uploads.py (remote storage), retention.py and relations.py. Layers are rewritten by the package ``rewriting``.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ from neon_services.ground.errors import Cancelled, NeonError
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.pageserver.keyspace.relations import Relations
-from neon_services.pageserver.layers import fast_read as at_once
+from neon_services.pageserver.layers import fast_read
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment
 from neon_services.pageserver.layers.layer_map import LayerMap
@@ -375,11 +375,11 @@ class Timeline:
 
     def page_now(self, key_hi: int, key_lo: int, lsn: Lsn) -> bytes | None:
         """One page if it can be had at once; ``read_pages`` says more about those that cannot."""
-        return at_once.page_now(self, key_hi, key_lo, lsn) if self._can_read(lsn) else None
+        return fast_read.page_now(self, key_hi, key_lo, lsn) if self._can_read(lsn) else None
 
     def pages_now(self, key_hi: int, key_lo: int, lsn: Lsn, pages: U8Array) -> bool:
         """The pages of neighbouring keys to the rows of ``pages``, if they can be had at once."""
-        return self._can_read(lsn) and at_once.pages_now(self, key_hi, key_lo, lsn, pages)
+        return self._can_read(lsn) and fast_read.pages_now(self, key_hi, key_lo, lsn, pages)
 
     def _can_read(self, lsn: Lsn) -> bool:
         return self.state != "Stopping" and self.retention_at(lsn).keeps(lsn)

@@ -1,4 +1,4 @@
-"""Sessions whose bytes a thread copies without Python (postgres_ext/lane/copying.c): those whose TLS ends at the compute.
+"""Sessions whose bytes a thread copies without Python (postgres_ext/proxy/relay.c): those whose TLS ends at the compute.
 
 Invariant: the two sockets of a session are closed only after the thread has said that it is done with them.
 """

@@ -7,7 +7,7 @@ import pytest
 
 from neon_services.control_plane.nodes.client import NodeClient, Tokens
 from neon_services.control_plane.nodes.heartbeats import NodeWatch, Seen
-from neon_services.control_plane.reconcile import commit_watermarks as commit_notes
+from neon_services.control_plane.reconcile import commit_watermarks
 from neon_services.control_plane.reconcile.commit_watermarks import KEY, Note, Notes, keep_notes, read_notes
 from neon_services.control_plane.state.model import Project, State, Timeline
 from neon_services.ground.remote_storage import LocalFsStorage
@@ -60,7 +60,7 @@ def test_deleted_timelines_are_forgotten() -> None:
 
 
 async def test_a_damaged_object_is_written_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(commit_notes, "PERIOD_S", 0.01)
+    monkeypatch.setattr(commit_watermarks, "PERIOD_S", 0.01)
     storage, watch = LocalFsStorage(tmp_path), NodeWatch(NodeClient(Tokens()), patience_s=10)
     await storage.put(KEY, b"{")
     assert await read_notes(storage) == Notes()

@@ -11,7 +11,7 @@ import pytest
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
-from neon_services.pageserver.compaction import compact_and_gc as maintenance
+from neon_services.pageserver.compaction import compact_and_gc
 from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
 from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.keyspace import keys
@@ -76,7 +76,7 @@ def merge_without_end(work: merge.Merge, images: ValueBatch) -> None:
 
 
 async def test_a_merge_that_hangs_does_not_keep_a_timeline_from_stopping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(maintenance, "_OWN_PROCESS_BYTES", 0)
+    monkeypatch.setattr(compact_and_gc, "_OWN_PROCESS_BYTES", 0)
     monkeypatch.setattr(merge, "carry_out", merge_without_end)
     engine = Engine(tmp_path, node_conf=CONF)
     main = await (await engine.attach(new_shard())).create_timeline(TimelineId.generate(), pg_version=15)
@@ -193,7 +193,7 @@ async def test_timelines_take_turns_and_one_that_fails_stands_alone(tmp_path: Pa
         for _ in range(6 if timeline is busy else 3):
             await flushed(timeline, b"x")
     steps: list[LayerMap] = []
-    original = maintenance.write_images
+    original = compact_and_gc.write_images
 
     async def write_images(timeline: Timeline, *arguments: int) -> object:
         steps.append(timeline.layer_map)
@@ -201,7 +201,7 @@ async def test_timelines_take_turns_and_one_that_fails_stands_alone(tmp_path: Pa
             raise NeonError("a page that cannot be rebuilt")
         return await original(timeline, *arguments)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(maintenance, "write_images", write_images)
+    monkeypatch.setattr(compact_and_gc, "write_images", write_images)
     housekeeper = Housekeeper(lambda: [tenant])
     while await housekeeper.look_at_all():
         pass
@@ -237,7 +237,7 @@ async def test_a_long_rewrite_on_request_keeps_no_other_timeline_waiting(tmp_pat
 
 
 async def test_a_damaged_layer_does_not_keep_others_from_being_merged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(maintenance, "_OWN_PROCESS_BYTES", 0)
+    monkeypatch.setattr(compact_and_gc, "_OWN_PROCESS_BYTES", 0)
     engine = Engine(tmp_path, node_conf=CONF)
     main = await (await engine.attach(new_shard())).create_timeline(TimelineId.generate(), pg_version=15)
     for _ in range(3):
@@ -287,7 +287,7 @@ async def test_history_is_kept_for_its_interval_though_clocks_were_wrong(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pageserver: int, compute: int
 ):
     clocks = Clocks(pageserver=pageserver, compute=compute)
-    monkeypatch.setattr(maintenance, "time", clocks)
+    monkeypatch.setattr(compact_and_gc, "time", clocks)
     conf, shard = CONF | {"pitr_interval": "7 days"}, new_shard()
     engine = Engine(tmp_path, node_conf=conf)
     timeline = await (await engine.attach(shard)).create_timeline(TimelineId.generate(), pg_version=15)

@@ -15,7 +15,7 @@ from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.maintenance import abandoned_uploads, scrubber
 from neon_services.pageserver.maintenance.repair import at_once
 from neon_services.pageserver.maintenance.scrubber import Position, Scrubber
-from neon_services.pageserver.remote import upload_queue as upload
+from neon_services.pageserver.remote import upload_queue
 from neon_services.pageserver.remote.upload_queue import UploadQueue
 from tests.s3_store import Upload, slow_bucket
 from tests.unit.pageserver.engine_fixtures import Engine
@@ -26,8 +26,8 @@ from tests.waiting import eventually
 
 @pytest.mark.parametrize("fault", ["denied", "stalled"])
 async def test_uploads_go_on_while_nothing_can_be_deleted(tmp_path: Path, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upload, "_DELETION_PATIENCE_S", 0.01, raising=False)
-    monkeypatch.setattr(upload, "_BACKOFF_MAX_S", 0.1)
+    monkeypatch.setattr(upload_queue, "_DELETION_PATIENCE_S", 0.01, raising=False)
+    monkeypatch.setattr(upload_queue, "_BACKOFF_MAX_S", 0.1)
     async with slow_bucket() as (store, storage):
         setattr(store, fault, {"DeleteObjects"})
         uploaded: list[int] = []

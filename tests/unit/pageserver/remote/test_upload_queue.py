@@ -14,7 +14,7 @@ from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_writes import RemoteWrites
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.remote import upload_queue as upload
+from neon_services.pageserver.remote import upload_queue
 from neon_services.pageserver.remote.index_part import IndexPart, LayerMetadata
 from neon_services.pageserver.remote.upload_queue import UploadQueue
 from tests.waiting import eventually
@@ -68,7 +68,7 @@ def index_of(lsn: int, names: set[LayerName]) -> IndexPart:
 
 @pytest.mark.parametrize("seed", range(8))
 async def test_order_is_kept_whatever_fails(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(upload, "_BACKOFF_MIN_S", 0.0001)
+    monkeypatch.setattr(upload_queue, "_BACKOFF_MIN_S", 0.0001)
     rng = random.Random(seed)
     remote, uploaded = Unruly(tmp_path, rng), []
     queue = UploadQueue(
@@ -101,7 +101,7 @@ async def test_order_is_kept_whatever_fails(tmp_path: Path, seed: int, monkeypat
 async def test_an_upload_that_a_later_cluster_forbids_fails_without_a_stack(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(upload, "_BACKOFF_MIN_S", 0.0001)
+    monkeypatch.setattr(upload_queue, "_BACKOFF_MIN_S", 0.0001)
     remote, tries = Unruly(tmp_path, random.Random(1)), 0
 
     async def put_file(key: str, path: Path) -> None:

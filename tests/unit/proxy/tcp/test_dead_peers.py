@@ -48,7 +48,7 @@ def _in_a_network_of_its_own() -> None:
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make a network in which packets vanish")
 def test_a_lost_host_is_noticed() -> None:
     """In a network namespace: nothing of this machine's network changes."""
-    subprocess.run(["unshare", "--net", sys.executable, "-m", __name__], cwd=Path(__file__).parents[3], check=True, timeout=60)
+    subprocess.run(["unshare", "--net", sys.executable, "-m", __name__], cwd=Path(__file__).parents[4], check=True, timeout=60)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
 /*
- * Sessions that are only copied between two sockets each; see copying.c.
+ * Sessions that are only copied between two sockets each; see relay.c.
  */
-#ifndef NEON_COPYING_H
-#define NEON_COPYING_H
+#ifndef NEON_RELAY_H
+#define NEON_RELAY_H
 
 #include <stdint.h>
 

@@ -2,7 +2,7 @@
  * Sessions with random ends, for the thread that copies them: what arrives is what was sent, in order; and all of it when the
  * sender ended properly, however slowly the other side reads.
  *
- * Usage: copying_fuzz SEED SESSIONS.  Prints the number of sessions; aborts with the seed's session at the first mistake.
+ * Usage: relay_fuzz SEED SESSIONS.  Prints the number of sessions; aborts with the seed's session at the first mistake.
  */
 #include <assert.h>
 #include <errno.h>
@@ -16,7 +16,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "copying.h"
+#include "relay.h"
 
 #define AT_ONCE 50
 #define LINGER_MS 3000

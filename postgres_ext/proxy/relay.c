@@ -19,7 +19,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "copying.h"
+#include "relay.h"
 
 #define MOST_EVENTS 256
 #define BUFFER_BYTES (256 * 1024)
