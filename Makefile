@@ -121,11 +121,11 @@ history: lab-check packages venv ext ## At 50 LSNs of two loads every page must 
 	@tools/part "history against a stock Postgres, other major" python -m tests.history --other-release
 
 .PHONY: differential
-differential: venv ext ## The same SQL on an endpoint and on stock Postgres (SEED= STEPS= SECONDS= SCRIPT= OTHER_RELEASE=yes, see docs/differential.md)
+differential: venv ext ## The same SQL on an endpoint and on stock Postgres (SEED= STEPS= SECONDS= SCRIPT= OTHER_RELEASE=yes, see docs/internals/differential.md)
 	@python -m $(if $(OTHER_RELEASE),tests.suites.other_release) tests.differential $(SCRIPT) \
 	  $(if $(SEED),--seed $(SEED)) $(if $(STEPS),--steps $(STEPS)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SHRINK),--shrink $(SHRINK))
 
-stories: lab-check packages venv ext ## Long stories of operators on hosts of the lab, under load (STORIES="recover upgrade", see docs/testing.md)
+stories: lab-check packages venv ext ## Long stories of operators on hosts of the lab, under load (STORIES="recover upgrade", see docs/internals/testing.md)
 	@python -m tests.stories $(STORIES)
 
 bench: venv ext ## Print the performance table as ratios (takes minutes; needs a quiet machine)
@@ -137,7 +137,7 @@ simulate: venv ## Run SEEDS schedules of the consensus simulation (SEEDS=20000)
 soak: venv ext ## Four simulated weeks of light use: pages must cost what they did, and the bucket must not grow (takes minutes)
 	python -m simulation.soak $(if $(NEON_SEED),--seed $(NEON_SEED))
 
-mutations: venv ## Find every planted bug by simulation and write docs/mutations.md
+mutations: venv ## Find every planted bug by simulation and write docs/internals/mutations.md
 	python -m tests.simulation.table
 
 -include lab.mk

@@ -63,7 +63,7 @@ def problems(groups: Groups, hostvars: HostVars, runs: bool = False, without_tok
 def warnings(groups: Groups, hostvars: HostVars) -> list[str]:
     """What an existing cluster does without, and how to turn it on."""
     found = [
-        "mesh_network is not set, so the hosts talk to each other without encryption. docs/mesh.md says how to move the "
+        "mesh_network is not set, so the hosts talk to each other without encryption. docs/operate/mesh.md says how to move the "
         "cluster into a mesh; mesh_network: '' ends this warning"
         for _ in _undecided_mesh(groups, hostvars)
     ]
@@ -134,7 +134,7 @@ def _undecided_mesh(groups: Groups, hostvars: HostVars) -> Iterator[str]:
     if several and all(hostvars[host].get("mesh_network") is None for host in serving):
         yield (
             "mesh_network is not set: choose a private IPv4 network that nothing else uses, such as 10.213.0.0/16, in "
-            "which hosts speak to each other encrypted, or '' for a cluster that runs without (docs/mesh.md)"
+            "which hosts speak to each other encrypted, or '' for a cluster that runs without (docs/operate/mesh.md)"
         )
 
 

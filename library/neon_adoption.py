@@ -103,7 +103,9 @@ def members(statuses: Iterable[Mapping[str, Any] | None], everybody: list[int]) 
         return {"safekeepers": everybody, "safekeepers_generation": 1}
     newest = max(known, key=lambda mconf: mconf["generation"])
     if newest.get("new_members"):
-        raise AdoptionError("its timelines are being moved to other safekeepers: finish that first (docs/safekeeper.md)")
+        raise AdoptionError(
+            "its timelines are being moved to other safekeepers: finish that first (docs/operate/safekeeper.md)"
+        )
     return {
         "safekeepers": sorted(member["id"] for member in newest["members"]),
         "safekeepers_generation": newest["generation"],

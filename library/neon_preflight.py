@@ -323,11 +323,14 @@ def moved(mesh_address: str, root: Path = Path("/")) -> Iterator[Fault]:
     config = root / "etc/wireguard/neon.conf"
     found = re.search(r"^Address = ([^/]+)", config.read_text(), re.MULTILINE) if config.exists() else None
     if found is None and mesh_address:
-        yield "its services run without a mesh", "set mesh_network: '' to go on so, or move the cluster as docs/mesh.md says"
+        yield (
+            "its services run without a mesh",
+            "set mesh_network: '' to go on so, or move the cluster as docs/operate/mesh.md says",
+        )
     elif found is not None and found[1] != mesh_address:
         yield (
             "its services are known by another address in the mesh",
-            "set mesh_network and mesh_address as they were, or move the cluster as docs/mesh.md says",
+            "set mesh_network and mesh_address as they were, or move the cluster as docs/operate/mesh.md says",
         )
 
 

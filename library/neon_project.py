@@ -97,7 +97,9 @@ def plan(current: dict[str, Any] | None, params: dict[str, Any]) -> tuple[str, d
         new |= differences({}, wish | {"pg_version": major})
         return "POST", new | ({"settings": {"allowed_ips": {"ips": allowed}}} if allowed else {})
     if major not in (None, current["pg_version"]):
-        raise ApiError(f"it has Postgres {current['pg_version']}, not {major}: move its data to a new project (docs/moving.md)")
+        raise ApiError(
+            f"it has Postgres {current['pg_version']}, not {major}: move its data to a new project (docs/use/import-export.md)"
+        )
     change = differences(current, wish)
     if allowed is not None and allowed != current["settings"].get("allowed_ips", {}).get("ips", []):
         change["settings"] = {"allowed_ips": {"ips": allowed}}

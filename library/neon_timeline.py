@@ -156,7 +156,7 @@ def check_members(members: Mapping[int, Mapping[str, Any] | None]) -> None:
             raise TimelineError(
                 f"its members are safekeepers {there} by generation {known['generation']}, and the inventory has {wanted}. "
                 f"Move the timeline first, by python -m neon_services.safekeeper.migrate --row FILE --to {wanted} (see "
-                "docs/safekeeper.md, Moving a timeline), or leave the group safekeepers as it was"
+                "docs/operate/safekeeper.md, Moving a timeline), or leave the group safekeepers as it was"
             )
 
 

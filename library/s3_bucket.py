@@ -363,7 +363,9 @@ def main() -> None:
     except (BucketError, OSError) as error:
         module.fail_json(msg=str(error))
     except (Boto3Error, BotoCoreError, ClientError) as error:
-        module.fail_json(msg=f"bucket {module.params['bucket']}: {error}. See docs/object-storage.md for what the keys need")
+        module.fail_json(
+            msg=f"bucket {module.params['bucket']}: {error}. See docs/operate/object-storage.md for what the keys need"
+        )
     module.exit_json(**result)
 
 

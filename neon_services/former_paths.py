@@ -1,7 +1,7 @@
 """Keeps the module paths of earlier releases importable. Both paths give the same module object.
 
-Names with a leading dot are below this package. They are not spelled out, because a service is restarted when any module changes
-that its files name (module_utils/neon_sources.py).
+Names with a leading dot are below this package. They are not spelled out, because a service is restarted when any module
+changes that its files name (module_utils/neon_sources.py).
 """
 
 import sys

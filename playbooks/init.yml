@@ -5,7 +5,7 @@
 #
 # It asks for what -e does not give. The S3 keys may come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 #
-# More: docs/install.md
+# More: docs/start/three-servers.md
 
 - name: Write the inventory
   hosts: localhost

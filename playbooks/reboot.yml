@@ -8,7 +8,7 @@
 # before, if there are any; endpoints start on other compute hosts when clients come back. The first host that does not come back
 # as it was ends the run. Running it again restarts all hosts again; --limit names those that are left.
 #
-# More: docs/operations/reboot.md
+# More: docs/operate/reboot.md
 
 - name: Lock the cluster
   hosts: all

@@ -9,7 +9,7 @@
 # Projects, branches, endpoints, passwords and connection strings are as before. At the end it says for each branch up to which LSN it is
 # kept, and up to which it is lost. Run it again to finish a run that was cut off; it says the same again.
 #
-# More: docs/operations/recover.md
+# More: docs/operate/recover.md
 
 - name: Judge what is asked for
   hosts: all

@@ -8,7 +8,7 @@
 # Afterwards take the host out of the inventory and run site.yml, which closes the firewalls of the others to it. Its data stay on its
 # disks until playbooks/uninstall.yml purges them.
 #
-# More: docs/operations/remove-host.md
+# More: docs/operate/remove-host.md
 
 - name: Judge what is asked for
   hosts: all

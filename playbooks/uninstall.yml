@@ -8,7 +8,7 @@
 # the bucket always stay. Run it again to finish a run that was cut off. With site.yml the same hosts come back, with the data that
 # stayed.
 #
-# More: docs/operations/uninstall.md
+# More: docs/operate/uninstall.md
 
 - name: Judge what is asked for
   hosts: all

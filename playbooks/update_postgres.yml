@@ -9,7 +9,7 @@
 # start anew. When that fails on a host, the old build is put back there, and the other hosts stay as they are. Run it again to finish
 # a run that was cut off; where that has installed the new build already, postgres_update_to is the way back.
 #
-# More: docs/operations/update-postgres.md
+# More: docs/operate/update-postgres.md
 
 - name: Judge the inventory
   hosts: all

@@ -85,7 +85,7 @@
     - name: See that its timelines are whole, and that the others have their commits
       ansible.builtin.assert:
         that: __faults | length == 0
-        fail_msg: "{{ __faults | join(', ') }}: see DataDamaged and SafekeepersDiverged in docs/alerts.md"
+        fail_msg: "{{ __faults | join(', ') }}: see DataDamaged and SafekeepersDiverged in docs/operate/alerts.md"
         quiet: true
       when: inventory_hostname in groups['safekeepers']
       vars:

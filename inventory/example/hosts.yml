@@ -63,7 +63,7 @@ proxies:
 #   hosts:
 #     store-1:
 
-# Who watches the others: Prometheus with alerts, and a page that says what is wrong and what to do (docs/alerts.md).
+# Who watches the others: Prometheus with alerts, and a page that says what is wrong and what to do (docs/operate/alerts.md).
 # monitoring:
 #   hosts:
 #     watch-1:

@@ -126,7 +126,7 @@ def _check_minority(cluster: Cluster, members: _Members, sources: list[int] | No
         if lsn > end:
             raise NeonError(
                 f"{who} has WAL up to {format_lsn(lsn)}, and safekeeper {listed(sources)} only up to {format_lsn(end)}. "
-                "Nothing was copied: put back what was set aside, or see 'A lost disk' in docs/safekeeper.md"
+                "Nothing was copied: put back what was set aside, or see 'A lost disk' in docs/operate/safekeeper.md"
             )
 
 
@@ -140,7 +140,7 @@ def copy(cluster: Cluster, name: str, sources: list[int] | None) -> Result:
     if changing or members.timeline.changing:
         raise NeonError("the members of the timeline are changing: try again when `neon-admin timelines` shows it as ready")
     if conflicts := divergences(members.copies):
-        raise NeonError(f"{conflicts[0]}. Set one side aside first: see SafekeepersDiverged in docs/alerts.md")
+        raise NeonError(f"{conflicts[0]}. Set one side aside first: see SafekeepersDiverged in docs/operate/alerts.md")
     if absent := [node_id for node_id in sources or () if node_id not in members.copies]:
         raise ConfigError(f"--from: the timeline is on safekeeper {listed(members.copies)}, not on {listed(absent)}")
     if not members.lacking:
@@ -164,7 +164,7 @@ def scrub(cluster: Cluster, name: str) -> Result:
     pageserver, path = cluster.node(PAGESERVER, tenant.pageserver), f"/v1/tenant/{tenant.id}/timeline/{timeline.id}/scrub"
     found = cluster.client.call(Scope.PAGESERVER_API, "PUT", pageserver.http, path, timeout_s=None)
     left = sum(not finding["mended"] for finding in found["damage"])
-    problems = [f"{left} of these could not be repaired: see docs/damage.md"] if left else []
+    problems = [f"{left} of these could not be repaired: see docs/operate/corruption.md"] if left else []
     return Result(found["damage"], f"Layers checked: {found['layers']}, corrupt files: {len(found['damage'])}.", problems)
 
 

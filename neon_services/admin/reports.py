@@ -31,7 +31,7 @@ def _probe(cluster: Cluster, node: Node) -> _Health:
         found = cluster.client.call(Scope.SAFEKEEPER_DATA, "GET", node.http, "/v1/tenant/timeline", timeout_s=PROBE_TIMEOUT_S)
         problems = [f"{node} refuses WAL: {status['wal_refused']}"] if status.get("wal_refused") else []
         if _DIVERGED.search(cluster.client.send(None, "GET", node.http, "/metrics", None, PROBE_TIMEOUT_S)):
-            problems.append(f"{node} has commits that the others lack: see SafekeepersDiverged in docs/alerts.md")
+            problems.append(f"{node} has commits that the others lack: see SafekeepersDiverged in docs/operate/alerts.md")
         return _Health(len(found), {timeline["timeline_id"] for timeline in found}, problems)
     return _Health(status.get("running", 0), problems=[f"the disk of {node} is full"] if status.get("max_running") == 0 else [])
 

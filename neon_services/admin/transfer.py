@@ -16,7 +16,9 @@ from neon_services.protocols import pgclient
 
 def import_backup(cluster: Cluster, name: str, backup: BinaryIO) -> Result:
     if backup.isatty():
-        raise ConfigError("import reads a base backup from its standard input: pipe pg_basebackup into it (docs/moving.md)")
+        raise ConfigError(
+            "import reads a base backup from its standard input: pipe pg_basebackup into it (docs/use/import-export.md)"
+        )
     tenant = cluster.tenant(name)
     pageserver = cluster.node(PAGESERVER, tenant.pageserver)
     path = f"/v1/tenant/{tenant.id}/timeline/{TimelineId.generate()}/import_basebackup"

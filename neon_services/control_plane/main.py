@@ -98,7 +98,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--allowed-extensions",
         type=_names,
         metavar="A,B",
-        help="extensions that the owner of a project may create, besides those that Postgres trusts (docs/roles.md)",
+        help="extensions that the owner of a project may create, besides those that Postgres trusts (docs/use/roles.md)",
     )
     key.add_argument("--version", action="version", version=f"neon-api-key {__version__}")
     key.add_argument("--name", required=True, help="what it is for")

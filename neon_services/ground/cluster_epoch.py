@@ -56,7 +56,7 @@ class ClusterEpoch:
         if epoch > self._epoch:
             raise ClusterTakenOver(
                 f"this cluster was recovered on other hosts, and must not go on here: its bucket has cluster_epoch {epoch}, "
-                f"this service {self._epoch}. Its data stay; docs/operations/recover.md says what to do with this host"
+                f"this service {self._epoch}. Its data stay; docs/operate/recover.md says what to do with this host"
             )
         self._looked_s = began_s
 

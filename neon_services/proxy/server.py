@@ -1,7 +1,7 @@
 """A running proxy: its listening sockets and what they share.
 
 Invariant: nothing here is kept that another proxy behind the same name would need, so any of them may be stopped at any time.
-(Cancel requests in the clear are the exception: docs/proxy.md.)
+(Cancel requests in the clear are the exception: docs/operate/proxy.md.)
 """
 
 import asyncio

@@ -11,8 +11,7 @@ from typing import Any
 from unittest import mock
 
 from neon_services.control_plane.api.account import add_api_key
-from neon_services.control_plane.reconcile import plans
-from neon_services.control_plane.reconcile import rebalance
+from neon_services.control_plane.reconcile import plans, rebalance
 from neon_services.control_plane.state import log as control_log
 from neon_services.control_plane.state import secrets
 from neon_services.control_plane.state.log import SNAPSHOTS, ControlLog

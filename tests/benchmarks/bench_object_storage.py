@@ -1,4 +1,4 @@
-"""The cost table of docs/object-storage.md: requests and bytes of the production code, counted at the S3 mock.
+"""The cost table of docs/operate/object-storage.md: requests and bytes of the production code, counted at the S3 mock.
 
 Usage: python -m tests.benchmarks.bench_object_storage [--idle-seconds N]
 """

@@ -1,1 +1,4 @@
-"""The same SQL on an endpoint and on a stock Postgres, across suspend, crash, branch and restore. See docs/differential.md."""
+"""The same SQL on an endpoint and on a stock Postgres, across suspend, crash, branch and restore.
+
+See docs/internals/differential.md.
+"""

@@ -10,7 +10,7 @@ from tests.differential.server import Server
 from tests.differential.sessions import DEADLINE_S, ROLE
 from tests.suites.servers import Server as Programs
 
-_DIFFERENCES = Path(__file__).resolve().parents[2] / "docs/differences.md"
+_DIFFERENCES = Path(__file__).resolve().parents[2] / "docs/use/differences.md"
 #: Computes keep bookkeeping tables in ``postgres``, and a new project has ``neondb``.
 _SCRIPT_DATABASE = "datname not in ('postgres', 'template0', 'template1', 'neondb')"
 _SCRIPT_ROLE = f"rolname !~ '^(pg_|neon|cloud_admin$|{ROLE}$)'"

@@ -7,7 +7,7 @@ names a missing branch or mark does nothing. That is what lets the shrinker remo
 import re
 from dataclasses import asdict, dataclass
 
-#: The arguments of each action. docs/differential.md says what the actions do.
+#: The arguments of each action. docs/internals/differential.md says what the actions do.
 _ARGUMENTS = {
     "sql": r"(\w+) (\w+) (.+)",
     "database": r"(\w+) (.+)",

@@ -13,7 +13,7 @@ from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
-DIFFERENCES = Path(__file__).parents[2] / "docs" / "differences.md"
+DIFFERENCES = Path(__file__).parents[2] / "docs/use/differences.md"
 
 
 @pytest.fixture(scope="module")

@@ -28,7 +28,7 @@ MENTIONED = {
 #: Commands that no test runs, with the reason.
 NOT_RUN = {
     "export OBJC_DISABLE_INITIALIZE_FORK_SAFETY=YES": "it has an effect on macOS only",
-    "make mutations": "it rewrites docs/mutations.md; the shard `simulation` finds the same planted bugs",
+    "make mutations": "it rewrites docs/internals/mutations.md; the shard `simulation` finds the same planted bugs",
     "make soak": "the shard `simulation` runs six days of its four weeks",
 }
 _MAKE = re.compile(r"(?:\bmake|\$\(MAKE\))((?: +(?:--[\w-]+|[a-z][a-z-]*(?![\w=-])))+)")

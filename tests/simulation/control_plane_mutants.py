@@ -14,8 +14,7 @@ from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.nodes.memberships import Memberships
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
-from neon_services.control_plane.reconcile import plans, recovery
-from neon_services.control_plane.reconcile import rebalance
+from neon_services.control_plane.reconcile import plans, rebalance, recovery
 from neon_services.control_plane.reconcile.plans import CreateTimeline, Step
 from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.reconcile.recovery import Recovery

@@ -1,4 +1,4 @@
-"""The table of planted bugs: ``python -m tests.simulation.table`` finds each of them and writes docs/mutations.md.
+"""The table of planted bugs: ``python -m tests.simulation.table`` finds each of them and writes docs/internals/mutations.md.
 
 ``--replay NAME [SEED]`` replays the schedule that finds one, with a trace; without a seed it searches for the first.
 """
@@ -11,16 +11,16 @@ from pathlib import Path
 from simulation.checker import InvariantViolation
 from tests.simulation.planted import BY_NAME, PLANTED, PROFILES, Found, run_planted, search, search_all
 
-PATH = Path(__file__).parents[2] / "docs" / "mutations.md"
+PATH = Path(__file__).parents[2] / "docs/internals/mutations.md"
 
 _HEAD = """# Planted bugs that the simulation finds
 
 Written by `make mutations`; do not edit. Each line is the production code with one rule broken. The figure is the schedule,
 counted from seed 0, in which an invariant of `simulation/checker.py` is violated. When none is violated there any more, the
 code has changed, and another schedule is searched for; the tests fail when there is none up to the limit. The profiles are
-those of `simulation/consensus/profile.py`; `page_store` is the world of `simulation/page_store`, with invariants in `judge.py` and
-`bucket.py`, `control_plane` that of `simulation/control_plane`, with invariants in `judge.py`. Replay one with `python -m
-tests.simulation.table --replay NAME`.
+those of `simulation/consensus/profile.py`; `page_store` is the world of `simulation/page_store`, with invariants in
+`judge.py` and `bucket.py`, `control_plane` that of `simulation/control_plane`, with invariants in `judge.py`. Replay one with
+`python -m tests.simulation.table --replay NAME`.
 
 | planted bug | what is broken | profile | schedule | limit | invariant that caught it |
 |---|---|---|---|---|---|

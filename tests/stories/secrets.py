@@ -61,7 +61,7 @@ def change_certificate(cluster: Cluster, _: Log) -> None:
 
 
 def replace_stolen_secret(cluster: Cluster, _: Log) -> None:
-    """As docs/tokens.md says; at first the operator takes the wrong variable."""
+    """As docs/operate/tokens.md says; at first the operator takes the wrong variable."""
     say("another secret for tokens")
     for host in _HOSTS:
         cluster.lab("exec", host, "--", "rm", "/etc/neon/tokens/keys.pem")

@@ -1,4 +1,4 @@
-"""docs/install.md to the letter, on three servers of which each loses power in turn under load.
+"""docs/start/three-servers.md to the letter, on three servers of which each loses power in turn under load.
 
 Three operators share only the inventory's repository and the vault password. The first installs a tarball of the working
 tree, the others install the last commit from its git URL. The third recovers the cluster on other servers.

@@ -2,7 +2,7 @@
 
 Clients act on an error's status: 401 the key is refused, 404 and 409 what they say, 422 the request makes no sense, 423 and
 503 the same request may work later. A field of Neon's API has its effect or is refused, except those that place a
-project in the cloud (docs/api.md); unknown fields are ignored, as Neon does.
+project in the cloud (docs/reference/api.md); unknown fields are ignored, as Neon does.
 """
 
 import logging

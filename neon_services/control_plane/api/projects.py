@@ -224,7 +224,9 @@ class ProjectHandlers:
     async def get(self, request: web.Request) -> web.Response:
         """One project."""
         project_id = request.match_info["project"]
-        return json_response({"project": responses.project(project_id, request[STATE].project(project_id), self._services.front)})
+        return json_response(
+            {"project": responses.project(project_id, request[STATE].project(project_id), self._services.front)}
+        )
 
     async def update(self, request: web.Request) -> web.Response:
         """Change name and settings."""

@@ -47,7 +47,7 @@ argument_specs:
         elements: str
         default: [auto_explain, pg_cron, pg_prewarm, pg_stat_statements]
       control_plane_allowed_extensions:
-        description: The untrusted extensions that a project's owner may create. Unset, the list in docs/roles.md.
+        description: The untrusted extensions that a project's owner may create. Unset, the list in docs/use/roles.md.
         type: list
         elements: str
       control_plane_program:

@@ -1,4 +1,4 @@
-# What wakes somebody, and what the page shows. docs/alerts.md says for each alert what to do.
+# What wakes somebody, and what the page shows. docs/operate/alerts.md says for each alert what to do.
 groups:
   - name: timelines
     rules:

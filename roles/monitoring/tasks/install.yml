@@ -12,7 +12,7 @@
   ansible.builtin.assert:
     that: __monitoring_other.stdout != 'active'
     fail_msg: >-
-      {{ inventory_hostname }} runs a Prometheus of its own. Set monitoring_enabled: false and configure that one (docs/alerts.md),
+      {{ inventory_hostname }} runs a Prometheus of its own. Set monitoring_enabled: false and configure that one (docs/operate/alerts.md),
       or put another host into the group monitoring
     quiet: true
 

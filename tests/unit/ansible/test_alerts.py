@@ -1,4 +1,4 @@
-"""Each alert has been seen to fire, and to be silent just before; and docs/alerts.md says for each what to do."""
+"""Each alert has been seen to fire, and to be silent just before; and docs/operate/alerts.md says for each what to do."""
 
 import json
 import os
@@ -126,7 +126,7 @@ NO_DRILL = Fault({'up{job="pageserver", instance="1"}': "1x4400"}, silent=3 * 14
 
 def test_everybody_knows_the_same_alerts() -> None:
     names = [rule["alert"] for rule in RULES]
-    assert names == re.findall(r"^## (\w+)$", (REPOSITORY / "docs/alerts.md").read_text(), re.MULTILINE)
+    assert names == re.findall(r"^## (\w+)$", (REPOSITORY / "docs/operate/alerts.md").read_text(), re.MULTILINE)
     assert sorted(names) == sorted(FAULTS)
     for rule in RULES:
         assert rule["annotations"]["runbook_url"].endswith(f"/consoles/index.html#{rule['alert']}")

@@ -277,7 +277,7 @@ def test_the_documentation_names_the_same_versions_of_ansible(faults: ModuleType
     rows = "".join(f"| {version} | {', '.join(pythons)} |\n" for version, pythons in table.items())
     assert (
         f"| ansible-core | Python of the control node |\n|---|---|\n{rows}\n"
-        in (faults.PROJECT.with_name("docs") / "operations.md").read_text()
+        in (faults.PROJECT.with_name("docs") / "operate/README.md").read_text()
     )
 
 

@@ -265,7 +265,7 @@ def test_the_table_of_ports_is_what_the_firewall_opens(topology: ModuleType) -> 
     rows = [f"| {topology.DEFAULTS['mesh_port']}, UDP | all | all | outside |"]
     for (port, users, network), hosts in sorted(found.items(), key=lambda row: row[0][2], reverse=True):
         rows.append(f"| {port} | {'all' if len(hosts) == len(topology.ROLES) else ', '.join(hosts)} | {users} | {network} |")
-    document = (Path(topology.__file__ or "").parents[1] / "docs/security.md").read_text().splitlines()
+    document = (Path(topology.__file__ or "").parents[1] / "docs/operate/security.md").read_text().splitlines()
     assert [line for line in document if line.startswith("| ") and line[2].isdigit()] == rows, "\n".join(rows)
 
 

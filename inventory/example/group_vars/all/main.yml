@@ -61,7 +61,7 @@ neon_projects:
 # --- Tokens ---------------------------------------------------------------------------------------------------------------------
 # Services ask for a token before they answer. If false, whoever reaches a port may read and change everything there.
 cluster_tokens: true
-# Raise it by one to have other keys and tokens, for instance when somebody leaves who knew them (docs/tokens.md).
+# Raise it by one to have other keys and tokens, for instance when somebody leaves who knew them (docs/operate/tokens.md).
 cluster_token_epoch: 1
 
 # --- Network --------------------------------------------------------------------------------------------------------------------
@@ -70,7 +70,7 @@ cluster_token_epoch: 1
 #   storage-1: {ansible_host: storage-1.example.org, neon_address: 192.0.2.11}
 #
 # Hosts speak to each other in an encrypted network of their own (WireGuard, UDP port 51820), and services listen there alone; only
-# clients' ports are open outside. Any private network will do that none of the hosts uses (docs/mesh.md).
+# clients' ports are open outside. Any private network will do that none of the hosts uses (docs/operate/mesh.md).
 mesh_network: 10.213.0.0/16
 
 # The firewall opens each port of the cluster to exactly those groups that use it. Other services of the hosts stay as they are, unless
