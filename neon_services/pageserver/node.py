@@ -25,8 +25,9 @@ from neon_services.ground.postgres_majors import REDO_MAJORS
 from neon_services.ground.reload import watch
 from neon_services.ground.remote_storage import open_remote_storage
 from neon_services.ground.supervision import supervise
+from neon_services.pageserver import keys
 from neon_services.pageserver.api.http_api import ManagementApi
-from neon_services.pageserver.keyspace import keys, native_records
+from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.memory import LayerMemory

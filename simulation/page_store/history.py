@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import XLOG_BLCKSZ, Lsn, page_header_size, skip_page_header
-from neon_services.pageserver.keyspace import keys
+from neon_services.pageserver import keys
 from neon_services.pageserver.layers.values import (
     IMAGE,
     NATIVE,

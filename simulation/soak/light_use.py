@@ -11,13 +11,13 @@ from collections.abc import Sequence
 import numpy as np
 
 from neon_services.ground.lsn import Lsn
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.records import carry_out
 from neon_services.pageserver.ingest.rows import RowBuilder
 from neon_services.pageserver.ingest.tip import TipState, encode_prepared
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import PAGE_SIZE, RelTag
-from neon_services.pageserver.keyspace.relations import encode_databases
+from neon_services.pageserver.keys import PAGE_SIZE, RelTag
 from neon_services.pageserver.layers.values import IMAGE, WAL
+from neon_services.pageserver.timeline.relations import encode_databases
 from neon_services.pageserver.timeline.slru import encode_segments
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols import interpreted_metadata as md

@@ -25,7 +25,8 @@ from neon_services.ground import supervision
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.ground.supervision import supervise
-from neon_services.pageserver.keyspace import keys, native_records
+from neon_services.pageserver import keys
+from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.read_path import search_timeline

@@ -14,7 +14,7 @@ import numpy as np
 
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn
-from neon_services.pageserver.keyspace.keys import (
+from neon_services.pageserver.keys import (
     DEFAULT_TABLESPACE,
     FORK_SUFFIXES,
     GLOBAL_TABLESPACE,

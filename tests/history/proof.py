@@ -11,7 +11,7 @@ from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import INVALID_LSN, Lsn, format_lsn, parse_lsn
 from neon_services.local.processes import make_directory
 from neon_services.local.services import POSTGRES
-from neon_services.pageserver.keyspace.keys import INIT_FORK, PAGE_SIZE
+from neon_services.pageserver.keys import INIT_FORK, PAGE_SIZE
 from neon_services.wal.redo_helper import RedoHelper
 from tests.history.pages import Comparison, Files, files_below, fullbackup, members, pages_for_computes, relation_of
 from tests.history.standby import Standby, running_standby

@@ -13,14 +13,15 @@ import pytest
 import pytest_asyncio
 
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, parse_segment_file_name
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.tip import decode_prepared
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
-from neon_services.pageserver.keyspace import keys, native_records
-from neon_services.pageserver.keyspace.relations import Relations
+from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.page_service.basebackup import BasebackupOptions, basebackup
 from neon_services.pageserver.tenants.bootstrap import import_stopped_cluster, run_initdb
 from neon_services.pageserver.timeline import slru
+from neon_services.pageserver.timeline.relations import Relations
 from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline
 from neon_services.wal.decoder import WalDecodeError, WalDecoder
 from neon_services.wal.redo import RedoPool

@@ -21,9 +21,10 @@ from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn, skip_page_header
 from neon_services.ground.remote_storage import LocalFsStorage
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
-from neon_services.pageserver.keyspace import keys, native_records
-from neon_services.pageserver.keyspace.keys import RelTag
+from neon_services.pageserver.keys import RelTag
+from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.remote_layout import initdb_key
 from neon_services.pageserver.page_service.server import PageService

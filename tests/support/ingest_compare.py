@@ -12,8 +12,8 @@ from pathlib import Path
 
 import numpy as np
 
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import FORK_SUFFIXES, PAGE_SIZE, RelTag
+from neon_services.pageserver import keys
+from neon_services.pageserver.keys import FORK_SUFFIXES, PAGE_SIZE, RelTag
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols.slru_pages import SLRU_PAGES_PER_SEGMENT
 from neon_services.wal.records import WalBatch

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.native_records import (
+from neon_services.pageserver import keys
+from neon_services.pageserver.layers.native_records import (
     CLOG_SET_ABORTED,
     CLOG_SET_COMMITTED,
     MULTIXACT_MEMBERS_CREATE,

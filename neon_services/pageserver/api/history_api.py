@@ -12,6 +12,7 @@ from aiohttp import web
 from neon_services.ground.http import ApiError, json_response, optional_field, query_flag, read_json_object, require_field
 from neon_services.ground.lsn import Lsn, branch_lsn, format_lsn, parse_lsn
 from neon_services.pageserver.catalogs.shared_catalogs import read_shared_catalogs
+from neon_services.pageserver.catalogs.timestamps import find_lsn, newest_commit_us
 from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
 from neon_services.pageserver.compaction.detach import detach_from_ancestor
 from neon_services.pageserver.compaction.image_creation import create_image_layers
@@ -19,7 +20,6 @@ from neon_services.pageserver.maintenance.repair import scrub_timeline
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.timeline.retention import GarbageCollected
 from neon_services.pageserver.timeline.timeline import Timeline
-from neon_services.pageserver.timeline.timestamps import find_lsn, newest_commit_us
 
 _WAIT_FOR_WAL_S = 20.0
 

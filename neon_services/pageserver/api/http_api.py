@@ -23,6 +23,7 @@ from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.pageserver.api.history_api import HistoryApi, parse_time
 from neon_services.pageserver.api.http_access import http_access
 from neon_services.pageserver.api.timeline_info import layer_map_info, tenant_info, timeline_info
+from neon_services.pageserver.catalogs.timestamps import lsn_at
 from neon_services.pageserver.layers.names import parse_layer_name
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.values import MissingKey, format_key, parse_key, split_key
@@ -33,7 +34,6 @@ from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.tenants.timelines import TimelineFactory
 from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout
 from neon_services.pageserver.timeline.timeline import Timeline
-from neon_services.pageserver.timeline.timestamps import lsn_at
 
 READ_WAIT_LSN_TIMEOUT_S = 10.0
 

@@ -1,1 +1,1 @@
-"""Reading Postgres's catalogs from pages, without a compute."""
+"""Reading Postgres's catalogs and commit times from pages, without a compute."""

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import Lsn
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import PAGE_SIZE, RelTag
+from neon_services.pageserver import keys
+from neon_services.pageserver.keys import PAGE_SIZE, RelTag
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.protocols import slru_pages as slru
 

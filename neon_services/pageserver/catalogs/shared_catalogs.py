@@ -9,9 +9,9 @@ from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn
 from neon_services.ground.pgtime import POSTGRES_EPOCH_US
 from neon_services.ground.postgres_majors import postgres_major
+from neon_services.pageserver import keys
+from neon_services.pageserver.catalogs.catalog_pages import parse_relation_map
 from neon_services.pageserver.catalogs.heap_rows import Row, committed_rows
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.page_service.catalog_pages import parse_relation_map
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols.catalogs import HOST_ROLES, StoredCatalog, StoredDatabase, StoredRole
 

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import Lsn
+from neon_services.pageserver.catalogs.timestamps import commit_times_us
 from neon_services.pageserver.compaction.image_creation import partitions_of, rewrite_shrunk, write_images
 from neon_services.pageserver.compaction.plan import CreateImages, MergeLayers, Step, plan
 from neon_services.pageserver.compaction.wal_retention import needed_wal
@@ -21,7 +22,6 @@ from neon_services.pageserver.layers.layer import Layer, local_copies, run_to_en
 from neon_services.pageserver.timeline.metrics import STORAGE_OPERATIONS
 from neon_services.pageserver.timeline.page_images import make_images
 from neon_services.pageserver.timeline.timeline import Timeline
-from neon_services.pageserver.timeline.timestamps import commit_times_us
 
 log = logging.getLogger(__name__)
 

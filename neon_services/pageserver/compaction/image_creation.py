@@ -15,9 +15,9 @@ import numpy as np
 
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import INVALID_LSN, Lsn
+from neon_services.pageserver import keys
 from neon_services.pageserver.compaction.partitions import RELATIONS_END, Partition, partitions
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import SIZE_BLOCK
+from neon_services.pageserver.keys import SIZE_BLOCK
 from neon_services.pageserver.layers.image import ImageLayerWriter
 from neon_services.pageserver.layers.layer import Layer, run_to_end
 from neon_services.pageserver.layers.names import LayerName

@@ -4,7 +4,7 @@ import logging
 
 from neon_services.ground.errors import CorruptionError, ProtocolViolation
 from neon_services.ground.lsn import INVALID_LSN, Lsn
-from neon_services.pageserver.keyspace import keys
+from neon_services.pageserver import keys
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols.aux_files import decode_aux_files
 from neon_services.protocols.replication_slots import slots_of

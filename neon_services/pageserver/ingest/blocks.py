@@ -12,9 +12,9 @@ import numpy.typing as npt
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn, format_lsn
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.tip import TipState
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import RelTag
+from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.layers.values import IMAGE, WAL, WAL_INIT, IndexArray, U64Array, expand_ranges
 from neon_services.wal.records import REF_FPI, REF_IMPLIED_VM, REF_WILL_INIT, WalBatch
 

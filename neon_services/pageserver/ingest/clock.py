@@ -9,8 +9,8 @@ import struct
 import numpy as np
 
 from neon_services.ground.lsn import INVALID_LSN, Lsn
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.rows import RowBuilder
-from neon_services.pageserver.keyspace import keys
 from neon_services.pageserver.layers.values import IMAGE
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.wal.record_kinds import I64Array

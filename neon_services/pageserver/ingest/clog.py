@@ -14,9 +14,9 @@ import numpy as np
 import numpy.typing as npt
 
 from neon_services.ground.lsn import INVALID_LSN, Lsn
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.rows import RowBuilder
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import PAGE_SIZE
+from neon_services.pageserver.keys import PAGE_SIZE
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.protocols.slru_pages import CLOG_XIDS_PER_PAGE, COMMIT_TS_XIDS_PER_PAGE, SLRU_PAGES_PER_SEGMENT
 

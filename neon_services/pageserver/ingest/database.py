@@ -6,9 +6,9 @@ Invariant: all records before have been handed to the timeline, so a read at its
 import numpy as np
 
 from neon_services.ground.lsn import Lsn
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.tip import TipState
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import RelTag
+from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols import interpreted_metadata as md
 from neon_services.wal.meaning import DatabaseCreateEmpty

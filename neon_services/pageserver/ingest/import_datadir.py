@@ -16,12 +16,12 @@ import numpy as np
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import INVALID_LSN, Lsn
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.rows import RowBuilder
 from neon_services.pageserver.ingest.tip import encode_prepared
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import FORK_SUFFIXES, PAGE_SIZE, RelTag
-from neon_services.pageserver.keyspace.relations import Databases, encode_databases
+from neon_services.pageserver.keys import FORK_SUFFIXES, PAGE_SIZE, RelTag
 from neon_services.pageserver.layers.values import IMAGE, ValueBatch
+from neon_services.pageserver.timeline.relations import Databases, encode_databases
 from neon_services.pageserver.timeline.slru import encode_segments
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.wal.control_data import ControlFile

@@ -5,12 +5,13 @@ that a record is about must be at hand: ``relations_needed`` names them.
 """
 
 from neon_services.ground.lsn import INVALID_LSN, Lsn
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest import xact as ingest_xact
 from neon_services.pageserver.ingest.tip import TipState
-from neon_services.pageserver.keyspace import keys, native_records
-from neon_services.pageserver.keyspace.keys import RelTag
-from neon_services.pageserver.keyspace.relations import forks_of
+from neon_services.pageserver.keys import RelTag
+from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.values import NATIVE
+from neon_services.pageserver.timeline.relations import forks_of
 from neon_services.pageserver.timeline.slru import segments_before
 from neon_services.protocols import interpreted_metadata as md
 from neon_services.protocols.aux_files import encode_aux_file

@@ -8,8 +8,8 @@ three numbers and no copy.
 import numpy as np
 
 from neon_services.ground.lsn import Lsn
-from neon_services.pageserver.keyspace.keys import Halves
-from neon_services.pageserver.keyspace.native_records import ZERO_PAGE
+from neon_services.pageserver.keys import Halves
+from neon_services.pageserver.layers.native_records import ZERO_PAGE
 from neon_services.pageserver.layers.values import IMAGE, TOMBSTONE, U8Array, U32Array, U64Array, ValueBatch
 
 _NO_U64: U64Array = np.empty(0, np.uint64)

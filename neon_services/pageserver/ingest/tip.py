@@ -12,13 +12,13 @@ from collections.abc import Iterable
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn
 from neon_services.ground.postgres_majors import postgres_major
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.checkpoint_state import CheckpointState
 from neon_services.pageserver.ingest.clock import Clock, read_clock
 from neon_services.pageserver.ingest.clog import ClogTip, CommitTsTip
 from neon_services.pageserver.ingest.rows import RowBuilder
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import RelTag
-from neon_services.pageserver.keyspace.relations import Databases, decode_databases, encode_databases
+from neon_services.pageserver.keys import RelTag
+from neon_services.pageserver.timeline.relations import Databases, decode_databases, encode_databases
 from neon_services.pageserver.timeline.slru import encode_segments, list_segments
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols.slru_pages import SLRU_PAGES_PER_SEGMENT

@@ -20,7 +20,7 @@ from neon_services.pageserver.ingest.records import carry_out, ends_bulk, relati
 from neon_services.pageserver.ingest.rows import RowBuilder
 from neon_services.pageserver.ingest.tip import TipState
 from neon_services.pageserver.ingest.xact import follow_prepare, put_plain_xact_ends
-from neon_services.pageserver.keyspace.keys import RelTag, aux_file
+from neon_services.pageserver.keys import RelTag, aux_file
 from neon_services.pageserver.layers.values import IndexArray, U32Array
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols.aux_files import BRANCHED, encode_aux_file

@@ -4,10 +4,11 @@ import numpy as np
 import numpy.typing as npt
 
 from neon_services.ground.lsn import Lsn
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.tip import TipState
-from neon_services.pageserver.keyspace import keys, native_records
-from neon_services.pageserver.keyspace.relations import forks_of
+from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.values import NATIVE, IndexArray, U64Array
+from neon_services.pageserver.timeline.relations import forks_of
 from neon_services.protocols import interpreted_metadata as md
 from neon_services.protocols.slru_pages import (
     CLOG_XIDS_PER_PAGE,

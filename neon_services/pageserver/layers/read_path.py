@@ -16,7 +16,7 @@ from typing import Protocol
 import numpy as np
 
 from neon_services.ground.lsn import INVALID_LSN, Lsn
-from neon_services.pageserver.keyspace.keys import aux_file
+from neon_services.pageserver.keys import aux_file
 from neon_services.pageserver.layers.hits import Hits, ValueSource
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.reconstruct import History

@@ -1,7 +1,7 @@
 """Ranges of keys and LSNs in words: what is lost when a part of a layer cannot be read."""
 
 from neon_services.ground.lsn import format_lsn
-from neon_services.pageserver.keyspace import keys
+from neon_services.pageserver import keys
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.values import KEY_MAX, format_key, split_key
 

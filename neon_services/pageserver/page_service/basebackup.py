@@ -36,10 +36,10 @@ from neon_services.ground.lsn import (
     skip_page_header,
 )
 from neon_services.ground.postgres_majors import postgres_major
+from neon_services.pageserver import keys
+from neon_services.pageserver.catalogs.catalog_pages import catalog_pages
 from neon_services.pageserver.ingest.tip import decode_prepared, replication_origins
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import PAGE_SIZE, RelTag
-from neon_services.pageserver.page_service.catalog_pages import catalog_pages
+from neon_services.pageserver.keys import PAGE_SIZE, RelTag
 from neon_services.pageserver.page_service.slru_repair import LAST_MEMBERS_PAGE, UsedXids, with_wrapped_members
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline

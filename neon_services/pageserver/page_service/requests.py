@@ -13,11 +13,11 @@ import numpy as np
 
 from neon_services.ground.errors import Cancelled, NeonError
 from neon_services.ground.lsn import Lsn, format_lsn
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import PAGE_SIZE, RelTag
-from neon_services.pageserver.keyspace.relations import UNKNOWN
+from neon_services.pageserver import keys
+from neon_services.pageserver.keys import PAGE_SIZE, RelTag
 from neon_services.pageserver.layers.values import U8Array
 from neon_services.pageserver.timeline import slru
+from neon_services.pageserver.timeline.relations import UNKNOWN
 from neon_services.pageserver.timeline.retention import GarbageCollected
 from neon_services.pageserver.timeline.stored_pages import PagesAtLsn
 from neon_services.pageserver.timeline.timeline import LsnTimeout, MissingKey, Timeline

@@ -4,7 +4,7 @@ That history is immutable and any LSN of it can start a compute, so the correcti
 nothing in correct history.
 """
 
-from neon_services.pageserver.keyspace.keys import PAGE_SIZE
+from neon_services.pageserver.keys import PAGE_SIZE
 from neon_services.protocols.slru_pages import (
     CLOG_XIDS_PER_PAGE,
     MULTIXACT_GROUP_SIZE,

@@ -25,9 +25,9 @@ from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, align_lsn, format_lsn, segment_file_name, segment_number
 from neon_services.ground.postgres_majors import postgres_major
 from neon_services.ground.remote_storage import RemoteStorage
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.import_datadir import import_data_directory
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
-from neon_services.pageserver.keyspace import keys
 from neon_services.pageserver.layers.remote_layout import initdb_key
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.wal import framing

@@ -7,8 +7,8 @@ import struct
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import PAGE_SIZE
+from neon_services.pageserver import keys
+from neon_services.pageserver.keys import PAGE_SIZE
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.protocols.slru_pages import SLRU_PAGES_PER_SEGMENT
 

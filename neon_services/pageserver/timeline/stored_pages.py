@@ -21,13 +21,13 @@ import numpy as np
 from neon_services.ground.errors import Cancelled, NeonError
 from neon_services.ground.libraries import load_any_waldec
 from neon_services.ground.lsn import Lsn
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import PAGE_SIZE, RelTag
-from neon_services.pageserver.keyspace.relations import Relations
+from neon_services.pageserver import keys
+from neon_services.pageserver.keys import PAGE_SIZE, RelTag
 from neon_services.pageserver.layers.block_values import PLACE_DTYPE
 from neon_services.pageserver.layers.page_copies import whole_images
 from neon_services.pageserver.layers.read_path import Readable, search_timeline
 from neon_services.pageserver.layers.reader import OpenFile
+from neon_services.pageserver.timeline.relations import Relations
 from neon_services.pageserver.timeline.retention import Retention
 
 log = logging.getLogger(__name__)

@@ -25,7 +25,6 @@ import numpy as np
 from neon_services.ground.errors import Cancelled, NeonError
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, Lsn
-from neon_services.pageserver.keyspace.relations import Relations
 from neon_services.pageserver.layers import fast_read
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment
@@ -45,6 +44,7 @@ from neon_services.pageserver.timeline.flush import Flusher
 from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout, LsnWaiters
 from neon_services.pageserver.timeline.open_layer import OpenLayer
 from neon_services.pageserver.timeline.page_images import make_images
+from neon_services.pageserver.timeline.relations import Relations
 from neon_services.pageserver.timeline.retention import Retention
 from neon_services.pageserver.timeline.stored_pages import StoredPages
 from neon_services.pageserver.timeline.uploads import TimelineUploads

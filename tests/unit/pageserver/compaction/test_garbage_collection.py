@@ -11,10 +11,11 @@ import pytest
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
+from neon_services.pageserver import keys
+from neon_services.pageserver.catalogs.timestamps import Found, commit_times_us, find_lsn, newest_commit_us
 from neon_services.pageserver.compaction import compact_and_gc
 from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
 from neon_services.pageserver.compaction.image_creation import create_image_layers
-from neon_services.pageserver.keyspace import keys
 from neon_services.pageserver.layers import merge
 from neon_services.pageserver.layers.format import HEADER_SIZE, LayerWriter
 from neon_services.pageserver.layers.layer_map import LayerMap
@@ -22,7 +23,6 @@ from neon_services.pageserver.layers.values import IMAGE, WAL, WAL_INIT, ValueBa
 from neon_services.pageserver.maintenance.scheduler import Housekeeper
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.timeline import Timeline
-from neon_services.pageserver.timeline.timestamps import Found, commit_times_us, find_lsn, newest_commit_us
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
 
 CONF = {"compaction_threshold": 3, "gc_horizon": 0, "pitr_interval": "0s", "lsn_lease_length": "0s", "compaction_period": "1ms"}

@@ -11,8 +11,8 @@ import pytest
 from neon_services.ground.errors import CorruptionError
 from neon_services.pageserver.ingest import wal_ingest
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
-from neon_services.pageserver.keyspace.keys import RelTag
-from neon_services.pageserver.keyspace.relations import Relations
+from neon_services.pageserver.keys import RelTag
+from neon_services.pageserver.timeline.relations import Relations
 from tests.unit.pageserver.ingest.wal_builder import START, Wal, empty_timeline, ingest_all, page
 
 REL = RelTag(1663, 5, 20000, 0)

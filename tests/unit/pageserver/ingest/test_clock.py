@@ -6,8 +6,8 @@ import struct
 import pytest
 
 from neon_services.ground.pgtime import POSTGRES_EPOCH_US
+from neon_services.pageserver.catalogs.timestamps import Found, find_lsn
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
-from neon_services.pageserver.timeline.timestamps import Found, find_lsn
 from tests.unit.pageserver.ingest.wal_builder import START, Wal, empty_timeline, ingest_all
 
 COMMIT, PREPARE, ABORT = 0x00, 0x10, 0x20

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.native_records import ZERO_PAGE, apply, multixact_members_create
-from neon_services.pageserver.keyspace.relations import Relations
+from neon_services.pageserver.layers.native_records import ZERO_PAGE, apply, multixact_members_create
 from neon_services.pageserver.page_service.slru_repair import LAST_MEMBERS_PAGE, UsedXids, with_wrapped_members
 from neon_services.pageserver.timeline import slru
+from neon_services.pageserver.timeline.relations import Relations
 from neon_services.wal.control_data import CheckPoint
 from tests.unit.pageserver.ingest.wal_builder import FIRST_XID, Wal, empty_timeline, ingest_all, make_checkpoint
 

@@ -7,15 +7,15 @@ import numpy as np
 import pytest
 
 from neon_services.ground.errors import CorruptionError
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.checkpoint_state import CheckpointState
 from neon_services.pageserver.ingest.clog import ClogTip, CommitTsTip
 from neon_services.pageserver.ingest.tip import decode_prepared
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import RelTag
-from neon_services.pageserver.keyspace.relations import Relations
+from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.layers.read_path import search_timeline
 from neon_services.pageserver.timeline import slru
+from neon_services.pageserver.timeline.relations import Relations
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.protocols.aux_files import decode_aux_files, encode_aux_file
 from neon_services.wal.xact import parse_xact, record_origin

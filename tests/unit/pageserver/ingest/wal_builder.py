@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from neon_services.ground.lsn import Lsn
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.rows import RowBuilder
 from neon_services.pageserver.ingest.tip import encode_prepared
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.native_records import ZERO_PAGE, apply
-from neon_services.pageserver.keyspace.relations import encode_databases
+from neon_services.pageserver.layers.native_records import ZERO_PAGE, apply
 from neon_services.pageserver.layers.reconstruct import Reconstructor
+from neon_services.pageserver.timeline.relations import encode_databases
 from neon_services.pageserver.timeline.slru import encode_segments
 from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline
 from neon_services.wal.records import RECORD_DTYPE, REF_DTYPE, REF_IMPLIED_VM, REF_WILL_INIT, WalBatch

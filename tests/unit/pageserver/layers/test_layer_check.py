@@ -8,7 +8,7 @@ import pytest
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TimelineId
-from neon_services.pageserver.keyspace import keys
+from neon_services.pageserver import keys
 from neon_services.pageserver.layers.check import Damage, find_damage
 from neon_services.pageserver.layers.delta import write_level0
 from neon_services.pageserver.layers.format import FOOTER_SIZE, HEADER_SIZE

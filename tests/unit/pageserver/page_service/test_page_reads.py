@@ -10,7 +10,7 @@ import pytest
 
 from neon_services.ground.ids import TimelineId
 from neon_services.pageserver.compaction.image_creation import create_image_layers
-from neon_services.pageserver.keyspace.keys import PAGE_SIZE, RelTag, relation_block
+from neon_services.pageserver.keys import PAGE_SIZE, RelTag, relation_block
 from neon_services.pageserver.layers.reconstruct import RedoFailed
 from neon_services.pageserver.layers.values import IMAGE, WAL, ValueBatch
 from neon_services.pageserver.timeline.timeline import Timeline

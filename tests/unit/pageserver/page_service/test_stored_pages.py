@@ -17,7 +17,7 @@ import pytest
 
 from neon_services.pageserver.compaction.compact_and_gc import forget_history
 from neon_services.pageserver.compaction.image_creation import create_image_layers
-from neon_services.pageserver.keyspace.keys import PAGE_SIZE, RelTag
+from neon_services.pageserver.keys import PAGE_SIZE, RelTag
 from neon_services.pageserver.layers.values import WAL, ValueBatch
 from neon_services.pageserver.page_service.server import PageService
 from neon_services.pageserver.timeline import stored_pages

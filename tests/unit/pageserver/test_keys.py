@@ -4,8 +4,8 @@ import random
 
 import numpy as np
 
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import RelTag
+from neon_services.pageserver import keys
+from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.layers.values import format_key, in_key_order, parse_key, split_key
 
 

@@ -6,7 +6,7 @@ import struct
 import pytest
 
 from neon_services.ground.errors import CorruptionError
-from neon_services.pageserver.keyspace import native_records as nr
+from neon_services.pageserver.layers import native_records as nr
 
 ZEROS = bytes(8192)
 

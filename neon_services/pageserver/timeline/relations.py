@@ -14,8 +14,8 @@ from typing import Any, Final, Protocol
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import INVALID_LSN, Lsn
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import PAGE_SIZE, RelTag
+from neon_services.pageserver import keys
+from neon_services.pageserver.keys import PAGE_SIZE, RelTag
 from neon_services.pageserver.layers.values import MissingKey
 
 OLD_SIZES_MAX = 10_000

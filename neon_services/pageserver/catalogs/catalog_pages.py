@@ -10,8 +10,8 @@ import struct
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import RelTag
+from neon_services.pageserver import keys
+from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.timeline.timeline import Timeline
 
 DATABASES_MAX = 4

@@ -14,9 +14,9 @@ from typing import Literal
 
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import Lsn
+from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.clock import read_clock
-from neon_services.pageserver.keyspace import keys
-from neon_services.pageserver.keyspace.keys import PAGE_SIZE
+from neon_services.pageserver.keys import PAGE_SIZE
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.protocols.slru_pages import SLRU_PAGES_PER_SEGMENT
