@@ -11,6 +11,7 @@ from typing import Any
 
 from prometheus_client import Counter
 
+from neon_services.ground import backoff
 from neon_services.ground.errors import NeonError
 
 log = logging.getLogger(__name__)
@@ -43,7 +44,7 @@ def report_failure(task: str, error: BaseException, *, subject: str = "", then: 
 
 async def _run(task: str, work: Callable[[], Coroutine[Any, Any, None]], subject: str) -> None:
     loop = asyncio.get_running_loop()
-    delay = FIRST_DELAY_S
+    failures = 0
     while True:
         started = loop.time()
         try:
@@ -52,8 +53,7 @@ async def _run(task: str, work: Callable[[], Coroutine[Any, Any, None]], subject
             current = asyncio.current_task()
             if isinstance(error, asyncio.CancelledError) and current is not None and current.cancelling():
                 raise  # nobody else may end it: a cancelled future that it awaited is a failure like others
-            if loop.time() - started > MAX_DELAY_S:
-                delay = FIRST_DELAY_S
+            failures = 1 if loop.time() - started > MAX_DELAY_S else failures + 1
+            delay = backoff.delay_s(failures, FIRST_DELAY_S, MAX_DELAY_S)
             report_failure(task, error, subject=subject, then=f"; it begins anew in {delay:g} s")
         await asyncio.sleep(delay)
-        delay = min(2 * delay, MAX_DELAY_S)

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
+from neon_services.ground import backoff
 from neon_services.ground.net import keep_alive
 from neon_services.protocols import pgwire
 from neon_services.proxy import refusals
@@ -107,7 +108,7 @@ class Computes:
 
     async def _reach(self, target: Target, address: str, connect: Callable[[Compute], Awaitable[T]]) -> T:
         began = time.monotonic()
-        delay = 0.0
+        delay, delays = 0.0, backoff.delays_s(FIRST_RETRY_S, LONGEST_RETRY_S)
         while True:
             try:
                 await self._control_plane.check_address(target.endpoint, address)
@@ -122,13 +123,13 @@ class Computes:
                     return connection
             except (NotNow, Unanswered) as error:
                 reason, refusal = str(error), refusals.from_control_plane(503, "")
-                delay = delay or FIRST_RETRY_S
+                delay = delay or next(delays)
             # without a delay at first: what was known of the compute may only have been old
             if time.monotonic() + delay - began > self._wake_timeout_s:
                 log.warning("no session for endpoint %s after %.0f s: %s", target.endpoint, time.monotonic() - began, reason)
                 raise refusal
             await asyncio.sleep(delay)
-            delay = min(max(2 * delay, FIRST_RETRY_S), LONGEST_RETRY_S)
+            delay = next(delays)
 
 
 async def connect_in_clear(compute: Compute) -> Opening:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from neon_services.consensus.proposer import Deposed, Member, MemberPhase, Proposer
+from neon_services.ground import backoff
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.lsn import Lsn
 from neon_services.lanes.event_loop import Lane
@@ -118,7 +119,7 @@ class SafekeeperLink:
     async def run(self) -> None:
         """Connect, serve, reconnect, until cancelled."""
         config = self.owner.config
-        pause, complaint = FIRST_PAUSE_S, ""
+        failures, complaint = 1, ""
         while True:
             begun_s = self._loop.time()
             try:
@@ -134,12 +135,12 @@ class SafekeeperLink:
             if self.member.phase is not MemberPhase.OFFLINE:
                 self._down()
                 if self._loop.time() - begun_s > config.reconnect_timeout_s:  # one that refuses all WAL lets us connect, too
-                    pause, complaint = FIRST_PAUSE_S, ""
+                    failures, complaint = 1, ""
             try:
-                async with asyncio.timeout(pause):
+                async with asyncio.timeout(backoff.delay_s(failures, FIRST_PAUSE_S, config.reconnect_timeout_s)):
                     await self._wake.wait()
             except TimeoutError:
-                pause = min(pause * 2, config.reconnect_timeout_s)
+                failures += 1
             self._wake.clear()
 
     def _down(self) -> None:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
+from neon_services.ground import backoff
 from neon_services.ground.supervision import report_failure
 from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
 from neon_services.pageserver.maintenance.orphans import delete_unnamed_objects
@@ -16,7 +17,7 @@ from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.timeline.timeline import Timeline
 
 _LOOK_INTERVAL_S = 1.0
-_FIRST_DELAY_S = 10.0
+_FIRST_DELAY_S = 20.0
 _MAX_DELAY_S = 3600.0
 
 
@@ -89,7 +90,7 @@ class Housekeeper:
             if timeline.state != "Active":
                 return False
             care.failures += 1
-            delay_s = min(_FIRST_DELAY_S * 2**care.failures, _MAX_DELAY_S)
+            delay_s = backoff.delay_s(care.failures, _FIRST_DELAY_S, _MAX_DELAY_S)
             report_failure("maintenance", error, subject=f"timeline {timeline}", then=f"; tried again in {delay_s:g} s")
             care.look_at = clock() + delay_s
         return False

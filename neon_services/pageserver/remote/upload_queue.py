@@ -25,6 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from neon_services.ground import backoff
 from neon_services.ground.disk import REAL_DISK, Disk
 from neon_services.ground.errors import Cancelled, ClusterTakenOver, CorruptionError, NeonError
 from neon_services.ground.remote_storage import RemoteStorage, RemoteStorageError
@@ -238,14 +239,13 @@ class UploadQueue:
             self._progress.notify_all()
 
     async def _work_on_deletions(self) -> None:
-        delay = _BACKOFF_MIN_S
         while True:
             while not (self._released and self._may_delete):
                 self._wake_deletions.clear()
                 await self._wake_deletions.wait()
             try:
                 await self._delete_released()
-                self._deletion_failures, delay = 0, _BACKOFF_MIN_S
+                self._deletion_failures = 0
             except (RemoteStorageError, ClusterTakenOver, OSError) as error:
                 self._deletion_failures += 1
                 if self._deletion_failures >= _WARN_AFTER:
@@ -261,8 +261,7 @@ class UploadQueue:
                 async with self._progress:
                     self._progress.notify_all()
             if self._deletion_failures:
-                await asyncio.sleep(delay)
-                delay = min(2 * delay, _BACKOFF_MAX_S)
+                await asyncio.sleep(backoff.delay_s(self._deletion_failures, _BACKOFF_MIN_S, _BACKOFF_MAX_S))
 
     async def _delete_released(self) -> None:
         """One attempt."""
@@ -317,7 +316,6 @@ class UploadQueue:
         self._upload_failures = 0
 
     async def _retry(self, what: str, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        delay = _BACKOFF_MIN_S
         for attempt in itertools.count(1):
             await self._running.wait()
             try:
@@ -329,6 +327,5 @@ class UploadQueue:
             except Exception:
                 self._upload_failures += 1
                 raise
-            await asyncio.sleep(delay)
-            delay = min(2 * delay, _BACKOFF_MAX_S)
+            await asyncio.sleep(backoff.delay_s(attempt, _BACKOFF_MIN_S, _BACKOFF_MAX_S))
         raise AssertionError("unreachable")

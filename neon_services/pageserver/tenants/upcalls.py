@@ -10,6 +10,7 @@ from typing import Any
 
 import aiohttp
 
+from neon_services.ground import backoff
 from neon_services.ground.auth import TokenSource
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.pageserver.layers.shard import TenantShardId
@@ -46,14 +47,13 @@ class ControlPlane:
         body: dict[str, Any] = {"node_id": node_id}
         if register is not None:
             body["register"] = register
-        delay = _RETRY_MIN_S
+        delays = backoff.delays_s(_RETRY_MIN_S, _RETRY_MAX_S)
         while True:
             try:
                 return _assignments(await self._post("re-attach", body))
             except UpcallError as error:
                 log.warning("%s; tenants are not attached until it answers", error)
-            await asyncio.sleep(delay)
-            delay = min(2 * delay, _RETRY_MAX_S)
+            await asyncio.sleep(next(delays))
 
     async def validate(self, generations: dict[TenantShardId, int]) -> set[TenantShardId]:
         """Those whose generation is still the newest. Raises UpcallError."""

@@ -7,6 +7,7 @@ Invariant: a candidate is what a safekeeper last said of itself, and is forgotte
 from dataclasses import dataclass
 from typing import Any
 
+from neon_services.ground import backoff
 from neon_services.ground.lsn import Lsn
 
 _BACKOFF_FIRST_S, _BACKOFF_FACTOR, _BACKOFF_MAX_S = 0.1, 1.5, 15.0
@@ -82,8 +83,8 @@ class Candidates:
     def connection_failed(self, safekeeper_id: int, started_at: float) -> float:
         """Cool down, counted from the start of the connection; how many seconds."""
         failures = self._failures.setdefault(safekeeper_id, _Failures())
-        delay = min(_BACKOFF_FIRST_S * _BACKOFF_FACTOR**failures.count, _BACKOFF_MAX_S)
         failures.count += 1
+        delay = backoff.delay_s(failures.count, _BACKOFF_FIRST_S, _BACKOFF_MAX_S, _BACKOFF_FACTOR)
         failures.until = started_at + delay
         return delay
 

@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 
 from neon_services.consensus import term_history
 from neon_services.consensus.acceptor import Acceptor, ProposerConnection
+from neon_services.ground import backoff
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import INVALID_LSN, Lsn, format_lsn
 from neon_services.ground.net import parse_host_port
@@ -119,7 +120,7 @@ class PeerRecovery:
         self._running: dict[Timeline, asyncio.Task[None]] = {}
         self._turns = Turns()
         #: Until when a timeline does not ask a safekeeper, and for how long that is.
-        self._passed_over: dict[tuple[Timeline, int], tuple[float, float]] = {}
+        self._passed_over: dict[tuple[Timeline, int], tuple[float, int]] = {}
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -133,9 +134,9 @@ class PeerRecovery:
             await asyncio.gather(*self._running.values(), return_exceptions=True)
 
     async def _look(self) -> None:
-        now, never = time.monotonic(), (0.0, 0.0)
+        now, never = time.monotonic(), (0.0, 0)
         self._passed_over = {
-            key: (until, delay) for key, (until, delay) in self._passed_over.items() if now < until + PASSED_OVER_S[1]
+            key: (until, count) for key, (until, count) in self._passed_over.items() if now < until + PASSED_OVER_S[1]
         }
         for number, timeline in enumerate(self._timelines.all()):
             if len(self._running) >= MAX_AT_ONCE:
@@ -159,9 +160,10 @@ class PeerRecovery:
         return self._timelines.disk_refusal or timeline.wal_refusal
 
     async def _attempt(self, timeline: Timeline, peer: Peer) -> None:
-        key, (first_s, longest_s) = (timeline, peer.sk_id), PASSED_OVER_S
-        delay_s = min(2 * self._passed_over.get(key, (0.0, first_s / 2))[1], longest_s)
-        self._passed_over[key] = time.monotonic() + delay_s, delay_s
+        key = timeline, peer.sk_id
+        attempts = self._passed_over.get(key, (0.0, 0))[1] + 1
+        delay_s = backoff.delay_s(attempts, *PASSED_OVER_S)
+        self._passed_over[key] = time.monotonic() + delay_s, attempts
         try:
             if await self._recover(timeline, peer):
                 self._passed_over.pop(key, None)

@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
+from neon_services.ground import backoff
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_segment_file_name, segment_file_name
@@ -18,7 +19,7 @@ from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage, R
 
 READ_CHUNK_BYTES = 1024 * 1024
 READ_ATTEMPTS = 6
-FIRST_BACKOFF_S = 0.05
+FIRST_BACKOFF_S, MAX_BACKOFF_S = 0.1, 5.0
 _SEGMENT = re.compile(r"[0-9A-F]{24}")
 _PARTIAL = re.compile(r"([0-9A-F]{24})_(\d+)_([0-9A-F]{16})_([0-9A-F]{16})(?:_from([0-9A-F]{16}))?_sk(\d+)\.partial")
 
@@ -146,7 +147,7 @@ class RemoteWal:
                 failures += 1
                 if failures == READ_ATTEMPTS:
                     raise
-                await asyncio.sleep(FIRST_BACKOFF_S * 2**failures)
+                await asyncio.sleep(backoff.delay_s(failures, FIRST_BACKOFF_S, MAX_BACKOFF_S))
                 continue
             if not part:
                 raise CorruptionError(

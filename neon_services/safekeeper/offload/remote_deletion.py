@@ -10,7 +10,7 @@ import logging
 from functools import partial
 from pathlib import Path
 
-from neon_services.ground import failpoints
+from neon_services.ground import backoff, failpoints
 from neon_services.ground.durable import replace_durably, sync_directory
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.remote_storage import RemoteStorage, RemoteStorageError
@@ -69,8 +69,7 @@ class RemoteDeletion:
     async def _delete(self, ttid: TenantTimelineId, timeline: Timeline | None) -> None:
         if timeline is not None:
             await timeline.bucket_is_quiet()
-        delay = FIRST_RETRY_S
-        while True:
+        for delay in backoff.delays_s(FIRST_RETRY_S, MAX_RETRY_S):
             try:
                 if await self._delete_objects(ttid):
                     log.info("timeline %s: its objects are deleted", ttid)
@@ -86,7 +85,6 @@ class RemoteDeletion:
                     error,
                 )
                 await asyncio.sleep(delay)
-                delay = min(2 * delay, MAX_RETRY_S)
 
     async def _delete_objects(self, ttid: TenantTimelineId) -> bool:
         await _BEFORE_DELETION.reach()

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from neon_services.ground import failpoints
+from neon_services.ground import backoff, failpoints
 from neon_services.ground.errors import Cancelled, NeonError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, segment_file_name
@@ -70,7 +70,7 @@ def backup_required(computes: int, commit_lsn: Lsn, backup_lsn: Lsn, segment_siz
 
 def backoff_s(failures: int) -> float:
     """How long to wait after so many failures in a row."""
-    return min(FIRST_BACKOFF_S * 2 ** min(failures - 1, 20), MAX_BACKOFF_S)
+    return backoff.delay_s(failures, FIRST_BACKOFF_S, MAX_BACKOFF_S)
 
 
 @dataclass(slots=True)

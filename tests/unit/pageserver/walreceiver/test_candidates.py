@@ -57,6 +57,11 @@ def test_failures_cool_down_longer_and_longer_until_progress() -> None:
     assert chosen(candidates, 1) == 1 and candidates.connection_failed(1, 0) == pytest.approx(0.1)
 
 
+def test_a_safekeeper_may_fail_for_days() -> None:
+    candidates = Candidates()
+    assert [candidates.connection_failed(1, 0) for _ in range(20_000)][-1] == 15
+
+
 def view(**changes: object) -> ConnectionView:
     values: dict[str, object] = {
         "safekeeper_id": 1,
