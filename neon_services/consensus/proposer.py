@@ -93,8 +93,7 @@ class Member:
     slot: int
     phase: MemberPhase = MemberPhase.OFFLINE
     node_id: int | None = None
-    #: Generation of the configuration in our greeting on this connection, and of the one that it answered with.
-    greeted_generation: int = 0
+    #: Generation of the configuration that the member answered our greeting with.
     generation: int = 0
     term: int = 0
     #: It promised our term in the present campaign, on whatever connection.
@@ -149,7 +148,6 @@ class Proposer:
         """A connection to this safekeeper is ready for messages."""
         member = self.members[slot]
         member.phase = MemberPhase.GREETING
-        member.greeted_generation = self.mconf.generation
         config = self.config
         greeting = ProposerGreeting(config.ttid, self.mconf, config.pg_version, config.system_id, config.wal_seg_size)
         return [(slot, greeting)]

@@ -16,7 +16,6 @@ from neon_services.protocols.pgwire import copy_data_header
 
 V2, V3 = 2, 3
 EXISTS, NBLOCKS, GET_PAGE, DB_SIZE, GET_SLRU_SEGMENT = range(5)
-RESPONSE_BASE = 100
 ERROR_RESPONSE = 103
 PAGE_SIZE = 8192
 

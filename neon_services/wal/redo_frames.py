@@ -19,7 +19,6 @@ _REQUEST = struct.Struct("<IIIIBBHIII")  # spc, db, rel, blk, fork, has_base, 0,
 _ANSWER = struct.Struct("<IIII")  # status, compared, mismatches, first mismatch; then a page or the text of an error
 _MASK = struct.Struct("<II")  # rmid, blk; then a page
 ANSWER_SIZE = _ANSWER.size + PAGE_SIZE
-MASK_SIZE = _MASK.size + PAGE_SIZE
 
 
 class RedoStatus(enum.IntEnum):

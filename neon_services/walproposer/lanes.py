@@ -37,7 +37,7 @@ class Owner(Protocol):
     def start_timers(self, *, lazy: bool, broadcast: bool) -> None:
         """Start these timers, because the C code stops."""
 
-    def lanes_worked(self, commit_moved_s: float | None, *, told_postgres: bool) -> None:
+    def lanes_worked(self, commit_moved_s: float | None) -> None:
         """The results of the C code are in the ring, the links and the state machine."""
 
     def pump(self, slot: int, *, now: bool = False) -> None:
@@ -181,7 +181,7 @@ class ProposerLanes:
         if c.unsent and postgres.connection is not None:
             postgres.connection.write(bytes(c.status)[-c.unsent :])
         c.unsent = 0
-        owner.lanes_worked(commit_moved_s=c.commit_moved_ns / 1e9 if moved else None, told_postgres=c.statuses > 0)
+        owner.lanes_worked(commit_moved_s=c.commit_moved_ns / 1e9 if moved else None)
         c.statuses = 0
 
     def _collect_member(self, link: SafekeeperLink, lane: _MemberLane) -> None:

@@ -54,7 +54,6 @@ class PostgresLink:
         self._paused = False
         self._reply_requested = False
         self._error: NeonError | None = None
-        self.last_status_s = 0.0
 
     async def stream(self, address: PostgresAddress, on_attached: Callable[[], None]) -> bool:
         """Stream from the end of the ring on. True when Postgres ended the stream in order, having sent everything.
@@ -147,7 +146,6 @@ class PostgresLink:
             now = time.time_ns()
             commit_lsn, applied_lsn = self._positions()
             self._reply_requested = False
-            self.last_status_s = now / 1e9
             timestamp = to_postgres_us(now // 1000)
             self._client.write(_STATUS.pack(b"d", 38, b"r", commit_lsn, commit_lsn, applied_lsn, timestamp, 0))
 

@@ -13,7 +13,6 @@ for what ``on_wal`` and ``acknowledged`` do, so they do what it waits for first 
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -291,12 +290,10 @@ class WalProposer:
             self.pump(link.slot)
         self.check_room()
 
-    def lanes_worked(self, commit_moved_s: float | None, *, told_postgres: bool) -> None:
+    def lanes_worked(self, commit_moved_s: float | None) -> None:
         """The results of the C code are in the ring, the links and the state machine."""
         if commit_moved_s is not None:
             self._commit_moved_s = commit_moved_s
-        if told_postgres and self.postgres is not None:
-            self.postgres.last_status_s = time.time()
 
     def stop_timers(self) -> tuple[float, float, float] | None:
         """Leave our timers to the C code: when the lazy member is due, when commit_lsn is to be sent to all (0: no such timer),

@@ -6,7 +6,6 @@ from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.shard import TenantShardId
 
 INDEX_NAME = "index_part.json"
-TEMP_DOWNLOAD_SUFFIX = ".temp_download"
 
 
 def tenant_prefix(shard: TenantShardId) -> str:

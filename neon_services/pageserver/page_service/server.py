@@ -98,11 +98,9 @@ class _Session:
         self._connection = connection
         self._claims: Claims | None = None
         self._tenant_id: TenantId | None = None
-        self._application = ""
 
     async def startup(self, message: StartupMessage) -> None:
         self._claims = await self._service.access.admit(self._connection)
-        self._application = message.parameters.get("application_name", "")
 
     def connection_lost(self) -> None:
         pass
