@@ -10,9 +10,12 @@ import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Self
+from typing import Annotated, Any, Self
+
+from msgspec import Meta, Struct
 
 from neon_services.ground.errors import ConfigError
+from neon_services.ground.validation import convert
 
 DEFAULT_SUSPEND_TIMEOUT_S = 300
 NEVER = -1
@@ -59,26 +62,36 @@ class Wanted:
         return {str(change["id"]) for change in self.config["spec"].get("catalog_changes") or ()}
 
 
+class _Change(Struct):
+    id: Any
+
+
+class _Cluster(Struct):
+    settings: list[Any] = []
+
+
+class _Spec(Struct):
+    """Only what the agent reads. compute_ctl validates the rest."""
+
+    cluster: _Cluster | None = None
+    catalog_changes: list[_Change] = []
+
+
+class _Config(Struct):
+    spec: _Spec
+
+
+class _Request(Struct):
+    config: _Config
+    pg_version: Annotated[int, Meta(gt=0)]
+    compute_units: Annotated[float, Meta(ge=0.01, le=1024)] = 1.0
+    suspend_timeout_seconds: Annotated[int, Meta(ge=NEVER)] = 0
+
+
 def parse_wanted(body: dict[str, Any]) -> Wanted:
     """Check a request. Raises ConfigError that names the field."""
-    config = body.get("config")
-    if not isinstance(config, dict) or not isinstance(config.get("spec"), dict):
-        raise ConfigError("field 'config' must be an object with the compute's 'spec'")
-    cluster = config["spec"].get("cluster") or {}
-    if not isinstance(cluster, dict) or not isinstance(cluster.get("settings") or [], list):
-        raise ConfigError("field 'config.spec.cluster' must be an object, and its 'settings' a list")
-    changes = config["spec"].get("catalog_changes") or []
-    if not isinstance(changes, list) or not all(isinstance(change, dict) and "id" in change for change in changes):
-        raise ConfigError("field 'config.spec.catalog_changes' must be a list of objects with an 'id'")
-    pg_version, timeout = body.get("pg_version"), body.get("suspend_timeout_seconds", 0)
-    units = body.get("compute_units", 1.0)
-    if type(pg_version) is not int or pg_version <= 0:
-        raise ConfigError("field 'pg_version' must be the major version of Postgres, such as 15")
-    if type(timeout) is not int or timeout < NEVER:
-        raise ConfigError("field 'suspend_timeout_seconds' must be a number of seconds, 0 (the default) or -1 (never)")
-    if type(units) not in (int, float) or not 0.01 <= units <= 1024:
-        raise ConfigError("field 'compute_units' must be a number from 0.01 to 1024")
-    return Wanted(config, pg_version, float(units), timeout)
+    request = convert(body, _Request)
+    return Wanted(body["config"], request.pg_version, request.compute_units, request.suspend_timeout_seconds)
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,13 +5,14 @@ Invariant: one CPU profile at a time, for at most a minute, so that asking for p
 
 import asyncio
 import json
-from typing import Any
 
 from aiohttp import web
+from msgspec import Struct
 
 from neon_services.ground import failpoints
-from neon_services.ground.http import ApiError, json_response
+from neon_services.ground.http import ApiError, bad_request, json_response
 from neon_services.ground.profiling import CpuProfiler, HeapProfilingOff, heap_profile
+from neon_services.ground.validation import convert
 
 DEFAULT_SECONDS, MAX_SECONDS = 5, 60
 DEFAULT_FREQUENCY_HZ, MAX_FREQUENCY_HZ = 99, 1000
@@ -62,9 +63,8 @@ class DebugApi:
             body = json.loads(await request.read())
         except (ValueError, RecursionError) as error:
             raise ApiError(400, f"the body is not JSON that is fit to read: {error}") from error
-        if not isinstance(body, list):
-            raise ApiError(400, f"the body must be a list of failpoints, not {type(body).__name__}")
-        failpoints.configure([_setting(number, value) for number, value in enumerate(body)])
+        wanted = convert(body, list[_Failpoint], "failpoints", bad_request)
+        failpoints.configure([(failpoint.name, failpoint.actions) for failpoint in wanted])
         return json_response(None)
 
     async def profile_cpu(self, request: web.Request) -> web.Response:
@@ -98,10 +98,6 @@ class DebugApi:
             raise ApiError(412, str(error)) from error
 
 
-def _setting(number: int, value: Any) -> tuple[str, str]:
-    if not isinstance(value, dict):
-        raise ApiError(400, f"failpoint {number} must be an object with name and actions, not {type(value).__name__}")
-    for name in ("name", "actions"):
-        if not isinstance(value.get(name), str):
-            raise ApiError(400, f"failpoint {number}: field {name!r} must be a string")
-    return value["name"], value["actions"]
+class _Failpoint(Struct):
+    name: str
+    actions: str

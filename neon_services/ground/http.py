@@ -93,6 +93,11 @@ async def read_json_object(request: web.Request) -> dict[str, Any]:
     return body
 
 
+def bad_request(message: str) -> ApiError:
+    """For ``validation.convert``."""
+    return ApiError(400, message)
+
+
 def require_field(body: dict[str, Any], name: str, kind: type | tuple[type, ...]) -> Any:
     """A field of a JSON object. Raises ApiError 400 naming the field when it is missing or of another type."""
     if name not in body or body[name] is None:

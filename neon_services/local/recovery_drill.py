@@ -9,7 +9,6 @@ safekeepers, so what it has is from the bucket. Nothing of it is left afterwards
 
 import argparse
 import hashlib
-import json
 import logging
 import os
 import random
@@ -21,6 +20,8 @@ import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+import tomli_w
 
 from neon_services import __version__
 from neon_services.ground.errors import NeonError
@@ -102,13 +103,6 @@ def free_port() -> int:
         return int(found.getsockname()[1])
 
 
-def toml(value: Any) -> str:
-    """A value as TOML writes it."""
-    if isinstance(value, dict):
-        return "{ " + ", ".join(f"{json.dumps(key)} = {toml(item)}" for key, item in value.items()) + " }"
-    return json.dumps(value)
-
-
 def start_second(settings: dict[str, Any], directory: Path, token: str | None) -> tuple[Process, Pageserver]:
     """A pageserver with the same bucket and keys, and nothing else."""
     pg, http_address = (HOST, free_port()), (HOST, free_port())
@@ -122,7 +116,7 @@ def start_second(settings: dict[str, Any], directory: Path, token: str | None) -
     shared = {key: value for key, value in settings.items() if not key.startswith("control_plane_api")}
     directory.mkdir(parents=True)
     (directory / "identity.toml").write_text("id = 0\n")
-    (directory / "pageserver.toml").write_text("".join(f"{key} = {toml(value)}\n" for key, value in (shared | alone).items()))
+    (directory / "pageserver.toml").write_text(tomli_w.dumps(shared | alone))
     keys = {name: value for name, value in os.environ.items() if name.startswith(("AWS_", "NEON_CLUSTER_"))}
     process = Process("second", [str(SCRIPTS / "pageserver"), "-D", str(directory)], directory, keys)
     process.start()

@@ -4,29 +4,24 @@ Invariant: a generation never goes down: what is on disk was attached before, an
 """
 
 import dataclasses
-import functools
-import json
-import re
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import tomli
+import tomli_w
 
 from neon_services.ground.disk import REAL_DISK, Disk, read_file
 from neon_services.ground.durable import replace_durably
 from neon_services.ground.errors import ConfigError, CorruptionError
-from neon_services.ground.http import ApiError
+from neon_services.ground.http import ApiError, bad_request
+from neon_services.ground.units import parse_duration
+from neon_services.ground.validation import U32, Count, Seconds, convert, without_nulls
 
 ATTACH_MODES = ("AttachedSingle", "AttachedMulti", "AttachedStale")
 CONFIG_NAME = "config-v1"
-
-_UNITS = {
-    "ms": 0.001, "s": 1, "sec": 1, "secs": 1, "second": 1, "seconds": 1, "m": 60, "min": 60, "mins": 60, "minute": 60,
-    "minutes": 60, "h": 3600, "hr": 3600, "hrs": 3600, "hour": 3600, "hours": 3600, "d": 86400, "day": 86400, "days": 86400,
-    "w": 604800, "week": 604800, "weeks": 604800, "us": 1e-6,
-}  # fmt: skip
 
 INT, DURATION, BOOL, ANY = "integer", "duration", "boolean", "any"
 
@@ -94,61 +89,39 @@ TENANT_CONF_IN_EFFECT = frozenset(
 )
 
 
-@functools.lru_cache(maxsize=256)
-def parse_duration(text: str) -> float:
-    """Seconds of a humantime string such as ``7 days`` or ``1h 30m``. Raises ValueError quoting the text."""
-    parts = re.findall(r"(\d+)\s*([a-z]+)\s*", text)
-    if not parts or "".join(number + unit for number, unit in parts) != re.sub(r"\s", "", text):
-        raise ValueError(f"not a duration: {text!r} (expected for example '10s', '10m', '1hr', '7 days')")
-    total = 0.0
-    for number, unit in parts:
-        if unit not in _UNITS:
-            raise ValueError(f"unknown unit {unit!r} in duration {text!r}")
-        total += int(number) * _UNITS[unit]
-    return total
+_TYPES = {INT: Count, DURATION: Seconds, BOOL: bool, ANY: Any}
+
+
+class _Request(msgspec.Struct):
+    generation: U32 | None = None
+    shard_number: Count = 0
+    shard_count: Count = 0
+    shard_stripe_size: Count = 0
 
 
 def check_tenant_conf(table: Any, where: str) -> dict[str, Any]:
     """The table without null values. Raises ConfigError naming the first unknown field or wrong type."""
-    if not isinstance(table, dict):
-        raise ConfigError(f"{where}: must be a table of tenant settings, not {type(table).__name__}")
-    kept = {}
-    for name, value in table.items():
-        if name not in TENANT_CONF:
-            raise ConfigError(f"{where}: unknown field {name!r}")
-        if value is None:
-            continue
-        kind, _ = TENANT_CONF[name]
-        right = {
-            INT: isinstance(value, int) and not isinstance(value, bool) and value >= 0,
-            BOOL: isinstance(value, bool),
-            DURATION: isinstance(value, str),
-            ANY: True,
-        }[kind]
-        if not right:
-            raise ConfigError(f"{where}: {name} must be a {kind}, not {value!r}")
-        if kind == DURATION:
-            try:
-                parse_duration(value)
-            except ValueError as error:
-                raise ConfigError(f"{where}: {name}: {error}") from error
-        if name == "eviction_policy":
-            _check_eviction_policy(value, f"{where}: {name}")
-        kept[name] = value
+    kept = convert(table, dict[str, Any], where)
+    if unknown := [name for name in table if name not in TENANT_CONF]:
+        raise ConfigError(f"{where}: unknown field {unknown[0]!r}")
+    for name, value in kept.items():
+        convert(value, _TYPES[TENANT_CONF[name][0]], f"{where}: {name}")
+        try:
+            tomli_w.dumps({name: value}).encode()
+        except (TypeError, UnicodeError) as error:
+            raise ConfigError(f"{where}: {name} cannot be stored as TOML: {error}") from None
+    if "eviction_policy" in kept:
+        kept["eviction_policy"] = _eviction_policy(kept["eviction_policy"], f"{where}: eviction_policy")
     return kept
 
 
-def _check_eviction_policy(policy: Any, where: str) -> None:
-    kind = policy.get("kind") if isinstance(policy, dict) else policy
-    if kind == "NoEviction":
-        return
-    if kind not in ("LayerAccessThreshold", "OnlyImitiate"):  # Neon's spelling
+def _eviction_policy(given: Any, where: str) -> dict[str, Any]:
+    policy = given if isinstance(given, dict) else {"kind": given}
+    if (kind := policy.get("kind")) not in ("NoEviction", "LayerAccessThreshold", "OnlyImitiate"):  # Neon's spelling
         raise ConfigError(f"{where}: kind must be 'NoEviction' or 'LayerAccessThreshold', not {kind!r}")
-    for name in ("period", "threshold"):
-        try:
-            parse_duration(str(policy.get(name)))
-        except ValueError as error:
-            raise ConfigError(f"{where}: {name}: {error}") from error
+    for name in () if kind == "NoEviction" else ("period", "threshold"):
+        convert(policy.get(name), Seconds, f"{where}: {name}")
+    return policy
 
 
 class TenantConf:
@@ -200,29 +173,22 @@ class LocationConf:
             raise ApiError(400, f"mode must be one of {', '.join(ATTACH_MODES)}, Secondary, Detached, not {mode!r}")
         if mode == "Detached":
             return None
-        generation = body.get("generation")
-        if mode in ATTACH_MODES:
-            if isinstance(generation, bool) or not isinstance(generation, int) or not 0 <= generation < 1 << 32:
-                raise ApiError(400, f"mode {mode} needs a generation (a number), not {generation!r}")
-        elif generation is not None:
+        request = convert(body, _Request, error=bad_request)
+        if mode in ATTACH_MODES and request.generation is None:
+            raise ApiError(400, f"mode {mode} needs a generation")
+        if mode not in ATTACH_MODES and request.generation is not None:
             raise ApiError(400, "a secondary location has no generation")
         if "tenant_conf" not in body:
             raise ApiError(400, "field 'tenant_conf' is missing (it may be {})")
-        numbers = {}
-        for name, default in (("shard_number", 0), ("shard_count", 0), ("shard_stripe_size", 0)):
-            value = body.get(name, default)
-            if isinstance(value, bool) or not isinstance(value, int) or value < 0:
-                raise ApiError(400, f"field {name!r} must be a number, not {value!r}")
-            numbers[name] = value
         secondary = body.get("secondary_conf") or {}
         return cls(
             mode,
-            generation,
+            request.generation,
             check_tenant_conf(body["tenant_conf"], "tenant_conf"),
             bool(secondary.get("warm", False)) if isinstance(secondary, dict) else False,
-            numbers["shard_number"],
-            numbers["shard_count"],
-            numbers["shard_stripe_size"],
+            request.shard_number,
+            request.shard_count,
+            request.shard_stripe_size,
         )
 
     def to_response(self) -> dict[str, Any]:
@@ -246,12 +212,7 @@ class LocationConf:
         else:
             mode = {"Secondary": {"warm": self.warm}}  # type: ignore[dict-item]
         shard = {"number": self.shard_number, "count": self.shard_count, "stripe_size": self.stripe_size, "layout": 1}
-        text = (
-            "# This file contains a specific per-tenant's config.\n"
-            "#  It is read in case of pageserver restart.\n\n"
-            f"mode = {_toml(mode)}\nshard = {_toml(shard)}\n\n[tenant_conf]\n"
-        )
-        text += "".join(f"{name} = {_toml(value)}\n" for name, value in sorted(self.tenant_conf.items()))
+        text = tomli_w.dumps({"mode": mode, "shard": shard, "tenant_conf": without_nulls(self.tenant_conf)})
         replace_durably(directory / CONFIG_NAME, text.encode(), sync=sync, disk=disk)
 
     @classmethod
@@ -282,14 +243,3 @@ class LocationConf:
             raise CorruptionError(
                 f"{path} is not a valid location config ({error}); remove the tenant's directory and attach the tenant again"
             ) from error
-
-
-def _toml(value: Any) -> str:
-    """A value as TOML on one line."""
-    if isinstance(value, dict):
-        return "{ " + ", ".join(f"{key} = {_toml(item)}" for key, item in value.items() if item is not None) + " }"
-    if isinstance(value, list):
-        return "[" + ", ".join(map(_toml, value)) + "]"
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    return json.dumps(value)

@@ -10,11 +10,14 @@ Hot path: an AppendRequest keeps its WAL as a view of the receive buffer, and an
 import itertools
 import struct
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
 
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, Lsn
+from neon_services.ground.validation import U32, convert
 from neon_services.protocols.feedback import PageserverFeedback
 
 PROTOCOL_VERSION = 3
@@ -85,39 +88,31 @@ class MembershipConfiguration:
     @classmethod
     def from_json(cls, value: Any) -> "MembershipConfiguration":
         """Read Neon's JSON form. Raises ValueError that says what is wrong."""
-        if not isinstance(value, dict):
-            raise ValueError("a membership configuration is an object with generation, members and new_members")
+        given = convert(value, _MembershipJson, "membership configuration", ValueError)
 
-        def members(name: str) -> tuple[SafekeeperId, ...]:
-            listed = value[name]
-            if not isinstance(listed, list) or len(listed) > MAX_MEMBERS or not all(_is_member(m) for m in listed):
-                raise ValueError(
-                    f"{name} of a membership configuration is a list of at most {MAX_MEMBERS} objects with id (number), "
-                    f"host (text) and pg_port (number)"
-                )
-            found = tuple(SafekeeperId(m["id"], m["host"], m["pg_port"]) for m in listed)
+        def members(listed: list[_MemberJson]) -> tuple[SafekeeperId, ...]:
+            found = tuple(SafekeeperId(member.id, member.host, member.pg_port) for member in listed)
             _check_members(found, ValueError)
             return found
 
-        generation = value.get("generation")
-        if not isinstance(generation, int) or isinstance(generation, bool) or not 0 <= generation < 1 << 32:
-            raise ValueError(f"generation of a membership configuration is a number from 0 to 4294967295, not {generation!r}")
-        new_members = members("new_members") if value.get("new_members") is not None else None
-        found = cls(generation, members("members") if "members" in value else (), new_members)
-        if generation and not found.members:
-            raise ValueError(f"membership generation {generation} has no members")
-        return found
+        if given.generation and not given.members:
+            raise ValueError(f"membership generation {given.generation} has no members")
+        return cls(given.generation, members(given.members), None if given.new_members is None else members(given.new_members))
 
 
 NO_MEMBERSHIP = MembershipConfiguration()
 
 
-def _is_member(value: Any) -> bool:
-    return isinstance(value, dict) and (type(value.get("id")), type(value.get("host")), type(value.get("pg_port"))) == (
-        int,
-        str,
-        int,
-    )
+class _MemberJson(msgspec.Struct):
+    id: int
+    host: str
+    pg_port: int
+
+
+class _MembershipJson(msgspec.Struct):
+    generation: U32
+    members: Annotated[list[_MemberJson], msgspec.Meta(max_length=MAX_MEMBERS)] = []
+    new_members: Annotated[list[_MemberJson], msgspec.Meta(max_length=MAX_MEMBERS)] | None = None
 
 
 def _check_members(members: tuple[SafekeeperId, ...], error: type[Exception]) -> None:

@@ -16,16 +16,34 @@ import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Annotated
+
+from msgspec import Meta, Struct
 
 from neon_services.consensus.migration import Members, Row
 from neon_services.ground.durable import replace_durably
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.net import parse_endpoint
+from neon_services.ground.validation import U64, Name, Port, convert, read_json
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration, SafekeeperId
 
-MAX_FILE_BYTES = 1024 * 1024
+
+class _Safekeeper(Struct):
+    id: U64
+    host: Name
+    pg_port: Port
+    http_url: str
+
+
+class _Document(Struct):
+    tenant_id: str
+    timeline_id: str
+    safekeepers: Annotated[list[_Safekeeper], Meta(min_length=1)]
+    generation: Annotated[int, Meta(ge=0, lt=(1 << 32) - 2)]
+    sk_set: Annotated[list[int], Meta(min_length=1)]
+    new_sk_set: Annotated[list[int], Meta(min_length=1)] | None = None
+    pending_exclude: list[int] = []
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,9 +79,9 @@ class RowFile:
 
     def compare_and_set(self, expected: Row, row: Row) -> bool:
         """Store the row if the file still says ``expected``. Raises OSError as well."""
-        document = self._read()
-        if self._row(document) != expected:
+        if self._row(self._read()) != expected:
             return False
+        document = read_json(self._path)  # with the fields that only the operator knows
         new = row.mconf.new_members
         document["generation"] = row.mconf.generation
         document["sk_set"] = _ids(row.mconf.members)
@@ -88,62 +106,30 @@ class RowFile:
     def _error(self, field: str, text: str) -> ConfigError:
         return ConfigError(f"{self._path}: {field}: {text}")
 
-    def _read(self) -> dict[str, Any]:
-        try:
-            with self._path.open("rb") as file:
-                document = json.loads(file.read(MAX_FILE_BYTES))
-        except OSError as error:
-            raise ConfigError(f"{self._path}: {error.strerror or error}") from error
-        except (ValueError, RecursionError) as error:
-            raise ConfigError(f"{self._path}: not JSON: {error}") from error
-        if not isinstance(document, dict):
-            raise ConfigError(f"{self._path}: not a JSON object")
-        return document
+    def _read(self) -> _Document:
+        return convert(read_json(self._path), _Document, str(self._path))
 
-    def _ttid(self, document: dict[str, Any]) -> TenantTimelineId:
+    def _ttid(self, document: _Document) -> TenantTimelineId:
         try:
-            return TenantTimelineId(
-                TenantId.parse(str(document.get("tenant_id"))), TimelineId.parse(str(document.get("timeline_id")))
-            )
+            return TenantTimelineId(TenantId.parse(document.tenant_id), TimelineId.parse(document.timeline_id))
         except ValueError as error:
             raise self._error("tenant_id, timeline_id", str(error)) from error
 
-    def _addresses(self, document: dict[str, Any]) -> dict[int, Address]:
-        listed = document.get("safekeepers")
-        if not isinstance(listed, list) or not listed:
-            raise self._error("safekeepers", "must be a list of objects with id, host, pg_port and http_url")
+    def _addresses(self, document: _Document) -> dict[int, Address]:
         found: dict[int, Address] = {}
-        for entry in listed:
-            kinds = {"id": int, "host": str, "pg_port": int, "http_url": str}
-            if not isinstance(entry, dict) or any(type(entry.get(name)) is not kind for name, kind in kinds.items()):
-                raise self._error("safekeepers", f"{entry!r} must be an object with id, host, pg_port and http_url")
-            if entry["id"] in found:
-                raise self._error("safekeepers", f"safekeeper {entry['id']} is listed twice")
-            parse_endpoint(entry["http_url"], what=f"{self._path}: http_url of safekeeper {entry['id']}")
-            if not 0 <= entry["id"] < 1 << 64 or not 0 < entry["pg_port"] < 1 << 16 or not entry["host"]:
-                raise self._error("safekeepers", f"{entry!r} has an impossible id, host or pg_port")
-            member = SafekeeperId(entry["id"], entry["host"], entry["pg_port"])
-            found[member.node_id] = Address(member, entry["http_url"])
-        urls = [address.http_url for address in found.values()]
-        if len(set(urls)) != len(urls):
+        for entry in document.safekeepers:
+            if entry.id in found:
+                raise self._error("safekeepers", f"safekeeper {entry.id} is listed twice")
+            parse_endpoint(entry.http_url, what=f"{self._path}: http_url of safekeeper {entry.id}")
+            found[int(entry.id)] = Address(SafekeeperId(int(entry.id), entry.host, entry.pg_port), entry.http_url)
+        if len({address.http_url for address in found.values()}) != len(found):
             raise self._error("safekeepers", "two safekeepers have the same http_url")
         return found
 
-    def _row(self, document: dict[str, Any]) -> Row:
-        def ids(name: str, value: Any) -> Members:
-            if not isinstance(value, list) or any(type(node_id) is not int for node_id in value):
-                raise self._error(name, f"must be a list of safekeeper ids, not {value!r}")
-            return self.members(value, name)
-
-        generation = document.get("generation")
-        if type(generation) is not int or not 0 <= generation < (1 << 32) - 2:
-            raise self._error("generation", f"{generation!r} is not a membership generation")
-        members, new = ids("sk_set", document.get("sk_set")), document.get("new_sk_set")
-        new_members = None if new is None else ids("new_sk_set", new)
-        if not members or new_members == ():
-            raise self._error("sk_set, new_sk_set", "a set of safekeepers cannot be empty")
-        pending = ids("pending_exclude", document.get("pending_exclude", []))
-        return Row(MembershipConfiguration(generation, members, new_members), tuple(sorted(pending)))
+    def _row(self, document: _Document) -> Row:
+        members, new = self.members(document.sk_set, "sk_set"), document.new_sk_set
+        mconf = MembershipConfiguration(document.generation, members, None if new is None else self.members(new, "new_sk_set"))
+        return Row(mconf, tuple(sorted(self.members(document.pending_exclude, "pending_exclude"))))
 
 
 def _ids(members: Members) -> list[int]:

@@ -1,12 +1,13 @@
 """The walproposer's configuration file: one JSON object written by compute_ctl or by an operator."""
 
-import json
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
+import msgspec
 import psycopg
 import psycopg.conninfo
+from msgspec import Meta
 
 from neon_services.consensus.proposer import ProposerConfig
 from neon_services.ground.errors import ConfigError
@@ -14,28 +15,30 @@ from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, parse_lsn
 from neon_services.ground.net import parse_host_port
 from neon_services.ground.tls import ClientTls, SslMode
+from neon_services.ground.validation import U32, U64, convert, read_json
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP, MembershipConfiguration
 
 MAX_SAFEKEEPERS = 31
-KNOWN = {
-    "tenant_id",
-    "timeline_id",
-    "safekeepers",
-    "generation",
-    "membership",
-    "pg_version",
-    "system_id",
-    "wal_seg_size",
-    "bootstrap_lsn",
-    "reconnect_timeout_ms",
-    "connect_timeout_ms",
-    "lazy_ms",
-    "ring_mb",
-    "safekeeper_conninfo_options",
-    "positions_file",
-    "term_file",
-    "token_file",
-}
+
+
+class _Document(msgspec.Struct, forbid_unknown_fields=True):
+    tenant_id: str
+    timeline_id: str
+    safekeepers: Annotated[list[str], Meta(min_length=1, max_length=MAX_SAFEKEEPERS)]
+    pg_version: Annotated[int, Meta(ge=90_000, le=1_000_000)]
+    generation: U32 = 0
+    membership: Any = None
+    system_id: U64 = U64(0)
+    wal_seg_size: Annotated[int, Meta(ge=1 << 20, le=1 << 30)] = WAL_SEGMENT_SIZE
+    bootstrap_lsn: str = ""
+    reconnect_timeout_ms: Annotated[int, Meta(ge=10, le=600_000)] = 1000
+    connect_timeout_ms: Annotated[int, Meta(ge=100, le=600_000)] = 10_000
+    lazy_ms: Annotated[int, Meta(ge=0, le=1000)] | None = None
+    ring_mb: Annotated[int, Meta(ge=8, le=4096)] = 32
+    safekeeper_conninfo_options: str = ""
+    positions_file: str = ""
+    term_file: str = ""
+    token_file: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,15 +91,6 @@ class WalProposerConfig:
         )
 
 
-def _number(value: dict[str, Any], name: str, low: int, high: int, default: int | None = None) -> int:
-    found = value.get(name)
-    if found is None and default is not None:
-        return default
-    if not isinstance(found, int) or isinstance(found, bool) or not low <= found <= high:
-        raise ConfigError(f"walproposer config: {name} is a number from {low} to {high}, not {found!r}")
-    return found
-
-
 def parse_conninfo_options(text: str) -> ClientTls:
     """What Neon's setting neon.safekeeper_conninfo_options says, as far as it is about TLS. Raises ConfigError for the rest."""
     what = "safekeeper_conninfo_options"
@@ -118,49 +112,38 @@ def parse_conninfo_options(text: str) -> ClientTls:
 
 def parse_config(value: Any) -> WalProposerConfig:
     """Check the object. Raises ConfigError that names the key and its value."""
-    if not isinstance(value, dict):
-        raise ConfigError("walproposer config: expected one JSON object")
-    if unknown := sorted(set(value) - KNOWN):
-        raise ConfigError(f"walproposer config: unknown key {unknown[0]!r}; known are {', '.join(sorted(KNOWN))}")
+    given = convert(value, _Document, "walproposer config")
     try:
-        ttid = TenantTimelineId(TenantId.parse(str(value.get("tenant_id"))), TimelineId.parse(str(value.get("timeline_id"))))
-        bootstrap_lsn = parse_lsn(value["bootstrap_lsn"]) if value.get("bootstrap_lsn") else Lsn(0)
-        membership = MembershipConfiguration.from_json(value["membership"]) if value.get("membership") else NO_MEMBERSHIP
+        ttid = TenantTimelineId(TenantId.parse(given.tenant_id), TimelineId.parse(given.timeline_id))
+        bootstrap_lsn = parse_lsn(given.bootstrap_lsn or "0/0")
+        membership = MembershipConfiguration.from_json(given.membership) if given.membership else NO_MEMBERSHIP
     except ValueError as error:
         raise ConfigError(f"walproposer config: {error}") from None
-    listed = value.get("safekeepers")
-    if not isinstance(listed, list) or not 1 <= len(listed) <= MAX_SAFEKEEPERS:
-        raise ConfigError(f"walproposer config: safekeepers is a list of 1 to {MAX_SAFEKEEPERS} HOST:PORT, not {listed!r}")
-    safekeepers = tuple(parse_host_port(str(item), what="walproposer config: safekeepers") for item in listed)
+    safekeepers = tuple(parse_host_port(item, what="walproposer config: safekeepers") for item in given.safekeepers)
     if len(set(safekeepers)) != len(safekeepers):
-        raise ConfigError(f"walproposer config: a safekeeper is listed twice: {', '.join(map(str, listed))}")
+        raise ConfigError(f"walproposer config: a safekeeper is listed twice: {', '.join(given.safekeepers)}")
     # On one host, sending to one member late spares the disk that all share. On several, any of them may answer first.
-    one_host = len({host for host, _ in safekeepers}) == 1
+    lazy_ms = 10 if len({host for host, _ in safekeepers}) == 1 else 0
     return WalProposerConfig(
         ttid=ttid,
         safekeepers=safekeepers,
-        generation=_number(value, "generation", 0, (1 << 32) - 1, 0),
+        generation=given.generation,
         membership=membership,
-        pg_version=_number(value, "pg_version", 90000, 1_000_000),
-        system_id=_number(value, "system_id", 0, (1 << 64) - 1, 0),
-        wal_seg_size=_number(value, "wal_seg_size", 1 << 20, 1 << 30, WAL_SEGMENT_SIZE),
+        pg_version=given.pg_version,
+        system_id=int(given.system_id),
+        wal_seg_size=given.wal_seg_size,
         bootstrap_lsn=bootstrap_lsn,
-        reconnect_timeout_s=_number(value, "reconnect_timeout_ms", 10, 600_000, 1000) / 1000,
-        connect_timeout_s=_number(value, "connect_timeout_ms", 100, 600_000, 10_000) / 1000,
-        lazy_s=_number(value, "lazy_ms", 0, 1000, 10 if one_host else 0) / 1000,
-        ring_bytes=_number(value, "ring_mb", 8, 4096, 32) << 20,
-        positions_file=Path(str(value["positions_file"])) if value.get("positions_file") else None,
-        term_file=Path(str(value["term_file"])) if value.get("term_file") else None,
-        token_file=Path(str(value["token_file"])) if value.get("token_file") else None,
-        tls=parse_conninfo_options(str(value.get("safekeeper_conninfo_options") or "")),
+        reconnect_timeout_s=given.reconnect_timeout_ms / 1000,
+        connect_timeout_s=given.connect_timeout_ms / 1000,
+        lazy_s=(lazy_ms if given.lazy_ms is None else given.lazy_ms) / 1000,
+        ring_bytes=given.ring_mb << 20,
+        positions_file=Path(given.positions_file) if given.positions_file else None,
+        term_file=Path(given.term_file) if given.term_file else None,
+        token_file=Path(given.token_file) if given.token_file else None,
+        tls=parse_conninfo_options(given.safekeeper_conninfo_options),
     )
 
 
 def read_config(path: Path) -> WalProposerConfig:
     """Read and check the file. Raises ConfigError."""
-    try:
-        return parse_config(json.loads(path.read_text()))
-    except OSError as error:
-        raise ConfigError(f"cannot read {path}: {error.strerror}") from None
-    except json.JSONDecodeError as error:
-        raise ConfigError(f"{path} is not JSON: {error}") from None
+    return parse_config(read_json(path))

@@ -72,14 +72,14 @@ def test_config_and_its_defaults() -> None:
         ({"safekeepers": []}, "safekeepers"),
         ({"safekeepers": ["a:1", "a:1"]}, "listed twice"),
         ({"safekeepers": ["a:port"]}, "a:port"),
-        ({"safekeepers": [f"a:{i}" for i in range(1, 33)]}, "1 to 31"),
+        ({"safekeepers": [f"a:{i}" for i in range(1, 33)]}, "safekeepers: .* <= 31"),
         ({"generation": -1}, "generation"),
         ({"generation": True}, "generation"),
         ({"pg_version": "15"}, "pg_version"),
         ({"pg_version": 15}, "pg_version"),
         ({"bootstrap_lsn": "zero"}, "zero"),
         ({"membership": {"generation": 2, "members": []}}, "no members"),
-        ({"safekeeper": []}, "unknown key 'safekeeper'"),
+        ({"safekeeper": []}, "unknown field `safekeeper`; known fields are .*safekeepers"),
     ],
 )
 def test_wrong_config_is_named(change: dict[str, Any], named: str) -> None:

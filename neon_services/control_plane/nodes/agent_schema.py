@@ -4,49 +4,48 @@ Invariant: no other answer gets past the client. Without the firewall a Postgres
 place; that may harm the endpoints of that host, but not the control plane, which works for all.
 """
 
-import re
-from collections.abc import Callable
-from types import NoneType
-from typing import Any
+from typing import Annotated, Any
 from urllib.parse import urlsplit
 
 import msgspec
+from msgspec import Meta, Struct
 
 from neon_services.protocols.catalogs import Outcome
 
-_Fields = dict[str, Callable[[Any], object]]
-_ABSENT = object()
+_Time = Annotated[int, Meta(ge=0, lt=1 << 33)]
 
 
-def _is(*types: type) -> Callable[[Any], bool]:
-    return lambda value: isinstance(value, types)
+class _Status(Struct):
+    id: str
+    running: int = 0
+    max_running: int = 0
 
 
-def _has_type(value: Any, kind: Any) -> bool:
-    try:
-        msgspec.convert(value, kind, str_keys=True)
-    except msgspec.ValidationError:
-        return False
-    return True
+class _Endpoint(Struct):
+    endpoint_id: Annotated[str, Meta(pattern=r"\A[a-z0-9-]+\Z")]  # it becomes part of URLs
+    project_id: str | None
+    timeline_id: str | None
+    pageserver_connstring: str | None
+    state: str
+    host: str
+    port: int
+    started_at: _Time | None = None
+    last_active: _Time | None = None
+    error: str | None = None
+    catalog_changes: dict[int, Outcome] = {}
 
 
-def _is_time(value: Any) -> bool:
-    return value in (None, _ABSENT) or (isinstance(value, int) and 0 <= value < 1 << 33)
+def _with_field(name: str, kind: Any) -> Any:
+    return msgspec.defstruct(name, [(name, kind)])
 
 
-_STATUS: _Fields = {
-    "id": _is(str),
-    **dict.fromkeys(("running", "max_running"), lambda value: value is _ABSENT or isinstance(value, int)),
+#: By the last part of the path.
+_ANSWERS = {
+    "schema": _with_field("sql", str),
+    "libraries": _with_field("libraries", dict[str, str]),
+    "check_settings": _with_field("need_restart", list[str]),
 }
-_ENDPOINT: _Fields = {
-    "endpoint_id": lambda value: isinstance(value, str) and re.fullmatch("[a-z0-9-]+", value),  # it becomes part of URLs
-    **dict.fromkeys(("project_id", "timeline_id", "pageserver_connstring"), _is(str, NoneType)),
-    **dict.fromkeys(("state", "host"), _is(str)),
-    **dict.fromkeys(("started_at", "last_active"), _is_time),
-    "port": _is(int),
-    "error": lambda value: value in (None, _ABSENT) or isinstance(value, str),
-    "catalog_changes": lambda value: value is _ABSENT or _has_type(value, dict[int, Outcome]),
-}
+_ENDPOINTS = _with_field("endpoints", list[_Endpoint])
 
 
 def size_max(url: str) -> int:
@@ -58,22 +57,14 @@ def check(method: str, url: str, answer: Any) -> None:
     """Raises ValueError for what no agent answers to this request."""
     match urlsplit(url).path.rpartition("/v1/")[2].split("/"):
         case ["status"]:
-            _check(answer, _STATUS)
+            kind: Any = _Status
         case ["endpoint"]:
-            _check(answer, {"endpoints": _is(list)})
-            for endpoint in answer["endpoints"]:
-                _check(endpoint, _ENDPOINT)
-        case ["endpoint", _, "schema"]:
-            _check(answer, {"sql": _is(str)})
-        case ["postgres", _, "libraries"]:
-            _check(answer, {"libraries": lambda value: _has_type(value, dict[str, str])})
-        case ["postgres", _, "check_settings"]:
-            _check(answer, {"need_restart": lambda value: _has_type(value, list[str])})
-        case _ if method != "DELETE":
-            _check(answer, _ENDPOINT)
-
-
-def _check(answer: Any, fields: _Fields) -> None:
-    for name, fits in fields.items():
-        if not isinstance(answer, dict) or not fits(answer.get(name, _ABSENT)):
-            raise ValueError(f"the answer has no proper {name}: see who has the port of the compute agent there")
+            kind = _ENDPOINTS
+        case [_, _, last] if last in _ANSWERS:
+            kind = _ANSWERS[last]
+        case _:
+            kind = Any if method == "DELETE" else _Endpoint
+    try:
+        msgspec.convert(answer, kind, str_keys=True)  # not validation.convert: callers tell null from absent
+    except msgspec.ValidationError as error:
+        raise ValueError(f"invalid answer ({error}): check which process listens on the compute agent's port") from None

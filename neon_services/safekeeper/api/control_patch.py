@@ -6,11 +6,14 @@ Invariant: what is not named keeps its exact value, and a value of another type 
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
 
 from neon_services.consensus.term_history import check
 from neon_services.ground.errors import CorruptionError
-from neon_services.ground.lsn import Lsn, parse_lsn
+from neon_services.ground.lsn import Lsn
+from neon_services.ground.validation import U32, U64, LsnText, convert
 from neon_services.protocols.safekeeper_messages import MAX_TERM_HISTORY, MembershipConfiguration, TermLsn
 from neon_services.safekeeper.log.control_file import UPLOAD_STATES, ControlFile, PartialSegment
 
@@ -25,69 +28,73 @@ LSN_FIELDS = (
 )
 
 
-def _number(value: Any, bits: int) -> int:
-    if type(value) is not int or not 0 <= value < 1 << bits:
-        raise ValueError(f"{value!r} is not a number from 0 to {(1 << bits) - 1}")
-    return value
+class _TermLsn(Struct):
+    term: U64
+    lsn: LsnText
 
 
-def _lsn(value: Any) -> Lsn:
-    if not isinstance(value, str):
-        raise ValueError(f"{value!r} is not an LSN like 0/169AD58")
-    return parse_lsn(value)
+class _AcceptorState(Struct):
+    term: U64
+    term_history: Annotated[list[_TermLsn], Meta(max_length=MAX_TERM_HISTORY)]
 
 
-def _fields(value: Any, *names: str) -> list[Any]:
-    if not isinstance(value, dict) or any(name not in value for name in names):
-        raise ValueError(f"must be an object with {', '.join(names)}")
-    return [value[name] for name in names]
+class _Server(Struct):
+    pg_version: U32
+    system_id: U64
+    wal_seg_size: int
 
 
-def _objects(value: Any) -> list[Any]:
-    if not isinstance(value, list) or len(value) > MAX_TERM_HISTORY:
-        raise ValueError("must be a list")
-    return value
+class _Segment(Struct):
+    status: str
+    name: str
+    commit_lsn: LsnText
+    flush_lsn: LsnText
+    term: U64
+
+
+class _PartialBackup(Struct):
+    segments: Annotated[list[_Segment], Meta(max_length=MAX_TERM_HISTORY)]
+
+
+def _as(value: Any, kind: Any) -> Any:
+    return convert(value, kind, error=ValueError)
 
 
 def _acceptor_state(control: ControlFile, value: Any) -> ControlFile:
-    term, listed = _fields(value, "term", "term_history")
-    entries = [_fields(entry, "term", "lsn") for entry in _objects(listed)]
-    history = tuple(TermLsn(_number(entry_term, 64), _lsn(lsn)) for entry_term, lsn in entries)
+    state = _as(value, _AcceptorState)
+    history = tuple(TermLsn(int(entry.term), Lsn(int(entry.lsn))) for entry in state.term_history)
     check(history)
-    if history and history[-1].term > _number(term, 64):
-        raise ValueError(f"term {term} is below the last term of the history, {history[-1].term}")
-    return _acceptor(control, term=_number(term, 64), term_history=history)
+    if history and history[-1].term > state.term:
+        raise ValueError(f"term {state.term} is below the last term of the history, {history[-1].term}")
+    return _acceptor(control, term=int(state.term), term_history=history)
 
 
 def _server(control: ControlFile, value: Any) -> ControlFile:
-    pg_version, system_id, segment_size = _fields(value, "pg_version", "system_id", "wal_seg_size")
-    if segment_size != control.acceptor.wal_seg_size:
+    server = _as(value, _Server)
+    if server.wal_seg_size != control.acceptor.wal_seg_size:
         raise ValueError(f"wal_seg_size cannot be changed: the segments on disk have {control.acceptor.wal_seg_size} bytes")
-    return _acceptor(control, pg_version=_number(pg_version, 32), system_id=_number(system_id, 64))
+    return _acceptor(control, pg_version=server.pg_version, system_id=int(server.system_id))
 
 
 def _proposer_uuid(control: ControlFile, value: Any) -> ControlFile:
-    if not isinstance(value, str) or len(value) != 32:
-        raise ValueError("must be 32 hexadecimal digits")
-    return _acceptor(control, proposer_uuid=bytes.fromhex(value))
+    return _acceptor(control, proposer_uuid=bytes.fromhex(_as(value, Annotated[str, Meta(pattern=r"\A[0-9a-fA-F]{32}\Z")])))
 
 
 def _partial_backup(control: ControlFile, value: Any) -> ControlFile:
-    (listed,) = _fields(value, "segments")
     parts = []
-    for entry in _objects(listed):
-        status, name, commit_lsn, flush_lsn, term = _fields(entry, "status", "name", "commit_lsn", "flush_lsn", "term")
-        if status not in UPLOAD_STATES or not isinstance(name, str) or not name.isprintable():
+    for entry in _as(value, _PartialBackup).segments:
+        if entry.status not in UPLOAD_STATES or not entry.name.isprintable():
             raise ValueError(f"{entry!r} is not a partial segment")
-        parts.append(PartialSegment(UPLOAD_STATES.index(status), name, _lsn(commit_lsn), _lsn(flush_lsn), _number(term, 64)))
+        parts.append(
+            PartialSegment(UPLOAD_STATES.index(entry.status), entry.name, entry.commit_lsn, entry.flush_lsn, entry.term)
+        )
     return replace(control, partial_backup=tuple(parts))
 
 
 def _eviction_state(control: ControlFile, value: Any) -> ControlFile:
     if value == "Present":
         return replace(control, offloaded_flush_lsn=None)
-    (lsn,) = _fields(value, "Offloaded")
-    return replace(control, offloaded_flush_lsn=_lsn(lsn))
+    return replace(control, offloaded_flush_lsn=_as(_as(value, dict).get("Offloaded"), LsnText))
 
 
 def _creation_ts(control: ControlFile, value: Any) -> ControlFile:
@@ -119,7 +126,7 @@ def patched(control: ControlFile, updates: dict[str, Any], apply_fields: list[st
             raise ValueError(f"apply_fields: {name!r} is not in updates")
         try:
             if name in LSN_FIELDS:
-                control = _acceptor(control, **{name: _lsn(updates[name])})
+                control = _acceptor(control, **{name: int(_as(updates[name], LsnText))})
             elif name in _SETTERS:
                 control = _SETTERS[name](control, updates[name])
             elif name in ("tenant_id", "timeline_id"):

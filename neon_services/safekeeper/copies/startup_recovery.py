@@ -22,12 +22,15 @@ from dataclasses import dataclass
 from typing import Any
 
 import aiohttp
+from msgspec import Struct
 
+from neon_services.ground import backoff
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, WAL_SEGMENT_SIZE
 from neon_services.ground.net import Endpoint
 from neon_services.ground.tls import client_context
+from neon_services.ground.validation import U64, Name, Port, convert
 from neon_services.safekeeper.copies.pull_timeline import PullRequest, TimelinePuller
 from neon_services.safekeeper.peer_client import CONNECT_TIMEOUT_S, PeerAccess, PeerClient, PeerError
 from neon_services.safekeeper.timelines import TimelineDeleted, Timelines
@@ -46,36 +49,41 @@ class Assigned:
     hosts: tuple[str, ...] | None
 
 
+class _Peer(Struct):
+    node_id: U64
+    listen_http_addr: Name
+    http_port: Port
+    https_port: Port | None = None
+
+
+class _Timeline(Struct):
+    tenant_id: str
+    timeline_id: str
+    peers: list[U64]
+
+
+class _Answer(Struct):
+    safekeeper_peers: list[_Peer]
+    timelines: list[_Timeline]
+
+
 def parse_answer(value: Any, node_id: int, *, use_https: bool = False) -> list[Assigned]:
     """Read the control plane's answer. With HTTPS a peer without ``https_port`` is one whose address nobody knows.
 
     Raises ValueError that says what is wrong.
     """
-    try:
-        addresses: dict[int, str] = {}
-        for peer in value["safekeeper_peers"]:
-            host, port, https_port = peer["listen_http_addr"], peer["http_port"], peer.get("https_port")
-            ports = [port] if https_port is None else [port, https_port]
-            if not isinstance(host, str) or not host or not all(type(p) is int and 0 < p < 65536 for p in ports):
-                raise ValueError(f"not the address of a safekeeper: {peer!r}")
-            endpoint = Endpoint(host, https_port, tls=True) if use_https else Endpoint(host, port)
-            if endpoint.port is not None:
-                addresses[_node_id(peer["node_id"])] = endpoint.url
-        found = []
-        for timeline in value["timelines"]:
-            ttid = TenantTimelineId(TenantId.parse(timeline["tenant_id"]), TimelineId.parse(timeline["timeline_id"]))
-            others = sorted({_node_id(peer) for peer in timeline["peers"]} - {node_id})
-            known = tuple(addresses[other] for other in others if other in addresses)
-            found.append(Assigned(ttid, known if len(known) == len(others) else None))
-        return found
-    except (KeyError, TypeError, AttributeError) as error:
-        raise ValueError(f"not a list of timelines: {error!r}") from error
-
-
-def _node_id(value: Any) -> int:
-    if type(value) is not int or not 0 <= value < 1 << 64:
-        raise ValueError(f"not the id of a safekeeper: {value!r}")
-    return value
+    answer = convert(value, _Answer, "not a list of timelines", ValueError)
+    addresses: dict[int, str] = {}
+    for peer in answer.safekeeper_peers:
+        if port := peer.https_port if use_https else peer.http_port:
+            addresses[peer.node_id] = Endpoint(peer.listen_http_addr, port, tls=use_https).url
+    found = []
+    for timeline in answer.timelines:
+        ttid = TenantTimelineId(TenantId.parse(timeline.tenant_id), TimelineId.parse(timeline.timeline_id))
+        others = sorted(set(timeline.peers) - {node_id})
+        known = tuple(addresses[other] for other in others if other in addresses)
+        found.append(Assigned(ttid, known if len(known) == len(others) else None))
+    return found
 
 
 class StartupRecovery:
@@ -113,21 +121,21 @@ class StartupRecovery:
         awaited = await self._ask()
         self._awaited = {assigned.ttid: assigned for assigned in awaited if self._timelines.find(assigned.ttid) is None}
         log.info("%d timelines should be here, %d of them are not", len(awaited), len(self._awaited))
-        delay = self._first_retry_s
+        delays = backoff.delays_s(self._first_retry_s, MAX_RETRY_S)
         while self._awaited:
             for assigned in list(self._awaited.values()):
                 await self._try(assigned)
             if self._awaited:
+                delay = next(delays)
                 log.warning("%d timelines are still to be copied, trying again in %.0f s", len(self._awaited), delay)
                 await asyncio.sleep(delay)
-                delay = min(2 * delay, MAX_RETRY_S)
         log.info("every timeline that should be here is here")
 
     async def _ask(self) -> list[Assigned]:
         path = f"/control/v1/safekeeper/{self._node_id}/timelines?id={self._node_id}"
         token = os.environ.get(TOKEN_VARIABLE)
         headers = {"Authorization": f"Bearer {token}"} if token else {}
-        delay = self._first_retry_s
+        delays = backoff.delays_s(self._first_retry_s, MAX_RETRY_S)
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
         while True:
             try:
@@ -139,9 +147,9 @@ class StartupRecovery:
                     answer = await PeerClient(session, self._base_url).request("GET", path)
                     return parse_answer(answer, self._node_id, use_https=self._access.use_https)
             except (PeerError, ConfigError, ValueError) as error:
+                delay = next(delays)
                 log.warning("which timelines should be here is not known yet, asking again in %.0f s: %s", delay, error)
             await asyncio.sleep(delay)
-            delay = min(2 * delay, MAX_RETRY_S)
 
     async def _try(self, assigned: Assigned) -> None:
         assert self._awaited is not None

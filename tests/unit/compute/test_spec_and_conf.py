@@ -126,16 +126,17 @@ def test_role_passwords() -> None:
 
 
 @pytest.mark.parametrize(("changes", "message"), [
-    ({"tenant_id": 5}, "spec.tenant_id: missing"),
+    ({"tenant_id": None}, "spec.tenant_id: missing"),
+    ({"tenant_id": 5}, "spec.tenant_id: expected `str"),
     ({"timeline_id": "2"}, "not a timeline id: '2'"),
     ({"safekeeper_connstrings": ["sk1"]}, "spec.safekeeper_connstrings: 'sk1' is not HOST:PORT"),
     ({"safekeepers_generation": -1}, "spec.safekeepers_generation"),
     ({"pageserver_connstring": "a,b"}, "several shards"),
     ({"mode": {"Static": "0/1"}}, "spec.mode"),
     ({"cluster": []}, "spec.cluster"),
-    ({"cluster": {"settings": [{"value": "1"}]}}, r"spec.cluster.settings\[0\]: field 'name' is missing"),
+    ({"cluster": {"settings": [{"value": "1"}]}}, r"spec.cluster.settings\[0\]: object missing required field `name`"),
     ({"cluster": {"settings": [{"name": "x", "value": "a\nfsync=on"}]}}, "line break"),
-    ({"cluster": {"databases": [{"name": "d"}]}}, r"spec.cluster.databases\[0\]: field 'owner' is missing"),
+    ({"cluster": {"databases": [{"name": "d"}]}}, r"spec.cluster.databases\[0\]: object missing required field `owner`"),
 ])  # fmt: skip
 def test_wrong_fields_are_named(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):

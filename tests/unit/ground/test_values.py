@@ -84,13 +84,14 @@ def test_page_headers() -> None:
         ("1h30min", 5_400_000),
         ("0s", 0),
         ("1.5 s", 1500),
+        ("7 days", 604_800_000),
     ],
 )
 def test_durations(text: str, expected: int) -> None:
     assert parse_duration_ms(text, what="--x") == expected
 
 
-@pytest.mark.parametrize("text", ["", " ", "5", "s", "5 parsecs", "-5s", "5s x", "1h,2m"])
+@pytest.mark.parametrize("text", ["", " ", "5", "s", "5 parsecs", "-5s", "5s x", "1h,2m", "9" * 400 + "s"])
 def test_wrong_durations_are_quoted(text: str) -> None:
     with pytest.raises(ConfigError, match="--x: ") as failure:
         parse_duration_ms(text, what="--x")

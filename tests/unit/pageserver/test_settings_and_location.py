@@ -16,7 +16,13 @@ from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.remote_layout import parse_index_generation
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.values import KEY_MAX, format_key, parse_key
-from neon_services.pageserver.location_config import TENANT_CONF_IN_EFFECT, LocationConf, TenantConf, parse_duration
+from neon_services.pageserver.location_config import (
+    TENANT_CONF_IN_EFFECT,
+    LocationConf,
+    TenantConf,
+    check_tenant_conf,
+    parse_duration,
+)
 from neon_services.pageserver.main import main
 from neon_services.pageserver.remote.index_part import IndexPart, LayerMetadata
 from neon_services.pageserver.settings import load_settings
@@ -108,7 +114,7 @@ def test_unknown_keys_are_counted_not_fatal(tmp_path: Path):
         (GOOD + "disk_usage_based_eviction = { max_usage_pct = 101 }", "eviction: max_usage_pct cannot be 101"),
         (GOOD + "disk_usage_based_eviction = { eviction_order = 'x' }", "eviction: unknown key 'eviction_order'"),
         (GOOD + "disk_usage_based_eviction = { period = 5 }", "eviction: period: not a duration: '5'"),
-        (GOOD + "[tenant_config]\ncheckpoint_distance = 'x'", r"\[tenant_config\]: checkpoint_distance must be a integer"),
+        (GOOD + "[tenant_config]\ncheckpoint_distance = 'x'", r"\[tenant_config\]: checkpoint_distance: expected `int`"),
         (GOOD + "[tenant_config]\nnonsense = 1", "unknown field 'nonsense'"),
         ("x = ", "is not valid TOML"),
     ],
@@ -139,7 +145,8 @@ def test_tenant_settings_in_effect_are_those_that_something_reads():
 
 
 @pytest.mark.parametrize(
-    ("text", "seconds"), [("10s", 10), ("7 days", 604800), ("1hr", 3600), ("1h 30m", 5400), ("0s", 0), ("250ms", 0.25)]
+    ("text", "seconds"),
+    [("10s", 10), ("7 days", 604800), ("1hr", 3600), ("1h 30m", 5400), ("0s", 0), ("250ms", 0.25), ("1.5s", 1.5)],
 )
 def test_durations(text: str, seconds: float):
     assert parse_duration(text) == seconds
@@ -169,6 +176,21 @@ def test_location_config_survives_the_disk(tmp_path: Path):
         (tmp_path / "config-v1").write_bytes(text[:size])
         with pytest.raises(CorruptionError, match="config-v1"):
             LocationConf.load(tmp_path)
+
+
+@pytest.mark.parametrize("value", [{"a b": 1, "a.b": 2}, "\U0001f600\x7f", {"unset": None}, [None], "\ud800"])
+def test_a_tenant_setting_is_refused_or_opens_after_a_restart(tmp_path: Path, value: Any):
+    body = {"mode": "AttachedSingle", "generation": 1, "tenant_conf": {"sampling_ratio": value}}
+    if value in ([None], "\ud800"):
+        with pytest.raises(ConfigError, match="sampling_ratio"):
+            LocationConf.from_request(body)
+        return
+    LocationConf.from_request(body).save(tmp_path)
+    assert LocationConf.load(tmp_path).tenant_conf == {"sampling_ratio": {} if value == {"unset": None} else value}
+
+
+def test_an_eviction_policy_may_be_only_its_kind():
+    assert TenantConf(check_tenant_conf({"eviction_policy": "NoEviction"}, "here")).eviction_policy is None
 
 
 def test_effective_settings_take_the_nearest():

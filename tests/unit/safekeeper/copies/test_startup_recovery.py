@@ -37,7 +37,7 @@ def test_with_https_only_what_answers_there_is_an_address() -> None:
     peers = [{**peer, "https_port": 8000 + number} for number, peer in enumerate(GOOD["safekeeper_peers"])]
     found = parse_answer({**GOOD, "safekeeper_peers": peers}, 3, use_https=True)
     assert found == [Assigned(TTID, ("https://10.0.0.1:8000", "https://[fe80::2]:8001"))]
-    with pytest.raises(ValueError, match="address"):
+    with pytest.raises(ValueError, match="https_port"):
         parse_answer({**GOOD, "safekeeper_peers": [{**peers[0], "https_port": "8000"}]}, 3)
 
 

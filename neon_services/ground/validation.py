@@ -1,0 +1,75 @@
+"""Validates parsed JSON and TOML against a msgspec type. An error is one line that names the field."""
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated, Any, Self
+
+import msgspec
+from msgspec import Meta
+
+from neon_services.ground.errors import ConfigError
+from neon_services.ground.lsn import parse_lsn
+from neon_services.ground.units import parse_duration
+
+Name = Annotated[str, Meta(min_length=1)]
+Count = Annotated[int, Meta(ge=0)]
+Port = Annotated[int, Meta(gt=0, lt=1 << 16)]
+U32 = Annotated[int, Meta(ge=0, lt=1 << 32)]
+
+
+class U64(int):
+    """A type of its own, because msgspec's bounds end at 63 bits."""
+
+    @classmethod
+    def parse(cls, value: Any) -> Self:
+        if type(value) is not int or not 0 <= value < 1 << 64:
+            raise ValueError(f"expected a number from 0 to {(1 << 64) - 1}, got {value!r}")
+        return cls(value)
+
+
+class LsnText(int):
+    """An LSN that the document writes as ``0/169AD58``."""
+
+    @classmethod
+    def parse(cls, value: Any) -> Self:
+        return cls(parse_lsn(str(value)))
+
+
+class Seconds(float):
+    """A duration that the document writes as ``10m``."""
+
+    @classmethod
+    def parse(cls, value: Any) -> Self:
+        return cls(parse_duration(str(value)))
+
+
+def without_nulls(value: Any) -> Any:
+    """The document without the members that are null."""
+    if isinstance(value, dict):
+        return {name: without_nulls(inner) for name, inner in value.items() if inner is not None}
+    return [without_nulls(item) for item in value] if isinstance(value, list) else value
+
+
+def convert(value: Any, kind: Any, where: str = "", error: Callable[[str], Exception] = ConfigError) -> Any:
+    """``value`` as a ``kind``. A null member counts as absent, as in Neon. ``where`` begins the text of an error."""
+    try:
+        return msgspec.convert(without_nulls(value), kind, str_keys=True, dec_hook=lambda wanted, found: wanted.parse(found))
+    except RecursionError:
+        problem, field = "nested too deeply", ""
+    except (msgspec.ValidationError, UnicodeError) as failure:
+        problem, _, field = str(failure).partition(" - at `$")
+        if "unknown field" in problem and not field:
+            problem += f"; known fields are {', '.join(sorted(kind.__struct_encode_fields__))}"
+    parts = (where, field.strip(".`"), problem[:1].lower() + problem[1:])
+    raise error(": ".join(part for part in parts if part))
+
+
+def read_json(path: Path) -> Any:
+    """Raises ConfigError that names the file."""
+    try:
+        return json.loads(path.read_bytes())
+    except OSError as error:
+        raise ConfigError(f"cannot read {path}: {error.strerror}") from None
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(f"{path} is not JSON: {error}") from None
