@@ -62,7 +62,7 @@ def _option_sql(options: tuple[Option, ...], where: str) -> sql.Composable:
     for option in options:
         if not _OPTION_NAME.match(option.name):
             raise ConfigError(f"{where}: {option.name!r} is not the name of an option")
-        if option.vartype == "string":
+        if option.vartype in ("string", ""):
             parts.append(sql.SQL(" {} {}").format(sql.SQL(option.name), sql.Literal(option.value)))  # type: ignore[arg-type]
         elif _BARE_VALUE.match(option.value):
             parts.append(sql.SQL(f" {option.name} {option.value}"))  # type: ignore[arg-type]

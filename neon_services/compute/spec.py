@@ -12,6 +12,7 @@ from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict
 
 from neon_services.compute import spec_schema as schema
+from neon_services.compute.spec_schema import Database, DeltaOperation, Option
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.net import parse_host_port
@@ -19,16 +20,6 @@ from neon_services.ground.validation import convert, read_json
 from neon_services.protocols.catalogs import Change
 
 PAGESERVER_PORT = 6400
-_ACTIONS = ("delete_db", "rename_db", "delete_role", "rename_role")
-
-
-@dataclass(frozen=True, slots=True)
-class Option:
-    """A name with a typed value, as Neon's specs write settings and options of roles and databases."""
-
-    name: str
-    value: str
-    vartype: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,24 +29,6 @@ class Role:
     name: str
     verifier: str | None
     options: tuple[Option, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class Database:
-    """A database that must exist."""
-
-    name: str
-    owner: str
-    options: tuple[Option, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class DeltaOperation:
-    """A rename or a deletion."""
-
-    action: str
-    name: str
-    new_name: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,8 +92,7 @@ def parse_spec(spec: dict[str, Any]) -> ComputeSpec:
 def _interpret(given: schema.Spec) -> ComputeSpec:
     if given.mode != "Primary":
         raise ConfigError(f"spec.mode: {json.dumps(given.mode)} is not supported yet; only Primary computes are")
-    options = _options(given.cluster.settings, "spec.cluster.settings")
-    settings = {option.name: option.value for option in options}
+    settings = {option.name: option.value for option in given.cluster.settings}
 
     def field(name: str) -> str:
         """A field of the spec, or the setting that older specs have instead."""
@@ -147,14 +119,11 @@ def _interpret(given: schema.Spec) -> ComputeSpec:
         endpoint_id=given.endpoint_id or None,
         storage_auth_token=given.storage_auth_token or None,
         postgresql_conf=given.cluster.postgresql_conf,
-        settings=options,
+        settings=given.cluster.settings,
         roles=tuple(_role(role, f"spec.cluster.roles[{i}]") for i, role in enumerate(given.cluster.roles)),
-        databases=tuple(
-            Database(database.name, database.owner, _options(database.options, f"spec.cluster.databases[{i}].options"))
-            for i, database in enumerate(given.cluster.databases)
-        ),
+        databases=given.cluster.databases,
         skip_pg_catalog_updates=given.skip_pg_catalog_updates,
-        delta_operations=tuple(_delta(item, i) for i, item in enumerate(given.delta_operations)),
+        delta_operations=given.delta_operations,
         catalog_changes=given.catalog_changes,
     )
 
@@ -208,23 +177,4 @@ def _role(role: schema.Role, where: str) -> Role:
         secret = "md5" + secret
     if secret and not (secret.startswith("SCRAM-SHA-256$") or (secret.startswith("md5") and len(secret) == 35)):
         raise ConfigError(f"{where}.encrypted_password: neither an md5 hash of 32 digits nor a SCRAM-SHA-256 verifier")
-    return Role(role.name, secret or None, _options(role.options, f"{where}.options"))
-
-
-def _delta(operation: schema.DeltaOperation, index: int) -> DeltaOperation:
-    if operation.action not in _ACTIONS:
-        raise ConfigError(f"spec.delta_operations[{index}].action: {operation.action!r} is none of {', '.join(_ACTIONS)}")
-    renames = operation.action.startswith("rename")
-    if renames and not operation.new_name:
-        raise ConfigError(f"spec.delta_operations[{index}]: field 'new_name' is missing")
-    return DeltaOperation(operation.action, operation.name, operation.new_name if renames else None)
-
-
-def _options(items: tuple[schema.Option, ...], where: str) -> tuple[Option, ...]:
-    options = []
-    for index, item in enumerate(items):
-        text = ("on" if item.value else "off") if isinstance(item.value, bool) else str(item.value)
-        if any(character in text for character in "\0\r\n"):
-            raise ConfigError(f"{where}[{index}].value: setting {item.name} has a line break")
-        options.append(Option(item.name, text, item.vartype or "string"))
-    return tuple(options)
+    return Role(role.name, secret or None, role.options)

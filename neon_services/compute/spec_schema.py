@@ -1,17 +1,36 @@
 """The JSON of a compute's configuration, as far as compute_ctl reads it. ``spec.py`` interprets it."""
 
-from typing import Annotated, Any
+from dataclasses import dataclass
+from typing import Annotated, Any, Self
 
 from msgspec import Meta, Struct, field
 
 from neon_services.ground.validation import Count, Name
 from neon_services.protocols.catalogs import Change
 
+_ACTIONS = ("delete_db", "rename_db", "delete_role", "rename_role")
 
-class Option(Struct):
+
+class SettingText(str):
+    """A scalar as postgresql.conf writes it."""
+
+    @classmethod
+    def parse(cls, value: Any) -> Self:
+        if not isinstance(value, str | int | float) or set(str(value)) & set("\0\r\n"):
+            raise ValueError("expected a number, a boolean, or a string without a line break")
+        return cls(("on" if value else "off") if isinstance(value, bool) else value)
+
+
+_EMPTY = SettingText()
+
+
+@dataclass(frozen=True, slots=True)
+class Option:
+    """A name with a typed value, as Neon's specs write settings and options of roles and databases."""
+
     name: Name
-    value: str | bool | int | float = ""
-    vartype: str = ""
+    value: SettingText = _EMPTY
+    vartype: str = "string"
 
 
 class Role(Struct):
@@ -20,7 +39,10 @@ class Role(Struct):
     options: tuple[Option, ...] = ()
 
 
-class Database(Struct):
+@dataclass(frozen=True, slots=True)
+class Database:
+    """A database that must exist."""
+
     name: Name
     owner: Name
     options: tuple[Option, ...] = ()
@@ -33,10 +55,19 @@ class Cluster(Struct):
     databases: tuple[Database, ...] = ()
 
 
-class DeltaOperation(Struct):
+@dataclass(frozen=True, slots=True)
+class DeltaOperation:
+    """A rename or a deletion."""
+
     action: str
     name: Name
-    new_name: str = ""
+    new_name: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.action not in _ACTIONS:
+            raise ValueError(f"action {self.action!r} is none of {', '.join(_ACTIONS)}")
+        if self.action.startswith("rename") and not self.new_name:
+            raise ValueError("field 'new_name' is missing")
 
 
 class Shard(Struct):
