@@ -12,7 +12,7 @@ storage_broker:
   hosts:
     storage-1: {}
 
-# Three (or five). WAL is safe when most of them have it on disk, so put them in different racks or zones.
+# Three or more. Each branch uses three and commits on two of them, so put them in different racks or zones.
 safekeepers:
   hosts:
     storage-1:
@@ -26,18 +26,18 @@ safekeepers:
       safekeeper_node_id: 3
       safekeeper_availability_zone: zone-c
 
-# One or more. Local disks are a cache of the bucket: fast matters more than safe.
+# Two or more for failover. Local disks are a cache of the bucket: speed matters more than durability.
 pageservers:
   hosts:
     pages-1:
       pageserver_node_id: 1
       pageserver_availability_zone: zone-a
 
-# Where Postgres runs: endpoints, which sleep when nobody uses them and wake when somebody connects.
+# Where Postgres runs: endpoints, which are suspended when idle and start when a client connects. Two or more for failover.
 computes:
   hosts:
     compute-1: {}
-    # A compute that never sleeps and that no control plane is needed for, besides endpoints or alone. It serves one branch
+    # A static compute: it is never suspended, needs no control plane, and has no failover. It serves one branch
     # (timeline) of one tenant; group_vars/all/main.yml lists them.
     # compute-2:
     #   compute_tenant_id: "3aa4c5e2b1d94f0e8c6d7f1029384756"
@@ -46,8 +46,8 @@ computes:
     #     shared_buffers: 4GB
     #     max_connections: "200"
 
-# Decides what runs where, and answers neonctl and the like. Any number: what they decide is in the bucket, and everything that
-# runs goes on without them.
+# Serves the API, and performs placement and failover. Any number: its state is in the bucket, and running computes continue
+# without it.
 control_plane:
   hosts:
     storage-1: {}
@@ -57,13 +57,13 @@ proxies:
   hosts:
     storage-2: {}
 
-# Only when you have no S3 of your own: SeaweedFS on one host. With an S3 of your own, leave the group out and set
+# Only when you have no S3 of your own: SeaweedFS on one host, without replication. Otherwise leave the group out and set
 # remote_storage_endpoint in group_vars/all/main.yml.
 # object_store:
 #   hosts:
 #     store-1:
 
-# Who watches the others: Prometheus with alerts, and a page that says what is wrong and what to do (docs/operate/alerts.md).
+# Prometheus, with alerts and a status page (docs/operate/alerts.md).
 # monitoring:
 #   hosts:
 #     watch-1:

@@ -1,4 +1,4 @@
-# --- Where objects go ---------------------------------------------------------------------------------------------------------
+# --- Object storage -----------------------------------------------------------------------------------------------------------
 remote_storage_bucket: my-neon-bucket
 remote_storage_region: eu-central-1
 # URL of your S3 service. Empty: the provider's own endpoint for the region.
@@ -8,46 +8,46 @@ remote_storage_access_key: "{{ vault_s3_access_key }}"
 remote_storage_secret_key: "{{ vault_s3_secret_key }}"
 
 # --- Where clients connect -----------------------------------------------------------------------------------------------------
-# Each endpoint has a name in this domain. Point the DNS name *.db.example.org at the hosts of group proxies.
+# Each endpoint has a name in this domain. Point the wildcard DNS record *.db.example.org at the hosts of group proxies.
 neon_zone: db.example.org
 # A certificate for *.db.example.org with its chain, and its key: files on the machine where you run Ansible.
 # endpoint_certificate_file: /etc/letsencrypt/live/db.example.org/fullchain.pem
 # endpoint_certificate_key_file: /etc/letsencrypt/live/db.example.org/privkey.pem
-# Or an authority of yours, which signs one for each host. Without either a private authority does; clients that check names then need
+# Or your own CA, which signs one for each host. Without either, a private CA does; clients that verify the server then need
 # .neon-secrets/certificates/db.example.org/ca-private.pem, which the first run writes into this inventory.
 # endpoint_certificate_authority_file: /etc/ssl/our-authority.pem
 # endpoint_certificate_authority_key_file: /etc/ssl/private/our-authority.key
-# Seals the passwords that the control plane keeps: openssl rand -hex 32. Never change it, and keep a copy outside the cluster. The keys
-# of the tokens with which services show each other who they are come from it, too.
+# Encrypts role passwords at rest: openssl rand -hex 32. Never change it, and keep a copy outside the cluster. The keys that sign
+# the services' authentication tokens are derived from it, too.
 control_plane_password_key: "{{ vault_password_key }}"
 
 # --- Projects and their branches -----------------------------------------------------------------------------------------------
-# What is listed here is made, or changed; what neonctl has made besides stays as it is. To delete something, add state: absent.
+# site.yml creates or updates what is listed here, and leaves the rest alone. To delete something, add state: absent.
 neon_projects:
   - name: shop # with a branch main, a database neondb, and a role neondb_owner
     branches:
       - name: main
         endpoint:
-          compute_units: 2 # at most; a unit is one processor and 4 GiB of memory
-          suspend_after_s: 300 # without use; -1: never
-      # Everything that main had an hour ago, at no cost. It is made once, and goes its own way from then on.
+          compute_units: 2 # at most; a unit is one CPU and 4 GiB of memory
+          suspend_after_s: 300 # idle time before scale to zero; -1: never
+      # A copy-on-write branch of main as of an hour ago. It is created once, and is independent from then on.
       # - name: dev
       #   parent: main
       #   as_of: 1h # or a time, 2026-12-17T15:00:00Z, or an LSN; without it: now
       #   endpoint: {}
 
-# --- Computes that never sleep ---------------------------------------------------------------------------------------------------
+# --- Static computes -----------------------------------------------------------------------------------------------------------
 # Tenants and branches (timelines) for hosts with compute_tenant_id. Ids are 32 hexadecimal digits: openssl rand -hex 16
 # neon_tenants:
 #   - id: "3aa4c5e2b1d94f0e8c6d7f1029384756"
-#     # Which pageserver has it. To move it in a cluster without a control plane, name another and count the generation up by one.
+#     # Which pageserver has it. To move it in a cluster without a control plane, name another and raise the generation by one.
 #     pageserver: pages-1
 #     generation: 1
 #     timelines:
 #       - id: "de200bd42b49cc1814412c7e592dd6e9"
 #         # The major that the Debian release of the computes ships: 15 on Debian 12, 17 on Debian 13.
 #         pg_version: 15
-#       # A branch: everything that its ancestor had at that moment, at no cost.
+#       # A copy-on-write branch of its ancestor.
 #       - id: "5e7f3c1d2b4a49608172635445362718"
 #         ancestor_timeline_id: "de200bd42b49cc1814412c7e592dd6e9"
 #         ancestor_start_lsn: 0/2A00028 # without it: where the ancestor is now
@@ -58,10 +58,10 @@ neon_projects:
 #   - name: app
 #     owner: app
 
-# --- Tokens ---------------------------------------------------------------------------------------------------------------------
-# Services ask for a token before they answer. If false, whoever reaches a port may read and change everything there.
+# --- Authentication between services --------------------------------------------------------------------------------------------
+# Services require a token. If false, any client that reaches a port can read and change all data.
 cluster_tokens: true
-# Raise it by one to have other keys and tokens, for instance when somebody leaves who knew them (docs/operate/tokens.md).
+# Key rotation: raise it by one. To revoke a leaked token, rotate twice (docs/operate/tokens.md).
 cluster_token_epoch: 1
 
 # --- Network --------------------------------------------------------------------------------------------------------------------
@@ -69,16 +69,16 @@ cluster_token_epoch: 1
 # hosts.yml when that is an outside address or an alias of ssh:
 #   storage-1: {ansible_host: storage-1.example.org, neon_address: 192.0.2.11}
 #
-# Hosts speak to each other in an encrypted network of their own (WireGuard, UDP port 51820), and services listen there alone; only
-# clients' ports are open outside. Any private network will do that none of the hosts uses (docs/operate/mesh.md).
+# The mesh encrypts traffic between hosts (WireGuard, UDP port 51820). Services listen only there, except on the client ports.
+# Choose a private network that none of the hosts uses (docs/operate/mesh.md).
 mesh_network: 10.213.0.0/16
 
 # The firewall opens each port of the cluster to exactly those groups that use it. Other services of the hosts stay as they are, unless
 # firewall_other_ports is closed: then only ssh and ICMP remain.
 firewall_enabled: true
-# From where clients may connect to proxies and computes.
+# The networks from which clients may connect to proxies and static computes.
 firewall_client_networks:
   - 192.0.2.0/24
-# Rules of your own, in nftables' language, for what else runs on these hosts:
+# Rules of your own, in nftables syntax, for other services on these hosts:
 # firewall_extra_rules:
 #   - tcp dport 9100 ip saddr 192.0.2.50 accept
