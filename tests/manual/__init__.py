@@ -26,14 +26,12 @@ _PROGRAMS = (
     r"scp|ssh|sudo|systemctl|tar|umount|wg|wget|(?:tools|\.ci|\.venv/bin|\.)/[\w/.-]+"
 )
 _SPAN = re.compile(rf"(?:[A-Z_]+=\S+ )*(?:{_PROGRAMS}|{'|'.join(_SCRIPTS)}) (?!= )\S.*")
-#: Beginnings of blocks without a language that show output.
-_OUTPUT = ("starting the control plane", "DAMAGED tenants/", "shop/main: kept up to")
 
 
 def commands_in(page: str) -> Iterator[str]:
     """The commands in the text of a page, each on one line and without its comment."""
     for language, block in _FENCED.findall(page):
-        if language in _SHELLS and not block.startswith(_OUTPUT):
+        if language in _SHELLS:
             lines = re.sub(r"\\\n|(?<=[|&])\n", " ", re.sub(r"(?m)(^|\s)#\s.*$", "", block)).splitlines()
             yield from (" ".join(line.split()).removeprefix("$ ") for line in lines if line.strip())
     spans = (" ".join(span.split()) for span in re.findall(r"`([^`]+)`", _FENCED.sub("", page)))
