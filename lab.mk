@@ -10,7 +10,7 @@ local: ## Run the whole system as plain processes, without root or hosts, until 
 	@$(MAKE) --no-print-directory --silent venv ext
 	@python -m neon_services.local $(if $(DATA),--data "$(DATA)")
 
-cluster: lab ## Make a cluster of 7 hosts on this machine, and prove by SQL that it works
+cluster: lab ## Create a cluster of 7 hosts on this machine, and verify it with SQL
 	@echo "== deploying: ansible-playbook site.yml -i $(INVENTORY)"
 	@ansible-playbook site.yml -i $(INVENTORY)
 	@echo "== the cluster works. Open a session: make psql.  For Neon's own tools: make shell.  Remove it all: make destroy"
@@ -19,11 +19,11 @@ lab-check:
 	@command -v python3 >/dev/null || { echo "error: python3 is missing: apt-get install python3" >&2; exit 2; }
 	@$(LAB) check --before-install
 
-lab: lab-check ## Make the hosts only
+lab: lab-check ## Create the hosts only
 	@echo "== installing what is missing on this machine: packages, and .venv from requirements.lock"
 	@tools/install-packages venv lab
 	@$(MAKE) --no-print-directory venv
-	@echo "== making the hosts $(LAB_HOSTS)"
+	@echo "== creating the hosts $(LAB_HOSTS)"
 	@$(LAB) up $(LAB_HOSTS) --mirror postgresql-15,wireguard-tools,wireguard-go
 	@$(LAB) list
 
@@ -34,7 +34,7 @@ psql: ## Open an SQL session on the first project
 .cache/lab/secrets/api_key:
 	@umask 077 && $(LAB) exec broker1 -- neon-api-key --name you > $@.new && mv $@.new $@
 
-shell: .cache/lab/secrets/api_key ## A shell on the cluster's network, where neonctl and other tools of Neon's find the cluster
+shell: .cache/lab/secrets/api_key ## Open a shell on the cluster's network, configured for neonctl and other Neon tools
 	@proxy="$$(sed 's/.*hostaddr=//' .cache/lab/secrets/connection)" && \
 	  $(LAB) run -- env NEON_API_HOST="https://$$proxy/api/v2" NEON_API_KEY="$$(cat $<)" PGHOSTADDR="$$proxy" \
 	  NODE_EXTRA_CA_CERTS=$(CURDIR)/.cache/lab/secrets/certificate/ca-private.pem $(or $(COMMAND),$${SHELL:-/bin/bash})
@@ -43,12 +43,12 @@ destroy: ## Remove the cluster and its hosts; images and built artifacts stay in
 	@$(LAB) destroy
 	@rm -rf .cache/lab/secrets
 
-purge: destroy ## The same, and remove images and artifacts too
+purge: destroy ## Remove the cluster and its hosts, and also images and artifacts
 	@rm -rf .cache/lab .cache/artifacts
 
 MOLECULE_SCENARIOS ?= cluster single_node compute_agent operations object_store postgres storage_broker safekeeper firewall
 # Two scenarios at a time, the longest first: each has a lab of its own, and most of its time it waits.
-molecule: lab-check venv ## Test every role and the cluster's stories on hosts of the lab
+molecule: lab-check venv ## Run the role tests and the cluster's end-to-end tests on lab hosts
 	@tools/install-packages lab
 	@$(MAKE) --no-print-directory $(if $(word 2,$(MOLECULE_SCENARIOS)),--jobs=2 --output-sync=target) $(MOLECULE_SCENARIOS:%=hosts-%)
 

@@ -78,7 +78,7 @@ class Images:
         target = self._store / f"{suite}-{digest(RECIPE, suite, *BASE_PACKAGES)}"
         with built_once(target) as scratch:
             if scratch:
-                say(f"making the Debian {suite} image (once; a minute on a slow machine)")
+                say(f"building the Debian {suite} image (once; a minute on a slow machine)")
                 sh("mmdebstrap", "--variant=minbase", f"--include={','.join(BASE_PACKAGES)}",
                    '--aptopt=Acquire::Languages "none"', "--dpkgopt=path-exclude=/usr/share/doc/*",
                    "--dpkgopt=path-exclude=/usr/share/man/*", "--dpkgopt=path-exclude=/usr/share/locale/*",
@@ -130,7 +130,7 @@ class Images:
         target = self._store / f"mirror-{digest(*(path.name for path in lowers), _lists_digest(lists), *packages, *headers)}"
         with built_once(target) as scratch:
             if scratch:
-                say(f"fetching {' '.join(packages)} with all they need")
+                say(f"fetching {' '.join(packages)} with their dependencies")
                 scratch.mkdir()
                 fetch = f"{_INSTALL} --download-only -o Dir::Cache::archives=/mnt {' '.join(packages)}"
                 if headers:

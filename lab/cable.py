@@ -76,7 +76,7 @@ def set_delay(network: LabNetwork, address: Address, pid_file: Path, millisecond
     write_pid_file(pid_file, child.pid)
     assert child.stdout is not None
     if child.stdout.readline() != b"ready\n":
-        raise UserError("the delaying cable did not start: is there a /dev/net/tun?")
+        raise UserError("the process that delays packets did not start: check that /dev/net/tun exists")
     commands = (
         f"link add {middle} type bridge forward_delay 0\nlink set {middle} up\nlink set {left} master {middle} up\n"
         f"link set {right} master br0 up\nlink set {address.port} master {middle}\n"

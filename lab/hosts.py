@@ -199,7 +199,7 @@ class Host:
             except TimeoutError:
                 if child.poll() is not None or time.monotonic() > deadline:
                     tail = (self.home / "console.log").read_text(errors="replace")[-2000:]
-                    raise BootFailed(f"{self.name} did not boot; its console said:\n{tail}") from None
+                    raise BootFailed(f"{self.name} did not boot; its console output:\n{tail}") from None
 
     def power_off(self, *, soft: bool = False, timeout_s: float = 90) -> None:
         """Pull the plug, or with ``soft`` shut down properly."""

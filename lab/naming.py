@@ -19,7 +19,7 @@ def checked_name(kind: str, name: str) -> str:
     """The name itself. Raises UserError when it cannot be the name of a lab or a host."""
     if not _NAME.fullmatch(name) or len(name) > 32:
         raise UserError(
-            f"{kind} name {name!r} will not do: use at most 32 lower-case letters, digits and dashes, a letter first"
+            f"{kind} name {name!r} is not valid: use at most 32 lower-case letters, digits and dashes, a letter first"
         )
     return name
 
@@ -38,7 +38,7 @@ def free_numbers(taken: Iterable[int]) -> Iterator[int]:
     """The numbers that new hosts get, in order. Raises UserError when there is none left."""
     used = set(taken)
     yield from (number for number in range(_FIRST_HOST, _LAST_HOST + 1) if number not in used)
-    raise UserError(f"a lab has room for {_LAST_HOST - _FIRST_HOST + 1} hosts: destroy some first")
+    raise UserError(f"a lab holds at most {_LAST_HOST - _FIRST_HOST + 1} hosts: destroy some first")
 
 
 @dataclass(frozen=True)

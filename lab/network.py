@@ -26,7 +26,7 @@ def enter(namespace: str) -> None:
             if ctypes.CDLL(None, use_errno=True).setns(handle.fileno(), 0x40000000):  # CLONE_NEWNET
                 raise UserError(f"cannot enter network namespace {namespace}: {os.strerror(ctypes.get_errno())}")
     except FileNotFoundError:
-        raise UserError(f"the lab's network {namespace} is not there: bring the lab up first") from None
+        raise UserError(f"the lab's network {namespace} does not exist: bring the lab up first") from None
 
 
 class LabNetwork:

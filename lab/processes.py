@@ -61,7 +61,7 @@ def wait_gone(pid: int | None, seconds: float) -> None:
     deadline = time.monotonic() + seconds
     while pid is not None and start_time(pid):
         if time.monotonic() > deadline:
-            raise UserError(f"process {pid} does not end")
+            raise UserError(f"process {pid} did not exit")
         time.sleep(0.01)
 
 
@@ -100,7 +100,7 @@ def kill_cgroup(name: str, seconds: float = 10) -> None:
         if not members:
             return
         if time.monotonic() > deadline:
-            raise UserError(f"processes {sorted(members)} of {name} do not end")
+            raise UserError(f"processes {sorted(members)} of {name} did not exit")
         for pid in members:
             kill(pid)
         time.sleep(0.01)

@@ -121,7 +121,7 @@ def test_lab_addresses_exist_inside_only(two_hosts: None) -> None:
     absent = lab("run", "--", "no-such-program", check=False)
     assert absent.returncode == 1 and absent.stderr.startswith("lab: cannot run no-such-program")
     refused = lab("connect", "192.0.2.1", "22", check=False)
-    assert refused.returncode == 1 and "no host of lab" in refused.stderr
+    assert refused.returncode == 1 and "not a host of lab" in refused.stderr
 
 
 @pytest.mark.parametrize("after_s", [0.15, 0.4, 0.8])

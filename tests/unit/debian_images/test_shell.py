@@ -47,4 +47,4 @@ def test_an_unknown_host_or_lab_is_one_line(tmp_path: Path, capsys: pytest.Captu
 
 def test_the_lab_connects_to_its_own_hosts_only(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--lab", "unit-none", "--state", str(tmp_path), "connect", "10.203.0.11", "22"]) == 1
-    assert "no host of lab unit-none" in capsys.readouterr().err
+    assert "not a host of lab unit-none" in capsys.readouterr().err

@@ -42,7 +42,7 @@ def test_a_torn_pid_file_is_no_process(tmp_path: Path, content: str) -> None:
 
 
 def test_waiting_for_a_process_that_stays_has_a_deadline() -> None:
-    with pytest.raises(UserError, match="does not end"):
+    with pytest.raises(UserError, match="did not exit"):
         wait_gone(os.getpid(), 0.05)
 
 
