@@ -137,7 +137,7 @@
         url: http://127.0.0.1:9090/consoles/index.html
         return_content: true
       register: page
-      failed_when: page is failed or 'safekeeper-3 does not' not in page.content
+      failed_when: page is failed or 'safekeeper-3 is down' not in page.content
 
     - name: Reboot the server
       ansible.builtin.reboot:

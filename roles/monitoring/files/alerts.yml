@@ -32,7 +32,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} safekeepers do not answer: commits wait"
+          summary: "{{ $value }} safekeepers are unreachable: commits are blocked"
           runbook_url: "{{ $externalURL }}/consoles/index.html#CommitsWait"
       - alert: WalRefused
         expr: safekeeper_wal_refused > 0
@@ -47,13 +47,13 @@ groups:
           or increase(pageserver_scrub_damage_total{mended="false"}[1d]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has found damaged data"
+          summary: "{{ $labels.instance }} has found corrupt data"
           runbook_url: "{{ $externalURL }}/consoles/index.html#DataDamaged"
       - alert: SafekeepersDiverged
         expr: safekeeper_diverged_timelines > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has commits that the other safekeepers have forgotten"
+          summary: "{{ $labels.instance }} has commits that the other safekeepers have lost"
           runbook_url: "{{ $externalURL }}/consoles/index.html#SafekeepersDiverged"
       - alert: PageserverBehind # what was committed a minute ago; the last pages of WAL may have nothing for it
         expr: (timeline:commit_lsn offset 1m) - on (tenant_id, timeline_id) group_left () timeline:last_record_lsn > 65536
@@ -67,14 +67,14 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "Proxy {{ $labels.instance }} turns clients away: {{ $labels.type }}"
+          summary: "Proxy {{ $labels.instance }} is rejecting clients: {{ $labels.type }}"
           runbook_url: "{{ $externalURL }}/consoles/index.html#ClientsTurnedAway"
       - alert: ServiceDown
         expr: up == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} on {{ $labels.instance }} does not answer"
+          summary: "{{ $labels.job }} on {{ $labels.instance }} is unreachable"
           runbook_url: "{{ $externalURL }}/consoles/index.html#ServiceDown"
       - alert: WalNotInBucket # but for the segment that is being written, and the one before
         expr: |
@@ -83,7 +83,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.project }}/{{ $labels.branch }}, timeline {{ $labels.timeline_id }}: WAL does not get to the bucket"
+          summary: "{{ $labels.project }}/{{ $labels.branch }}, timeline {{ $labels.timeline_id }}: WAL is not being uploaded to the bucket"
           runbook_url: "{{ $externalURL }}/consoles/index.html#WalNotInBucket"
       - alert: LayersNotInBucket
         expr: pageserver_upload_consecutive_failures > 3
@@ -97,7 +97,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Control plane {{ $labels.instance }} cannot do what was decided for {{ $value }} projects"
+          summary: "Control plane {{ $labels.instance }} cannot reconcile {{ $value }} projects with their desired state"
           runbook_url: "{{ $externalURL }}/consoles/index.html#ProjectsNotAsDecided"
       - alert: DiskFills
         expr: |
@@ -128,7 +128,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} asks nobody for a token"
+          summary: "{{ $labels.instance }} does not require authentication"
           runbook_url: "{{ $externalURL }}/consoles/index.html#TokensNotAsked"
       - alert: TaskKeepsFailing
         expr: increase(neon_background_task_failures_total[15m]) > 5
