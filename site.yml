@@ -1,21 +1,21 @@
-# The whole cluster, from bare Debian hosts to an answer to SQL.
+# Deploy the whole cluster on bare Debian hosts, and verify it with SQL.
 #
-#   ansible-playbook site.yml -i inventory/lab              all of it; a second run changes nothing
-#   ansible-playbook site.yml -i inventory/lab --check      say what would change
+#   ansible-playbook site.yml -i inventory/lab              deploy everything; a second run changes nothing
+#   ansible-playbook site.yml -i inventory/lab --check      report what would change
 #   ansible-playbook site.yml -i inventory/lab --tags safekeeper
 #
-# Adding a host to a group and running this again is how the cluster grows; the other hosts are not touched.
+# To scale out, add a host to a group and run this again; the other hosts are not touched.
 #
-# With --tags only those services are looked at, with all that they need themselves. With --limit only those hosts: firewalls of the
-# others do not open to a new host, and it is not yet registered, until a run without. Nobody is asked for tokens by such a run.
+# --tags deploys only those services and their prerequisites. --limit deploys only those hosts: a new host is not registered, and the
+# other hosts' firewalls stay closed to it, until a run without --limit. Such a run does not enable token authentication.
 # Tags: postgres, mesh, object_store, remote_storage, storage_broker, safekeeper, control_plane, pageserver, tenants,
 # compute, compute_agent, endpoint_certificate, proxy, projects, firewall, monitoring, verify.
 
-- name: Find all that is wrong before the first change
+- name: Run preflight checks before the first change
   hosts: all
   gather_facts: false
   tasks:
-    - name: Find all that is wrong
+    - name: Run preflight checks
       ansible.builtin.import_role:
         name: cluster
         tasks_from: preflight
@@ -31,7 +31,7 @@
     - role: tokens
       when: cluster_machine.leader
 
-- name: Connect the hosts with each other
+- name: Configure the WireGuard mesh
   hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:monitoring
   become: true
   roles:
@@ -39,20 +39,20 @@
       when: cluster_mesh
 
 # Before the services: a host that is added must be let in by the others when it starts.
-- name: Close every port to those who do not use it
+- name: Configure the firewall
   hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies
   become: true
   roles:
     - role: firewall
       when: firewall_enabled | bool and cluster_machine.leader
 
-- name: Run the object store
+- name: Deploy the object store
   hosts: object_store
   become: true
   roles:
     - role: object_store
 
-- name: Run the brokers
+- name: Deploy the storage brokers
   hosts: storage_broker
   serial: [1, "100%"]
   become: true
@@ -69,7 +69,7 @@
         tasks_from: bucket
 
 # One after another, so that the first that does not come back ends the run and the others stay as they are.
-- name: Run the safekeepers
+- name: Deploy the safekeepers
   hosts: safekeepers
   serial: 1
   become: true
@@ -77,7 +77,7 @@
     - role: safekeeper
 
 # The first alone, here and below: what does not work there is not done to the others.
-- name: Run the control planes
+- name: Deploy the control planes
   hosts: control_plane
   serial: [1, "100%"]
   become: true
@@ -86,30 +86,30 @@
 
 # Before pageservers ask a control plane what they have: they forget what it does not know.
 # Whatever the run is limited to: tenants are where the control plane says, and not where the inventory had them first.
-- name: Let the control plane know what there is
+- name: Register nodes and tenants with the control plane
   hosts: control_plane:pageservers:computes
   any_errors_fatal: true
   tasks:
-    - name: Let the control plane know what there is
+    - name: Register nodes and tenants with the control plane
       when: groups.control_plane | default([]) | length > 0
       run_once: true
       tags: [always]
       vars:
         __control_planes: "{{ groups.control_plane | default([]) }}" # delegate_to is looked at also when there is none
       block:
-        - name: Let the control plane know what there is
+        - name: Register nodes and tenants with the control plane
           ansible.builtin.import_role:
             name: nodes
           delegate_to: "{{ (__control_planes | intersect(ansible_play_hosts) + __control_planes + [inventory_hostname]) | first }}"
 
-        - name: Go on with tenants where they are now
+        - name: Use the control plane's current tenant placement
           ansible.builtin.set_fact:
             neon_tenants: "{{ nodes_adoption.tenants }}"
           delegate_to: "{{ item }}"
           delegate_facts: true
           loop: "{{ (groups.pageservers + groups.computes | default([])) | unique }}"
 
-- name: Run the pageservers
+- name: Deploy the pageservers
   hosts: pageservers
   serial: [1, "100%"]
   become: true
@@ -125,12 +125,12 @@
     - role: tenants
 
 # Also for a run with --tags safekeeper or --limit: a safekeeper with an empty disk answers like one that has its timelines.
-- name: Bring back what safekeepers have lost
+- name: Restore timelines that safekeepers have lost
   hosts: control_plane:safekeepers
   vars:
     __control_planes: "{{ groups.control_plane | default([]) }}"
   tasks:
-    - name: Bring back what safekeepers have lost
+    - name: Restore timelines that safekeepers have lost
       ansible.builtin.import_role:
         name: nodes
         tasks_from: recover
@@ -138,7 +138,7 @@
       run_once: true
       delegate_to: "{{ (__control_planes | intersect(ansible_play_hosts) + __control_planes + [inventory_hostname]) | first }}"
 
-- name: Run the computes
+- name: Deploy the computes
   hosts: computes
   serial: [1, "100%"]
   become: true
@@ -146,7 +146,7 @@
     - role: compute
       when: compute_tenant_id is defined
 
-- name: Run the agents that run endpoints
+- name: Deploy the compute agents
   hosts: computes
   serial: [1, "100%"]
   become: true
@@ -162,87 +162,87 @@
     - role: compute_agent
       when: inventory_hostname in cluster_topology.compute_agents | map(attribute='name')
 
-- name: Let the control plane know where endpoints can run
+- name: Register compute hosts with the control plane
   hosts: control_plane
   tasks:
-    - name: Let the control plane know where endpoints can run
+    - name: Register compute hosts with the control plane
       ansible.builtin.import_role:
         name: nodes
         tasks_from: compute_hosts
       run_once: true
 
-- name: Run the proxies
+- name: Deploy the proxies
   hosts: proxies
   serial: [1, "100%"]
   become: true
   roles:
     - role: proxy
 
-- name: Make the projects
+- name: Configure the projects
   hosts: control_plane
   become: true
   tasks:
-    - name: Make the projects
+    - name: Configure the projects
       ansible.builtin.import_role:
         name: projects
       run_once: true
 
 # Whoever had no token when this run began has one now.
-- name: Have services ask for tokens
+- name: Enable token authentication
   hosts: storage_broker:safekeepers:pageservers:computes:control_plane:proxies
   become: true
   tasks:
-    - name: Have services ask for tokens
+    - name: Enable token authentication
       ansible.builtin.import_role:
         name: tokens
         tasks_from: ask
 
-- name: Have every machine tell how full it is
+- name: Install node_exporter
   hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies
   become: true
   tasks:
-    - name: Have every machine tell how full it is
+    - name: Install node_exporter
       ansible.builtin.import_role:
         name: monitoring
         tasks_from: node
       when: monitoring_enabled | bool and groups.monitoring | default([]) | length > 0 and cluster_machine.leader
 
-- name: Watch the cluster
+- name: Deploy monitoring
   hosts: monitoring
   become: true
   roles:
     - role: monitoring
       when: monitoring_enabled | bool
 
-- name: Prove by SQL that the first project answers
+- name: Verify the first project with SQL
   hosts: proxies
   become: true
   tasks:
-    - name: Prove by SQL that the first project answers
+    - name: Verify the first project with SQL
       ansible.builtin.import_role:
         name: projects
         tasks_from: verify
       when: not ansible_check_mode and neon_projects | default([]) | length > 0
 
-- name: Prove by SQL that the cluster works
+- name: Verify the computes with SQL
   hosts: computes
   become: true
   tasks:
-    - name: Prove by SQL that the cluster works
+    - name: Verify the computes with SQL
       ansible.builtin.import_role:
         name: compute
         tasks_from: verify
       when: not ansible_check_mode and compute_tenant_id is defined
 
-- name: Say who was not there
+- name: Report incomplete hosts
   hosts: all
   gather_facts: false
   tasks:
-    - name: Name the hosts that were not reached, and those where something failed
+    - name: Report unreachable and failed hosts
       ansible.builtin.debug:
         msg: >-
-          Not finished, because it was not reached or something failed there: {{ __missing | join(', ') }}. The rest of the cluster is as
-          the inventory says. Fix that and run site.yml again. Until then the cluster may not survive the loss of another host.
+          Not finished on these unreachable or failed hosts: {{ __missing | join(', ') }}. The rest of the cluster matches
+          the inventory. Fix the cause and run site.yml again. Until then the cluster may not survive the loss of another host.
       run_once: true
       when: __missing | length > 0
       vars:

@@ -62,7 +62,7 @@ class ActionModule(ActionBase):
             try:
                 self._low_level_execute_command("true", sudoable=False)
             except AnsibleConnectionFailure as error:  # as "unreachable" it would end a run_once task for all hosts
-                return {"changed": False, "skipped": True, "msg": f"the host is not reached: {error}"}
+                return {"changed": False, "skipped": True, "msg": f"the host is unreachable: {error}"}
             status, said = self._start_keeper(argv, run, given["expires_s"])
         if status == _BUSY:
             return {"changed": False, "holder": said.splitlines()[-1] if said else "a run that has just begun"}

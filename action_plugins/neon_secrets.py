@@ -85,7 +85,7 @@ class Store:
         if not fits(directory):
             self.faults.append(
                 f"{directory} lacks the private CA that clients trust ({_CERTIFICATE} and {_KEY}). If the zone was not {zone} "
-                "before, correct neon_zone, or rename the old zone's directory. Else copy that directory from "
+                "before, correct neon_zone, or rename the old zone's directory. Otherwise copy that directory from "
                 f"where site.yml ran before (up to release 0.2.0: .cache/certificates/{zone} of that clone). If the CA is "
                 "lost, delete the directory, and /etc/neon/endpoints-*.crt on all hosts; clients then need the new one"
             )
@@ -128,11 +128,11 @@ class Store:
         try:
             content = vault.read(path)
         except AnsibleError:
-            self.faults.append(f"no vault password of this run opens {path}. Give --ask-vault-pass or --vault-password-file")
+            self.faults.append(f"no vault password of this run decrypts {path}. Use --ask-vault-pass or --vault-password-file")
             return
         for copy in former:
             if not copy.samefile(path) and copy.read_bytes() == content:
-                self.notes.append(f"{copy} is a copy of {path}. Only a return to release 0.2.0 needs it: else delete it")
+                self.notes.append(f"{copy} is a copy of {path}. Only a rollback to release 0.2.0 needs it: otherwise delete it")
 
     def _leave_in_clone(self, name: str, path: Path, *, link: bool) -> None:
         """Scripts for earlier releases read the file there. A link or a public certificate is no secret."""
@@ -180,7 +180,7 @@ class ActionModule(ActionBase):
             if store.writes:
                 store.keep_plain_text_out_of_git()
         except OSError as error:
-            store.faults.append(f"{error}. Set cluster_secrets_dir to a directory that you may write, and keep it safe")
+            store.faults.append(f"{error}. Set cluster_secrets_dir to a writable directory, and keep it safe")
         if task_vars and "app_password" in set(given["deployed"]) - set(given["generated"]):
             for host in task_vars["groups"].get("computes", []):
                 if "single_node_secrets" in task_vars["hostvars"][host]:

@@ -38,11 +38,11 @@ def _problem(certificate: str, key: str, name: str | None) -> str | None:
         try:
             found.append(load(vault.read(vault.locate(path))))
         except AnsibleError:
-            return f"no vault password of this run opens {path}"
+            return f"no vault password of this run decrypts {path}"
         except OSError as error:
             return f"{path or 'its key'} cannot be read: {error.strerror}"
         except (ValueError, TypeError, UnsupportedAlgorithm) as error:  # TypeError: it has a password
-            return f"{path} is of no use to services: {error}"
+            return f"{path} cannot be used by the services: {error}"
     if found[0].public_key() != found[1].public_key():
         return f"the key {key} does not belong to the certificate {certificate}"
     if not found[0].not_valid_before_utc <= datetime.now(UTC) <= found[0].not_valid_after_utc:
@@ -83,7 +83,7 @@ def problems(groups: Mapping[str, list[str]], hostvars: Mapping[str, Mapping[str
                 name = f"*.{zone}" if zone and kind == "endpoint_certificate" else None
                 problem = _problem(certificate, key, name) if certificate else None
                 if problem:
-                    yield f"{kind}_file: {problem}. Set {kind}_file and {kind}_key_file to a certificate that is good, and its key"
+                    yield f"{kind}_file: {problem}. Set {kind}_file and {kind}_key_file to a valid certificate and its key"
 
     return list(dict.fromkeys(found()))
 

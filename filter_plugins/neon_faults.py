@@ -92,8 +92,8 @@ def faults(answers: Mapping[str, Mapping[str, Any]], ansible_version: str, now: 
             found.setdefault(f"{fault}. {repair[0].upper()}{repair[1:]}", []).append(host)
         if "faults" not in answer:
             said = " ".join(str(answer.get("module_stdout") or answer.get("module_stderr") or answer.get("msg", "")).split())
-            repair = "Have /usr/bin/python3 there, and let ansible_user become root by sudo (with a password: --ask-become-pass)"
-            found.setdefault(f"it cannot be asked: {said[-300:]}. {repair}", []).append(host)
+            repair = "Install /usr/bin/python3, and allow ansible_user to become root with sudo (with a password: --ask-become-pass)"
+            found.setdefault(f"the preflight check cannot run: {said[-300:]}. {repair}", []).append(host)
     clocks = _clocks({host: _ahead_s(answer, now) for host, answer in answers.items() if "ahead_s" in answer})
     return [f"{', '.join(hosts)}: {fault}" for fault, hosts in found.items()] + list(clocks)
 

@@ -21,10 +21,10 @@ _OURS = {"group_vars", "group_vars/all", "group_vars/all/vault.yml"}  # what a r
 def _faults(answers: Mapping[str, Any]) -> Iterator[str]:
     servers, dest = answers["servers"], Path(answers["dest"])
     if len({server.lower().rstrip(".") for server in servers}) != len(servers) or len(servers) < 3:
-        yield f"servers is {', '.join(servers)!r}: name three different ones, or more"
+        yield f"servers is {', '.join(servers)!r}: name at least three different servers"
     for server in servers:
         if not neon_formats.is_host(server):
-            yield f"the server {server!r} is no DNS name or IP address: set ansible_port in hosts.yml for another ssh port"
+            yield f"the server {server!r} is not a DNS name or IP address: set ansible_port in hosts.yml for another ssh port"
     yield from neon_formats.problems(answers["variables"])
     for name, value in answers["words"].items():
         if not re.fullmatch(r"[\w.@-]+", value):
@@ -35,10 +35,10 @@ def _faults(answers: Mapping[str, Any]) -> Iterator[str]:
     if not answers["has_keys"]:
         yield "the S3 keys are missing: answer the prompts, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
     if not vault.has_password():
-        yield "the vault needs a password: choose one, and give it by --ask-vault-pass or --vault-password-file"
+        yield "the vault needs a password: choose one, and pass it with --ask-vault-pass or --vault-password-file"
     there = {str(path.relative_to(dest)) for path in dest.rglob("*")} - _OURS
     if any(not name.startswith(".") for name in there):
-        yield f"{dest} is not empty, and its secrets may be in use: choose another directory by -e dest=DIRECTORY"
+        yield f"{dest} is not empty, and its secrets may be in use: choose another directory with -e dest=DIRECTORY"
 
 
 def new_vault(access_key: str, secret_key: str) -> str:

@@ -68,7 +68,7 @@ def warnings(groups: Groups, hostvars: HostVars) -> list[str]:
         for _ in _undecided_mesh(groups, hostvars)
     ]
     return found + [
-        "cluster_token_secret is not set, so the services ask for no tokens. To turn them on, set it to 64 hexadecimal digits "
+        "cluster_token_secret is not set, so authentication between services is off. To turn it on, set it to 64 hexadecimal digits "
         "(openssl rand -hex 32) and run site.yml. Set firewall_other_ports: closed with it to keep the hosts' other ports closed"
         for _ in _token_problems(groups, hostvars, optional=False)
     ]
@@ -107,7 +107,7 @@ def _group_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
             "or set neon_allow_few_safekeepers: true for a throw-away cluster"
         )
     if members and len(members) % 2 == 0 and not groups.get("control_plane"):  # which chooses three for each timeline
-        yield f"group safekeepers has {len(members)} hosts: use an odd number, one less survives as many failures"
+        yield f"group safekeepers has {len(members)} hosts: use an odd number, one host fewer tolerates as many failures"
 
 
 def _identity_problems(groups: Groups, hostvars: HostVars, group: str, variable: str) -> Iterator[str]:
@@ -121,7 +121,7 @@ def _identity_problems(groups: Groups, hostvars: HostVars, group: str, variable:
     for value, count in counts.items():
         if count > 1:
             owners = ", ".join(host for host, other in values.items() if other == value)
-            yield f"{variable} is {value} for {owners}: an identity belongs to one host, give the others new numbers"
+            yield f"{variable} is {value} for {owners}: a node ID belongs to one host, give the others new numbers"
 
 
 def _serving(groups: Groups) -> list[str]:
@@ -134,7 +134,7 @@ def _undecided_mesh(groups: Groups, hostvars: HostVars) -> Iterator[str]:
     if several and all(hostvars[host].get("mesh_network") is None for host in serving):
         yield (
             "mesh_network is not set: choose a private IPv4 network that nothing else uses, such as 10.213.0.0/16, in "
-            "which hosts speak to each other encrypted, or '' for a cluster that runs without (docs/operate/mesh.md)"
+            "which traffic between hosts is encrypted, or '' for a cluster without a mesh (docs/operate/mesh.md)"
         )
 
 
@@ -219,17 +219,17 @@ def _control_plane_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]
     if not members:
         return
     for variable, meaning in (
-        ("neon_zone", "the domain of all endpoints, such as db.example.org, whose names *.ZONE lead to the proxies"),
-        ("control_plane_password_key", "a secret of 64 hexadecimal digits (openssl rand -hex 32), which seals passwords"),
+        ("neon_zone", "the domain of all endpoints, such as db.example.org, whose DNS record *.ZONE points to the proxies"),
+        ("control_plane_password_key", "a secret of 64 hexadecimal digits (openssl rand -hex 32), which encrypts passwords at rest"),
     ):
         if not hostvars[members[0]].get(variable):
             yield f"{variable} is not set: the group control_plane needs it, {meaning}"
     if len(groups.get("safekeepers", [])) < 3:
-        yield "group control_plane needs 3 hosts in group safekeepers: each branch that it makes is on three of them"
+        yield "group control_plane needs 3 hosts in group safekeepers: each branch that it creates is stored on three of them"
     for tenant in hostvars[members[0]].get("neon_tenants") or []:
         if tenant.get("config"):
             yield (
-                f"neon_tenants gives tenant {tenant.get('id')} a config, which the control plane would replace: take it away, "
+                f"neon_tenants gives tenant {tenant.get('id')} a config, which the control plane would replace: remove it, "
                 "or leave the group control_plane empty"
             )
 
@@ -239,7 +239,7 @@ def _token_problems(groups: Groups, hostvars: HostVars, *, optional: bool) -> It
         needed = not optional or boolean(hostvars[host].get("cluster_tokens", False))
         if needed and not any(name in hostvars[host] for name in ("cluster_token_secret", "control_plane_password_key")):
             yield (
-                "cluster_token_secret is not set: the keys for the tokens of all services are made of it, 64 hexadecimal "
+                "cluster_token_secret is not set: the token signing keys of all services derive from it. Use 64 hexadecimal "
                 "digits (openssl rand -hex 32) that you keep secret"
             )
 

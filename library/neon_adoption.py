@@ -12,10 +12,10 @@ from ..module_utils.neon_http import Api, ApiError
 
 DOCUMENTATION = r"""
 module: neon_adoption
-short_description: Have the tenants of an inventory known to a control plane as projects
+short_description: Register the tenants of an inventory as projects of a control plane
 description:
   - A tenant that is attached keeps its pageserver and its generation, a timeline its safekeepers. Nothing is restarted.
-  - Comes before pageservers ask the control plane what they have, because they forget what it does not know.
+  - Run it before pageservers ask the control plane for their tenants, because they drop the tenants that it does not know.
 options:
   control_plane:
     description: URL of a control plane that knows all nodes.
@@ -42,13 +42,13 @@ options:
     elements: dict
     required: true
   tokens:
-    description: What services ask for, by scope.
+    description: Authentication tokens, by scope.
     type: dict
     default: {}
 """
 
 EXAMPLES = r"""
-- name: Make projects of the inventory's tenants
+- name: Adopt the inventory's tenants as projects
   neon_services.cluster.neon_adoption:
     control_plane: http://10.213.0.1:1234
     tenants: "{{ neon_tenants }}"
@@ -127,7 +127,9 @@ class Cluster:
         timelines, path = tenant.get("timelines", []), f"/v1/tenant/{tenant['id']}"
         majors = {int(timeline["pg_version"]) for timeline in timelines if timeline.get("pg_version")}
         if len(majors) != 1:
-            raise AdoptionError("it has timelines of several Postgres majors, or none: a project has one")
+            raise AdoptionError(
+                "it has no timelines, or timelines of several Postgres major versions: a project needs exactly one version"
+            )
         found = []
         for number, timeline in enumerate(timelines):
             statuses = [api.find(f"{path}/timeline/{timeline['id']}") for api in self._safekeepers.values()]
@@ -158,7 +160,9 @@ class Cluster:
             if error.status is not None:
                 raise
             if self._has_wal(tenant):
-                raise AdoptionError(f"it is not new, and its pageserver must be there to say its generation: {error}") from None
+                raise AdoptionError(
+                    f"it already exists, and its pageserver must be reachable to report its generation: {error}"
+                ) from None
             return location(None, 0, least)
         return location(current, max((shard["generation"] for shard in scan.get("shards", ())), default=0), least)
 

@@ -14,7 +14,7 @@ description:
   - Like M(ansible.builtin.uri), which would show the token in its output.
 options:
   url:
-    description: Where the service is, with the path.
+    description: URL of the request, including the path.
     type: str
     required: true
   method:
@@ -22,18 +22,18 @@ options:
     type: str
     default: GET
   body:
-    description: What to send as JSON.
+    description: The request body, sent as JSON.
     type: dict
   token:
-    description: What the service asks for.
+    description: Authentication token for the service.
     type: str
   accept:
-    description: Statuses that are no failure. Then C(json) is empty.
+    description: HTTP error statuses that do not fail the task. C(json) is then empty.
     type: list
     elements: int
     default: []
   timeout_s:
-    description: How long the answer may take.
+    description: Timeout of the request, in seconds.
     type: int
     default: 60
 """

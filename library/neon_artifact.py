@@ -29,9 +29,9 @@ short_description: Build artifacts on the control node, once per platform
 description:
   - Builds what hosts need (Python dependencies, this project, compiled libraries, tools) and keeps it by content.
   - Run it on the control node (C(delegate_to=localhost)) with the Python that runs Ansible.
-  - An artifact that is built is no change of any host, so the module never reports one; C(built) names what was made now.
+  - A build changes no host, so the module never reports a change; C(built) lists what this run built.
   - Libraries that this machine cannot compile are C(missing). The module neon_libraries compiles them on one of their hosts.
-  - A release comes with C(programs), a digest for each of its programs of all that decides what the program does.
+  - A release comes with C(programs), which has for each program a digest of everything that affects its behaviour.
 options:
   project:
     description: The clone of this repository.

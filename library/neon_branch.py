@@ -14,10 +14,10 @@ from ..module_utils.neon_public_api import ACCESS, NotFound, PublicApi, differen
 
 DOCUMENTATION = r"""
 module: neon_branch
-short_description: Have a branch of a project, or have none of this name
+short_description: Create, update or delete a branch of a project
 description:
-  - A new branch has everything that its parent has, or had at some moment, at no cost.
-  - A branch that is there keeps its data, whatever C(parent) and C(as_of) say.
+  - A new branch has its parent's data, current or as of a point in time, without copying them.
+  - An existing branch keeps its data, regardless of C(parent) and C(as_of).
 options:
   api_url:
     description: URL of the API, such as https://api.db.example.org/api/v2.
@@ -28,7 +28,7 @@ options:
     type: path
     required: true
   state:
-    description: Whether there is to be such a branch. One that goes takes its endpoint with it.
+    description: Whether the branch should exist. Deleting a branch also deletes its endpoint.
     type: str
     choices: [present, absent]
     default: present
@@ -41,15 +41,15 @@ options:
     type: str
     required: true
   parent:
-    description: Name or id of the branch to begin from. By default the project's default branch.
+    description: Name or id of the parent branch. By default the project's default branch.
     type: str
   as_of:
     description:
-      - The moment of the parent's history to begin from; by default now.
+      - The point in time in the parent's history to branch from; by default now.
       - How long ago (C(90s), C(15m), C(1h), C(2d)), a time (C(2026-12-17T15:00:00Z)) or an LSN (C(0/1A2B3C8)).
     type: str
   protected:
-    description: Whether the branch may not be deleted.
+    description: Whether the branch is protected against deletion.
     type: bool
 """
 

@@ -22,11 +22,11 @@ from ..module_utils.neon_files import write
 
 DOCUMENTATION = r"""
 module: neon_certificate
-short_description: Have a private key on a host, and say whether its certificate is to be signed anew
+short_description: Ensure that a host has a private key, and report whether it needs a new certificate
 description:
-  - The key is made here and never leaves the host.
+  - The key is generated on the host and never leaves it.
   - Returns C(public_key), and C(wanted), which is false when the certificate is for that key and these names, signed by the
-    authority, and valid for as long as it is.
+    CA, and valid for as long as the CA is.
   - Needs the Python package cryptography, so it runs with the interpreter of the services.
 options:
   path:
@@ -34,7 +34,7 @@ options:
     type: path
     required: true
   owner:
-    description: Who reads the key.
+    description: The user that reads the key.
     type: str
     required: true
   names:
@@ -43,7 +43,7 @@ options:
     elements: str
     required: true
   authority:
-    description: Certificate of the authority that signs, PEM.
+    description: Certificate of the signing CA, PEM.
     type: str
     required: true
 """

@@ -12,7 +12,7 @@ from ..module_utils.neon_public_api import ACCESS, NotFound, PublicApi
 
 DOCUMENTATION = r"""
 module: neon_connection
-short_description: Say how to connect to the default branch of a project, password included
+short_description: Get the connection details of a project's default branch, including the password
 description:
   - Use it with C(no_log).
 options:

@@ -12,7 +12,7 @@ DOCUMENTATION = r"""
 module: neon_dispensable
 short_description: Wait until a safekeeper may stop
 description:
-  - Returns when the others can do without it, so that no commit waits while its host is down. Fails when they cannot in time.
+  - Returns when the quorum holds without this safekeeper, so that no commit waits while its host is down. Fails on timeout.
 options:
   safekeepers:
     description: All safekeepers of the cluster, each with C(id), C(host) and C(http_port).
@@ -20,11 +20,11 @@ options:
     elements: dict
     required: true
   safekeeper_id:
-    description: Which of them is to stop.
+    description: Node ID of the safekeeper to stop.
     type: int
     required: true
   token:
-    description: What safekeepers ask for.
+    description: Authentication token for the safekeepers.
     type: str
   patience_s:
     description: How long to wait, in seconds.

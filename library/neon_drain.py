@@ -13,26 +13,26 @@ from ..module_utils.neon_turns import finish, is_awaited, wait_for_turn
 
 DOCUMENTATION = r"""
 module: neon_drain
-short_description: Have other pageservers take the tenants of one before its host is restarted
+short_description: Drain a pageserver before its host is rebooted
 description:
-  - Returns when no client reads from the pageserver any more. Without another one that answers nothing is done.
-  - It may have tenants again as soon as it has started anew, whoever restarts it. When that does not come, M(neon_nodes)
-    takes it back into service. What somebody else has drained stays so.
+  - Returns when no client reads from the pageserver any more. Does nothing if no other pageserver is reachable.
+  - The pageserver accepts tenants again after its next restart, whatever causes it. If it never restarts, M(neon_nodes)
+    returns it to service. A pageserver that an operator has drained stays drained.
 options:
   control_plane:
     description: URL of a control plane.
     type: str
     required: true
   pageserver:
-    description: Its number.
+    description: Node ID of the pageserver.
     type: int
     required: true
   patience_s:
-    description: How long the others may take.
+    description: How long to wait for the tenants to move, in seconds.
     type: int
     default: 900
   tokens:
-    description: What services ask for, by scope.
+    description: Authentication tokens, by scope.
     type: dict
     default: {}
 """
@@ -95,7 +95,7 @@ def main() -> None:
                 if not is_used(api.call_patiently("GET", "/control/v1/project", patience_s=60), number):
                     break
                 if time.monotonic() > deadline or not is_awaited():
-                    module.fail_json(msg=f"other pageservers have not taken all tenants of pageserver {number}")
+                    module.fail_json(msg=f"not all tenants of pageserver {number} have moved to other pageservers")
                 time.sleep(_LOOK_EVERY_S)
             finish(drain)
     except ApiError as error:

@@ -12,9 +12,9 @@ from ..module_utils.neon_public_api import ACCESS, NotFound, PublicApi, differen
 
 DOCUMENTATION = r"""
 module: neon_endpoint
-short_description: Have a branch answer SQL, or not
+short_description: Create, update or delete the endpoint of a branch
 description:
-  - An endpoint is a Postgres that sleeps when nobody uses it and wakes when somebody connects. A branch has at most one.
+  - An endpoint is a Postgres that scales to zero when idle and starts when a client connects. A branch has at most one.
 options:
   api_url:
     description: URL of the API, such as https://api.db.example.org/api/v2.
@@ -38,13 +38,13 @@ options:
     type: str
     required: true
   compute_units:
-    description: What the endpoint may use at most. A unit is one processor and 4 GiB of memory.
+    description: The endpoint's resource limit. A unit is one processor and 4 GiB of memory.
     type: float
   suspend_after_s:
-    description: After so many seconds without use it goes to sleep. 0 means the default, 5 minutes; -1 means never.
+    description: Idle time in seconds after which the endpoint is suspended. 0 means the default, 5 minutes; -1 means never.
     type: int
   pg_settings:
-    description: Settings for postgresql.conf, by name. Those that are not listed are taken away.
+    description: Settings for postgresql.conf, by name. Settings that are not listed are removed.
     type: dict
 """
 

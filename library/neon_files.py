@@ -16,32 +16,32 @@ from ..module_utils.neon_files import write
 
 DOCUMENTATION = r"""
 module: neon_files
-short_description: Have several files and directories, with one look at the host
+short_description: Manage several files and directories in one task
 description:
   - Files are replaced whole, in the order of the list. A directory is an entry without C(content).
-  - C(service) runs and is enabled when they are there.
-  - What files contain is neither logged nor shown as a difference.
+  - C(service) is started and enabled once the files are in place.
+  - File contents are neither logged nor shown in a diff.
 options:
   files:
-    description: What is to be there.
+    description: The files and directories.
     type: list
     elements: dict
     required: true
     suboptions:
-      path: {description: Where it is. A missing directory around it is made for root., type: path, required: true}
+      path: {description: The path. A missing parent directory is created for root., type: path, required: true}
       content: {description: The text of a file., type: str}
-      owner: {description: Who owns it., type: str, default: root}
-      fixed: {description: Why other content that is there must not be replaced., type: str}
+      owner: {description: The owner., type: str, default: root}
+      fixed: {description: The reason why different existing content must not be replaced., type: str}
       mode: {description: Its mode., type: str, default: "0644 for files, 0755 for directories"}
   check:
     description:
-      - A program that judges the files, when one has changed. If it refuses them, those of before come back, and the module
-        fails. So a service that restarts by itself finds nothing that it cannot read.
+      - A command that validates the files when one has changed. If it rejects them, the previous files are restored and the
+        module fails. So a service that restarts by itself never finds an invalid configuration.
     type: list
     elements: str
     default: []
   service:
-    description: A unit without a process, such as one that loads rules. A change of its files does not start it anew.
+    description: A unit without a process, such as one that loads rules. A change of its files does not restart it.
     type: str
 """
 
@@ -133,7 +133,7 @@ def main() -> None:
         wanted: tuple[Any, ...] = (path, content, owner, mode)
         try:
             if file["fixed"] and path.exists() and path.read_text() != content:
-                module.fail_json(msg=f"{path} has other content, and must keep it: {file['fixed']}")
+                module.fail_json(msg=f"{path} has different content and must not be replaced: {file['fixed']}")
             if differs(*wanted):
                 changed.append(str(path))
                 if not module.check_mode:
@@ -144,7 +144,7 @@ def main() -> None:
             module.fail_json(msg=f"{path}: {error}")
     check = module.params["check"] if changed and not module.check_mode else []
     if check and (fault := judge(check, before)):
-        module.fail_json(msg=f"refused, and {', '.join(map(str, before))} as before: {fault}")
+        module.fail_json(msg=f"validation failed, rolled back {', '.join(map(str, before))}: {fault}")
     service = module.params["service"]
     if service and not runs(service):
         changed.append(service)

@@ -15,12 +15,12 @@ from ..module_utils.neon_turns import wait_for_turn
 
 DOCUMENTATION = r"""
 module: neon_firewall
-short_description: Load firewall rules that are taken back unless they are confirmed
+short_description: Load firewall rules that are rolled back unless they are confirmed
 description:
-  - With C(state=tried), loads the rules when the kernel has others; systemd puts back those of before after C(undo_after_s).
-  - With C(state=kept), calls that off and keeps the rules for the next boot. To be used through a new connection to the host.
+  - With C(state=tried), loads the rules if the kernel has different ones; systemd rolls them back after C(undo_after_s).
+  - With C(state=kept), cancels the rollback and saves the rules for the next boot. Run it through a new connection to the host.
   - The rules carry a digest of themselves as a comment, so what counts is what the kernel has, not what a file says.
-  - Names another firewall that is active, since it may refuse what these rules allow.
+  - Reports any other active firewall, since it may block what these rules allow.
 options:
   rules:
     description:
@@ -35,7 +35,7 @@ options:
     choices: [tried, kept]
     required: true
   undo_after_s:
-    description: After how many seconds rules that were tried and not kept are taken back.
+    description: Seconds after which unconfirmed rules are rolled back.
     type: int
     default: 180
 """
@@ -144,9 +144,7 @@ def keep(rules: str, digest: str) -> None:
     """Call the undoing off, and have the rules loaded by the next boot. Raises FirewallError when it was too late."""
     call_off_undo()
     if digest not in loaded():
-        raise FirewallError(
-            "the new rules were taken back before a new connection confirmed them: see whether ssh gets through"
-        )
+        raise FirewallError("the new rules were rolled back before a new connection confirmed them: check that they allow ssh")
     staged = KEPT.with_name(f"{KEPT.name}.new")
     staged.write_text(rules)
     staged.rename(KEPT)

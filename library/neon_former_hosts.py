@@ -13,12 +13,12 @@ from ..module_utils.neon_s3 import NOTHING_THERE, STORE, fetch, has_pages, read_
 
 DOCUMENTATION = r"""
 module: neon_former_hosts
-short_description: Fail while a host of the cluster that a bucket belongs to still answers, or could go on when it comes back
+short_description: Fail while a host of the bucket's previous cluster still responds, or is not fenced
 description:
-  - Two clusters on one bucket would take the tenants away from each other.
-  - The bucket has the list of hosts that M(s3_bucket) keeps there. A machine that refuses a connection lives, too.
-  - One that is silent may come back. It ends by itself then, if the cluster that takes its place has a higher C(epoch).
-  - Fails as well when the bucket is no cluster's, or when its passwords were sealed with another key.
+  - Two clusters on one bucket would compete for the tenants (split brain).
+  - The bucket has the list of hosts that M(s3_bucket) keeps there. A machine that refuses a connection counts as up.
+  - An unreachable host may come back. It then stops by itself, if the cluster that replaces it has a higher C(epoch).
+  - Also fails if the bucket holds no cluster, or if its passwords were encrypted with another key.
   - Changes nothing, and needs nothing on the host that runs it.
 options:
   store:
@@ -31,7 +31,7 @@ options:
     elements: str
     required: true
   others:
-    description: Addresses that former hosts had, and that are other machines' now, or nobody's.
+    description: Addresses of former hosts that now belong to other machines or are unused.
     type: list
     elements: str
     default: []
@@ -125,12 +125,12 @@ def main() -> None:
         found = pool.map(lambda address: answers(address, p["timeout_s"]), addresses)
         living = sorted({host for (host, _), lives in zip(addresses, found, strict=True) if lives})
     number = higher_epoch(epoch, former, p["epoch"])
-    line = f"Set cluster_epoch: {number} in the inventory, for all hosts: by that hosts of before end when they come back. "
+    line = f"Set cluster_epoch: {number} in the inventory, for all hosts: it fences the old hosts if they come back. "
     if living:
         module.fail_json(
-            msg=f"the cluster that has this bucket is not gone: {', '.join(living)} still answer, or their names are unknown. "
-            "Take the power from these hosts, or two clusters will take the tenants away from each other. If an address is "
-            "another machine's now, or nobody's, name it in remote_storage_other_hosts. "
+            msg=f"the cluster that owns this bucket is not down: {', '.join(living)} still respond, or do not resolve in DNS. "
+            "Power off these hosts, or two clusters will compete for the tenants (split brain). If an address now "
+            "belongs to another machine or is unused, list it in remote_storage_other_hosts. "
             f"{line if number else ''}Nothing was changed"
         )
     if number:

@@ -17,13 +17,13 @@ DOCUMENTATION = r"""
 module: neon_install
 short_description: Unpack artifacts of the control node on a host
 description:
-  - An artifact is a gzipped tar whose last member is C(.complete); a directory without it is unpacked anew.
-  - Deletes older ones of the same kind, but for the last one before and those that something still runs with.
+  - An artifact is a gzipped tar whose last member is C(.complete); a directory without it is unpacked again.
+  - Deletes older artifacts of the same kind, except the previous one and those still in use.
   - The action plugin of the same name first asks which are missing and sends only those.
 options:
   artifacts:
     description:
-      - What to have, each with C(dest), the directory it becomes; C(archive), its file on the control node; and C(link), a
+      - The artifacts, each with C(dest), the directory it becomes; C(archive), its file on the control node; and C(link), a
         symbolic link to point at it when it is there.
     type: list
     elements: dict

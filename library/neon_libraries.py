@@ -114,9 +114,9 @@ def main() -> None:
         headers = f"postgresql-server-dev-{major}={version}"
         module.fail_json(
             msg=f"cannot compile the libraries for Postgres {version} here: {error}\n"
-            f"This host's apt must offer {headers} and {', '.join(COMPILER)}, and its kernel overlayfs. A package that "
-            f"archives have dropped can be put into {KEPT}, for example from snapshot.debian.org. Or install {headers}, "
-            "gcc and make on a control node with the same Debian release"
+            f"This host's apt must offer {headers} and {', '.join(COMPILER)}, and its kernel must support overlayfs. A "
+            f"package that archives have dropped can be put into {KEPT}, for example from snapshot.debian.org. "
+            f"Or install {headers}, gcc and make on a control node with the same Debian release"
         )
     module.exit_json(changed=False, content=content)
 

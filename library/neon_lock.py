@@ -7,7 +7,7 @@ short_description: Hold a lock on a host until this run ends
 description:
   - The lock ends with the process of ansible-playbook, also when that is killed. A run may take its own lock again.
   - Works with the connection types C(ssh) and C(local), and warns with others.
-  - Needs no root on the host. Skips a host that is down.
+  - Needs no root on the host. Skips an unreachable host.
 options:
   path:
     description: The lock, a directory on the host.

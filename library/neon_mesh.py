@@ -17,10 +17,10 @@ from ..module_utils.neon_turns import wait_for_turn
 
 DOCUMENTATION = r"""
 module: neon_mesh
-short_description: Have a machine in the WireGuard network of the cluster
+short_description: Join a machine to the WireGuard network of the cluster
 description:
-  - The machine makes its own private key, which never leaves it.
-  - Peers come and go without a restart. Only another address or port of this machine restarts the network.
+  - The machine generates its own private key, which never leaves it.
+  - Peers are added and removed without a restart. Only a change of this machine's address or port restarts the network.
   - A peer whose key is not given keeps the one that it has here.
 options:
   address:
@@ -140,10 +140,10 @@ def render(private_key: str, address: str, port: int, peers: Sequence[Mapping[st
         public_key = peer.get("public_key") or known.get(peer["address"])
         if public_key:
             if not PUBLIC_KEY.fullmatch(public_key):
-                raise ValueError(f"{peer['name']} says that its public key is {public_key!r}, which is none")
+                raise ValueError(f"{peer['name']} reports an invalid public key: {public_key!r}")
             if public_key in owners:  # WireGuard would send what is for one of them to the other
                 raise ValueError(
-                    f"{owners[public_key]} and {peer['name']} have the same key: delete {CONFIG} on the one that is a copy"
+                    f"{owners[public_key]} and {peer['name']} have the same key: delete {CONFIG} on the cloned host"
                 )
             owners[public_key] = peer["name"]
             text += PEER.format(**{**peer, "public_key": public_key})

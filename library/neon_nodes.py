@@ -13,11 +13,11 @@ from ..module_utils.neon_turns import begun, finish
 
 DOCUMENTATION = r"""
 module: neon_nodes
-short_description: Have a control plane know the nodes of its cluster
+short_description: Register the nodes of a cluster with its control plane
 description:
-  - Registers nodes that the control plane does not know, or knows at another address. Forgets none, and warns of those that the
+  - Registers nodes that are new or have a new address. Never deregisters a node, and warns about registered nodes that the
     inventory does not have.
-  - Takes nodes back into service whose removal was given up. It warns of others that are drained, and leaves them alone.
+  - Returns nodes to service whose removal was abandoned. Warns about other drained nodes, and leaves them drained.
 options:
   control_plane:
     description: URL of a control plane.
@@ -39,11 +39,11 @@ options:
     elements: dict
     default: []
   end_draining:
-    description: Take nodes back into service also when somebody has asked the control plane to drain them.
+    description: Also return nodes to service that an operator has drained through the control plane.
     type: bool
     default: false
   tokens:
-    description: What services ask for, by scope.
+    description: Authentication tokens, by scope.
     type: dict
     default: {}
 """
@@ -124,9 +124,9 @@ def reason(removal: bool | None, *, end: bool) -> str | None:
     or a restart was to end it that did not come.
     """
     if removal:
-        return "playbooks/remove_host.yml is at work, and removes it, or reboot.yml restarts its host"
+        return "playbooks/remove_host.yml is removing it, or reboot.yml is rebooting its host"
     if removal is None and not end:
-        return "somebody has asked the control plane for it. site.yml -e nodes_end_draining=true takes it back into service"
+        return "an operator requested it from the control plane. site.yml -e nodes_end_draining=true returns it to service"
     return None
 
 
@@ -140,8 +140,8 @@ def main() -> None:
             before[kind] = api.listed(path, check_mode=module.check_mode)
             for node_id in unlisted(before[kind], p[kind]):
                 module.warn(
-                    f"The cluster still counts on {kind[:-1]} {node_id}, which is not in the inventory and does not answer. "
-                    "Put it back there and run playbooks/remove_host.yml, so that others take its place"
+                    f"The cluster still depends on {kind[:-1]} {node_id}, which is not in the inventory and is unreachable. "
+                    "Add it back to the inventory and run playbooks/remove_host.yml, so that other nodes replace it"
                 )
             missing = plan(before[kind], p[kind])
             steps += [("POST", *request(kind, node)) for node in missing]
@@ -150,7 +150,7 @@ def main() -> None:
                 removal = f"removal-{kind[:-1]}-{node_id}"  # as M(neon_removal) calls it
                 end = p["end_draining"] or nodes[node_id].get("until_restart", False)
                 if why := reason(begun().get(removal), end=end):
-                    module.warn(f"What {kind[:-1]} {node_id} carries goes to others: {why}")
+                    module.warn(f"The control plane is draining {kind[:-1]} {node_id}: {why}")
                     continue
                 method, what, body = RESUME[kind]
                 steps.append((method, f"{path}/{node_id}/{what}", body))

@@ -23,12 +23,12 @@ from ..module_utils.neon_turns import begun
 
 DOCUMENTATION = r"""
 module: neon_preflight
-short_description: Find everything on a host that would keep the cluster from working there
+short_description: Check a host for problems that would keep the cluster from working
 description:
-  - Looks at all in one go and changes nothing. It never fails for what it finds.
+  - Runs all checks in one pass and changes nothing. It returns the problems that it finds, and does not fail for them.
 options:
   user:
-    description: A user that would have to be made.
+    description: A user whose existence is to be checked.
     type: str
     required: true
   asked_at:
@@ -45,7 +45,7 @@ options:
     type: dict
     required: true
   addresses:
-    description: Where other hosts are.
+    description: Addresses of the other hosts.
     type: list
     elements: str
     default: []
@@ -55,12 +55,12 @@ options:
     elements: str
     default: []
   directories:
-    description: Where much is written. They need not exist yet.
+    description: Data directories to check for free space. They need not exist yet.
     type: list
     elements: path
     default: []
   min_free_mib:
-    description: How much room must be there.
+    description: The free space that each of them needs, in MiB.
     type: int
     default: 1024
   firewall:
@@ -76,22 +76,22 @@ options:
     type: int
     default: 51820
   control_plane:
-    description: That of this host. When it runs, it is asked on which nodes it counts.
+    description: The control plane of this host. If it is running, the module asks it for the registered nodes.
     type: dict
     suboptions:
-      url: {description: Where it is., type: str, required: true}
-      token: {description: What it asks for., type: str, required: true}
-      nodes: {description: "Those of the inventory, by kind: each identity with its address.", type: dict, required: true}
+      url: {description: Its URL., type: str, required: true}
+      token: {description: Its authentication token., type: str, required: true}
+      nodes: {description: "The inventory's nodes, by kind: each node ID with its address.", type: dict, required: true}
   cluster_epoch:
-    description: Which cluster the inventory describes, among those that have had the bucket.
+    description: The inventory's cluster epoch, which tells apart the clusters that have owned the bucket.
     type: int
     default: 1
   take_over:
-    description: Whether the cluster takes the place of the one that has the bucket.
+    description: Whether this cluster replaces the one that owns the bucket.
     type: bool
     default: false
   fingerprint:
-    description: That of the key that seals passwords; empty if there is none.
+    description: Fingerprint of the key that encrypts passwords; empty if there is none.
     type: str
     default: ""
   objects:
@@ -106,7 +106,7 @@ options:
     description: The object store that this host is to run. If it runs already, it is asked only which cluster has the bucket.
     type: dict
   store:
-    description: The object store. Without it none is asked.
+    description: The object store to check. Without it the check is skipped.
     type: dict
     suboptions:
       endpoint: {description: URL of the S3 service; empty for the provider's own., type: str, required: true}
@@ -133,7 +133,7 @@ EXAMPLES = r"""
   become: true
   register: preflight
 
-- name: Fail with every fault and its repair
+- name: Fail with every problem and its fix
   ansible.builtin.assert:
     that: preflight.faults | length == 0
     fail_msg: "{{ preflight.faults | map('join', ': ') }}"
@@ -141,11 +141,11 @@ EXAMPLES = r"""
 
 RETURN = r"""
 faults:
-  description: Pairs of what is wrong and its repair. Empty if the host is fit.
+  description: Pairs of a problem and its fix. Empty if the host passes all checks.
   returned: always
   type: list
   elements: list
-  sample: [[port 5454 is taken by nc (no unit), "stop that, or choose another safekeeper_pg_port"]]
+  sample: [[port 5454 is in use by nc (no unit), "stop that process, or choose another safekeeper_pg_port"]]
 ahead_s:
   description: Seconds by which the host's clock is ahead of O(asked_at), including the time that the module took to start.
   returned: always
@@ -258,28 +258,31 @@ def listeners(ports: Mapping[int, str], proc: Path = Path("/proc")) -> Iterator[
 def taken(ports: Mapping[int, str], proc: Path = Path("/proc")) -> Iterator[Fault]:
     for port, program, unit in listeners(ports, proc):
         if not OURS.fullmatch(unit):
-            yield f"port {port} is taken by {program} ({unit})", f"stop that, or choose another {ports[port]}"
+            yield f"port {port} is in use by {program} ({unit})", f"stop that process, or choose another {ports[port]}"
 
 
 def mesh_port_taken(port: int, interface: Path = Path("/sys/class/net/neon")) -> Iterator[Fault]:
     """The kernel's WireGuard has no process that could be named."""
     tables = "".join(path.read_text() for path in Path("/proc/net").glob("udp*"))
     if re.search(rf"^ *\d+: \w+:{port:04X} ", tables, re.MULTILINE) and not interface.exists():
-        yield f"UDP port {port} is taken, perhaps by another WireGuard", "choose another mesh_port for this host"
+        yield f"UDP port {port} is in use, perhaps by another WireGuard", "choose another mesh_port for this host"
 
 
 def disks(directories: list[str], min_free_mib: int, units: Path = Path("/etc/systemd/system")) -> Iterator[Fault]:
     """Disks that are not mounted, and those without room."""
     for unit in sorted(path for path in units.glob("*.service") if OURS.fullmatch(path.name)):
         for disk in absent(unit.read_text()):
-            yield f"the data of {unit.name} are on a disk of their own, and nothing is mounted at {disk}", repair(unit.name)
+            yield f"the data of {unit.name} are on a separate disk, and nothing is mounted at {disk}", repair(unit.name)
     free = {}
     for directory in map(Path, directories):
         place = next(path for path in (directory, *directory.parents) if path.exists())
         free.setdefault(place.stat().st_dev, (shutil.disk_usage(place).free >> 20, directory))
     for mib, directory in free.values():
         if mib < min_free_mib:
-            yield f"{directory} has room for {mib} MiB", f"make room for {min_free_mib} MiB there, or set cluster_min_free_mib"
+            yield (
+                f"{directory} has only {mib} MiB free",
+                f"ensure {min_free_mib} MiB of free space, or set cluster_min_free_mib",
+            )
 
 
 def names(addresses: list[str]) -> Iterator[Fault]:
@@ -288,7 +291,7 @@ def names(addresses: list[str]) -> Iterator[Fault]:
             socket.getaddrinfo(address, None)
         except OSError as error:
             yield (
-                f"it does not find {address}: {error.strerror}",
+                f"it cannot resolve {address}: {error.strerror}",
                 "set neon_address of that host to its IP address, or add the name to DNS or /etc/hosts",
             )
 
@@ -311,7 +314,7 @@ def firewalls(root: Path = Path("/")) -> Iterator[Fault]:
         found = refusing(subprocess.run(["/usr/sbin/nft", "list", "chains"], text=True, capture_output=True, check=True).stdout)
     for name in found:
         yield (
-            f"the firewall {name} is active, and refuses what the cluster needs",
+            f"the firewall {name} is active and blocks traffic that the cluster needs",
             "turn it off, or open the cluster's ports there yourself and set firewall_enabled: false for this host",
         )
 
@@ -325,12 +328,12 @@ def moved(mesh_address: str, root: Path = Path("/")) -> Iterator[Fault]:
     if found is None and mesh_address:
         yield (
             "its services run without a mesh",
-            "set mesh_network: '' to go on so, or move the cluster as docs/operate/mesh.md says",
+            "set mesh_network: '' to keep it that way, or migrate the cluster as docs/operate/mesh.md describes",
         )
     elif found is not None and found[1] != mesh_address:
         yield (
             "its services are known by another address in the mesh",
-            "set mesh_network and mesh_address as they were, or move the cluster as docs/operate/mesh.md says",
+            "restore the previous mesh_network and mesh_address, or migrate the cluster as docs/operate/mesh.md describes",
         )
 
 
@@ -350,8 +353,8 @@ def forgotten(url: str, token: str, nodes: Mapping[str, Mapping[str, str]]) -> I
     for (group, name, (host, _)), lives in zip(strange, living, strict=True):
         if lives:
             yield (
-                f"the cluster counts on {name} of {group} at {host}, which runs, and the inventory does not have it there",
-                "put it back as it was, with its own number; to have it go for good, run playbooks/remove_host.yml first",
+                f"the cluster depends on {name} of {group} at {host}, which is running but not listed there in the inventory",
+                "restore its entry, with its own node ID; to remove it permanently, run playbooks/remove_host.yml first",
             )
 
 
@@ -374,7 +377,7 @@ def other_key(store: Mapping[str, str], fingerprint: str) -> Iterator[Fault]:
     except ValueError as error:
         problem = str(error)
     if problem:
-        yield f"the bucket {store['bucket']} does not fit the inventory", problem
+        yield f"the bucket {store['bucket']} does not match the inventory", problem
 
 
 def left_behind(directory: str, units: Path = Path("/etc/systemd/system")) -> Iterator[Fault]:
@@ -383,9 +386,9 @@ def left_behind(directory: str, units: Path = Path("/etc/systemd/system")) -> It
     if unit.exists() and not Path(directory, "filerldb2").exists():
         before = re.findall(r"^ReadWritePaths=(.+)$", unit.read_text(), re.MULTILINE)[0]
         yield (
-            f"the object store has run with {before}, and none of its objects is in {directory}",
+            f"the object store previously used {before}, and none of its objects is in {directory}",
             f"mount the disk that has them; or stop object_store.service and copy them (cp -aT {before} {directory}); or set "
-            "object_store_data_dir as it was",
+            "object_store_data_dir to its previous value",
         )
 
 

@@ -12,7 +12,7 @@ from ..module_utils.neon_public_api import ACCESS, PublicApi, differences
 
 DOCUMENTATION = r"""
 module: neon_project
-short_description: Have a project, or have none of this name
+short_description: Create, update or delete a project
 description:
   - A new project has a branch with a database, a role that owns it, and an endpoint.
   - C(state=absent) deletes a project with everything in it.
@@ -26,7 +26,7 @@ options:
     type: path
     required: true
   state:
-    description: Whether there is to be such a project.
+    description: Whether the project should exist.
     type: str
     choices: [present, absent]
     default: present
@@ -46,10 +46,10 @@ options:
     type: str
     default: neondb
   history_retention_s:
-    description: For how long the past can be read and branched from, in seconds.
+    description: History retention for point-in-time reads and branches, in seconds.
     type: int
   allowed_ips:
-    description: Addresses and networks from which clients may come. Empty means from everywhere.
+    description: Addresses and networks from which clients may connect. Empty allows all.
     type: list
     elements: str
 """

@@ -14,41 +14,41 @@ from ..module_utils.neon_turns import finish, is_awaited, wait_for_turn
 
 DOCUMENTATION = r"""
 module: neon_removal
-short_description: Have a control plane do without nodes
+short_description: Drain nodes and deregister them from a control plane
 description:
-  - What the nodes carry goes to others, while clients work. Then the control plane forgets them. They may be gone already.
-  - Can be cut off at any moment; the next run goes on. A node that is forgotten already is no error.
-  - Ends with the run that began it. M(neon_nodes) then takes a node of the inventory back into service.
+  - Moves the nodes' data and endpoints to other nodes while clients work, then deregisters them. They may already be lost.
+  - Can be interrupted at any moment; the next run continues. A node that is already deregistered is not an error.
+  - The removal stops when the run that began it ends. M(neon_nodes) then returns a node of the inventory to service.
 options:
   control_plane:
     description: URL of a control plane.
     type: str
     required: true
   pageserver:
-    description: The number of a pageserver.
+    description: Node ID of a pageserver.
     type: int
   safekeeper:
-    description: The number of a safekeeper.
+    description: Node ID of a safekeeper.
     type: int
   compute_host:
     description: The name of a compute host.
     type: str
   address:
-    description: Where the inventory has these nodes. Others by the same numbers are left alone.
+    description: The inventory's address of these nodes. Nodes with the same IDs at another address are left alone.
     type: str
     required: true
   patience_s:
-    description: How long the others may take.
+    description: How long to wait for the drain, in seconds.
     type: int
     default: 3600
   tokens:
-    description: What services ask for, by scope.
+    description: Authentication tokens, by scope.
     type: dict
     default: {}
 """
 
 EXAMPLES = r"""
-- name: Move everything off pageserver 2, and unregister it
+- name: Drain and deregister pageserver 2
   neon_services.cluster.neon_removal:
     control_plane: http://10.213.0.1:1234
     pageserver: 2
@@ -95,8 +95,8 @@ def judge(known: Mapping[str, list[dict[str, Any]]], wanted: Mapping[str, Any], 
         for where in (node_address(node)[0] for node in nodes if node["id"] == wanted.get(kind)):
             if where != address:
                 raise Misnamed(
-                    f"the cluster has {kind.replace('_', ' ')} {wanted[kind]} at {where}, and the inventory at {address}: "
-                    "give the host its own number again. Nothing was changed"
+                    f"the cluster has {kind.replace('_', ' ')} {wanted[kind]} at {where}, but the inventory at {address}: "
+                    "restore the host's original node ID. Nothing was changed"
                 )
 
 
@@ -108,8 +108,8 @@ def plan(known: Mapping[str, list[dict[str, Any]]], wanted: Mapping[str, Any]) -
         if len(others) < KINDS[kind][1]:
             name = kind.replace("_", " ")
             raise TooFew(
-                f"{name} {wanted[kind]} cannot go: {KINDS[kind][1]} others are needed that take its place, and {len(others)} "
-                "answer. Bring back those that do not, or add one to the inventory and run site.yml first"
+                f"{name} {wanted[kind]} cannot be removed: {KINDS[kind][1]} others are needed to replace it, and {len(others)} "
+                "respond. Bring the unreachable ones back online, or add one to the inventory and run site.yml first"
             )
     return kinds
 

@@ -7,7 +7,7 @@ short_description: Keep generated secrets beside the inventory
 description:
   - Runs on the control node. Creates the secrets that are missing, also in check mode, and never replaces one.
   - Encrypts new secrets with the first vault password of the run. Without one it writes plain text that git ignores.
-  - Takes over what a release up to 0.2.0 has kept in C(.cache).
+  - Imports the secrets that releases up to 0.2.0 kept in C(.cache).
 options:
   directory:
     description: Where the secrets are.
@@ -56,7 +56,7 @@ EXAMPLES = r"""
 
 RETURN = r"""
 faults:
-  description: The secrets that are missing or unreadable, each with its repair. The module does not fail for them.
+  description: The secrets that are missing or unreadable, each with its fix. The module does not fail for them.
   type: list
   returned: success
 notes:

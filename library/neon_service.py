@@ -24,10 +24,10 @@ from ..module_utils.neon_turns import wait_for_turn
 
 DOCUMENTATION = r"""
 module: neon_service
-short_description: Have a systemd service run with what it should run with
+short_description: Ensure that a systemd service runs with its current unit, code and configuration
 description:
   - Writes the unit, enables it, and starts or restarts the service when its process was started with something else.
-  - When a service that ran does not come up with its new unit, it gets the one of before back, and so the release of before.
+  - If a running service does not come up with its new unit, it is rolled back to the previous unit and release.
     The module fails then, too. It does not wait for C(status_timeout_s) when the service is in a crash loop.
   - The unit carries a digest of itself and of the files that the service reads. The process has it in its environment, which is
     what is compared. So it does not matter which run changed something, and whether that run came to its end.
@@ -61,8 +61,8 @@ options:
     elements: path
     default: []
   check:
-    description: A command that fails, and says why, when the service could not start with its new configuration. A service that
-      runs is not stopped then.
+    description: A command that validates the new configuration, and fails with the reason if it is invalid. A service that
+      is running is then not stopped.
     type: list
     elements: str
   wait:
@@ -70,31 +70,31 @@ options:
     type: bool
     default: true
   status_url:
-    description: Where the service answers when it works. Fails with the end of its journal when it does not.
+    description: URL of the service's health check. If the check fails, the module fails with the end of the service's journal.
     type: str
   status:
-    description: What it must answer there, some fields of a JSON object.
+    description: Fields that the health check's JSON response must have.
     type: dict
     default: {}
   status_timeout_s:
-    description: How long that may take.
+    description: How long to wait for the health check, in seconds.
     type: int
     default: 120
   safekeepers:
     description:
       - For a safekeeper, all safekeepers of the cluster, each with C(id), C(host) and C(http_port).
-      - It is restarted only while the others can do without it.
+      - It is restarted only while the quorum holds without it.
     type: list
     elements: dict
     default: []
   safekeeper_id:
-    description: Which of them this one is.
+    description: Node ID of this safekeeper.
     type: int
   token_file:
-    description: A file with the token that safekeepers ask for.
+    description: A file with the authentication token for the safekeepers.
     type: path
   patience_s:
-    description: How long to wait for that, in seconds.
+    description: How long to wait until the quorum holds without this safekeeper, in seconds.
     type: int
     default: 60
 """
@@ -262,7 +262,7 @@ def wait_for_answer(url: str, expected: Mapping[str, Any], timeout_s: float, is_
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     deadline = time.monotonic() + timeout_s
     while True:
-        said = "the process of before still runs"
+        said = "the previous process is still running"
         try:
             if is_new():
                 with opener.open(url, timeout=10) as answer:
@@ -273,7 +273,7 @@ def wait_for_answer(url: str, expected: Mapping[str, Any], timeout_s: float, is_
         except (OSError, ValueError) as error:
             said = str(error)
         if time.monotonic() > deadline:
-            raise ServiceError(f"it does not answer as it should at {url}: {said[:300]}")
+            raise ServiceError(f"its health check at {url} failed: {said[:300]}")
         time.sleep(0.3)
 
 
@@ -283,8 +283,8 @@ def go_back(p: Mapping[str, Any], unit: str) -> str:
     try:
         start(["write", "reload", "restart"], p, unit, digest)
     except ServiceError as error:
-        return f"What ran before does not start any more either: {error}"
-    return "What ran before runs again"
+        return f"The rollback failed, the previous version does not start either: {error}"
+    return "Rolled back: the previous version is running again"
 
 
 def start(steps: list[str], p: Mapping[str, Any], unit: str, digest: str | None, *, can_go_back: bool = False) -> None:

@@ -10,7 +10,7 @@ from ansible.module_utils.basic import AnsibleModule
 
 DOCUMENTATION = r"""
 module: neon_sql_check
-short_description: Prove by SQL that a compute commits and reads
+short_description: Verify with SQL that a compute commits and reads
 description:
   - Connects as a client would, commits a transaction that leaves nothing behind (a logical message), and reads the catalogs.
   - The commit returns only when a quorum of safekeepers has the WAL on disk, so an answer proves the whole write path.
@@ -21,10 +21,10 @@ options:
     type: str
     required: true
   hostaddr:
-    description: IP address of the compute, or of the proxy, when its name leads elsewhere or nowhere.
+    description: IP address of the compute, or of the proxy, when its DNS name resolves to another address or not at all.
     type: str
   sslmode:
-    description: As in libpq. A proxy asks for C(require).
+    description: As in libpq. A proxy needs C(require).
     type: str
     default: prefer
   port:
@@ -126,7 +126,8 @@ def main() -> None:
     checking.wait(p["timeout_s"] + _LAST_ATTEMPT_S)
     if not checking.ready():
         module.fail_json(
-            msg=f"SQL at {p['host']}:{p['port']} hangs: see that most safekeepers run and have room, then the compute's log"
+            msg=f"SQL at {p['host']}:{p['port']} hangs: check that a quorum of safekeepers is up "
+            "and has free space, then check the compute's log"
         )
     try:
         answer = checking.get()

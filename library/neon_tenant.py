@@ -11,7 +11,7 @@ from ..module_utils.neon_http import Api, ApiError
 
 DOCUMENTATION = r"""
 module: neon_tenant
-short_description: Have a tenant attached to a pageserver
+short_description: Attach a tenant to a pageserver
 description:
   - Attaches the tenant, with all that object storage has of it, or changes its configuration in place.
   - A new attachment gets a generation above all that object storage knows, so no former pageserver can write any more.
@@ -25,7 +25,7 @@ options:
     type: str
     required: true
   generation:
-    description: The least attachment generation. Count it up to attach anew.
+    description: The minimum attachment generation. Raise it to attach the tenant again.
     type: int
     required: true
   config:
@@ -33,7 +33,7 @@ options:
     type: dict
     default: {}
   tokens:
-    description: What services ask for, by scope.
+    description: Authentication tokens, by scope.
     type: dict
     default: {}
 """

@@ -13,11 +13,11 @@ from ..module_utils.neon_http import Api, ApiError
 
 DOCUMENTATION = r"""
 module: neon_timeline
-short_description: Have a timeline on its pageserver and on its safekeepers
+short_description: Create a timeline on its pageserver and on its safekeepers
 description:
   - Bootstraps the timeline or branches it from another, then registers it with every safekeeper at the point where it starts.
-  - A run that was cut off anywhere is finished by the next. A safekeeper that lacks a timeline which has WAL already gets it
-    from the others, or one gets it from object storage when all have lost it; it is never made empty.
+  - The next run finishes an interrupted one. A safekeeper that lacks a timeline which has WAL already gets it
+    from the others, or one gets it from object storage when all have lost it; it is never created empty.
   - Refuses to change the members of a timeline.
 options:
   pageserver:
@@ -51,7 +51,7 @@ options:
     description: Where to branch; by default at the ancestor's end.
     type: str
   tokens:
-    description: What services ask for, by scope.
+    description: Authentication tokens, by scope.
     type: dict
     default: {}
 """
@@ -154,8 +154,8 @@ def check_members(members: Mapping[int, Mapping[str, Any] | None]) -> None:
         if known.get("generation") and (known.get("new_members") is not None or listed != set(members)):
             there, wanted = (",".join(map(str, sorted(ids))) for ids in (listed, members))
             raise TimelineError(
-                f"its members are safekeepers {there} by generation {known['generation']}, and the inventory has {wanted}. "
-                f"Move the timeline first, by python -m neon_services.safekeeper.migrate --row FILE --to {wanted} (see "
+                f"its members are safekeepers {there} in generation {known['generation']}, but the inventory has {wanted}. "
+                f"Move the timeline first, with python -m neon_services.safekeeper.migrate --row FILE --to {wanted} (see "
                 "docs/operate/safekeeper.md, Moving a timeline), or leave the group safekeepers as it was"
             )
 
@@ -193,7 +193,7 @@ def plan(
         if lsn(offloaded_end):
             raise TimelineError(
                 f"object storage has its WAL up to {offloaded_end}, so it is not new, and the pageserver does not have it: "
-                "check that it uses the bucket with the pages of this tenant. To begin anew, take another timeline id"
+                "check that it uses the bucket with the pages of this tenant. To start over, use another timeline id"
             )
         return [CreateOnPageserver(creation), *(CreateOnSafekeeper(node_id, None) for node_id in missing)]
     if not have and lsn(offloaded_end):
@@ -208,7 +208,7 @@ def plan(
     if written and not cut_off and len(missing) > (len(members) - 1) // 2:
         raise TimelineError(
             f"safekeepers {', '.join(map(str, missing))} of {len(members)} lack the timeline, and it has WAL already: they may "
-            "have been the majority that made commits durable. Bring their disks back; or, when those are lost, decide what "
+            "have been the majority that made commits durable. Restore their disks; or, if those are lost, decide what "
             f"to keep and run: neon-admin copy TIMELINE --from {','.join(map(str, have))}"
         )
     if written or len(starts) != 1:
@@ -327,7 +327,7 @@ class Runner:
 def describe(step: Step) -> str:
     """A step in words."""
     if isinstance(step, CreateOnPageserver):
-        return f"make it on the pageserver: {step.body}"
+        return f"create it on the pageserver: {step.body}"
     if isinstance(step, CreateOnSafekeeper):
         return f"register it with safekeeper {step.node_id} at {step.start_lsn or 'its start'}"
     if isinstance(step, RestoreOnSafekeeper):

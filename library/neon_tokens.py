@@ -13,18 +13,18 @@ from ..module_utils.neon_files import write
 
 DOCUMENTATION = r"""
 module: neon_tokens
-short_description: Have the keys and tokens of a machine's services in their files
+short_description: Install the keys and tokens of a machine's services
 description:
-  - Services that run already without keys would refuse those who have no token yet. On their machine nobody is asked for one at
-    first, which a file C(keys.pem.open) says. Delete it when everybody has a token.
-  - When keys change, a file C(renew) says that endpoints of this machine may run with older tokens. Delete it when none does.
+  - Services that already run without keys would reject clients that have no token yet. So authentication is off at first on
+    their machine, which the file C(keys.pem.open) marks. Delete it when every service has a token.
+  - After a key rotation, the file C(renew) marks that this machine's endpoints may have older tokens. Delete it when none has.
 options:
   directory:
-    description: Where the files are. What else is in it is deleted.
+    description: Directory of the files. Other files in it are deleted.
     type: path
     required: true
   public_keys:
-    description: Text of C(keys.pem), which everybody may read.
+    description: Text of C(keys.pem), which is world-readable.
     type: str
     required: true
   private_files:
@@ -34,7 +34,7 @@ options:
   others:
     description:
       - The public keys that all machines have, this one too.
-      - When most accept the new tokens, a machine that does not was away while keys changed, and gets what the others have.
+      - If most machines accept the new tokens, one that does not has missed a key rotation, and gets the others' keys.
     type: list
     elements: str
     default: []
@@ -43,7 +43,7 @@ options:
     type: str
     default: ""
   user:
-    description: Who reads those.
+    description: The user that reads the private files.
     type: str
     required: true
   groups:
@@ -51,7 +51,7 @@ options:
     type: dict
     default: {}
   asked:
-    description: Whether services ask for tokens, once everybody has one.
+    description: Whether to require authentication once every service has a token.
     type: bool
     default: true
 """
@@ -71,7 +71,7 @@ files:
   type: list
   returned: success
 open:
-  description: Whether services here ask for no token yet.
+  description: Whether authentication is still off on this machine.
   type: bool
   returned: success
 renew:
@@ -119,8 +119,8 @@ def plan(
     was_away = 2 * sum(len(_keys(text) & now) >= 2 for text in others) > len(others)
     if before and before != _keys(open_keys) and len(before & now) < 2 and not was_away:
         raise TokenError(
-            "the new keys would lock out who has a token now: raise cluster_token_epoch by one at a time. For another "
-            f"cluster_token_secret delete {KEYS} on all hosts first; then nobody is asked for a token until the run's end"
+            "the new keys would invalidate the tokens in use: raise cluster_token_epoch by one at a time. To change "
+            f"cluster_token_secret, delete {KEYS} on all hosts first; authentication is then off until the run ends"
         )
     wanted = {KEYS: public_keys, **private}
     if not asked or OPEN in seen or (runs and not before):

@@ -22,21 +22,21 @@ from ..module_utils.neon_turns import wait_for_turn
 
 DOCUMENTATION = r"""
 module: neon_uninstall
-short_description: Take services of the cluster off a machine
+short_description: Uninstall services of the cluster from a machine
 description:
   - Stops services that M(neon_service) has made, and removes their units. Clients stop before the services that they use.
   - Endpoints of a compute agent shut down cleanly, which needs their safekeepers. So stop computes on all hosts first,
     with O(stop_only).
-  - With the last one go programs, configuration and secrets.
+  - Removing the last service also removes programs, configuration and secrets.
   - Data stay, unless O(purge) is true. The bucket and packages of the distribution stay always.
-  - In check mode it says what there is, and what would become of it.
+  - In check mode it reports what is installed and what would be removed.
 options:
   units:
     description: Names of units. By default all that are on the machine.
     type: list
     elements: str
   purge:
-    description: Whether the data of these services are deleted, too, for good.
+    description: Whether to also delete the data of these services permanently.
     type: bool
     default: false
   stop_only:
@@ -44,7 +44,7 @@ options:
     type: bool
     default: false
   keep:
-    description: Directories that are never deleted, whatever is asked for.
+    description: Directories that are never deleted, even with O(purge).
     type: list
     elements: path
     default: []

@@ -34,14 +34,14 @@ from ..module_utils.neon_s3 import (
 
 DOCUMENTATION = r"""
 module: s3_bucket
-short_description: Have a bucket, and prove that it can be used
+short_description: Create a bucket, and verify that it can be used
 description:
   - Creates the bucket when it is not there, then writes, reads, lists and deletes one small object under the prefix.
-  - Refuses a store that replaces objects which it was asked to keep.
+  - Refuses a store that ignores conditional writes.
   - With the Python of an installed release it then makes every call of the services through their own client, among them a
     multipart upload of 8 MiB, ranges and a batch deletion. With another Python it warns that it cannot.
-  - In check mode it only looks whether the bucket is there.
-  - Keeps there which pageservers use it, and refuses others, which would take the tenants of a living cluster away.
+  - In check mode it only checks whether the bucket exists.
+  - Records in the bucket which pageservers use it, and refuses others, which would take over a running cluster's tenants.
   - Needs boto3 in the Python that runs it.
 options:
   bucket:
@@ -81,7 +81,7 @@ options:
     type: str
     default: ""
   prefix:
-    description: Where in the bucket the object of the proof goes.
+    description: Key prefix under which the test object is written.
     type: str
     default: ""
   pageservers:
@@ -90,16 +90,16 @@ options:
     elements: str
     default: []
   hosts:
-    description: Addresses of all hosts that must be gone before another cluster may use the bucket.
+    description: Addresses of all hosts that must be down before another cluster may use the bucket.
     type: list
     elements: str
     default: []
   password_key:
-    description: The fingerprint of the key that seals passwords, which is kept beside them.
+    description: The fingerprint of the key that encrypts passwords, which is recorded with the addresses.
     type: str
     default: ""
   epoch:
-    description: Which of the clusters this is that have had the bucket, one recovered from the other. A lower one is refused.
+    description: The cluster epoch, which each disaster recovery raises. An epoch lower than the bucket's is refused.
     type: int
     default: 1
   runs:
@@ -107,7 +107,7 @@ options:
     type: bool
     default: false
   take_over:
-    description: Whether this cluster takes the place of the one that has used the bucket until now.
+    description: Whether this cluster replaces the one that has used the bucket until now.
     type: bool
     default: false
   timeout_s:
@@ -117,7 +117,7 @@ options:
 """
 
 EXAMPLES = r"""
-- name: Create a bucket in a store with a private CA, and prove that the services can use it
+- name: Create a bucket in a store with a private CA, and verify that the services can use it
   neon_services.cluster.s3_bucket:
     endpoint: https://s3.example.org
     bucket: neon
@@ -176,8 +176,8 @@ def users(known: list[str], ours: list[str], *, take_over: bool, where: str) -> 
     if known and ours and not set(known) & set(ours) and not take_over:
         raise BucketError(
             f"{where} is used by a cluster with the pageservers {', '.join(known)}, and none of them is in this inventory. Two "
-            "clusters would take the tenants away from each other: choose another remote_storage_prefix or bucket. If the "
-            "other one is gone for good and this one is to take its place, run playbooks/recover.yml"
+            "clusters would compete for the tenants (split brain): choose another remote_storage_prefix or bucket. If the "
+            "other cluster is permanently lost and this one replaces it, run playbooks/recover.yml"
         )
     return sorted(ours) or known
 
@@ -232,7 +232,7 @@ def look(client, bucket: str, deadline: float, prefix: str = "") -> str:
         except BotoCoreError as error:
             problem = str(error)
         if time.monotonic() > deadline:
-            raise BucketError(f"the object store does not answer: {problem}")
+            raise BucketError(f"the object store is unreachable: {problem}")
         time.sleep(0.5)
 
 

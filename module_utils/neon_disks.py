@@ -18,7 +18,7 @@ def absent(unit: str | None) -> list[str]:
 def repair(name: str) -> str:
     """What to do about an absent disk of a unit."""
     return (
-        "mount it, and have /etc/fstab do so after a reboot. If its data are gone for good, or elsewhere on purpose, delete "
+        "mount it, and add it to /etc/fstab. If its data are permanently lost, or were moved on purpose, delete "
         f"the line AssertPathIsMountPoint of /etc/systemd/system/{name}"
     )
 

@@ -57,4 +57,4 @@ def problems(variables: Mapping[str, Any]) -> Iterator[str]:
         if name in variables and not fits(variables[name]):
             yield f"{name} is {variables[name]!r}: use {wanted}"
     if (key := variables.get("control_plane_password_key")) and not re.fullmatch(r"[0-9a-fA-F]{64}", str(key).strip()):
-        yield "control_plane_password_key is not 64 hexadecimal digits in quotes: make one with openssl rand -hex 32"
+        yield "control_plane_password_key is not 64 hexadecimal digits in quotes: generate one with openssl rand -hex 32"

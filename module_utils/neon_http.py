@@ -47,7 +47,7 @@ class Api:
         try:
             return json.loads(content) if content.strip() else None
         except ValueError as error:
-            raise ApiError(f"{method} {self.endpoint}{path}: the answer is no JSON: {content[:200]!r}") from error
+            raise ApiError(f"{method} {self.endpoint}{path}: the response is not JSON: {content[:200]!r}") from error
 
     def find(self, path: str, *, patience_s: float = 60) -> Any:
         """The object at a path, or None when there is none (404). Raises ApiError for anything else.

@@ -55,7 +55,7 @@ def parse(text: str) -> list[Requirement]:
             close()
             requirement, _, condition = line.partition(";")
             if "==" not in requirement:
-                raise LockfileError(f"line {number} of the lock file is no pinned requirement: {line!r}")
+                raise LockfileError(f"line {number} of the lock file is not a pinned requirement: {line!r}")
             pin, marker, hashes, via, in_via = requirement.strip(), condition.strip(), [], set(), False
     close()
     return found
@@ -67,7 +67,7 @@ def closure(requirements: Iterable[Requirement], roots: Iterable[str]) -> list[R
     wanted = {normalized(re.split(r"[^A-Za-z0-9._-]", root, maxsplit=1)[0]) for root in roots}
     missing = wanted - {requirement.name for requirement in everything}
     if missing:
-        raise LockfileError(f"the lock file lacks {', '.join(sorted(missing))}: make it anew from pyproject.toml")
+        raise LockfileError(f"the lock file lacks {', '.join(sorted(missing))}: regenerate it from pyproject.toml")
     while True:
         grown = wanted | {requirement.name for requirement in everything if requirement.via & wanted}
         if grown == wanted:

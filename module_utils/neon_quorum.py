@@ -71,7 +71,7 @@ def obstacle(node_id: int, others: Mapping[int, Timelines], targets: Mapping[tup
             if len(voters) - 1 - len(late) < len(voters) // 2 + 1:
                 names = ", ".join(map(str, sorted(late)))
                 if late <= silent:
-                    return f"safekeeper {names} does not answer"
+                    return f"safekeeper {names} is unreachable"
                 return f"safekeeper {names} has not caught up on timeline {timeline} of tenant {tenant}"
     return None
 
@@ -99,8 +99,8 @@ def wait_until_dispensable(
     while reason := obstacle(node_id, {member: look(endpoint) for member, endpoint in others.items()}, targets):
         if time.monotonic() > deadline:
             raise QuorumError(
-                f"safekeeper {node_id} must restart, and commits would stop meanwhile, because {reason}. Mend that first; "
-                "or let commits wait for some seconds, with -e safekeeper_keep_quorum=false"
+                f"safekeeper {node_id} must restart, and commits would stop meanwhile, because {reason}. Fix that first, "
+                "or accept that commits stall for a few seconds, with -e safekeeper_keep_quorum=false"
             )
         time.sleep(1)
 

@@ -24,7 +24,7 @@ from typing import Any
 CLOCK_LIMIT_S = 300  # stores refuse signatures from 15 minutes on
 Fault = tuple[str, str]  # what is wrong, and its repair
 NOTHING_THERE = (
-    "the cluster's data are not there: mend remote_storage_bucket or remote_storage_prefix. To move them, copy all objects"
+    "the cluster's data are not there: correct remote_storage_bucket or remote_storage_prefix. To move them, copy all objects"
 )
 #: R2 takes one write a second to a key, and answers 429 to others.
 THROTTLED_WAIT_S, THROTTLED_ATTEMPTS = 1.1, 6
@@ -99,7 +99,7 @@ def _trusting(ca_certificate: str) -> ssl.SSLContext:
         return ssl.create_default_context(cadata=ca_certificate or None)
     except (ssl.SSLError, ValueError, TypeError) as error:
         repair = "set it to the text of the CA's certificate, not its path: \"{{ lookup('file', 'ca.pem') }}\""
-        raise SettingError("remote_storage_ca_certificate is no PEM certificate", repair) from error
+        raise SettingError("remote_storage_ca_certificate is not a PEM certificate", repair) from error
 
 
 def _open(asked: urllib.request.Request, timeout_s: float, ca_certificate: str) -> Any:
@@ -178,8 +178,8 @@ def read_cluster(content: bytes) -> dict[str, Any]:
         return {**json.loads(content or "{}")}
     except (ValueError, TypeError) as error:
         raise ValueError(
-            f"the object cluster.json there is no JSON object ({error}): correct it. That of a cluster that runs may also be "
-            "deleted: site.yml writes it anew"
+            f"the object cluster.json there is not a JSON object ({error}): correct it. If the cluster is running, you can "
+            "also delete it: site.yml writes it again"
         ) from error
 
 
@@ -188,8 +188,8 @@ def sealed_otherwise(cluster: Mapping[str, Any], password_key: str) -> str | Non
     if cluster.get("password_key", password_key) == password_key:
         return None
     return (
-        "its passwords were sealed with another control_plane_password_key: use that one. Only when it is lost for good take "
-        "password_key out of the object cluster.json there: then data come back, and passwords must be reset"
+        "its passwords were encrypted with another control_plane_password_key: use that one. Only if it is permanently lost, "
+        "remove password_key from the object cluster.json there: the data are then recovered, and passwords must be reset"
     )
 
 
@@ -199,8 +199,8 @@ def read_epoch(content: bytes, without: int) -> int:
         return int(content or without)
     except ValueError as error:
         raise ValueError(
-            "the object cluster_epoch there is no number, so services write nothing to the bucket: make it the cluster_epoch "
-            "of the cluster that runs"
+            "the object cluster_epoch there is not a number, so services write nothing to the bucket: set it to the "
+            "cluster_epoch of the running cluster"
         ) from error
 
 
@@ -217,12 +217,12 @@ def other_cluster(known: bytes, epoch: int, *, take_over: bool) -> Fault | None:
     if theirs > epoch:
         return (
             f"this cluster was recovered on other hosts: its bucket has cluster_epoch {theirs}, and this inventory {epoch}",
-            f"if it was recovered on these hosts, set cluster_epoch: {theirs}; if not, it must not go on here",
+            f"if it was recovered on these hosts, set cluster_epoch: {theirs}; if not, it must not run here (split brain)",
         )
     if epoch > theirs and not take_over:
         return (
-            f"cluster_epoch is {epoch}, and the cluster that has the bucket is {theirs}: all its services would stop",
-            f"set cluster_epoch: {theirs}; only for playbooks/recover.yml it is raised",
+            f"cluster_epoch is {epoch}, but the cluster that owns the bucket has {theirs}: all its services would stop",
+            f"set cluster_epoch: {theirs}; raise it only for playbooks/recover.yml",
         )
     return None
 
@@ -231,11 +231,11 @@ def refusal(answer: Answer, bucket: str) -> Fault | None:
     """Why the store does not let this host use the bucket: a wrong clock looks like a wrong key, and is told apart here."""
     if answer.code == "RequestTimeTooSkewed" or (answer.status == 403 and abs(answer.ahead_s) > CLOCK_LIMIT_S):
         return (
-            f"the clock is {answer.ahead_s:+.0f} s off the object store's, which refuses every signature for that",
+            f"the clock is {answer.ahead_s:+.0f} s off the object store's, which therefore rejects every signature",
             "set the clock (timedatectl set-ntp true); the keys may be right",
         )
     if answer.code in ("InvalidAccessKeyId", "SignatureDoesNotMatch"):
-        return f"the object store does not know the keys ({answer.code})", "mend remote_storage_access_key and _secret_key"
+        return f"the object store rejects the keys ({answer.code})", "correct remote_storage_access_key and _secret_key"
     if answer.code in ("ExpiredToken", "InvalidToken"):
         return (
             f"the object store refuses the session token ({answer.code})",
@@ -243,13 +243,13 @@ def refusal(answer: Answer, bucket: str) -> Fault | None:
         )
     if answer.status == 403:
         return (
-            f"bucket {bucket} belongs to somebody else, or the keys may not use it",
+            f"bucket {bucket} belongs to another account, or the keys have no access to it",
             "choose another remote_storage_bucket, or other keys",
         )
     if answer.status != 200 and answer.code != "NoSuchBucket":
         return (
             f"the object store answers with {answer.status} {answer.code}",
-            "mend remote_storage_endpoint or remote_storage_region",
+            "correct remote_storage_endpoint or remote_storage_region",
         )
     return None
 
@@ -277,20 +277,20 @@ def examine(store: Mapping[str, str]) -> Fault | None:
         if isinstance(reason, ssl.SSLCertVerificationError):
             return (
                 f"the certificate of the object store at {bucket.rpartition('/')[0]} is not trusted ({reason.verify_message})",
-                "set remote_storage_ca_certificate to its CA's certificate, and use a name that its own certificate has",
+                "set remote_storage_ca_certificate to its CA's certificate, and use a name that the store's certificate covers",
             )
         return (
-            f"the object store at {bucket.rpartition('/')[0]} does not answer: {reason}",
-            "mend remote_storage_endpoint, or let this host reach it",
+            f"the object store at {bucket.rpartition('/')[0]} is unreachable: {reason}",
+            "correct remote_storage_endpoint, or let this host reach it",
         )
     if first.status not in (200, 501):
         return refusal(first, store["bucket"]) or (
-            f"writing to bucket {store['bucket']} gives {first.status}",
+            f"writing to bucket {store['bucket']} returns status {first.status}",
             "see the store's log",
         )
     if second.status != 412:
         return (
             f"the object store {'refuses' if first.status == 501 else 'ignores'} conditional writes (If-None-Match)",
-            "use a store that writes conditionally: two control planes would overwrite each other",
+            "use a store that supports conditional writes: otherwise two control planes would overwrite each other",
         )
     return None

@@ -3,7 +3,7 @@
 #   ansible-playbook neon_services.cluster.init --ask-vault-pass
 #   ansible-playbook playbooks/init.yml --ask-vault-pass -e dest=inventory/mine
 #
-# It asks for what -e does not give. The S3 keys may come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+# It prompts for every value that -e does not set. The S3 keys may come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 #
 # More: docs/start/three-servers.md
 
@@ -29,7 +29,7 @@
     __init_vault: "{{ __init_dest }}/group_vars/all/vault.yml"
     ansible_python_interpreter: "{{ ansible_playbook_python }}"
   tasks:
-    - name: Check the answers
+    - name: Validate the answers
       ansible.builtin.assert:
         that: __init_faults | length == 0
         fail_msg: "Nothing was written. Fix this first:\n{{ __init_faults | map('regex_replace', '^', '- ') | join('\n') }}"
@@ -66,7 +66,7 @@
       when: not ansible_check_mode
 
     # The hosts come last: a run that was cut off before is finished by the next.
-    - name: Write ansible.cfg, if there is none, and the hosts
+    - name: Write hosts.yml, and ansible.cfg if it is missing
       ansible.builtin.template:
         src: "{{ item | basename }}.j2"
         dest: "{{ item }}"
@@ -74,11 +74,11 @@
         force: false
       loop: ["{{ __init_here }}/ansible.cfg", "{{ __init_dest }}/hosts.yml"]
 
-    - name: Say what comes next
+    - name: Report the next steps
       ansible.builtin.debug:
         msg: >-
           The zone is {{ zone }}, and the bucket {{ s3_bucket }} at {{ s3_endpoint or 'AWS' }}.
-          Commit {{ __init_dest }}, and keep the vault password elsewhere: both together recover the cluster. Then deploy:
+          Commit {{ __init_dest }}, and keep the vault password elsewhere: disaster recovery needs both. Then deploy:
           ansible-playbook {{ 'site.yml' if (__init_here ~ '/site.yml') is file else 'neon_services.cluster.site' }}
           -i {{ __init_dest | relpath(__init_here) | quote }} --ask-vault-pass
       when: not ansible_check_mode

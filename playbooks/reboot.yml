@@ -1,12 +1,12 @@
-# Restart all hosts, one after another, while clients work: for a new kernel, say.
+# Rolling reboot: reboot all hosts one at a time while the cluster serves clients, for example for a new kernel.
 #
 #   ansible-playbook playbooks/reboot.yml -i inventory/mine
 #   ansible-playbook playbooks/reboot.yml -i inventory/mine --limit sk1,ps1
-#   ansible-playbook playbooks/reboot.yml -i inventory/mine -e reboot_when_required=true   only where Debian asks for it
+#   ansible-playbook playbooks/reboot.yml -i inventory/mine -e reboot_when_required=true   only where Debian requires it
 #
-# A safekeeper's host waits for its turn until the others can do without it. Tenants of a pageserver's host go to other pageservers
-# before, if there are any; endpoints start on other compute hosts when clients come back. The first host that does not come back
-# as it was ends the run. Running it again restarts all hosts again; --limit names those that are left.
+# A safekeeper's host reboots only when the quorum holds without it. A pageserver's tenants first move to other pageservers, if there
+# are any; endpoints start on other compute hosts when clients reconnect. The run stops at the first host that does not come back
+# healthy. A second run reboots all hosts again; use --limit to name the remaining ones.
 #
 # More: docs/operate/reboot.md
 
@@ -19,7 +19,7 @@
         name: cluster
         tasks_from: lock
 
-- name: Restart one host after another
+- name: Reboot the hosts one at a time
   hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:monitoring
   become: true
   gather_facts: false
@@ -28,22 +28,22 @@
   roles:
     - role: cluster
   tasks:
-    - name: Wait for the host, which a run that was cut off may have restarted just now
+    - name: Wait for the host, in case an interrupted run has just rebooted it
       ansible.builtin.wait_for_connection:
         timeout: 900
 
-    - name: Look whether Debian asks for it
+    - name: Check whether Debian requires a reboot
       ansible.builtin.stat:
         path: /run/reboot-required
       register: __reboot_required
 
-    - name: Restart the host, and wait for its services
+    - name: Reboot the host and wait for its services
       when:
         - cluster_machine.leader or (cluster_machine.instances | length == 0 and monitoring_enabled | default(true) | bool) # it only watches
         - __reboot_required.stat.exists or not reboot_when_required | default(false) | bool
       block:
         - &dispensable
-          name: Wait until the other safekeepers can do without those of this host
+          name: Wait until the safekeeper quorum holds without this host
           neon_dispensable:
             safekeepers: "{{ cluster_topology.safekeepers }}"
             safekeeper_id: "{{ item.id }}"
@@ -52,25 +52,25 @@
           loop_control:
             label: "{{ item.name }}"
 
-        - name: Have other pageservers take its tenants, if there are any
+        - name: Drain the host's pageservers, if the cluster has others
           ansible.builtin.include_role:
             name: nodes
             tasks_from: drain
 
         - *dispensable # again: that may have taken minutes
 
-        - name: Restart the host
+        - name: Reboot the host
           ansible.builtin.reboot:
             reboot_timeout: 900
 
-        - name: Wait until all has been started that is to run
+        - name: Wait for systemd to finish booting
           ansible.builtin.command:
             argv: [systemctl, is-system-running, --wait]
           changed_when: false
           failed_when: false # something else on this host may have failed
 
         # Those that are enabled: a host may have none of some, or have had them removed.
-        - name: Find out which services are to run
+        - name: List the enabled services
           ansible.builtin.command:
             argv: "{{ ['systemctl', 'list-unit-files', '--state=enabled', '--no-legend'] + groups | neon_units(hostvars, __reboot_hosts) }}"
           vars:
@@ -80,7 +80,7 @@
           failed_when: __reboot_enabled.stderr | length > 0 # it returns 1 when there are none
 
         # One whose disk was not mounted is inactive, and stays so.
-        - name: Wait until they run
+        - name: Wait for the enabled services to be active
           ansible.builtin.command:
             argv: "{{ ['systemctl', 'is-active'] + __reboot_services }}"
           register: __reboot_active

@@ -1,22 +1,22 @@
-# Everything is gone but the bucket: bring the cluster back on new hosts. Use it like this:
+# Disaster recovery: rebuild the cluster on new hosts when only the bucket is left.
 #
 #   ansible-playbook playbooks/recover.yml -i inventory/mine
 #
-# The inventory has the new hosts, whatever their names, with the numbers (safekeeper_node_id, pageserver_node_id) that the old ones had,
-# and the same control_plane_password_key. While an old host answers nothing begins, and it says which. It also says which cluster_epoch
-# the inventory must have: by that number old hosts that were only cut off see, when they come back, that they must not go on.
+# The inventory lists the new hosts, under any names, with the old node IDs (safekeeper_node_id, pageserver_node_id) and the same
+# control_plane_password_key. The playbook refuses to start while an old host responds, and names that host. It also reports which
+# cluster_epoch to set. The epoch prevents split brain: it fences old hosts that were only partitioned, so they stop when they return.
 #
-# Projects, branches, endpoints, passwords and connection strings are as before. At the end it says for each branch up to which LSN it is
-# kept, and up to which it is lost. Run it again to finish a run that was cut off; it says the same again.
+# Projects, branches, endpoints, passwords and connection strings are preserved. At the end it reports, for each branch, up to which LSN
+# it was recovered and up to which LSN commits are lost. Run it again to finish an interrupted run; it prints the same report.
 #
 # More: docs/operate/recover.md
 
-- name: Judge what is asked for
+- name: Validate the request
   hosts: all
   gather_facts: false
   tasks:
     # Otherwise the bucket could be taken over without asking who has it.
-    - name: Refuse to do only a part of it
+    - name: Refuse a partial run
       ansible.builtin.import_role:
         name: cluster
         tasks_from: whole
@@ -26,13 +26,13 @@
         name: cluster
         tasks_from: lock
 
-- name: Find out whether the old cluster is gone
+- name: Check that the old cluster is down
   hosts: "{{ (groups.object_store | default([]) + groups.pageservers | default([])) | first | default([]) }}"
   gather_facts: false
   roles:
     - role: remote_storage
   tasks:
-    - name: Refuse while one of its hosts answers
+    - name: Refuse to recover while a host of the old cluster responds
       neon_former_hosts:
         store:
           endpoint: "{{ remote_storage_endpoint }}"
@@ -50,18 +50,18 @@
         password_key: "{{ remote_storage_password_key }}"
       when: not remote_storage_local_path
 
-- name: Take over the bucket
+- name: Deploy the cluster from the existing bucket
   ansible.builtin.import_playbook: ../site.yml
   vars:
     remote_storage_take_over: true
 
-- name: Say what is kept and what is lost
+- name: Report recovered and lost data
   hosts: control_plane
   gather_facts: false
   roles:
     - role: cluster
   tasks:
-    - name: Say what is kept and what is lost
+    - name: Report recovered and lost data
       ansible.builtin.include_role:
         name: nodes
         tasks_from: losses

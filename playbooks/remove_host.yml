@@ -1,27 +1,27 @@
-# Take one host out of the cluster. What it carries goes to the others first, while clients work:
+# Remove one host from the cluster. Its data and endpoints first move to the other hosts, while the cluster serves clients:
 #
 #   ansible-playbook playbooks/remove_host.yml -i inventory/mine -e remove_host=ps2
 #
-# The same for a host that is gone for good. To replace it, add the new one to the inventory, with a number of its own, and run site.yml
-# before this. Run it again to finish a run that was cut off, or site.yml to keep the host.
+# This also works for a permanently lost host. To replace a host, first add the new one to the inventory, with its own node ID, and run
+# site.yml. After an interrupted run, run this again to finish the removal, or run site.yml to keep the host.
 #
-# Afterwards take the host out of the inventory and run site.yml, which closes the firewalls of the others to it. Its data stay on its
+# Afterwards remove the host from the inventory and run site.yml, which closes the firewalls of the others to it. Its data stay on its
 # disks until playbooks/uninstall.yml purges them.
 #
 # More: docs/operate/remove-host.md
 
-- name: Judge what is asked for
+- name: Validate the request
   hosts: all
   gather_facts: false
   run_once: true
   tasks:
     # Without the control plane the host's services would go, and nobody would have what it carries.
-    - name: Refuse to do only a part of it
+    - name: Refuse a partial run
       ansible.builtin.import_role:
         name: cluster
         tasks_from: whole
 
-    - name: Judge the inventory
+    - name: Validate the inventory
       ansible.builtin.include_role:
         name: cluster
         tasks_from: validate
@@ -31,7 +31,7 @@
         name: cluster
         tasks_from: lock
 
-    - name: Refuse what is not in the inventory, or carries nothing that others could take
+    - name: Check that remove_host is a safekeeper, pageserver or compute host of the inventory
       ansible.builtin.assert:
         that:
           - __removed in groups.all
@@ -39,38 +39,38 @@
           - groups.control_plane | default([]) | length > 0
         fail_msg: >-
           -e remove_host=NAME takes a safekeeper, pageserver or compute host of an inventory with a control plane, not
-          '{{ __removed }}'. Other hosts have nothing that must go elsewhere first: change the inventory, run site.yml, then
-          playbooks/uninstall.yml with the inventory of before
+          '{{ __removed }}'. Other hosts need no draining: change the inventory, run site.yml, then
+          playbooks/uninstall.yml with the previous inventory
         quiet: true
       vars:
         __removed: "{{ remove_host | default('') }}"
 
     # Its services go all together.
-    - name: Refuse the only host of a kind that the cluster cannot do without
+    - name: Refuse to remove the only host of a required service
       ansible.builtin.assert:
         that: __only | length == 0
         fail_msg: >-
-          {{ remove_host }} is the only host of {{ __only | join(', ') }}, and the cluster would stop without it: have another host
-          for that in the inventory and run site.yml first. A store's objects go there by copying all of them. Nothing was changed
+          {{ remove_host }} is the only host of {{ __only | join(', ') }}, and the cluster would stop without it: add another host
+          for that to the inventory and run site.yml first. To move an object store, copy all its objects. Nothing was changed
         quiet: true
       vars:
         __kinds: [storage_broker, object_store, control_plane, proxies]
         __only: "{{ groups | dict2items | selectattr('key', 'in', __kinds) | selectattr('value', 'eq', [remove_host]) | map(attribute='key') }}"
 
-    - name: Refuse a compute that is in the inventory itself
+    - name: Refuse to remove a compute that the inventory defines
       ansible.builtin.assert:
         that: hostvars[remove_host].compute_tenant_id is not defined
         fail_msg: >-
-          {{ remove_host }} runs the compute of tenant {{ hostvars[remove_host].compute_tenant_id | default('') }} by the inventory:
-          take compute_tenant_id out there and run site.yml. Clients come through a proxy then
+          {{ remove_host }} runs the compute of tenant {{ hostvars[remove_host].compute_tenant_id | default('') }}, as the inventory defines:
+          remove compute_tenant_id from that host and run site.yml. Clients then connect through a proxy
         quiet: true
 
-- name: Let the others have what it carries
+- name: Drain and deregister the host
   hosts: control_plane
   roles:
     - role: cluster
   tasks:
-    - name: Let the others have what it carries
+    - name: Drain and deregister the host
       ansible.builtin.include_role:
         name: nodes
         tasks_from: remove
@@ -78,7 +78,7 @@
         nodes_removed: "{{ remove_host }}"
       run_once: true
 
-- name: Take the services off the host, if it can be reached
+- name: Uninstall the services from the host, if it is reachable
   hosts: "{{ remove_host | default([]) }}"
   become: true
   gather_facts: false
@@ -86,24 +86,24 @@
   roles:
     - role: cluster
   tasks:
-    - name: Look what runs
+    - name: Gather service facts
       ansible.builtin.service_facts:
 
-    - name: Suspend its endpoints in order; they start elsewhere when somebody connects
+    - name: Suspend the host's endpoints cleanly; they start on another host at the next connection
       ansible.builtin.include_role:
         name: compute_agent
         tasks_from: suspend
       when: (ansible_facts.services | default({}))['compute_agent.service'].state | default('') == 'running'
 
-    - name: Stop and remove its services
+    - name: Stop and remove the host's services
       neon_uninstall:
         units: "{{ groups | neon_units(hostvars, [inventory_hostname]) }}"
         config_dir: "{{ cluster_config_dir }}"
       register: __uninstall
 
-    - name: Say what is left
+    - name: Report what remains on the host
       ansible.builtin.debug:
         msg: >-
-          {{ inventory_hostname }} carries nothing any more
-          {{ 'and could not be reached: it must not come back' if __uninstall is unreachable else 'and its services are removed' }}.
-          Take it out of the inventory and run site.yml. Kept on its disks: {{ __uninstall.kept | default([]) | join(', ') or 'nothing' }}
+          {{ inventory_hostname }} is drained
+          {{ 'but was unreachable: it must not come back online' if __uninstall is unreachable else 'and its services are removed' }}.
+          Remove it from the inventory and run site.yml. Kept on its disks: {{ __uninstall.kept | default([]) | join(', ') or 'nothing' }}

@@ -1,33 +1,32 @@
-# Take the cluster's services off hosts. Without more it only says what there is:
+# Uninstall the cluster's services from hosts. Without -e it only lists what is installed:
 #
 #   ansible-playbook playbooks/uninstall.yml -i inventory/mine
 #   ansible-playbook playbooks/uninstall.yml -i inventory/mine -e uninstall=sk4,ps2            removes services there; data stay
-#   ansible-playbook playbooks/uninstall.yml -i inventory/mine -e uninstall=sk4 -e purge=sk4   deletes their data, too, for good
+#   ansible-playbook playbooks/uninstall.yml -i inventory/mine -e uninstall=sk4 -e purge=sk4   also deletes their data permanently
 #
-# Hosts that carry something for the others are to be removed by playbooks/remove_host.yml first. Packages of the distribution and
-# the bucket always stay. Run it again to finish a run that was cut off. With site.yml the same hosts come back, with the data that
-# stayed.
+# If the cluster still depends on a host, remove it with playbooks/remove_host.yml first. Debian packages and the bucket are always
+# kept. Run it again to finish an interrupted run. site.yml reinstalls the same hosts, with the data that were kept.
 #
 # More: docs/operate/uninstall.md
 
-- name: Judge what is asked for
+- name: Validate the request
   hosts: all
   gather_facts: false
   run_once: true
   tasks:
-    - name: Refuse to do only a part of it
+    - name: Refuse a partial run
       ansible.builtin.import_role:
         name: cluster
         tasks_from: whole
       when: purge is defined
 
-    - name: Refuse hosts that are not in the inventory, and to delete what is not uninstalled
+    - name: Validate the host names in uninstall and purge
       ansible.builtin.assert:
         that:
           - __uninstalled | difference(groups.all) | length == 0
           - __purged | difference(__uninstalled) | length == 0
         fail_msg: >-
-          uninstall and purge are names of hosts in this inventory, with commas between them, and what is purged must be uninstalled:
+          uninstall and purge take comma-separated host names of this inventory, and every host in purge must also be in uninstall:
           {{ (__uninstalled | difference(groups.all) + __purged | difference(__uninstalled)) | unique | join(', ') }}
         quiet: true
 
@@ -41,14 +40,14 @@
     __purged: "{{ purge | default('') | split(',') | select | list }}"
 
 # While somebody counts on them, data are no leftovers: a second purge like this could take the last copy of a commit.
-- name: Find out whether the cluster counts on what is to be deleted
+- name: Check whether the cluster still needs the data to be purged
   hosts: control_plane
   gather_facts: false
   roles:
     - role: cluster
   vars: *asked
   tasks:
-    - name: Ask for the nodes that the cluster counts on (if it is gone, name its control planes in uninstall, too)
+    - name: List the registered nodes (if the cluster no longer exists, add its control planes to uninstall)
       neon_api:
         url: http://{{ cluster_address }}:{{ control_plane_port | default(1234) }}/control/v1/{{ item }}
         token: "{{ cluster_operator_tokens.infra }}"
@@ -57,10 +56,10 @@
       run_once: true
       when: __purged | length > 0 and groups.control_plane | difference(__uninstalled) | length > 0
 
-    - name: Refuse to delete their data
+    - name: Refuse to purge a registered node
       ansible.builtin.assert:
         that: __needed | length == 0
-        fail_msg: "The cluster counts on the data of {{ __needed | join(', ') }}: run playbooks/remove_host.yml first. Nothing was changed"
+        fail_msg: "The cluster still needs the data of {{ __needed | join(', ') }}: run playbooks/remove_host.yml first. Nothing was changed"
         quiet: true
       run_once: true
       when: __known is not skipped
@@ -69,7 +68,7 @@
         __pageservers: "{{ cluster_topology.pageservers | selectattr('id', 'in', __known.results[1].json | map(attribute='id')) | list }}"
         __needed: "{{ (__safekeepers + __pageservers) | map(attribute='name') | intersect(__purged) | unique }}"
 
-- name: Take the services off
+- name: Uninstall the services
   hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:monitoring
   become: true
   gather_facts: false
@@ -99,7 +98,7 @@
         stop_only: true
       when: inventory_hostname in __uninstalled and group_names | intersect(['control_plane', 'pageservers', 'safekeepers']) | length > 0
 
-    - name: Look, or remove
+    - name: Remove the services, or only list them on hosts not named in uninstall
       neon_uninstall:
         config_dir: "{{ cluster_config_dir }}"
         units: "{{ groups | neon_units(hostvars, [inventory_hostname]) }}"
@@ -109,7 +108,7 @@
       throttle: 1 # several of these may be one machine
       register: __uninstall
 
-    - name: Say what became of it
+    - name: Report the result
       ansible.builtin.debug:
         msg:
           services: "{{ __uninstall.units }}"

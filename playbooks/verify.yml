@@ -1,11 +1,11 @@
-# Prove that a cluster works, and change nothing: every service answers by its own name, and a client of every compute commits
-# and reads. Use it like this, whenever you want to know:
+# Health check: verify that every service responds with the expected node ID, and that a client can commit and read on every compute.
+# It changes nothing, so you can run it at any time:
 #
 #   ansible-playbook playbooks/verify.yml -i inventory/mine
 #
-# site.yml ends with the same proof by SQL.
+# site.yml ends with the same SQL check.
 
-- name: Judge the inventory
+- name: Validate the inventory
   hosts: all
   gather_facts: false
   run_once: true
@@ -13,15 +13,15 @@
     - name: Refuse a dry run
       ansible.builtin.assert:
         that: not ansible_check_mode
-        fail_msg: With --check nobody would be asked. Run it without; it changes nothing
+        fail_msg: With --check no service would be checked. Run this playbook without --check; it changes nothing
         quiet: true
 
-    - name: Judge the inventory
+    - name: Validate the inventory
       ansible.builtin.include_role:
         name: cluster
         tasks_from: validate
 
-- name: The mesh carries packets of full size
+- name: Check that the mesh carries full-size packets
   hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies
   gather_facts: false
   become: true
@@ -33,11 +33,11 @@
       vars:
         __mesh: "{{ groups | neon_mesh(hostvars, inventory_hostname) }}"
 
-- name: Every service runs
+- name: Check that every service is running
   hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies
   gather_facts: false
   tasks:
-    - name: Ask systemd for those that nobody asks below
+    - name: Check that the systemd units are active
       ansible.builtin.command:
         argv: "{{ ['systemctl', 'is-active'] + __units }}"
       register: running
@@ -46,13 +46,13 @@
       vars:
         __units: "{{ groups | neon_units(hostvars, [inventory_hostname]) | reject('match', 'prometheus') }}"
 
-- name: Every service answers by its own name
+- name: Check the status and identity of every storage service
   hosts: storage_broker:safekeepers:pageservers
   gather_facts: false
   roles:
     - role: cluster
   tasks:
-    - name: Ask the broker
+    - name: Check the broker's status
       ansible.builtin.uri:
         url: http://{{ cluster_local_address }}:{{ storage_broker_port | default(50051) }}/status
       when: inventory_hostname in groups['storage_broker']
@@ -67,7 +67,7 @@
         - groups['storage_broker'] | length > 1
         - inventory_hostname in groups['safekeepers'] + groups['pageservers']
 
-    - name: Ask the safekeeper
+    - name: Check the safekeeper's status
       ansible.builtin.uri:
         url: http://{{ cluster_local_address }}:{{ safekeeper_http_port | default(7676) }}/v1/status
         return_content: true
@@ -75,14 +75,14 @@
       failed_when: safekeeper is failed or safekeeper.json.id != safekeeper_node_id | int or safekeeper.json.wal_refused is string
       when: inventory_hostname in groups['safekeepers']
 
-    - name: Ask for the safekeeper's metrics
+    - name: Fetch the safekeeper's metrics
       ansible.builtin.uri:
         url: http://{{ cluster_local_address }}:{{ safekeeper_http_port | default(7676) }}/metrics
         return_content: true
       register: metrics
       when: inventory_hostname in groups['safekeepers']
 
-    - name: See that its timelines are whole, and that the others have their commits
+    - name: Check that no timeline of the safekeeper is corrupt or diverged
       ansible.builtin.assert:
         that: __faults | length == 0
         fail_msg: "{{ __faults | join(', ') }}: see DataDamaged and SafekeepersDiverged in docs/operate/alerts.md"
@@ -91,7 +91,7 @@
       vars:
         __faults: "{{ metrics.content | regex_findall('(?m)^safekeeper_(?:broken|diverged)_timelines [1-9].*') }}"
 
-    - name: Ask the pageserver
+    - name: Check the pageserver's status
       ansible.builtin.uri:
         url: http://{{ cluster_local_address }}:{{ pageserver_http_port | default(9898) }}/v1/status
         return_content: true
@@ -102,49 +102,49 @@
       delay: 2
       when: inventory_hostname in groups['pageservers']
 
-- name: A control plane answers, and says how clients connect
+- name: Check that a control plane returns connection details
   hosts: control_plane
   become: true
   tasks:
-    - name: Ask how clients connect to the first project
+    - name: Get the connection details of the first project
       ansible.builtin.import_role:
         name: projects
         tasks_from: connection
       run_once: true
 
-- name: The first project answers through every proxy
+- name: Verify the first project through every proxy
   hosts: proxies
   become: true
   vars:
     neon_services_release_dir: "{{ (releases.files | sort(attribute='mtime') | last).path }}"
   tasks:
-    - name: Find the programs on this host
+    - name: Find the installed releases
       ansible.builtin.find:
         paths: /opt/neon
         patterns: release-*
         file_type: directory
       register: releases
 
-    - name: Commit and read
+    - name: Run a test commit and read
       ansible.builtin.import_role:
         name: projects
         tasks_from: verify
       when: neon_projects | default([]) | length > 0
 
-- name: A client of every compute commits and reads
+- name: Verify that every compute commits and reads
   hosts: computes
   become: true
   vars:
     neon_services_release_dir: "{{ (releases.files | sort(attribute='mtime') | last).path }}"
   tasks:
-    - name: Find the programs on this host
+    - name: Find the installed releases
       ansible.builtin.find:
         paths: /opt/neon
         patterns: release-*
         file_type: directory
       register: releases
 
-    - name: Commit and read
+    - name: Run a test commit and read
       ansible.builtin.import_role:
         name: compute
         tasks_from: verify

@@ -23,12 +23,12 @@
   vars:
     project: "{{ lookup('ansible.builtin.env', 'MOLECULE_PROJECT_DIRECTORY') }}"
     expected:
-      - "sk1: port 5454 is taken by python3 (intruder.service). Stop that"
-      - "sk2: /var/lib/neon has room for"
-      - "sk3: the data of safekeeper@3.service are on a disk of their own, and nothing is mounted at /srv/disk. Mount it"
+      - "sk1: port 5454 is in use by python3 (intruder.service). Stop that process"
+      - "sk2: /var/lib/neon has only"
+      - "sk3: the data of safekeeper@3.service are on a separate disk, and nothing is mounted at /srv/disk. Mount it"
       - "ps1: the firewall ufw is active"
-      - "compute1: it cannot be asked: /bin/sh: 1: /usr/bin/python3: Permission denied"
-      - "broker1, sk1, sk2, sk3, ps1: the object store at http://127.0.0.1:9 does not answer"
+      - "compute1: the preflight check cannot run: /bin/sh: 1: /usr/bin/python3: Permission denied"
+      - "broker1, sk1, sk2, sk3, ps1: the object store at http://127.0.0.1:9 is unreachable"
   tasks:
     - name: Run the playbook
       ansible.builtin.command:

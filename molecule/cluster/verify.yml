@@ -4,7 +4,7 @@
   vars:
     limit: 25
     log: "{{ lookup('ansible.builtin.file', lookup('ansible.builtin.env', 'ANSIBLE_LOG_PATH')) }}"
-    second_run: "{{ (log.split('PLAY [Find all that is wrong before the first change]') | last).split('PLAY RECAP') | first }}"
+    second_run: "{{ (log.split('PLAY [Run preflight checks before the first change]') | last).split('PLAY RECAP') | first }}"
     asked: "{{ second_run | regex_findall('<' ~ ansible_host ~ '> SSH: EXEC') | length }}"
   tasks:
     - name: Count the remote commands

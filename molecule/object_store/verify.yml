@@ -22,7 +22,7 @@
       vars:
         ansible_python_interpreter: "{{ neon_services_release_dir }}/bin/python3"
       register: refused
-      failed_when: refused is not failed or refused.msg is not search("does not know the keys")
+      failed_when: refused is not failed or refused.msg is not search("rejects the keys")
 
     - name: Find the inner services closed to other hosts
       ansible.builtin.wait_for:

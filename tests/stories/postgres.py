@@ -37,7 +37,7 @@ def run() -> None:
             say(f"no endpoint starts on {new}")
             library = f"/opt/neon/release-*/postgres/pg15-{new}/neon.so"
             on_hosts(cluster, f"mount --bind /dev/null {library}")
-            cluster.play("playbooks/update_postgres.yml", fails_with=f"The host has {old} again")
+            cluster.play("playbooks/update_postgres.yml", fails_with=f"The host was rolled back to {old},")
             log.goes_on()
             expect(cluster, old)
 

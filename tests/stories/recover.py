@@ -56,7 +56,7 @@ def run() -> None:
             log.goes_on()
             cluster.groups = groups(*new)
             cluster.make_hosts(*new)
-            cluster.play("playbooks/recover.yml", fails_with="still answer")
+            cluster.play("playbooks/recover.yml", fails_with="still respond")
             write_segments(log, 2)
             say("without the broker the bucket gets no WAL, only notes of how far it is committed")
             cluster.lab("exec", old[0], "--", "systemctl", "stop", "storage_broker")
@@ -69,10 +69,12 @@ def run() -> None:
             cluster.lab("exec", "store", "--", "systemctl", "start", "object_store")
             wait_until(lambda: store_answers(cluster), "the object store to answer")
         cluster.play("playbooks/recover.yml", "-e", "remote_storage_prefix=elsewhere", fails_with="data are not there")
-        cluster.play("playbooks/recover.yml", "-e", f"control_plane_password_key={'1' * 64}", fails_with="sealed with another")
+        cluster.play(
+            "playbooks/recover.yml", "-e", f"control_plane_password_key={'1' * 64}", fails_with="encrypted with another"
+        )
         cluster.play("playbooks/recover.yml", fails_with="Set cluster_epoch: 2 in the inventory")
         cluster.variables["cluster_epoch"] = 2
-        cluster.play_once("playbooks/recover.yml", kill_at="TASK [nodes : Bring back what safekeepers have lost")
+        cluster.play_once("playbooks/recover.yml", kill_at="TASK [nodes : Restore timelines that safekeepers have lost")
         kept, lost_lsn, said = recover(cluster)
         if not kept["main"] < lost_lsn <= end_of(log):
             raise Failed(f"it has kept {kept} and lost up to {lost_lsn}, and clients had written up to {end_of(log)}")

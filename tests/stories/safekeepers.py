@@ -39,7 +39,7 @@ def run() -> None:
             cluster.play("site.yml")
             log.goes_on()
             cluster.groups = groups(3, 4, 5)
-            cluster.play("site.yml", fails_with="counts on 1 of safekeepers")
+            cluster.play("site.yml", fails_with="depends on 1 of safekeepers")
             cluster.groups = groups(1, 2, 3, 4, 5)
             for host in ("sk1", "sk2"):
                 cluster.operate(documented("ansible-playbook playbooks/remove_host.yml", {"ps2": host}))

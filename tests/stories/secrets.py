@@ -49,7 +49,7 @@ def change_certificate(cluster: Cluster, _: Log) -> None:
     say("another certificate, because the private authority is lost")
     before = certificate(cluster)
     shutil.rmtree(cluster.home / "certificate")
-    cluster.play("site.yml", fails_with="has not the private authority that clients trust")
+    cluster.play("site.yml", fails_with="lacks the private CA that clients trust")
     for host in _HOSTS:
         cluster.lab("exec", host, "--", "sh", "-c", "rm -f /etc/neon/endpoints-*.crt")
     cluster.play("site.yml")
@@ -65,7 +65,7 @@ def replace_stolen_secret(cluster: Cluster, _: Log) -> None:
     say("another secret for tokens")
     for host in _HOSTS:
         cluster.lab("exec", host, "--", "rm", "/etc/neon/tokens/keys.pem")
-    cluster.play("site.yml", "-e", f"control_plane_password_key={'a' * 64}", fails_with="does not fit the inventory")
+    cluster.play("site.yml", "-e", f"control_plane_password_key={'a' * 64}", fails_with="does not match the inventory")
     cluster.variables["cluster_token_secret"] = "a" * 64
     cluster.play("site.yml")
     for host in _HOSTS:

@@ -34,7 +34,7 @@ def run() -> None:
             "endpoint_certificate_key_file": str(key),
         }
         make_hosts(cluster, "one", "two", "three")
-        cluster.play("site.yml", fails_with="let ansible_user become root by sudo")
+        cluster.play("site.yml", fails_with="allow ansible_user to become root with sudo")
         cluster.variables["ansible_become_password"] = _PASSWORD
         said = cluster.play("site.yml", "-vvv", "--diff")
         if _PASSWORD in said or key.read_text().splitlines()[2] in said:
@@ -75,7 +75,7 @@ def replace_lost_host(cluster: Cluster) -> None:
     cluster.groups["safekeepers"]["four"] = {"safekeeper_node_id": 4}
     cluster.groups["pageservers"]["four"] = {"pageserver_node_id": 3}
     cluster.groups["computes"]["four"] = {}
-    cluster.play("site.yml", fails_with="or something failed there: two. The rest of the cluster is as the inventory says")
+    cluster.play("site.yml", fails_with="unreachable or failed hosts: two. The rest of the cluster matches the inventory")
     cluster.play("playbooks/remove_host.yml", "-e", "remove_host=two")
     for hosts in cluster.groups.values():
         hosts.pop("two", None)

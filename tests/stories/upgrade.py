@@ -31,7 +31,7 @@ def run() -> None:
             before = cluster.processes()
             program.write_text(works.replace(_START, "    raise RuntimeError('this release does not start')\n"))
             cluster.clone = clone
-            cluster.play("site.yml", fails_with="What ran before runs again")
+            cluster.play("site.yml", fails_with="the previous version is running again")
             expect(before, cluster.processes(), ["one safekeeper@1.service"])
             log.goes_on()
 

@@ -10,7 +10,7 @@
 
 - name: Search the output
   ansible.builtin.assert:
-    that: output is search('Hand out keys and tokens') and found | length == 0
+    that: output is search('Install keys and tokens') and found | length == 0
     fail_msg: "The output of Ansible has: {{ found | join(', ') }}"
     quiet: true
   vars:

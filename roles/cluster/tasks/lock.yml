@@ -4,7 +4,7 @@
   run_once: true
   tags: [always]
   block:
-    - name: Take the lock
+    - name: Acquire the lock
       neon_lock:
       delegate_to: "{{ item }}"
       become: false
@@ -13,12 +13,12 @@
         break_when: __cluster_locked.holder is defined
       register: __cluster_locked
 
-    - name: Refuse to run beside another run
+    - name: Fail if another run holds the lock
       ansible.builtin.assert:
         that: __cluster_holders | length == 0
         fail_msg: >-
-          Another run holds the cluster's lock: {{ __cluster_holders | join }}. Nothing was changed. Wait until it has ended. If its
-          machine is gone, the lock expires within a minute
+          Another run holds the cluster's lock: {{ __cluster_holders | join }}. Nothing was changed. Wait for it to finish. If its
+          control node is down, the lock expires within a minute
         quiet: true
       vars:
         __cluster_holders: "{{ __cluster_locked.results | default([]) | selectattr('holder', 'defined') | map(attribute='holder') }}"

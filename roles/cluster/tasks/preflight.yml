@@ -2,7 +2,7 @@
 - name: Lock the cluster
   ansible.builtin.import_tasks: lock.yml
 
-- name: Look at the host
+- name: Check the host
   neon_preflight:
     asked_at: "{{ now().timestamp() }}"
     releases: "{{ __cluster_questions.releases }}"
@@ -36,7 +36,7 @@
     __cluster_questions: "{{ cluster_machine | neon_questions(cluster_topology, hostvars) }}"
   tags: [always]
 
-- name: Look for the secrets beside the inventory
+- name: Check the secrets in the inventory directory
   neon_secrets: &secrets
     create: "{{ __cluster_creates | default(false) }}"
     directory: "{{ cluster_secrets_dir }}"
@@ -51,7 +51,7 @@
   run_once: true
   tags: [always]
 
-- name: Go on only when nothing is wrong
+- name: Fail if preflight found problems
   ansible.builtin.assert:
     that: __cluster_faults | length == 0
     fail_msg: "Nothing was changed. Fix this first:\n{{ (__cluster_faults + __cluster_away) | map('regex_replace', '^', '- ') | join('\n') }}"
@@ -64,10 +64,10 @@
          + __cluster_answers | dict2items | rejectattr('value.skipped', 'defined') | items2dict | neon_faults(ansible_version.full, now().timestamp()) }}
     __cluster_away: >-
       {{ ansible_play_hosts_all | difference(ansible_play_hosts)
-         | map('regex_replace', '$', ': it was not reached. See that ssh gets there with its ansible_host, ansible_port and ansible_user') }}
+         | map('regex_replace', '$', ': unreachable. Check that ssh can connect with its ansible_host, ansible_port and ansible_user') }}
   tags: [always]
 
-- name: Generate or take over the secrets that are missing
+- name: Generate or import missing secrets
   neon_secrets: *secrets
   vars:
     __cluster_creates: true
@@ -76,7 +76,7 @@
   run_once: true
   tags: [always]
 
-- name: Warn of what is deprecated or not protected
+- name: Warn about deprecated or insecure settings
   ansible.builtin.debug:
     msg: "{{ __cluster_warnings | map('regex_replace', '^', 'WARNING: ') | list }}"
   run_once: true
@@ -90,10 +90,10 @@
       a compromised host could override variables of the inventory: set inject_facts_as_vars = false under [defaults] in ansible.cfg
   tags: [always]
 
-- name: Say what this run will wait for
+- name: Report operations of another run that are still in progress
   ansible.builtin.debug:
     msg: >-
-      Another run, perhaps one that was cut off, still works here on {{ __cluster_seen.busy | join(', ') }}. Where this run needs the same,
-      it waits for the end of that: minutes, if a service does not start
+      Another run, possibly an interrupted one, is still working here on {{ __cluster_seen.busy | join(', ') }}. If this run needs the same resource,
+      it will wait, which can take minutes if a service does not start
   when: __cluster_seen.busy | default([]) | length > 0
   tags: [always]

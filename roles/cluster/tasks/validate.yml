@@ -1,7 +1,7 @@
-- name: Judge the inventory
+- name: Validate the inventory
   ansible.builtin.assert:
     that: cluster_problems | length == 0
-    fail_msg: "The inventory is not a cluster yet:\n{{ cluster_problems | map('regex_replace', '^', '- ') | join('\n') }}"
+    fail_msg: "The inventory is not valid:\n{{ cluster_problems | map('regex_replace', '^', '- ') | join('\n') }}"
     quiet: true
   vars:
     cluster_problems: "{{ groups | neon_misspelled(hostvars) + groups | neon_problems(hostvars, runs=true, without_tokens=true) }}"

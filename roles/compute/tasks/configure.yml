@@ -1,4 +1,4 @@
-- name: Create the user of the compute
+- name: Create the compute's user
   ansible.builtin.user:
     name: "{{ __compute_user }}"
     uid: "{{ cluster_compute_first_uid + compute_pg_port | int }}"
@@ -7,12 +7,12 @@
     create_home: false
     shell: /usr/sbin/nologin
 
-- name: Create its directory, to which the unit gives an owner
+- name: Create the compute's data directory
   ansible.builtin.command:
     argv: [install, --directory, --mode=0700, "{{ compute_data_dir }}"] # the module file would close those above it, too
     creates: "{{ compute_data_dir }}"
 
-- name: Write the spec
+- name: Write the compute spec
   neon_files:
     files:
       - path: "{{ __compute_config }}"

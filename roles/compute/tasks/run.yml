@@ -1,4 +1,4 @@
-- name: Run the compute, now and after a reboot
+- name: Enable and start the compute
   neon_service:
     name: "{{ __compute_unit }}"
     unit: "{{ lookup('ansible.builtin.template', 'compute.service.j2') }}"

@@ -1,4 +1,4 @@
-- name: Commit and read as a client would
+- name: Verify that a client can commit and read
   neon_sql_check:
     host: "{{ cluster_address }}"
     port: "{{ compute_pg_port }}"
@@ -11,7 +11,7 @@
   when: compute_roles | length > 0 and compute_databases | length > 0
   tags: [verify]
 
-- name: Say how to connect
+- name: Report how to connect
   ansible.builtin.debug:
     msg: >-
       {{ __compute_answer.version.split(' on ')[0] }} answers at

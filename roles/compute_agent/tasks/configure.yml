@@ -1,3 +1,3 @@
-- name: Create the directory of the endpoints
+- name: Create the endpoints' data directory
   neon_files:
     files: [{path: "{{ compute_agent_data_dir }}", owner: postgres, mode: "0700"}]

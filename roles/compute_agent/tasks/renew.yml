@@ -1,5 +1,5 @@
 # Included when keys for tokens have changed: endpoints that run get a new token from a control plane, and go on.
-- name: Give new tokens to the endpoints that run
+- name: Send new tokens to the running endpoints
   neon_api:
     url: "http://{{ address }}:{{ control_plane_port | default(1234) }}/control/v1/compute_host/{{ compute_agent_id }}/configure"
     method: POST

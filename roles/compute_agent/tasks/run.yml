@@ -1,4 +1,4 @@
-- name: Run the compute agent, now and after a reboot
+- name: Enable and start the compute agent
   neon_service:
     name: compute_agent.service
     unit: "{{ lookup('ansible.builtin.template', 'compute_agent.service.j2') }}"

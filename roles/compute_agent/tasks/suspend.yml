@@ -1,12 +1,12 @@
 # Included when another build of Postgres is installed, or when it may have no token: the next connection starts the endpoint with that.
 # Publishes compute_agent_endpoints: the agent's list of them, as they were before.
-- name: Ask which endpoints run
+- name: List the endpoints
   neon_api:
     url: http://{{ compute_agent_address }}:{{ compute_agent_http_port }}/v1/endpoint
     token: "{{ __compute_agent_token }}"
   register: compute_agent_endpoints
 
-- name: Suspend them
+- name: Suspend the active endpoints
   neon_api:
     url: http://{{ compute_agent_address }}:{{ compute_agent_http_port }}/v1/endpoint/{{ item.endpoint_id }}/suspend
     method: POST

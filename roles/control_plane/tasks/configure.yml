@@ -1,3 +1,3 @@
-- name: Have access to the object storage, the key that seals passwords, and the operator's commands
+- name: Install the object storage credentials, the password encryption key and the admin commands
   neon_files:
     files: "{{ remote_storage_files + __control_plane_files }}"

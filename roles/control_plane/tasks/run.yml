@@ -1,4 +1,4 @@
-- name: Run the control plane, now and after a reboot
+- name: Enable and start the control plane
   neon_service:
     name: control_plane.service
     unit: "{{ lookup('ansible.builtin.template', 'control_plane.service.j2') }}"

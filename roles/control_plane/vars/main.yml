@@ -16,7 +16,7 @@ __control_plane_files:
     content: "{{ control_plane_password_key }}\n"
     owner: "{{ cluster_user }}"
     mode: "0600"
-    fixed: it has sealed the passwords of this cluster. Give control_plane_password_key the content of that file
+    fixed: the passwords of this cluster are encrypted with it. Set control_plane_password_key to the content of that file
   - path: /usr/local/sbin/neon-api-key
     content: "{{ lookup('ansible.builtin.template', 'neon-api-key.j2') }}"
     mode: "0755"

@@ -3,7 +3,7 @@
   when: endpoint_certificate_file | length > 0
   tags: [endpoint_certificate]
 
-- name: Have an authority sign one for this host
+- name: Issue a CA-signed certificate for this host
   ansible.builtin.import_tasks: sign.yml
   when: endpoint_certificate_file | length == 0
   tags: [endpoint_certificate]

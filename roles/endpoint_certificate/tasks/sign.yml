@@ -1,5 +1,5 @@
 # Each host has a key of its own, which never leaves it; the authority's stays on the control node.
-- name: Create the private CA, unless preflight has
+- name: Create the private CA, unless preflight created it
   neon_secrets:
     directory: "{{ cluster_secrets_dir }}"
     authorities: [{directory: "{{ endpoint_certificate_dir }}", zone: "{{ endpoint_certificate_zone }}"}]
@@ -8,7 +8,7 @@
   run_once: true
   when: not endpoint_certificate_authority_file and __cluster_secrets is not defined
 
-- name: Have a key on this host
+- name: Ensure that the host has a private key
   neon_certificate:
     path: "{{ endpoint_certificate_installed }}"
     owner: "{{ endpoint_certificate_user }}"
@@ -19,7 +19,7 @@
   register: __endpoint_certificate_here
   when: not ansible_check_mode # a bare host has no interpreter yet that could make one
 
-- name: Sign and install its certificate
+- name: Sign and install the host's certificate
   neon_files:
     files:
       - path: "{{ endpoint_certificate_installed }}"

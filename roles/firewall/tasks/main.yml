@@ -2,10 +2,10 @@
   ansible.builtin.import_tasks: install.yml
   tags: [firewall, firewall_install]
 
-- name: Load the rules
+- name: Load the firewall rules
   ansible.builtin.import_tasks: load.yml
   tags: [firewall, firewall_load, firewall_configure, firewall_run]
 
-- name: Load them after a reboot, too
+- name: Persist the firewall rules across reboots
   ansible.builtin.import_tasks: stay.yml
   tags: [firewall, firewall_stay, firewall_run]

@@ -1,4 +1,4 @@
-- name: Load the rules after a reboot, and when the distribution's own service has removed them
+- name: Install the unit that reloads the rules at boot and after nftables.service flushes them
   neon_files:
     service: neon-firewall.service
     files:

@@ -1,5 +1,5 @@
 # Also with --tags: services must know where to listen.
-- name: Install WireGuard, and what does its work where the kernel has none
+- name: Install WireGuard and its userspace fallback
   ansible.builtin.apt:
     name: [wireguard-tools, wireguard-go]
     install_recommends: false
@@ -9,7 +9,7 @@
   when: __mesh_here | length > 0 and not ansible_check_mode
   tags: [always]
 
-- name: Have a place in the mesh
+- name: Join the mesh
   neon_mesh:
     address: "{{ __mesh_here.address }}"
     port: "{{ __mesh_here.port }}"
@@ -19,7 +19,7 @@
   when: __mesh_here | length > 0
   tags: [always]
 
-- name: Let in hosts that are new
+- name: Add new hosts as mesh peers
   neon_mesh:
     address: "{{ __mesh_here.address }}"
     port: "{{ __mesh_here.port }}"

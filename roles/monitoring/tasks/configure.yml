@@ -1,4 +1,4 @@
-- name: Say what to read, when to warn, and how to show it
+- name: Write the scrape configuration, alert rules and dashboard
   neon_files:
     files:
       - {path: "{{ monitoring_data_dir }}", owner: prometheus}

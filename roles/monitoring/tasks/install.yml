@@ -1,5 +1,5 @@
 # A Prometheus that has other duties must not lose them.
-- name: Look for one that is not ours
+- name: Check for an existing Prometheus
   ansible.builtin.command:
     argv: [systemctl, is-active, prometheus.service]
     creates: /etc/systemd/system/prometheus.service
@@ -8,15 +8,15 @@
   failed_when: false
   check_mode: false
 
-- name: Leave that one alone
+- name: Refuse to replace an existing Prometheus
   ansible.builtin.assert:
     that: __monitoring_other.stdout != 'active'
     fail_msg: >-
-      {{ inventory_hostname }} runs a Prometheus of its own. Set monitoring_enabled: false and configure that one (docs/operate/alerts.md),
+      {{ inventory_hostname }} already runs another Prometheus. Set monitoring_enabled: false and configure that one (docs/operate/alerts.md),
       or put another host into the group monitoring
     quiet: true
 
-- name: Install Prometheus, without starting it as the package would
+- name: Install the Prometheus package without starting it
   ansible.builtin.apt:
     name: prometheus
     install_recommends: false

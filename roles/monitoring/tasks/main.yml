@@ -2,10 +2,10 @@
   ansible.builtin.import_tasks: install.yml
   tags: [monitoring, monitoring_install]
 
-- name: Configure it
+- name: Configure Prometheus
   ansible.builtin.import_tasks: configure.yml
   tags: [monitoring, monitoring_configure]
 
-- name: Run it
+- name: Run Prometheus
   ansible.builtin.import_tasks: run.yml
   tags: [monitoring, monitoring_run]

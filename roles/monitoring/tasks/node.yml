@@ -1,4 +1,4 @@
-- name: Install what reads the machine's metrics, without starting it as the package would
+- name: Install the node_exporter package without starting it
   ansible.builtin.apt:
     name: prometheus-node-exporter
     install_recommends: false
@@ -7,7 +7,7 @@
   when: not ansible_check_mode
   tags: [monitoring, monitoring_node]
 
-- name: Run it, now and after a reboot
+- name: Enable and start node_exporter
   neon_service:
     name: prometheus-node-exporter.service
     unit: "{{ lookup('ansible.builtin.template', 'node.service.j2') }}"

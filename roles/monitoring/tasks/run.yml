@@ -1,4 +1,4 @@
-- name: Run Prometheus, now and after a reboot
+- name: Enable and start Prometheus
   neon_service:
     name: prometheus.service
     unit: "{{ lookup('ansible.builtin.template', 'prometheus.service.j2') }}"

@@ -1,4 +1,4 @@
-- name: Build what these hosts need, once per platform
+- name: Build the artifacts, once per platform
   neon_artifact:
     project: "{{ neon_services_project }}"
     cache: "{{ neon_services_cache }}"
@@ -12,7 +12,7 @@
     ansible_python_interpreter: "{{ ansible_playbook_python }}"
 
 # Libraries for a server build whose headers this machine does not have. The first host that needs them compiles them for all.
-- name: Have the missing libraries compiled on a host that needs them
+- name: Compile the missing libraries on a host that needs them
   neon_libraries:
     project: "{{ neon_services_project }}"
     archive: "{{ item.archive }}"
@@ -23,7 +23,7 @@
     label: "{{ item.name }}"
   any_errors_fatal: true
 
-- name: Publish where the programs are
+- name: Record the release directory and its programs
   ansible.builtin.set_fact:
     neon_services_release_dir: /opt/neon/{{ __neon_services_release.name }}
     neon_services_programs: "{{ __neon_services_release.programs }}"

@@ -5,7 +5,7 @@
     home: /var/lib/neon
     shell: /usr/sbin/nologin
 
-- name: Create the user of the proxy
+- name: Create the proxy's user
   ansible.builtin.user:
     name: "{{ cluster_proxy_user }}"
     system: true

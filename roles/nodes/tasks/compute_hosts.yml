@@ -1,4 +1,4 @@
-- name: Let the control plane know the compute hosts
+- name: Register the compute hosts
   neon_nodes:
     control_plane: "{{ nodes_control_plane }}"
     compute_hosts: "{{ __nodes_known.compute_hosts }}"

@@ -1,4 +1,4 @@
-- name: Have other pageservers take the tenants of this machine
+- name: Move this machine's tenants to other pageservers
   neon_drain:
     control_plane: "{{ nodes_control_plane }}"
     pageserver: "{{ item.id }}"

@@ -1,4 +1,4 @@
-- name: Ask what became of each branch
+- name: Get the recovery status of each branch
   neon_api:
     url: "{{ nodes_control_plane }}/control/v1/recover"
     method: POST
@@ -8,7 +8,7 @@
   register: __nodes_recovery
   changed_when: false # site.yml has brought back what there was
 
-- name: Ask when the last commit was that is kept
+- name: Get the time of the last recovered commit
   neon_api:
     url: "{{ item.url }}/get_timestamp_of_lsn?lsn={{ item.lsn }}"
     token: "{{ cluster_operator_tokens.pageserverapi }}"
@@ -18,11 +18,11 @@
     label: "{{ item.project }}/{{ item.branch }}"
   register: __nodes_last_commits
 
-- name: Say what is kept, and what is lost
+- name: Report recovered and lost data for each branch
   ansible.builtin.debug:
     msg: >-
       {{ item.item.project }}/{{ item.item.branch }}: kept up to LSN {{ item.item.lsn }}, with the last commit at
-      {{ item.json or '(none is known)' }}; {{ __nodes_loss }}
+      {{ item.json or '(unknown)' }}; {{ __nodes_loss }}
   vars:
     __nodes_branch: "{{ item.item }}"
   loop: "{{ __nodes_last_commits.results }}"

@@ -1,4 +1,4 @@
-- name: Let the control plane know safekeepers and pageservers
+- name: Register safekeepers and pageservers
   neon_nodes:
     control_plane: "{{ nodes_control_plane }}"
     pageservers: "{{ __nodes_known.pageservers }}"
@@ -8,7 +8,7 @@
   become: true # to see which removals were begun
   tags: [always]
 
-- name: Make projects of the tenants that the inventory lists
+- name: Adopt the inventory's tenants as projects
   neon_adoption:
     control_plane: "{{ nodes_control_plane }}"
     tenants: "{{ neon_tenants | default([]) }}"

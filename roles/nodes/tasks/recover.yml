@@ -1,5 +1,5 @@
 # Once, on a host that runs a control plane, when safekeepers and pageservers run. With nothing lost it changes nothing.
-- name: Bring back what safekeepers have lost, from each other or from the bucket
+- name: Restore timelines that safekeepers have lost, from their peers or from the bucket
   neon_api:
     url: "{{ nodes_control_plane }}/control/v1/recover"
     method: POST
@@ -13,16 +13,16 @@
   when: not ansible_check_mode
   tags: [tenants, safekeeper]
 
-- name: Say when nobody could look
+- name: Warn if the check for lost timelines could not run
   ansible.builtin.debug:
     msg: >-
-      Safekeepers that have lost their timelines would not have got them back: {{ __nodes_recovery.refusal }}. Bring that one back, and
+      Could not check for timelines that safekeepers have lost, so none were restored: {{ __nodes_recovery.refusal }}. Bring that node back online, and
       run site.yml again before another disk is replaced
   when: __nodes_recovery.refusal is defined
   tags: [tenants, safekeeper]
 
 # For a day: the run that brought them back may have been cut off before it came here.
-- name: Say up to where they were kept
+- name: Report the LSN up to which each lost branch was recovered
   ansible.builtin.debug:
     msg: >-
       Branch {{ item.branch }} of project {{ item.project }} was found lost at {{ '%Y-%m-%dT%H:%M:%SZ' | strftime(item.lost_at, utc=true) }},

@@ -1,4 +1,4 @@
-- name: Have the other nodes take what the host carries
+- name: Move the host's data and endpoints to other nodes, and deregister it
   neon_removal:
     control_plane: "{{ nodes_control_plane }}"
     pageserver: "{{ hostvars[nodes_removed].pageserver_node_id if nodes_removed in groups.pageservers else omit }}"

@@ -1,4 +1,4 @@
-- name: Find the control planes that answer
+- name: Find the reachable control planes
   neon_api:
     url: "{{ item.url }}/status"
     timeout_s: 10

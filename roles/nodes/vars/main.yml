@@ -3,8 +3,8 @@ __nodes_branches: "{{ (__nodes_recovery.json | default({})).branches | default([
 # Control planes note every few seconds how far branches are committed: more than that may be lost.
 __nodes_loss: >-
   {{ __nodes_lost if __nodes_branch.lost_bytes | default(0)
-     else 'the last note in the bucket knows of no commit behind that' if __nodes_branch.noted_lsn | default('')
-     else 'whatever was committed behind that is lost: the bucket has no note of how much' }}
+     else 'the last commit position recorded in the bucket shows no later commit' if __nodes_branch.noted_lsn | default('')
+     else 'any later commits are lost: the bucket has no record of how many' }}
 __nodes_lost: >-
   lost up to LSN {{ __nodes_branch.noted_lsn }} at least: {{ __nodes_branch.lost_bytes | human_readable }} of WAL, committed by
   {{ '%Y-%m-%dT%H:%M:%SZ' | strftime(__nodes_branch.noted_at, utc=true) }}

@@ -1,4 +1,4 @@
-- name: Create the user of the store
+- name: Create the object store's user
   ansible.builtin.user:
     name: "{{ object_store_user }}"
     system: true
@@ -6,7 +6,7 @@
     create_home: false
     shell: /usr/sbin/nologin
 
-- name: Create the data directory, and write down who may use the store
+- name: Create the data directory and write the object store's credentials
   neon_files:
     files:
       - {path: "{{ object_store_data_dir }}", owner: "{{ object_store_user }}", mode: "0700"}

@@ -1,4 +1,4 @@
-- name: Fetch the store's program on the control node
+- name: Download the object store on the control node
   neon_artifact:
     project: "{{ object_store_project }}"
     cache: "{{ object_store_cache }}"
@@ -15,7 +15,7 @@
   vars:
     ansible_python_interpreter: "{{ ansible_playbook_python }}"
 
-- name: Unpack it where the host does not have it yet
+- name: Unpack the object store, if it is missing
   neon_install:
     artifacts:
       - dest: /opt/seaweedfs/{{ __object_store_tool.artifacts[0].name }}

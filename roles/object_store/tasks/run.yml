@@ -1,4 +1,4 @@
-- name: Run the store, now and after a reboot
+- name: Enable and start the object store
   neon_service:
     name: object_store.service
     unit: "{{ lookup('ansible.builtin.template', 'object_store.service.j2') }}"

@@ -1,4 +1,4 @@
-- name: Write the configuration, and have a data directory and access to the object storage
+- name: Install the configuration, the data directory and the object storage credentials
   neon_files:
     files: >-
       {{ remote_storage_files + [{'path': pageserver_data_dir, 'owner': cluster_user, 'mode': '0700'}] + __pageserver_files + __pageserver_admin }}

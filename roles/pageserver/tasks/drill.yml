@@ -1,4 +1,4 @@
-- name: Create the directory of the drill
+- name: Create the recovery drill's directory
   ansible.builtin.file:
     path: "{{ cluster_drill_dir }}"
     state: directory
@@ -6,7 +6,7 @@
     group: "{{ cluster_user }}"
     mode: "0755" # what reads its metrics is another user
 
-- name: Describe the drill, and when it is
+- name: Install the recovery drill's service and timer
   ansible.builtin.template:
     src: "{{ item }}.j2"
     dest: /etc/systemd/system/{{ item }}
@@ -15,7 +15,7 @@
     mode: "0644"
   loop: [recovery_drill.service, recovery_drill.timer]
 
-- name: Have it every day
+- name: Enable the recovery drill's daily timer
   ansible.builtin.systemd_service:
     name: recovery_drill.timer
     enabled: true

@@ -6,7 +6,7 @@
   ansible.builtin.import_tasks: run.yml
   tags: [pageserver, pageserver_run, remote_storage_access]
 
-- name: Have it prove day by day that a branch can be had from the bucket
+- name: Schedule the daily recovery drill
   ansible.builtin.import_tasks: drill.yml
   when: pageserver_recovery_drill | bool
   tags: [pageserver, pageserver_drill]

@@ -1,5 +1,5 @@
 # One at a time: the others go on serving their tenants meanwhile.
-- name: Run the pageserver, now and after a reboot
+- name: Enable and start the pageserver
   neon_service:
     name: "{{ __pageserver_unit }}"
     unit: "{{ lookup('ansible.builtin.template', 'pageserver.service.j2') }}"

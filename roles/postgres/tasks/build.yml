@@ -1,4 +1,4 @@
-- name: Ask for the installed build
+- name: Query the installed Postgres build
   ansible.builtin.command:
     argv: [dpkg-query, --show, "--showformat=${db:Status-Status} ${Version}", "postgresql-{{ postgres_version }}"]
   register: __postgres_build
@@ -7,7 +7,7 @@
   check_mode: false
 
 # The control node compiles the libraries of exactly this build.
-- name: Publish the installed build
+- name: Record the installed Postgres build
   ansible.builtin.set_fact:
     postgres_installed:
       major: "{{ postgres_version }}"

@@ -1,12 +1,12 @@
 # Computes start only with libraries for exactly this build, so a new one comes by playbooks/update_postgres.yml and not by itself.
-- name: Hold the server back from upgrades of the system
+- name: Hold the Postgres package against system upgrades
   ansible.builtin.dpkg_selections:
     name: postgresql-{{ postgres_version }}
     selection: hold
 
 # Now, because archives drop a build when they have a newer one. When this one is gone already, the cluster works all the same, and
 # the playbook that needs the package says so. A new release of this project is compiled against the same build's headers.
-- name: Keep its package, to be able to go back to it, and its headers
+- name: Save the Postgres package for rollback, with its headers
   ansible.builtin.shell: # noqa: command-instead-of-module
     cmd: |
       apt-get --quiet download postgresql-{{ postgres_version }}={{ item }} &&

@@ -14,15 +14,15 @@
     install_recommends: false
     lock_timeout: 300
 
-- name: Hold it
+- name: Hold the Postgres package
   ansible.builtin.dpkg_selections:
     name: postgresql-{{ postgres_version }}
     selection: hold
 
-- name: Note the exact build
+- name: Detect the exact Postgres build
   ansible.builtin.include_tasks: build.yml
 
-- name: Start a WAL redo helper on it
+- name: Check that a WAL redo helper starts on this build
   ansible.builtin.command:
     argv:
       - /usr/bin/env

@@ -1,5 +1,5 @@
 # Once, on a host with a control plane: for verify.yml, which runs where the proxies are.
-- name: Ask how clients connect to the first project
+- name: Get the connection details of the first project
   neon_connection:
     api_url: "{{ projects_api_url }}"
     api_key_file: "{{ projects_api_key_file }}"

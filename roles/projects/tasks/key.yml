@@ -1,5 +1,5 @@
 # The key goes from the command into the file, and nowhere else.
-- name: Make an API key for Ansible, once
+- name: Create an API key for Ansible, once
   ansible.builtin.shell:
     cmd: >-
       umask 077 && /usr/local/sbin/neon-api-key --name 'ansible on {{ inventory_hostname }}' > {{ projects_api_key_file }}.new &&

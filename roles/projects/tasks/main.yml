@@ -1,10 +1,10 @@
-- name: Have a key for the public API
+- name: Ensure that a key for the public API exists
   ansible.builtin.import_tasks: key.yml
   tags: [projects]
 
-- name: Have what the inventory lists
+- name: Configure the inventory's projects, branches and endpoints
   ansible.builtin.import_tasks: projects.yml
   tags: [projects]
 
-- name: Ask how clients connect
+- name: Get the connection details
   ansible.builtin.import_tasks: connection.yml

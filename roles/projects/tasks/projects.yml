@@ -1,4 +1,4 @@
-- name: Have the projects
+- name: Create, update or delete projects
   neon_project:
     api_url: "{{ projects_api_url }}"
     api_key_file: "{{ projects_api_key_file }}"
@@ -12,7 +12,7 @@
   loop_control:
     label: "{{ item.name }}"
 
-- name: Have their branches
+- name: Create, update or delete branches
   neon_branch:
     api_url: "{{ projects_api_url }}"
     api_key_file: "{{ projects_api_key_file }}"
@@ -26,7 +26,7 @@
   loop_control:
     label: "{{ item.0.name }}/{{ item.1.name }}"
 
-- name: Have their endpoints
+- name: Create or update endpoints
   neon_endpoint:
     api_url: "{{ projects_api_url }}"
     api_key_file: "{{ projects_api_key_file }}"

@@ -1,4 +1,4 @@
-- name: Commit and read through this proxy, as a client would
+- name: Verify that a client can commit and read through this proxy
   neon_sql_check:
     host: "{{ __projects_connection.host }}"
     hostaddr: "{{ cluster_address }}"
@@ -23,7 +23,7 @@
   run_once: true
   tags: [projects, verify]
 
-- name: Keep the connection string there, because of its password
+- name: Save the connection string, with its password, to a private file
   ansible.builtin.copy:
     content: "{{ __projects_connection.uri }}{{ __projects_address }}\n"
     dest: "{{ projects_uri_file }}"
@@ -36,7 +36,7 @@
   diff: false
   tags: [projects, verify]
 
-- name: Link to it from the clone, where scripts for release 0.2.0 read it
+- name: Link the connection string into the clone, where scripts for release 0.2.0 read it
   ansible.builtin.file:
     path: "{{ cluster_project }}/.cache/connections{{ item.name }}"
     src: "{{ item.src | default(omit) }}"
@@ -53,7 +53,7 @@
   when: cluster_in_clone and projects_uri_file == __projects_uri_file
   tags: [projects, verify]
 
-- name: Say how to connect
+- name: Report how to connect
   ansible.builtin.debug:
     msg: "{{ __projects_how_to }}"
   run_once: true

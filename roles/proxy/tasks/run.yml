@@ -1,5 +1,5 @@
 # One at a time: clients of the one that restarts connect to another.
-- name: Run the proxy, now and after a reboot
+- name: Enable and start the proxy
   neon_service:
     name: proxy.service
     unit: "{{ lookup('ansible.builtin.template', 'proxy.service.j2') }}"

@@ -1,4 +1,4 @@
-- name: Create the bucket, and prove that the services can use it
+- name: Create the bucket and verify that the services can use it
   s3_bucket:
     bucket: "{{ remote_storage_bucket }}"
     region: "{{ remote_storage_region }}"

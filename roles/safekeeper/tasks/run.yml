@@ -1,4 +1,4 @@
-- name: Run the safekeeper, now and after a reboot
+- name: Enable and start the safekeeper
   neon_service:
     name: "{{ __safekeeper_unit }}"
     unit: "{{ lookup('ansible.builtin.template', 'safekeeper.service.j2') }}"

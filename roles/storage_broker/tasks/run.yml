@@ -1,4 +1,4 @@
-- name: Run the broker, now and after a reboot
+- name: Enable and start the broker
   neon_service:
     name: storage_broker.service
     unit: "{{ lookup('ansible.builtin.template', 'storage_broker.service.j2') }}"

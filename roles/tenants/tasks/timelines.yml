@@ -15,7 +15,7 @@
   register: __tenants_timelines
   when: not ansible_check_mode
 
-- name: Say up to where timelines were kept that no safekeeper had any more
+- name: Report the recovered LSN of timelines that all safekeepers had lost
   ansible.builtin.debug:
     msg: "Timeline {{ item.item.1.id }} of tenant {{ item.item.0.id }} is kept up to LSN {{ item.kept_lsn }}"
   loop: "{{ __tenants_timelines.results | default([]) | selectattr('kept_lsn', 'defined') | selectattr('kept_lsn') }}"

@@ -1,5 +1,5 @@
 # Also with --tags: a service that gets another unit must find its keys.
-- name: Hand out keys and tokens
+- name: Install keys and tokens
   neon_tokens:
     directory: "{{ cluster_token_dir }}"
     public_keys: "{{ cluster_token_secret | neon_public_keys(cluster_token_epoch) }}"

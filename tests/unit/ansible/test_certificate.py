@@ -63,7 +63,11 @@ def test_a_wrong_key_is_found_before_any_host_has_it(load: Callable[[str], Modul
         return problems({"proxies": ["a", "b"]}, {"a": variables, "b": variables})
 
     assert found("one/server.crt", "one/server.key") == []
-    for key, said in (("two/server.key", "does not belong to"), ("none", "cannot be read"), ("one/server.crt", "of no use")):
+    for key, said in (
+        ("two/server.key", "does not belong to"),
+        ("none", "cannot be read"),
+        ("one/server.crt", "cannot be used"),
+    ):
         (problem,) = found("one/server.crt", key)
         assert said in problem
 

@@ -72,8 +72,8 @@ def test_init_writes_the_shipped_example_once(shell, tmp_path):
 def test_init_names_every_bad_answer_and_writes_nothing(shell, tmp_path):
     answers = "-e servers=a,A,b:22,999.1.1.1 -e zone=../DB -e s3_endpoint=s3.example.org -e s3_bucket=s3://b -e s3_region="
     said = shell(f"ansible-playbook neon_services.cluster.init {answers}", tmp_path, status=2)
-    named = ("'b:22' is no", "'999.1.1.1' is no", "zone is", "endpoint is", "bucket is", "s3_region is")
-    for fault in ("name three different", *named, "keys are missing", "needs a password"):
+    named = ("'b:22' is not", "'999.1.1.1' is not", "zone is", "endpoint is", "bucket is", "s3_region is")
+    for fault in ("name at least three different", *named, "keys are missing", "needs a password"):
         assert fault in said
     assert "placeholder" in shell("ansible-playbook neon_services.cluster.init -e servers=a,b,c", tmp_path, status=2)
     assert not list(tmp_path.iterdir())

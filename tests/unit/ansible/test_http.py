@@ -89,7 +89,7 @@ def test_a_service_that_is_starting_is_waited_for(http: ModuleType, service: Ser
 
 def test_nobody_there_and_no_json(http: ModuleType, service: Service) -> None:
     service.answers = [(200, b"<html>")]
-    with pytest.raises(http.ApiError, match="no JSON"):
+    with pytest.raises(http.ApiError, match="not JSON"):
         http.Api(service.url).call("GET", "/")
     with pytest.raises(http.ApiError, match=r"127\.0\.0\.1:1") as raised:
         http.Api("http://127.0.0.1:1", timeout_s=2).call("GET", "/")

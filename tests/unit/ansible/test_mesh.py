@@ -122,7 +122,7 @@ def test_peers_come_with_their_key_and_keep_it(module: ModuleType) -> None:
 def test_a_host_that_was_taken_over_gives_no_orders_to_the_others(module: ModuleType) -> None:
     peer = {"name": "sk2", "address": "10.213.0.2", "endpoint": "192.0.2.2:51820"}
     for answer in (f"{KEY}\n[Interface]\nPostUp = reboot", f"{KEY}\nAllowedIPs = 10.213.0.0/16", f"{KEY}\n"):
-        with pytest.raises(ValueError, match="sk2 says that its public key is"):
+        with pytest.raises(ValueError, match="sk2 reports an invalid public key"):
             module.render("secret", "10.213.0.1/16", 51820, [{**peer, "public_key": answer}], {})
 
 

@@ -49,7 +49,7 @@ def test_keys_may_be_limited_to_the_prefix(load, store, prefix, usable):
 def test_a_store_without_conditional_writes_is_named_as_such(load, store, conditions):
     store.conditions = conditions
     fault, repair = load("module_utils/neon_s3.py").examine(settings(store, "ours"))
-    assert "If-None-Match" in fault and repair.startswith("use a store that writes conditionally")
+    assert "If-None-Match" in fault and repair.startswith("use a store that supports conditional writes")
 
 
 def test_preflight_waits_for_a_store_that_takes_one_write_a_second_to_a_key(load, store):
@@ -71,7 +71,7 @@ def private(tmp_path):
 def test_preflight_with_a_private_ca(load, private):
     s3, plain = load("module_utils/neon_s3.py"), settings(private, "ours")
     assert "remote_storage_ca_certificate" in s3.examine(plain)[1]
-    assert "no PEM certificate" in s3.examine(plain | {"ca_certificate": "/etc/ca.pem"})[0]
+    assert "not a PEM certificate" in s3.examine(plain | {"ca_certificate": "/etc/ca.pem"})[0]
     trusting = plain | {"ca_certificate": private.ca}
     assert s3.examine(trusting) is None
     assert s3.fetch(trusting, "cluster.json") == b"" and not s3.has_pages(trusting)

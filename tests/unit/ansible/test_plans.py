@@ -248,7 +248,7 @@ def test_a_node_comes_back_into_service_when_its_removal_was_given_up(load: Call
     assert nodes.reason(False, end=False) is None
     assert "nodes_end_draining=true" in nodes.reason(None, end=False)
     assert nodes.reason(None, end=True) is None
-    assert "remove_host.yml is at work" in nodes.reason(True, end=True)
+    assert "remove_host.yml is removing it" in nodes.reason(True, end=True)
 
 
 def test_a_copied_inventory_does_not_take_the_bucket_of_a_living_cluster(load: Callable[[str], ModuleType]) -> None:
@@ -278,7 +278,7 @@ def test_the_bucket_keeps_which_cluster_has_it(load: Callable[[str], ModuleType]
         note(1)
     for edited in (b'{"pageservers": ["10.9.0.1"],}', b"[]"):
         objects["p/cluster.json"] = edited
-        with pytest.raises(module.BucketError, match=r"cluster.json there is no JSON object .*: correct it"):
+        with pytest.raises(module.BucketError, match=r"cluster.json there is not a JSON object .*: correct it"):
             note(2)
     del objects["p/cluster.json"]
     module.has_pages = lambda store: True

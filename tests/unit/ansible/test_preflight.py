@@ -61,7 +61,10 @@ def test_ports_of_our_own_services_are_free(preflight: ModuleType, tmp_path: Pat
     process(tmp_path, 9, "curl", "session.scope", 3)
     ports = {5432: "proxy_pg_port of p", 443: "proxy_https_port of p", 80: "x"}
     assert list(preflight.taken(ports, tmp_path)) == [
-        ("port 5432 is taken by postgres (postgresql@15-main.service)", "stop that, or choose another proxy_pg_port of p")
+        (
+            "port 5432 is in use by postgres (postgresql@15-main.service)",
+            "stop that process, or choose another proxy_pg_port of p",
+        )
     ]
 
 
@@ -70,7 +73,7 @@ def test_another_wireguard_has_the_port_of_the_mesh(preflight: ModuleType, tmp_p
         other.bind(("127.0.0.1", 0))
         port = other.getsockname()[1]
         ((fault, repair),) = preflight.mesh_port_taken(port, tmp_path / "no interface")
-        assert f"UDP port {port} is taken" in fault and "mesh_port" in repair
+        assert f"UDP port {port} is in use" in fault and "mesh_port" in repair
         assert not list(preflight.mesh_port_taken(port, tmp_path)), "the mesh itself has it"
     assert not list(preflight.mesh_port_taken(port, tmp_path / "no interface"))
 
@@ -167,7 +170,7 @@ def test_a_store_that_has_run_does_not_begin_anew(preflight: ModuleType, tmp_pat
     (wants / "object_store.service").write_text(f"[Service]\nReadWritePaths={objects}\n")
     assert not list(preflight.left_behind(str(objects), tmp_path))
     ((fault, _),) = preflight.left_behind(str(larger), tmp_path)
-    assert fault == f"the object store has run with {objects}, and none of its objects is in {larger}"
+    assert fault == f"the object store previously used {objects}, and none of its objects is in {larger}"
     (larger / "filerldb2").mkdir()
     assert not list(preflight.left_behind(str(larger), tmp_path)), "they were copied"
 
@@ -195,20 +198,20 @@ def test_what_a_refusal_means(s3: ModuleType, store: Any) -> None:
         (404, "NoSuchBucket", None),
         (403, "SignatureDoesNotMatch", "keys"),
         (403, "RequestTimeTooSkewed", "clock"),
-        (403, "AccessDenied", "belongs to somebody else"),
+        (403, "AccessDenied", "belongs to another account"),
     ):
         store.server.plan = {"GET": [(status, code)]}
         found = s3.examine(store.settings)
         assert found is None if expected is None else expected in found[0]
     # some stores call a wrong clock a wrong signature
     assert "clock" in s3.refusal(s3.Answer(403, "SignatureDoesNotMatch", ahead_s=-1000), "b")[0]
-    assert "does not answer" in s3.examine(store.settings | {"endpoint": "http://127.0.0.1:9"})[0]
+    assert "is unreachable" in s3.examine(store.settings | {"endpoint": "http://127.0.0.1:9"})[0]
 
 
 def test_passwords_need_the_key_that_sealed_them(s3: ModuleType) -> None:
     assert s3.sealed_otherwise({"pageservers": []}, "a") is None  # of an older release
     assert s3.sealed_otherwise({"password_key": "a"}, "a") is None
-    assert "sealed with another control_plane_password_key" in s3.sealed_otherwise({"password_key": "a"}, "b")
+    assert "encrypted with another control_plane_password_key" in s3.sealed_otherwise({"password_key": "a"}, "b")
 
 
 def test_a_cluster_that_was_recovered_elsewhere_changes_nothing(s3: ModuleType) -> None:
@@ -220,7 +223,7 @@ def test_a_cluster_that_was_recovered_elsewhere_changes_nothing(s3: ModuleType) 
     assert s3.other_cluster(b"3", 2, take_over=True), "not even by a recovery"
     assert "all its services would stop" in s3.other_cluster(b"1", 2, take_over=False)[0]
     assert s3.other_cluster(b"1", 2, take_over=True) is None
-    assert "no number" in s3.other_cluster(b"\0", 1, take_over=True)[0]
+    assert "not a number" in s3.other_cluster(b"\0", 1, take_over=True)[0]
 
 
 def test_the_bucket_is_asked_before_the_first_change_whose_it_is(preflight: ModuleType, store: Any) -> None:

@@ -32,9 +32,11 @@ def test_a_node_goes_only_when_others_can_take_its_place(removal: ModuleType) ->
     known = {"pageserver": nodes(1, 2), "safekeeper": nodes(1, 2, 3, 4), "compute_host": []}
     assert removal.plan(known, wanted) == ["pageserver", "safekeeper"]
     assert removal.plan(known | {"pageserver": nodes(2)}, wanted) == ["safekeeper"], "it is forgotten already"
-    with pytest.raises(removal.TooFew, match="safekeeper 2 cannot go: 3 others are needed that take its place, and 2 answer"):
+    with pytest.raises(
+        removal.TooFew, match="safekeeper 2 cannot be removed: 3 others are needed to replace it, and 2 respond"
+    ):
         removal.plan(known | {"safekeeper": nodes(1, 2, 3, 4, paused=4)}, wanted)
-    with pytest.raises(removal.TooFew, match="pageserver 1 cannot go"):
+    with pytest.raises(removal.TooFew, match="pageserver 1 cannot be removed"):
         removal.plan(known | {"pageserver": nodes(1)}, wanted)
 
 
@@ -43,7 +45,7 @@ def test_the_node_of_another_host_is_left_alone(removal: ModuleType) -> None:
     nodes = {"safekeeper": [{"id": 1, "host": "10.0.0.1", "http_port": 7676}, {"id": 4, "host": "10.0.0.4", "http_port": 7676}]}
     removal.judge(nodes, {"safekeeper": 4}, "10.0.0.4")
     removal.judge(nodes, {"safekeeper": 9}, "10.0.0.4")  # forgotten already
-    with pytest.raises(removal.Misnamed, match=r"has safekeeper 1 at 10.0.0.1, and the inventory at 10.0.0.4"):
+    with pytest.raises(removal.Misnamed, match=r"has safekeeper 1 at 10.0.0.1, but the inventory at 10.0.0.4"):
         removal.judge(nodes, {"safekeeper": 1}, "10.0.0.4")
 
 

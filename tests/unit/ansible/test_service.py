@@ -104,7 +104,7 @@ def test_what_ran_before_runs_again_when_the_new_does_not(
     parameters = {"name": "x.service", "wait": True, "forget": [], "status_url": None}
     said = service.go_back(parameters, old)
     assert restarted == [old]
-    assert said == "What ran before runs again" if old_starts else "does not start any more either: no" in said
+    assert said == "Rolled back: the previous version is running again" if old_starts else "does not start either: no" in said
 
 
 # -- which sources a program is made of
@@ -174,11 +174,11 @@ def status(
     ("others", "reason"),
     [
         ({2: status(100), 3: status(100)}, None),
-        ({2: status(100), 3: None}, "safekeeper 3 does not answer"),
+        ({2: status(100), 3: None}, "safekeeper 3 is unreachable"),
         ({2: status(100), 3: status(99)}, "safekeeper 3 has not caught up"),
         ({2: status(100), 3: {}}, "safekeeper 3 has not caught up"),
         ({2: status(100), 3: status(100), 4: None, 5: status(100)}, None),
-        ({2: status(100), 3: status(100), 4: None, 5: None}, "safekeeper 4, 5 does not answer"),
+        ({2: status(100), 3: status(100), 4: None, 5: None}, "safekeeper 4, 5 is unreachable"),
         ({2: status(100), 3: status(100), 4: None, 5: status(1)}, "safekeeper 4, 5 has not caught up"),
         ({}, None),
     ],
@@ -193,7 +193,7 @@ def test_what_keeps_a_safekeeper_from_being_stopped(quorum: ModuleType, others: 
     ("others", "new_members", "reason"),
     [
         ({2: status(100), 3: status(100), 4: {}, 5: None}, None, None),  # 4 and 5 have other timelines
-        ({2: status(100), 3: None, 4: {}, 5: {}}, None, "safekeeper 3 does not answer"),
+        ({2: status(100), 3: None, 4: {}, 5: {}}, None, "safekeeper 3 is unreachable"),
         ({2: status(100), 3: status(100), 4: {}, 5: {}}, [1, 4, 5], "safekeeper 4, 5 has not caught up"),
         ({2: status(100), 3: status(100), 4: {}, 5: {}}, [2, 4, 5], None),
     ],
@@ -227,7 +227,7 @@ def test_the_first_that_does_not_come_back_keeps_the_others_running(quorum: Modu
         try:
             quorum.wait_until_dispensable(node_id, running, 0, lambda url: None if url == "down" else status(100, 100))
         except quorum.QuorumError as error:
-            assert "because safekeeper 1 does not answer" in str(error)
+            assert "because safekeeper 1 is unreachable" in str(error)
             continue
         stopped.append(node_id)
         running[node_id] = "down"
@@ -255,7 +255,7 @@ def test_a_service_must_answer_by_its_own_name(service: ModuleType, tmp_path: Pa
         service.wait_for_answer(url, {}, timeout_s=0, is_new=lambda: True)
         with pytest.raises(service.ServiceError, match=r'"id": 3'):
             service.wait_for_answer(url, {"id": "4"}, timeout_s=0, is_new=lambda: True)
-        with pytest.raises(service.ServiceError, match="of before still runs"):
+        with pytest.raises(service.ServiceError, match="previous process is still running"):
             service.wait_for_answer(url, {}, timeout_s=0, is_new=lambda: False)
         server.shutdown()
     with pytest.raises(service.ServiceError, match="refused"):

@@ -123,7 +123,7 @@ def test_a_first_secret_replaces_the_keys_that_stood_in(load):
         module.plan({module.KEYS: real}, stand_in, {}, asked=False, runs=True, open_keys=stand_in)
 
 
-@pytest.mark.parametrize(("can_go_back", "error"), [(True, "crash loop"), (False, "does not answer")])
+@pytest.mark.parametrize(("can_go_back", "error"), [(True, "crash loop"), (False, "health check at unused failed")])
 def test_a_crash_loop_ends_the_wait_for_a_new_release(load, monkeypatch, can_go_back, error):
     service = load("library/neon_service.py")
     counts = iter([7, 7, 0, 1, 2])  # the first two are those of the process that is being stopped
