@@ -106,7 +106,7 @@ class _Stream:
             raise _stop(STOP_ZERO_PAGE, "page of zeros", page)
         magic, info = struct.unpack_from("<HH", raw)
         if magic not in self._magics:
-            raise _stop(STOP_INVALID, "wrong page magic (damage, or WAL of another Postgres major)", page)
+            raise _stop(STOP_INVALID, "wrong page magic (corruption, or WAL of another Postgres major)", page)
         if struct.unpack_from("<Q", raw, 8)[0] != page:
             raise _stop(STOP_STALE_PAGE, "page header of another position", page)
         if bool(info & framing.XLP_LONG_HEADER) != (len(raw) == 40):

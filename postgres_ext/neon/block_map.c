@@ -32,9 +32,9 @@ refuse(const char *detail, const char *hint)
 {
 	ereport(FATAL,
 			(errcode(ERRCODE_DATA_CORRUPTED),
-			 errmsg("\"%s\" does not fit this data directory", NEON_MAP_FILE),
+			 errmsg("\"%s\" does not match this data directory", NEON_MAP_FILE),
 			 errdetail_internal("%s", detail),
-			 errhint("%s", hint ? hint : "A compute's directory is made anew at each start; start it with compute_ctl.")));
+			 errhint("%s", hint ? hint : "A compute's directory is recreated at each start; start it with compute_ctl.")));
 }
 
 static bool
@@ -119,7 +119,7 @@ neon_map_open(void)
 	check_header(neon_map, status.st_size);
 	neon_entries = (NeonMapEntry *) ((char *) neon_map + NEON_MAP_HEADER_SIZE);
 	if (neon_entries[neon_map->nslots - 1].state != NEON_ENTRY_EMPTY)
-		refuse("Its table has no end.", NULL);
+		refuse("Its table is not terminated.", NULL);
 	for (uint64 i = 0; i < neon_map->nslots; i++)
 	{
 		const NeonMapEntry *entry = &neon_entries[i];
@@ -129,7 +129,7 @@ neon_map_open(void)
 			 (entry->bitmap_offset < NEON_MAP_HEADER_SIZE + neon_map->nslots * sizeof(NeonMapEntry) ||
 			  entry->bitmap_offset > neon_map->total_size ||
 			  ((uint64) entry->base_nblocks + 7) / 8 > neon_map->total_size - entry->bitmap_offset)))
-			refuse(psprintf("Entry " UINT64_FORMAT " of its table makes no sense.", i), NULL);
+			refuse(psprintf("Entry " UINT64_FORMAT " of its table is invalid.", i), NULL);
 	}
 }
 

@@ -35,8 +35,8 @@ open_guarded(const char *name, const char *real)
 		ereport(FATAL,
 				(errcode(ERRCODE_DATA_CORRUPTED),
 				 errmsg("\"%s\" is not a link to \"%sN\"", name, LINK_PREFIX),
-				 errdetail("This is not a compute's data directory, or somebody has changed it by hand."),
-				 errhint("A compute's directory is made anew at each start; start it with compute_ctl.")));
+				 errdetail("This is not a compute's data directory, or it was changed manually."),
+				 errhint("A compute's directory is recreated at each start; start it with compute_ctl.")));
 	if (fcntl(wanted, F_GETFD) >= 0)
 		ereport(FATAL, (errmsg("file descriptor %d, which \"%s\" needs, is in use", wanted, name)));
 	fd = open(real, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
@@ -60,7 +60,7 @@ neon_guard_check(void)
 				(errcode(ERRCODE_DATA_CORRUPTED),
 				 errmsg("file \"%s\" with mode 0000 is missing", NO_BASEBACKUP_FILE),
 				 errdetail("It keeps backup tools from copying files with holes."),
-				 errhint("A compute's directory is made anew at each start; start it with compute_ctl.")));
+				 errhint("A compute's directory is recreated at each start; start it with compute_ctl.")));
 	open_guarded("pg_wal", "pg_wal.neon");
 	open_guarded("base", "base.neon");
 }

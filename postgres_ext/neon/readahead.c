@@ -145,7 +145,7 @@ pump(void)
 		{
 			ereport(LOG,
 					(errcode(ERRCODE_PROTOCOL_VIOLATION),
-					 errmsg("pageserver %s answered another request than the one that was due", neon_pagestream_peer())));
+					 errmsg("pageserver %s sent a response that does not match the pending request", neon_pagestream_peer())));
 			return lost();
 		}
 	}
@@ -200,7 +200,7 @@ wait_for_slot(uint64 i)
 				 TimestampDifferenceExceeds(started, GetCurrentTimestamp(), neon_pageserver_response_disconnect_timeout))
 		{
 			ereport(LOG,
-					(errmsg("no answer from pageserver %s for %d ms, connecting anew",
+					(errmsg("no answer from pageserver %s for %d ms, reconnecting",
 							neon_pagestream_peer(), neon_pageserver_response_disconnect_timeout)));
 			return lost();
 		}
@@ -420,7 +420,7 @@ back_off(Retry *retry, const NeonMapEntry *entry, BlockNumber block)
 				 errmsg("could not read block %u of relation %u/%u/%u fork %u from pageserver %s",
 						block, entry->spc, entry->db, entry->rel, entry->fork, neon_pagestream_peer()),
 				 errdetail("Last failure: %s.", neon_pagestream_error()),
-				 errhint("The statement can be repeated when the pageserver is reachable again.")));
+				 errhint("Retry the statement when the pageserver is reachable again.")));
 	until = Min(TimestampTzPlusMilliseconds(now, retry->backoff_ms), retry->deadline);
 	retry->backoff_ms = Min(retry->backoff_ms * 2, BACKOFF_MS_MAX);
 	while ((now = GetCurrentTimestamp()) < until)

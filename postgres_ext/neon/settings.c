@@ -197,28 +197,28 @@ neon_define_settings(void)
 							"Time to retry an unreachable pageserver before the read fails.", NULL,
 							&neon_pageserver_retry_timeout, 60000, 0, INT_MAX, PGC_USERSET, GUC_UNIT_MS, NULL, NULL, NULL);
 	DefineCustomIntVariable("neon.pageserver_response_log_timeout",
-							"Time without an answer from the pageserver after which it is logged.", NULL,
+							"Time without an answer from the pageserver after which a message is logged.", NULL,
 							&neon_pageserver_response_log_timeout, 10000, -1, INT_MAX, PGC_USERSET, GUC_UNIT_MS, NULL, NULL, NULL);
 	DefineCustomIntVariable("neon.pageserver_response_disconnect_timeout",
-							"Time without an answer from the pageserver after which the connection is made anew.", NULL,
+							"Time without an answer from the pageserver after which the compute reconnects.", NULL,
 							&neon_pageserver_response_disconnect_timeout, 150000, -1, INT_MAX, PGC_USERSET, GUC_UNIT_MS,
 							NULL, NULL, NULL);
 	DefineCustomIntVariable("neon.readahead_buffer_size",
 							"Largest number of blocks that a process reads ahead.", NULL,
 							&neon_readahead_buffer_size, 256, 16, 1024, PGC_USERSET, GUC_UNIT_BLOCKS, NULL, NULL, NULL);
 	DefineCustomIntVariable("neon.fill_delay",
-							"Delay before the files of unread relations are made in the background; -1 for never.", NULL,
+							"Delay before the files of unread relations are created in the background; -1 for never.", NULL,
 							&neon_fill_delay, 1000, -1, INT_MAX, PGC_POSTMASTER, GUC_UNIT_MS, NULL, NULL, NULL);
 	DefineCustomIntVariable("neon.max_replication_write_lag",
-							"WAL that pageservers may lack before statements that write wait; -1 for no limit.", NULL,
+							"Backpressure limit on WAL that pageservers have not received; -1 for no limit.", NULL,
 							&neon_max_write_lag, 256, -1, INT_MAX, PGC_SIGHUP, GUC_UNIT_MB, NULL, NULL, NULL);
 	DefineCustomIntVariable("neon.max_replication_flush_lag",
-							"WAL that pageservers may have in memory only before statements that write wait; -1 for no limit.", NULL,
+							"Backpressure limit on WAL that pageservers have not flushed to disk; -1 for no limit.", NULL,
 							&neon_max_flush_lag, 10240, -1, INT_MAX, PGC_SIGHUP, GUC_UNIT_MB, NULL, NULL, NULL);
 	DefineCustomIntVariable("neon.max_replication_apply_lag",
-							"WAL whose pages may be missing in object storage before statements that write wait; -1 for no limit.",
+							"Backpressure limit on WAL whose pages are not yet in object storage; -1 for no limit.",
 							NULL, &neon_max_apply_lag, -1, -1, INT_MAX, PGC_SIGHUP, GUC_UNIT_MB, NULL, NULL, NULL);
-	DefineCustomStringVariable("neon.positions_file", "Where the walproposer writes what pageservers have.", NULL,
+	DefineCustomStringVariable("neon.positions_file", "File where the walproposer writes the pageservers' LSNs.", NULL,
 							   &neon_positions_file, "", PGC_POSTMASTER, GUC_SUPERUSER_ONLY, NULL, NULL, NULL);
 	DefineCustomBoolVariable("neon.regress_test_mode",
 							 "Allow what the regression tests need and the storage does not keep, such as tablespaces.", NULL,

@@ -53,7 +53,7 @@ neon_check_writeback(SMgrRelation reln, ForkNumber fork, BlockNumber block, Bloc
 	for (BlockNumber segment = block / RELSEG_SIZE; segment <= (block + nblocks - 1) / RELSEG_SIZE; segment++)
 	{
 		if ((int) segment >= reln->md_num_open_segs[fork] || reln->md_seg_fds[fork][segment].mdfd_segno != segment)
-			elog(PANIC, "segment %u is not open after a read: this library does not fit the server", segment);
+			elog(PANIC, "segment %u is not open after a read: this library does not match the server", segment);
 		check_file(reln->md_seg_fds[fork][segment].mdfd_vfd);
 	}
 }

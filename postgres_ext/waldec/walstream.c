@@ -139,7 +139,7 @@ check_page_header(WalStream *stream, uint64_t page, uint32_t size)
 	if (all_zeros(header, size))
 		return walstream_fail(stream, WAL_ZERO_PAGE, "page of zeros", page);
 	if (!magic_is_right(stream, get_u16(header + XLP_MAGIC)))
-		return walstream_fail(stream, WAL_INVALID, "wrong page magic (damage, or WAL of another Postgres major)", page);
+		return walstream_fail(stream, WAL_INVALID, "wrong page magic (corruption, or WAL of another Postgres major)", page);
 	if (get_u64(header + XLP_PAGEADDR) != page)
 		return walstream_fail(stream, WAL_STALE_PAGE, "page header of another position", page);
 	if (is_long != (size == WAL_LONG_HEADER))
