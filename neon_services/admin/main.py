@@ -1,4 +1,4 @@
-"""Look at a cluster, move work between its nodes, and repair timelines.
+"""Inspect a cluster, move work between its nodes, and repair timelines.
 
 site.yml installs this command on the hosts of control planes and pageservers, with the connection options of that host.
 """
@@ -47,16 +47,30 @@ def _lsn(text: str) -> Lsn:
 
 
 def _add_connection_options(parser: argparse.ArgumentParser) -> None:
-    group = parser.add_argument_group("which cluster")
-    group.add_argument("--local", action="store_true", help=f"the one of neon-local or `make local`, in {DEFAULT_DATA}")
-    group.add_argument("--data", type=Path, metavar="DIR", help="the one of neon-local --data DIR")
-    group.add_argument("--control-plane", metavar="URL", help="the one of this control plane")
-    group.add_argument("--signing-key", type=Path, metavar="FILE", help="the key that signs its tokens")
-    group = parser.add_argument_group("which nodes, without a control plane")
-    group.add_argument("--safekeeper", nargs=2, action="append", default=[], metavar=("ID", "HTTP"), help="as HOST:PORT")
-    group.add_argument("--pageserver", nargs=3, action="append", default=[], metavar=("ID", "HTTP", "PG"), help="as HOST:PORT")
-    group.add_argument("--safekeeper-token-file", type=Path, metavar="FILE", help="a token of scope safekeeperdata")
-    group.add_argument("--pageserver-token-file", type=Path, metavar="FILE", help="a token of scope pageserverapi")
+    group = parser.add_argument_group("cluster selection")
+    group.add_argument("--local", action="store_true", help=f"use the cluster of neon-local or `make local`, in {DEFAULT_DATA}")
+    group.add_argument("--data", type=Path, metavar="DIR", help="use the cluster of neon-local --data DIR")
+    group.add_argument("--control-plane", metavar="URL", help="use the cluster of the control plane at this URL")
+    group.add_argument("--signing-key", type=Path, metavar="FILE", help="private key that signs tokens for that cluster")
+    group = parser.add_argument_group("node addresses, for a cluster without a control plane")
+    group.add_argument(
+        "--safekeeper",
+        nargs=2,
+        action="append",
+        default=[],
+        metavar=("ID", "HTTP"),
+        help="a safekeeper's id and HTTP address (HOST:PORT); may be repeated",
+    )
+    group.add_argument(
+        "--pageserver",
+        nargs=3,
+        action="append",
+        default=[],
+        metavar=("ID", "HTTP", "PG"),
+        help="a pageserver's id, HTTP address and page service address (HOST:PORT); may be repeated",
+    )
+    group.add_argument("--safekeeper-token-file", type=Path, metavar="FILE", help="file with a token of scope safekeeperdata")
+    group.add_argument("--pageserver-token-file", type=Path, metavar="FILE", help="file with a token of scope pageserverapi")
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -78,64 +92,84 @@ def make_parser() -> argparse.ArgumentParser:
         sub.set_defaults(run=run)
         sub.add_argument("--json", action="store_true", default=argparse.SUPPRESS, help="print JSON")
         for positional in positionals:
-            sub.add_argument(positional, metavar=positional.upper())
+            sub.add_argument(positional, metavar=positional.upper(), help=f"the {positional.replace('_', ' ')} to act on")
         return sub
 
-    command("status", "whether the cluster is healthy", lambda c, _: reports.status(c))
-    command("nodes", "each node, with its tenants, timelines or running endpoints", lambda c, _: reports.nodes(c))
-    command("timelines", "each timeline, with its branch and its nodes", lambda c, _: reports.timelines(c))
-    command("timeline", "what each safekeeper has of a timeline", lambda c, a: repair.show(c, a.timeline), "timeline")
+    command("status", "check the health of the cluster", lambda c, _: reports.status(c))
+    command("nodes", "list the nodes with their tenants, timelines or running endpoints", lambda c, _: reports.nodes(c))
+    command("timelines", "list the timelines with their branches and nodes", lambda c, _: reports.timelines(c))
+    command("timeline", "show the state of a timeline on each safekeeper", lambda c, a: repair.show(c, a.timeline), "timeline")
 
     drain = command("drain", "move all work off a node", lambda c, a: placement.drain(c, a.kind, a.id, a.timeout))
-    activate = command("activate", "let a drained node take work again", lambda c, a: placement.activate(c, a.kind, a.id))
+    activate = command("activate", "put a drained node back into service", lambda c, a: placement.activate(c, a.kind, a.id))
     for sub in (drain, activate):
-        sub.add_argument("kind", choices=(PAGESERVER, SAFEKEEPER))
-        sub.add_argument("id", type=_number, metavar="ID")
+        sub.add_argument("kind", choices=(PAGESERVER, SAFEKEEPER), help="type of the node")
+        sub.add_argument("id", type=_number, metavar="ID", help="id of the node")
     move = commands.add_parser("move", help="move a tenant to another pageserver, or a timeline to other safekeepers")
     moves = move.add_subparsers(required=True, metavar="{tenant,timeline}")
     tenant = command(
         "tenant",
-        "to another pageserver",
+        "move a tenant to another pageserver",
         lambda c, a: placement.move_tenant(c, a.tenant, a.to, a.timeout),
         "tenant",
         under=moves,
     )
-    tenant.add_argument("--to", type=_number, required=True, metavar="ID")
+    tenant.add_argument("--to", type=_number, required=True, metavar="ID", help="id of the destination pageserver")
     timeline = command(
         "timeline",
-        "to other safekeepers",
+        "move a timeline to other safekeepers",
         lambda c, a: placement.move_timeline(c, a.timeline, a.to, a.timeout),
         "timeline",
         under=moves,
     )
-    timeline.add_argument("--to", type=_numbers, required=True, metavar="ID,ID,ID", help="all its members afterwards")
+    timeline.add_argument("--to", type=_numbers, required=True, metavar="ID,ID,ID", help="the complete new set of safekeepers")
     for sub in (drain, tenant, timeline):
         sub.add_argument(
-            "--timeout", type=_number, default=900, metavar="SECONDS", help="how long to wait (900); 0: not at all"
+            "--timeout",
+            type=_number,
+            default=900,
+            metavar="SECONDS",
+            help="how long to wait for completion (default: 900); 0: do not wait",
         )
     sub = command("deregister", "remove a drained or lost node", lambda c, a: placement.deregister(c, a.kind, a.id))
-    sub.add_argument("kind", choices=list(PATHS))
-    sub.add_argument("id", metavar="ID")
+    sub.add_argument("kind", choices=list(PATHS), help="type of the node")
+    sub.add_argument("id", metavar="ID", help="id of the node")
     command("purge", "delete the data of a deleted project now", lambda c, a: placement.purge(c, a.project_id), "project_id")
 
     sub = command(
         "copy", "copy a timeline to the members that lack it", lambda c, a: repair.copy(c, a.timeline, a.sources), "timeline"
     )
-    sub.add_argument("--from", dest="sources", type=_numbers, metavar="ID", help="confirms that only this minority has it")
+    sub.add_argument(
+        "--from",
+        dest="sources",
+        type=_numbers,
+        metavar="ID",
+        help="confirm the copy from these safekeepers, although they are a minority",
+    )
     command("scrub", "check and repair the layers of a timeline", lambda c, a: repair.scrub(c, a.timeline), "timeline")
-    command("recover", "restore from the bucket what most safekeepers have lost", lambda c, _: repair.recover(c))
+    command(
+        "recover",
+        "restore from the bucket the timelines that a majority of their safekeepers have lost",
+        lambda c, _: repair.recover(c),
+    )
 
-    command("import", "make a timeline of the base backup on standard input", _import, "tenant")
+    command("import", "create a timeline from the base backup on standard input", _import, "tenant")
     sub = command(
         "export",
         "write a data directory for stock Postgres to standard output, as tar",
         lambda c, a: transfer.export(c, a.timeline, a.lsn, sys.stdout.buffer),
         "timeline",
     )
-    sub.add_argument("--lsn", type=_lsn, help="the default is the end of the timeline")
-    sub = command("token", "print a token for a request of your own", _token)
-    sub.add_argument("scope", choices=[scope.value for scope in _SCOPES])
-    sub.add_argument("--expires-in", type=_number, default=TOKEN_LIFE_S, metavar="SECONDS", help="(%(default)s)")
+    sub.add_argument("--lsn", type=_lsn, help="LSN to export at (default: the end of the timeline)")
+    sub = command("token", "print an authentication token for direct API requests", _token)
+    sub.add_argument("scope", choices=[scope.value for scope in _SCOPES], help="scope of the token")
+    sub.add_argument(
+        "--expires-in",
+        type=_number,
+        default=TOKEN_LIFE_S,
+        metavar="SECONDS",
+        help="lifetime of the token (default: %(default)s)",
+    )
     return parser
 
 
@@ -151,7 +185,7 @@ def _token(cluster: Cluster, arguments: argparse.Namespace) -> Result:
 
 def _node(kind: str, node_id: str, *addresses: str) -> Node:
     if not node_id.isdecimal():
-        raise ConfigError(f"--{kind}: {node_id!r} is not the number of a node")
+        raise ConfigError(f"--{kind}: {node_id!r} is not a node id")
     http, *pg = (parse_endpoint(address, what=f"--{kind}") for address in addresses)
     return Node(kind, int(node_id), http, pg[0] if pg else None)
 
@@ -168,7 +202,7 @@ def find_cluster(arguments: argparse.Namespace) -> Cluster:
     nodes = [_node(PAGESERVER, *words) for words in arguments.pageserver]
     nodes += [_node(SAFEKEEPER, *words) for words in arguments.safekeeper]
     if not arguments.control_plane and not nodes:
-        raise ConfigError("no cluster is named: add --local for neon-local, or run `sudo neon-admin` on a control plane's host")
+        raise ConfigError("no cluster selected: add --local for neon-local, or run `sudo neon-admin` on a control plane's host")
     files = {Scope.SAFEKEEPER_DATA: arguments.safekeeper_token_file, Scope.PAGESERVER_API: arguments.pageserver_token_file}
     client = Client(arguments.signing_key, {scope: path for scope, path in files.items() if path})
     control_plane = parse_endpoint(arguments.control_plane, what="--control-plane") if arguments.control_plane else None

@@ -12,11 +12,13 @@ _POLL_S = 0.5
 
 def _wait(done: Callable[[], bool], timeout_s: float, message: str) -> Result:
     if not timeout_s:
-        return Result(message="The control plane does it in the background.")
+        return Result(message="The control plane continues in the background.")
     deadline = time.monotonic() + timeout_s
     while not done():
         if time.monotonic() > deadline:
-            raise NeonError(f"not finished after {timeout_s:g} s. The control plane goes on: see `neon-admin status`")
+            raise NeonError(
+                f"not finished after {timeout_s:g} s. The control plane continues in the background: see `neon-admin status`"
+            )
         time.sleep(_POLL_S)
     return Result(message=message)
 
@@ -24,7 +26,8 @@ def _wait(done: Callable[[], bool], timeout_s: float, message: str) -> Result:
 def _refuse_fixed(tenants: list[Tenant]) -> None:
     if fixed := [str(tenant) for tenant in tenants if tenant.fixed]:
         raise ConfigError(
-            f"tenant {', '.join(fixed)} cannot move: its compute is in the inventory (compute_tenant_id), and could not be told"
+            f"tenant {', '.join(fixed)} cannot move: its compute is configured in the inventory (compute_tenant_id) and "
+            "would not follow the move"
         )
 
 
@@ -90,7 +93,7 @@ def move_timeline(cluster: Cluster, name: str, safekeepers: list[int], timeout_s
     tenant, timeline = cluster.timeline(name)
     _refuse_fixed([tenant])
     if len(set(safekeepers)) < (least := min(len(timeline.safekeepers), 3)):
-        raise ConfigError(f"--to: name {least} different safekeepers, all that the timeline is to have")
+        raise ConfigError(f"--to: name {least} different safekeepers, the complete new set for the timeline")
     _require_active(cluster, SAFEKEEPER, safekeepers)
     cluster.control("POST", f"/v1/tenant/{tenant.id}/timeline/{timeline.id}/safekeeper_migrate", {"new_sk_set": safekeepers})
 
@@ -112,8 +115,6 @@ def purge(cluster: Cluster, project_id: str) -> Result:
     cluster.require_control_plane()
     tenant = cluster.tenant(project_id)
     if project_id != tenant.project_id:
-        raise ConfigError(
-            f"a purge cannot be undone, so it takes only the id of a project: that of {tenant} is {tenant.project_id}"
-        )
+        raise ConfigError(f"a purge cannot be undone, so it requires the project id: the id of {tenant} is {tenant.project_id}")
     cluster.control("DELETE", f"/control/v1/project/{tenant.project_id}")
     return Result(message=f"The control plane deletes the data of project {tenant} in the background.")

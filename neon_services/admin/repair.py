@@ -48,7 +48,7 @@ def divergences(copies: dict[int, Copy]) -> list[str]:
             written = any(copies[other].flush_lsn > fork for other, fork in forks.items())
             found.append(
                 f"safekeeper {node_id} has diverged from {listed(forks)} at {format_lsn(min(forks.values()))}: "
-                + ("both sides have WAL behind that" if written else f"only safekeeper {node_id} has WAL behind that")
+                + ("both sides have WAL after that LSN" if written else f"only safekeeper {node_id} has WAL after that LSN")
             )
     return found
 
@@ -117,8 +117,8 @@ def show(cluster: Cluster, name: str) -> Result:
 def _check_minority(cluster: Cluster, members: _Members, sources: list[int] | None) -> None:
     if sources is None:
         raise ConfigError(
-            f"most members lack the timeline, and may have had commits that safekeeper {listed(members.copies)} never got. "
-            f"To go on from there all the same, add --from {listed(members.copies)}"
+            f"most members lack the timeline, and may have had commits that safekeeper {listed(members.copies)} never "
+            f"received. To accept that risk and continue, add --from {listed(members.copies)}"
         )
     end = max(copy.flush_lsn for copy in members.copies.values())
     offloaded = cluster.client.call(Scope.SAFEKEEPER_DATA, "GET", members.donors[0].http, f"{members.path}/offloaded_wal")
@@ -133,7 +133,7 @@ def _check_minority(cluster: Cluster, members: _Members, sources: list[int] | No
 def copy(cluster: Cluster, name: str, sources: list[int] | None) -> Result:
     members = _Members(cluster, name)
     if members.failures:
-        raise NeonError(f"all members must answer, for a silent one may have more WAL: {'; '.join(members.failures)}")
+        raise NeonError(f"all members must answer, because an unreachable one may have more WAL: {'; '.join(members.failures)}")
     if not members.copies:
         raise NeonError("no safekeeper has the timeline: run site.yml, which restores it from the bucket")
     changing = members.mconf and (members.mconf.get("new_members") or set(members.configured) != set(members.ids))

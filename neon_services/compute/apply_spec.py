@@ -44,8 +44,8 @@ async def apply_spec(spec: ComputeSpec, privileged_role: str, socket_directory: 
         raise NeonError(f"applying the specification: {str(error).strip()}") from error
     if foreign:
         raise NeonError(
-            f"applying the specification: {', '.join(foreign)}: SQL has made this a role that can reach the compute host, so"
-            " only SQL changes its password"
+            f"applying the specification: {', '.join(foreign)}: this role was given access to the compute host through "
+            "SQL, so its password can be changed only through SQL"
         )
 
 
@@ -67,7 +67,7 @@ def _option_sql(options: tuple[Option, ...], where: str) -> sql.Composable:
         elif _BARE_VALUE.match(option.value):
             parts.append(sql.SQL(f" {option.name} {option.value}"))  # type: ignore[arg-type]
         else:
-            raise ConfigError(f"{where}: option {option.name} has the impossible value {option.value!r}")
+            raise ConfigError(f"{where}: option {option.name} has the invalid value {option.value!r}")
     return sql.Composed(parts)
 
 

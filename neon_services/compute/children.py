@@ -73,7 +73,7 @@ def place_dynamic_shared_memory(pgdata: Path) -> Path | None:
     except OSError:
         return None
     if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or status.st_mode & 0o077:
-        log.warning("%s is not ours: dynamic shared memory stays in the data directory", place)
+        log.warning("%s is not a private directory of this user: dynamic shared memory stays in the data directory", place)
         return None
     (pgdata / "pg_dynshmem").rmdir()
     (pgdata / "pg_dynshmem").symlink_to(place)
@@ -105,4 +105,4 @@ def _end(pid: int, pgdata: Path) -> None:
             if _orphan_pid(pgdata) != pid:
                 return
             time.sleep(0.01)
-    raise NeonError(f"Postgres with pid {pid}, which an earlier run has left in {pgdata}, does not end")
+    raise NeonError(f"Postgres with pid {pid}, left by an earlier run in {pgdata}, does not exit")

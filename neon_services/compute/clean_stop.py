@@ -101,7 +101,9 @@ async def keep_local_state(directory: DataDirectory, proposer: ProposerChild) ->
             log.info("kept free space maps, sequences, statistics and unlogged tables: %d KiB of WAL", size >> 10)
     except Exception as error:  # none is worth more than an orderly end
         expected = isinstance(error, NeonError | OSError)
-        log.warning("the next start will be as after a crash: %s", str(error) or type(error).__name__, exc_info=not expected)
+        log.warning(
+            "the next start will behave as after a crash: %s", str(error) or type(error).__name__, exc_info=not expected
+        )
 
 
 def wal_behind_clean_stop(directory: DataDirectory) -> Iterator[tuple[Lsn, bytes]]:
@@ -188,7 +190,7 @@ def _free_space(forks: Iterable[_Fork]) -> Iterator[_Page]:
             changed += 1
             if changed > FREE_SPACE_MAX_PAGES:
                 log.warning(
-                    "more than %d pages of free space maps have changed: vacuum makes the rest anew", FREE_SPACE_MAX_PAGES
+                    "more than %d pages of free space maps have changed: vacuum will rebuild the rest", FREE_SPACE_MAX_PAGES
                 )
                 return
             yield tag, block, page[: _UNUSED_AT.start] + checksum + page[_PAGE_HEADER_SIZE:]

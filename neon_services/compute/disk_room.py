@@ -53,7 +53,7 @@ def make_room(path: Path) -> None:
     if shutil.disk_usage(path.parent).free < ROOM_BYTES:
         delete_retired(path)
         if path.exists():
-            log.warning("the disk of %s is short of room: deleting the old directory first", path)
+            log.warning("the disk of %s is low on free space: deleting the old directory first", path)
             _delete(path)
 
 

@@ -96,10 +96,10 @@ class ExternalApi:
             if self._verifier is not None:
                 self._verifier.check(request.headers.get("Authorization"))
             elif is_change_by_web_page(request):
-                raise TokenError(403, "web pages may change nothing here")
+                raise TokenError(403, "requests from web pages may not make changes")
             elif request.path not in _HARMLESS and not (self._obeys_this_machine and _is_local(request)):
-                who = "this machine" if self._obeys_this_machine else "who may use --http-socket"
-                raise TokenError(403, f"no keys are configured (compute_ctl_config.jwks): only {who} may ask for that")
+                who = "this machine" if self._obeys_this_machine else "users with access to --http-socket"
+                raise TokenError(403, f"no keys are configured (compute_ctl_config.jwks): only {who} may make this request")
         return await handler(request)
 
     def _describe(self) -> dict[str, Any]:

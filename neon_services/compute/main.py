@@ -34,23 +34,38 @@ def build_parser() -> argparse.ArgumentParser:
     """Neon's command line."""
     parser = argparse.ArgumentParser(prog="compute_ctl", description=__doc__.splitlines()[0], allow_abbrev=False)
     parser.add_argument("--version", action="version", version=f"compute_ctl {__version__}")
-    parser.add_argument("-D", "--pgdata", type=Path, required=True, help="data directory, made anew at each start")
+    parser.add_argument("-D", "--pgdata", type=Path, required=True, help="data directory, recreated at each start")
     parser.add_argument("-C", "--connstr", required=True, help="superuser's connection URL; its port is the default port")
     parser.add_argument("-b", "--pgbin", default=os.environ.get("POSTGRES_PATH", "postgres"), help="the postgres program")
     parser.add_argument("-i", "--compute-id", required=True, help="identity that tokens are checked against")
     parser.add_argument("-c", "--config", type=Path, help="configuration file (JSON)")
     parser.add_argument("-p", "--control-plane-uri", help="not supported yet: use --config")
-    parser.add_argument("--external-http-port", type=int, default=3080)
-    parser.add_argument("--internal-http-port", type=int, default=3081)
-    parser.add_argument("--http-port", type=int, help="sets the external port and, one above, the internal one")
+    parser.add_argument(
+        "--external-http-port", type=int, default=3080, help="port of the external HTTP API (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--internal-http-port", type=int, default=3081, help="port of the internal HTTP API (default: %(default)s)"
+    )
+    parser.add_argument(
+        "--http-port", type=int, help="set the external HTTP port to this, and the internal one to the next port"
+    )
     parser.add_argument("--http-host", default="", help="address of the external API (default: all)")
-    parser.add_argument("--http-socket", type=Path, help="Unix socket of the external API without tokens, for the agent here")
-    parser.add_argument("--privileged-role-name", default="neon_superuser")
+    parser.add_argument(
+        "--http-socket",
+        type=Path,
+        help="Unix socket that serves the external API without authentication, for the compute agent",
+    )
+    parser.add_argument(
+        "--privileged-role-name",
+        default="neon_superuser",
+        help="role whose members are the owners of the project (default: %(default)s)",
+    )
     parser.add_argument("--walproposer", default="", help="the walproposer program (default: the one of this installation)")
     parser.add_argument(
         "--give-way",
         action="store_true",
-        help="exit with code 4 when another compute has taken over the timeline since this one ran; PGDATA.term remembers that",
+        help="fencing: exit with code 4 if another compute has taken over the timeline since this one last ran "
+        "(recorded in PGDATA.term)",
     )
     parser.add_argument("--dev", action="store_true", help="accepted for compatibility")
     for option in ("--remote-ext-base-url", "--installed-extensions-collection-interval", "--pg-init-timeout"):

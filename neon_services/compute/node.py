@@ -91,7 +91,7 @@ async def _first_of(*futures: asyncio.Future[Any]) -> None:
 
 def _log_failure(task: "asyncio.Task[None]") -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
-        log.error("no other walproposer could take over: %s", error)
+        log.error("could not replace the walproposer: %s", error)
 
 
 class ComputeNode:
@@ -201,7 +201,7 @@ class ComputeNode:
             successor = ProposerChild(self._committed)
             try:
                 await self._take_over(successor, spec)
-                log.info("safekeepers %s go on with term %d", ", ".join(spec.safekeepers), successor.term)
+                log.info("safekeepers %s continue with term %d", ", ".join(spec.safekeepers), successor.term)
                 return
             except BaseException:
                 await successor.kill()
@@ -216,7 +216,7 @@ class ComputeNode:
         lsn = await successor.ready()
         await self._proposer.kill()
         if successor.donor_term not in self._terms:  # the log goes on where another Postgres has left it
-            raise ProposerFailed(f"another compute has led with term {successor.donor_term}: this one is out of date")
+            raise ProposerFailed(f"another compute was elected with term {successor.donor_term}: this one is out of date")
         self._terms.add(successor.term)
         await successor.attach(self.settings.socket_directory, self.settings.port, SUPERUSER, lsn)
         self._proposer = successor
@@ -320,7 +320,7 @@ class ComputeNode:
         self.final_lsn = await self._proposer.stop(STOP_TIMEOUT_S if code == 0 else SHORT_STOP_S)
         log.info("stopped at %s", format_lsn(self.final_lsn) if self.final_lsn else "an unknown LSN")
         if request.mode == "fast" and code != 0:
-            notify_systemd("STATUS=Postgres did not stop in order, so the next start is as after a crash")
+            notify_systemd("STATUS=Postgres did not shut down cleanly, so the next start behaves as after a crash")
         return 0 if request.mode == "fast" and code == 0 else int(request.mode == "fast" and code != 0)
 
     async def _keep_local_state(self) -> None:
@@ -363,7 +363,7 @@ class ComputeNode:
             except NeonError as error:
                 problem = str(error)
         if problem:  # anybody who may write can bring that about: no reason not to serve
-            log.error("%s; the compute serves all the same", problem)
+            log.error("%s; the compute keeps serving", problem)
         self.times.config_ms = milliseconds_since(started)
         self.times.total_startup_ms = milliseconds_since(self.times.started_s)
         self.status.change(Status.RUNNING, problem)
@@ -521,7 +521,7 @@ class ComputeNode:
         while True:
             await asyncio.sleep(DISK_POLL_S)
             if await asyncio.to_thread(has_filled_disk, self.options.pgdata):
-                self._failed(f"{self.options.pgdata} has filled the disk: the next start makes room")
+                self._failed(f"{self.options.pgdata} has filled the disk: the next start frees the space")
                 await self._stop_at_once()
                 return
 
@@ -542,7 +542,10 @@ class ComputeNode:
             try:
                 valid_until_ms = await lease_lsn(self.spec.pageserver, self.spec.ttid, lsn, self.spec.storage_auth_token)
                 if valid_until_ms is None:  # pages that are not here yet cannot be had any more
-                    self._failed(f"the pageserver has forgotten the history at {format_lsn(lsn)}: the next start begins anew")
+                    self._failed(
+                        f"the pageserver has garbage-collected the history at {format_lsn(lsn)}: the next start takes a "
+                        "new basebackup"
+                    )
                     await self._stop_at_once()
                     return
                 left_s = valid_until_ms / 1000 - time.time()

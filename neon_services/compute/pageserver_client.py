@@ -55,7 +55,7 @@ async def _fetch_once(address: PageserverAddress, ttid: TenantTimelineId, lsn: L
         async for chunk in client.copy_out(command):
             chunks.append(unpacker.decompress(chunk))
         if not unpacker.eof:
-            raise ProtocolViolation("the basebackup ends in the middle")
+            raise ProtocolViolation("the basebackup is truncated")
         return b"".join(chunks)
     except zlib.error as error:
         raise ProtocolViolation(f"the basebackup is not gzip: {error}") from error

@@ -28,7 +28,7 @@ def server_version(binary: str) -> int:
     text = server_version_text(binary)
     match = re.search(r"(\d+)\.(\d+)", text)
     if not match:
-        raise ConfigError(f"--pgbin: {binary} --version says {text!r}, which is not understood")
+        raise ConfigError(f"--pgbin: {binary} --version printed {text!r}, which cannot be parsed")
     return int(match[1]) * 10000 + int(match[2])
 
 

@@ -154,7 +154,7 @@ class ProposerChild:
                 event = json.loads(line)
                 self._handle(event)
             except (ValueError, KeyError, TypeError) as error:
-                log.error("walproposer said %r, which is not understood: %s", line[:200], error)
+                log.error("walproposer sent %r, which cannot be parsed: %s", line[:200], error)
         code = await asyncio.to_thread(process.wait)
         if self.reason is None:
             self.reason = f"walproposer ended with exit code {code}"

@@ -55,7 +55,7 @@ async def fetch_slot_wal(directory: DataDirectory, proposer: ProposerChild, keep
         if keep_segments is not None and segments_behind > keep_segments:
             reason, is_lost = f"that is more than max_slot_wal_keep_size, {keep_size}", True
         elif segments_behind and end - start > room_bytes:
-            reason, is_lost = f"the disk has no room for {end - start >> 20} MB more", False
+            reason, is_lost = f"the disk has no free space for {end - start >> 20} MB more", False
         else:
             reason, is_lost = await _fetch(directory, proposer, start)
         if reason is None:
@@ -114,7 +114,7 @@ def restore_mappings(directory: DataDirectory, first_lsn: Lsn) -> None:
             file.seek(offset)
             data = file.read(min(_CHUNK_BYTES, WAL_SEGMENT_SIZE - offset, directory.base_lsn - position))
         if not data:
-            raise ProtocolViolation(f"WAL segment {name} is cut off at {format_lsn(position)}")
+            raise ProtocolViolation(f"WAL segment {name} is truncated at {format_lsn(position)}")
         position = Lsn(position + len(data))
         batch = decoder.feed(data)
         records = batch.records
@@ -143,4 +143,4 @@ async def drop_former_proposer_slots(server: Server) -> None:
         async with await server.connect() as session:
             await session.execute(query)
     except psycopg.Error as error:  # commits do not depend on it, and the next handover tries again
-        log.warning("the slots of earlier walproposers stay: %s", error)
+        log.warning("could not drop the slots of earlier walproposers: %s", error)

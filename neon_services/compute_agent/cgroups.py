@@ -78,7 +78,9 @@ class CgroupLauncher:
         there = set((self._top / "cgroup.controllers").read_text().split())
         self._controllers = {"cpu", "memory"} & there
         if missing := {"cpu", "memory"} - there:
-            log.warning("this system gives no control of %s: endpoints are not limited in it", " and ".join(sorted(missing)))
+            log.warning(
+                "the cgroup controller %s is not available: its limits do not apply to endpoints", " and ".join(sorted(missing))
+            )
         (self._top / "cgroup.subtree_control").write_text(" ".join(f"+{name}" for name in self._controllers))
         self._try_sandbox()
         self._template = Template()
@@ -93,8 +95,9 @@ class CgroupLauncher:
             (self._top / "cgroup.kill").stat()
         except (OSError, subprocess.CalledProcessError) as error:
             raise ConfigError(
-                f"--launcher systemd: endpoints cannot be kept apart here ({str(getattr(error, 'stderr', error)).strip()}): "
-                f"that needs Linux 5.14, the capabilities that roles/compute_agent gives, and user ids from {sandbox.FIRST_UID}"
+                "--launcher systemd: endpoints cannot be isolated on this host "
+                f"({str(getattr(error, 'stderr', error)).strip()}): that needs Linux 5.14, the capabilities that "
+                f"roles/compute_agent gives, and user ids from {sandbox.FIRST_UID}"
             ) from None
 
     def computes_end(self) -> bool:

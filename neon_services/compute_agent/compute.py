@@ -59,7 +59,7 @@ class _Answer:
             by_text = None if outcomes is None else {str(number): outcome for number, outcome in outcomes.items()}
             return cls(str(status), str(error)[:_ERROR_CHARACTERS] if error else None, used_at, by_text)
         except (AttributeError, TypeError, OverflowError, RecursionError, msgspec.ValidationError) as problem:
-            raise ValueError(f"this is no status: {problem}") from None
+            raise ValueError(f"invalid status response: {problem}") from None
 
 
 def _past(moment: float) -> float:
@@ -123,7 +123,7 @@ class Compute:
         """Raises OSError, ValueError."""
         pid = int(pid_file.readline(32))
         if not self._launcher.has(self._directory.path.name, pid):
-            raise ProcessLookupError(f"process {pid} is not the endpoint's")
+            raise ProcessLookupError(f"process {pid} does not belong to the endpoint")
         return pid
 
     def _lock_holder(self) -> int | None:

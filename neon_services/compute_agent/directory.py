@@ -53,7 +53,7 @@ class Directory:
         try:
             found = os.fstat(descriptor)
             if (stat.S_IFMT(found.st_mode), found.st_uid) != (kind, self.owner):
-                raise PermissionError(f"{self.path / name} is not what the compute has made")
+                raise PermissionError(f"{self.path / name} is not the file that the compute created")
             yield f"/proc/self/fd/{descriptor}"
         finally:
             os.close(descriptor)
@@ -91,4 +91,4 @@ class Trash:
             # shutil.rmtree gives up at a depth that a superuser can make
             done = subprocess.run(["rm", "-rf", *paths], capture_output=True, check=False)
             if done.returncode:
-                log.error("old files stay: %r", done.stderr[:500])
+                log.error("could not delete old files: %r", done.stderr[:500])

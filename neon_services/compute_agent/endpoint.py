@@ -151,7 +151,7 @@ class Endpoint:
         """The schema of a database. Raises ApiError."""
         async with self._dumping:
             if self._compute is None or not self._compute.serves or self.file is None:
-                raise ApiError(409, f"endpoint {self.id} is asleep: wake it first")
+                raise ApiError(409, f"endpoint {self.id} is suspended: start it first")
             program = self._place.settings.pg_distrib_dir / str(self.file.wanted.pg_version) / "bin" / "pg_dump"
             pg_dump = [*self._place.launcher.wrapper(self._directory.path), str(program)]
             return await dump_schema(pg_dump, self._directory.path, self.file.first_port, database, self.file.wanted.pg_version)
@@ -222,7 +222,7 @@ class Endpoint:
     async def _start(self, wanted: Wanted) -> None:
         place = self._place
         if len(place.running) >= place.most:
-            raise ApiError(507, f"{len(place.running)} endpoints run on this compute host, and it has room for no more")
+            raise ApiError(507, f"{len(place.running)} endpoints run on this compute host, which is its limit (--max-running)")
         compute, began = None, time.monotonic()
         place.running.add(self.id)
         try:
@@ -321,7 +321,7 @@ class Endpoint:
         try:
             await self._clear(crashed=crashed)
         except OSError as error:
-            log.error("%s: what is left of it stays until it is started or deleted: %s", self.id, error)
+            log.error("%s: its leftovers remain until it is started or deleted: %s", self.id, error)
 
     async def _clear(self, *, crashed: bool) -> None:
         if await self._place.launcher.clear(self._directory.path, crashed=crashed):

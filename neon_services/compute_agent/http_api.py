@@ -31,7 +31,7 @@ def _authorize(keys: KeyRing, agent_id: str) -> Any:
                 raise ApiError(401, str(error)) from None
             if claims.scope is not Scope.COMPUTE_AGENT:
                 raise ApiError(
-                    403, f"a token of scope {claims.scope} is not for compute agents: show none here but {Scope.COMPUTE_AGENT}"
+                    403, f"a token of scope {claims.scope} is not for compute agents: use only scope {Scope.COMPUTE_AGENT} here"
                 )
             if claims.compute_host != agent_id:
                 raise ApiError(403, "the token is for another compute host")

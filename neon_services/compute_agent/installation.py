@@ -78,7 +78,7 @@ class Installation:
         """The names of all settings that change only with a restart. Raises ApiError 422 with Postgres's reason."""
         for name, value in wish.settings.items():
             if not re.fullmatch(r"[A-Za-z_][\w.]*", name, re.ASCII) or re.search(r"[\0\r\n]", value):
-                raise ApiError(422, f"the setting {name[:80]!r} has an impossible name, or a line break in its value")
+                raise ApiError(422, f"the setting {name[:80]!r} has an invalid name, or a line break in its value")
         async with self._lock:
             return await asyncio.to_thread(self._check, major, wish)
 

@@ -1,4 +1,4 @@
-"""``compute_agent``: runs, suspends and wakes the endpoints of one compute host."""
+"""``compute_agent``: starts, runs and suspends the endpoints of one compute host."""
 
 import argparse
 import asyncio
@@ -34,29 +34,46 @@ def make_parser() -> argparse.ArgumentParser:
     """The options."""
     parser = argparse.ArgumentParser("compute_agent", description=__doc__.splitlines()[0], allow_abbrev=False)
     parser.add_argument("--id", required=True, help="name of this host in the cluster, such as compute1")
-    parser.add_argument("--listen-http", default="127.0.0.1:3079", metavar="HOST:PORT")
-    parser.add_argument("-D", "--workdir", type=Path, required=True, metavar="DIR", help="where endpoints have their files")
+    parser.add_argument(
+        "--listen-http",
+        default="127.0.0.1:3079",
+        metavar="HOST:PORT",
+        help="listen address of the HTTP API (default: %(default)s)",
+    )
+    parser.add_argument("-D", "--workdir", type=Path, required=True, metavar="DIR", help="directory for the files of endpoints")
     parser.add_argument("--advertise-host", required=True, help="address at which endpoints listen and are reached")
-    parser.add_argument("--pg-distrib-dir", type=Path, default=Path("/usr/lib/postgresql"), metavar="DIR")
-    parser.add_argument("--first-port", type=int, default=55433, help="each endpoint takes three from here on")
+    parser.add_argument(
+        "--pg-distrib-dir",
+        type=Path,
+        default=Path("/usr/lib/postgresql"),
+        metavar="DIR",
+        help="directory of the Postgres installations, as DIR/MAJOR/bin (default: %(default)s)",
+    )
+    parser.add_argument("--first-port", type=int, default=55433, help="first port for endpoints; each endpoint uses three")
     parser.add_argument(
         "--max-running",
         type=int,
         default=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") // _ENDPOINT_BYTES,
         metavar="N",
-        help="endpoints that run at once (default: one for each 256 MiB of memory)",
+        help="maximum number of running endpoints (default: one for each 256 MiB of memory)",
     )
-    parser.add_argument("--tls-certificate", type=Path, metavar="FILE", help="for Postgres of all endpoints, PEM")
-    parser.add_argument("--tls-key", type=Path, metavar="FILE", help="its private key")
-    parser.add_argument("--ssl-cert-reload-period", default="60s", metavar="DURATION", help="how often keys are read again")
-    parser.add_argument("--http-auth-public-key-path", type=Path, metavar="PATH", help="ask for tokens signed with these keys")
+    parser.add_argument(
+        "--tls-certificate", type=Path, metavar="FILE", help="TLS certificate (PEM) for Postgres on all endpoints"
+    )
+    parser.add_argument("--tls-key", type=Path, metavar="FILE", help="private key of --tls-certificate")
+    parser.add_argument("--ssl-cert-reload-period", default="60s", metavar="DURATION", help="how often keys are reloaded")
+    parser.add_argument(
+        "--http-auth-public-key-path", type=Path, metavar="PATH", help="require authentication with tokens signed by these keys"
+    )
     parser.add_argument(
         "--launcher",
         choices=sorted(_LAUNCHERS),
         default="process",
-        help="systemd: each endpoint has a user and limits of its own",
+        help="how computes are started; systemd gives each endpoint its own user and resource limits",
     )
-    parser.add_argument("--log-format", choices=["plain", "json"], default="plain")
+    parser.add_argument(
+        "--log-format", choices=["plain", "json"], default="plain", help="format of log lines (default: %(default)s)"
+    )
     parser.add_argument("--version", action="version", version=f"compute_agent {__version__}")
     return parser
 
@@ -69,7 +86,7 @@ def _settings(arguments: argparse.Namespace) -> HostSettings:
     if len(f"{arguments.workdir.absolute()}/{'x' * 40}/.s.PGSQL.65535") > _SOCKET_PATH_MAX:
         raise ConfigError(f"--workdir: {arguments.workdir.absolute()} is too long a path for Postgres's sockets")
     if not 1024 <= arguments.first_port < 65536 - PORTS_PER_ENDPOINT:
-        raise ConfigError(f"--first-port: {arguments.first_port} is not a port that a service may take")
+        raise ConfigError(f"--first-port: {arguments.first_port} is outside the port range that a service may use")
     if (arguments.tls_certificate is None) != (arguments.tls_key is None):
         raise ConfigError("--tls-certificate and --tls-key: give both or none")
     if arguments.max_running < 1:

@@ -27,7 +27,9 @@ async def dump_schema(pg_dump: list[str], socket_directory: Path, port: int, dat
                 read_at_most(running.stdout, _OUTPUT_BYTES), read_at_most(running.stderr, _ERROR_BYTES), running.wait()
             )
     except TimeoutError:
-        raise ApiError(503, f"pg_dump of {database} took longer than {_TIMEOUT_S:.0f} s: somebody may hold a lock") from None
+        raise ApiError(
+            503, f"pg_dump of {database} took longer than {_TIMEOUT_S:.0f} s: another session may hold a lock"
+        ) from None
     except ValueError as error:
         raise ApiError(500, f"pg_dump of {database}: {error}: run it yourself") from None
     finally:

@@ -150,7 +150,7 @@ def main() -> int:
         try:
             log = _open_log(start)
         except OSError as error:  # such as a full disk: computes that end with this process must not end for it
-            requests.send(f"the compute can have no log: {error}".encode())
+            requests.send(f"cannot open the compute's log: {error}".encode())
             continue
         pid = os.fork()
         if pid == 0:

@@ -142,7 +142,7 @@ class EndpointFile:
             own = json.loads(text)["compute_agent"]
             return cls(parse_wanted(own), int(own["first_port"]))
         except (ValueError, KeyError, TypeError) as error:
-            raise ConfigError(f"not the file of an endpoint: {error!r}") from None
+            raise ConfigError(f"not a valid endpoint file: {error!r}") from None
 
 
 def port_candidates(endpoint_id: str, first: int, before: int | None, taken: set[int]) -> Iterator[int]:

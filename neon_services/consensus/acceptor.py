@@ -471,14 +471,14 @@ class Acceptor:
         expected = history[0].lsn if parting is None else parting
         if start != expected:
             raise ProtocolViolation(
-                f"the leader of term {history[-1].term} wants to stream from {format_lsn(start)}, but the logs part at "
-                f"{format_lsn(expected)}: the log moved since the vote; a new connection settles it"
+                f"the leader of term {history[-1].term} wants to stream from {format_lsn(start)}, but the logs diverge at "
+                f"{format_lsn(expected)}: the log changed since the vote; reconnecting resolves this"
             )
         self.diverged = start < self.commit_lsn
         if self.diverged:
             raise ProtocolViolation(
-                f"the leader of term {history[-1].term} wants to cut the log at {format_lsn(start)}, "
-                f"below commit_lsn {format_lsn(self.commit_lsn)}: refused"
+                f"the leader of term {history[-1].term} wants to truncate the log at {format_lsn(start)}, below "
+                f"commit_lsn {format_lsn(self.commit_lsn)}: refused"
             )
 
     def _adopted(self, start: Lsn, history: TermHistory) -> AcceptorState:

@@ -240,7 +240,7 @@ class Migration:
 
     def _tell(self, mconf: MembershipConfiguration) -> Steps:
         while not (yield TellCompute(mconf)):
-            yield Wait("the compute has not taken the list of safekeepers")
+            yield Wait("the compute has not accepted the list of safekeepers")
 
     def _store(self, row: Row, mconf: MembershipConfiguration, leaving: Sequence[SafekeeperId]) -> Generator[Effect, Any, Row]:
         pending = {node for node in leaving if not mconf.contains(node.node_id)}
@@ -251,8 +251,8 @@ class Migration:
     def _compare_and_set(self, expected: Row, row: Row) -> Steps:
         if not (yield CompareAndSet(expected, row)):
             raise MigrationConflict(
-                f"the row is not at generation {expected.mconf.generation} as it was a moment ago: "
-                f"somebody else is changing it; look at it and start again"
+                f"the row is no longer at generation {expected.mconf.generation}: another process is changing it; check "
+                "the row and start again"
             )
 
 

@@ -48,8 +48,8 @@ def _check_follows(answer: Any, wanted: MembershipConfiguration, node: Safekeepe
         raise ProtocolViolation(f"safekeeper {node.node_id}: not an answer to a membership change: {error!r}") from error
     if _ids(current) != _ids(wanted):
         raise MigrationConflict(
-            f"safekeeper {node.node_id} follows another configuration of generation {current.generation}: {current.to_json()}; "
-            "somebody else has changed the membership of this timeline, too"
+            f"safekeeper {node.node_id} follows another configuration of generation {current.generation}: "
+            f"{current.to_json()}; another process has also changed the membership of this timeline"
         )
 
 

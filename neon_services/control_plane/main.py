@@ -1,4 +1,4 @@
-"""``control_plane``: who serves what, and the API that people use. Its state is in the bucket: any number may run."""
+"""``control_plane``: assigns work to nodes and serves the management API. Its state is in the bucket: any number may run."""
 
 import argparse
 import asyncio
@@ -59,32 +59,52 @@ def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser("control_plane", description=__doc__, allow_abbrev=False)
     parser.add_argument("--version", action="version", version=f"control_plane {__version__}")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    run = commands.add_parser("run", help="serve until a stop signal")
-    key = commands.add_parser("api-key", help="make an API key for people and their tools, and print it")
+    run = commands.add_parser("run", help="run the control plane until it receives a stop signal")
+    key = commands.add_parser("api-key", help="create an API key and print it")
     for command in (run, key):
         command.add_argument(
-            "--remote-storage", required=True, metavar="TABLE", help="where the log of decisions is, as in pageserver.toml"
+            "--remote-storage",
+            required=True,
+            metavar="TABLE",
+            help="object storage that holds the control log, as remote_storage in pageserver.toml",
         )
-    run.add_argument("-l", "--listen", default="127.0.0.1:1234", metavar="HOST:PORT")
-    run.add_argument("--zone", required=True, metavar="NAME", help="DNS zone of the endpoints: *.NAME leads to the proxies")
+    run.add_argument(
+        "-l",
+        "--listen",
+        default="127.0.0.1:1234",
+        metavar="HOST:PORT",
+        help="listen address of the HTTP API (default: %(default)s)",
+    )
+    run.add_argument(
+        "--zone", required=True, metavar="NAME", help="DNS zone of the endpoints: the DNS record *.NAME points to the proxies"
+    )
     run.add_argument("--proxy-port", type=int, default=5432, help="port of the proxies, for connection strings")
     run.add_argument(
-        "--password-key-file", type=Path, required=True, metavar="FILE", help="seals passwords: openssl rand -hex 32"
+        "--password-key-file",
+        type=Path,
+        required=True,
+        metavar="FILE",
+        help="key that encrypts stored passwords; generate it with openssl rand -hex 32",
     )
     run.add_argument("--auth-private-key-file", type=Path, metavar="FILE", help="Ed25519 key that signs tokens for services")
-    run.add_argument("--auth-public-key-path", type=Path, metavar="PATH", help="keys of tokens that services must show here")
+    run.add_argument(
+        "--auth-public-key-path",
+        type=Path,
+        metavar="PATH",
+        help="public keys that verify the authentication tokens of services",
+    )
     run.add_argument(
         "--max-offline-interval",
         type=float,
         default=10,
         metavar="SECONDS",
-        help="after which a pageserver's tenants go elsewhere",
+        help="how long a pageserver may be unreachable before its tenants fail over to other pageservers",
     )
     usual = Limits()
     for option, default, what in (
-        ("--projects-limit", usual.projects_limit, "so many projects there may be"),
-        ("--branches-limit", usual.branches_limit, "so many branches and snapshots a project may have"),
-        ("--max-autoscaling-limit", usual.max_autoscaling_limit, "so many compute units an endpoint may have"),
+        ("--projects-limit", usual.projects_limit, "maximum number of projects"),
+        ("--branches-limit", usual.branches_limit, "maximum number of branches and snapshots per project"),
+        ("--max-autoscaling-limit", usual.max_autoscaling_limit, "maximum compute units per endpoint"),
     ):
         run.add_argument(option, type=type(default), default=default, metavar="N", help=f"{what} (%(default)g)")
     run.add_argument(
@@ -101,9 +121,9 @@ def make_parser() -> argparse.ArgumentParser:
         help="extensions that the owner of a project may create, besides those that Postgres trusts (docs/use/roles.md)",
     )
     key.add_argument("--version", action="version", version=f"neon-api-key {__version__}")
-    key.add_argument("--name", required=True, help="what it is for")
-    key.add_argument("--project", default="", metavar="ID", help="let it open this project only")
-    key.add_argument("--read-only", action="store_true")
+    key.add_argument("--name", required=True, help="name that describes the key's purpose")
+    key.add_argument("--project", default="", metavar="ID", help="restrict the key to this project")
+    key.add_argument("--read-only", action="store_true", help="restrict the key to read-only requests")
     return parser
 
 
@@ -119,7 +139,9 @@ def _tokens(path: Path | None) -> Tokens:
     except (OSError, ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise ConfigError(f"--auth-private-key-file: {path}: {error}") from None
     if not isinstance(key, Ed25519PrivateKey):
-        raise ConfigError(f"--auth-private-key-file: {path} is no Ed25519 key (openssl genpkey -algorithm ed25519 makes one)")
+        raise ConfigError(
+            f"--auth-private-key-file: {path} is not an Ed25519 key (generate one with openssl genpkey -algorithm ed25519)"
+        )
     return Tokens(key)
 
 
@@ -145,7 +167,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     work = [supervise("reconciling", reconciler.run), supervise("noting of commits", partial(keep_notes, storage, watch))]
     if keys is not None:
         work.append(supervise("reloading of keys", partial(watch_files, [keys], _RELOAD_PERIOD_S)))
-    log.info("serving on %s after %d decisions", arguments.listen, control_log.number)
+    log.info("serving on %s, control log at entry %d", arguments.listen, control_log.number)
     notify_systemd("READY=1")
     try:
         log.info("got %s, stopping", (await wait_for_end(storage.check_cluster)).name)

@@ -145,7 +145,7 @@ class NodeApi:
         """A new safekeeper, or new addresses of a known one."""
         body, node_id = await read_json_object(request), request.match_info["id"]
         if not node_id.isdecimal() or not int(node_id):
-            raise ApiError(400, f"{node_id!r} is not the number of a safekeeper")
+            raise ApiError(400, f"{node_id!r} is not a safekeeper id")
         node = _convert(body | {"zone": body.get("availability_zone_id") or ""}, Safekeeper)
 
         before = (await self._log.read()).safekeepers.get(int(node_id))
@@ -218,7 +218,9 @@ class NodeApi:
             if not wanted or len(set(wanted)) != len(wanted):
                 raise ApiError(400, f"new_sk_set: {wanted} is not a set of safekeepers")
             if timeline.new_safekeepers:
-                raise ApiError(409, f"the members of timeline {timeline_id} are changing already: wait for the end of that")
+                raise ApiError(
+                    409, f"the members of timeline {timeline_id} are changing already: wait for that change to finish"
+                )
             timeline.wanted_safekeepers = sorted(wanted) if set(wanted) != set(timeline.safekeepers) else []
 
         await self._log.decide(f"timeline {timeline_id} moves to safekeepers {wanted}", move)

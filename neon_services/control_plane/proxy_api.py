@@ -45,10 +45,10 @@ class ProxyApi:
         try:
             answer = await self._computes.wake(project_id, endpoint_id, state)
         except NodeError as error:
-            log.warning("endpoint %s cannot be woken: %s", endpoint_id, error)
+            log.warning("cold start of endpoint %s failed: %s", endpoint_id, error)
             if error.status == HOST_IS_FULL:  # the proxy passes this on, because waiting does not help
                 raise ApiError(
-                    422, "no compute host has room for another running endpoint: suspend one, or add a compute host"
+                    422, "no compute host has capacity for another running endpoint: suspend one, or add a compute host"
                 ) from error
             if error.status == CANNOT_START:
                 raise ApiError(422, f"endpoint {endpoint_id}: {error.reason}") from error

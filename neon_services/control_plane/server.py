@@ -35,7 +35,7 @@ _OPEN = ("/status", "/metrics")
 
 
 async def _unknown(request: web.Request) -> web.StreamResponse:
-    raise Refused(404, f"{request.method} {request.path} is not there: this server has no such feature")
+    raise Refused(404, f"{request.method} {request.path} is not supported: this server has no such feature")
 
 
 def public_application(services: Services) -> web.Application:
@@ -92,7 +92,7 @@ def _check_tokens(keys: KeyRing | None) -> Callable[..., Awaitable[web.StreamRes
                 raise ApiError(401, str(error)) from None
             if claims.scope not in (scope, Scope.ADMIN):
                 raise ApiError(
-                    403, f"a token of scope {claims.scope.value} does not open {request.path}: it needs {scope.value}"
+                    403, f"a token of scope {claims.scope.value} does not give access to {request.path}: it needs {scope.value}"
                 )
         return await handler(request)
 

@@ -38,7 +38,7 @@ MAX_TOKEN_BYTES = 8192
 LEEWAY_S = 60.0
 MAX_KEY_FILE_BYTES = 64 * 1024
 OPEN_SUFFIX = ".open"
-_ASKED = Gauge("neon_tokens_asked", "0 while a service lets everybody in, though it has keys", ["path"])
+_ASKED = Gauge("neon_tokens_asked", "0 while a service has keys but does not enforce authentication", ["path"])
 
 _PEM_BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----", re.DOTALL)
 _COMPACT = re.compile(r"[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+")
@@ -164,7 +164,7 @@ def parse_public_keys(pem: bytes, where: str) -> list[Ed25519PublicKey]:
         try:
             key = load_pem_public_key(block[0])
         except (ValueError, UnsupportedAlgorithm):
-            raise ConfigError(f"{where}: a PUBLIC KEY in it is damaged") from None
+            raise ConfigError(f"{where}: a PUBLIC KEY in it is corrupt") from None
         if not isinstance(key, Ed25519PublicKey):
             raise ConfigError(f"{where}: a key in it is not an Ed25519 key (openssl genpkey -algorithm ed25519 makes one)")
         found.append(key)
@@ -218,7 +218,7 @@ class KeyRing(Reloadable):
         self.asks = not is_open
         _ASKED.labels(self._path).set(self.asks)
         if is_open:
-            log.warning("%s: nobody is asked for a token as long as %s%s is there", self._what, self._path, OPEN_SUFFIX)
+            log.warning("%s: authentication is not enforced while %s%s exists", self._what, self._path, OPEN_SUFFIX)
 
     def check(self, token: str) -> Claims:
         """The claims of a valid token. Raises InvalidToken."""

@@ -55,8 +55,9 @@ class ClusterEpoch:
         epoch = self._read(self._key) if self._key else 1
         if epoch > self._epoch:
             raise ClusterTakenOver(
-                f"this cluster was recovered on other hosts, and must not go on here: its bucket has cluster_epoch {epoch}, "
-                f"this service {self._epoch}. Its data stay; docs/operate/recover.md says what to do with this host"
+                "this cluster was recovered on other hosts, so this host is fenced to prevent split brain: its bucket has "
+                f"cluster_epoch {epoch}, this service {self._epoch}. Its data is kept; docs/operate/recover.md says what "
+                "to do with this host"
             )
         self._looked_s = began_s
 
@@ -123,6 +124,6 @@ async def _watch(check: Check) -> NoReturn:
             raise
         except NeonError as error:
             if answered:  # once, however long it takes
-                log.warning("nobody says whether this cluster was recovered elsewhere: %s", error)
+                log.warning("cannot read the cluster epoch from the bucket: %s", error)
             answered = False
         await asyncio.sleep(PERIOD_S if answered else RETRY_S)

@@ -30,7 +30,7 @@ def _number(request: web.Request, name: str, default: int, most: int, unit: str)
 def _check_format(request: web.Request) -> None:
     wanted = request.query.get("format", "pprof")
     if wanted != "pprof":
-        raise ApiError(400, f"query parameter 'format' must be pprof, not {wanted[:80]!r}: pprof itself draws pictures")
+        raise ApiError(400, f"query parameter 'format' must be pprof, not {wanted[:80]!r}: use the pprof tool to render graphs")
 
 
 def _file(content: bytes, name: str) -> web.Response:
@@ -62,7 +62,7 @@ class DebugApi:
         try:
             body = json.loads(await request.read())
         except (ValueError, RecursionError) as error:
-            raise ApiError(400, f"the body is not JSON that is fit to read: {error}") from error
+            raise ApiError(400, f"the body is not JSON that can be parsed: {error}") from error
         wanted = convert(body, list[_Failpoint], "failpoints", bad_request)
         failpoints.configure([(failpoint.name, failpoint.actions) for failpoint in wanted])
         return json_response(None)

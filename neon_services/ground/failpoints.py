@@ -73,7 +73,9 @@ def _parse_action(text: str) -> _Action:
         if argument is None or not argument.isascii() or not argument.isdecimal() or len(argument) > 9:
             raise ConfigError(f"{text!r}: sleep needs a number of milliseconds, for example sleep(100)")
         if int(argument) > _MAX_SLEEP_MS:
-            raise ConfigError(f"{text!r}: the longest sleep is {_MAX_SLEEP_MS} ms; pause lasts until you say so")
+            raise ConfigError(
+                f"{text!r}: the longest sleep is {_MAX_SLEEP_MS} ms; use pause to wait until the failpoint is changed"
+            )
     elif argument is not None and task in ("off", "pause", "exit"):
         raise ConfigError(f"{text!r}: {task} takes no argument")
     left = found["count"]
@@ -186,7 +188,9 @@ def configure(settings: list[tuple[str, str]]) -> None:
             raise ConfigError(f"there is no failpoint {name!r} in this process: it has {', '.join(declared())}")
         actions = _parse_actions(text)
         if not place.can_wait and any(action.task == "pause" for action in actions):
-            raise ConfigError(f"failpoint {name} cannot pause: the whole process would, and nobody could end it")
+            raise ConfigError(
+                f"failpoint {name} cannot pause: it would block the whole process, including the request that ends the pause"
+            )
         parsed.append((place, actions, text))
     for place, actions, text in parsed:
         log.warning("failpoint %s is set to %s", place.name, text)

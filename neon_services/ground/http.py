@@ -64,7 +64,7 @@ async def error_middleware(
     """
     try:
         if is_change_by_web_page(request):
-            raise ApiError(403, "web pages may change nothing here")
+            raise ApiError(403, "requests from web pages may not make changes")
         return await handler(request)
     except ApiError as error:
         return json_response({"msg": str(error)}, error.status)
@@ -85,7 +85,7 @@ async def read_json_object(request: web.Request) -> dict[str, Any]:
     try:
         body = json.loads(await request.read())
     except RecursionError as error:
-        raise ApiError(400, "the body is not JSON that is fit to read: it is nested too deeply") from error
+        raise ApiError(400, "the body is not JSON that can be parsed: it is nested too deeply") from error
     except ValueError as error:  # bad JSON, bad UTF-8, a number with thousands of digits
         raise ApiError(400, f"the body is not JSON: {error}") from error
     if not isinstance(body, dict):

@@ -79,7 +79,7 @@ class HttpAccess:
             return
         claims = self._keys.check(bearer_token(request.headers.get("Authorization")))
         if needed is None:
-            raise PermissionDenied("this endpoint is closed: it says nowhere which tokens may use it")
+            raise PermissionDenied("this endpoint is closed: no access rule is defined for it")
         if claims.scope is self._scope:
             return
         if claims.scope is not Scope.TENANT:
@@ -87,6 +87,6 @@ class HttpAccess:
         if needed is not Needs.TENANT or self._tenant_of is None:
             raise PermissionDenied(f"this endpoint needs a token of scope {self._scope}")
         if claims.timeline_id is not None and request.method not in ("GET", "HEAD"):
-            raise PermissionDenied("the token is a compute's, which may only read here")
+            raise PermissionDenied("the token is a compute's, which has read-only access here")
         if claims.tenant_id != await self._tenant_of(request):
             raise PermissionDenied("the token is for another tenant")

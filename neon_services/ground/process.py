@@ -70,7 +70,7 @@ def notify_systemd(state: str) -> None:
         try:
             sock.sendto(state.encode(), "\0" + address[1:] if address.startswith("@") else address)
         except OSError as error:  # whoever listens there may be restarting, which is no reason to end
-            log.warning("nobody hears that this service says %r: %s", state, error)
+            log.warning("could not send %r to systemd: %s", state, error)
 
 
 class PidFile:
@@ -98,7 +98,9 @@ class PidFile:
         """Raise NeonError when the file is not there any more: its directory was emptied, or another disk lies over it."""
         while self._is_there():  # noqa: ASYNC110 - nobody tells
             await asyncio.sleep(_LOOK_EVERY_S)
-        raise NeonError(f"{self._path.parent} was emptied, or is on another disk now: this process ends, for its data are gone")
+        raise NeonError(
+            f"{self._path.parent} was emptied, or is on another disk now: exiting, because the data of this process is gone"
+        )
 
 
 def die_with_parent(parent_pid: int, signal_name: str) -> Callable[[], None]:

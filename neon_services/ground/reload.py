@@ -48,11 +48,11 @@ class Reloadable:
                 self._seen = content  # only now: what could not be taken is tried again
             except ConfigError as error:
                 if str(error) != self._complaint:
-                    log.error("%s: not read again, what was there before stays in use: %s", self._what, error)
+                    log.error("%s: reload failed, the previous content stays in use: %s", self._what, error)
                 self._complaint = str(error)
                 return
             self._complaint = ""
-            log.info("%s: changed, and read again", self._what)
+            log.info("%s: changed and reloaded", self._what)
 
 
 async def watch(items: Sequence[Reloadable], period_s: float) -> None:

@@ -83,8 +83,9 @@ class RemoteStorage(ABC):
             found = await self.get(key)  # somebody else was faster
         if not content.startswith(found):
             raise ObjectDiffers(
-                f"object {key} holds {len(found)} other bytes than the {len(content)} to be stored there: it stays as it is. "
-                f"Two histories claim the same place: find out which of them is right, and move the other object away"
+                f"object {key} holds {len(found)} other bytes than the {len(content)} to be stored there, and is not "
+                "overwritten. Two histories conflict (split brain): find out which of them is right, and move the other "
+                "object away"
             )
         if found != content:
             await self.put(key, content, metadata=metadata)
@@ -187,7 +188,7 @@ class LocalFsStorage(_Threaded):
     def _check_root(self) -> None:
         """A storage that is not there is no empty storage."""
         if not self._root.is_dir():
-            raise RemoteStorageError(f"the storage directory {self._root} is not there")
+            raise RemoteStorageError(f"the storage directory {self._root} does not exist")
 
     async def put(self, key: str, content: bytes, *, metadata: dict[str, str] | None = None) -> None:
         await self._write(self._store, key, content, replace_durably)

@@ -55,5 +55,5 @@ async def _run(task: str, work: Callable[[], Coroutine[Any, Any, None]], subject
                 raise  # nobody else may end it: a cancelled future that it awaited is a failure like others
             failures = 1 if loop.time() - started > MAX_DELAY_S else failures + 1
             delay = backoff.delay_s(failures, FIRST_DELAY_S, MAX_DELAY_S)
-            report_failure(task, error, subject=subject, then=f"; it begins anew in {delay:g} s")
+            report_failure(task, error, subject=subject, then=f"; restarting it in {delay:g} s")
         await asyncio.sleep(delay)

@@ -66,7 +66,7 @@ class ServerTls(Reloadable):
         try:
             certificate = load_pem_x509_certificate(content[1])
         except ValueError as error:  # OpenSSL takes it, and that is what counts
-            log.warning("%s: nobody is told when it expires: %s", self._cert_file, error)
+            log.warning("%s: cannot export its expiry time as a metric: %s", self._cert_file, error)
         else:
             self.certificate = certificate.public_bytes(Encoding.DER)
             _NOT_AFTER.labels(str(self._cert_file)).set(certificate.not_valid_after_utc.timestamp())

@@ -190,7 +190,7 @@ class LaneSelector(selectors.EpollSelector):
         lane.revoke()
         if lane.connection is not None:
             lane.connection.abort()
-        self.loop.call_exception_handler({"message": "the results of a lane could not be taken over", "exception": error})
+        self.loop.call_exception_handler({"message": "could not collect the results of a lane", "exception": error})
 
     def attach(self, lane: Lane) -> None:
         """See Lane.attach()."""
@@ -228,6 +228,6 @@ def make_event_loop() -> asyncio.AbstractEventLoop:
     try:
         library()
     except ConfigError as error:
-        log.warning("no lanes, so commits are slower: %s", error)
+        log.warning("the commit fast path (lanes) is unavailable, so commit latency is higher: %s", error)
         return uvloop.new_event_loop()
     return LaneEventLoop()

@@ -1,7 +1,7 @@
 """Run the whole system on this machine: control plane, proxy, storage, and Postgres on top.
 
 Plain processes on ports of 127.0.0.1, without root, containers or Ansible; the bucket is a directory.
-It stays in the foreground until Ctrl-C. The next start goes on with the same data, also after a crash.
+It stays in the foreground until Ctrl-C. The next start continues with the same data, also after a crash.
 """
 
 import argparse
@@ -49,8 +49,10 @@ def build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="neon-local",
         description=__doc__,
-        epilog="Ctrl-C stops Postgres first, so that all its WAL is safe, then the rest. A second one ends everything at\n"
-        "once, which loses nothing that was committed. To begin anew, delete the directory.",
+        epilog=(
+            "Ctrl-C stops Postgres first, so that all its WAL is safe, then the rest. A second Ctrl-C kills everything "
+            "at\nonce, which loses no committed data. To start from scratch, delete the directory."
+        ),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--version", action="version", version=f"neon-local {__version__}")
@@ -59,7 +61,7 @@ def build_parser() -> argparse.ArgumentParser:
         type=Path,
         default=DEFAULT_DATA,
         metavar="DIR",
-        help="where all data, logs and the password are (default: %(default)s)",
+        help="directory for all data, logs and the password (default: %(default)s)",
     )
     return parser
 
@@ -158,14 +160,14 @@ class LocalCluster(Cluster):
 For applications (psql, asyncpg, node-postgres, postgres.js):
   DATABASE_URL='{for_drivers(self.uri)}'
 
-It sleeps when nobody uses it for five minutes, and wakes when somebody connects.
-Projects and branches are made by Neon's own tools:
+Postgres is suspended after five idle minutes (scale to zero), and starts again when a client connects.
+Manage projects and branches with Neon's own tools:
   {self.control.exports()}
   npx neonctl projects list
 Neon's serverless driver needs NODE_EXTRA_CA_CERTS={shlex.quote(str(self.base / "tls" / "ca-local.pem"))} and:
   neonConfig.fetchEndpoint = 'https://{web}/sql'; neonConfig.wsProxy = '{web}/v2'
-Data, logs, the bucket (remote, remote-wal) and the certificate authority (tls/ca-local.pem) are in {self.base}
-Ctrl-C stops everything; the next start goes on with the same data."""
+Data, logs, the bucket (remote, remote-wal) and the CA certificate (tls/ca-local.pem) are in {self.base}
+Ctrl-C stops everything; the next start continues with the same data."""
 
 
 def run(data: Path) -> None:
@@ -181,7 +183,7 @@ def run(data: Path) -> None:
     if AS_USER:
         print(f"the services run as the user {USER}, because Postgres refuses root")
     if end_leftovers(data):
-        print("ended what an earlier run had left")
+        print("stopped the processes left by an earlier run")
     adopt_orphans()
     try:
         for number in _STOP_SIGNALS:

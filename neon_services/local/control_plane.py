@@ -91,7 +91,7 @@ class ControlPlane:
             command += ["--remote-storage", services.bucket_option(self.base)]
             made = subprocess.run(command, capture_output=True, text=True, cwd="/", env=dict(os.environ), **AS_USER)
             if made.returncode:
-                raise NeonError(f"no API key could be made: {made.stderr.strip()}")
+                raise NeonError(f"could not create an API key: {made.stderr.strip()}")
             write_private(path, made.stdout)
         return path.read_text().strip()
 

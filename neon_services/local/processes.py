@@ -112,7 +112,7 @@ class ServiceFailed(NeonError):
     def __init__(self, process: Process) -> None:
         code = None if process.popen is None else process.popen.poll()
         if code is None:
-            how = "does not get ready"
+            how = "did not become ready"
         else:
             how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
         super().__init__(f"{process.name} {how}. Its log {process.log} ends with:\n{process.tail(12)}")
@@ -184,7 +184,7 @@ def end_leftovers(base: Path, timeout_s: float = 10.0) -> bool:
     found = first = find_marked(base)
     while found:
         if time.monotonic() > deadline:
-            raise NeonError(f"processes of an earlier run in {base} do not end: {', '.join(map(str, found))}")
+            raise NeonError(f"processes of an earlier run in {base} do not exit: {', '.join(map(str, found))}")
         kill(found)
         time.sleep(0.02)
         found = find_marked(base)

@@ -1,7 +1,7 @@
-"""``python -m neon_services.local.recovery_drill``: prove that a branch can be had from the bucket alone.
+"""``python -m neon_services.local.recovery_drill``: verify that a branch can be restored from the bucket alone.
 
-A second pageserver, with an empty disk, reads one branch from the bucket. It and the living one are asked for the same branch
-at the same LSN, as whole data directories (``fullbackup``), and those must be the same, file by file.
+A second pageserver, with an empty disk, reads one branch from the bucket. It and the running one are asked for the same
+branch at the same LSN, as whole data directories (``fullbackup``), and those must be the same, file by file.
 
 Invariants: the second one is attached in mode AttachedStale, so it writes nothing to the bucket; no broker tells it of
 safekeepers, so what it has is from the bucket. Nothing of it is left afterwards.
@@ -133,8 +133,8 @@ async def drill(living: Pageserver, settings: dict[str, Any], directory: Path) -
         except (NeonError, OSError) as error:
             if (tenant, generation) in attached(living):
                 raise
-            log.info("tenant %s has moved meanwhile, so this proves nothing: %s", tenant, error)
-    log.info("this pageserver has no branch: there is nothing to prove")
+            log.info("tenant %s moved during the recovery drill, so the result is inconclusive: %s", tenant, error)
+    log.info("this pageserver has no branch: there is nothing to verify")
 
 
 def attached(living: Pageserver) -> list[tuple[str, int]]:
@@ -162,10 +162,10 @@ async def compare(living: Pageserver, settings: dict[str, Any], directory: Path,
     differences = sorted(name for name in here.keys() | there.keys() if here.get(name) != there.get(name))
     if differences:
         raise NeonError(
-            f"timeline {timeline} of tenant {tenant} at {lsn} is another one in the bucket than here: {len(differences)} of "
-            f"{len(here)} files differ, such as {differences[0]}"
+            f"timeline {timeline} of tenant {tenant} at {lsn} differs between the bucket and this pageserver: "
+            f"{len(differences)} of {len(here)} files differ, such as {differences[0]}"
         )
-    log.info("timeline %s of tenant %s at %s is whole in the bucket: %d files", timeline, tenant, lsn, len(here))
+    log.info("timeline %s of tenant %s at %s is intact in the bucket: %d files", timeline, tenant, lsn, len(here))
 
 
 def report(directory: Path, name: str, value: float) -> None:
@@ -197,9 +197,11 @@ def main() -> int:
     """Read the command line and run one drill."""
     parser = argparse.ArgumentParser("recovery_drill", description=__doc__)
     parser.add_argument("--version", action="version", version=f"recovery_drill {__version__}")
-    parser.add_argument("--pageserver", type=Path, required=True, metavar="DIR", help="has the living one's settings")
-    parser.add_argument("--token-file", type=Path, help="a token of the scope pageserverapi")
-    parser.add_argument("--directory", type=Path, required=True, help="for the second pageserver, and for metrics")
+    parser.add_argument(
+        "--pageserver", type=Path, required=True, metavar="DIR", help="directory with the settings of the running pageserver"
+    )
+    parser.add_argument("--token-file", type=Path, help="file with a token of scope pageserverapi")
+    parser.add_argument("--directory", type=Path, required=True, help="directory for the second pageserver and for the metrics")
     arguments = parser.parse_args()
     configure_logging()
     return run_service(lambda: _run(arguments))

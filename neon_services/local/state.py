@@ -75,7 +75,9 @@ def read_state(path: Path, majors: Sequence[int]) -> State:
         state = State(**json.loads(path.read_text()))
         state.ports = {name: int(state.ports.get(name, port)) for name, port in PORTS.items()}
     except (ValueError, TypeError, AttributeError) as error:
-        raise ConfigError(f"{path} is damaged ({error}): restore it, or begin anew in another directory (--data)") from None
+        raise ConfigError(
+            f"{path} is corrupt ({error}): restore it, or start from scratch in another directory (--data)"
+        ) from None
     if state.pg_major not in majors:
         packages = f"postgresql-{state.pg_major} postgresql-server-dev-{state.pg_major}"
         raise ConfigError(f"{path.parent} needs Postgres {state.pg_major}: apt-get install {packages}")

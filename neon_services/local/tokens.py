@@ -49,7 +49,7 @@ class Tokens(TokenKey):
         if self.signing_key.exists():
             key = load_pem_private_key(self.signing_key.read_bytes(), None)
             if not isinstance(key, Ed25519PrivateKey):
-                raise ConfigError(f"{self.signing_key} is no Ed25519 key: delete it, and another one is made")
+                raise ConfigError(f"{self.signing_key} is not an Ed25519 key: delete it, and a new one is generated")
             super().__init__(key)
         else:
             super().__init__()

@@ -32,7 +32,9 @@ _OPEN_FILES = 65536  # connections, and layers that are read often
 
 def make_parser() -> argparse.ArgumentParser:
     """The options, with Neon's names and defaults."""
-    parser = argparse.ArgumentParser("pageserver", description="Pages of any relation at any LSN", allow_abbrev=False)
+    parser = argparse.ArgumentParser(
+        "pageserver", description="Store the pages of all timelines, and serve any page at any LSN", allow_abbrev=False
+    )
     parser.add_argument("-D", "--workdir", default=".neon", metavar="DIR", help="working directory with pageserver.toml")
     parser.add_argument(
         "--config-dir",

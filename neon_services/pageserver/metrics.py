@@ -38,23 +38,33 @@ class EngineCollector(Collector):
         memory = self._environment.memory
         in_memory = memory.open_bytes + memory.frozen_bytes
         yield GaugeMetricFamily("pageserver_ephemeral_bytes", "WAL in memory that is not in layer files yet", in_memory)
-        yield GaugeMetricFamily("pageserver_ephemeral_bytes_max", "Above this, ingest waits", memory.budget_bytes)
+        yield GaugeMetricFamily(
+            "pageserver_ephemeral_bytes_max",
+            "Limit of WAL in memory, above which ingest waits (backpressure)",
+            memory.budget_bytes,
+        )
         cache, environment = self._environment.cache, self._environment
-        yield GaugeMetricFamily("pageserver_page_cache_size_current_bytes", "Decoded blocks kept", cache.used)
-        yield GaugeMetricFamily("pageserver_page_cache_size_max_bytes", "Bound of the block cache", cache.capacity)
+        yield GaugeMetricFamily(
+            "pageserver_page_cache_size_current_bytes", "Bytes of decoded blocks in the block cache", cache.used
+        )
+        yield GaugeMetricFamily(
+            "pageserver_page_cache_size_max_bytes", "Size limit of the block cache in bytes", cache.capacity
+        )
         yield CounterMetricFamily("pageserver_page_cache_read_accesses", "Block cache lookups", value=cache.hits + cache.misses)
         yield CounterMetricFamily("pageserver_page_cache_read_hits", "Block cache hits", value=cache.hits)
         yield CounterMetricFamily(
             "pageserver_ondemand_download_count", "Layers downloaded for a read", value=environment.downloads
         )
         yield CounterMetricFamily(
-            "pageserver_ondemand_download_bytes_total", "Bytes of these layers", value=environment.downloaded_bytes
+            "pageserver_ondemand_download_bytes_total",
+            "Bytes of layers downloaded for a read",
+            value=environment.downloaded_bytes,
         )
         yield CounterMetricFamily(
             "pageserver_remote_layer_reads", "Reads of single blocks in remote storage", value=environment.remote_reads
         )
         yield CounterMetricFamily(
-            "pageserver_layer_files_damaged", "Local files that failed a check", value=environment.damaged
+            "pageserver_layer_files_damaged", "Local layer files found corrupt", value=environment.damaged
         )
         yield GaugeMetricFamily("pageserver_config_ignored_items", "Unknown keys in pageserver.toml", self._ignored)
 
@@ -63,13 +73,13 @@ class EngineCollector(Collector):
             return GaugeMetricFamily(f"pageserver_{name}", text, labels=[*_LABELS, *extra])
 
         last = gauge("last_record_lsn", "End of the last ingested record")
-        disk = gauge("disk_consistent_lsn", "Everything up to here is in layer files")
-        remote = gauge("projected_remote_consistent_lsn", "Everything up to here is in remote storage")
+        disk = gauge("disk_consistent_lsn", "LSN up to which all data is in layer files")
+        remote = gauge("projected_remote_consistent_lsn", "LSN up to which all data is in remote storage")
         resident = gauge("resident_physical_size", "Bytes of layer files on local disk")
         stored = gauge("remote_physical_size", "Bytes of layer files in remote storage")
         count = gauge("layer_count", "Layers", ("level", "kind"))
         size = gauge("layer_bytes", "Bytes of layers", ("level", "kind"))
-        failing = gauge("upload_consecutive_failures", "Failed attempts since the last upload that worked")
+        failing = gauge("upload_consecutive_failures", "Failed upload attempts since the last successful one")
         for timeline in self._tenants.timelines():
             shard = timeline.tenant_shard_id
             labels = [str(shard.tenant_id), shard.shard_slug, str(timeline.timeline_id)]

@@ -24,7 +24,7 @@ class Cursor:
         """The next bytes."""
         end = self._at + count
         if end > len(self._data):
-            raise ProtocolViolation(f"{self._what} is cut off: {count} bytes at {self._at} of {len(self._data)}")
+            raise ProtocolViolation(f"{self._what} is truncated: {count} bytes at {self._at} of {len(self._data)}")
         view = self._data[self._at : end]
         self._at = end
         return view

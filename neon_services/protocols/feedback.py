@@ -74,12 +74,12 @@ class PageserverFeedback:
         for _ in range(data[0]):
             end = data.find(b"\0", offset)
             if end < 0 or end + 5 > len(data):
-                raise ProtocolViolation("pageserver feedback is cut off")
+                raise ProtocolViolation("pageserver feedback is truncated")
             name = data[offset:end]
             (width,) = _LENGTH.unpack_from(data, end + 1)
             offset = end + 5 + width
             if width < 0 or offset > len(data):
-                raise ProtocolViolation(f"pageserver feedback: {name!r} has the impossible length {width}")
+                raise ProtocolViolation(f"pageserver feedback: {name!r} has the invalid length {width}")
             if name in _FIELDS:
                 attribute, expected = _FIELDS[name]
                 if width != expected:

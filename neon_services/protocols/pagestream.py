@@ -155,7 +155,7 @@ def parse_response(message: bytes | memoryview, version: int) -> Response:
         body = struct.Struct("") if tag == ERROR_RESPONSE else _BODIES[_REQUEST_OF[tag]]
         offset = _V3_ECHO.size + body.size
         if len(data) < offset:
-            raise ProtocolViolation(f"pagestream response {tag} is cut off")
+            raise ProtocolViolation(f"pagestream response {tag} is truncated")
         _, reqid, request_lsn, not_modified_since = _V3_ECHO.unpack_from(data)
         fields = body.unpack_from(data, _V3_ECHO.size)
         request = Request(_REQUEST_OF.get(tag, tag), request_lsn, not_modified_since, fields, reqid)

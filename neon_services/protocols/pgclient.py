@@ -109,7 +109,9 @@ class PgClient(FrameConnection):
             elif code != 0:
                 raise NeonError(f"server {self.peer} asks for authentication method {code}, which this client does not speak")
             elif exchange is not None and not exchange.server_is_known:
-                raise ProtocolViolation(f"server {self.peer} lets us in without proof that it knows the password's verifier")
+                raise ProtocolViolation(
+                    f"server {self.peer} accepted the login without proof that it knows the password's verifier"
+                )
 
     async def query(self, sql: str) -> list[list[str | None]]:
         """Run a simple query; its rows as text. Raises ServerError."""

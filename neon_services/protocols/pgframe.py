@@ -129,7 +129,7 @@ class FrameConnection(asyncio.BufferedProtocol):
             while self._untagged and self._filled - consumed >= 4:
                 length = int.from_bytes(view[consumed : consumed + 4], "big")
                 if not 8 <= length <= pgwire.MAX_STARTUP_BYTES:
-                    raise ProtocolViolation(f"the startup packet has the impossible length {length}")
+                    raise ProtocolViolation(f"the startup packet has the invalid length {length}")
                 if self._filled - consumed < length:
                     break
                 packet = bytes(view[consumed + 4 : consumed + length])
@@ -142,7 +142,7 @@ class FrameConnection(asyncio.BufferedProtocol):
                 while end - consumed >= 5:
                     (length,) = _LENGTH.unpack_from(view, consumed + 1)
                     if length < 4 or length > self._max_message_bytes:
-                        raise ProtocolViolation(f"message {chr(view[consumed])!r} has the impossible length {length}")
+                        raise ProtocolViolation(f"message {chr(view[consumed])!r} has the invalid length {length}")
                     after = consumed + 1 + length
                     if after > end:
                         break

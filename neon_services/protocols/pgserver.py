@@ -110,7 +110,7 @@ class ServerConnection(FrameConnection):
     def _take_password(self, tag: int, body: memoryview) -> None:
         assert self._password is not None
         if tag != _PASSWORD or self._password.done():
-            raise ProtocolViolation(f"unexpected message {chr(tag)!r}: a password was asked for, and nothing else")
+            raise ProtocolViolation(f"unexpected message {chr(tag)!r}: expected a password message")
         self._password.set_result(pgwire.cstring(body))
 
     def on_batch_end(self) -> None:

@@ -99,7 +99,7 @@ def split_messages(buffer: memoryview) -> Iterator[tuple[int, memoryview, int]]:
     while end - offset >= 5:
         (length,) = _LENGTH.unpack_from(buffer, offset + 1)
         if length < 4 or length > MAX_MESSAGE_BYTES:
-            raise ProtocolViolation(f"message {buffer[offset : offset + 1].tobytes()!r} has the impossible length {length}")
+            raise ProtocolViolation(f"message {buffer[offset : offset + 1].tobytes()!r} has the invalid length {length}")
         after = offset + 1 + length
         if after > end:
             return

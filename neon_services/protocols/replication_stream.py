@@ -124,7 +124,7 @@ def parse_sender_message(body: memoryview | bytes) -> SenderMessage:
     tag = bytes(body[:1])
     if tag == b"w":
         if len(body) < _XLOG_DATA.size:
-            raise ProtocolViolation(f"XLogData is cut off at {len(body)} bytes")
+            raise ProtocolViolation(f"XLogData is truncated at {len(body)} bytes")
         _, start_lsn, wal_end_lsn, send_time_us = _XLOG_DATA.unpack_from(body)
         return XLogData(start_lsn, wal_end_lsn, send_time_us, body[_XLOG_DATA.size :])
     if tag == b"k":
@@ -137,7 +137,7 @@ def parse_interpreted_message(body: memoryview | bytes) -> InterpretedWal | Keep
     """What a sender of interpreted WAL sent. InterpretedWal keeps a view of ``body``."""
     if bytes(body[:1]) == b"0":
         if len(body) < _INTERPRETED.size:
-            raise ProtocolViolation(f"interpreted WAL is cut off at {len(body)} bytes")
+            raise ProtocolViolation(f"interpreted WAL is truncated at {len(body)} bytes")
         _, streaming_lsn, commit_lsn = _INTERPRETED.unpack_from(body)
         return InterpretedWal(streaming_lsn, commit_lsn, body[_INTERPRETED.size :])
     message = parse_sender_message(body)
@@ -157,7 +157,7 @@ def parse_receiver_message(body: memoryview | bytes) -> ReceiverMessage:
         return HotStandbyFeedback(ts_us, xmin_epoch << 32 | xmin, catalog_epoch << 32 | catalog_xmin)
     if tag == b"z":
         if len(body) < 9:
-            raise ProtocolViolation(f"pageserver feedback is cut off at {len(body)} bytes")
+            raise ProtocolViolation(f"pageserver feedback is truncated at {len(body)} bytes")
         (length,) = _LENGTH.unpack_from(body, 1)
         if length != len(body) - 9:
             raise ProtocolViolation(f"pageserver feedback claims {length} bytes and has {len(body) - 9}")

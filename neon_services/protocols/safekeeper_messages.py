@@ -281,7 +281,7 @@ class _Reader:
     def take(self, layout: struct.Struct) -> tuple[Any, ...]:
         end = self.offset + layout.size
         if end > len(self.data):
-            raise ProtocolViolation(f"{self.what} is cut off at {len(self.data)} bytes")
+            raise ProtocolViolation(f"{self.what} is truncated at {len(self.data)} bytes")
         values = layout.unpack_from(self.data, self.offset)
         self.offset = end
         return values
@@ -289,7 +289,7 @@ class _Reader:
     def text(self) -> str:
         end = self.data.find(b"\0", self.offset)
         if end < 0:
-            raise ProtocolViolation(f"{self.what} is cut off at {len(self.data)} bytes")
+            raise ProtocolViolation(f"{self.what} is truncated at {len(self.data)} bytes")
         raw = self.data[self.offset : end]
         self.offset = end + 1
         try:
@@ -320,7 +320,7 @@ class _Reader:
     def term_history(self) -> TermHistory:
         (count,) = self.take(_U32)
         if count > MAX_TERM_HISTORY or self.offset + count * _TERM_LSN.size > len(self.data):
-            raise ProtocolViolation(f"{self.what} is cut off: its term history claims {count} entries")
+            raise ProtocolViolation(f"{self.what} is truncated: its term history claims {count} entries")
         found = tuple(TermLsn(*self.take(_TERM_LSN)) for _ in range(count))
         for before, after in itertools.pairwise(found):
             if after.term <= before.term or after.lsn < before.lsn:
@@ -364,7 +364,7 @@ def _parse_elected(body: bytes) -> ProposerElected:
 def parse_append_request(body: memoryview | bytes) -> AppendRequest:
     """An AppendRequest whose ``wal_data`` views ``body``: valid as long as the receive buffer is."""
     if len(body) < 45:
-        raise ProtocolViolation(f"AppendRequest is cut off at {len(body)} bytes")
+        raise ProtocolViolation(f"AppendRequest is truncated at {len(body)} bytes")
     _, generation, term, begin_lsn, end_lsn, commit_lsn, truncate_lsn = _APPEND_REQUEST.unpack_from(body)
     wal_data = body[45:]
     if end_lsn - begin_lsn != len(wal_data):
@@ -398,7 +398,7 @@ def parse_proposer_message(body: memoryview | bytes) -> ProposerMessage:
 def parse_append_response(body: memoryview | bytes) -> AppendResponse:
     """An AppendResponse."""
     if len(body) < 53:
-        raise ProtocolViolation(f"AppendResponse is cut off at {len(body)} bytes")
+        raise ProtocolViolation(f"AppendResponse is truncated at {len(body)} bytes")
     _, generation, term, flush_lsn, commit_lsn, ts, xmin, catalog_xmin = _APPEND_RESPONSE.unpack_from(body)
     standby = HotStandbyFeedback(ts, xmin, catalog_xmin) if ts or xmin or catalog_xmin else NO_STANDBY_FEEDBACK
     feedback = PageserverFeedback.parse(body[53:]) if len(body) > 53 else None

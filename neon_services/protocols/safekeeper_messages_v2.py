@@ -42,7 +42,7 @@ _APPEND_RESPONSE = struct.Struct("<QQQQqQQ")
 def parse_proposer_message(body: memoryview | bytes) -> ProposerMessage:
     """What a proposer sent; an AppendRequest's WAL views ``body``. Raises ProtocolViolation."""
     if len(body) < 8:
-        raise ProtocolViolation(f"the proposer's message is cut off at {len(body)} bytes")
+        raise ProtocolViolation(f"the proposer's message is truncated at {len(body)} bytes")
     (tag,) = _U64.unpack_from(body)
     if tag == 97:  # a
         return _parse_append_request(body)
@@ -50,7 +50,7 @@ def parse_proposer_message(body: memoryview | bytes) -> ProposerMessage:
         return _parse_greeting(body)
     if tag == 118:  # v
         if len(body) < _VOTE_REQUEST.size:  # older proposers send more: it is ignored
-            raise ProtocolViolation(f"VoteRequest is cut off at {len(body)} bytes")
+            raise ProtocolViolation(f"VoteRequest is truncated at {len(body)} bytes")
         return VoteRequest(0, _VOTE_REQUEST.unpack_from(body)[1])
     if tag == 101:  # e
         return _parse_elected(body)
@@ -71,7 +71,7 @@ def _parse_greeting(body: memoryview | bytes) -> ProposerGreeting:
 
 def _parse_elected(body: memoryview | bytes) -> ProposerElected:
     if len(body) < _ELECTED.size:
-        raise ProtocolViolation(f"ProposerElected is cut off at {len(body)} bytes")
+        raise ProtocolViolation(f"ProposerElected is truncated at {len(body)} bytes")
     _, term, start_streaming_at, count = _ELECTED.unpack_from(body)
     size = _ELECTED.size + count * _TERM_LSN.size + _U64.size
     if count > MAX_TERM_HISTORY or len(body) != size:
@@ -87,7 +87,7 @@ def _parse_elected(body: memoryview | bytes) -> ProposerElected:
 
 def _parse_append_request(body: memoryview | bytes) -> AppendRequest:
     if len(body) < _APPEND_REQUEST.size:
-        raise ProtocolViolation(f"AppendRequest is cut off at {len(body)} bytes")
+        raise ProtocolViolation(f"AppendRequest is truncated at {len(body)} bytes")
     _, term, _, begin_lsn, end_lsn, commit_lsn, truncate_lsn, _ = _APPEND_REQUEST.unpack_from(body)
     wal_data = body[_APPEND_REQUEST.size :]
     if end_lsn - begin_lsn != len(wal_data):

@@ -66,7 +66,7 @@ class ScramClient:
         try:
             nonce, salt, iterations = fields["r"], base64.b64decode(fields["s"], validate=True), int(fields["i"])
         except (KeyError, ValueError, binascii.Error):
-            raise ProtocolViolation("the server's SCRAM challenge makes no sense") from None
+            raise ProtocolViolation("the server's SCRAM challenge is malformed") from None
         if not nonce.startswith(self._nonce) or len(nonce) == len(self._nonce) or not 0 < iterations <= _MAX_ITERATIONS:
             raise ProtocolViolation("the server's SCRAM challenge is not an answer to ours")
         salted = hashlib.pbkdf2_hmac("sha256", prepare_password(self._password), salt, iterations)
@@ -82,7 +82,7 @@ class ScramClient:
         """Whether the server knows the password's verifier. Raises ProtocolViolation."""
         expected = base64.b64encode(self._signature)
         if not self._signature or not hmac.compare_digest(_fields(final).get("v", "").encode(), expected):
-            raise ProtocolViolation("the server does not know the password's verifier: it is not who it says it is")
+            raise ProtocolViolation("the server does not know the password's verifier: server authentication failed")
         self.server_is_known = True
 
 

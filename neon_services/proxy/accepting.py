@@ -19,7 +19,7 @@ async def clients(listener: socket.socket) -> AsyncIterator[tuple[socket.socket,
         except ConnectionError:
             continue  # it left before its turn
         except OSError as error:
-            report_failure("accepting clients", error, then="; going on")
+            report_failure("accepting clients", error, then="; continuing")
             await asyncio.sleep(ACCEPT_PAUSE_S)  # out of descriptors or memory: connections that end give some back
             continue
         yield client, address[0].removeprefix(_IPV4_AS_IPV6)

@@ -106,7 +106,7 @@ class ControlPlane:
         try:
             host, port = parse_host_port(str(answer.get("address")), what="address")
         except ConfigError as error:
-            raise NotNow(f"the control plane's answer makes no sense: {error}") from error
+            raise NotNow(f"the control plane's answer is invalid: {error}") from error
         return Compute(host, port, str(aux.get("cold_start_info", "unknown")) if isinstance(aux, dict) else "unknown")
 
     async def _ask_allowed(self, endpoint: str) -> tuple[str, ...]:
@@ -117,7 +117,7 @@ class ControlPlane:
             raise Unanswered(str(error)) from error  # the last list is better than none
         patterns = answer.get("allowed_ips") or []
         if not isinstance(patterns, list):
-            raise Unanswered("the control plane's answer makes no sense: allowed_ips is no list")
+            raise Unanswered("the control plane's answer is invalid: allowed_ips is not a list")
         return tuple(str(pattern) for pattern in patterns)
 
     async def _ask(self, request: str, query: dict[str, str]) -> dict[str, Any]:

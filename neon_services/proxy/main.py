@@ -27,17 +27,23 @@ CLIENT_RATES = ["250@1s", "150@1m", "100@10m"]
 
 def make_parser() -> argparse.ArgumentParser:
     """The options."""
-    parser = argparse.ArgumentParser("proxy", description="The front door of all endpoints", allow_abbrev=False)
+    parser = argparse.ArgumentParser(
+        "proxy",
+        description="Route client connections to endpoints, and start suspended endpoints on demand",
+        allow_abbrev=False,
+    )
     parser.add_argument(
         "--zone", required=True, metavar="DOMAIN", help="endpoints are reached as ID.DOMAIN, such as db.example.org"
     )
-    parser.add_argument("-p", "--proxy", default="127.0.0.1:4432", metavar="HOST:PORT", help="where Postgres clients connect")
+    parser.add_argument(
+        "-p", "--proxy", default="127.0.0.1:4432", metavar="HOST:PORT", help="listen address for Postgres clients"
+    )
     parser.add_argument(
         "--wss",
         metavar="HOST:PORT",
-        help="where SQL over HTTPS and WebSocket, and /api/v2, are served; clients expect port 443",
+        help="listen address for SQL over HTTPS, WebSocket and /api/v2; clients expect port 443",
     )
-    parser.add_argument("--http", default="127.0.0.1:7001", metavar="HOST:PORT", help="where /metrics and /status are")
+    parser.add_argument("--http", default="127.0.0.1:7001", metavar="HOST:PORT", help="listen address for /metrics and /status")
     parser.add_argument(
         "-a",
         "--auth-endpoint",
@@ -50,15 +56,17 @@ def make_parser() -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="URL",
-        help="where requests for /api/v2 go, http://HOST:1234; once for each control plane",
+        help="control plane that receives /api/v2 requests, as http://HOST:1234; repeat for each control plane",
     )
     parser.add_argument(
         "--control-plane-token-file",
         type=Path,
         metavar="PATH",
-        help=f"the token for it (default: the variable {TOKEN_VARIABLE})",
+        help=f"file with the token for the control plane (default: the environment variable {TOKEN_VARIABLE})",
     )
-    parser.add_argument("-k", "--tls-key", "--ssl-key", type=Path, required=True, metavar="PATH", help="key of *.DOMAIN, PEM")
+    parser.add_argument(
+        "-k", "--tls-key", "--ssl-key", type=Path, required=True, metavar="PATH", help="TLS private key for *.DOMAIN (PEM)"
+    )
     parser.add_argument(
         "-c",
         "--tls-cert",
@@ -66,28 +74,42 @@ def make_parser() -> argparse.ArgumentParser:
         type=Path,
         required=True,
         metavar="PATH",
-        help="certificate of *.DOMAIN, the same as on computes",
+        help="TLS certificate for *.DOMAIN, the same as on computes",
     )
     parser.add_argument("--allow-cleartext", action="store_true", help="accept clients without TLS; only on 127.0.0.1 or ::1")
-    parser.add_argument("--handshake-timeout", default="15s", metavar="DURATION", help="for a client to say what it wants")
-    parser.add_argument("--wake-timeout", default="60s", metavar="DURATION", help="for an endpoint to accept connections")
+    parser.add_argument("--handshake-timeout", default="15s", metavar="DURATION", help="time limit for a client's handshake")
+    parser.add_argument(
+        "--wake-timeout",
+        default="60s",
+        metavar="DURATION",
+        help="time limit for an endpoint's cold start, until it accepts connections",
+    )
     parser.add_argument(
         "--endpoint-rps-limit",
         action="append",
         metavar="RATE@PERIOD",
-        help=f"new sessions of one endpoint, a second; may be repeated (default: {' '.join(ENDPOINT_RATES)})",
+        help=f"rate limit: new sessions per second for one endpoint; may be repeated (default: {' '.join(ENDPOINT_RATES)})",
     )
     parser.add_argument(
         "--client-rps-limit",
         action="append",
         metavar="RATE@PERIOD",
-        help=f"new connections of one client address, a second; may be repeated (default: {' '.join(CLIENT_RATES)})",
+        help="rate limit: new connections per second from one client address; may be repeated (default: "
+        f"{' '.join(CLIENT_RATES)})",
     )
-    parser.add_argument("--endpoint-max-sessions", type=int, default=1000, metavar="N", help="open at once, of one endpoint")
     parser.add_argument(
-        "--client-max-connections", type=int, default=1000, metavar="N", help="open at once, of one client address"
+        "--endpoint-max-sessions", type=int, default=1000, metavar="N", help="maximum concurrent sessions per endpoint"
     )
-    parser.add_argument("--log-format", choices=["plain", "json"], default="plain")
+    parser.add_argument(
+        "--client-max-connections",
+        type=int,
+        default=1000,
+        metavar="N",
+        help="maximum concurrent connections per client address",
+    )
+    parser.add_argument(
+        "--log-format", choices=["plain", "json"], default="plain", help="format of log lines (default: %(default)s)"
+    )
     parser.add_argument("--version", action="version", version=f"proxy {__version__}")
     return parser
 

@@ -95,7 +95,7 @@ class SharedAnswers(Generic[K, T]):
             known, now = self._usable(key), self._clock()
             if known is None:
                 raise
-            log.warning("%s: %s; the answer of %.0f s ago is used", key, error, now - known.since)
+            log.warning("%s: %s; using the cached answer from %.0f s ago", key, error, now - known.since)
             known.ask_again_at = now + self._fresh_s  # else each client would wait for those who do not answer
             return known.answer
         except Exception:

@@ -55,19 +55,31 @@ class AccessConfig:
 def add_access_options(add: Any) -> None:
     """Declare them; ``add`` is the parser's ``add_argument``."""
     path, address = {"metavar": "PATH"}, {"metavar": "HOST:PORT"}
-    add("--listen-pg-tenant-only", **address, help="a second WAL service, which takes only tokens of single tenants")
-    add("--listen-https", **address, help="the HTTP API with TLS, beside --listen-http")
+    add(
+        "--listen-pg-tenant-only",
+        **address,
+        help="listen address of a second WAL service, which accepts only tenant-scoped tokens",
+    )
+    add("--listen-https", **address, help="listen address of the HTTP API with TLS, in addition to --listen-http")
     keys = "check tokens with the Ed25519 public keys in this PEM file or directory"
-    add("--pg-auth-public-key-path", **path, help=f"on --listen-pg: {keys}; without it everybody is trusted")
+    add("--pg-auth-public-key-path", **path, help=f"on --listen-pg: {keys}; without it there is no authentication")
     add("--pg-tenant-only-auth-public-key-path", **path, help=f"on --listen-pg-tenant-only: {keys}")
     add("--http-auth-public-key-path", **path, help=f"on the HTTP API: {keys}")
-    add("--auth-token-path", **path, help=f"the token for other safekeepers (default: the variable {TOKEN_VARIABLE})")
+    add(
+        "--auth-token-path",
+        **path,
+        help=f"file with the token for other safekeepers (default: the environment variable {TOKEN_VARIABLE})",
+    )
     add("--ssl-key-file", default="server.key", **path, help="the private key for TLS, PEM")
     add("--ssl-cert-file", default="server.crt", **path, help="the certificate for TLS, PEM")
-    add("--ssl-cert-reload-period", default="60s", metavar="DURATION", help="how often certificates and keys are read again")
-    add("--ssl-ca-file", **path, help="trust these authorities, PEM, instead of the system's (broker, other safekeepers)")
-    add("--use-https-safekeeper-api", action="store_true", help="talk to other safekeepers by HTTPS")
-    add("--enable-tls-wal-service-api", action="store_true", help="the WAL service speaks only TLS")
+    add("--ssl-cert-reload-period", default="60s", metavar="DURATION", help="how often certificates and keys are reloaded")
+    add(
+        "--ssl-ca-file",
+        **path,
+        help="CA certificates (PEM) to trust instead of the system's, for the broker and other safekeepers",
+    )
+    add("--use-https-safekeeper-api", action="store_true", help="use HTTPS for requests to other safekeepers")
+    add("--enable-tls-wal-service-api", action="store_true", help="require TLS on the WAL service")
 
 
 def read_access(arguments: argparse.Namespace) -> AccessConfig:
@@ -106,7 +118,7 @@ def read_access(arguments: argparse.Namespace) -> AccessConfig:
         and config.pg_tenant_only_auth_public_key_path is None
     ):
         raise ConfigError(
-            "--listen-pg-tenant-only would be open to everybody while --listen-pg is not: "
-            "give --pg-tenant-only-auth-public-key-path, too"
+            "--listen-pg-tenant-only would have no authentication while --listen-pg has: give "
+            "--pg-tenant-only-auth-public-key-path, too"
         )
     return config

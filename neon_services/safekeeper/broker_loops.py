@@ -169,7 +169,7 @@ class BrokerLoops:
             try:
                 while not (await asyncio.wait({message}, timeout=SILENCE_WARNING_S))[0]:
                     if not silent and any(timeline.active for timeline in self._timelines.all()):
-                        log.warning("the broker has been silent for %.0f s: %s", SILENCE_WARNING_S, self._client.endpoint)
+                        log.warning("no message from the broker for %.0f s: %s", SILENCE_WARNING_S, self._client.endpoint)
                         silent = True
             finally:
                 if not message.done():

@@ -120,7 +120,7 @@ class DiskGuard:
             with metrics.GLOBAL_DISK_UTILIZATION_CHECK_SECONDS.time():
                 space = _with_failpoint(self._space(self._datadir))
         except OSError as error:
-            log.error("%s: cannot ask how full the disk is: %s", self._datadir, error)
+            log.error("%s: cannot read the disk usage: %s", self._datadir, error)
         else:
             self.update(space, time.monotonic())
 
@@ -141,4 +141,4 @@ class DiskGuard:
         if refusal is not None and before is None:
             log.error("WAL is refused from now on: %s", refusal)
         elif refusal is None and before is not None:
-            log.warning("there is room again: WAL is accepted")
+            log.warning("there is enough free space again: WAL is accepted")

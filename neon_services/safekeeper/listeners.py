@@ -42,8 +42,8 @@ class Listeners:
             self._reloadable.append(self._tls)
         if self._http_keys is None and access.peers().password() is not None:
             log.warning(
-                "there is a token for other safekeepers and no --http-auth-public-key-path: whoever reaches the HTTP API can "
-                "have the token sent to any host, by pull_timeline"
+                "there is a token for other safekeepers and no --http-auth-public-key-path: any client of the HTTP API "
+                "can have the token sent to any host, by pull_timeline"
             )
         self._pg: list[PgServer] = []
         self._http: web.AppRunner | None = None

@@ -46,52 +46,119 @@ PID_FILE = "safekeeper.pid"
 def make_parser() -> argparse.ArgumentParser:
     """The options, with Neon's names and defaults. A repeated option: the last value wins."""
     parser = argparse.ArgumentParser(
-        "safekeeper", description="Keeps WAL safe until it is in object storage", allow_abbrev=False
+        "safekeeper", description="Store WAL durably until it is in object storage", allow_abbrev=False
     )
     add = parser.add_argument
     add("-D", "--datadir", default="./", help="the data directory")
-    add("--id", type=int, metavar="N", help="this node's id, unique for ever; needed once, then kept in safekeeper.id")
+    add("--id", type=int, metavar="N", help="this node's id, never to be reused; needed once, then kept in safekeeper.id")
     add("--init", action="store_true", help="write safekeeper.id and exit")
     add("--check-config", action="store_true", help="check the other options and exit")
-    add("-l", "--listen-pg", default="127.0.0.1:5454", metavar="HOST:PORT", help="the WAL service")
-    add("--listen-http", default="127.0.0.1:7676", metavar="HOST:PORT", help="the HTTP API")
-    add("--advertise-pg", metavar="HOST:PORT", help="where others reach the WAL service (default: --listen-pg)")
-    add("--availability-zone", metavar="NAME")
+    add("-l", "--listen-pg", default="127.0.0.1:5454", metavar="HOST:PORT", help="listen address of the WAL service")
+    add("--listen-http", default="127.0.0.1:7676", metavar="HOST:PORT", help="listen address of the HTTP API")
+    add("--advertise-pg", metavar="HOST:PORT", help="address at which other nodes reach the WAL service (default: --listen-pg)")
+    add("--availability-zone", metavar="NAME", help="availability zone of this safekeeper")
     add_access_options(add)
-    add("-n", "--no-sync", action="store_true", help="never wait for the disk: WAL is not safe (for tests)")
+    add("-n", "--no-sync", action="store_true", help="never fsync: WAL is not durable (for tests)")
     add("--dump-control-file", metavar="PATH", help="print a control file as JSON and exit")
-    add("--broker-endpoint", default="http://127.0.0.1:50051", metavar="URL[,URL...]", help="any one of them suffices")
-    add("--broker-keepalive-interval", default="5000ms", metavar="DURATION")
-    add("--heartbeat-timeout", default="5000ms", metavar="DURATION", help="a peer silent for longer is forgotten")
-    add("--control-file-save-interval", default="300s", metavar="DURATION", help="how long progress may stay unsaved")
+    add(
+        "--broker-endpoint",
+        default="http://127.0.0.1:50051",
+        metavar="URL[,URL...]",
+        help="storage broker URLs; one reachable broker is enough",
+    )
+    add(
+        "--broker-keepalive-interval",
+        default="5000ms",
+        metavar="DURATION",
+        help="interval of keepalive pings to the broker (default: %(default)s)",
+    )
+    add(
+        "--heartbeat-timeout",
+        default="5000ms",
+        metavar="DURATION",
+        help="a peer that is silent for longer is considered offline",
+    )
+    add(
+        "--control-file-save-interval",
+        default="300s",
+        metavar="DURATION",
+        help="longest time before progress is saved to the control file",
+    )
     add("--peer-recovery", default="true", metavar="true|false", help="catch up from peers while no compute streams")
-    add("--disable-periodic-broker-push", action="store_true")
+    add("--disable-periodic-broker-push", action="store_true", help="do not publish timeline state to the broker periodically")
     add("--walsenders-keep-horizon", action="store_true", help="keep WAL that a connected pageserver has not received")
     add("--wal-reader-fanout", action="store_true", help="interpret WAL once for all shards of a tenant that follow it")
-    add("--max-delta-for-fanout", type=int, metavar="BYTES", help="a shard that is further away is served apart; default: any")
-    add("--remote-storage", metavar="TOML", help="where WAL is sent; without it no WAL is ever removed from the disk")
-    add("--disable-wal-backup", action="store_true", help="only read WAL from object storage, send none")
-    add("--wal-backup-parallel-jobs", type=int, default=5, metavar="N", help="segments that are sent at once")
-    add("--max-offloader-lag", type=int, default=1 << 27, metavar="BYTES", help="a safekeeper further behind uploads no WAL")
+    add(
+        "--max-delta-for-fanout",
+        type=int,
+        metavar="BYTES",
+        help="a shard that is further away than this gets its own WAL reader (default: no limit)",
+    )
+    add(
+        "--remote-storage",
+        metavar="TOML",
+        help="object storage for WAL backup; without it no WAL is ever removed from the disk",
+    )
+    add("--disable-wal-backup", action="store_true", help="only read WAL from object storage, upload none")
+    add("--wal-backup-parallel-jobs", type=int, default=5, metavar="N", help="maximum concurrent segment uploads")
+    add(
+        "--max-offloader-lag",
+        type=int,
+        default=1 << 27,
+        metavar="BYTES",
+        help="a safekeeper that lags by more than this uploads no WAL",
+    )
     add("--max-reelect-offloader-lag-bytes", type=int, default=0, metavar="BYTES",
-        help="another member takes over when so much is not sent; 0: never")  # fmt: skip
+        help="another member takes over the uploads when this much WAL is not uploaded; 0: never")  # fmt: skip
     add("--partial-backup-timeout", default="15m", metavar="DURATION",
-        help="the last segment of a timeline is sent when it has been the last for so long")  # fmt: skip
-    add("--partial-backup-concurrency", type=int, default=5, metavar="N")
+        help="upload a timeline's partial segment after it has been the last segment for this long")  # fmt: skip
+    add(
+        "--partial-backup-concurrency",
+        type=int,
+        default=5,
+        metavar="N",
+        help="maximum concurrent uploads of partial segments (default: %(default)s)",
+    )
     add("--enable-offload", action="store_true", help="evict idle timelines to object storage")
     add("--delete-offloaded-wal", action="store_true", help="delete the last segment of an evicted timeline")
-    add("--eviction-min-resident", default="15m", metavar="DURATION", help="no timeline is evicted sooner")
-    add("--max-timeline-disk-usage-bytes", type=int, default=0, metavar="BYTES", help="WAL of one timeline; 0: no limit")
-    add("--max-global-disk-usage-ratio", type=float, default=0.0, metavar="RATIO", help="of the file system; 0: no limit")
-    add("--global-disk-check-interval", default="60s", metavar="DURATION")
+    add(
+        "--eviction-min-resident",
+        default="15m",
+        metavar="DURATION",
+        help="minimum time a timeline stays on disk before eviction",
+    )
+    add(
+        "--max-timeline-disk-usage-bytes",
+        type=int,
+        default=0,
+        metavar="BYTES",
+        help="limit on the WAL of one timeline on disk; 0: no limit",
+    )
+    add(
+        "--max-global-disk-usage-ratio",
+        type=float,
+        default=0.0,
+        metavar="RATIO",
+        help="refuse WAL when more than this fraction of the file system is used; 0: no limit",
+    )
+    add(
+        "--global-disk-check-interval",
+        default="60s",
+        metavar="DURATION",
+        help="how often the disk usage is checked (default: %(default)s)",
+    )
     add("--enable-pull-timeline-on-startup", action="store_true",
-        help="ask --hcc-base-url which timelines should be here, and copy those that are not from their members")  # fmt: skip
-    add("--hcc-base-url", metavar="URL", help=f"the control plane; environment variable {TOKEN_VARIABLE}: a token for it")
+        help="at startup, ask --hcc-base-url for the assigned timelines, and copy missing ones from their members")  # fmt: skip
+    add(
+        "--hcc-base-url",
+        metavar="URL",
+        help=f"URL of the control plane; its token is read from the environment variable {TOKEN_VARIABLE}",
+    )
     add("--force-metric-collection-on-scrape", default="true", metavar="true|false",
-        help="false: /metrics gives what is collected every 30 s, unless it is asked with use_latest=true")  # fmt: skip
-    add("--log-format", choices=["plain", "json"], default="plain")
-    add("--current-thread-runtime", action="store_true", help="always so here")
-    add("--dev", action="store_true", help="accepted; changes nothing here")
+        help="false: /metrics serves values collected every 30 s, unless the request has use_latest=true")  # fmt: skip
+    add("--log-format", choices=["plain", "json"], default="plain", help="format of log lines (default: %(default)s)")
+    add("--current-thread-runtime", action="store_true", help="accepted for compatibility; always in effect")
+    add("--dev", action="store_true", help="accepted for compatibility; has no effect")
     add("--version", action="version", version=f"safekeeper {__version__}")
     return parser
 
@@ -192,8 +259,8 @@ def read_or_write_id(datadir: Path, wanted: int | None) -> int:
         raise ConfigError(f"{path} does not hold a number: write this safekeeper's id into it")
     if wanted is not None and int(text) != wanted:
         raise ConfigError(
-            f"--id {wanted} does not fit: {path} says {int(text)}. A node id is never changed: use the right data directory, "
-            f"or leave --id out"
+            f"--id {wanted} does not match: {path} says {int(text)}. A node id is never changed: use the right data "
+            "directory, or leave --id out"
         )
     return int(text)
 

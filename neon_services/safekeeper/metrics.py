@@ -40,30 +40,38 @@ PERSIST_CONTROL_FILE_SECONDS = Histogram(
     "safekeeper_persist_control_file_seconds", "Seconds of one replacement of a control file", buckets=_FAST
 )
 WAL_STORAGE_OPERATION_SECONDS = Histogram(
-    "safekeeper_wal_storage_operation_seconds", "Seconds of the rarer operations on segments", ["operation"], buckets=_FAST
+    "safekeeper_wal_storage_operation_seconds", "Seconds of infrequent operations on WAL segments", ["operation"], buckets=_FAST
 )
 WAL_DISK_IO_ERRORS = UnsuffixedCounter("safekeeper_wal_disk_io_errors", "Failed operations on WAL segments")
 REMOVED_WAL_SEGMENTS = Counter("safekeeper_removed_wal_segments", "WAL segments removed")
 
-BACKED_UP_SEGMENTS = Counter("safekeeper_backed_up_segments", "Full WAL segments sent to object storage")
-BACKUP_ERRORS = Counter("safekeeper_backup_errors", "Failed attempts to send a full WAL segment")
-BACKUP_REELECT_LEADER = Counter("safekeeper_backup_reelect_leader", "Times another member was chosen because of a backlog")
-WAL_BACKUP_TASKS_STARTED = Counter("safekeeper_wal_backup_tasks_started", "Times this member began to send a timeline's WAL")
-WAL_BACKUP_TASKS_FINISHED = Counter("safekeeper_wal_backup_tasks_finished", "Times this member stopped sending it")
+BACKED_UP_SEGMENTS = Counter("safekeeper_backed_up_segments", "Full WAL segments uploaded to object storage")
+BACKUP_ERRORS = Counter("safekeeper_backup_errors", "Failed attempts to upload a full WAL segment")
+BACKUP_REELECT_LEADER = Counter(
+    "safekeeper_backup_reelect_leader", "Times another member was chosen to upload WAL because of a backlog"
+)
+WAL_BACKUP_TASKS_STARTED = Counter(
+    "safekeeper_wal_backup_tasks_started", "Times this member started uploading a timeline's WAL"
+)
+WAL_BACKUP_TASKS_FINISHED = Counter(
+    "safekeeper_wal_backup_tasks_finished", "Times this member stopped uploading a timeline's WAL"
+)
 PARTIAL_BACKUP_UPLOADS = Counter("safekeeper_partial_backup_uploads", "Uploads of partial segments", ["result"])
 PARTIAL_BACKUP_UPLOADED_BYTES = Counter("safekeeper_partial_backup_uploaded_bytes", "Bytes of uploaded partial segments")
-EVICTION_EVENTS_STARTED = Counter("safekeeper_eviction_events_started", "Evictions and their reversals begun", ["kind"])
-EVICTION_EVENTS_COMPLETED = Counter("safekeeper_eviction_events_completed", "Evictions and their reversals done", ["kind"])
+EVICTION_EVENTS_STARTED = Counter("safekeeper_eviction_events_started", "Timeline evictions and restores started", ["kind"])
+EVICTION_EVENTS_COMPLETED = Counter(
+    "safekeeper_eviction_events_completed", "Timeline evictions and restores completed", ["kind"]
+)
 WAL_STORAGE_LIMIT_ERRORS = UnsuffixedCounter(
     "safekeeper_wal_storage_limit_errors", "Messages refused because the disk is too full"
 )
 WAL_REFUSED = Gauge("safekeeper_wal_refused", "1 while no timeline accepts WAL because the disk is too full")
 GLOBAL_DISK_UTILIZATION_CHECK_SECONDS = Histogram(
-    "safekeeper_global_disk_utilization_check_seconds", "Seconds to ask how full the disk is", buckets=_FAST
+    "safekeeper_global_disk_utilization_check_seconds", "Seconds to check the disk usage", buckets=_FAST
 )
 
 PROPOSER_ACCEPTOR_MESSAGES = HotCounter(
-    "safekeeper_proposer_acceptor_messages", "Messages of proposers, by what became of them", "outcome", ("success", "error")
+    "safekeeper_proposer_acceptor_messages", "Messages from proposers, by outcome", "outcome", ("success", "error")
 )
 PG_QUERIES_RECEIVED = Counter("safekeeper_pg_queries_received", "Commands received on the WAL port", ["query"])
 PG_QUERIES_FINISHED = Counter("safekeeper_pg_queries_finished", "Commands finished on the WAL port", ["query"])
@@ -73,11 +81,11 @@ RECEIVED_PS_FEEDBACKS = Counter("safekeeper_received_ps_feedbacks", "Feedback me
 
 BROKER_PUSHED_UPDATES = Counter("safekeeper_broker_pushed_updates", "Timeline infos sent to the broker")
 BROKER_PULLED_UPDATES = Counter("safekeeper_broker_pulled_updates", "Timeline infos received from the broker", ["result"])
-BROKER_PUSH_UPDATE_SECONDS = Histogram("safekeeper_broker_push_update_seconds", "Seconds of one round of infos")
+BROKER_PUSH_UPDATE_SECONDS = Histogram("safekeeper_broker_push_update_seconds", "Seconds of one round of pushes to the broker")
 BROKER_ITERATION_TIMELINES = Histogram(
     "safekeeper_broker_iteration_timelines", "Timelines pushed in one round", buckets=(0, 1, 10, 100, 1000, 10000)
 )
-MANAGER_ITERATIONS = Counter("safekeeper_manager_iterations", "Times a timeline was looked at by the manager")
+MANAGER_ITERATIONS = Counter("safekeeper_manager_iterations", "Times the manager checked a timeline")
 MANAGER_ACTIVE_CHANGES = Counter("safekeeper_manager_active_changes", "Times a timeline became active or inactive")
 
 PULL_TIMELINE_ERRORS = UnsuffixedCounter("safekeeper_recovery_pull_timeline_errors", "Failed pulls of timelines")

@@ -47,8 +47,8 @@ log = logging.getLogger(__name__)
 RETRY_INTERVAL_S = 1.0
 MEMBERS_AWAY = 3
 _HINT = (
-    "the change can be continued by the same command without --to, or taken back with --abort; a log that lags is brought up "
-    "by a running compute, or by walproposer --sync-safekeepers when there is none"
+    "continue the change with the same command without --to, or roll it back with --abort; a lagging log is caught up by "
+    "a running compute, or by walproposer --sync-safekeepers when there is none"
 )
 
 
@@ -132,7 +132,7 @@ class MigrationDriver:
             answer = await known.request("GET", "/v1/status")
             if not isinstance(answer, dict) or answer.get("id") != node.node_id:
                 raise MigrationConflict(
-                    f"{known.url} should be safekeeper {node.node_id} but says {answer!r}: mend its http_url"
+                    f"{known.url} should be safekeeper {node.node_id} but says {answer!r}: fix its http_url"
                 )
             self._known[node.node_id] = known
         return known
@@ -180,7 +180,7 @@ def describe(effect: Effect) -> str:
     if isinstance(effect, BumpTerm):
         return f"safekeeper {effect.node.node_id} raises its term to {effect.term}"
     if isinstance(effect, Exclude):
-        return f"safekeeper {effect.node.node_id} forgets the timeline"
+        return f"safekeeper {effect.node.node_id} removes the timeline"
     return f"wait: {effect.text}"
 
 
@@ -190,17 +190,17 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--version", action="version", version=f"migrate {__version__}")
     parser.add_argument("--row", required=True, type=Path, metavar="FILE", help="the timeline's row, a JSON file")
     what = parser.add_mutually_exclusive_group()
-    what.add_argument("--to", metavar="ID,ID,...", help="the new set; without it, a change that was begun is finished")
-    what.add_argument("--abort", action="store_true", help="go back to the old set")
-    parser.add_argument("--compute-hook", metavar="URL", help="PUT the list of safekeepers there whenever it changes")
+    what.add_argument("--to", metavar="ID,ID,...", help="the new set of safekeepers; without it, finish a change in progress")
+    what.add_argument("--abort", action="store_true", help="roll back to the old set of safekeepers")
+    parser.add_argument("--compute-hook", metavar="URL", help="PUT the list of safekeepers to this URL whenever it changes")
     parser.add_argument(
         "--auth-token-path",
         type=Path,
         metavar="PATH",
-        help=f"the token, safekeeperdata (default: the variable {TOKEN_VARIABLE})",
+        help=f"file with a token of scope safekeeperdata (default: the environment variable {TOKEN_VARIABLE})",
     )
-    parser.add_argument("--ssl-ca-file", type=Path, metavar="PATH", help="trust these authorities instead of the system's")
-    parser.add_argument("--timeout", default="10m", metavar="DURATION", help="give up waiting for lagging members after this")
+    parser.add_argument("--ssl-ca-file", type=Path, metavar="PATH", help="CA certificates to trust instead of the system's")
+    parser.add_argument("--timeout", default="10m", metavar="DURATION", help="how long to wait for lagging members")
     return parser
 
 
@@ -230,7 +230,7 @@ async def migrate(arguments: argparse.Namespace) -> int:
                 raise ConfigError(str(error)) from error
     print(f"generation {row.mconf.generation}: {[member.node_id for member in row.mconf.members]}")
     for what, away in (
-        ("be told to forget", [member.node_id for member in row.pending_exclude]),
+        ("be told to remove", [member.node_id for member in row.pending_exclude]),
         ("get", missing),
     ):
         if away:

@@ -153,4 +153,4 @@ def _discard(directory: Path) -> None:
     try:
         shutil.rmtree(directory)
     except OSError as error:
-        log.error("deleting %s failed, it goes at the next start: %s", directory, error)
+        log.error("deleting %s failed, retrying at the next start: %s", directory, error)

@@ -228,7 +228,7 @@ class Timelines:
         A crash in between leaves no timeline: the staged one must be there to be had again.
         """
         if self.get(timeline.ttid) is not timeline:
-            raise TimelineAwaited(f"timeline {timeline.ttid} was opened anew meanwhile: try again")
+            raise TimelineAwaited(f"timeline {timeline.ttid} was reopened meanwhile: try again")
         self._remove(timeline.ttid)
         return self.publish(timeline.ttid, staged, timeline.acceptor.state.mconf.generation)
 
@@ -321,7 +321,7 @@ class Timelines:
     def remove_broken(self, ttid: TenantTimelineId) -> None:
         """Make room for a whole copy, if the timeline is here and broken. Raises OSError."""
         if ttid in self.broken:
-            log.warning("timeline %s is replaced by a copy, for it is broken: %s", ttid, self.broken[ttid])
+            log.warning("timeline %s is replaced by a copy, because it is broken: %s", ttid, self.broken[ttid])
             self._remove(ttid)
 
     def delete_tenant(self, tenant_id: TenantId) -> dict[TimelineId, bool]:

@@ -25,7 +25,7 @@ class Channel:
 
     def __init__(self, capacity: int) -> None:
         if capacity < 1:
-            raise ValueError(f"a channel needs room for at least one message, not {capacity}")
+            raise ValueError(f"a channel needs capacity for at least one message, not {capacity}")
         self._mask = (1 << (capacity - 1).bit_length()) - 1
         self._ring: list[Published | None] = [None] * (self._mask + 1)
         self._head = 0  # number of messages ever published here

@@ -20,22 +20,35 @@ log = logging.getLogger(__name__)
 def make_parser() -> argparse.ArgumentParser:
     """The options, with Neon's names and defaults."""
     parser = argparse.ArgumentParser("storage_broker", description="Message broker of the storage nodes", allow_abbrev=False)
-    parser.add_argument("-l", "--listen-addr", metavar="HOST:PORT", help="where to listen, conventionally 127.0.0.1:50051")
-    parser.add_argument("--listen-https-addr", metavar="HOST:PORT", help="the same with TLS; may be given beside the other")
-    parser.add_argument("--timeline-chan-size", type=int, default=32, help="messages kept for a slow subscriber of a timeline")
-    parser.add_argument("--all-keys-chan-size", type=int, default=16384, help="the same for a subscriber of all timelines")
-    parser.add_argument("--http2-keepalive-interval", default="5000ms", metavar="DURATION")
-    parser.add_argument("--log-format", choices=["plain", "json"], default="plain")
+    parser.add_argument("-l", "--listen-addr", metavar="HOST:PORT", help="listen address, conventionally 127.0.0.1:50051")
+    parser.add_argument(
+        "--listen-https-addr", metavar="HOST:PORT", help="listen address with TLS; may be combined with --listen-addr"
+    )
+    parser.add_argument(
+        "--timeline-chan-size", type=int, default=32, help="messages buffered for a slow subscriber of one timeline"
+    )
+    parser.add_argument(
+        "--all-keys-chan-size", type=int, default=16384, help="messages buffered for a slow subscriber of all timelines"
+    )
+    parser.add_argument(
+        "--http2-keepalive-interval",
+        default="5000ms",
+        metavar="DURATION",
+        help="interval of HTTP/2 keepalive pings to clients (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--log-format", choices=["plain", "json"], default="plain", help="format of log lines (default: %(default)s)"
+    )
     parser.add_argument("--ssl-key-file", default="server.key", metavar="PATH", help="the private key, PEM")
     parser.add_argument("--ssl-cert-file", default="server.crt", metavar="PATH", help="the certificate, PEM")
     parser.add_argument(
-        "--ssl-cert-reload-period", default="60s", metavar="DURATION", help="how often the certificate is read again"
+        "--ssl-cert-reload-period", default="60s", metavar="DURATION", help="how often the certificate is reloaded"
     )
     parser.add_argument(
         "--auth-public-key-path",
         type=Path,
         metavar="PATH",
-        help="ask for tokens of scope safekeeperdata, signed with these keys",
+        help="require authentication with tokens of scope safekeeperdata, signed by these keys",
     )
     parser.add_argument("--version", action="version", version=f"storage_broker {__version__}")
     return parser

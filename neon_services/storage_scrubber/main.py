@@ -30,10 +30,10 @@ the environment variables AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. For examp
 
   storage_scrubber --pages "{local_path='/srv/neon/pageserver'}" --wal "{local_path='/srv/neon/safekeeper'}"
 
-Exit codes: 0 everything is whole, 3 something is damaged or missing, 1 the check could not be done, 2 wrong options."""
+Exit codes: 0 everything is intact, 3 something is corrupt or missing, 1 the check could not be done, 2 wrong options."""
 
 _REPAIR = """\
-A pageserver that has a good copy of a layer on its disk stores it again within days, or at once by
+A pageserver that has a good copy of a layer on its disk uploads it again within days, or at once by
 PUT /v1/tenant/TENANT/timeline/TIMELINE/scrub. Restore other objects from an earlier version or a backup of the bucket."""
 
 
@@ -41,18 +41,23 @@ def make_parser() -> argparse.ArgumentParser:
     """The options."""
     parser = argparse.ArgumentParser(
         "storage_scrubber",
-        description="Check every index, layer and WAL segment in object storage, and say what is lost with damaged ones",
+        description="Check every index, layer and WAL segment in object storage for corruption, and report what is lost",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
     add = parser.add_argument
-    add("--pages", metavar="TOML", help="where pageservers keep layers")
-    add("--wal", metavar="TOML", help="where safekeepers keep WAL")
+    add("--pages", metavar="TOML", help="object storage of the pageservers' layers")
+    add("--wal", metavar="TOML", help="object storage of the safekeepers' WAL")
     add("--tenant", metavar="ID", help="check this tenant only")
     add("--delete-unnamed", action="store_true",
-        help="delete layers that no index names and that no running pageserver can name any more")  # fmt: skip
-    add("--grace-period", default="7d", metavar="DURATION", help="--delete-unnamed leaves younger ones (default: 7d)")
+        help="delete orphaned layers, which no index references and no running pageserver can still reference")  # fmt: skip
+    add(
+        "--grace-period",
+        default="7d",
+        metavar="DURATION",
+        help="--delete-unnamed keeps orphaned layers younger than this (default: 7d)",
+    )
     add("--version", action="version", version=f"storage_scrubber {__version__}")
     return parser
 
@@ -72,7 +77,7 @@ class _Run:
         shards = _parsed(TenantShardId.parse, await remote.list_directories("tenants/"))
         tenants = {shard.tenant_id for shard in shards if self.tenant in (None, shard.tenant_id)}
         if not tenants:
-            raise ConfigError("--pages: there is nothing of pageservers, or of this tenant: is it the right place?")
+            raise ConfigError("--pages: found no pageserver data, or none of this tenant: check the bucket and prefix")
         for tenant in sorted(tenants):
             mine = [shard for shard in shards if shard.tenant_id == tenant]
             for shard in mine:
@@ -87,7 +92,7 @@ class _Run:
     async def _unnamed(self, remote: RemoteStorage, tenant: TenantId, shards: Iterable[TenantShardId]) -> None:
         unnamed = await find_unnamed(remote, tenant, shards, self.grace_s)
         for each in unnamed:
-            print(f"  no index names {each.stored.key} ({_size(each.stored.size)}): {each.kept or 'it may be deleted'}")
+            print(f"  orphaned object {each.stored.key} ({_size(each.stored.size)}): {each.kept or 'it may be deleted'}")
         free = [each.stored for each in unnamed if not each.kept]
         if free and self.delete:
             await remote.delete([stored.key for stored in free])
@@ -99,7 +104,7 @@ class _Run:
         """Everything of safekeepers."""
         tenants = [id_ for id_ in _parsed(TenantId.parse, await remote.list_directories("")) if self.tenant in (None, id_)]
         if not tenants:
-            raise ConfigError("--wal: there is nothing of safekeepers, or of this tenant: is it the right place?")
+            raise ConfigError("--wal: found no safekeeper data, or none of this tenant: check the bucket and prefix")
         for tenant in tenants:
             for timeline in _parsed(TimelineId.parse, await remote.list_directories(f"{tenant}/")):
                 ttid = TenantTimelineId(tenant, timeline)
@@ -109,11 +114,11 @@ class _Run:
                 self._print(f"WAL of {ttid}: {found.objects} segments", found)
 
     def _print(self, title: str, found: Findings) -> None:
-        print(f"{title}, {_size(found.bytes)}: {len(found.damage) or 'nothing'} damaged")
+        print(f"{title}, {_size(found.bytes)}: {len(found.damage) or 'nothing'} corrupt")
         for note in found.notes:
             print(f"  {note}")
         for damage in found.damage:
-            print(f"  DAMAGED {damage.key}: {damage.what}\n    lost: {damage.lost}")
+            print(f"  CORRUPT {damage.key}: {damage.what}\n    lost: {damage.lost}")
         self.damaged += len(found.damage)
 
 
@@ -157,9 +162,9 @@ async def _check(arguments: argparse.Namespace) -> int:
         await run.wal(remote, pages_are_known=arguments.pages is not None)
         await remote.close()
     if run.damaged:
-        print(f"{run.damaged} damages. {_REPAIR}")
+        print(f"{run.damaged} corrupt or missing. {_REPAIR}")
         return EXIT_DAMAGED
-    print("everything is whole")
+    print("everything is intact")
     return 0
 
 

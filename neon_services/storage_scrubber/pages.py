@@ -40,9 +40,13 @@ async def check_shard(remote: RemoteStorage, shard: TenantShardId) -> ShardFindi
         try:
             found = await _newest_index(remote, shard, timeline_id)
         except ObjectNotFound:
-            findings.notes.append(f"{prefix} has no index: it is being made, or that never ended, or its index is lost")
+            findings.notes.append(
+                f"{prefix} has no index: it is being created, its creation never finished, or its index is lost"
+            )
         except CorruptionError as error:
-            lost = "the timeline, until its index is restored: its layers are there, but nothing says which of them count"
+            lost = (
+                "the timeline, until its index is restored: its layers exist, but only the index says which of them are valid"
+            )
             findings.damage.append(Damage(prefix, str(error), lost))
         else:
             if found is not None:
@@ -52,7 +56,7 @@ async def check_shard(remote: RemoteStorage, shard: TenantShardId) -> ShardFindi
                 await _check_layers(remote, reader, index, findings)
     for timeline_id, index in findings.indexes.items():
         if index.ancestor_timeline is not None and index.ancestor_timeline not in findings.indexes:
-            what = f"it branched from timeline {index.ancestor_timeline}, whose index is missing or damaged"
+            what = f"it branched from timeline {index.ancestor_timeline}, whose index is missing or corrupt"
             findings.damage.append(Damage(timeline_prefix(shard, timeline_id), what, "what it has inherited"))
     return findings
 

@@ -1,4 +1,4 @@
-"""Prove that a bucket supports every call of the services, through their own client. ``site.yml`` runs it before they start.
+"""Check that a bucket supports every call of the services, through their own client. ``site.yml`` runs it before they start.
 
 Invariant: it changes only objects below a new directory ``verify-<random>/`` of the prefix, and deletes those.
 """
@@ -81,18 +81,21 @@ async def _write_and_read(storage: RemoteStorage, directory: str, small: str, la
             raise RemoteStorageError("the store returned one")
     with _step("writing", "s3:PutObject and s3:GetObject below the prefix"):
         await storage.put_new(small, content[:64], metadata={"purpose": "probe"})
-        _expect(await storage.get(small) == content[:64], "other bytes came back")
+        _expect(await storage.get(small) == content[:64], "the store returned different bytes")
     with _step("a conditional write", "a store that honours If-None-Match, or two control planes would overwrite each other"):
         _expect(not await storage.put_new(small, b"other"), "the store replaced the object")
     with _step("replacing an object", "to rewrite their indexes, and to read the new content at once"):
         await storage.put(small, content[:100])
-        _expect(await storage.get(small) == content[:100], "other bytes came back")
+        _expect(await storage.get(small) == content[:100], "the store returned different bytes")
     with _step("a multipart upload", "multipart uploads for layers, and s3:PutObject"), tempfile.NamedTemporaryFile() as file:
         await asyncio.to_thread(Path(file.name).write_bytes, content)
         await storage.put_file(large, Path(file.name))
     with _step("reading a range", "a store that honours the header Range"):
         for start, end in ((0, 10), (len(content) - 2000, len(content) + 1), (len(content), len(content) + 10)):
-            _expect(await storage.get(large, start, end) == content[start:end], f"other bytes came back for {start} to {end}")
+            _expect(
+                await storage.get(large, start, end) == content[start:end],
+                f"the store returned different bytes for {start} to {end}",
+            )
     with _step("listing", "a store that lists new objects at once, also by directories"):
         listed = [(found.key, found.size) for found in await storage.list_objects(directory)]
         _expect(listed == [(small, 100), (large, len(content))], f"the store lists {listed}")
@@ -110,7 +113,12 @@ async def _run(table: str) -> list[str]:
 def main(argv: list[str] | None = None) -> int:
     """Warnings go to standard output, one a line. A fault goes to standard error, with exit status 1."""
     parser = argparse.ArgumentParser("python -m neon_services.storage_scrubber.probe", description=__doc__.splitlines()[0])
-    parser.add_argument("--remote-storage", required=True, metavar="TOML", help="as a safekeeper takes it")
+    parser.add_argument(
+        "--remote-storage",
+        required=True,
+        metavar="TOML",
+        help="the object storage to check, in the format of the safekeeper's --remote-storage",
+    )
     parser.add_argument("--version", action="version", version=f"probe {__version__}")
     try:
         warnings = asyncio.run(_run(parser.parse_args(argv).remote_storage))

@@ -69,9 +69,9 @@ async def find_unnamed(
                 if timeline_id in unreadable:
                     kept = "an index of its timeline cannot be read"
                 elif timeline.written_generation < 0:
-                    kept = "its timeline has no index: it is being made, or was deleted, or its index is lost"
+                    kept = "its timeline has no index: it is being created, or was deleted, or its index is lost"
                 elif generation >= timeline.written_generation:
-                    kept = "the newest attachment wrote it and may name it yet"
+                    kept = "the newest attachment wrote it and may still reference it"
                 elif time.time() - stored.modified_s < grace_s:
                     kept = "it is younger than the grace period"
                 unnamed.append(Unnamed(stored, kept))

@@ -112,7 +112,7 @@ class _Check:
             if wrong is None:
                 return before, content
             if before.record_end_lsn < begin and await _feed(scanner, content) is None:
-                what = f"{wrong}; the record begins in the segment before, and one of the two is damaged"
+                what = f"{wrong}; the record begins in the segment before, and one of the two is corrupt"
                 self._damaged(name, what, before.record_end_lsn, end)
                 return scanner, content
             scanner = before
@@ -127,9 +127,9 @@ class _Check:
     def _damaged(self, name: str, what: str, start: Lsn, end: Lsn) -> None:
         lost = f"WAL from {format_lsn(start)} to {format_lsn(end)}; "
         if self._pages_lsn is None:
-            lost += "whether layers have what it did is not known here"
+            lost += "it is not known here whether layers contain its changes"
         elif end <= self._pages_lsn:
-            lost += "no page is lost, for layers have what it did: only a reader that is so far behind needs it"
+            lost += "no page is lost, because layers contain its changes: only a reader that is this far behind needs it"
         else:
             lost += f"layers have everything up to {format_lsn(self._pages_lsn)}, what follows is on safekeepers' disks only"
         self._findings.damage.append(Damage(self._wal.key(name), what, lost))

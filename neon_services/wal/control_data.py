@@ -179,7 +179,7 @@ _BOOLS = [
 def _has_char_signedness(version: int) -> bool:
     if version not in _HAS_CHAR_SIGNEDNESS:
         raise CorruptionError(
-            f"pg_control has version {version}: this is none of Postgres {', '.join(map(str, MAJORS))}, or the file is damaged"
+            f"pg_control has version {version}: this is none of Postgres {', '.join(map(str, MAJORS))}, or the file is corrupt"
         )
     return _HAS_CHAR_SIGNEDNESS[version]
 

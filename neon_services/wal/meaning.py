@@ -235,7 +235,7 @@ def _logical_message(record: Record) -> Meaning | None:
         return None
     content = record.main[24 + prefix_size : 24 + prefix_size + message_size]
     if len(content) != message_size:
-        raise record.damaged("has not all of its logical message")
+        raise record.damaged("has a truncated logical message")
     return md.LogicalMessagePut(path, content)
 
 

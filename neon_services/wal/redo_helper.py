@@ -192,7 +192,7 @@ class RedoHelper:
         except TimeoutError:
             raise RedoHelperError(f"a WAL redo helper did not answer within {self._timeout_s:g} s") from None
         if answered != op or count != n:
-            raise RedoHelperError("a WAL redo helper answered another question")
+            raise RedoHelperError("a WAL redo helper answered another request")
         return body
 
     async def _pages(self, op: int, requests: Sequence[RedoRequest]) -> list[RedoResult]:

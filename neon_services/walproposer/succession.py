@@ -55,7 +55,7 @@ async def _leading_term(config: WalProposerConfig, slot: int) -> int | None:
                 client.abort()
         return int(rows[0][0] or 0)
     except (OSError, TimeoutError, NeonError) as error:
-        log.warning("safekeeper %s:%d does not say who leads: %s", host, port, str(error) or type(error).__name__)
+        log.warning("safekeeper %s:%d does not report the leading term: %s", host, port, str(error) or type(error).__name__)
         return None
 
 

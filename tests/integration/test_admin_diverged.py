@@ -103,7 +103,7 @@ def test_the_only_copy_of_commits_goes_to_the_others(whole, control_plane):
     said = shell.run(documented("sudo neon-admin timeline TIMELINE", names), status=3)
     assert "safekeeper 3 has diverged from 1,2" in said and "only safekeeper 3 has WAL" in said
     assert "Set one side aside" in shell.run(documented("sudo neon-admin copy TIMELINE --from 3", names), status=1)
-    refusal = "is in the inventory" if control_plane else "needs a control plane"
+    refusal = "is configured in the inventory" if control_plane else "needs a control plane"
     assert refusal in shell.run("neon-admin drain safekeeper 3", status=2)
     assert refusal in shell.run(f"neon-admin move timeline {whole.timeline} --to 1,2,4", status=2)
 

@@ -195,7 +195,9 @@ def test_client_and_api_get_postgress_reason_for_a_failed_start(new_project, who
     whole.decide(lambda state: state.project(project.id).endpoint(project.endpoint()["id"]).pg_settings.update(work_mem="64mb"))
     with pytest.raises(psycopg.OperationalError, match='Postgres cannot start: invalid value for parameter "work_mem"'):
         psycopg.connect(conninfo)
-    assert whole.control.process.tail(200).count(f"{project.endpoint()['id']} cannot be woken") == 1, "the proxy tried again"
+    assert whole.control.process.tail(200).count(f"cold start of endpoint {project.endpoint()['id']} failed") == 1, (
+        "the proxy tried again"
+    )
     status, message = project.refused("POST", f"{project.path}/endpoints/{project.endpoint()['id']}/start")
     assert (status, 'Valid units for this parameter are "B"' in message) == (422, True)
     project.configure()

@@ -103,7 +103,7 @@ def test_what_cannot_be_imported_is_named(cluster: Cluster) -> None:
         return error.value.read().decode()
 
     assert "cannot be unpacked" in refusal(b"no tar at all")
-    assert "is no data directory" in refusal(subprocess.run(["tar", "-c", "/etc/hostname"], capture_output=True).stdout)
+    assert "is not a data directory" in refusal(subprocess.run(["tar", "-c", "/etc/hostname"], capture_output=True).stdout)
     with running_stock(cluster.base / "without-wal") as old:
         old.query("create role postgres superuser login")
         command = backup(old)

@@ -71,7 +71,7 @@ def test_a_branch_is_the_same_from_the_bucket_alone_until_that_is_damaged() -> N
 
         done, metrics = drill(cluster)
         assert done.returncode == 0, done.stdout
-        assert "is whole in the bucket" in done.stdout
+        assert "is intact in the bucket" in done.stdout
         assert metrics["recovery_drill_success"] == "1.0"
         succeeded_at = metrics["recovery_drill_last_success_timestamp_seconds"]
         assert before.items() <= {path: path.read_bytes() for path in in_bucket(cluster)}.items(), "a drill changes nothing"

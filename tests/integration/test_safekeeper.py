@@ -225,7 +225,7 @@ async def test_protocol_violations_end_the_connection_only(fleet: Fleet) -> None
         ([b""], "empty message"),
         ([b"x123"], "unknown message"),
         ([VoteRequest(0, 9).pack()], "greet first"),
-        ([greeting.pack()[:-1]], "cut off"),
+        ([greeting.pack()[:-1]], "truncated"),
         ([wrong_version.pack()], "of Postgres 15"),
         ([ProposerGreeting(new_ttid(), leader.mconf, PG_VERSION, 0, WAL_SEGMENT_SIZE).pack()], "greets timeline"),
         ([greeting.pack(), VoteRequest(3, 9).pack()], "generation 3"),

@@ -296,7 +296,7 @@ async def test_keys_are_rotated_while_it_runs(timelines: Timelines) -> None:
         assert await accepted(new_token)
         assert await client.query("TIMELINE_STATUS")  # who is connected stays so
         (fleet.keys / "second.pem").write_bytes(b"half a k")
-        await until(lambda: "not read again" in node.log.read_text(), "the log to tell of the broken key")
+        await until(lambda: "reload failed" in node.log.read_text(), "the log to tell of the broken key")
         assert await accepted(new_token)
     finally:
         client.abort()

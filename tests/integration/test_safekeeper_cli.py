@@ -119,7 +119,7 @@ def test_the_id_is_needed_once_and_never_changes(tmp_path: Path) -> None:
     refused(run_process("-D", str(tmp_path)), "give it an id with --id")
     assert run_process("-D", str(tmp_path), "--id", "7", "--init").returncode == 0
     assert run_process("--init", cwd=tmp_path).returncode == 0, "the default data directory is the current one"
-    refused(run_process("-D", str(tmp_path), "--id", "8"), "--id 8 does not fit", "says 7")
+    refused(run_process("-D", str(tmp_path), "--id", "8"), "--id 8 does not match", "says 7")
     (tmp_path / "safekeeper.id").write_text("seven")
     refused(run_process("-D", str(tmp_path), "--id", "7"), "safekeeper.id does not hold a number")
     refused(run_process("-D", str(tmp_path), "--id", "-1"), "--id: -1 is not a number")

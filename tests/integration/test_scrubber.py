@@ -42,15 +42,15 @@ def test_damage_is_named_and_mended(cluster: Cluster) -> None:
     segments = cluster.base / "remote-wal" / str(cluster.tenant) / str(cluster.timeline)
     wait_until(lambda: [path for path in segments.iterdir() if len(path.name) == 24], "a full segment in the bucket", 60)
     done = scrub(cluster)
-    assert done.returncode == 0 and "everything is whole" in done.stdout, done.stdout + done.stderr
+    assert done.returncode == 0 and "everything is intact" in done.stdout, done.stdout + done.stderr
 
     bucket = cluster.base / "remote" / "tenants" / str(cluster.tenant) / "timelines" / str(cluster.timeline)
     layers = sorted(bucket.glob("0*"), key=lambda path: path.stat().st_size)
     in_bucket, local = layers[-1], next(cluster.pageserver.directory.rglob(f"{layers[-2].name[:-9]}-v1-*"))
     good = {path: flip(path) for path in (in_bucket, local)}
     done = scrub(cluster)
-    assert done.returncode == 3 and f"DAMAGED {in_bucket.relative_to(cluster.base / 'remote')}: " in done.stdout, done.stdout
-    assert done.stdout.count("DAMAGED") == 1 and "lost: " in done.stdout
+    assert done.returncode == 3 and f"CORRUPT {in_bucket.relative_to(cluster.base / 'remote')}: " in done.stdout, done.stdout
+    assert done.stdout.count("CORRUPT") == 1 and "lost: " in done.stdout
     answer = http("PUT", f"{timeline}/scrub")
     assert sorted((each["copy"], each["mended"]) for each in answer["damage"]) == [("local", True), ("object", True)]
     assert {path: path.read_bytes() for path in good} == good

@@ -142,7 +142,7 @@ def test_the_specification_gives_nobody_a_superuser_of_somebody_else(cluster: Cl
     document = json.loads((cluster.base / f"{compute.name}.json").read_text())
     wanted = [{"name": name, "encrypted_password": password_hash("pw", name)} for name in ("dba", "reader", "deputy", "new")]
     document["spec"]["cluster"]["roles"] += wanted
-    with pytest.raises(OSError, match="dba, reader, deputy: SQL has made this a role that can reach the compute host"):
+    with pytest.raises(OSError, match="dba, reader, deputy: this role was given access to the compute host through SQL"):
         http("POST", f"http://127.0.0.1:{compute.http_port}/configure", document)
     names = "('dba', 'reader', 'deputy', 'new')"
     with_password = f"select rolname from pg_authid where rolname in {names} and rolpassword is not null order by 1"

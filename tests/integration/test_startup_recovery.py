@@ -203,10 +203,10 @@ async def test_wrong_answers_are_no_answer(fleet: Fleet, control: ControlPlane) 
     control.answer = {"timelines": [{"tenant_id": "x", "timeline_id": "y", "peers": []}], "safekeeper_peers": []}
     await asyncio.to_thread(lose_disk, lost, control)
     await until(lambda: len(control.asked) > 1, "the control plane to be asked again")
-    assert "which timelines should be here is not known yet" in lost.log.read_text()
+    assert "the assigned timelines are not known yet" in lost.log.read_text()
     assert "not said yet" in await refused_greeting(lost, new_ttid())
     control.answer = {"timelines": [], "safekeeper_peers": []}
-    await until(lambda: "every timeline that should be here is here" in lost.log.read_text(), "the answer", 20)
+    await until(lambda: "all assigned timelines are present" in lost.log.read_text(), "the answer", 20)
     client = await greeted(lost, new_ttid())
     assert isinstance(parse_acceptor_message(await client.next_copy_data() or b""), AcceptorGreeting)
     client.abort()

@@ -133,7 +133,7 @@ async def test_commits_travel_and_shutdown_confirms_everything(
     await world.shutdown_postgres()
     stopped = await proposer.event("stopped")
     assert await proposer.process.wait() == 0
-    assert ("no lanes" in (world.base / "wp0" / "walproposer.log").read_text()) is not compiled
+    assert ("(lanes) is unavailable" in (world.base / "wp0" / "walproposer.log").read_text()) is not compiled
     end = world.check_logs()
     assert parse_lsn(stopped["lsn"]) == end
     assert [s.acceptor.commit_lsn for s in world.safekeepers] == [end] * 3

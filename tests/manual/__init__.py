@@ -27,7 +27,7 @@ _PROGRAMS = (
 )
 _SPAN = re.compile(rf"(?:[A-Z_]+=\S+ )*(?:{_PROGRAMS}|{'|'.join(_SCRIPTS)}) (?!= )\S.*")
 #: Beginnings of blocks without a language that show output.
-_OUTPUT = ("starting the control plane", "DAMAGED tenants/", "shop/main: kept up to")
+_OUTPUT = ("starting the control plane", "DAMAGED tenants/", "CORRUPT tenants/", "shop/main: kept up to")
 
 
 def commands_in(page: str) -> Iterator[str]:

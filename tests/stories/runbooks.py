@@ -98,7 +98,7 @@ def check_the_bucket(operator: Operator) -> None:
         "two", "sed -i /^Nice=/d /etc/systemd/system/recovery_drill.service && systemctl daemon-reload"
     )  # hosts share processors
     on("two", documented("systemctl start recovery_drill"))
-    expect(on("two", documented("journalctl -u recovery_drill")), "is whole in the bucket")
+    expect(on("two", documented("journalctl -u recovery_drill")), "is intact in the bucket")
     store = on("two", "grep ^remote_storage /etc/neon/pageserver-1/pageserver.toml | grep -o 'http://[^\"]*'")
     programs = on("two", "grep -o '/opt/neon/[^ ]*/bin' /etc/systemd/system/pageserver@1.service").strip()
     access = f"AWS_ENDPOINT_URL={store.split()[0]} AWS_SHARED_CREDENTIALS_FILE=/etc/neon/remote_storage.credentials"

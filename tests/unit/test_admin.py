@@ -24,7 +24,7 @@ def test_lag_and_uncommitted_wal_are_no_divergence():
 def test_commits_behind_the_start_of_a_newer_leader_are(flush, who):
     newer = copy([(1, 16), (2, 48)], flush, flush)
     found = divergences({1: newer, 2: newer, 3: copy([(1, 16)], 64, 56)})
-    assert found == [f"safekeeper 3 has diverged from 1,2 at 0/30: {who} WAL behind that"]
+    assert found == [f"safekeeper 3 has diverged from 1,2 at 0/30: {who} WAL after that LSN"]
 
 
 def test_names_cannot_control_the_terminal():

@@ -103,7 +103,7 @@ class AccountHandlers:
         """A new key, told only now."""
         body, key = await read_body(request, KeyBody), new_api_key()
         if request[API_KEY].project:
-            raise Refused(403, "a key for one project makes no other keys")
+            raise Refused(403, "a project-scoped API key cannot create other keys")
         number = await self._services.log.decide(
             f"API key {body.key_name}",
             lambda state: add_api_key(state, key, body.key_name, project=body.project_id, read_only=body.read_only),

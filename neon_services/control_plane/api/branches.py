@@ -211,11 +211,11 @@ class BranchHandlers:
         if expires_at and wish.protected:
             raise Refused(422, "a protected branch cannot expire")
         if wish.init_source == "schema-only":
-            raise Refused(501, "schema-only branches are not there yet: copy the schema to a new project by pg_dump -s")
+            raise Refused(501, "schema-only branches are not supported yet: copy the schema to a new project with pg_dump -s")
         if wish.init_source != "parent-data":
             raise Refused(422, f"init_source must be parent-data or schema-only, not {wish.init_source!r}")
         if wish.archived:
-            raise Refused(422, "branches are not archived here, since an unused one costs nothing: leave archived out")
+            raise Refused(422, "archiving branches is not supported, since an unused branch costs nothing: omit archived")
         annotations = check_annotations(body.annotation_value)
         copy = await plan_copy(self._services, project_id, parent_id, point)
         endpoint_ids = [new_id("ep-") for _ in body.endpoints]
@@ -311,7 +311,7 @@ class BranchHandlers:
         def choose(state: State) -> None:
             project = state.project(project_id)
             if project.branch(branch_id).expires_at:
-                raise Refused(422, "a branch that expires cannot be the default one: take its expires_at back first")
+                raise Refused(422, "a branch that expires cannot be the default one: clear its expires_at first")
             for other_id, other in project.branches.items():
                 other.default = other_id == branch_id
 
@@ -326,5 +326,7 @@ def _timeline_at(project: Project, branch: Branch, moment: float) -> str:
     later = [project.timelines[i].created_at for i in (*former_timelines(project, branch), branch.timeline)]
     begun = format_time(min(at for at in later if at > moment) + 1)  # rounded up, so that it is accepted
     if moment < branch.created_at:
-        raise Refused(422, f"the branch begins at {begun}: take a later time, or its parent")
-    raise Refused(422, f"what the branch had then was replaced by a restore, and is not kept: take a time from {begun} on")
+        raise Refused(422, f"the branch begins at {begun}: choose a later time, or its parent")
+    raise Refused(
+        422, f"the branch's history at that time was replaced by a restore and is not retained: choose a time from {begun} on"
+    )

@@ -61,7 +61,7 @@ def check_identifier(text: str, what: str) -> str:
     if not text or len(text.encode()) > _IDENTIFIER_MAX_BYTES or not text.isprintable():
         raise Refused(422, f"the {what} must have 1 to {_IDENTIFIER_MAX_BYTES} bytes of printable text, not {text[:40]!r}")
     if text.lower() in _RESERVED or text.startswith("pg_"):
-        raise Refused(422, f"the {what} {text!r} is taken by the system: choose another one")
+        raise Refused(422, f"the {what} {text!r} is reserved by the system: choose another one")
     return text
 
 
@@ -86,7 +86,7 @@ def add_database(branch: Branch, name: str, owner: str) -> None:
 def check_may_log_in(key: ApiKey, name: str, role: Role) -> None:
     """Whether the owner of a key may have a role's password: it opens what the role may do. Raises Refused."""
     if key.read_only:
-        raise Refused(403, f"the API key {key.name!r} may only read, and whoever has a password can write")
+        raise Refused(403, f"the API key {key.name!r} may only read, and a password would give write access")
     if (role.superuser or role.reaches_host) and key.project:
         raise Refused(403, f"role {name} is a superuser, or can reach the compute host: a key for one project is not enough")
 
@@ -153,7 +153,7 @@ class CatalogHandlers:
         wish = (await read_body(request, RoleBody)).role
         name = check_identifier(wish.name, "role name")
         if wish.superuser and request[API_KEY].project:
-            raise Refused(403, "a key for one project makes no superusers: they could reach the compute host")
+            raise Refused(403, "a project-scoped API key cannot create superusers: they could reach the compute host")
         if name in (await self._catalog(request)).roles:
             raise Refused(409, f"role {name} already exists")
         role, password = _new_role(name, self._services.seal, no_login=wish.no_login, superuser=wish.superuser)

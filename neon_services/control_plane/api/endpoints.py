@@ -41,10 +41,11 @@ def _check_supported(wish: EndpointWish) -> None:
     if wish.type != "read_write":
         raise Refused(
             501,
-            "read-only endpoints are not there yet: connect to the branch's read-write endpoint, or make a branch",
+            "read-only endpoints (read replicas) are not supported yet: connect to the branch's read-write endpoint, or "
+            "create a branch",
         )
     if wish.pooler_enabled or wish.pooler_mode not in (None, "transaction"):
-        raise Refused(422, "there is no connection pooler yet: leave pooler_enabled and pooler_mode out")
+        raise Refused(422, "there is no connection pooler yet: omit pooler_enabled and pooler_mode")
 
 
 def _check_has_none(project: Project, branch_id: str) -> None:

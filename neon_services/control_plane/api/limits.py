@@ -16,13 +16,15 @@ class Limits:
     def check(self, before: State, draft: State, project_id: str) -> None:
         """Refuse a draft in which there is too much, unless that was so before. Raises Refused."""
         if len(draft.projects) > self.projects_limit and _count(draft) > max(self.projects_limit, _count(before)):
-            raise Refused(422, f"there may be {self.projects_limit} projects: delete one first", "PROJECTS_LIMIT_EXCEEDED")
+            raise Refused(
+                422, f"the limit of {self.projects_limit} projects is reached: delete one first", "PROJECTS_LIMIT_EXCEEDED"
+            )
         old, new = before.projects.get(project_id), draft.projects.get(project_id)
         if new is None:
             return
         had = 0 if old is None else len(old.branches) + len(old.snapshots)
         if len(new.branches) + len(new.snapshots) > max(self.branches_limit, had):
-            text = f"a project may have {self.branches_limit} branches and snapshots: delete one first"
+            text = f"the limit of {self.branches_limit} branches and snapshots per project is reached: delete one first"
             raise Refused(422, text, "BRANCHES_LIMIT_EXCEEDED")
         for endpoint_id, endpoint in new.endpoints.items():
             known = None if old is None else old.endpoints.get(endpoint_id)

@@ -77,7 +77,8 @@ def _check_key(request: web.Request, state: State) -> ApiKey:
     found = next((known for known in state.api_keys.values() if known.sha256 == digest), None)
     if kind.lower() != "bearer" or found is None:
         raise Refused(
-            401, "this API key is not known here: send `Authorization: Bearer KEY`, with a key from `control_plane api-key`"
+            401,
+            "authentication failed, unknown API key: send `Authorization: Bearer KEY`, with a key from `control_plane api-key`",
         )
     if found.read_only and request.method not in ("GET", "HEAD"):
         raise Refused(403, f"the API key {found.name!r} may only read")

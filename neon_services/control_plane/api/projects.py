@@ -97,7 +97,9 @@ def _apply_settings(project: Project, settings: dict[str, Any]) -> None:
     if allowed is not None:
         project.allowed_ips = _networks(allowed)
         if allowed.get("protected_branches_only"):
-            raise Refused(422, "allowed_ips.protected_branches_only is not there: the addresses count for all branches")
+            raise Refused(
+                422, "allowed_ips.protected_branches_only is not supported: the allowed addresses apply to all branches"
+            )
     if (preload := settings.pop("preload_libraries", None)) is not None:
         try:
             project.preload = preload_of(msgspec.convert(preload, PreloadWish))
@@ -108,7 +110,7 @@ def _apply_settings(project: Project, settings: dict[str, Any]) -> None:
         raise Refused(422, "enable_logical_replication must be true or false, and stays true once it is")
     project.logical_replication = logical
     if unknown := next((name for name, value in settings.items() if value), None):
-        raise Refused(422, f"settings.{unknown} is not there: leave it out")
+        raise Refused(422, f"settings.{unknown} is not supported: omit it")
 
 
 def _networks(allowed: Any) -> list[str]:
@@ -182,7 +184,8 @@ class ProjectHandlers:
             pg_version = wish.pg_version or (majors[-1] if majors else 0)
             if pg_version not in majors:
                 raise Refused(
-                    422, f"pg_version: {pg_version} is not here; there is Postgres {', '.join(map(str, majors)) or '(none)'}"
+                    422,
+                    f"pg_version: {pg_version} is not installed; available: Postgres {', '.join(map(str, majors)) or '(none)'}",
                 )
             timeline = str(TimelineId.generate())
             project = Project(

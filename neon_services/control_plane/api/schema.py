@@ -52,7 +52,7 @@ class SchemaHandlers:
         """A pg_dump without data."""
         query = request.query
         if query.get("format", "sql") != "sql":
-            raise Refused(422, f"format: {query['format']!r} is not there; ask for sql")
+            raise Refused(422, f"format: {query['format']!r} is not supported; use sql")
         project, branch = request.match_info["project"], request.match_info["branch"]
         return json_response({"sql": await self._dump(request, project, branch, query.get("lsn"), query.get("timestamp"))})
 

@@ -67,7 +67,7 @@ class Services:
         if done and (error := work.exception()) is not None:
             if not isinstance(error, NeonError):
                 raise error
-            log.warning("%s goes on in the background: %s", what, error)
+            log.warning("%s continues in the background: %s", what, error)
         self.reconciler.hurry()
         return result
 
@@ -92,5 +92,9 @@ class Services:
             async with asyncio.timeout(_LOGIN_PATIENCE_S):
                 return await self.catalog(project_id, branch_id)
         except (NodeError, TimeoutError) as error:
-            log.warning("passwords of branch %s are given out unchecked: %s", branch_id, str(error) or "no answer in time")
+            log.warning(
+                "returning passwords of branch %s without checking that they are current: %s",
+                branch_id,
+                str(error) or "no answer in time",
+            )
             return catalog_of(self.log.state.project(project_id).branch(branch_id), None)

@@ -200,7 +200,7 @@ def _find(project: Project, snapshot_id: str) -> Branch:
 def _check_restores(project: Project, branch_id: str) -> Branch:
     branch = project.branch(branch_id)
     if branch.restores not in project.branches:
-        raise Refused(422, f"branch {branch.name} restores no other one, so there is nothing to finalize")
+        raise Refused(422, f"branch {branch.name} is not a pending restore of another branch, so there is nothing to finalize")
     return branch
 
 

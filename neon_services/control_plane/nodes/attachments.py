@@ -60,7 +60,7 @@ class Attachments:
             try:
                 await self._take_over(server, state.pageservers[project.pageserver], project)
             except NodeError as error:
-                log.warning("project %s is taken over without its former pageserver: %s", project.name, error)
+                log.warning("project %s fails over without its former pageserver: %s", project.name, error)
 
     async def settle(self, state: State, project: Project) -> None:
         """Computes know where the tenant is: from now on it may delete what no one needs."""

@@ -93,7 +93,7 @@ class NodeClient:
                 reason = _message(content)
                 raise NodeError(f"{method} {url}: {answer.status} {reason}", answer.status, reason)
             if answer.status >= 300 and "Location" in answer.headers:
-                raise NodeError(f"{method} {url}: a redirection, which no node answers with")
+                raise NodeError(f"{method} {url}: unexpected HTTP redirect, which no node sends")
             found = json.loads(content) if content.strip() else None
             if is_agent:
                 agent_schema.check(method, url, found)

@@ -89,7 +89,7 @@ class Computes:
         except RemoteStorageError as error:
             if self._log.number == 0:
                 raise
-            log.warning("working with decisions up to %d: %s", self._log.number, error)
+            log.warning("using cached state up to control log entry %d: %s", self._log.number, error)
             return self._log.state
 
     async def state_soon(self) -> State:
@@ -103,7 +103,9 @@ class Computes:
                     return await self.newest_state()
             except TimeoutError:
                 self._look_again_at = time.monotonic() + _SILENT_S
-                log.warning("clients connect by decisions up to %d: the bucket is silent", self._log.number)
+                log.warning(
+                    "routing clients with cached state up to control log entry %d: the bucket does not answer", self._log.number
+                )
         return self._log.state
 
     async def wake(self, project_id: str, endpoint_id: str, state: State | None = None) -> dict[str, Any]:
@@ -123,7 +125,7 @@ class Computes:
                 newest = await self.newest_state()
                 if make_spec(newest, project_id, endpoint_id, None) == make_spec(state, project_id, endpoint_id, None):
                     raise
-                log.info("endpoint %s starts again, with a newer specification: %s", endpoint_id, error)
+                log.info("restarting endpoint %s with a newer specification: %s", endpoint_id, error)
                 answer = await self._start(newest, project_id, endpoint_id)
         if outcomes := msgspec.convert(answer.get("catalog_changes") or {}, dict[int, Outcome], str_keys=True):
             await self._settle(project_id, endpoint.branch, answer["timeline_id"], outcomes)

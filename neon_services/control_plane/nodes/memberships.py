@@ -122,7 +122,7 @@ class Memberships:
             except (NodeError, ProtocolViolation) as error:
                 if isinstance(error, NodeError) and error.status in (400, 401, 403, 409):
                     raise MigrationConflict(str(error)) from error
-                log.info("timeline %s: not yet: %s", timeline_id, error)
+                log.info("timeline %s: membership change is not complete yet: %s", timeline_id, error)
                 result = None
 
     async def _perform(

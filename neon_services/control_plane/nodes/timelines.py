@@ -105,7 +105,7 @@ class TimelineKeeper:
         for error in failures.values():
             if not isinstance(error, NodeError) or not error.may_pass or len(failures) > (len(members) - 1) // 2:
                 raise error
-            log.warning("timeline %s is created without a safekeeper that gets it later: %s", timeline_id, error)
+            log.warning("timeline %s is created without one safekeeper, which receives it later: %s", timeline_id, error)
         return list(failures)
 
     async def complete(
@@ -160,7 +160,12 @@ class TimelineKeeper:
             except NodeError as error:
                 if error.status is not None or safekeeper.scheduling != "draining":
                     raise
-                log.warning("timeline %s is deleted without safekeeper %d, which is to go: %s", timeline_id, node_id, error)
+                log.warning(
+                    "timeline %s is deleted without safekeeper %d, which is being decommissioned: %s",
+                    timeline_id,
+                    node_id,
+                    error,
+                )
 
     # -- positions
 
@@ -175,7 +180,7 @@ class TimelineKeeper:
         owners = {branch_id for branch_id, branch in project.branches.items() if branch.timeline == timeline_id}
         endpoints = [i for i, endpoint in project.endpoints.items() if endpoint.branch in owners and not endpoint.disabled]
         if not endpoints:
-            log.warning("timeline %s: its last commits may be missing, for it has no endpoint to confirm them", timeline_id)
+            log.warning("timeline %s: its last commits may be missing, because it has no endpoint to confirm them", timeline_id)
             return max((committed for _, _, committed in await self._positions(state, project, timeline_id)), key=parse_lsn)
         project_id = next(i for i, other in state.projects.items() if other.tenant == project.tenant)
         log.info("endpoint %s starts, to confirm the last commits of timeline %s", endpoints[0], timeline_id)
@@ -214,7 +219,7 @@ class TimelineKeeper:
         found = [answer for answer in answers.values() if not isinstance(answer, BaseException)]
         if len(found) <= len(members) // 2:
             problem = next(answer for answer in answers.values() if isinstance(answer, BaseException))
-            raise NodeError(f"too few safekeepers say what is committed of timeline {timeline_id}: {problem}") from problem
+            raise NodeError(f"too few safekeepers report the commit LSN of timeline {timeline_id}: {problem}") from problem
         return [(answer["acceptor_state"]["epoch"], answer["flush_lsn"], answer["commit_lsn"]) for answer in found]
 
     async def point(self, state: State, project: Project, timeline_id: str, lsn: str | None, moment: str | None) -> str:
@@ -235,9 +240,9 @@ class TimelineKeeper:
                     raise Refused(422, f"{lsn} is not written yet: the branch ends at {end}")
                 begin = (await self._pageserver("GET", url))["ancestor_lsn"]
                 if parse_lsn(lsn) < parse_lsn(begin or "0/0"):
-                    raise BeforeBranchPoint(422, f"the branch begins at {begin}: take a later LSN, or its parent")
+                    raise BeforeBranchPoint(422, f"the branch begins at {begin}: choose a later LSN, or its parent")
                 if parse_lsn(lsn) < parse_lsn(first):
-                    raise Refused(422, f"the project was still being created at {lsn}: take {first} or a later LSN")
+                    raise Refused(422, f"the project was still being created at {lsn}: choose {first} or a later LSN")
                 # the branch will begin at the next possible start of a record
                 await self._pageserver("POST", f"{url}/lsn_lease", {"lsn": format_lsn(branch_lsn(parse_lsn(lsn)))})
                 return lsn
@@ -248,7 +253,7 @@ class TimelineKeeper:
                 raise
             raise Refused(422, f"that point is older than the retained history: {error.reason}") from None
         if found["kind"] == "past" and not await self._nothing_forgotten(url, found["lsn"]):
-            raise Refused(422, f"{moment} is older than the retained history of the branch: take a later time")
+            raise Refused(422, f"{moment} is older than the retained history of the branch: choose a later time")
         # Clients saw the first role and database from the creation on, though the first start made them.
         return max(str(found["lsn"]), first, key=parse_lsn)
 
@@ -295,5 +300,5 @@ async def _ask_majority(calls: dict[int, Coroutine[Any, Any, Any]]) -> dict[int,
     finally:
         for task in waiting:
             task.cancel()
-    late = NodeError(f"no answer within {_LAST_ANSWER_S:.0f} s of the others'")
+    late = NodeError(f"no answer within {_LAST_ANSWER_S:.0f} s after the other safekeepers answered")
     return {node_id: late if task in waiting else task.exception() or task.result() for task, node_id in tasks.items()}

@@ -69,7 +69,7 @@ async def read_notes(storage: RemoteStorage) -> Notes:
     except ObjectNotFound:
         return Notes()
     except (CorruptionError, msgspec.ValidationError):
-        log.error("object %s is damaged: it is written anew, and tells nothing about losses until now", KEY)
+        log.error("object %s is corrupt: it is rewritten, and cannot reveal data loss from before now", KEY)
         return Notes()
 
 

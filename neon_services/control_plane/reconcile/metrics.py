@@ -8,7 +8,7 @@ from prometheus_client.registry import Collector
 
 from neon_services.control_plane.state.log import ControlLog
 
-FAILING_PROJECTS = Gauge("control_plane_failing_projects", "Projects for which something that was decided cannot be done")
+FAILING_PROJECTS = Gauge("control_plane_failing_projects", "Projects whose desired state cannot be applied")
 
 
 class BranchCollector(Collector):
@@ -20,7 +20,9 @@ class BranchCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         """All branches of this moment."""
         labels = ["project", "branch", "tenant_id", "timeline_id"]
-        family = GaugeMetricFamily("control_plane_branch_info", "Whose timeline it is", labels=labels)
+        family = GaugeMetricFamily(
+            "control_plane_branch_info", "Maps each timeline to its project and branch; always 1", labels=labels
+        )
         for _, project in self._log.state.peek():
             for branch in project.branches.values():
                 family.add_metric([project.name, branch.name, project.tenant, branch.timeline], 1)

@@ -80,7 +80,7 @@ class Reconciler:
                 try:
                     await self._begin_round(work)
                 except NeonError as error:
-                    log.warning("nothing can be decided now: %s", error)
+                    log.warning("cannot update the desired state now: %s", error)
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._hint.wait(), _ROUND_S)
                 self._hint.clear()
@@ -92,7 +92,11 @@ class Reconciler:
         health, now = Health(self._watch.silent(state), seen.locations.keys()), time.time()
         if choose_moves(state, health, now):
             moves = await self._log.decide("tenants move", partial(move_tenants, health=health, now=now))
-            log.warning("%d projects move to other pageservers; gone are %s", len(moves), sorted(health.gone) or "none")
+            log.warning(
+                "%d projects move to other pageservers; failover from offline pageservers: %s",
+                len(moves),
+                sorted(health.gone) or "none",
+            )
         if any(node.scheduling == "draining" for node in state.safekeepers.values()):
             await self._log.decide("timelines leave safekeepers that are to go", vacate)
         self._memberships.begin(self._log.state)
@@ -123,7 +127,7 @@ class Reconciler:
         try:
             await self._computes.remove(state, endpoint_id, host)
         except NeonError as error:
-            log.warning("an endpoint of a project that is gone: %s", error)
+            log.warning("endpoint of a deleted project: %s", error)
 
     async def _look_after(self, project_id: str, project: Project, later: list[Step]) -> None:
         failures: list[str] = []
@@ -143,11 +147,11 @@ class Reconciler:
         before = self._failures.pop(project_id, [])
         for failure in failures:
             if failure not in before:
-                log.warning("project %s: %s; trying again until it works", project_id, failure)
+                log.warning("project %s: %s; retrying until it succeeds", project_id, failure)
         if failures:
             self._failures[project_id] = failures
         elif before:
-            log.info("project %s: nothing fails any more", project_id)
+            log.info("project %s: reconciliation succeeds again", project_id)
 
     def hurry(self) -> None:
         """There is something to do: begin the next round now."""

@@ -100,7 +100,7 @@ class Recovery:
                         kept[timeline_id] = Kept(project.name, names[timeline_id], restored, lsn, lost_at, url)
         if failures:
             reasons = "; ".join(dict.fromkeys(map(str, failures.values())))
-            raise Refused(max(error.status for error in failures.values()), f"{reasons}. Other branches are looked after")
+            raise Refused(max(error.status for error in failures.values()), f"{reasons}. Other branches are still reconciled")
         return await self._with_losses(kept)
 
     async def _with_losses(self, kept: dict[str, Kept]) -> list[Kept]:

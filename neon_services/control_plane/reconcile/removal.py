@@ -114,7 +114,7 @@ def _former_parent(project: Project, heirs: dict[str, float], created_at: float)
 def check_unprotected(branch: Branch, consequence: str) -> None:
     """Raises Refused for a protected branch."""
     if branch.protected:
-        raise Refused(422, f"branch {branch.name} is protected, so {consequence}: take the protection away first")
+        raise Refused(422, f"branch {branch.name} is protected, so {consequence}: remove the protection first")
 
 
 def delete_project(project: Project, now: float) -> None:
@@ -158,7 +158,7 @@ def forget_safekeeper(state: State, node_id: int) -> None:
     for project in state.projects.values():
         for timeline_id, timeline in project.timelines.items():
             if node_id in (*timeline.safekeepers, *timeline.new_safekeepers) and not project.deleting:
-                raise Refused(409, f"timeline {timeline_id} counts on safekeeper {node_id}: drain (decommission) it first")
+                raise Refused(409, f"timeline {timeline_id} depends on safekeeper {node_id}: drain (decommission) it first")
             for members in (timeline.safekeepers, timeline.former_safekeepers, timeline.safekeepers_missing):
                 if node_id in members:
                     members.remove(node_id)

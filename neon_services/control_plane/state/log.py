@@ -69,10 +69,10 @@ def decode_object(key: str, content: bytes) -> Document:
             raise ValueError("its checksum is wrong")
         body = msgspec.json.decode(sealed.body)
         if not isinstance(body, dict):
-            raise ValueError("it is no JSON object")
+            raise ValueError("it is not a JSON object")
     except ValueError as error:  # msgspec's errors are ValueErrors
         raise CorruptionError(
-            f"object {key} is damaged ({error}): restore an older version of this object from the bucket's versions or a copy"
+            f"object {key} is corrupt ({error}): restore an older version of this object from the bucket's versions or a copy"
         ) from None
     return body
 
@@ -81,7 +81,7 @@ def _state(before: State, document: Document, patch: Document) -> State:
     try:
         return state_after(before, document, patch)
     except (msgspec.ValidationError, TypeError) as error:
-        raise CorruptionError(f"the entries of {ENTRIES} do not belong together, or are of a newer version: {error}") from error
+        raise CorruptionError(f"the entries of {ENTRIES} are inconsistent, or are of a newer version: {error}") from error
 
 
 async def check_store(storage: RemoteStorage) -> None:
@@ -190,7 +190,8 @@ class ControlLog:
 
     def _another_log(self) -> CorruptionError:
         return CorruptionError(
-            f"{entry_key(self.number)} is not what it was: the bucket was replaced. Restart this control plane to read it anew"
+            f"{entry_key(self.number)} has changed unexpectedly: the bucket was replaced. Restart this control plane to "
+            "reload it"
         )
 
     async def _entry(self, number: int) -> Document:
@@ -215,8 +216,10 @@ class ControlLog:
                 return False
             except (RemoteStorageError, ObjectNotFound) as error:
                 if time.monotonic() > deadline:
-                    raise Undecided(f"{entry['what']}: the bucket does not say whether this was written: {error}") from error
-                log.warning("%s: %s; trying again", entry["what"], error)
+                    raise Undecided(
+                        f"{entry['what']}: cannot confirm whether the write to the bucket succeeded: {error}"
+                    ) from error
+                log.warning("%s: %s; retrying", entry["what"], error)
                 await asyncio.sleep(_RETRY_S)
         self._append(following)
         if number % SNAPSHOT_EVERY == 0:
@@ -252,4 +255,4 @@ class ControlLog:
         try:
             await self.storage.delete((await self.storage.list_keys(SNAPSHOTS))[:-_SNAPSHOTS_KEPT])
         except RemoteStorageError as error:
-            log.warning("old snapshots of the control log stay until the next one: %s", error)
+            log.warning("could not delete old snapshots of the control log; retrying at the next snapshot: %s", error)

@@ -41,7 +41,7 @@ def choose_pageserver(state: State, load: Counter[int] | None = None, *, but: fr
     tenants = tenants_by_pageserver(state) if load is None else load
     usable = [node_id for node_id, node in state.pageservers.items() if node.scheduling == "active" and node_id not in but]
     if not usable:
-        raise NoRoom("no pageserver takes tenants: register one, or let one that is paused take them again")
+        raise NoRoom("no pageserver accepts tenants: register one, or activate one that is paused")
     chosen = min(usable, key=lambda node_id: (not state.pageservers[node_id].started, tenants[node_id], node_id))
     tenants[chosen] += 1
     return chosen
@@ -60,7 +60,7 @@ def choose_substitute(state: State, members: list[int], load: Counter[int]) -> i
     zones = Counter(state.safekeepers[node_id].zone for node_id in members)
     usable = {i: node for i, node in state.safekeepers.items() if node.scheduling == "active" and i not in members}
     if not usable:
-        raise NoRoom(f"a timeline needs {SAFEKEEPERS_PER_TIMELINE} safekeepers that take timelines: register more")
+        raise NoRoom(f"a timeline needs {SAFEKEEPERS_PER_TIMELINE} safekeepers that accept timelines: register more")
     chosen = min(usable, key=lambda node_id: (zones[usable[node_id].zone], load[node_id], node_id))
     load[chosen] += 1
     return chosen
@@ -77,5 +77,5 @@ def choose_compute_host(
         if host.scheduling == "active" and pg_version in host.pg_versions and name not in but
     ]
     if not usable:
-        raise NoRoom(f"no compute host takes endpoints of Postgres {pg_version}: register another")
+        raise NoRoom(f"no compute host accepts endpoints of Postgres {pg_version}: register another")
     return min(usable, key=lambda name: (units[name], name))

@@ -95,6 +95,6 @@ class PasswordSeal:
             return self._cipher.decrypt(content[:_NONCE_BYTES], content[_NONCE_BYTES:], role.encode()).decode()
         except InvalidTag:
             raise NeonError(
-                f"the password of role {role} was sealed with another key: give this control plane the key file of the others, "
-                "or reset the password"
+                f"the password of role {role} was encrypted with another key: give this control plane the key file of the "
+                "others, or reset the password"
             ) from None

@@ -132,7 +132,7 @@ class ManagementApi:
     async def reload_keys(self, _: web.Request) -> web.Response:
         """Follow the files of public keys at once."""
         if self._keys is None:
-            raise ApiError(400, "no tokens are asked for here: http_auth_type is 'Trust'")
+            raise ApiError(400, "authentication is disabled: http_auth_type is 'Trust'")
         await asyncio.to_thread(self._keys.reload)
         return json_response(None)
 
@@ -177,7 +177,7 @@ class ManagementApi:
         shard = _shard(request)
         generation = await self._tenants.remote_generation(shard)
         if generation is None:
-            raise ApiError(404, f"remote storage has nothing of tenant {shard}")
+            raise ApiError(404, f"remote storage has no data for tenant {shard}")
         return json_response({"shards": [{"tenant_shard_id": str(shard), "generation": generation}]})
 
     async def put_tenant_config(self, request: web.Request) -> web.Response:

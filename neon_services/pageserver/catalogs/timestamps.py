@@ -108,5 +108,7 @@ async def lsn_at(timeline: Timeline, time_us: int) -> Lsn:
     """The LSN at which the timeline was what it was at a moment. Raises NeonError when it is not known any more."""
     found = await find_lsn(timeline, time_us)
     if found.kind in ("past", "nodata"):
-        raise NeonError(f"timeline {timeline}: what was then is not known; the history that is kept begins at a later commit")
+        raise NeonError(
+            f"timeline {timeline}: the timestamp is older than the retained history, which begins at a later commit"
+        )
     return found.lsn

@@ -64,7 +64,7 @@ async def _forget(timeline: Timeline, horizon_bytes: int) -> list[Layer]:
     if removed:
         timeline.replace_layers(remove=removed)
         size = sum(layer.file_size for layer in removed)
-        log.info("timeline %s: removed %d layers (%d bytes) that nobody may read any more", timeline, len(removed), size)
+        log.info("timeline %s: garbage collection removed %d layers (%d bytes)", timeline, len(removed), size)
     lsns = timeline.retention.cutoff_lsn, timeline.last_record_lsn, timeline.disk_consistent_lsn
     if lsns != timeline.tidied_lsns:  # layers that are read stay on the disk, also those of a timeline that nobody uses
         timeline.wal_needed_lsn = await needed_wal(timeline)
@@ -153,4 +153,4 @@ async def _merge(timeline: Timeline, step: MergeLayers) -> None:
         raise
     timeline.replace_layers(add=[layer_map.written(name, size) for name, size in written], remove=sources)
     STORAGE_OPERATIONS.labels("compact").observe(time.monotonic() - started)
-    log.info("timeline %s: merged %d layers into %d", timeline, len(sources), len(written))
+    log.info("timeline %s: compaction merged %d layers into %d", timeline, len(sources), len(written))

@@ -27,7 +27,7 @@ async def detach_from_ancestor(timeline: Timeline) -> None:
     timeline.stand_alone()
     await timeline.uploads.wait()
     ancestor.branches.discard(timeline)
-    log.info("timeline %s: needs its ancestor %s no more", timeline, ancestor)
+    log.info("timeline %s: no longer depends on its ancestor %s", timeline, ancestor)
 
 
 def _with_branches(timeline: Timeline) -> list[Timeline]:

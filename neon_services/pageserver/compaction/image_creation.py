@@ -79,7 +79,12 @@ async def rewrite_shrunk(timeline: Timeline) -> None:
         if partition.image_bytes > _SHRUNK * live * _PAGE_BYTES + _SHRUNK_MIN_BYTES:
             created = await write_images(timeline, partition.key_start, partition.key_end, lsn, partition.size)
             timeline.replace_layers(add=created)
-            log.info("timeline %s: of an image of %d bytes, %d pages are left", timeline, partition.image_bytes, live)
+            log.info(
+                "timeline %s: compaction replaced an image of %d bytes, of which %d pages are still live",
+                timeline,
+                partition.image_bytes,
+                live,
+            )
 
 
 async def write_images(timeline: Timeline, key_start: int, key_end: int, lsn: Lsn, source_bytes: int) -> list[Layer]:

@@ -22,6 +22,8 @@ async def needed_wal(timeline: Timeline) -> Lsn:
         return min([cutoff, *(slot.restart_lsn for slot in slots_of(files) if slot.restart_lsn)])
     except (CorruptionError, ProtocolViolation) as error:
         log.error(
-            "timeline %s: no WAL leaves object storage, because its replication slots are unreadable: %s", timeline, error
+            "timeline %s: no WAL is deleted from object storage, because its replication slots are unreadable: %s",
+            timeline,
+            error,
         )
         return INVALID_LSN

@@ -64,7 +64,7 @@ class Worker:
                 request, before_ns, used_ns = None, used_ns, _processor_time_ns(process.pid)
             if used_ns == before_ns:
                 process.kill()
-                raise WorkerFailed(f"{what}: its process hangs: no processor time for {self._idle_s:g} s")
+                raise WorkerFailed(f"{what}: its process hangs: it used no CPU time for {self._idle_s:g} s")
 
     def give_up(self) -> None:
         """End the process, from any thread: nobody wants its answer any more."""

@@ -131,7 +131,7 @@ def _grow(tip: TipState, tags: list[RelTag], refs: np.ndarray, group: IndexArray
         worst = int(np.argmax(zero_until - old))
         raise CorruptionError(
             f"the record that ends at {format_lsn(int(lsn[worst]))} extends relation {tags[int(owner[worst])]} from "
-            f"{old[worst]} to {new[worst]} blocks: a gap this large means damaged WAL"
+            f"{old[worst]} to {new[worst]} blocks: a gap this large means corrupt WAL"
         )
     zero_of, zero_block = expand_ranges(old, zero_until)
     if len(zero_of):

@@ -106,7 +106,7 @@ class _Importer:
     def _pages(self, tag: RelTag, first_block: int, content: bytes, path: Path) -> None:
         blocks, rest = divmod(len(content), PAGE_SIZE)
         if rest:
-            raise CorruptionError(f"{path} has {rest} bytes behind its last whole page")
+            raise CorruptionError(f"{path} has {rest} bytes after its last whole page")
         self.sizes[tag] = max(self.sizes[tag], first_block + blocks)
         offset = self._seen.get(content)
         if offset is None:

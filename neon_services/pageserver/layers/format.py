@@ -99,7 +99,7 @@ class Footer:
 
     def __init__(self, data: bytes, actual_size: int, where: str) -> None:
         if len(data) != FOOTER_SIZE or crc32c(data[:-4]) != int.from_bytes(data[-4:], "little"):
-            raise corrupt(where, "the footer fails its checksum (is the file cut off?)")
+            raise corrupt(where, "the footer fails its checksum (is the file truncated?)")
         (magic, self.rows, self.directory_offset, self.directory_stored, self.directory_crc, self.data_blocks,
          self.index_blocks, _, self.file_size) = _FOOTER.unpack(data[:-4])  # fmt: skip
         if magic != FOOTER_MAGIC or self.file_size != actual_size:

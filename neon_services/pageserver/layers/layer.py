@@ -183,8 +183,8 @@ class Layer:
 
     def _damaged_object(self) -> CorruptionError:
         return CorruptionError(
-            f"object {self.remote_key} is damaged: restore it from an earlier version or a backup of the bucket; "
-            f"it is looked at again within {_DOWNLOAD_AGAIN_S:g} s"
+            f"object {self.remote_key} is corrupt: restore it from an earlier version or a backup of the bucket; it is "
+            f"checked again within {_DOWNLOAD_AGAIN_S:g} s"
         )
 
     async def _open_local(self) -> LayerFile:
@@ -242,7 +242,7 @@ class Layer:
             try:
                 return await self._ask_remote(request)
             except RemoteStorageError as error:
-                log.warning("layer %s cannot be read in remote storage, trying again: %s", self, error)
+                log.warning("layer %s cannot be read in remote storage, retrying: %s", self, error)
                 await asyncio.sleep(0.1 * 3**attempt)
         return await self._ask_remote(request)
 

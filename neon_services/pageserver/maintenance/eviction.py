@@ -15,7 +15,9 @@ from neon_services.pageserver.layers.layer import Layer, LayerEnvironment
 from neon_services.pageserver.settings import DiskLimits
 from neon_services.pageserver.timeline.timeline import Timeline
 
-_EVICTED = Counter("pageserver_evictions", "Local copies dropped: of idle layers, or because the disk is short", ["reason"])
+_EVICTED = Counter(
+    "pageserver_evictions", "Local layer files evicted because they were idle or the disk was low on free space", ["reason"]
+)
 
 
 async def evict_when_due(

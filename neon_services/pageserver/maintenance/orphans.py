@@ -40,4 +40,4 @@ async def delete_unnamed_objects(timeline: Timeline) -> None:
     unnamed += [key for _, key in sorted(indexes)[:-1]]
     timeline.uploads.delete_objects(unnamed)
     if unnamed:
-        log.info("timeline %s: deleting %d objects that earlier attachments left behind", timeline, len(unnamed))
+        log.info("timeline %s: deleting %d orphaned objects of earlier attachments", timeline, len(unnamed))

@@ -31,9 +31,9 @@ log = logging.getLogger(__name__)
 
 _NAMED = 5  # of the damages in one file
 
-_LAYERS = Counter("pageserver_scrub_layers", "Layers that were checked, each here and in the bucket")
-_BYTES = Counter("pageserver_scrub_bytes", "Bytes that were read for that")
-_DAMAGE = Counter("pageserver_scrub_damage", "Damaged copies that were found", ["copy", "mended"])
+_LAYERS = Counter("pageserver_scrub_layers", "Layers checked for corruption, both locally and in the bucket")
+_BYTES = Counter("pageserver_scrub_bytes", "Bytes read to check layers for corruption")
+_DAMAGE = Counter("pageserver_scrub_damage", "Corrupt copies of layers found", ["copy", "mended"])
 
 #: Called before so many bytes are read; returns when they may be.
 Pace = Callable[[int], Awaitable[None]]
@@ -80,7 +80,7 @@ async def scrub_index(timeline: Timeline) -> list[Finding]:
     if timeline.state != "Active" or await newest_generation(remote, timeline.owner) > timeline.owner.generation:
         return []
     timeline.uploads.upload([])
-    return [_report(timeline, Finding("index", key, what, "it is written anew", True))]
+    return [_report(timeline, Finding("index", key, what, "it is rewritten", True))]
 
 
 async def scrub_layer(timeline: Timeline, name: LayerName, pace: Pace = at_once) -> list[Finding]:
@@ -106,11 +106,11 @@ async def scrub_layer(timeline: Timeline, name: LayerName, pace: Pace = at_once)
         then = "it is replaced from the bucket" if mended else "it is in use: it is replaced when it is read, or the next time"
         return [_report(timeline, Finding("local", str(layer.path), _text(local), then, mended))]
     if local == [] and await _store_again(timeline, layer):
-        then = "it is stored again from the local copy"
+        then = "it is uploaded again from the local copy"
         return [_report(timeline, Finding("object", layer.remote_key, _text(in_bucket), then, True))]
-    copy = "there is no local copy" if local is None else f"the local copy {layer.path} is damaged, too: {_text(local)}"
+    copy = "there is no local copy" if local is None else f"the local copy {layer.path} is corrupt, too: {_text(local)}"
     lost = "; ".join(dict.fromkeys(describe(damage.lost) for damage in in_bucket[:_NAMED]))
-    then = f"{copy}. Lost are {lost}. Restore the object from an earlier version or a backup of the bucket"
+    then = f"{copy}. Lost data: {lost}. Restore the object from an earlier version or a backup of the bucket"
     return [_report(timeline, Finding("object", layer.remote_key, _text(in_bucket), then, False))]
 
 
@@ -122,7 +122,7 @@ def _text(damage: list[Damage]) -> str:
 def _report(timeline: Timeline, finding: Finding) -> Finding:
     _DAMAGE.labels(finding.copy, str(finding.mended).lower()).inc()
     level = logging.WARNING if finding.mended else logging.ERROR
-    log.log(level, "timeline %s: %s is damaged: %s; %s", timeline, finding.place, finding.what, finding.then)
+    log.log(level, "timeline %s: %s is corrupt: %s; %s", timeline, finding.place, finding.what, finding.then)
     return finding
 
 

@@ -91,6 +91,6 @@ class Housekeeper:
                 return False
             care.failures += 1
             delay_s = backoff.delay_s(care.failures, _FIRST_DELAY_S, _MAX_DELAY_S)
-            report_failure("maintenance", error, subject=f"timeline {timeline}", then=f"; tried again in {delay_s:g} s")
+            report_failure("maintenance", error, subject=f"timeline {timeline}", then=f"; retrying in {delay_s:g} s")
             care.look_at = clock() + delay_s
         return False

@@ -45,7 +45,7 @@ class Position:
         except FileNotFoundError:
             return cls()
         except (ValueError, TypeError, KeyError) as error:
-            log.warning("%s is not valid (%s): the check of all layers begins anew", path, error)
+            log.warning("%s is not valid (%s): the check of all layers restarts from the beginning", path, error)
             return cls()
 
 

@@ -51,14 +51,14 @@ class PageThreads:
         try:
             own = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
         except OSError as error:
-            log.warning("no thread takes over a connection: %s", error)
+            log.warning("cannot hand a connection over to a thread: %s", error)
             return
         self.busy += 1
         transport.pause_reading()
         try:
             thread = loop.run_in_executor(self._threads, pages.serve, own, _IDLE_MS, served)
         except RuntimeError as error:  # the system has no thread for us; another one may find the closed socket
-            log.warning("no thread takes over a connection: %s", error)
+            log.warning("cannot hand a connection over to a thread: %s", error)
             self._ended(own)
             transport.resume_reading()
             return

@@ -46,7 +46,7 @@ async def read_newest(remote: RemoteStorage, owner: LayerOwner) -> tuple[str, by
         if generation <= owner.generation and (content := await remote.get(key)) != CLAIM:
             return key, content
     claimed = index_key(owner)
-    raise CorruptionError(f"{claimed} claims a timeline of which no index is left: restore one from a backup of the bucket")
+    raise CorruptionError(f"{claimed} refers to a timeline that has no index left: restore one from a backup of the bucket")
 
 
 async def _take_over(

@@ -250,7 +250,7 @@ class UploadQueue:
                 self._deletion_failures += 1
                 if self._deletion_failures >= _WARN_AFTER:
                     log.warning(
-                        "deleting %d objects of %s failed %d times, trying again; uploads go on: %s",
+                        "deleting %d objects of %s failed %d times, retrying; uploads continue: %s",
                         len(self._released), self._name, self._deletion_failures, error,
                     )  # fmt: skip
             except Exception:
@@ -288,8 +288,8 @@ class UploadQueue:
             if newest > self._generation:
                 self.superseded = True
                 log.error(
-                    "%s is attached elsewhere with generation %d, here with %d: from here nothing is deleted any more, and "
-                    "safekeepers are told nothing; detach it here",
+                    "%s is attached elsewhere with generation %d, here with %d: this pageserver no longer deletes objects "
+                    "or reports to safekeepers; detach it here",
                     self._name, newest, self._generation,
                 )  # fmt: skip
         return not self.superseded
@@ -323,7 +323,7 @@ class UploadQueue:
             except (RemoteStorageError, CorruptionError, ClusterTakenOver, OSError) as error:
                 self._upload_failures += 1
                 if attempt >= _WARN_AFTER:
-                    log.warning("upload of %s of %s failed %d times, trying again: %s", what, self._name, attempt, error)
+                    log.warning("upload of %s of %s failed %d times, retrying: %s", what, self._name, attempt, error)
             except Exception:
                 self._upload_failures += 1
                 raise

@@ -94,10 +94,12 @@ def _major(data: Path) -> int:
         major = int((data / "PG_VERSION").read_text())
     except (OSError, ValueError):
         raise ImportRefused(
-            "the backup is no data directory: send the output of pg_basebackup --format=tar --wal-method=fetch --pgdata=-"
+            "the backup is not a data directory: send the output of pg_basebackup --format=tar --wal-method=fetch --pgdata=-"
         ) from None
     if any((data / "pg_tblspc").iterdir()):
-        raise ImportRefused("the backup has tablespaces, and only pg_default can be stored: move what is in them there first")
+        raise ImportRefused(
+            "the backup has tablespaces, and only pg_default can be stored: move their contents to pg_default first"
+        )
     return major
 
 

@@ -87,7 +87,7 @@ class Tenant(TenantTimelines):
         order = _ancestors_first(indexes)
         for timeline_id in indexes.keys() - set(order):
             ancestor = indexes[timeline_id].ancestor_timeline
-            self.damaged[timeline_id] = f"it branched from timeline {ancestor}, whose index is missing or damaged"
+            self.damaged[timeline_id] = f"it branched from timeline {ancestor}, whose index is missing or corrupt"
         for timeline_id, reason in self.damaged.items():
             log.error("tenant %s: timeline %s cannot be used: %s", self.shard, timeline_id, reason)
         for timeline_id in order:
@@ -195,7 +195,7 @@ class Tenant(TenantTimelines):
         if self.damaged:
             raise ApiError(
                 412,
-                f"cannot delete timeline {timeline_id}: it may be the ancestor of timelines whose indexes are damaged: "
+                f"cannot delete timeline {timeline_id}: it may be the ancestor of timelines whose indexes are corrupt: "
                 f"{', '.join(map(str, self.damaged))}",
             )
         timeline.state = "Stopping"

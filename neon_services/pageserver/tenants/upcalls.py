@@ -110,6 +110,6 @@ def _assignments(answer: Any) -> dict[TenantShardId, Assignment]:
             raise UpcallError(f"the control plane's answer names no tenant shard: {entry!r}") from error
         attached = isinstance(generation, int) and not isinstance(generation, bool)
         if mode not in _MODES or attached != (mode != "Secondary"):
-            raise UpcallError(f"the control plane's answer for tenant {shard} makes no sense: {entry!r}")
+            raise UpcallError(f"the control plane's answer for tenant {shard} is invalid: {entry!r}")
         found[shard] = Assignment(mode, generation)
     return found

@@ -78,7 +78,7 @@ class PagesAtLsn:
         self._looking: asyncio.Task[bool] | None = None
         self._c = _library().stored_pages_new(lsn)
         if not self._c:
-            raise MemoryError("no memory for the places of pages")
+            raise MemoryError("no memory for the page location table")
         weakref.finalize(self, _library().stored_pages_free, self._c)
 
     def forget(self) -> None:

@@ -179,7 +179,11 @@ class Timeline:
                     await self.uploads.wait(upload_timeout_s)
         except (Cancelled, UploadTimeout, TimeoutError) as error:
             reason = str(error) or "layer files cannot be written in time"
-            log.warning("timeline %s: not everything is uploaded at shutdown; it will come from WAL again: %s", self, reason)
+            log.warning(
+                "timeline %s: not everything is uploaded at shutdown; the rest will be ingested from WAL again: %s",
+                self,
+                reason,
+            )
         finally:
             self.layer_map.environment.memory.opened(self, 0)
             self._last_record.close(self._stopped())

@@ -145,8 +145,8 @@ class TimelineUploads:
             damage = [Damage("it is missing", name)]
         if damage:
             raise CorruptionError(
-                f"layer file {path} was never uploaded and is damaged: {damage[0].what}. Safekeepers still have its WAL, which "
-                "is read again after a restart of the pageserver"
+                f"layer file {path} was never uploaded and is corrupt: {damage[0].what}. Safekeepers still have its WAL, "
+                "which is read again after a restart of the pageserver"
             )
 
     def index_is_uploaded(self, index: IndexPart, newest: bool) -> None:

@@ -32,7 +32,7 @@ _TICK_S = 0.5  # how often timeouts are checked; the broker's messages are acted
 _IDLE_S = 600.0  # without WAL for so long, a timeline gives its memory back
 _NORMAL_END = "ending streaming"
 
-_SWITCHES = Counter("pageserver_walreceiver_switches", "Changes of the safekeeper", ["reason"])
+_SWITCHES = Counter("pageserver_walreceiver_switches", "Switches from one safekeeper to another", ["reason"])
 _STARTED = Counter("pageserver_walreceiver_started_connections", "Connections to safekeepers")
 _UPDATES = Counter("pageserver_walreceiver_broker_updates", "Messages from the broker")
 
@@ -140,7 +140,7 @@ class WalReceiver:
                     self._wake.set()
             except (BrokerError, ProtocolViolation) as error:
                 if not complained:
-                    log.warning("timeline %s: %s; trying again every %g s", self._timeline, error, RETRY_INTERVAL_S)
+                    log.warning("timeline %s: %s; retrying every %g s", self._timeline, error, RETRY_INTERVAL_S)
                     complained = True
             await asyncio.sleep(RETRY_INTERVAL_S)
 
@@ -233,7 +233,7 @@ class WalReceiver:
             self._failed(connection)
         except Exception as error:
             subject = f"timeline {self._timeline} from safekeeper {number}"
-            report_failure("ingesting WAL", error, subject=subject, then="; it is tried again")
+            report_failure("ingesting WAL", error, subject=subject, then="; retrying")
             self._failed(connection, healthy=False)
 
     def _failed(self, connection: WalConnection, *, healthy: bool = True) -> None:

@@ -60,7 +60,7 @@ class ApiPassing:
         """Any request below /api/v2."""
         asked = request.rel_url  # without the host, which a client may write in front of the path
         if not {".", ".."}.isdisjoint(asked.path.split("/")):  # "/api/v2/../..": somebody on the way would resolve it
-            return _failure(400, f"{asked.path}: a path may not lead upwards", "client")
+            return _failure(400, f"{asked.path}: a path may not contain '.' or '..' segments", "client")
         async with asyncio.timeout(BODY_TIMEOUT_S):
             body = await request.clone(client_max_size=MAX_BODY_BYTES).read()
         reading = request.method in _READING
@@ -84,9 +84,7 @@ class ApiPassing:
             except (aiohttp.ClientError, OSError) as error:
                 self._upstreams.failed(url, error)
                 if not reading:
-                    return _failure(
-                        502, "the control plane did not answer; look whether the change was made before you repeat it"
-                    )
+                    return _failure(502, "the control plane did not answer; check whether the change was made before you retry")
         return _failure(503, "no control plane answers: try again")
 
 

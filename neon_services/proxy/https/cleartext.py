@@ -23,7 +23,7 @@ async def read_password(read: Callable[[int], Awaitable[bytes]]) -> str:
     head = await read(5)
     length = int.from_bytes(head[1:], "big")
     if head[:1] != b"p" or not 5 <= length <= _MAX_PASSWORD_BYTES:
-        raise ProtocolViolation("a password was asked for, and nothing else")
+        raise ProtocolViolation("expected a password message")
     return pgwire.cstring(await read(length - 4))
 
 

@@ -75,7 +75,7 @@ def _parse_array(text: str, element: int) -> list[Any]:
         else:
             end = min((found for mark in ",}" if (found := text.find(mark, at)) >= 0), default=-1)
             if end < 0:
-                raise ValueError(f"the array {text[:80]!r} has no end")
+                raise ValueError(f"the array {text[:80]!r} is not terminated")
             stack[-1].append(None if text[at:end] == "NULL" else to_json(text[at:end], element))
             at = end
 

@@ -97,7 +97,7 @@ class PostgresOverWebSocket:
                 head = await frames.read(8)
                 length, code = int.from_bytes(head[:4], "big"), int.from_bytes(head[4:], "big")
                 if not 8 <= length <= pgwire.MAX_STARTUP_BYTES:
-                    raise ProtocolViolation(f"the startup packet has the impossible length {length}")
+                    raise ProtocolViolation(f"the startup packet has the invalid length {length}")
                 packet = head + await frames.read(length - 8)
                 if code == pgwire.CANCEL_REQUEST:
                     if endpoint is not None:

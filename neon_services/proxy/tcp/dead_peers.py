@@ -39,7 +39,7 @@ class LostHosts:
             if session.is_closed():
                 continue
             if session.compute.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 8)[_REPEATS_AT] >= most_repeats:
-                log.warning("%s acknowledges nothing any more: a session is ended", session.compute.getpeername()[0])
+                log.warning("%s no longer acknowledges packets: closing a session", session.compute.getpeername()[0])
                 session.end()
 
     async def run(self) -> None:

@@ -167,7 +167,7 @@ class PostgresFront:
                     await _receive(client, length)
                     _say_in_clear(client, refusals.insecure())
                     raise refusals.insecure()
-                raise ProtocolViolation("this is no Postgres client")
+                raise ProtocolViolation("the peer is not a Postgres client")
             await _receive(client, length)
             await loop.sock_sendall(client, b"S" if code == pgwire.SSL_REQUEST else b"N")
             if code == pgwire.SSL_REQUEST:
@@ -280,7 +280,7 @@ async def _read_packet(opening: Opening) -> bytes:
     head = await opening.read(4)
     length = int.from_bytes(head, "big")
     if not 8 < length <= pgwire.MAX_STARTUP_BYTES:
-        raise ProtocolViolation(f"the startup packet has the impossible length {length}")
+        raise ProtocolViolation(f"the startup packet has the invalid length {length}")
     return head + await opening.read(length - 4)
 
 

@@ -143,7 +143,7 @@ class _Operations:
         }
         if not open_to_all:
             own = "of the tenant, or " if needed is Needs.TENANT else ""
-            operation["description"] = f"Needs a token {own}of scope safekeeperdata, if tokens are checked."
+            operation["description"] = f"Needs a token {own}of scope safekeeperdata, if authentication is enabled."
         if body is not None:
             operation["requestBody"] = {"required": body_required, "content": {"application/json": {"schema": body}}}
         self.paths.setdefault(path, {})[method] = operation
@@ -163,14 +163,14 @@ def _paths() -> dict[str, dict[str, Any]]:
         _parameter("force", "query", _FLAG),
     )
     binary = "application/octet-stream"
-    add("get", "/profile/cpu", "Where processor time goes, as gzipped pprof", TEXT, query=cpu, errors=(409,), content=binary)
-    add("get", "/profile/heap", "What memory holds, as gzipped pprof", TEXT, query=(pprof,), errors=(412,), content=binary)
+    add("get", "/profile/cpu", "CPU profile, as gzipped pprof", TEXT, query=cpu, errors=(409,), content=binary)
+    add("get", "/profile/heap", "Heap profile, as gzipped pprof", TEXT, query=(pprof,), errors=(412,), content=binary)
     body = _list(_object({"name": TEXT, "actions": TEXT}))
     add("put", "/v1/failpoints", "Set failpoints, in processes that were started for tests", NULL, body=body)
-    add("get", "/v1/status", "Who I am, and why WAL is refused, if it is", _object({"id": U64}, {"wal_refused": TEXT}))
-    add("get", "/v1/utilization", "How much there is here", _object({"timeline_count": U64}))
+    add("get", "/v1/status", "Node id, and the reason if WAL is being refused", _object({"id": U64}, {"wal_refused": TEXT}))
+    add("get", "/v1/utilization", "Number of timelines", _object({"timeline_count": U64}))
     usage = _object({"data_dir": TEXT, "capacity_bytes": U64, "usage_bytes": U64})
-    add("get", "/v1/debug/filesystem_usage", "The file system of the data directory", usage)
+    add("get", "/v1/debug/filesystem_usage", "Capacity and usage of the data directory's file system", usage)
     flags = ("dump_all", "dump_control_file", "dump_memory", "dump_disk_content", "dump_term_history", "dump_wal_last_modified")
     query = (
         *(_parameter(name, "query", _FLAG) for name in flags),
@@ -180,19 +180,45 @@ def _paths() -> dict[str, dict[str, Any]]:
     dump = _object(
         {"start_time": TEXT, "finish_time": TEXT, "timelines": _list(ANYTHING), "timelines_count": U64, "config": ANYTHING}
     )
-    add("get", "/v1/debug_dump", "Everything known about timelines", dump, query=query)
+    add("get", "/v1/debug_dump", "Dump the state of timelines for debugging", dump, query=query)
     create = _ref("TimelineCreateRequest")
-    add("post", "/v1/tenant/timeline", "Create a timeline; an existing one is fine", NULL, body=create, errors=(403, 409, 412))
-    add("get", "/v1/tenant/timeline", "All timelines", _list(_object({"tenant_id": ID, "timeline_id": ID, "commit_lsn": LSN})))
+    add(
+        "post",
+        "/v1/tenant/timeline",
+        "Create a timeline; succeeds if it already exists",
+        NULL,
+        body=create,
+        errors=(403, 409, 412),
+    )
+    add(
+        "get",
+        "/v1/tenant/timeline",
+        "List all timelines",
+        _list(_object({"tenant_id": ID, "timeline_id": ID, "commit_lsn": LSN})),
+    )
     local = (_parameter("only_local", "query", _FLAG),)
     removed = {"type": "object", "additionalProperties": _ref("Deleted")}
     add("delete", "/v1/tenant/{tenant_id}", "Delete a tenant's timelines", removed, query=local)
-    add("get", TIMELINE_PATH, "One timeline", _ref("TimelineStatus"), errors=found)
+    add("get", TIMELINE_PATH, "Status of a timeline", _ref("TimelineStatus"), errors=found)
     add("delete", TIMELINE_PATH, "Delete a timeline", _ref("Deleted"), query=local)
     conf = _ref("Configuration")
     errors = (403, 404, 409)
-    add("put", TIMELINE_PATH + "/membership", "Follow a newer membership", _ref("MembershipSwitched"), body=conf, errors=errors)
-    add("put", TIMELINE_PATH + "/exclude", "Forget a timeline of others", _ref("Deleted"), body=conf, errors=(403, 409))
+    add(
+        "put",
+        TIMELINE_PATH + "/membership",
+        "Switch to a newer membership configuration",
+        _ref("MembershipSwitched"),
+        body=conf,
+        errors=errors,
+    )
+    add(
+        "put",
+        TIMELINE_PATH + "/exclude",
+        "Remove the local copy of a timeline of which this safekeeper is no longer a member",
+        _ref("Deleted"),
+        body=conf,
+        errors=(403, 409),
+    )
     bumped, bump = _object({"previous_term": U64, "current_term": U64}), _object({}, {"term": U64})
     path = TIMELINE_PATH + "/term_bump"
     add("post", path, "Raise the term", bumped, body=bump, body_required=False, errors=(404, 412))
@@ -202,44 +228,44 @@ def _paths() -> dict[str, dict[str, Any]]:
     path = TIMELINE_PATH + "/backup_partial_reset"
     add("post", path, "Delete the partial segments in object storage", _list(TEXT), errors=(404, 412))
     path = TIMELINE_PATH + "/snapshot/{destination_id}"
-    add("get", path, "A copy as a tar stream", TEXT, errors=(404, 412), content="application/octet-stream")
+    add("get", path, "Snapshot of a timeline as a tar stream", TEXT, errors=(404, 412), content="application/octet-stream")
     pulled = _object({}, {"safekeeper_host": TEXT})
     add(
         "post",
         "/v1/pull_timeline",
-        "Become a copy of a member",
+        "Copy a timeline from one of its members",
         pulled,
         body=_ref("PullTimelineRequest"),
         errors=(403, 409, 412),
     )
     path = TIMELINE_PATH + "/offloaded_wal"
-    add("get", path, "Where the WAL in object storage ends; 0/0: there is none", _object({"end_lsn": LSN}))
+    add("get", path, "End LSN of the WAL in object storage; 0/0 if there is none", _object({"end_lsn": LSN}))
     body = _object({"mconf": _ref("Configuration"), "pageserver_lsn": LSN}, {"survivor": BOOLEAN})
     path = TIMELINE_PATH + "/restore"
     add(
         "post",
         path,
-        "Take it back from object storage",
+        "Restore a timeline from object storage",
         _object({"kept_lsn": LSN, "replaced": BOOLEAN}),
         body=body,
         errors=(403, 409, 412),
     )
     copy = _object({"target_timeline_id": ID, "until_lsn": LSN})
     path = "/v1/tenant/{tenant_id}/timeline/{source_timeline_id}/copy"
-    add("post", path, "Copy a timeline up to a position", NULL, body=copy, errors=(404, 409, 412))
+    add("post", path, "Copy a timeline up to an LSN", NULL, body=copy, errors=(404, 409, 412))
     patch = _object({"updates": ANYTHING, "apply_fields": _list(TEXT)})
     patched = _object({"old_control_file": ANYTHING, "new_control_file": ANYTHING})
     add("patch", TIMELINE_PATH + "/control_file", "Change fields of the control file", patched, body=patch, errors=found)
     path = "/v1/record_safekeeper_info/{tenant_id}/{timeline_id}"
-    add("post", path, "What a peer would say through the broker", NULL, body=_ref("PeerInfo"), errors=found)
+    add("post", path, "Record a peer's timeline state as if it came from the broker", NULL, body=_ref("PeerInfo"), errors=found)
     return operations.paths
 
 
 _ERRORS = {
-    400: "the request is wrong; msg names the field",
+    400: "the request is invalid; msg names the field",
     401: "no token, or one that is not valid",
     403: "the token does not allow it; or this safekeeper is not a member, or still is one",
-    404: "the timeline is not here",
+    404: "the timeline is not on this safekeeper",
     409: "a newer generation, or a deletion, forbids it",
     412: "the timelines here or at the other members are not ready for it",
     413: "the body is too long",

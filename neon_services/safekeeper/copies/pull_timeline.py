@@ -136,10 +136,12 @@ class TimelinePuller:
                 promised = max(status.term for status in statuses.values())
                 unpacked = await self._copy(request, clients[donor], staged, promised)
                 if unpacked.position < statuses[donor].rank[:2]:
-                    raise PullFailed(f"timeline {request.ttid}: the log of {donor} went back while it was copied")
+                    raise PullFailed(f"timeline {request.ttid}: the log of {donor} moved backwards while it was copied")
                 return self._publish(request, staged, unpacked, clients[donor])
             except (CorruptionError, PeerError) as error:
-                raise PullFailed(f"the copy of timeline {request.ttid} from {donor} is not whole: {error}") from error
+                raise PullFailed(
+                    f"the copy of timeline {request.ttid} from {donor} is incomplete or invalid: {error}"
+                ) from error
             except OSError as error:
                 raise NeonError(f"the copy of timeline {request.ttid} could not be written: {error}") from error
             finally:

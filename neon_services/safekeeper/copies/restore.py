@@ -233,8 +233,8 @@ async def read_log(remote: RemoteWal, offloaded: Offloaded, pageserver_lsn: Lsn)
     missing = [number for number in range(needed, tail) if number not in offloaded.segments]
     if missing:
         raise RestoreRefused(
-            f"the pageserver has everything up to {format_lsn(pageserver_lsn)}, and of the WAL behind it object "
-            f"{remote.segment_key(missing[0], size)} is missing: bring it back, for example from the bucket's older versions"
+            f"the pageserver has everything up to {format_lsn(pageserver_lsn)}, and of the WAL after that, object "
+            f"{remote.segment_key(missing[0], size)} is missing: restore it, for example from the bucket's older versions"
         )
     first = tail
     while first - 1 in offloaded.segments:
@@ -287,7 +287,7 @@ class _Chain:
             fits = self.pageserver_lsn <= position or scanner.record_end_lsn == self.pageserver_lsn
             scanner.feed(content[seen - begin :])
         except WalDecodeError as error:
-            log.error("object %s is not WAL that goes on: %s", self.remote.key(part.name), error)
+            log.error("object %s is not a valid continuation of the WAL: %s", self.remote.key(part.name), error)
             return None
         if not fits and self.pageserver_lsn <= part.commit_lsn:
             raise RestoreRefused(
@@ -330,14 +330,15 @@ class _Chain:
             scanner.feed(self.before[scan_from - begin :])
         except WalDecodeError as error:
             key = self.remote.segment_key(self.tail - 1, self.size)
-            raise CorruptionError(f"object {key} is not WAL: {error}; bring back its older version") from error
+            raise CorruptionError(f"object {key} is not WAL: {error}; restore its older version") from error
         return scanner
 
     def _check_start(self, start: Lsn) -> None:
         if skip_page_header(self.pageserver_lsn, self.size) < start:
             raise RestoreRefused(
-                f"the WAL in object storage begins at {format_lsn(start)}, behind {format_lsn(self.pageserver_lsn)}, where the "
-                f"pageserver is: what lies between is lost, unless the bucket has older versions of the pageserver's index"
+                f"the WAL in object storage begins at {format_lsn(start)}, after {format_lsn(self.pageserver_lsn)}, where "
+                "the pageserver is: the WAL in between is permanently lost, unless the bucket has older versions of the "
+                "pageserver's index"
             )
 
 

@@ -83,7 +83,7 @@ class SnapshotUnpacker:
         """Write what this piece brings. Raises CorruptionError, OSError or Cancelled."""
         with self._lock:
             if self._closed:
-                raise Cancelled(f"the copy of timeline {self._ttid} was given up")
+                raise Cancelled(f"the copy of timeline {self._ttid} was aborted")
             for event in self._reader.feed(data):
                 if isinstance(event, Member):
                     self._begin(event)
@@ -173,7 +173,7 @@ class SnapshotUnpacker:
         with self._lock:
             control = self._control
             if control is None or not (self._reader.complete or self._is_all(control)):
-                raise CorruptionError(f"the snapshot of timeline {self._ttid} ends before its end")
+                raise CorruptionError(f"the snapshot of timeline {self._ttid} is truncated")
             flush_lsn, state = self._checked_end(control), control.acceptor
             if control.offloaded_flush_lsn is None:
                 check_recovery(self._directory, self._segment_size, state.commit_lsn, flush_lsn)
@@ -291,8 +291,8 @@ class _WalCheck:
                 end = tail_end
         if self._content_end > end:
             raise CorruptionError(
-                f"the snapshot's WAL is not valid behind {format_lsn(end)} but goes on to {format_lsn(self._content_end)}: "
-                f"{self._error or 'its last record is cut'}"
+                f"the snapshot's WAL is not valid after {format_lsn(end)} but continues to "
+                f"{format_lsn(self._content_end)}: {self._error or 'its last record is truncated'}"
             )
         return end
 

@@ -120,16 +120,16 @@ class StartupRecovery:
         """Until everything is here."""
         awaited = await self._ask()
         self._awaited = {assigned.ttid: assigned for assigned in awaited if self._timelines.find(assigned.ttid) is None}
-        log.info("%d timelines should be here, %d of them are not", len(awaited), len(self._awaited))
+        log.info("%d timelines are assigned to this safekeeper, %d of them are missing", len(awaited), len(self._awaited))
         delays = backoff.delays_s(self._first_retry_s, MAX_RETRY_S)
         while self._awaited:
             for assigned in list(self._awaited.values()):
                 await self._try(assigned)
             if self._awaited:
                 delay = next(delays)
-                log.warning("%d timelines are still to be copied, trying again in %.0f s", len(self._awaited), delay)
+                log.warning("%d timelines are still to be copied, retrying in %.0f s", len(self._awaited), delay)
                 await asyncio.sleep(delay)
-        log.info("every timeline that should be here is here")
+        log.info("all assigned timelines are present")
 
     async def _ask(self) -> list[Assigned]:
         path = f"/control/v1/safekeeper/{self._node_id}/timelines?id={self._node_id}"
@@ -148,7 +148,7 @@ class StartupRecovery:
                     return parse_answer(answer, self._node_id, use_https=self._access.use_https)
             except (PeerError, ConfigError, ValueError) as error:
                 delay = next(delays)
-                log.warning("which timelines should be here is not known yet, asking again in %.0f s: %s", delay, error)
+                log.warning("the assigned timelines are not known yet, retrying in %.0f s: %s", delay, error)
             await asyncio.sleep(delay)
 
     async def _try(self, assigned: Assigned) -> None:
@@ -169,7 +169,7 @@ class StartupRecovery:
             del self._awaited[ttid]  # somebody decided so meanwhile; its tombstone keeps it away
             log.warning("timeline %s is not copied: %s", ttid, error)
         except (NeonError, OSError) as error:
-            log.error("timeline %s should be here and is not: %s", ttid, error)
+            log.error("timeline %s is assigned to this safekeeper but missing: %s", ttid, error)
 
     async def _nobody_has(self, ttid: TenantTimelineId, hosts: tuple[str, ...]) -> bool:
         async with self._access.session() as session:

@@ -99,7 +99,7 @@ class ControlFile:
     def decode(cls, data: bytes, *, name: str = FILE_NAME) -> "ControlFile":
         """Read the file's content. Raises CorruptionError with ``name``."""
         if len(data) < 12:
-            raise CorruptionError(f"{name}: only {len(data)} bytes: the file is cut; {_REPAIR}")
+            raise CorruptionError(f"{name}: only {len(data)} bytes: the file is truncated; {_REPAIR}")
         magic, version = _U32.unpack_from(data)[0], _U32.unpack_from(data, 4)[0]
         if magic != MAGIC:
             raise CorruptionError(f"{name}: not a control file (magic {magic:#x} instead of {MAGIC:#x}); {_REPAIR}")
@@ -228,7 +228,7 @@ class _Reader:
 
     def _take(self, layout: struct.Struct) -> int:
         if self.offset + layout.size > len(self.data):
-            raise ValueError("the file is cut")
+            raise ValueError("the file is truncated")
         (value,) = layout.unpack_from(self.data, self.offset)
         self.offset += layout.size
         return value
@@ -263,7 +263,7 @@ class _Reader:
     def string(self) -> str:
         length = self.u64()
         if length > len(self.data) - self.offset:
-            raise ValueError("the file is cut inside a string")
+            raise ValueError("the file is truncated inside a string")
         text = self.data[self.offset : self.offset + length].decode()
         self.offset += length
         return text
@@ -271,5 +271,5 @@ class _Reader:
     def vector(self, item: Callable[[], Value]) -> tuple[Value, ...]:
         count = self.u64()
         if count > len(self.data) - self.offset:
-            raise ValueError("the file is cut inside a list")
+            raise ValueError("the file is truncated inside a list")
         return tuple(item() for _ in range(count))

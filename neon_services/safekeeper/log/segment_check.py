@@ -39,7 +39,7 @@ def check_wal(content: bytes, begin: int, scan_from: int, segment_size: int, nam
     try:
         scanner.feed(memoryview(content)[scan_from - begin :])
     except WalDecodeError as error:
-        raise CorruptionError(f"{name}: not WAL behind {format_lsn(scanner.record_end_lsn)}: {error}; {_REPAIR}") from error
+        raise CorruptionError(f"{name}: not WAL after {format_lsn(scanner.record_end_lsn)}: {error}; {_REPAIR}") from error
 
 
 _REPAIR = "remove the timeline's directory here and pull the timeline from another safekeeper"

@@ -414,8 +414,8 @@ class WalStore:
         self._stop_plain_writes()
         if lsn > self._write_record_lsn:
             raise WalStoreError(
-                f"{self.segments.path}: cannot cut the log at {format_lsn(lsn)}: "
-                f"it ends at {format_lsn(self._write_record_lsn)}"
+                f"{self.segments.path}: cannot truncate the log at {format_lsn(lsn)}: it ends at "
+                f"{format_lsn(self._write_record_lsn)}"
             )
         if not self._must_truncate and lsn == self._write_lsn == self._write_record_lsn:
             return

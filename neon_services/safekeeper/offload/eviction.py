@@ -89,7 +89,7 @@ async def evict(timeline: Timeline, *, min_resident_s: float, delete_file: bool,
     if not same:
         # sent again by the next run, from the good bytes here
         timeline.save_partial_backup(condemn(timeline.control.partial_backup, uploaded_too=True))
-        raise CorruptionError(f"object {key} is not what was sent there: {problem}; it is sent again")
+        raise CorruptionError(f"object {key} differs from what was uploaded: {problem}; uploading it again")
     timeline.save_eviction(wanted.flush_lsn)
     timeline.store.release()
     if delete_file:

@@ -80,7 +80,7 @@ class RemoteDeletion:
             except (RemoteStorageError, OSError) as error:
                 log.log(
                     logging.WARNING if delay == FIRST_RETRY_S else logging.DEBUG,
-                    "timeline %s: deleting its objects failed, trying again: %s",
+                    "timeline %s: deleting its objects failed, retrying: %s",
                     ttid,
                     error,
                 )

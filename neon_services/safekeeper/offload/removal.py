@@ -41,7 +41,9 @@ async def remove_offloaded_wal(timeline: Timeline, below: int) -> None:
         return
     if keys:
         await timeline.unbroken(remote.storage.delete(keys))
-        log.info("timeline %s: %d WAL segments up to number %d left object storage", timeline.ttid, len(keys), below - 1)
+        log.info(
+            "timeline %s: deleted %d WAL segments up to number %d from object storage", timeline.ttid, len(keys), below - 1
+        )
     timeline.removed_offloaded_below = below
 
 
@@ -59,9 +61,11 @@ async def remove_wal(timeline: Timeline, below: int, *, send_missing: bool = Tru
             key = remote.segment_key(segment, size)
             if not send_missing:
                 raise CorruptionError(
-                    f"object {key} is missing or short, and --disable-wal-backup forbids to send it: WAL stays"
+                    f"object {key} is missing or short, and --disable-wal-backup forbids uploading it: the WAL stays on disk"
                 )
-            log.error("timeline %s: object %s is missing or short although it was sent: it is sent again", timeline.ttid, key)
+            log.error(
+                "timeline %s: object %s is missing or short although it was uploaded: uploading it again", timeline.ttid, key
+            )
             await upload_segment(timeline, segment)
     if timeline.cancelled or timeline.removal_held:
         return

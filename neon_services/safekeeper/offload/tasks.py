@@ -147,10 +147,12 @@ class Offload:
         chosen = elect_offloader(timeline_id, candidates, backup_lsn, max_offloader_lag=max_lag, max_reelect_lag=reelect_lag)
         if (chosen != usual) and not work.reelected:
             metrics.BACKUP_REELECT_LEADER.inc()
-            log.warning("timeline %s: safekeeper %s does not get ahead with sending WAL, now %s", timeline.ttid, usual, chosen)
+            log.warning(
+                "timeline %s: safekeeper %s makes no progress uploading WAL, switching to %s", timeline.ttid, usual, chosen
+            )
         work.reelected = chosen != usual
         if chosen != work.chosen:
-            log.info("timeline %s: safekeeper %s sends its WAL", timeline.ttid, chosen)
+            log.info("timeline %s: safekeeper %s uploads its WAL", timeline.ttid, chosen)
             work.chosen = chosen
         return chosen
 

@@ -150,7 +150,7 @@ class WalBackup:
                 metrics.BACKUP_ERRORS.inc()
                 name = segment_file_name(segment, timeline.segment_size)
                 level = logging.WARNING if failures in (1, 100) else logging.DEBUG
-                log.log(level, "timeline %s: sending segment %s failed, trying again: %s", timeline.ttid, name, error)
+                log.log(level, "timeline %s: uploading segment %s failed, retrying: %s", timeline.ttid, name, error)
                 await asyncio.sleep(backoff_s(failures))
         moved = window.finished(segment, acceptor.backup_lsn)
         if moved > acceptor.backup_lsn:

@@ -230,7 +230,7 @@ class WalSender:
             async with asyncio.timeout(IDLE_TIMEOUT_S):
                 await self._connection.drain()
         except TimeoutError:
-            raise NeonError(f"the reader took nothing for {IDLE_TIMEOUT_S:.0f} s") from None
+            raise NeonError(f"the reader consumed nothing for {IDLE_TIMEOUT_S:.0f} s") from None
 
     def _end_position(self) -> Lsn:
         acceptor = self._timeline.acceptor

@@ -86,7 +86,7 @@ async def test_all_is_deleted_however_deep_and_nothing_else(directory: Directory
 async def test_a_neighbour_is_not_configured_through_a_link(compute: Compute, directory: Directory, neighbour: Path) -> None:
     (directory.path / "api").symlink_to(neighbour / "api")
     async with await answering(neighbour / "api", b"{}"):
-        with pytest.raises(ComputeFailed, match="not what the compute has made"):
+        with pytest.raises(ComputeFailed, match="not the file that the compute created"):
             await compute.configure("{}")
 
 

@@ -212,7 +212,7 @@ def test_elected_that_does_not_fit_is_refused() -> None:
     node.append(1, 100, bytes(100), commit=150)
     node.flush()
     node.send(VoteRequest(5, 2))
-    with pytest.raises(ProtocolViolation, match="logs part at"):
+    with pytest.raises(ProtocolViolation, match="logs diverge at"):
         node.send(node.elected(2, 180, (0, 100), (1, 100), (2, 190)))
     assert not node.acceptor.diverged
     with pytest.raises(ProtocolViolation, match="below commit_lsn"):

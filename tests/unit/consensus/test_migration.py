@@ -216,12 +216,12 @@ def test_two_who_change_the_same_row() -> None:
     cluster = three()
     first, second = (Migration().change(cluster.row, members(*target)) for target in ((2, 3, 4), (4, 5, 6)))
     assert cluster.run(first, 1) is None
-    with pytest.raises(MigrationConflict, match="somebody else"):
+    with pytest.raises(MigrationConflict, match="another process"):
         cluster.run(second)
     joint = cluster.row
     finishing = Migration().change(joint)
     cluster.run(Migration().abort(joint))
-    with pytest.raises(MigrationConflict, match="somebody else"):
+    with pytest.raises(MigrationConflict, match="another process"):
         # the aborted members refuse an older generation; a controller that does not notice fails at the store
         outcome: Any = None
         while True:

@@ -209,7 +209,7 @@ def test_what_is_no_key(tmp_path: Path) -> None:
     assert "no PEM PUBLIC KEY" in complaint(b"")
     assert "private keys" in complaint(KEY.private_pem)
     assert "private keys" in complaint(KEY.public_pem + KEY.private_pem)
-    assert "damaged" in complaint(KEY.public_pem.replace(b"MCow", b"MCox"))
+    assert "corrupt" in complaint(KEY.public_pem.replace(b"MCow", b"MCox"))
     for other in (rsa.generate_private_key(65537, 2048).public_key(), ed448.Ed448PrivateKey.generate().public_key()):
         assert "Ed25519" in complaint(other.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))
     assert "longer than" in complaint(b"x" * 100_000)
@@ -225,7 +225,7 @@ def test_rotation(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO):
         ring.reload()
         ring.reload()
-    assert caplog.text.count("not read again") == 1
+    assert caplog.text.count("reload failed") == 1
     ring.check(old.token("admin"))
     (tmp_path / "new.pem").write_bytes(new.public_pem)
     ring.reload()

@@ -25,7 +25,7 @@ def test_a_content_that_could_not_be_taken_is_tried_again(caplog: pytest.LogCapt
     follower.content, follower.refuses = "b", True
     follower.reload()
     follower.reload()
-    assert follower.taken == "a" and caplog.text.count("not read again") == 1
+    assert follower.taken == "a" and caplog.text.count("reload failed") == 1
     follower.refuses = False
     follower.reload()
     assert follower.taken == "b"

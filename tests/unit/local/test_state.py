@@ -52,6 +52,6 @@ def test_the_state_comes_back(tmp_path: Path) -> None:
 def test_a_damaged_state_is_never_replaced(tmp_path: Path, content: str) -> None:
     path = tmp_path / "state.json"
     path.write_text(content)
-    with pytest.raises(ConfigError, match="is damaged"):
+    with pytest.raises(ConfigError, match="is corrupt"):
         read_state(path, [15])
     assert path.read_text() == content

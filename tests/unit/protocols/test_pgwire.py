@@ -72,7 +72,7 @@ def test_messages_come_out_whole_at_every_cut() -> None:
 
 @pytest.mark.parametrize("length", [-1, 0, 3, pgwire.MAX_MESSAGE_BYTES + 1])
 def test_impossible_lengths(length: int) -> None:
-    with pytest.raises(ProtocolViolation, match="impossible length"):
+    with pytest.raises(ProtocolViolation, match="invalid length"):
         list(pgwire.split_messages(memoryview(b"d" + struct.pack("!i", length) + bytes(10))))
 
 

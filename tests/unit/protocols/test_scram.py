@@ -19,7 +19,7 @@ def test_the_example_of_the_rfc() -> None:
     client.check(FINAL)
     assert client.server_is_known
     for wrong in (FINAL.replace(b"6", b"7"), b"", b"v=", b"e=other-error"):
-        with pytest.raises(ProtocolViolation, match="not who it says"):
+        with pytest.raises(ProtocolViolation, match="server authentication failed"):
             client.check(wrong)
 
 

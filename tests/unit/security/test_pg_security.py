@@ -153,13 +153,13 @@ async def test_nothing_is_done_for_strangers(monkeypatch: pytest.MonkeyPatch) ->
             pgwire.message(b"F"),
         ):
             asked = await dialogue(port, startup, message + pgwire.password_message("secret"), answer=question)
-            assert b"a password was asked for, and nothing else" in asked
+            assert b"expected a password message" in asked
             assert b"xxxx" not in asked and pgwire.READY_FOR_QUERY not in asked and pgwire.AUTHENTICATION_OK not in asked
         assert await dialogue(port, startup, pgwire.TERMINATE, answer=question) == pgwire.AUTHENTICATION_CLEARTEXT
         huge = await dialogue(port, startup, b"p" + struct.pack("!i", 20_000), answer=question)
-        assert b"impossible length" in huge
+        assert b"invalid length" in huge
         huge = await dialogue(port, startup, b"d" + struct.pack("!i", 60_000_000), answer=question)
-        assert b"impossible length" in huge
+        assert b"invalid length" in huge
         assert b"unexpected message 'p'" in await dialogue(
             port, startup, pgwire.password_message("secret") * 2, answer=question
         )

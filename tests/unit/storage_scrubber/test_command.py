@@ -63,13 +63,13 @@ def bucket(whole: Bucket, tmp_path: Path) -> Bucket:
 
 
 def damages(output: str) -> list[str]:
-    return [line.split()[1].rstrip(":") for line in output.splitlines() if "DAMAGED" in line]
+    return [line.split()[1].rstrip(":") for line in output.splitlines() if "CORRUPT" in line]
 
 
 def test_a_whole_bucket(bucket: Bucket, capsys: pytest.CaptureFixture[str]) -> None:
     assert bucket.check() == 0
     output = capsys.readouterr().out
-    assert "everything is whole" in output and "5 segments" in output and not damages(output)
+    assert "everything is intact" in output and "5 segments" in output and not damages(output)
 
 
 @pytest.mark.parametrize("kind", DAMAGES)
@@ -116,7 +116,7 @@ def test_a_damaged_record_across_two_segments(bucket: Bucket, capsys: pytest.Cap
     assert bucket.check() == 3
     output = capsys.readouterr().out
     assert damages(output) == [str(bucket.segment(2).relative_to(bucket.wal))]
-    assert "the record begins in the segment before, and one of the two is damaged" in output
+    assert "the record begins in the segment before, and one of the two is corrupt" in output
 
 
 def test_a_damaged_partial_segment(bucket: Bucket, capsys: pytest.CaptureFixture[str]) -> None:
@@ -128,7 +128,7 @@ def test_a_damaged_partial_segment(bucket: Bucket, capsys: pytest.CaptureFixture
 
 def test_a_place_without_data_is_not_whole(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "empty").mkdir()
-    for place, problem in (("empty", "is it the right place"), ("absent", "there is no directory")):
+    for place, problem in (("empty", "check the bucket and prefix"), ("absent", "there is no directory")):
         for option in ("--pages", "--wal"):
             assert main([option, f"{{local_path='{tmp_path / place}'}}"]) == 2
             assert problem in capsys.readouterr().err

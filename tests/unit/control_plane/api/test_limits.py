@@ -41,7 +41,7 @@ def test_there_may_be_so_much_and_no_more(change: Callable[[State], None]) -> No
         if may:
             limits.check(before, draft, "p")
         else:
-            with pytest.raises(Refused, match="may"):
+            with pytest.raises(Refused, match=r"limit of \d+ .* is reached|may have 2 compute units"):
                 limits.check(before, draft, "p")
 
 

@@ -17,9 +17,9 @@ def test_a_failure_that_lasts_is_one_line(caplog: pytest.LogCaptureFixture) -> N
     for failures in ([], ["no answer"], ["no answer"], ["no answer", "no room"], [], []):
         reconciler._report("shop", failures)
     assert [record.getMessage() for record in caplog.records] == [
-        "project shop: no answer; trying again until it works",
-        "project shop: no room; trying again until it works",
-        "project shop: nothing fails any more",
+        "project shop: no answer; retrying until it succeeds",
+        "project shop: no room; retrying until it succeeds",
+        "project shop: reconciliation succeeds again",
     ]
 
 

@@ -93,7 +93,7 @@ async def test_damage_is_named(tmp_path: Path) -> None:
     await ControlLog(storage, writer="cp").decide("count", _count)
     content = await storage.get(entry_key(1))
     await storage.put(entry_key(1), content.replace(b"compute1", b"compute2"))
-    with pytest.raises(CorruptionError, match=r"000000000001.json is damaged \(its checksum is wrong\): restore"):
+    with pytest.raises(CorruptionError, match=r"000000000001.json is corrupt \(its checksum is wrong\): restore"):
         await ControlLog(storage, writer="cp").read()
 
 

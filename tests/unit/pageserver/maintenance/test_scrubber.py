@@ -91,7 +91,7 @@ async def test_two_damaged_copies_are_left_alone(tmp_path: Path) -> None:
     flip(900)(paths[1], paths[1])
     before = [path.read_bytes() for path in paths]
     (found,) = await scrub_layer(timeline, layer.name)
-    assert not found.mended and "damaged, too" in found.then and "Lost are changes of" in found.then
+    assert not found.mended and "corrupt, too" in found.then and "Lost data: changes of" in found.then
     assert [path.read_bytes() for path in paths] == before
     layer.evict()
     (found,) = await scrub_layer(timeline, layer.name)

@@ -214,7 +214,7 @@ async def test_a_damaged_index_is_refused_and_the_other_timelines_serve(tmp_path
     assert await tenant.get_timeline(good).get(0, 0, 2000) == b"initdb+a"
     with pytest.raises(ApiError, match=f"{bad}/index_part.json-00000001 is not a valid index .* restore this object"):
         tenant.get_timeline(bad)
-    with pytest.raises(ApiError, match=f"branched from timeline {bad}, whose index is missing or damaged"):
+    with pytest.raises(ApiError, match=f"branched from timeline {bad}, whose index is missing or corrupt"):
         tenant.get_timeline(child)
     with pytest.raises(ApiError, match="already exists and cannot be used"):
         await tenant.create_timeline(bad, pg_version=15)
@@ -481,7 +481,7 @@ async def test_damaged_local_layer_is_taken_from_remote_storage_again(tmp_path: 
     layer.evict()
     damage(tmp_path / "remote" / layer.remote_key, where)
     for _ in range(10):
-        with pytest.raises(CorruptionError, match=f"object .*{layer.name}-00000001 is damaged: restore it"):
+        with pytest.raises(CorruptionError, match=f"object .*{layer.name}-00000001 is corrupt: restore it"):
             await timeline.get(0, 0, 2000)
     assert engine.environment.downloads == 2
     await engine.crash()

@@ -217,7 +217,7 @@ async def test_a_token_that_anybody_could_have_sent_anywhere(
     Listeners(closed)
     assert not caplog.records
     Listeners(plain)
-    assert "whoever reaches the HTTP API" in caplog.text and "secret" not in caplog.text
+    assert "any client of the HTTP API" in caplog.text and "secret" not in caplog.text
 
 
 async def test_a_token_goes_to_the_safekeeper_and_to_nobody_else(tmp_path: Path) -> None:
@@ -290,7 +290,7 @@ def test_options() -> None:
         (["--listen-pg-tenant-only", "x"], "--listen-pg-tenant-only: 'x'"),
         (["--ssl-cert-reload-period", "0s"], "longer than 0"),
         (["--ssl-cert-reload-period", "soon"], "--ssl-cert-reload-period: 'soon'"),
-        (["--listen-pg-tenant-only", "h:1", "--pg-auth-public-key-path", "k"], "open to everybody"),
+        (["--listen-pg-tenant-only", "h:1", "--pg-auth-public-key-path", "k"], "would have no authentication"),
     ],
 )
 def test_wrong_options(options: list[str], expected: str) -> None:

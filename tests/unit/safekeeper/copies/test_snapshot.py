@@ -212,7 +212,7 @@ async def test_a_copy_that_is_only_the_end_of_a_long_record_is_accepted(timeline
     assert (unpacked.flush_lsn, unpacked.segments) == (wal.end, 1)
     damaged = bytearray(await archive(donor))
     damaged[-len(END_OF_ARCHIVE) - SEGMENT + (wal.end - 2 * SEGMENT) + 100] ^= 1
-    with pytest.raises(CorruptionError, match="goes on"):
+    with pytest.raises(CorruptionError, match="continues to"):
         unpack(tmp_path / "damaged", bytes(damaged))
 
 
@@ -257,7 +257,7 @@ async def test_without_an_end_mark_the_last_segment_says_that_it_is_the_last(tim
     append_all(SmallLeader(donor).elect(), wal, wal.end, wal.end)
     data = (await archive(donor)).removesuffix(END_OF_ARCHIVE)
     assert unpack(tmp_path / "whole", data).flush_lsn == wal.end
-    with pytest.raises(CorruptionError, match="ends before its end"):
+    with pytest.raises(CorruptionError, match=r"snapshot of timeline .* is truncated"):
         unpack(tmp_path / "cut", data[: -512 - SEGMENT])
 
 
@@ -442,7 +442,7 @@ async def test_a_copy_that_is_older_than_the_donors_status_is_refused(
     try:
         with monkeypatch.context() as patch:
             patch.setattr(PeerClient, "status", before_it_went_back)
-            with pytest.raises(PullFailed, match="went back"):
+            with pytest.raises(PullFailed, match="moved backwards"):
                 await TimelinePuller(joiner, 2, sync=False).pull(request)
         assert joiner.find(TTID) is None and list((tmp_path / "joiner" / "tmp").iterdir()) == []
     finally:

@@ -129,7 +129,7 @@ def test_other_versions_are_refused_by_number(version: int) -> None:
 
 def test_a_huge_count_is_refused_without_allocating() -> None:
     head = u32(0xCAFECEEF) + u32(9) + IDS + u64(7) + u64(1 << 60)
-    with pytest.raises(CorruptionError, match="cut inside a list"):
+    with pytest.raises(CorruptionError, match="truncated inside a list"):
         ControlFile.decode(with_checksum(head))
 
 

@@ -211,7 +211,7 @@ def test_truncation_beyond_the_end_is_refused(tmp_path: Path) -> None:
     wal = WalMaker(START, SEGMENT).records(3)
     store = begin(new_store(tmp_path))
     append(store, wal, wal.end)
-    with pytest.raises(WalStoreError, match="cannot cut"):
+    with pytest.raises(WalStoreError, match="cannot truncate"):
         cut(store, wal.end + 8)
 
 

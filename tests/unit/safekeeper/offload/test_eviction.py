@@ -188,7 +188,7 @@ async def test_a_different_object_is_sent_again(tmp_path: Path) -> None:
     good = path.read_bytes()
     for bad in (good[:-1], good[:100] + b"x" + good[101:], None):
         path.unlink() if bad is None else path.write_bytes(bad)
-        with pytest.raises(CorruptionError, match=f"{part.name} is not what was sent"):
+        with pytest.raises(CorruptionError, match=f"{part.name} differs from what was uploaded"):
             await evicted(world)
         assert not world.timeline.evicted and world.segments() == [5]
         await back_up_partial(world.timeline)
