@@ -3,47 +3,47 @@ argument_specs:
     short_description: Run one compute on this host - Postgres without durable local state
     options:
       compute_tenant_id:
-        description: Tenant of the branch that this compute serves; neon_tenants lists it.
+        description: Tenant to serve, from neon_tenants. Setting it makes the host a static compute.
         type: str
         required: true
       compute_timeline_id:
-        description: Timeline (branch) that this compute serves.
+        description: Timeline (branch) to serve.
         type: str
         required: true
       compute_name:
-        description: Name of this compute.
+        description: Name of the compute.
         type: str
       compute_mode:
         description: Deprecated. Only Primary is supported.
         type: raw
       compute_pg_port:
-        description: Port of Postgres. Other hosts read it from the inventory, so set it there.
+        description: Postgres port.
         type: int
         default: 55433
       compute_http_port:
-        description: External port of compute_ctl; the internal one is the next.
+        description: External HTTP port of compute_ctl. The internal port is the next one.
         type: int
         default: 3080
       compute_listen_addresses:
-        description: Postgres's listen_addresses.
+        description: The Postgres setting listen_addresses.
         type: str
         default: "*"
       compute_data_dir:
-        description: Where the cache of pages and the temporary files of this compute are. Made anew at each start.
+        description: Directory for cached pages and temporary files. Recreated at each start.
         type: path
       compute_pageserver_connstring:
-        description: Where pages come from. By default the pageserver that neon_tenants assigns to the tenant.
+        description: Connection string of the pageserver. Defaults to the pageserver that neon_tenants assigns to the tenant.
         type: str
       compute_safekeeper_connstrings:
-        description: The safekeepers that make WAL durable. By default all of the inventory.
+        description: Safekeepers of the timeline. Defaults to all in the inventory.
         type: list
         elements: str
       compute_safekeepers_generation:
-        description: Generation of the membership of the safekeepers.
+        description: Generation of the safekeeper membership.
         type: int
         default: 1
       compute_roles:
-        description: Roles that compute_ctl has in the database. A password becomes a SCRAM verifier on the control node.
+        description: Roles to create. The control node turns each password into a SCRAM verifier.
         type: list
         elements: dict
         default: []
@@ -57,7 +57,7 @@ argument_specs:
             type: str
             required: true
       compute_databases:
-        description: Databases that compute_ctl has there.
+        description: Databases to create.
         type: list
         elements: dict
         default: []
@@ -75,8 +75,8 @@ argument_specs:
         type: dict
         default: {}
       compute_pg_version:
-        description: Postgres major. By default the one that role postgres installed.
+        description: Postgres major version. Defaults to the installed one.
         type: int
       compute_program:
-        description: The program compute_ctl.
+        description: Internal. Path of compute_ctl.
         type: path

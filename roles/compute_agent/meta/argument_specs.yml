@@ -1,27 +1,29 @@
 argument_specs:
   main:
-    short_description: Run the endpoints of one compute host, each when it is needed
+    short_description: Run the agent that starts and suspends the endpoints of a compute host
     options:
       compute_agent_id:
-        description: Name of this host among compute hosts.
+        description: Name under which the host registers as a compute host.
         type: str
       compute_agent_address:
-        description: Address at which endpoints and the agent listen and are reached.
+        description: >-
+          Address at which the agent and its endpoints listen and are reached. Defaults to the mesh address, else neon_address.
         type: str
       compute_agent_http_port:
-        description: Port of the agent's API, for control planes.
+        description: Port of the agent's HTTP API and metrics.
         type: int
         default: 3079
       compute_agent_first_port:
-        description: Each endpoint takes three ports from here on, for Postgres and for the two APIs of compute_ctl.
+        description: Start of the port range for endpoints. Each takes three ports, one for Postgres and two for compute_ctl.
         type: int
         default: 55500
       compute_agent_max_running:
-        description: Endpoints that run at once. 0 means one for each 256 MiB of memory.
+        description: Maximum number of running endpoints. 0 means one per 256 MiB of memory.
         type: int
         default: 0
       compute_agent_data_dir:
-        description: Where endpoints have their files, which are a cache. At most 51 characters, for the sake of Postgres's sockets.
+        description: >-
+          Directory for the endpoints' files, which are a cache. At most 51 characters, because it holds Unix sockets.
         type: path
         default: /var/lib/neon-endpoints
       compute_agent_pg_distrib_dir:
@@ -29,16 +31,16 @@ argument_specs:
         type: path
         default: /usr/lib/postgresql
       compute_agent_tls_certificate:
-        description: Certificate for Postgres of all endpoints, a PEM file that the user postgres can read. Without it there is no TLS.
+        description: Internal. TLS certificate of all endpoints, a PEM file that the user postgres can read. Empty disables TLS.
         type: str
         default: ""
       compute_agent_tls_key:
-        description: Its private key, which that user can read, too. Each endpoint gets a copy.
+        description: Internal. Private key of that certificate. Each endpoint gets a copy.
         type: str
         default: ""
       compute_agent_http_auth_public_key_path:
-        description: Public keys of those who may give orders, a file or a directory.
+        description: Internal. File or directory with the public keys that verify tokens.
         type: path
       compute_agent_program:
-        description: The agent's program.
+        description: Internal. Path of compute_agent.
         type: path

@@ -1,55 +1,56 @@
 argument_specs:
   main:
     short_description: Run one control plane on this host
-    description: It has no state of its own. Any number may run; what they decide is a log in the bucket.
+    description: It is stateless, so any number may run. The cluster's state is a log in the bucket.
     options:
       control_plane_password_key:
-        description:
-          - Seals the passwords of roles, 64 hexadecimal digits (openssl rand -hex 32). The same for all control planes, and for ever.
-          - Keep a copy outside the cluster, because without it passwords must be reset.
+        description: >-
+          Key that encrypts role passwords at rest, 64 hex digits. Never change it, and back it up outside the cluster; without
+          it, passwords must be reset.
         type: str
         required: true
       control_plane_zone:
-        description: Domain of the endpoints. All names in it lead to the proxies.
+        description: Internal. DNS domain of the endpoints, from neon_zone.
         type: str
       control_plane_listen_address:
-        description: Address to listen on. By default the one in the mesh, or all if there is no mesh.
+        description: Listen address. Defaults to the mesh address, or all addresses without a mesh.
         type: str
       control_plane_port:
-        description: Port of all its APIs. Other hosts read it from the inventory, so set it there.
+        description: Port of all HTTP APIs and metrics.
         type: int
         default: 1234
       control_plane_remote_storage:
-        description: Neon's remote_storage table, where the log of decisions is. The store must know conditional writes.
+        description: Internal. The remote_storage table of the control log. The store must support conditional writes.
         type: dict
       control_plane_proxy_port:
-        description: Port of the proxies, for connection strings.
+        description: Port in connection strings. Defaults to proxy_pg_port of the first proxy.
         type: int
       control_plane_max_offline_interval_s:
-        description: After so many seconds of silence the tenants of a pageserver go to another one.
+        description: Seconds without a response after which a pageserver's tenants fail over to other pageservers.
         type: int
         default: 10
       control_plane_projects_limit:
-        description: So many projects there may be.
+        description: Maximum number of projects.
         type: int
         default: 10000
       control_plane_branches_limit:
-        description: So many branches and snapshots a project may have.
+        description: Maximum number of branches and snapshots per project.
         type: int
         default: 1000
       control_plane_max_autoscaling_limit:
-        description: So many compute units an endpoint may have.
+        description: Maximum compute units per endpoint. The API accepts no more than 56.
         type: float
         default: 56
       control_plane_preload_libraries:
-        description: The libraries that projects may preload.
+        description: Libraries that projects may preload. Install their packages on the compute hosts.
         type: list
         elements: str
         default: [auto_explain, pg_cron, pg_prewarm, pg_stat_statements]
       control_plane_allowed_extensions:
-        description: The untrusted extensions that a project's owner may create. Unset, the list in docs/use/roles.md.
+        description: >-
+          Untrusted extensions that project owners may create. Replaces the default of the setting neon.allowed_extensions.
         type: list
         elements: str
       control_plane_program:
-        description: The control plane's program.
+        description: Internal. Path of control_plane.
         type: path

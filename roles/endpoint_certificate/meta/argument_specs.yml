@@ -1,32 +1,34 @@
 argument_specs:
   main:
-    short_description: Give this host a certificate for all endpoints
+    short_description: Install the wildcard TLS certificate of the endpoints
     description:
       - Proxies and compute hosts have one, because TLS of Postgres clients may end at either.
-      - Either the operator's own, or one that an authority signs for a key that this host makes and that never leaves it.
+      - Either the operator's own, or one that a CA signs for a key that this host generates and that never leaves it.
     options:
       endpoint_certificate_zone:
-        description: Domain of the endpoints.
+        description: Internal. DNS domain of the endpoints, from neon_zone.
         type: str
       endpoint_certificate_file:
-        description: PEM file on the control node, a certificate for C(*.ZONE) with its chain. If empty, an authority signs one.
+        description: >-
+          Certificate for C(*.ZONE) with its chain, a PEM file on the control node. If empty, a CA signs one for each host.
         type: str
         default: ""
       endpoint_certificate_key_file:
-        description: Its private key, a PEM file on the control node. ansible-vault may encrypt it.
+        description: Private key of that certificate, a PEM file on the control node. It may be encrypted with ansible-vault.
         type: str
         default: ""
       endpoint_certificate_authority_file:
-        description: PEM file on the control node, certificate of an authority of yours. If empty, a private one is made.
+        description: Certificate of your own CA, a PEM file on the control node. If empty, site.yml creates a private CA.
         type: str
         default: ""
       endpoint_certificate_authority_key_file:
-        description: The authority's private key, a PEM file on the control node, without a passphrase. ansible-vault may encrypt it.
+        description: >-
+          Private key of that CA, a PEM file on the control node, without a passphrase. It may be encrypted with ansible-vault.
         type: str
         default: ""
       endpoint_certificate_dir:
-        description: Where the files of the private CA are on the control node. By default C(certificates/ZONE) in cluster_secrets_dir.
+        description: Directory of the private CA on the control node. Defaults to C(certificates/ZONE) in cluster_secrets_dir.
         type: path
       endpoint_certificate_user:
-        description: The user on this host that reads the files.
+        description: Internal. User that reads the certificate on this host.
         type: str

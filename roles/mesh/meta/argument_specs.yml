@@ -1,23 +1,25 @@
 argument_specs:
   main:
-    short_description: Put this machine into an encrypted network of the cluster's hosts, on which alone services listen
+    short_description: Join this machine to the WireGuard mesh on which the services listen
     description:
       - WireGuard between the addresses at which hosts reach each other otherwise. Clients' ports stay open outside.
       - Each machine makes its own private key, which never leaves it.
       - Publishes mesh_found, with the machine's public key.
     options:
       mesh_network:
-        description: A private IPv4 network that nothing else uses, the same for all hosts. If empty, there is no mesh.
+        description: >-
+          Unused private IPv4 network for the WireGuard mesh, the same on all hosts. Empty disables the mesh. A cluster of
+          several machines must set it explicitly.
         type: str
         default: ""
       mesh_address:
-        description: This machine's address in it. By default it is made of the machine's name.
+        description: Address of this machine in the mesh. By default derived from the machine's name.
         type: str
       mesh_port:
-        description: UDP port on which WireGuard listens.
+        description: UDP port of WireGuard.
         type: int
         default: 51820
       mesh_mtu:
-        description: The largest packet in the mesh, 80 bytes below the smallest MTU on the paths between the hosts.
+        description: MTU of the mesh. Keep it 80 bytes below the smallest path MTU between the hosts.
         type: int
         default: 1320

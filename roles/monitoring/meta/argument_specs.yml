@@ -1,13 +1,13 @@
 argument_specs:
   main:
-    short_description: Run a Prometheus that watches the cluster, with its alerts and a page that says what is wrong
+    short_description: Run Prometheus with the cluster's alerts and a status page
     options: &options
       monitoring_enabled:
-        description: False leaves the hosts as they are.
+        description: Install Prometheus and node_exporter. False leaves the hosts unchanged.
         type: bool
         default: true
       monitoring_listen_address:
-        description: Address that Prometheus listens on. It asks nobody for a password.
+        description: Listen address of Prometheus, which has no authentication.
         type: str
         default: 127.0.0.1
       monitoring_port:
@@ -15,26 +15,26 @@ argument_specs:
         type: int
         default: 9090
       monitoring_scrape_interval_s:
-        description: How often metrics are read and alerts judged.
+        description: Seconds between scrapes, and between evaluations of the alert rules.
         type: int
         default: 15
       monitoring_retention_days:
-        description: How long metrics are kept.
+        description: Retention of metrics, in days.
         type: int
         default: 30
       monitoring_alertmanagers:
-        description: Alertmanagers that get the alerts, as HOST:PORT.
+        description: Alertmanagers that receive the alerts, as HOST:PORT.
         type: list
         elements: str
         default: []
       monitoring_node_port:
-        description: Port of each machine's own metrics. Other hosts read it from the inventory, so set it there.
+        description: Port of node_exporter on every machine.
         type: int
         default: 9100
       monitoring_data_dir:
-        description: Where Prometheus keeps the metrics.
+        description: Data directory of Prometheus.
         type: path
         default: /var/lib/prometheus/neon
   node:
-    short_description: Have this machine tell how full and how busy it is
+    short_description: Install node_exporter
     options: *options

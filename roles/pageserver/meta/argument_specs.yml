@@ -3,31 +3,31 @@ argument_specs:
     short_description: Run one pageserver on this host
     options:
       pageserver_node_id:
-        description: Identity of this pageserver in the cluster. Never given to another host.
+        description: Unique ID of the pageserver. Never reuse it for another host.
         type: int
         required: true
       pageserver_listen_address:
-        description: Address to listen on, for pages and for HTTP. By default the one in the mesh, or all if there is no mesh.
+        description: Listen address of the page service and HTTP. Defaults to the mesh address, or all addresses without a mesh.
         type: str
       pageserver_address:
-        description: Address at which computes reach this pageserver.
+        description: Address at which computes reach the pageserver. Defaults to the mesh address, else neon_address.
         type: str
       pageserver_pg_port:
-        description: Port of the page service. Other hosts read it from the inventory, so set it there.
+        description: Port of the page service.
         type: int
         default: 6400
       pageserver_http_port:
-        description: Port of the HTTP API and metrics. Other hosts read it from the inventory, so set it there.
+        description: Port of the HTTP API and metrics.
         type: int
         default: 9898
       pageserver_data_dir:
-        description: Where layers are kept. A cache of the object storage.
+        description: Directory for layer files, a cache of the bucket.
         type: path
       pageserver_broker_endpoint:
-        description: URL of the storage broker, or the URLs of several, separated by commas. By default all of the inventory.
+        description: Comma-separated URLs of the storage brokers. Defaults to all in the inventory.
         type: str
       pageserver_availability_zone:
-        description: Zone of this host; safekeepers of the same zone are preferred.
+        description: Availability zone. The pageserver prefers safekeepers in the same zone.
         type: str
         default: default
       pageserver_pg_distrib_dir:
@@ -35,18 +35,20 @@ argument_specs:
         type: path
         default: /usr/lib/postgresql
       pageserver_remote_storage:
-        description: Neon's remote_storage table, to which layers go.
+        description: Internal. The remote_storage table for layers.
         type: dict
       pageserver_control_plane_api:
-        description: URLs of the control planes' API for pageservers, with commas between them. By default those of group control_plane.
+        description: Comma-separated URLs of the control planes' upcall API. Defaults to all in the inventory.
         type: str
       pageserver_settings:
-        description: Further keys of pageserver.toml, such as tenant_config.
+        description: Additional keys of pageserver.toml, such as tenant_config.
         type: dict
         default: {}
       pageserver_recovery_drill:
-        description: Whether a branch is restored from the bucket every day, beside the living one, and compared.
+        description: >-
+          Restore a branch from the bucket every day and compare it with the live one. Defaults to true if the group monitoring
+          has a host.
         type: bool
       pageserver_program:
-        description: The pageserver's program.
+        description: Internal. Path of pageserver.
         type: path

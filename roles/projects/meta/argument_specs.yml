@@ -1,10 +1,10 @@
 argument_specs:
   main: &main
-    short_description: Have the projects, branches and endpoints that the inventory lists
+    short_description: Ensure the projects, branches and endpoints that the inventory lists
     description: Runs once, on a host with a control plane. Deletes only what the inventory says is absent.
     options: &options
       projects_list:
-        description: Projects, each with the arguments of the module neon_project.
+        description: Internal. The value of neon_projects.
         type: list
         elements: dict
         options:
@@ -13,22 +13,22 @@ argument_specs:
             type: str
             required: true
           state:
-            description: Say absent to delete it with everything in it.
+            description: C(absent) deletes the project with all its branches.
             type: str
             choices: [present, absent]
             default: present
           pg_version:
-            description: Postgres major of a new project. By default the newest that compute hosts have.
+            description: Postgres major version of a new project. Defaults to the newest on the compute hosts.
             type: int
           database:
             description: Name of its first database.
             type: str
             default: neondb
           history_retention_s:
-            description: For how long the past can be read and branched from, in seconds.
+            description: Point-in-time restore window, in seconds. 7 days for a new project.
             type: int
           allowed_ips:
-            description: Addresses and networks from which clients may come.
+            description: IP addresses and networks from which clients may connect.
             type: list
             elements: str
           branches:
@@ -41,35 +41,35 @@ argument_specs:
                 type: str
                 required: true
               state:
-                description: Say absent to delete it.
+                description: C(absent) deletes the branch.
                 type: str
                 choices: [present, absent]
                 default: present
               parent:
-                description: Name of the branch to begin from. By default the project's default branch.
+                description: Name of the parent branch. Defaults to the project's default branch.
                 type: str
               as_of:
-                description: The moment of the parent's history to begin from - how long ago (1h), a time, or an LSN. By default now.
+                description: Branch point, as an age (1h), a timestamp or an LSN. Defaults to now. Used only at creation.
                 type: str
               protected:
-                description: Whether it may not be deleted.
+                description: Protect the branch from deletion and reset.
                 type: bool
               endpoint:
-                description: What answers SQL on it, by the arguments compute_units, suspend_after_s and pg_settings of neon_endpoint.
+                description: Its endpoint, with the optional keys compute_units, suspend_after_s (-1 for never) and pg_settings.
                 type: dict
       projects_api_url:
-        description: URL of the public API.
+        description: Internal. URL of the public API.
         type: str
       projects_api_key_file:
-        description: File on the control plane's host with an API key for Ansible, which is made once.
+        description: File on the control plane's host for the API key that Ansible creates and uses.
         type: path
       projects_uri_file:
-        description:
-          - File on the control node that gets the connection string of the first project, password included.
-          - By default C(~/.local/state/neon/connections/ZONE).
+        description: >-
+          File on the control node for the first project's connection string, password included. Defaults to
+          C(~/.local/state/neon/connections/ZONE).
         type: path
       projects_hostaddr:
-        description: Address of a proxy for connection strings, as long as no name server leads the names of the zone there.
+        description: Proxy address to put into connection strings while the zone has no DNS record.
         type: str
         default: ""
   connection:

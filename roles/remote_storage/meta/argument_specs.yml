@@ -11,40 +11,42 @@ argument_specs:
         type: str
         default: us-east-1
       remote_storage_endpoint:
-        description: URL of the S3 service. By default the store of group object_store; empty for the provider's own.
+        description: URL of the S3 service; empty for AWS. Defaults to the host of the group object_store, if there is one.
         type: str
       remote_storage_prefix:
-        description: Prefix of all objects in the bucket, so that clusters can share one.
+        description: Prefix of all object keys, so that clusters can share a bucket.
         type: str
         default: ""
       remote_storage_local_path:
-        description: A directory to use instead of a bucket, for a cluster on one machine.
+        description: Directory to use instead of a bucket, for a cluster on one machine.
         type: str
         default: ""
       remote_storage_access_key:
-        description: Access key. Needed unless remote_storage_local_path or remote_storage_credential_process is set.
+        description: S3 access key. Required unless remote_storage_local_path or remote_storage_credential_process is set.
         type: str
       remote_storage_secret_key:
-        description: Secret key. Needed unless remote_storage_local_path or remote_storage_credential_process is set.
+        description: S3 secret key. Required with the access key.
         type: str
       remote_storage_session_token:
-        description: Session token, if the keys are temporary. It is not renewed.
+        description: Session token of temporary credentials. It is not renewed.
         type: str
         default: ""
       remote_storage_credential_process:
-        description: Instead of keys, a command on the hosts that prints them as AWS's credential_process does. Services renew them by it.
+        description: >-
+          Command on the hosts that prints credentials in the format of AWS's credential_process. Services rerun it to renew
+          them.
         type: str
         default: ""
       remote_storage_ca_certificate:
-        description: PEM text of the CAs that the store's certificate is checked against. By default those of each host's system.
+        description: CA certificates (PEM text) that verify the store. If empty, each host's system CAs do.
         type: str
         default: ""
       remote_storage_take_over:
-        description: Take over the bucket of a cluster that is gone for good. Never for one that lives.
+        description: Take over the bucket of a permanently lost cluster, never of a live one. playbooks/recover.yml sets it.
         type: bool
         default: false
       remote_storage_other_hosts:
-        description: When a bucket is taken over, addresses that its former hosts had and that are other machines' now, or nobody's.
+        description: For a takeover, addresses of the former hosts that are now unused or belong to other machines.
         type: list
         elements: str
         default: []

@@ -3,45 +3,45 @@ argument_specs:
     short_description: Run one safekeeper on this host
     options:
       safekeeper_node_id:
-        description: Identity of this member in the cluster. Never given to another host, even after retirement.
+        description: Unique ID of the safekeeper. Never reuse it, even after the host is removed.
         type: int
         required: true
       safekeeper_listen_address:
-        description: Address to listen on, for WAL and for HTTP. By default the one in the mesh, or all if there is no mesh.
+        description: Listen address of the WAL service and HTTP. Defaults to the mesh address, or all addresses without a mesh.
         type: str
       safekeeper_address:
-        description: Address at which computes, pageservers and other safekeepers reach this one.
+        description: Address at which other services reach the safekeeper. Defaults to the mesh address, else neon_address.
         type: str
       safekeeper_pg_port:
-        description: Port for WAL. Other hosts read it from the inventory, so set it there.
+        description: Port of the WAL service.
         type: int
         default: 5454
       safekeeper_http_port:
-        description: Port of the HTTP API and metrics. Other hosts read it from the inventory, so set it there.
+        description: Port of the HTTP API and metrics.
         type: int
         default: 7676
       safekeeper_data_dir:
-        description: Where WAL is kept. The one directory that must not be lost.
+        description: Directory for WAL. Unlike the other data directories, it is not a cache.
         type: path
       safekeeper_broker_endpoint:
-        description: URL of the storage broker, or the URLs of several, separated by commas. By default all of the inventory.
+        description: Comma-separated URLs of the storage brokers. Defaults to all in the inventory.
         type: str
       safekeeper_availability_zone:
-        description: Zone of this host; pageservers prefer safekeepers of their own.
+        description: Availability zone. The control plane spreads a timeline's safekeepers over zones.
         type: str
         default: default
       safekeeper_remote_storage:
-        description: Neon's remote_storage table, to which full WAL segments go.
+        description: Internal. The remote_storage table for WAL segments.
         type: dict
       safekeeper_extra_args:
-        description: Further options of the command line.
+        description: Additional command-line flags.
         type: list
         elements: str
         default: []
       safekeeper_keep_quorum:
-        description: Refuse to restart this safekeeper while the others cannot do without it. If false, commits wait meanwhile.
+        description: Refuse a restart that would break the quorum. If false, commits wait during such a restart.
         type: bool
         default: true
       safekeeper_program:
-        description: The safekeeper's program.
+        description: Internal. Path of safekeeper.
         type: path

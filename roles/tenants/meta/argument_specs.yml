@@ -4,24 +4,24 @@ argument_specs:
     description: Runs on a pageserver. Never deletes a tenant or a timeline that the inventory no longer lists.
     options:
       tenants_list:
-        description: All tenants of the cluster.
+        description: Internal. The value of neon_tenants.
         type: list
         elements: dict
         options:
           id:
-            description: The tenant, 32 hexadecimal digits.
+            description: Tenant ID, 32 hex digits.
             type: str
             required: true
           pageserver:
-            description: Inventory name of the pageserver that has it.
+            description: Inventory name of the pageserver to attach it to.
             type: str
             required: true
           generation:
-            description: The least attachment generation; a new attachment takes one above all that object storage knows.
+            description: Minimum attachment generation. A new attachment takes one above the highest in the bucket.
             type: int
             default: 1
           config:
-            description: Tenant configuration, by Neon's names.
+            description: Tenant settings, by name.
             type: dict
             default: {}
           timelines:
@@ -30,26 +30,26 @@ argument_specs:
             elements: dict
             options:
               id:
-                description: The timeline, 32 hexadecimal digits.
+                description: Timeline ID, 32 hex digits.
                 type: str
                 required: true
               pg_version:
-                description: Postgres major of a timeline that is no branch.
+                description: Postgres major version of a root timeline.
                 type: int
               ancestor_timeline_id:
                 description: Timeline to branch from.
                 type: str
               ancestor_start_lsn:
-                description: Where to branch; by default at the ancestor's end.
+                description: Branch point. Defaults to the end of the ancestor.
                 type: str
       tenants_pageserver_http_port:
-        description: Port of the HTTP API of the pageserver on this host.
+        description: Internal. HTTP port of the pageserver on this host.
         type: int
       tenants_safekeepers:
-        description: Members of every timeline's membership.
+        description: Internal. Members of every timeline.
         type: list
         elements: dict
       tenants_safekeepers_generation:
-        description: Generation of that membership.
+        description: Generation of the safekeeper membership with which timelines of neon_tenants are created.
         type: int
         default: 1
