@@ -11,7 +11,7 @@ OTHER_MAJOR_TESTS := $(addprefix tests/integration/test_,owner.py owner_extensio
 # The other plugins are older than the checks of style and types.
 TYPED_PLUGINS := $(addprefix action_plugins/neon_,lock.py secrets.py) $(addprefix filter_plugins/neon_,init.py names.py) \
   $(addprefix module_utils/neon_,authority.py formats.py lock_keeper.py vault.py)
-PYTHON_PLACES := neon_services simulation tests lab debian_images library module_utils $(TYPED_PLUGINS)
+PYTHON_PLACES := neon_services simulation tests lab debian_images library module_utils tools $(TYPED_PLUGINS)
 PG_MAJORS ?= $(notdir $(wildcard /usr/lib/postgresql/*))
 export PATH := $(CURDIR)/$(VENV)/bin:$(PATH)
 export NEON_LIB_DIR := $(CURDIR)/build/lib
@@ -140,6 +140,9 @@ soak: venv ext ## Four simulated weeks of light use: pages must cost what they d
 mutations: venv ## Find every planted bug by simulation and write docs/internals/mutations.md
 	python -m tests.simulation.table
 
+reference: venv ## Regenerate the tables and the OpenAPI document in docs/reference from the code
+	python -m tools.reference
+
 -include lab.mk
 .PHONY: help venv packages ext lint lint-python lint-playbooks check check-parts test test-playbooks test-processes
-.PHONY: test-other-major test-differential shard shards long-tests test-all suites history stories bench simulate soak mutations
+.PHONY: test-other-major test-differential shard shards long-tests test-all suites history stories bench simulate soak mutations reference

@@ -1,0 +1,1 @@
+"""Generators of docs/reference. ``make reference`` runs them all."""

@@ -1,0 +1,555 @@
+# The source of docs/reference/openapi.yaml. tests/unit/reference compares it with the control plane.
+#
+# A field is `name: TYPE description`, or `name:` with the fields of an object below it. `name?` is optional.
+# `a, b: TYPE` declares several fields alike.
+# TYPE is a JSON type, time, a schema of this file, or a|b for one of these strings. T[] is a list, T{} a map, and T? may be null.
+# PROJECT, BRANCH, ENDPOINT, SNAPSHOT, ROLE and DATABASE stand for the paths below. A route returns status 200 unless it says otherwise.
+# `errors` lists the statuses beyond those that follow from a path parameter (404) or a body (400, 413, 422).
+
+paths:
+  ROLE: BRANCH/roles/{role_name}
+  DATABASE: BRANCH/databases/{database_name}
+  BRANCH: PROJECT/branches/{branch_id}
+  ENDPOINT: PROJECT/endpoints/{endpoint_id}
+  SNAPSHOT: PROJECT/snapshots/{snapshot_id}
+  PROJECT: /projects/{project_id}
+
+errors:
+  400: The body is not JSON.
+  401: The API key is missing, unknown or revoked.
+  403: The scope of the API key does not allow this.
+  404: The object or route does not exist.
+  409: The name is taken, or the object's state conflicts with the request.
+  412: The role's password is not known, because SQL has set it, it has expired, or the role cannot log in. Reset it.
+  413: The body is too large. A proxy sends this error as plain text.
+  422: The request is invalid, exceeds a limit, or Postgres has rejected it. The message has the reason.
+  423: Another change is in progress. Retry.
+  500: Internal error.
+  501: Read-only endpoints and schema-only branches are not supported.
+  502: The proxy lost the control plane during a change. Check whether the change was made before you retry.
+  503: A node or the object store is unavailable, or the cluster has no capacity. Retry.
+
+routes:
+  Projects:
+    GET /projects:
+      summary: List projects, newest first
+      query:
+        search?: &search string Part of a name or ID, in any case.
+        recoverable?: boolean List the deleted projects that can be recovered instead.
+        cursor?: &cursor string The cursor of the previous page.
+        limit?: integer Page size, from 1 to 400. Defaults to 10.
+      returns:
+        projects: Project[]
+        pagination?: Cursor
+        applications: &empty object Always empty.
+        integrations: *empty
+      errors: [422]
+    POST /projects:
+      summary: Create a project with a branch, an endpoint, a role and a database
+      body: {"project?": ProjectInput}
+      status: 201
+      returns:
+        project: Project
+        branch: Branch
+        endpoints: Endpoint[]
+        roles: Role[]
+        databases: Database[]
+        connection_uris: Connection[]
+        operations: Operation[]
+    GET PROJECT:
+      summary: Get a project
+      returns: {project: Project}
+    PATCH PROJECT:
+      summary: Update a project
+      body: {"project?": ProjectInput}
+      returns:
+        project: Project
+        operations: Operation[]
+    DELETE PROJECT:
+      summary: Delete a project, which stays recoverable for a time
+      returns: {project: Project}
+      errors: [422]
+    POST PROJECT/recover:
+      summary: Recover a deleted project
+      returns:
+        project: Project
+        branches: Branch[]
+      errors: [409, 422]
+    GET PROJECT/available_preload_libraries:
+      summary: List the libraries that the project may preload
+      returns:
+        libraries: Library[]
+    GET PROJECT/connection_uri:
+      summary: Get a connection string, including the password
+      query:
+        database_name: string
+        role_name: string
+        branch_id?: string Defaults to the default branch.
+        endpoint_id?: string Overrides branch_id.
+        pooled?: boolean Use the host name with the suffix -pooler, which also connects directly.
+      returns: {uri: string}
+      errors: [412]
+    GET PROJECT/operations:
+      summary: List recent operations, newest first
+      query:
+        cursor?: *cursor
+        limit?: integer Page size, from 1 to 1000. Defaults to 1000.
+      returns:
+        operations: Operation[]
+        pagination?: Cursor
+      errors: [422]
+    GET PROJECT/operations/{operation_id}:
+      summary: Get an operation
+      returns: {operation: Operation}
+
+  Branches:
+    GET PROJECT/branches:
+      summary: List branches
+      query:
+        search?: *search
+        sort_by?: created_at|updated_at|name Defaults to created_at.
+        sort_order?: desc|asc Defaults to desc.
+        cursor?: string The value of pagination.next in the previous page.
+        limit?: integer Page size, from 1 to 10000. Defaults to 10000.
+      returns:
+        branches: Branch[]
+        annotations: Annotation{} By branch ID.
+        pagination:
+          sort_by: string
+          sort_order: string
+          next?: string Absent on the last page.
+      errors: [422]
+    POST PROJECT/branches:
+      summary: Create a branch from the present or the past of its parent
+      body:
+        branch?:
+          name?: string Defaults to the ID.
+          parent_id?: string Defaults to the default branch.
+          parent_lsn?: &lsn string An LSN in the retained history, such as 0/1A2B3C8.
+          parent_timestamp?: &moment time A time in the retained history, instead of an LSN. Without either, the latest state is used.
+          protected?: boolean
+          expires_at?: time When to delete the branch. Not for a protected branch.
+          init_source?: string Must be parent-data.
+          archived?: boolean Must be false.
+        endpoints?: EndpointInput[] At most one.
+        annotation_value?: string{}
+      status: 201
+      returns:
+        branch: Branch
+        endpoints: Endpoint[]
+        roles: Role[]
+        databases: Database[]
+        connection_uris?: Connection[] With an endpoint, one for each database whose owner's password the key may see.
+        operations: Operation[]
+      errors: [409, 423, 501]
+    GET PROJECT/branches/count:
+      summary: Count branches
+      query:
+        search?: string Part of a name, in any case.
+      returns: {count: integer}
+    GET BRANCH:
+      summary: Get a branch
+      returns: {branch: Branch, annotation: Annotation}
+    PATCH BRANCH:
+      summary: Rename or protect a branch, or set its expiry
+      body:
+        branch:
+          name?: string
+          protected?: boolean
+          expires_at?: time? Null removes the expiry. A default, protected or parent branch cannot get one.
+      returns: BranchResult
+      errors: [409]
+    DELETE BRANCH:
+      summary: Delete a branch and its endpoint
+      returns: BranchResult
+      also: {204: The branch does not exist.}
+      errors: [422]
+    POST BRANCH/set_as_default:
+      summary: Make a branch the default branch
+      returns: BranchResult
+      errors: [422]
+    POST BRANCH/set_as_primary:
+      summary: Former name of set_as_default
+      returns: BranchResult
+      errors: [422]
+    POST BRANCH/restore:
+      summary: Point-in-time restore, or reset from another branch
+      body:
+        source_branch_id: string The branch itself, or another one.
+        source_lsn?: *lsn
+        source_timestamp?: *moment
+        preserve_under_name?: >-
+          string Keep the present state as a branch with this name. Required if the branch is its own source, is protected, or has
+          children.
+      returns: BranchResult
+      errors: [409, 423]
+    GET BRANCH/schema:
+      summary: Dump the schema of a database
+      query:
+        db_name: string
+        lsn?: *lsn
+        timestamp?: *moment
+        format?: string Must be sql.
+      returns: {sql: string}
+      errors: [422, 423]
+    GET BRANCH/compare_schema:
+      summary: Compare the schemas of a database on two branches
+      query:
+        db_name: string
+        lsn?: *lsn
+        timestamp?: *moment
+        base_branch_id?: string Defaults to the parent.
+        base_lsn?: *lsn
+        base_timestamp?: *moment
+      returns:
+        diff: string Unified diff from the base branch to this one.
+      errors: [422, 423]
+
+  Snapshots:
+    GET PROJECT/snapshots:
+      summary: List snapshots, newest first
+      returns:
+        snapshots: Snapshot[]
+    POST BRANCH/snapshot:
+      summary: Create a snapshot of a branch
+      query:
+        name?: string Defaults to the branch's name and the time.
+        lsn?: *lsn
+        timestamp?: *moment
+        expires_at?: time When to delete the snapshot.
+      returns: SnapshotResult
+      errors: [422, 423]
+    PATCH SNAPSHOT:
+      summary: Rename a snapshot, or set its expiry
+      body:
+        snapshot:
+          name?: string
+          expires_at?: time? Null removes the expiry.
+      returns: SnapshotResult
+    DELETE SNAPSHOT:
+      summary: Delete a snapshot
+      status: 202
+      returns: Operations
+    POST SNAPSHOT/restore:
+      summary: Restore a snapshot to a new branch
+      query:
+        name?: string Used if the body has no name.
+      body:
+        name?: string Name of the new branch. Defaults to its ID.
+        target_branch_id?: string The branch that finalizing replaces. Defaults to the snapshot's source.
+        finalize_restore?: boolean Replace the target at once.
+      returns:
+        branch: Branch
+        endpoints: Endpoint[]
+        operations: Operation[]
+      errors: [409, 423]
+    POST BRANCH/finalize_restore:
+      summary: Give a restored branch the name and endpoint of its target
+      body:
+        name?: string New name of the replaced branch.
+      returns: Operations
+      errors: [409, 423]
+
+  Endpoints:
+    GET PROJECT/endpoints:
+      summary: List the endpoints of a project
+      returns: &endpoints
+        endpoints: Endpoint[]
+    GET BRANCH/endpoints:
+      summary: List the endpoints of a branch
+      returns: *endpoints
+    POST PROJECT/endpoints:
+      summary: Create an endpoint for a branch that has none
+      body: {endpoint: EndpointInput}
+      status: 201
+      returns: EndpointResult
+      errors: [409, 423, 501]
+    GET ENDPOINT:
+      summary: Get an endpoint
+      returns: {endpoint: Endpoint}
+    PATCH ENDPOINT:
+      summary: Update an endpoint, and restart it if a setting requires that
+      body: {endpoint: EndpointInput}
+      returns: EndpointResult
+      errors: [409, 423, 501]
+    DELETE ENDPOINT:
+      summary: Delete an endpoint; the branch keeps its data
+      returns: EndpointResult
+      errors: [422]
+    POST ENDPOINT/start:
+      summary: Start an endpoint
+      returns: EndpointResult
+      errors: [422, 423]
+    POST ENDPOINT/suspend:
+      summary: Suspend an endpoint until the next connection
+      returns: EndpointResult
+    POST ENDPOINT/restart:
+      summary: Restart an endpoint
+      returns: EndpointResult
+      errors: [422, 423]
+
+  Roles:
+    GET BRANCH/roles:
+      summary: List roles
+      returns:
+        roles: Role[]
+    POST BRANCH/roles:
+      summary: Create a role with a random password
+      body:
+        role:
+          name: string
+          no_login?: boolean Create a role that cannot log in and has no password.
+          superuser?: boolean Create a superuser, which can run programs on the compute host. Not with a project-scoped key.
+      status: 201
+      returns: RoleResult
+      errors: [409, 423]
+    GET ROLE:
+      summary: Get a role
+      returns: {role: Role}
+    DELETE ROLE:
+      summary: Delete a role that owns no database, and end its sessions
+      returns: RoleResult
+      errors: [422, 423]
+    GET ROLE/reveal_password:
+      summary: Get a role's password
+      returns: {password: string}
+      errors: [412]
+    POST ROLE/reveal_password:
+      summary: Get a role's password, for clients that send POST
+      returns: {password: string}
+      errors: [412]
+    POST ROLE/reset_password:
+      summary: Replace a role's password with a random one
+      returns: RoleResult
+      errors: [422, 423]
+
+  Databases:
+    GET BRANCH/databases:
+      summary: List databases
+      returns:
+        databases: Database[]
+    POST BRANCH/databases:
+      summary: Create a database
+      body:
+        database: {name: string, owner_name: string}
+      status: 201
+      returns: DatabaseResult
+      errors: [409, 423]
+    GET DATABASE:
+      summary: Get a database
+      returns: {database: Database}
+    PATCH DATABASE:
+      summary: Rename a database, or change its owner
+      body:
+        database:
+          name?: string
+          owner_name?: string
+      returns: DatabaseResult
+      errors: [409, 423]
+    DELETE DATABASE:
+      summary: Delete a database, and end its sessions
+      returns: DatabaseResult
+      errors: [422, 423]
+
+  API keys:
+    GET /api_keys:
+      summary: List API keys, without their secrets
+      returns: ApiKey[]
+    POST /api_keys:
+      summary: Create an API key
+      body:
+        key_name: string
+        project_id?: string Limit the key to this project.
+        read_only?: boolean Limit the key to reading, without passwords.
+      returns:
+        <<: &key
+          id: integer
+          name: string
+          created_at: time
+          project_id: string?
+          read_only: boolean
+          last_used_at: time? Always null.
+          last_used_from_addr: string Always empty.
+        key: string The secret. Only this response contains it.
+        created_by: &placeholder string A placeholder.
+      errors: [404]
+    DELETE /api_keys/{key_id}:
+      summary: Revoke an API key
+      returns:
+        <<: *key
+        created_by: &creator object A placeholder.
+        revoked: boolean
+
+  Compatibility:
+    GET /users/me:
+      summary: Get the cluster's limits, with a placeholder user
+      returns:
+        projects_limit: integer
+        branches_limit: integer Per project, including snapshots.
+        max_autoscaling_limit: number Compute units per endpoint.
+        active_seconds_limit: integer Not enforced.
+        id, login, name, last_name, email, image, plan: *placeholder
+        auth_accounts: &none object[] Always empty.
+        billing_account: *creator
+    GET /auth:
+      summary: Check an API key
+      returns:
+        account_id, auth_method: *placeholder
+    GET /regions:
+      summary: List the one region
+      returns:
+        regions: Region[]
+    GET /users/me/organizations:
+      summary: List organizations (always empty)
+      returns: {organizations: *none}
+    GET /projects/shared:
+      summary: List shared projects (always empty)
+      returns: {projects: *none}
+    GET BRANCH/buckets:
+      summary: List buckets (always empty)
+      returns: {buckets: *none}
+    GET BRANCH/functions:
+      summary: List functions (always empty)
+      returns: {functions: *none}
+    GET BRANCH/credentials:
+      summary: List credentials (always empty)
+      returns: {credentials: *none}
+
+schemas:
+  ProjectInput:
+    name?: string Defaults to the ID.
+    pg_version?: integer Postgres major version. Defaults to the newest on the compute hosts, and cannot be changed.
+    history_retention_seconds?: integer The point-in-time restore window.
+    default_endpoint_settings?: EndpointDefaults For new endpoints only. Replaced as a whole.
+    autoscaling_limit_min_cu?, autoscaling_limit_max_cu?: number Former place of this field of default_endpoint_settings.
+    settings?: ProjectSettings
+    store_passwords?: boolean Must be true.
+    branch?:
+      name?: string Defaults to main. The object branch is accepted at creation only.
+      database_name?: string Defaults to neondb.
+      role_name?: string Defaults to the database's name with the suffix _owner.
+      annotations?: string{}
+  ProjectSettings:
+    allowed_ips?:
+      ips: string[] Addresses, networks and ranges (FIRST-LAST) from which clients may connect. Empty allows all.
+      protected_branches_only?: boolean Must be false.
+    enable_logical_replication?: boolean Sets wal_level to logical. It cannot be turned off again.
+    preload_libraries?: Preload
+  Preload:
+    use_defaults?: boolean Also preload the default libraries. Defaults to true.
+    enabled_libraries?: string[]
+  EndpointDefaults: &defaults
+    autoscaling_limit_max_cu?: &units number CPU and memory limit, in compute units. Defaults to 1.
+    autoscaling_limit_min_cu?: &minimum number Stored and reported, without effect.
+    suspend_timeout_seconds?: &idle integer Idle time before scale to zero. 0 means the default, and -1 never.
+    settings?: EndpointSettings
+    pg_settings?: object Used if settings has no pg_settings.
+    pgbouncer_settings?: &unsupported object Must be empty.
+  EndpointSettings:
+    pg_settings?: object Postgres settings by name. Replaced as a whole.
+    preload_libraries?: Preload Used instead of the project's.
+    pgbouncer_settings?: *unsupported
+  EndpointInput:
+    branch_id?: string Defaults to the default branch. In an update, moves the endpoint. Ignored when creating a branch.
+    name?: string
+    type?: string Must be read_write.
+    disabled?: boolean Stop the endpoint and refuse connections.
+    pooler_enabled?: boolean Must be false.
+    pooler_mode?: string Must be transaction.
+    <<: *defaults
+
+  Project:
+    id, name: string
+    pg_version, history_retention_seconds: integer
+    proxy_host: &zone string The DNS zone of the endpoints.
+    settings: ProjectSettings
+    default_endpoint_settings: EndpointDefaults
+    created_at, updated_at: time
+    deleted_at?, recoverable_until?: time Only for a deleted project.
+    store_passwords: boolean Always true.
+    platform_id, region_id, provisioner, creation_source, owner_id: *placeholder
+    consumption_period_start, consumption_period_end: time A placeholder.
+    cpu_used_sec, compute_time_seconds, active_time, active_time_seconds: &zero integer Not measured; always 0.
+    data_storage_bytes_hour, data_transfer_bytes, written_data_bytes: *zero
+    branch_logical_size_limit, branch_logical_size_limit_bytes: integer Not enforced; always 0.
+  Branch:
+    id, project_id, name: string
+    current_state: init|ready
+    default, protected: boolean
+    primary: boolean Former name of default.
+    parent_id?, parent_lsn?: string
+    parent_timestamp?, expires_at?, last_reset_at?: time
+    created_at, updated_at, state_changed_at: time
+    creation_source, init_source: *placeholder
+    cpu_used_sec, compute_time_seconds, active_time_seconds, written_data_bytes, data_transfer_bytes: *zero
+  Annotation:
+    object: {type: string, id: string}
+    value: string{}
+  Snapshot:
+    id, name: string
+    source_branch_id?, lsn?: string
+    timestamp?, expires_at?: time
+    created_at: time
+    manual: boolean Always true.
+  Endpoint:
+    id, project_id, branch_id: string
+    name?: string
+    host: string The host name that clients connect to.
+    proxy_host: *zone
+    type: string Always read_write.
+    current_state: active|idle
+    disabled: boolean
+    autoscaling_limit_max_cu: *units
+    autoscaling_limit_min_cu: *minimum
+    suspend_timeout_seconds: *idle
+    settings: EndpointSettings
+    created_at, updated_at: time
+    started_at?, last_active?: time
+    pooler_enabled, passwordless_access: boolean A placeholder.
+    region_id, provisioner, creation_source, pooler_mode: *placeholder
+  Role:
+    branch_id, name: string
+    password?: string Only when it is new.
+    authentication_method: password|no_login
+    protected: boolean
+    created_at, updated_at: time
+  Database:
+    id: integer
+    branch_id, name, owner_name: string
+    created_at, updated_at: time
+  Operation:
+    id, project_id: string
+    branch_id?, endpoint_id?: string
+    action: string Such as create_branch, start_compute or apply_config.
+    status: running|finished|failed
+    error?: string Why it failed.
+    failures_count: *zero
+    total_duration_ms: integer
+    created_at, updated_at: time
+  Connection:
+    connection_uri: string
+    connection_parameters:
+      host, pooler_host, database, role, password: string
+  Library:
+    library_name, description, version: string
+    is_default, is_experimental: boolean
+  ApiKey:
+    <<: *key
+    created_by: *creator
+  Region:
+    region_id, name, geo_lat, geo_long: *placeholder
+    default: boolean
+  Cursor:
+    cursor: string Pass it to get the next page. The page after the last one is empty.
+  Error:
+    message: string
+    code: string PROJECTS_LIMIT_EXCEEDED, BRANCHES_LIMIT_EXCEEDED, BRANCH_ALREADY_EXISTS, or empty.
+    request_id: string The request's X-Request-ID header, or a random ID.
+
+  Operations: &operations
+    operations: Operation[]
+  BranchResult: {branch: Branch, <<: *operations}
+  SnapshotResult: {snapshot: Snapshot, <<: *operations}
+  EndpointResult: {endpoint: Endpoint, <<: *operations}
+  RoleResult: {role: Role, <<: *operations}
+  DatabaseResult: {database: Database, <<: *operations}
