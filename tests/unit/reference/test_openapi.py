@@ -1,0 +1,81 @@
+"""docs/reference/openapi.yaml and api.md describe the control plane's routes and request bodies."""
+
+import inspect
+import re
+from unittest.mock import MagicMock
+
+import msgspec
+import pytest
+import schemathesis
+import yaml
+
+from neon_services.control_plane.server import make_server, public_application
+from tools.reference.pages import DIRECTORY, ROOT
+
+DOCUMENT = yaml.safe_load((DIRECTORY / "openapi.yaml").read_text())
+JSON_TYPES = {"StrType": "string", "IntType": "integer", "FloatType": "number", "BoolType": "boolean", "DictType": "object"}
+
+
+def key(method, path):
+    return method.upper(), re.sub(r"{.*?}", "{}", path)
+
+
+def handlers(application):
+    routes = (route for route in application.router.routes() if route.method not in ("HEAD", "*"))
+    return {key(route.method, route.resource.canonical): route.handler for route in routes}
+
+
+OPERATIONS = {key(method, path): found for path, item in DOCUMENT["paths"].items() for method, found in item.items()}
+HANDLERS = handlers(public_application(MagicMock()))
+
+
+def test_the_document_is_valid_openapi():
+    schemathesis.openapi.from_dict(DOCUMENT).validate()
+    assert len({operation["operationId"] for operation in OPERATIONS.values()}) == len(OPERATIONS)
+    for kind, name in re.findall(r"#/components/(\w+)/(\w+)", str(DOCUMENT)):
+        assert name in DOCUMENT["components"][kind]
+
+
+def test_the_routes_are_those_of_the_application():
+    assert OPERATIONS.keys() == HANDLERS.keys()
+
+
+def test_the_guide_lists_every_operator_route():
+    served = {route for route in handlers(make_server(MagicMock(), None)) if route[1].startswith(("/control/", "/v1/"))}
+    section = (DIRECTORY / "api.md").read_text().partition("## Operator API")[2].partition("\n## ")[0]
+    assert {key(*route) for route in re.findall(r"\| `([A-Z]+) (/\S+)` \|", section)} == served
+
+
+def test_the_query_parameters_are_those_that_handlers_read():
+    source = "".join(path.read_text() for path in ROOT.glob("neon_services/control_plane/api/*.py"))
+    read = set(re.findall(r'(?:query\.get\(|query\[|query_number\(request, )"(\w+)"', source))
+    parameters = (parameter for operation in OPERATIONS.values() for parameter in operation.get("parameters", ()))
+    assert {parameter["name"] for parameter in parameters if parameter["in"] == "query"} == read
+
+
+def assert_same_fields(schema, kind, where):
+    if "$ref" in schema:
+        schema = DOCUMENT["components"]["schemas"][schema["$ref"].rpartition("/")[2]]
+    match kind:
+        case msgspec.inspect.UnionType(types=types):
+            (only,) = (other for other in types if not isinstance(other, msgspec.inspect.NoneType))
+            assert_same_fields(schema, only, where)
+        case msgspec.inspect.ListType(item_type=item):
+            assert_same_fields(schema["items"], item, where)
+        case msgspec.inspect.StructType(fields=fields):
+            assert schema["properties"].keys() == {field.encode_name for field in fields}, where
+            assert {field.encode_name for field in fields if field.required} <= {*schema.get("required", ())}, where
+            for field in fields:
+                assert_same_fields(schema["properties"][field.encode_name], field.type, f"{where}.{field.name}")
+        case _:
+            assert JSON_TYPES[type(kind).__name__] in schema["type"], where
+
+
+@pytest.mark.parametrize("route", sorted(HANDLERS), ids=" ".join)
+def test_the_request_body_has_the_fields_that_the_handler_decodes(route):
+    handler = HANDLERS[route]
+    decoded = re.search(r"read_body\(request, (\w+)\)", inspect.getsource(handler))
+    assert ("requestBody" in OPERATIONS[route]) == bool(decoded)
+    if decoded:
+        schema = OPERATIONS[route]["requestBody"]["content"]["application/json"]["schema"]
+        assert_same_fields(schema, msgspec.inspect.type_info(handler.__globals__[decoded[1]]), decoded[1])

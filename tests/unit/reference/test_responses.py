@@ -1,0 +1,186 @@
+"""Responses of the real control plane, over the simulation's models of the nodes, conform to docs/reference/openapi.yaml."""
+
+import re
+import time
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import jsonschema
+import yaml
+
+from simulation.control_plane import process
+from simulation.control_plane.catalogs import Roles
+from simulation.control_plane.nodes import ComputeHost
+from simulation.control_plane.profile import Profile
+from simulation.control_plane.world import World
+from tools.reference.pages import DIRECTORY
+
+
+def closed(schema):
+    """The same document, in which an object may have no field that is not listed."""
+    if not isinstance(schema, dict):
+        return schema
+    return {name: closed(value) for name, value in schema.items()} | (
+        {"additionalProperties": False} if "properties" in schema else {}
+    )
+
+
+DOCUMENT = closed(yaml.safe_load((DIRECTORY / "openapi.yaml").read_text()))
+
+
+def validate(value, described):
+    if "$ref" in described:
+        described = DOCUMENT["components"]["responses"][described["$ref"].rpartition("/")[2]]
+    if "content" not in described:
+        assert value is None
+        return
+    schema = described["content"]["application/json"]["schema"] | {"components": DOCUMENT["components"]}
+    jsonschema.Draft202012Validator(schema).validate(value)
+
+
+class Client:
+    """Validates each request body and response, and records which operations have succeeded."""
+
+    def __init__(self, world):
+        self.world = world
+        self.succeeded = set()
+
+    async def __call__(self, line, body=None, *, error=None):
+        method, url = line.split()
+        matching = (path for path in DOCUMENT["paths"] if re.fullmatch(re.sub(r"{\w+}", "[^/]+", path), url.partition("?")[0]))
+        path = min(matching, key=lambda path: path.count("{"))
+        operation = DOCUMENT["paths"][path][method.lower()]
+        if body is not None and error is None:
+            validate(body, operation["requestBody"])
+        status, answer = await self.world.ask(method, f"/api/v2{url}", {} if body is None else body, timeout_s=200)
+        assert status == error if error else status < 300, (line, status, answer)
+        validate(answer, operation["responses"][str(status)])
+        if error is None:
+            self.succeeded.add((path, method.lower()))
+        return answer
+
+
+def in_seconds(seconds):
+    return datetime.fromtimestamp(time.time() + seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+async def use_catalog(call, branch):
+    await call(f"POST {branch}/roles", {"role": {"name": "app"}})
+    await call(f"POST {branch}/roles", {"role": {"name": "app"}}, error=409)
+    await call(f"POST {branch}/roles/app/reset_password")
+    await call(f"POST {branch}/roles/app/reveal_password")
+    await call(f"POST {branch}/databases", {"database": {"name": "shop", "owner_name": "neondb_owner"}})
+    for rest in ("roles", "roles/app", "roles/app/reveal_password", "databases", "databases/neondb"):
+        await call(f"GET {branch}/{rest}")
+    await call(f"PATCH {branch}/databases/neondb", {"database": {"name": "store"}})
+    await call(f"DELETE {branch}/databases/neondb")
+    for roles in call.world.roles.values():
+        roles.verifiers["app"] = "set by SQL"
+    await call(f"GET {branch}/roles/app/reveal_password", error=412)
+    await call(f"DELETE {branch}/roles/app")
+
+
+async def use_endpoints(call, project, branch_id):
+    await call(f"POST {project}/endpoints", {"endpoint": {"type": "read_only"}}, error=501)
+    made = await call(f"POST {project}/endpoints", {"endpoint": {"branch_id": branch_id, "name": "second"}})
+    endpoint = f"{project}/endpoints/{made['endpoint']['id']}"
+    settings = {"pg_settings": {"work_mem": "8MB"}, "preload_libraries": {"enabled_libraries": ["pg_cron"]}}
+    await call(f"PATCH {endpoint}", {"endpoint": {"settings": settings, "autoscaling_limit_max_cu": 2}})
+    for action in ("start", "restart", "suspend"):
+        await call(f"POST {endpoint}/{action}")
+    for path in (endpoint, f"{project}/endpoints", f"{project}/branches/{branch_id}/endpoints"):
+        await call(f"GET {path}")
+    await call(f"DELETE {endpoint}")
+
+
+async def use_snapshots(call, project, branch):
+    made = await call(f"POST {branch}/snapshot?name=before&expires_at={in_seconds(86400)}")
+    snapshot = f"{project}/snapshots/{made['snapshot']['id']}"
+    await call(f"GET {project}/snapshots")
+    await call(f"PATCH {snapshot}", {"snapshot": {"name": "kept", "expires_at": None}})
+    restored = await call(f"POST {snapshot}/restore", {"name": "restored"})
+    await call(f"POST {project}/branches/{restored['branch']['id']}/finalize_restore", {"name": "old"})
+    await call(f"DELETE {snapshot}")
+
+
+async def use_branches(call, project, main_id):
+    body = {"branch": {"name": "dev", "expires_at": in_seconds(86400)}, "annotation_value": {"pr": "1"}}
+    branch_id = (await call(f"POST {project}/branches", body))["branch"]["id"]
+    await call(f"POST {project}/branches", body, error=409)
+    branch = f"{project}/branches/{branch_id}"
+    await use_endpoints(call, project, branch_id)
+    await call(f"PATCH {branch}", {"branch": {"expires_at": None}})
+    await call(f"POST {branch}/restore", {"source_branch_id": main_id})
+    for rest in ("", "/buckets", "/functions", "/credentials", "/schema?db_name=neondb", "/compare_schema?db_name=neondb"):
+        await call(f"GET {branch}{rest}")
+    await call(f"POST {branch}/set_as_primary")
+    await call(f"DELETE {branch}", error=422)
+    await call(f"POST {project}/branches/{main_id}/set_as_default")
+    await call(f"POST {project}/branches", {"endpoints": [{"type": "read_write"}]})
+    for rest in ("", "?limit=1", "/count"):
+        await call(f"GET {project}/branches{rest}")
+    assert await call(f"DELETE {branch}") is not None
+    assert await call(f"DELETE {branch}") is None
+    await call(f"GET {branch}", error=404)
+
+
+async def use_everything(call, monkeypatch):
+    fields = {
+        "settings": {"allowed_ips": {"ips": ["192.0.2.0/24"]}},
+        "default_endpoint_settings": {"suspend_timeout_seconds": -1},
+    }
+    made = await call("POST /projects", {"project": fields})
+    project, main_id = f"/projects/{made['project']['id']}", made["branch"]["id"]
+    await call(f"PATCH {project}", {"project": {"name": "shop"}})
+    for rest in ("", "/operations", f"/operations/{made['operations'][0]['id']}", "/available_preload_libraries"):
+        await call(f"GET {project}{rest}")
+    await call(f"GET {project}/connection_uri?database_name=neondb&role_name=neondb_owner")
+    for path, item in DOCUMENT["paths"].items():
+        for parameter in item.get("get", {}).get("parameters", ()):
+            if parameter["name"] == "limit":
+                most = int(re.search(r"from 1 to (\d+)", parameter["schema"]["description"])[1])
+                url = path.format(project_id=made["project"]["id"])
+                await call(f"GET {url}?limit={most}")
+                await call(f"GET {url}?limit={most + 1}", error=422)
+    await use_catalog(call, f"{project}/branches/{main_id}")
+    await use_branches(call, project, main_id)
+    await use_snapshots(call, project, f"{project}/branches/{main_id}")
+    await call(f"DELETE {project}")
+    await call("GET /projects?recoverable=true")
+    await call(f"POST {project}/recover")
+
+    for path in ("/users/me", "/users/me/organizations", "/auth", "/regions", "/projects/shared", "/api_keys"):
+        await call(f"GET {path}")
+    key = await call("POST /api_keys", {"key_name": "reader", "read_only": True})
+    with monkeypatch.context() as patch:
+        patch.setattr(process, "API_KEY", key["key"])
+        await call(f"DELETE {project}", error=403)
+    await call(f"DELETE /api_keys/{key['id']}")
+    monkeypatch.setattr(process, "API_KEY", key["key"])
+    await call("GET /projects", error=401)
+
+
+def complete_the_models(monkeypatch):
+    """Add what the simulation does not model: schemas, libraries and databases, the same on all branches."""
+    modelled, stored = ComputeHost.handle, Roles.stored
+    answers = {"schema": {"sql": "CREATE TABLE t ();\n"}, "libraries": {"libraries": {"pg_cron": "1.6"}}}
+    databases = [{"oid": 16384, "name": "neondb", "owner": "neondb_owner"}]
+    monkeypatch.setattr(
+        ComputeHost, "handle", lambda host, method, path, body: answers.get(path[-1]) or modelled(host, method, path, body)
+    )
+    monkeypatch.setattr(Roles, "stored", lambda roles: stored(roles) | {"databases": databases})
+
+
+def test_every_operation_responds_as_documented(monkeypatch):
+    class Tour(World):
+        def _run(self):
+            for work in (self._set_up, lambda: use_everything(client, monkeypatch)):
+                task = self.clients.loop.create_task(work())
+                self.until(3600, task.done, "the requests are answered")
+                task.result()
+
+    complete_the_models(monkeypatch)
+    world = Tour(1, draw=lambda rng: replace(Profile.draw(rng), control_planes=1, death=0, busy=0))
+    client = Client(world)
+    world.run()
+    assert client.succeeded == {(path, method) for path, item in DOCUMENT["paths"].items() for method in item}
