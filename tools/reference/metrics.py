@@ -4,7 +4,7 @@ import importlib
 import inspect
 from collections.abc import Iterator
 from types import ModuleType
-from typing import cast
+from typing import Any
 from unittest.mock import MagicMock
 
 from prometheus_client.core import Metric
@@ -16,12 +16,12 @@ from tools.reference.pages import ROOT, codes, filled, plain, table
 _BUILDING_BLOCKS = ("HotHistogram", "HotCounter", "UnsuffixedCounter")
 
 
-def _collectors(module: ModuleType) -> Iterator[Collector]:
+def _collectors(module: ModuleType) -> Iterator[Any]:
     """Its collectors. One that reads a service's state at each scrape gets mocks, for which it has names but no values."""
     for name, value in vars(module).items():
         if not inspect.isclass(value):
             if Collector in type(value).__mro__ and type(value).__name__ != "CollectorRegistry":
-                yield cast(Collector, value)
+                yield value
         elif value.__module__ == module.__name__ and Collector in value.__mro__ and name not in _BUILDING_BLOCKS:
             yield value(*(MagicMock() for _ in inspect.signature(value).parameters))
 
