@@ -69,14 +69,14 @@ def _commands(tree: Path) -> Iterator[str]:
 
 
 def _services(tree: Path) -> Iterator[str]:
-    """Routes and metrics. A path may be made of strings that any file of the same service assigns to a name."""
+    """Routes and metrics. A path may be made of the constants and paths of any file of the same service."""
     files = defaultdict(list)
     for path in sorted((tree / "neon_services").rglob("*.py")):
         files[path.relative_to(tree).parts[1]].append(ast.parse(path.read_text()))
     for service, modules in files.items():
         shared: dict[str, str] = {}
         for module in modules:
-            shared |= _strings(module, shared)
+            shared |= {name: text for name, text in _strings(module, shared).items() if name.isupper() or text[0] == "/"}
         for module in modules:
             names = shared | _strings(module, shared)
             for call in ast.walk(module):

@@ -8,22 +8,19 @@ are warned about and counted, as Neon does.
 import logging
 import os
 import sys
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import tomli
+from msgspec import Meta, Struct
 
 from neon_services.ground.auth import KeyRing, TokenSource
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.net import parse_host_port
 from neon_services.ground.tls import ClientTls, SslMode
-from neon_services.pageserver.location_config import (
-    TENANT_CONF,
-    TENANT_CONF_IN_EFFECT,
-    check_tenant_conf,
-    parse_duration,
-)
+from neon_services.ground.validation import Count, Seconds, convert
+from neon_services.pageserver.location_config import TENANT_CONF, TENANT_CONF_IN_EFFECT, check_tenant_conf
 
 log = logging.getLogger(__name__)
 
@@ -112,176 +109,142 @@ class Settings:
         return self.workdir / "tenants"
 
 
-class _Table:
-    """Typed access to a TOML table; errors name file, key, value and what is expected."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        try:
-            self.table = tomli.loads(path.read_text())
-        except FileNotFoundError:
-            raise ConfigError(f"{path} does not exist: create it, or point -D at the pageserver's working directory") from None
-        except (tomli.TOMLDecodeError, UnicodeDecodeError) as error:
-            raise ConfigError(f"{path} is not valid TOML: {error}") from error
-        except OSError as error:
-            raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
-        self.seen: set[str] = set()
-
-    def get(self, key: str, kind: type, expected: str, default: Any) -> Any:
-        self.seen.add(key)
-        value = self.table.get(key, default)
-        if value is default:
-            return default
-        if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
-            raise ConfigError(f"{self.path}: {key} must be {expected}, not {value!r}")
-        return value
-
-    def text(self, key: str, default: str | None = None) -> Any:
-        return self.get(key, str, "a string", default)
-
-    def flag(self, key: str) -> bool:
-        return self.get(key, bool, "true or false", False)
-
-    def duration(self, key: str, default: str) -> float:
-        try:
-            return parse_duration(self.text(key, default))
-        except ValueError as error:
-            raise ConfigError(f"{self.path}: {key}: {error}") from error
+class _Eviction(Struct, forbid_unknown_fields=True):
+    enabled: bool = True
+    max_usage_pct: Annotated[int, Meta(ge=0, le=100)] = DiskLimits().max_usage_pct
+    min_avail_bytes: Count = DiskLimits().min_avail_bytes
+    period: Seconds = Seconds(DiskLimits().period_s)
 
 
-def _refuse_without_effect(table: _Table) -> None:
-    """Raise ConfigError for the first key that is Neon's and that nothing here reads."""
-    tenant_config = table.table.get("tenant_config")
-    keys = sorted(_NOT_IMPLEMENTED & table.table.keys())
-    if isinstance(tenant_config, dict):
-        keys += [f"[tenant_config] {name}" for name in tenant_config if name in TENANT_CONF.keys() - TENANT_CONF_IN_EFFECT]
-    if keys:
-        raise ConfigError(f"{table.path}: {keys[0]}: this pageserver does not do that yet; remove the key")
+class _File(Struct):
+    """pageserver.toml. docs/reference/settings.md describes each key."""
+
+    remote_storage: dict[str, Any]
+    listen_pg_addr: str = DEFAULT_PG_LISTEN
+    listen_http_addr: str = DEFAULT_HTTP_LISTEN
+    broker_endpoint: str = DEFAULT_BROKER
+    availability_zone: str | None = None
+    pg_distrib_dir: str = DEFAULT_PG_DISTRIB_DIR
+    control_plane_api: str | None = None
+    control_plane_emergency_mode: bool = False
+    control_plane_api_token_path: str = ""
+    control_plane_api_token: str | None = None
+    pg_auth_type: str = "Trust"
+    http_auth_type: str = "Trust"
+    auth_validation_public_key_path: str | None = None
+    safekeeper_token_path: str = ""
+    safekeeper_sslmode: str = SslMode.PREFER
+    ssl_ca_file: str = ""
+    wait_lsn_timeout: Seconds = Seconds(300)
+    wal_redo_timeout: Seconds = Seconds(60)
+    page_cache_size: int = 8192
+    ephemeral_bytes_per_memory_kb: Count = 64
+    disk_usage_based_eviction: dict[str, Any] = {}
+    scrub_period: Seconds = Seconds.parse("7 days")
+    scrub_bytes_per_second: Annotated[int, Meta(gt=0)] = 8 << 20
+    scrub_bytes_per_period: Count = 10 << 30
+    no_sync: bool = False
+    log_format: str = "plain"
+    tenant_config: dict[str, Any] = {}
 
 
-def _keys(table: _Table, workdir: Path) -> tuple[KeyRing | None, KeyRing | None]:
-    """The keys for tokens at the page service, and at the HTTP API. Raises ConfigError."""
-    types = {key: table.text(key, "Trust") for key in ("pg_auth_type", "http_auth_type")}
-    for key, kind in types.items():
-        if kind not in ("Trust", "NeonJWT"):
-            raise ConfigError(f"{table.path}: {key} must be 'NeonJWT', or 'Trust' to ask nobody for a token, not {kind!r}")
-    path = table.text("auth_validation_public_key_path")
-    if "NeonJWT" not in types.values():
-        if path is not None:
-            raise ConfigError(
-                f"{table.path}: auth_validation_public_key_path: set pg_auth_type and http_auth_type to 'NeonJWT', too"
-            )
-        return None, None
-    keys = KeyRing(workdir / (path or "auth_public_key.pem"), f"{table.path}: auth_validation_public_key_path")
-    return (keys if types["pg_auth_type"] == "NeonJWT" else None), (keys if types["http_auth_type"] == "NeonJWT" else None)
-
-
-def _token(table: _Table, workdir: Path, key: str, *, value: str | None = None, variable: str | None = None) -> TokenSource:
-    """The token in the file that a key names, or another one. Raises ConfigError when the file has none."""
-    path = table.text(key)
-    source = TokenSource(workdir / path if path else None, variable, value)
+def _read(path: Path) -> dict[str, Any]:
     try:
-        source.read()
-    except ConfigError as error:
-        raise ConfigError(f"{table.path}: {key}: {error}") from error
-    return source
+        return tomli.loads(path.read_text())
+    except FileNotFoundError:
+        raise ConfigError(f"{path} does not exist: create it, or point -D at the pageserver's working directory") from None
+    except (tomli.TOMLDecodeError, UnicodeDecodeError) as error:
+        raise ConfigError(f"{path} is not valid TOML: {error}") from error
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
 
 
-def _disk_limits(table: _Table) -> DiskLimits:
-    """``disk_usage_based_eviction``. Raises ConfigError."""
-    name = "disk_usage_based_eviction"
-    given = dict(table.get(name, dict, "a table such as { max_usage_pct = 80, min_avail_bytes = 2000000000 }", {}))
-    where = f"{table.path}: {name}"
-    if "period" in given:
-        try:
-            given["period_s"] = parse_duration(str(given.pop("period")))
-        except ValueError as error:
-            raise ConfigError(f"{where}: period: {error}") from error
-    limits = asdict(DiskLimits())
-    for key, value in given.items():
-        if key not in limits:
-            raise ConfigError(f"{where}: unknown key {key!r}; known keys are enabled, max_usage_pct, min_avail_bytes, period")
-        if type(value) is not type(limits[key]) or value < 0 or (key == "max_usage_pct" and value > 100):
-            raise ConfigError(f"{where}: {key} cannot be {value!r}")
-    return DiskLimits(**limits | given)
+def _keys(file: _File, path: Path, workdir: Path) -> tuple[KeyRing | None, KeyRing | None]:
+    """The keys for tokens at the page service, and at the HTTP API. Raises ConfigError."""
+    for key in ("pg_auth_type", "http_auth_type"):
+        if (kind := getattr(file, key)) not in ("Trust", "NeonJWT"):
+            raise ConfigError(f"{path}: {key} must be 'NeonJWT', or 'Trust' for no authentication, not {kind!r}")
+    where = f"{path}: auth_validation_public_key_path"
+    if "NeonJWT" not in (file.pg_auth_type, file.http_auth_type):
+        if file.auth_validation_public_key_path is not None:
+            raise ConfigError(f"{where}: set pg_auth_type and http_auth_type to 'NeonJWT', too")
+        return None, None
+    keys = KeyRing(workdir / (file.auth_validation_public_key_path or "auth_public_key.pem"), where)
+    return (keys if file.pg_auth_type == "NeonJWT" else None), (keys if file.http_auth_type == "NeonJWT" else None)
 
 
 def load_settings(workdir: Path, config_dir: Path | None = None) -> Settings:
     """Read and check both files. Relative paths in them begin at the working directory. Raises ConfigError."""
     config_dir = config_dir or workdir
-    identity = _Table(config_dir / "identity.toml")
-    node_id = identity.get("id", int, "a number", None)
-    if node_id is None or node_id < 0:
-        raise ConfigError(f"{identity.path}: id is missing: write `id = <number>`, unique in the cluster")
-    table = _Table(config_dir / "pageserver.toml")
-    remote = table.get("remote_storage", dict, "a table such as { local_path = '/srv/neon' }", None)
-    if remote is None:
-        raise ConfigError(f"{table.path}: remote_storage is missing: give a bucket or {{ local_path = '...' }}")
+    identity, path = config_dir / "identity.toml", config_dir / "pageserver.toml"
+    if (node_id := convert(_read(identity).get("id"), Count | None, f"{identity}: id")) is None:
+        raise ConfigError(f"{identity}: id is missing: write `id = <number>`, unique in the cluster")
+    table = _read(path)
+    if "remote_storage" not in table:
+        raise ConfigError(f"{path}: remote_storage is missing: give a bucket or {{ local_path = '...' }}")
+    file: _File = convert(table, _File, str(path))
+    remote = file.remote_storage
     if "local_path" in remote:
         remote = {**remote, "local_path": str(workdir / str(remote["local_path"]))}  # relative to the working directory
-    _refuse_without_effect(table)
-    emergency = table.flag("control_plane_emergency_mode")
-    api = table.text("control_plane_api")
-    if api is None and not emergency:
+    without_effect = sorted(_NOT_IMPLEMENTED & table.keys())
+    without_effect += [
+        f"[tenant_config] {key}" for key in file.tenant_config if key in TENANT_CONF.keys() - TENANT_CONF_IN_EFFECT
+    ]
+    if without_effect:
+        raise ConfigError(f"{path}: {without_effect[0]}: this pageserver does not do that yet; remove the key")
+    if file.control_plane_api is None and not file.control_plane_emergency_mode:
         raise ConfigError(
-            f"{table.path}: control_plane_api must be set (or control_plane_emergency_mode = true to run without a controller)"
+            f"{path}: control_plane_api must be set (or control_plane_emergency_mode = true to run without a control plane)"
         )
-    pg_keys, http_keys = _keys(table, workdir)
-    ca_text = table.text("ssl_ca_file")
-    ca_file = workdir / ca_text if ca_text else None
-    sslmode = table.text("safekeeper_sslmode", SslMode.PREFER)
-    cache_pages = table.get("page_cache_size", int, "a number of 8 KiB pages", 8192)
-    per_memory_kb = table.get("ephemeral_bytes_per_memory_kb", int, "a number of bytes per KiB of the host's memory", 64)
-    if per_memory_kb < 0:
-        raise ConfigError(f"{table.path}: ephemeral_bytes_per_memory_kb must be 0 (no limit) or more, not {per_memory_kb}")
-    scrub_rate = table.get("scrub_bytes_per_second", int, "a number of bytes", 8 << 20)
-    if scrub_rate <= 0:
-        raise ConfigError(f"{table.path}: scrub_bytes_per_second must be more than 0; scrub_period = '0s' ends the checks")
-    scrub_budget = table.get("scrub_bytes_per_period", int, "a number of bytes", 10 << 30)
-    if scrub_budget < 0:
-        raise ConfigError(f"{table.path}: scrub_bytes_per_period must be 0 (no limit) or more, not {scrub_budget}")
+    if file.log_format not in ("plain", "json"):
+        raise ConfigError(f"{path}: log_format must be 'plain' or 'json', not {file.log_format!r}")
+
+    def token(key: str, *, variable: str | None = None, value: str | None = None) -> TokenSource:
+        """The token in the file that a key names, or another one."""
+        source = TokenSource(workdir / name if (name := getattr(file, key)) else None, variable, value)
+        try:
+            source.read()
+        except ConfigError as error:
+            raise ConfigError(f"{path}: {key}: {error}") from error
+        return source
+
+    pg_keys, http_keys = _keys(file, path, workdir)
+    ca_file = workdir / file.ssl_ca_file if file.ssl_ca_file else None
+    eviction = convert(file.disk_usage_based_eviction, _Eviction, f"{path}: disk_usage_based_eviction")
     host_kb = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 1024
-    distrib = table.text("pg_distrib_dir", DEFAULT_PG_DISTRIB_DIR)
-    log_format = table.text("log_format", "plain")
-    if log_format not in ("plain", "json"):
-        raise ConfigError(f"{table.path}: log_format must be 'plain' or 'json', not {log_format!r}")
     settings = Settings(
         workdir=workdir,
         config_dir=config_dir,
         node_id=node_id,
-        listen_pg=parse_host_port(table.text("listen_pg_addr", DEFAULT_PG_LISTEN), what=f"{table.path}: listen_pg_addr"),
-        listen_http=parse_host_port(
-            table.text("listen_http_addr", DEFAULT_HTTP_LISTEN), what=f"{table.path}: listen_http_addr"
-        ),
-        broker_endpoint=table.text("broker_endpoint", DEFAULT_BROKER),
+        listen_pg=parse_host_port(file.listen_pg_addr, what=f"{path}: listen_pg_addr"),
+        listen_http=parse_host_port(file.listen_http_addr, what=f"{path}: listen_http_addr"),
+        broker_endpoint=file.broker_endpoint,
         ssl_ca_file=ca_file,
-        safekeeper_tls=ClientTls.parse(sslmode, ca_file, what=f"{table.path}: safekeeper_sslmode"),
-        safekeeper_token=_token(table, workdir, "safekeeper_token_path", variable="NEON_AUTH_TOKEN"),
+        safekeeper_tls=ClientTls.parse(file.safekeeper_sslmode, ca_file, what=f"{path}: safekeeper_sslmode"),
+        safekeeper_token=token("safekeeper_token_path", variable="NEON_AUTH_TOKEN"),
         pg_keys=pg_keys,
         http_keys=http_keys,
-        pg_distrib_dir=Path(distrib),
+        pg_distrib_dir=Path(file.pg_distrib_dir),
         remote_storage=remote,
-        control_plane_api=api,
-        control_plane_api_token=_token(
-            table, workdir, "control_plane_api_token_path", value=table.text("control_plane_api_token")
-        ),
-        control_plane_emergency_mode=emergency,
-        availability_zone=table.text("availability_zone"),
-        wait_lsn_timeout_s=table.duration("wait_lsn_timeout", "300s"),
-        wal_redo_timeout_s=table.duration("wal_redo_timeout", "60s"),
-        page_cache_bytes=cache_pages * 8192,
-        layer_memory_bytes=host_kb * per_memory_kb or sys.maxsize,  # Neon's 0 means no limit
-        disk_limits=_disk_limits(table),
-        scrub_period_s=table.duration("scrub_period", "7 days"),
-        scrub_bytes_per_second=scrub_rate,
-        scrub_bytes_per_period=scrub_budget,
-        no_sync=table.flag("no_sync"),
-        log_format=log_format,
-        tenant_config=check_tenant_conf(table.get("tenant_config", dict, "a table", {}), f"{table.path}: [tenant_config]"),
+        control_plane_api=file.control_plane_api,
+        control_plane_api_token=token("control_plane_api_token_path", value=file.control_plane_api_token),
+        control_plane_emergency_mode=file.control_plane_emergency_mode,
+        availability_zone=file.availability_zone,
+        wait_lsn_timeout_s=file.wait_lsn_timeout,
+        wal_redo_timeout_s=file.wal_redo_timeout,
+        page_cache_bytes=file.page_cache_size * 8192,
+        layer_memory_bytes=host_kb * file.ephemeral_bytes_per_memory_kb or sys.maxsize,  # Neon's 0 means no limit
+        disk_limits=DiskLimits(eviction.max_usage_pct, eviction.min_avail_bytes, eviction.period, eviction.enabled),
+        scrub_period_s=file.scrub_period,
+        scrub_bytes_per_second=file.scrub_bytes_per_second,
+        scrub_bytes_per_period=file.scrub_bytes_per_period,
+        no_sync=file.no_sync,
+        log_format=file.log_format,
+        tenant_config=check_tenant_conf(file.tenant_config, f"{path}: [tenant_config]"),
+        ignored=sorted(table.keys() - set(_File.__struct_fields__)),
     )
-    settings.ignored = sorted(set(table.table) - table.seen)
     for key in settings.ignored:
-        log.warning("%s: unknown key %r is ignored", table.path, key)
+        log.warning("%s: unknown key %r is ignored", path, key)
     if not os.access(workdir, os.W_OK):
         raise ConfigError(f"working directory {workdir} is not writable by this user")
     return settings

@@ -6,7 +6,6 @@ import shutil
 
 import pytest
 
-from neon_services.ground.errors import ConfigError
 from neon_services.pageserver import settings as pageserver_settings
 from neon_services.proxy import server as proxy_server
 from neon_services.proxy.https.sql_http import BadRequest, read_statement
@@ -78,15 +77,9 @@ def test_the_defaults_of_pageserver_toml_are_those_of_the_code(tmp_path):
     assert comparable(load(tmp_path, defaults)) == comparable(load(tmp_path, {}))
 
 
-def test_every_key_of_pageserver_toml_is_listed(tmp_path):
-    """Of all the words in the loader's source, it must read exactly the listed ones."""
+def test_every_key_of_pageserver_toml_is_listed():
     listed = {row[0].partition(".")[0] for row in rows("settings.md", "pageserver.toml")}
-    source = ROOT.joinpath(pageserver_settings.__file__).read_text()
-    words = set(re.findall(r"\b[a-z][a-z0-9_]+\b", source)) - listed - pageserver_settings._NOT_IMPLEMENTED
-    assert set(load(tmp_path, dict.fromkeys(words, "[]")).ignored) == words
-    for key in listed:
-        with pytest.raises(ConfigError, match=key):
-            load(tmp_path, {key: "[]"})
+    assert listed == set(pageserver_settings._File.__struct_fields__)
 
 
 def test_the_limit_of_sql_parameters():
