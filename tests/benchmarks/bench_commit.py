@@ -1,0 +1,61 @@
+"""Commit latency: a one-row INSERT through the proxy with TLS, against stock Postgres with one synchronous standby.
+
+Run as root: ``python -m tests.benchmarks.bench_commit [--commits 5000]``. One client and default settings, on loopback. The
+two sides take turns in rounds, so that noise disturbs both.
+"""
+
+import argparse
+import contextlib
+import statistics
+import time
+
+import psycopg
+
+from tests.benchmarks.stock import StockServer
+from tests.benchmarks.table import row
+from tests.support.cluster import installed_major, make_directory
+from tests.support.control_plane_support import Project, running_whole
+
+_ROUNDS = 10
+
+
+def latencies_ms(session, count):
+    times = []
+    for number in range(count):
+        began = time.perf_counter()
+        session.execute("insert into t values (%s)", (number,), prepare=True)
+        times.append((time.perf_counter() - began) * 1e3)
+    return times
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.bench_commit", description=__doc__)
+    parser.add_argument("--commits", type=int, default=5000, help="on each side")
+    count = max(1, parser.parse_args().commits // _ROUNDS)
+    with running_whole("commit") as whole, contextlib.ExitStack() as stack:
+        make_directory(whole.base / "stock")
+        primary, standby = (StockServer(whole.base / "stock" / name, installed_major()) for name in ("primary", "standby"))
+        stack.callback(standby.destroy)
+        stack.callback(primary.destroy)
+        primary.initialise()
+        primary.start()
+        standby.follow(primary)
+        standby.start()
+        primary.require_standby()
+        uris = Project(whole, "commit").uri(), f"host=127.0.0.1 port={primary.port} user=cloud_admin dbname=postgres"
+        sessions = [stack.enter_context(psycopg.connect(uri, autocommit=True)) for uri in uris]
+        times = [], []
+        for session in sessions:
+            session.execute("create table t (n int)")
+            latencies_ms(session, count)  # warms the caches
+        for _ in range(_ROUNDS):
+            for session, column in zip(sessions, times, strict=True):
+                column += latencies_ms(session, count)
+    for percentile in (50, 99):
+        ours, stock = (statistics.quantiles(column, n=100)[percentile - 1] for column in times)
+        what = f"commit latency p{percentile}, through the proxy / stock + sync standby"
+        row(what, f"{ours / stock:.2f}  ({ours:.2f} / {stock:.2f} ms)", "(stated)")
+
+
+if __name__ == "__main__":
+    main()
