@@ -23,6 +23,18 @@ def test_files_that_are_named_exist(document: Path) -> None:
     assert not [name for name in sorted(named) if not any((place / name).exists() for place in places)]
 
 
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.name)
+def test_links_lead_to_headings(document: Path) -> None:
+    def anchors(page: Path) -> set[str]:
+        headings = re.findall(r"(?m)^#+ (.*)", page.read_text())
+        return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+    links = re.findall(r"\]\(([\w./-]*)#([^)]+)\)", document.read_text())
+    assert not [
+        f"{page}#{anchor}" for page, anchor in links if anchor not in anchors(document.parent / (page or document.name))
+    ]
+
+
 def test_every_command_is_run_by_a_test() -> None:
     known = coverage.runners().keys() | coverage.MENTIONED.keys() | coverage.NOT_RUN.keys()
     missing = {command: pages for command, pages in manual.commands().items() if command not in known}
