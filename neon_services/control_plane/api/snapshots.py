@@ -5,6 +5,7 @@ makes a branch of it, to be looked at; finalizing puts that one in the place of 
 and endpoints.
 """
 
+import re
 import time
 
 import msgspec
@@ -84,6 +85,9 @@ class SnapshotHandlers:
     async def create(self, request: web.Request) -> web.Response:
         """Keep what a branch is now, or was at an LSN or a time."""
         project_id, branch_id, query = request.match_info["project"], request.match_info["branch"], request.query
+        if found := re.search(rb'"(lsn|timestamp|expires_at)"\s*:\s*"', await request.read()):
+            # Ignoring it would keep another point than the client believes.
+            raise Refused(422, f"{found[1].decode()} is a query parameter of this request, not a field of its body")
         expires_at = read_time(query["expires_at"], "expires_at", future=True) if "expires_at" in query else 0
         point = await self._branches.point(project_id, branch_id, query.get("lsn"), query.get("timestamp"))
         snapshot_id, operation = new_id("snap-"), ""

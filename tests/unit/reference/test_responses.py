@@ -95,6 +95,7 @@ async def use_endpoints(call, project, branch_id):
 
 async def use_snapshots(call, project, branch):
     made = await call(f"POST {branch}/snapshot?name=before&expires_at={in_seconds(86400)}")
+    await call(f"POST {branch}/snapshot", {"lsn": "0/1"}, error=422)
     snapshot = f"{project}/snapshots/{made['snapshot']['id']}"
     await call(f"GET {project}/snapshots")
     await call(f"PATCH {snapshot}", {"snapshot": {"name": "kept", "expires_at": None}})
