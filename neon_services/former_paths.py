@@ -1,5 +1,8 @@
 """Keeps the module paths of earlier releases importable. Both paths give the same module object.
 
+The exception is a module whose name a package has now, such as ``pageserver.timeline``. The package offers the module's names,
+but assigning to one of them, as ``mock.patch`` does, does not reach the module.
+
 Names with a leading dot are below this package. They are not spelled out, because a service is restarted when any module
 changes that its files name (module_utils/neon_sources.py).
 """
@@ -9,7 +12,7 @@ from collections.abc import Callable
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, resolve_name
-from types import ModuleType
+from types import CodeType, ModuleType
 
 #: Former path: current path. No line is ever removed.
 MOVED = {
@@ -222,6 +225,10 @@ class _Importer:
     def exec_module(self, module: ModuleType) -> None:
         sys.modules[module.__name__] = import_module(ALIASES[module.__name__])
 
+    def get_code(self, name: str) -> CodeType:
+        """For ``python -m``."""
+        return find_spec(ALIASES[name]).loader.get_code(ALIASES[name])  # type: ignore[union-attr]
+
 
 def install() -> None:
     # First, or a file below the former name of a package would be loaded a second time.
@@ -232,6 +239,8 @@ def forward_names(package: str) -> Callable[[str], object]:
     """``__getattr__`` for a package that has the name of a former module: it offers that module's names."""
 
     def attribute(name: str) -> object:
+        if name == "__all__":
+            return [offered for offered in vars(import_module(ALIASES[package])) if not offered.startswith("_")]
         # "from package import submodule" asks for the attribute first, and must not import the former module for that.
         if name.startswith("__") or find_spec(f"{package}.{name}"):
             raise AttributeError(f"module {package!r} has no attribute {name!r}")

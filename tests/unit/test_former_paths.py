@@ -1,5 +1,7 @@
 """The module paths of released commits still import, and the working tree itself uses none of the former ones."""
 
+import os
+import pickle
 import subprocess
 import sys
 from importlib import import_module
@@ -36,6 +38,19 @@ def test_a_former_path_gives_the_same_objects():
             assert own and all(getattr(former, name) is getattr(current, name) for name in own), old
         else:
             assert former is current, old
+
+
+def test_star_import_of_a_module_that_became_a_package():
+    names = {}
+    exec("from neon_services.pageserver.timeline import *", names)
+    assert names["Timeline"].__module__ == "neon_services.pageserver.timeline.timeline"
+
+
+def test_a_former_path_runs_as_a_program():
+    """A running pageserver of release 0.2.0 starts its compaction worker so."""
+    command = [sys.executable, "-m", "neon_services.pageserver.rewriting.worker", str(os.getpid())]
+    answer = subprocess.check_output(command, cwd=REPOSITORY, input=pickle.dumps((max, (1, 2))))
+    assert pickle.loads(answer) == (2, None)
 
 
 def test_an_unknown_name_in_a_former_module_is_an_import_error():
