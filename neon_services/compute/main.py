@@ -1,4 +1,4 @@
-"""``compute_ctl``: runs one stateless Postgres on the storage, from a configuration file to its exit code."""
+"""Runs one stateless Postgres on the storage, from a configuration file to its exit code."""
 
 import argparse
 import asyncio

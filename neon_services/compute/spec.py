@@ -81,7 +81,9 @@ def read_config(path: Path) -> ComputeConfig:
 def parse_config(value: Any) -> ComputeConfig:
     """Check a configuration object. Raises ConfigError that names the field."""
     config = convert(value, schema.Config)
-    return ComputeConfig(_interpret(config.spec), config.compute_ctl_config.jwks.keys)
+    # A null among the verifiers must be an error: an absent one removes that role's password.
+    changes = convert(value["spec"].get("catalog_changes") or (), tuple[Change, ...], "spec.catalog_changes", keep_nulls=True)
+    return ComputeConfig(_interpret(config.spec, changes), config.compute_ctl_config.jwks.keys)
 
 
 def parse_spec(spec: dict[str, Any]) -> ComputeSpec:
@@ -89,7 +91,7 @@ def parse_spec(spec: dict[str, Any]) -> ComputeSpec:
     return parse_config({"spec": spec}).spec
 
 
-def _interpret(given: schema.Spec) -> ComputeSpec:
+def _interpret(given: schema.Spec, changes: tuple[Change, ...]) -> ComputeSpec:
     if given.mode != "Primary":
         raise ConfigError(f"spec.mode: {json.dumps(given.mode)} is not supported yet; only Primary computes are")
     settings = {option.name: option.value for option in given.cluster.settings}
@@ -122,9 +124,9 @@ def _interpret(given: schema.Spec) -> ComputeSpec:
         settings=given.cluster.settings,
         roles=tuple(_role(role, f"spec.cluster.roles[{i}]") for i, role in enumerate(given.cluster.roles)),
         databases=given.cluster.databases,
-        skip_pg_catalog_updates=given.skip_pg_catalog_updates,
+        skip_pg_catalog_updates=given.skip_pg_catalog_updates is True,
         delta_operations=given.delta_operations,
-        catalog_changes=given.catalog_changes,
+        catalog_changes=changes,
     )
 
 

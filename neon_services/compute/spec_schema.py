@@ -6,7 +6,6 @@ from typing import Annotated, Any, Self
 from msgspec import Meta, Struct, field
 
 from neon_services.ground.validation import Count, Name
-from neon_services.protocols.catalogs import Change
 
 _ACTIONS = ("delete_db", "rename_db", "delete_role", "rename_role")
 
@@ -91,10 +90,9 @@ class Spec(Struct):
     branch_id: str = ""
     endpoint_id: str = ""
     storage_auth_token: str = ""
-    skip_pg_catalog_updates: bool = False
+    skip_pg_catalog_updates: Any = False
     cluster: Cluster = field(default_factory=Cluster)
     delta_operations: tuple[DeltaOperation, ...] = ()
-    catalog_changes: tuple[Change, ...] = ()
 
 
 class Jwks(Struct):

@@ -1,4 +1,4 @@
-"""``compute_agent``: starts, runs and suspends the endpoints of one compute host."""
+"""Starts, runs and suspends the endpoints of one compute host."""
 
 import argparse
 import asyncio

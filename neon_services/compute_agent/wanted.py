@@ -83,9 +83,9 @@ class _Config(Struct):
 
 class _Request(Struct):
     config: _Config
-    pg_version: Annotated[int, Meta(gt=0)]
+    pg_version: Annotated[int, Meta(gt=0, description="a major version, such as 15")]
     compute_units: Annotated[float, Meta(ge=0.01, le=1024)] = 1.0
-    suspend_timeout_seconds: Annotated[int, Meta(ge=NEVER)] = 0
+    suspend_timeout_seconds: Annotated[int, Meta(ge=NEVER, description="seconds; 0 is the default, -1 is never")] = 0
 
 
 def parse_wanted(body: dict[str, Any]) -> Wanted:

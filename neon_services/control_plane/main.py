@@ -1,4 +1,4 @@
-"""``control_plane``: assigns work to nodes and serves the management API. Its state is in the bucket: any number may run."""
+"""Assigns work to nodes and serves the management API. Its state is in the bucket: any number may run."""
 
 import argparse
 import asyncio

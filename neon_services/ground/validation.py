@@ -3,7 +3,7 @@
 import json
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, Self, get_type_hints
 
 import msgspec
 from msgspec import Meta
@@ -51,18 +51,33 @@ def without_nulls(value: Any) -> Any:
     return [without_nulls(item) for item in value] if isinstance(value, list) else value
 
 
-def convert(value: Any, kind: Any, where: str = "", error: Callable[[str], Exception] = ConfigError) -> Any:
+def convert(
+    value: Any, kind: Any, where: str = "", error: Callable[[str], Exception] = ConfigError, *, keep_nulls: bool = False
+) -> Any:
     """``value`` as a ``kind``. A null member counts as absent, as in Neon. ``where`` begins the text of an error."""
     try:
-        return msgspec.convert(without_nulls(value), kind, str_keys=True, dec_hook=lambda wanted, found: wanted.parse(found))
+        return msgspec.convert(value if keep_nulls else without_nulls(value), kind, str_keys=True, dec_hook=_parse)
     except RecursionError:
         problem, field = "nested too deeply", ""
     except (msgspec.ValidationError, UnicodeError) as failure:
         problem, _, field = str(failure).partition(" - at `$")
-        if "unknown field" in problem and not field:
-            problem += f"; known fields are {', '.join(sorted(kind.__struct_encode_fields__))}"
-    parts = (where, field.strip(".`"), problem[:1].lower() + problem[1:])
+    field = field.strip(".`")
+    parts = (where, field, problem[:1].lower() + problem[1:] + _hint(kind, field, problem))
     raise error(": ".join(part for part in parts if part))
+
+
+def _parse(kind: Any, value: Any) -> Any:
+    return kind.parse(value)
+
+
+def _hint(kind: Any, field: str, problem: str) -> str:
+    """How to fix a struct's own field: the names that exist, or the description in the field's ``Meta``."""
+    if not isinstance(kind, type) or not issubclass(kind, msgspec.Struct):
+        return ""
+    if "unknown field" in problem and not field:
+        return f"; known fields are {', '.join(sorted(kind.__struct_fields__))}"
+    notes = getattr(get_type_hints(kind, include_extras=True).get(field), "__metadata__", ())
+    return "".join(f" ({note.description})" for note in notes if note.description)
 
 
 def read_json(path: Path) -> Any:

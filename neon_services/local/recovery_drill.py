@@ -1,4 +1,4 @@
-"""``python -m neon_services.local.recovery_drill``: verify that a branch can be restored from the bucket alone.
+"""Verify that a branch can be restored from the bucket alone.
 
 A second pageserver, with an empty disk, reads one branch from the bucket. It and the running one are asked for the same
 branch at the same LSN, as whole data directories (``fullbackup``), and those must be the same, file by file.

@@ -89,7 +89,7 @@ TENANT_CONF_IN_EFFECT = frozenset(
 )
 
 
-_TYPES = {INT: Count, DURATION: Seconds, BOOL: bool, ANY: Any}
+_TYPES = {INT: Count, BOOL: bool, ANY: Any}
 
 
 class _Request(msgspec.Struct):
@@ -105,7 +105,10 @@ def check_tenant_conf(table: Any, where: str) -> dict[str, Any]:
     if unknown := [name for name in table if name not in TENANT_CONF]:
         raise ConfigError(f"{where}: unknown field {unknown[0]!r}")
     for name, value in kept.items():
-        convert(value, _TYPES[TENANT_CONF[name][0]], f"{where}: {name}")
+        if (kind := TENANT_CONF[name][0]) == DURATION:
+            kept[name] = _duration(value, f"{where}: {name}")
+        else:
+            convert(value, _TYPES[kind], f"{where}: {name}")
         try:
             tomli_w.dumps({name: value}).encode()
         except (TypeError, UnicodeError) as error:
@@ -115,12 +118,18 @@ def check_tenant_conf(table: Any, where: str) -> dict[str, Any]:
     return kept
 
 
+def _duration(text: Any, where: str) -> str:
+    """Without a fraction, which an earlier release could not read from ``config-v1`` after a rollback."""
+    seconds = convert(text, Seconds, where)
+    return f"{round(seconds * 1000)}ms" if "." in text else text
+
+
 def _eviction_policy(given: Any, where: str) -> dict[str, Any]:
     policy = given if isinstance(given, dict) else {"kind": given}
     if (kind := policy.get("kind")) not in ("NoEviction", "LayerAccessThreshold", "OnlyImitiate"):  # Neon's spelling
         raise ConfigError(f"{where}: kind must be 'NoEviction' or 'LayerAccessThreshold', not {kind!r}")
     for name in () if kind == "NoEviction" else ("period", "threshold"):
-        convert(policy.get(name), Seconds, f"{where}: {name}")
+        policy[name] = _duration(policy.get(name), f"{where}: {name}")
     return policy
 
 

@@ -113,13 +113,14 @@ class _Eviction(Struct, forbid_unknown_fields=True):
     enabled: bool = True
     max_usage_pct: Annotated[int, Meta(ge=0, le=100)] = DiskLimits().max_usage_pct
     min_avail_bytes: Count = DiskLimits().min_avail_bytes
-    period: Seconds = Seconds(DiskLimits().period_s)
+    period: Seconds | None = None
+    period_s: Annotated[float, Meta(ge=0)] = DiskLimits().period_s
 
 
 class _File(Struct):
     """pageserver.toml. docs/reference/settings.md describes each key."""
 
-    remote_storage: dict[str, Any]
+    remote_storage: Annotated[dict[str, Any], Meta(description="a table such as { local_path = '/srv/neon' }")]
     listen_pg_addr: str = DEFAULT_PG_LISTEN
     listen_http_addr: str = DEFAULT_HTTP_LISTEN
     broker_endpoint: str = DEFAULT_BROKER
@@ -137,12 +138,12 @@ class _File(Struct):
     ssl_ca_file: str = ""
     wait_lsn_timeout: Seconds = Seconds(300)
     wal_redo_timeout: Seconds = Seconds(60)
-    page_cache_size: int = 8192
-    ephemeral_bytes_per_memory_kb: Count = 64
-    disk_usage_based_eviction: dict[str, Any] = {}
+    page_cache_size: Annotated[int, Meta(ge=0, description="a number of 8 KiB pages")] = 8192
+    ephemeral_bytes_per_memory_kb: Annotated[int, Meta(ge=0, description="bytes per KiB of memory; 0 is unlimited")] = 64
+    disk_usage_based_eviction: Annotated[dict[str, Any], Meta(description="a table such as { max_usage_pct = 80 }")] = {}
     scrub_period: Seconds = Seconds.parse("7 days")
-    scrub_bytes_per_second: Annotated[int, Meta(gt=0)] = 8 << 20
-    scrub_bytes_per_period: Count = 10 << 30
+    scrub_bytes_per_second: Annotated[int, Meta(gt=0, description="scrub_period = '0s' disables scrubbing")] = 8 << 20
+    scrub_bytes_per_period: Annotated[int, Meta(ge=0, description="bytes; 0 is unlimited")] = 10 << 30
     no_sync: bool = False
     log_format: str = "plain"
     tenant_config: dict[str, Any] = {}
@@ -211,6 +212,7 @@ def load_settings(workdir: Path, config_dir: Path | None = None) -> Settings:
     pg_keys, http_keys = _keys(file, path, workdir)
     ca_file = workdir / file.ssl_ca_file if file.ssl_ca_file else None
     eviction = convert(file.disk_usage_based_eviction, _Eviction, f"{path}: disk_usage_based_eviction")
+    period_s = eviction.period_s if eviction.period is None else eviction.period
     host_kb = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 1024
     settings = Settings(
         workdir=workdir,
@@ -234,7 +236,7 @@ def load_settings(workdir: Path, config_dir: Path | None = None) -> Settings:
         wal_redo_timeout_s=file.wal_redo_timeout,
         page_cache_bytes=file.page_cache_size * 8192,
         layer_memory_bytes=host_kb * file.ephemeral_bytes_per_memory_kb or sys.maxsize,  # Neon's 0 means no limit
-        disk_limits=DiskLimits(eviction.max_usage_pct, eviction.min_avail_bytes, eviction.period, eviction.enabled),
+        disk_limits=DiskLimits(eviction.max_usage_pct, eviction.min_avail_bytes, period_s, eviction.enabled),
         scrub_period_s=file.scrub_period,
         scrub_bytes_per_second=file.scrub_bytes_per_second,
         scrub_bytes_per_period=file.scrub_bytes_per_period,

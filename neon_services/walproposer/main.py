@@ -1,4 +1,4 @@
-"""``walproposer``: proposes the local Postgres's WAL to the safekeepers, or only synchronises them.
+"""Proposes the local Postgres's WAL to the safekeepers, or only synchronises them.
 
 Its parent (compute_ctl) talks to it in JSON lines: commands on stdin, events on stdout; logs go to stderr.
 

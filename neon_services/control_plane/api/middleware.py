@@ -78,7 +78,7 @@ def _check_key(request: web.Request, state: State) -> ApiKey:
     if kind.lower() != "bearer" or found is None:
         raise Refused(
             401,
-            "authentication failed, unknown API key: send `Authorization: Bearer KEY`, with a key from `control_plane api-key`",
+            "authentication failed, unknown API key: send `Authorization: Bearer KEY`, with a key from `neon-api-key`",
         )
     if found.read_only and request.method not in ("GET", "HEAD"):
         raise Refused(403, f"the API key {found.name!r} may only read")

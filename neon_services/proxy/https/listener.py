@@ -30,7 +30,7 @@ def make_runner(sql: SqlOverHttp, websocket: PostgresOverWebSocket, api: ApiPass
     async def other(request: web.Request) -> web.StreamResponse:
         if request.headers.get("Upgrade", "").lower() == "websocket":
             return await websocket.serve(request)
-        message = f"{request.path}: not found; the API is below /api/v2"
+        message = f"{request.path}: not found; {'the API is below /api/v2' if api else 'this proxy does not forward the API'}"
         return json_response({"request_id": str(uuid.uuid4()), "code": "", "message": message}, 404)
 
     application = web.Application(client_max_size=MAX_REQUEST_BYTES, middlewares=[_count])

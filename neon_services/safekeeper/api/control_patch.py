@@ -77,7 +77,9 @@ def _server(control: ControlFile, value: Any) -> ControlFile:
 
 
 def _proposer_uuid(control: ControlFile, value: Any) -> ControlFile:
-    return _acceptor(control, proposer_uuid=bytes.fromhex(_as(value, Annotated[str, Meta(pattern=r"\A[0-9a-fA-F]{32}\Z")])))
+    if len(_as(value, str)) != 32:
+        raise ValueError("must be 32 hexadecimal digits")
+    return _acceptor(control, proposer_uuid=bytes.fromhex(value))
 
 
 def _partial_backup(control: ControlFile, value: Any) -> ControlFile:
@@ -94,7 +96,9 @@ def _partial_backup(control: ControlFile, value: Any) -> ControlFile:
 def _eviction_state(control: ControlFile, value: Any) -> ControlFile:
     if value == "Present":
         return replace(control, offloaded_flush_lsn=None)
-    return replace(control, offloaded_flush_lsn=_as(_as(value, dict).get("Offloaded"), LsnText))
+    if not isinstance(value, dict) or "Offloaded" not in value:
+        raise ValueError('must be "Present", or an object with Offloaded')
+    return replace(control, offloaded_flush_lsn=_as(value["Offloaded"], LsnText))
 
 
 def _creation_ts(control: ControlFile, value: Any) -> ControlFile:

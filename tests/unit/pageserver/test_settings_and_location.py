@@ -96,6 +96,8 @@ def test_unknown_keys_are_counted_not_fatal(tmp_path: Path):
         (GOOD + "listen_http_addr = 'nowhere'", "listen_http_addr: 'nowhere' is not HOST:PORT"),
         (GOOD + "ephemeral_bytes_per_memory_kb = -1", "ephemeral_bytes_per_memory_kb: expected `int` >= 0"),
         (GOOD + "page_cache_size = true", "page_cache_size: expected `int`"),
+        (GOOD + "page_cache_size = -1", r"page_cache_size: .* \(a number of 8 KiB pages\)"),
+        (GOOD + "scrub_bytes_per_second = 0", "scrub_period = '0s' disables scrubbing"),
         (GOOD + "wait_lsn_timeout = 'soon'", "wait_lsn_timeout: not a duration: 'soon'"),
         (GOOD + "http_auth_type = 'NeonJWT'", "auth_validation_public_key_path: .*/auth_public_key.pem: No such file"),
         (GOOD + "pg_auth_type = 'JWT'", "pg_auth_type must be 'NeonJWT', or 'Trust' for no authentication, not 'JWT'"),
@@ -190,6 +192,12 @@ def test_a_tenant_setting_is_refused_or_opens_after_a_restart(tmp_path: Path, va
         return
     LocationConf.from_request(body).save(tmp_path)
     assert LocationConf.load(tmp_path).tenant_conf == {"sampling_ratio": {} if value == {"unset": None} else value}
+
+
+def test_fractions_are_stored_in_a_form_that_earlier_releases_read():
+    policy = {"kind": "LayerAccessThreshold", "period": "0.5s", "threshold": "1 day"}
+    kept = check_tenant_conf({"gc_period": "1.5 h", "eviction_policy": policy}, "here")
+    assert kept == {"gc_period": "5400000ms", "eviction_policy": policy | {"period": "500ms"}}
 
 
 def test_an_eviction_policy_may_be_only_its_kind():
