@@ -207,7 +207,7 @@ def test_configure(ctl: ComputeCtl) -> None:
     assert ctl.query("select current_database()", database="later") == [("later",)]
     with pytest.raises(urllib.error.HTTPError, match="another one needs another compute"):
         http("POST", f"{ctl.api}/configure", {"spec": ctl.spec | {"timeline_id": "33" * 16}})
-    with pytest.raises(urllib.error.HTTPError, match="field 'spec' is missing"):
+    with pytest.raises(urllib.error.HTTPError, match="missing required field `spec`"):
         http("POST", f"{ctl.api}/configure", {})
     by_page = urllib.request.Request(f"{ctl.api}/terminate", method="POST", headers={"Sec-Fetch-Site": "cross-site"})
     with pytest.raises(urllib.error.HTTPError, match="403"):

@@ -101,7 +101,7 @@ def test_membership_statuses(fleet: Fleet) -> None:
     for bad, name in (
         ({}, "generation"),
         ({"generation": 7}, "members"),
-        ({"generation": 7, "members": [{"id": 1}]}, "pg_port"),
+        ({"generation": 7, "members": [{"id": 1, "host": "a"}]}, "pg_port"),
     ):
         for action in ("/membership", "/exclude"):
             code, message = refusal(lambda bad=bad, action=action: http("PUT", node.timeline_url(ttid, action), bad))  # type: ignore[misc]
