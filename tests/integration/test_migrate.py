@@ -139,7 +139,7 @@ async def test_a_dead_member_is_replaced_while_a_proposer_follows(fleet: Fleet, 
     dead = fleet.nodes[0]
     dead.kill()
     code, output = timeline.run("--to", "2,3,4")
-    assert code == 3 and "forget the timeline: 1" in output
+    assert code == 3 and "remove the timeline: 1" in output
     assert timeline.row["pending_exclude"] == [1] and timeline.row["generation"] == 3
     dead.start()
     assert present(dead, timeline.ttid)
