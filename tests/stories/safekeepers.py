@@ -23,8 +23,8 @@ def groups(*numbers: int) -> Groups:
 
 
 def has_timelines(cluster: Cluster, host: str) -> bool:
-    """Whether the safekeeper on a host has those of both branches."""
-    found = cluster.lab("exec", host, "--", "sh", "-c", "ls -d /var/lib/neon/safekeeper-*/*/*/ 2>/dev/null || true")
+    """Whether the safekeeper on a host has those of both branches. A copy that is still in ``tmp`` does not count."""
+    found = cluster.lab("exec", host, "--", "sh", "-c", "ls -d /var/lib/neon/safekeeper-*/[0-9a-f]*/*/ 2>/dev/null || true")
     return len(found.split()) == 2
 
 
