@@ -99,10 +99,21 @@ def test_lists_for_developers(in_clone):
     assert (REPOSITORY / "tests/public_surface.txt").read_text() == listed
 
 
+def test_the_reference_is_regenerated_unchanged(in_clone):
+    pages = {path: path.read_text() for path in (REPOSITORY / "docs/reference").iterdir()}
+    in_clone.run(documented("make reference"), timeout=600)
+    assert pages == {path: path.read_text() for path in pages}
+
+
 def test_benchmarks_print_their_figures(in_clone):
     """Whatever they are: how fast this machine is decides nothing."""
     assert re.search(r"median +\d+ / \d+ ms", in_clone.run(documented("python -m tests.benchmarks.bench_wake"), timeout=1800))
     assert re.search(r"\d .* target", in_clone.run(documented("python -m tests.benchmarks.bench_proxy"), timeout=1800))
+    assert "latency p99" in in_clone.run(documented("python -m tests.benchmarks.bench_commit", {"5000": 100}), timeout=1800)
+    small = documented("python -m tests.benchmarks.bench_cold_reads", {"30": 2, "3": 1})
+    assert "cold index reads" in in_clone.run(small, timeout=1800)
+    short = documented("python -m tests.benchmarks --only", {"20": 1, "8": 1, "3": 1})
+    assert "read-write pgbench -N -c 64" in in_clone.run(short, timeout=1800)
 
 
 def test_the_cost_table_is_printed(in_clone):
