@@ -74,7 +74,7 @@
         path: /srv/verification/tests/{{ item }}
         state: directory
         mode: "0755"
-      loop: [integration, unit/wal]
+      loop: [support, unit/wal]
 
     - name: Copy the verification
       ansible.builtin.copy:
@@ -83,11 +83,11 @@
         mode: "0644"
       loop:
         - __init__.py
-        - integration/__init__.py
-        - integration/redo_histories.py
-        - integration/redo_verification.py
-        - integration/redo_workload.sql
-        - integration/redo_workload_locks.sql
+        - support/__init__.py
+        - support/redo_histories.py
+        - support/redo_verification.py
+        - support/redo_workload.sql
+        - support/redo_workload_locks.sql
         - unit/__init__.py
         - unit/wal/__init__.py
         - unit/wal/stock_postgres.py

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.support.cluster import Compute, client_environment
 
-_SCRIPTS = Path(__file__).parents[1] / "integration"
+_SCRIPTS = Path(__file__).parents[1] / "support"
 
 
 def _run_script(compute: Compute, name: str, **variables: object) -> None:

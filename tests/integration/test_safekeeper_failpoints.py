@@ -107,8 +107,8 @@ def test_a_safekeeper_can_be_started_with_a_failpoint_but_not_with_a_wrong_one(t
         ([{"name": "sk-pause-send", "actions": "explode"}], "explode"),
         ([{"name": "sk-zero-segment", "actions": "pause"}], "cannot pause"),
         ([{"name": "sk-pause-send"}], "actions"),
-        (["sk-pause-send"], "an object"),
-        ({"name": "sk-pause-send", "actions": "off"}, "list"),
+        (["sk-pause-send"], "expected `object`"),
+        ({"name": "sk-pause-send", "actions": "off"}, "expected `array`"),
     ],
 )
 def test_wrong_failpoints_are_refused(fleet: Fleet, body: Any, said: str) -> None:

@@ -1,4 +1,4 @@
-# What wakes somebody, and what the page shows. docs/operate/alerts.md says for each alert what to do.
+# The alerts, and the rules behind the status page. docs/operate/alerts.md says for each alert what to do.
 groups:
   - name: timelines
     rules:
