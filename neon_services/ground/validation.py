@@ -80,10 +80,11 @@ def _hint(kind: Any, field: str, problem: str) -> str:
     return "".join(f" ({note.description})" for note in notes if note.description)
 
 
-def read_json(path: Path) -> Any:
-    """Raises ConfigError that names the file."""
+def read_json(path: Path, size_max: int = -1) -> Any:
+    """Reads at most ``size_max`` bytes, so a longer document is not JSON. Raises ConfigError that names the file."""
     try:
-        return json.loads(path.read_bytes())
+        with path.open("rb") as file:
+            return json.loads(file.read(size_max))
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from None
     except (ValueError, RecursionError) as error:

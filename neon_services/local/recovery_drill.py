@@ -9,6 +9,7 @@ safekeepers, so what it has is from the bucket. Nothing of it is left afterwards
 
 import argparse
 import hashlib
+import json
 import logging
 import os
 import random
@@ -101,6 +102,13 @@ def free_port() -> int:
     with socket.socket() as found:
         found.bind((HOST, 0))
         return int(found.getsockname()[1])
+
+
+def toml(value: Any) -> str:
+    """A value as TOML writes it. Unused here, but release 0.2.0 offered it."""
+    if isinstance(value, dict):
+        return "{ " + ", ".join(f"{json.dumps(key)} = {toml(item)}" for key, item in value.items()) + " }"
+    return json.dumps(value)
 
 
 def start_second(settings: dict[str, Any], directory: Path, token: str | None) -> tuple[Process, Pageserver]:

@@ -28,6 +28,8 @@ from neon_services.ground.net import parse_endpoint
 from neon_services.ground.validation import U64, Name, Port, convert, read_json
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration, SafekeeperId
 
+MAX_FILE_BYTES = 1024 * 1024
+
 
 class _Safekeeper(Struct):
     id: U64
@@ -79,9 +81,9 @@ class RowFile:
 
     def compare_and_set(self, expected: Row, row: Row) -> bool:
         """Store the row if the file still says ``expected``. Raises OSError as well."""
-        if self._row(self._read()) != expected:
+        document = read_json(self._path, MAX_FILE_BYTES)  # with the fields that only the operator knows
+        if self._row(convert(document, _Document, str(self._path))) != expected:
             return False
-        document = read_json(self._path)  # with the fields that only the operator knows
         new = row.mconf.new_members
         document["generation"] = row.mconf.generation
         document["sk_set"] = _ids(row.mconf.members)
@@ -107,7 +109,7 @@ class RowFile:
         return ConfigError(f"{self._path}: {field}: {text}")
 
     def _read(self) -> _Document:
-        return convert(read_json(self._path), _Document, str(self._path))
+        return convert(read_json(self._path, MAX_FILE_BYTES), _Document, str(self._path))
 
     def _ttid(self, document: _Document) -> TenantTimelineId:
         try:

@@ -212,6 +212,9 @@ async def test_nonsense_is_refused_and_changes_nothing(fleet: Fleet, timeline: T
     timeline.path.write_text(json.dumps(good)[:-5])
     with pytest.raises(ConfigError, match="not JSON"):
         RowFile(timeline.path)
+    timeline.path.write_text(json.dumps({**good, "note": "x" * (1 << 20)}))
+    with pytest.raises(ConfigError, match="not JSON"):
+        RowFile(timeline.path)
     swapped = json.loads(json.dumps(good))
     swapped["safekeepers"][0]["http_url"], swapped["safekeepers"][1]["http_url"] = (
         good["safekeepers"][1]["http_url"],
