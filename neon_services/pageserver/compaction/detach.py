@@ -37,6 +37,8 @@ def _with_branches(timeline: Timeline) -> list[Timeline]:
 
 async def _inherit(timeline: Timeline) -> None:
     """Write images of everything as of the branch point: older layers than any that the timeline has."""
+    if timeline.ancestor is None:  # a request that came earlier has finished meanwhile
+        return
     created = []
     try:
         for partition in partitions_of(timeline):

@@ -107,7 +107,8 @@ async def write_images(timeline: Timeline, key_start: int, key_end: int, lsn: Ls
     try:
         for (first, last), (start, end) in zip(itertools.pairwise(cuts), itertools.pairwise(edges), strict=True):
             name = LayerName.image(start, end, lsn)
-            created.append(await _write_one(timeline, name, key_hi[first:last], key_lo[first:last]))
+            if timeline.layer_map.get(name) is None:  # two layers of one name would share a file, which either may evict
+                created.append(await _write_one(timeline, name, key_hi[first:last], key_lo[first:last]))
     except BaseException:
         remove_files(timeline, created)
         raise

@@ -98,3 +98,19 @@ async def test_what_goes_through_a_branch_finds_what_is_inherited(tmp_path: Path
     await reading
     assert await branch.get(0, 5, Lsn(3000)) == b"inherited"
     await engine.crash()
+
+
+async def test_a_repeated_request_does_not_write_the_images_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """Two layers would share one file, and evicting the first would remove the only copy of the second."""
+    engine, shard = Engine(tmp_path), new_shard()
+    tenant = await engine.attach(shard)
+    main = await tenant.create_timeline(TimelineId.generate(), pg_version=15)
+    write(main, 2000, (5, IMAGE, b"inherited"))
+    branch = await tenant.create_timeline(TimelineId.generate(), pg_version=15, ancestor=main.timeline_id)
+    written, note = [], branch.layer_map.written
+    monkeypatch.setattr(branch.layer_map, "written", lambda name, size: written.append(name) or note(name, size))
+
+    await asyncio.gather(detach_from_ancestor(branch), detach_from_ancestor(branch))
+    assert sorted(written) == [layer.name for layer in branch.layer_map.layers] != []
+    assert await branch.get(0, 5, Lsn(2000)) == b"inherited"
+    await engine.crash()
