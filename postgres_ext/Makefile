@@ -48,13 +48,13 @@ FUZZ_SOURCES := ../tests/fuzz/waldec_fuzz.c $(WALDEC)
 LANE_FUZZ_SOURCES := $(wildcard ../tests/fuzz/lane_fuzz/*.c) $(LANE) $(WALDEC)
 SANITIZERS := -fsanitize=address,undefined -fno-sanitize-recover=all -fno-omit-frame-pointer
 
-sanitize: $(FUZZ_DIR)/waldec_fuzz $(FUZZ_DIR)/lane_fuzz $(FUZZ_DIR)/stored_pages_fuzz $(FUZZ_DIR)/relay_fuzz
+sanitize: $(FUZZ_DIR)/waldec_fuzz $(FUZZ_DIR)/lane_fuzz $(FUZZ_DIR)/pagestream_fuzz $(FUZZ_DIR)/relay_fuzz
 
 $(FUZZ_DIR)/relay_fuzz: ../tests/fuzz/relay_fuzz.c $(PROXY) $(HEADERS) Makefile
 	@mkdir -p $(@D)
 	$(CC) $(CPPFLAGS) $(CFLAGS) $(SANITIZERS) -Iproxy -o $@ $(filter %.c,$^)
 
-$(FUZZ_DIR)/stored_pages_fuzz: ../tests/fuzz/stored_pages_fuzz.c $(PAGESERVER) waldec/crc32c.c $(HEADERS) Makefile
+$(FUZZ_DIR)/pagestream_fuzz: ../tests/fuzz/pagestream_fuzz.c $(PAGESERVER) waldec/crc32c.c $(HEADERS) Makefile
 	@mkdir -p $(@D)
 	$(CC) $(CPPFLAGS) $(CFLAGS) $(SANITIZERS) -Iwaldec -Ipageserver -o $@ $(filter %.c,$^) -l:libzstd.so.1
 

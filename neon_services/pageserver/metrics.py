@@ -44,14 +44,15 @@ class EngineCollector(Collector):
             memory.budget_bytes,
         )
         cache, environment = self._environment.cache, self._environment
-        yield GaugeMetricFamily(
-            "pageserver_page_cache_size_current_bytes", "Bytes of decoded blocks in the block cache", cache.used
-        )
-        yield GaugeMetricFamily(
-            "pageserver_page_cache_size_max_bytes", "Size limit of the block cache in bytes", cache.capacity
-        )
-        yield CounterMetricFamily("pageserver_page_cache_read_accesses", "Block cache lookups", value=cache.hits + cache.misses)
-        yield CounterMetricFamily("pageserver_page_cache_read_hits", "Block cache hits", value=cache.hits)
+        used, capacity, hits, misses = cache.used, cache.capacity, cache.hits, cache.misses
+        if (shared := environment.thread_resources) is not None:
+            more = shared.cache_statistics()
+            used, capacity = used + more.bytes, capacity + shared.cache_bytes
+            hits, misses = hits + more.hits, misses + more.misses
+        yield GaugeMetricFamily("pageserver_page_cache_size_current_bytes", "Bytes of cached layer blocks and pages", used)
+        yield GaugeMetricFamily("pageserver_page_cache_size_max_bytes", "Size limit of these caches in bytes", capacity)
+        yield CounterMetricFamily("pageserver_page_cache_read_accesses", "Cache lookups", value=hits + misses)
+        yield CounterMetricFamily("pageserver_page_cache_read_hits", "Cache hits", value=hits)
         yield CounterMetricFamily(
             "pageserver_ondemand_download_count", "Layers downloaded for a read", value=environment.downloads
         )

@@ -33,6 +33,7 @@ from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.memory import LayerMemory
 from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.shard import TenantShardId
+from neon_services.pageserver.layers.thread_resources import ThreadResources
 from neon_services.pageserver.layers.values import SPARSE_FIELD1
 from neon_services.pageserver.maintenance.abandoned_uploads import abort_abandoned_uploads
 from neon_services.pageserver.maintenance.eviction import evict_when_due
@@ -49,13 +50,16 @@ from neon_services.pageserver.tenants.upcalls import ControlPlane, UpcallError
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.pageserver.walreceiver.manager import WalReceiver
 from neon_services.protocols.broker_client import BrokerClient, broker_endpoints
-from neon_services.wal.redo import PAGE_SIZE, RedoPool, TenantPools
+from neon_services.wal.redo import PAGE_SIZE, RedoHelper, RedoPool, TenantPools
+from neon_services.wal.redo_for_threads import ThreadRedoPools
 
 log = logging.getLogger(__name__)
 
 _LAYER_THREADS = 4
 _WRITER_THREADS = 2
 _REDO_HELPERS = 2  # per tenant; started when first needed
+_THREAD_REDO_TIMEOUT_S = 5.0  # then the pages go to the event loop's helpers, which get all of wal_redo_timeout
+_PYTHON_CACHE_SHARE = 4  # of page_cache_size; the rest is for threads
 _IDLE_HELPERS_INTERVAL_S = 1.0
 _FREEZE_INTERVAL_S = 1.0
 _VALIDATION_INTERVAL_S = 2.0
@@ -72,8 +76,14 @@ class PageserverNode:
             BrokerClient(endpoint, ca_file=settings.ssl_ca_file, token=settings.safekeeper_token)
             for endpoint in broker_endpoints(settings.broker_endpoint, what="broker_endpoint in pageserver.toml")
         ]
+        self._thread_redo = ThreadRedoPools(
+            lambda major: RedoHelper.start(self._pg_bin_dir(major), major),
+            min(_THREAD_REDO_TIMEOUT_S, settings.wal_redo_timeout_s),
+        )
+        python_cache_bytes = settings.page_cache_bytes // _PYTHON_CACHE_SHARE
+        self._thread_resources = ThreadResources(settings.page_cache_bytes - python_cache_bytes, self._thread_redo)
         self.environment = LayerEnvironment(
-            LruCache(settings.page_cache_bytes),
+            LruCache(python_cache_bytes),
             ThreadPoolExecutor(_LAYER_THREADS, thread_name_prefix="layers"),
             ThreadPoolExecutor(_WRITER_THREADS, thread_name_prefix="layer-writers"),
             ThreadPoolExecutor(1, thread_name_prefix="layer-rewriter"),
@@ -81,6 +91,7 @@ class PageserverNode:
             not settings.no_sync,
             memory=LayerMemory(settings.layer_memory_bytes),
             descriptors=LruCache(resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2),  # the others are for connections
+            thread_resources=self._thread_resources,
         )
         self._redo_pools = TenantPools(
             lambda major: RedoPool(self._pg_bin_dir(major), major, _REDO_HELPERS, settings.wal_redo_timeout_s)
@@ -151,12 +162,14 @@ class PageserverNode:
         for broker in self.brokers:
             await broker.close()
         await self._redo_pools.close()
+        await self._thread_redo.close()
         if self._http is not None:
             await self._http.cleanup()
         await self.remote.close()
         self.environment.threads.shutdown(wait=False)
         self.environment.writers.shutdown(wait=False)
         self.environment.rewriters.shutdown(wait=False)
+        self._thread_resources.threads.shutdown(wait=False)
 
     async def _follow(self, control_plane: ControlPlane) -> None:
         """Attach the tenants that the control plane assigns; then let it confirm our generations every few seconds."""
@@ -179,6 +192,7 @@ class PageserverNode:
         while True:
             await asyncio.sleep(_IDLE_HELPERS_INTERVAL_S)
             await self._redo_pools.end_idle()
+            await self._thread_redo.tend()
 
     def _pg_bin_dir(self, pg_version: int) -> Path:
         return self.settings.pg_distrib_dir / str(pg_version) / "bin"

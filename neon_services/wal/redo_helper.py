@@ -214,6 +214,12 @@ class RedoHelper:
         body = await self._call(redo_frames.OP_MASK, len(pages), redo_frames.encode_masks(pages))
         return [bytes(body[i * PAGE_SIZE : (i + 1) * PAGE_SIZE]) for i in range(len(pages))]
 
+    def hand_over(self) -> tuple[int, int]:
+        """Leave the pipes to the caller: the descriptors to write to and to read from. ``kill`` still works."""
+        self._pipes.fail("a WAL redo helper was handed over")
+        assert self._process.stdin is not None and self._process.stdout is not None
+        return self._process.stdin.fileno(), self._process.stdout.fileno()
+
     async def kill(self) -> str:
         """End the process and wait for it; unanswered calls fail. Returns what it wrote to stderr. Idempotent."""
         process = self._process

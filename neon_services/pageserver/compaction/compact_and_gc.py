@@ -58,6 +58,7 @@ async def _forget(timeline: Timeline, horizon_bytes: int) -> list[Layer]:
     started = time.monotonic()
     cutoff = await _cutoff(timeline, horizon_bytes)
     kept = timeline.retention.advance(cutoff, time.time_ns() // 1_000_000)
+    timeline.publish_layers()
     kept += [branch.ancestor_lsn for branch in timeline.branches]
     view, cutoff = timeline.layer_map.view, timeline.retention.cutoff_lsn
     removed = await run_to_end(timeline.layer_map.environment.writers, view.unreachable, cutoff, kept)
@@ -115,6 +116,7 @@ def _plan(timeline: Timeline, without_images: frozenset[int]) -> Step | None:
         threshold=timeline.conf.integer("compaction_threshold"),
         target_bytes=timeline.conf.integer("compaction_target_size"),
         without_images=without_images,
+        records_read={name: layer.shared.records_read for name, layer in timeline.layer_map.view.layers.items()},
     )
 
 

@@ -5,11 +5,13 @@ most ``DELTAS_MAX`` deltas in front of an image; partitions in proportion to the
 to the WAL: an image of a partition is made when the deltas in front of the last one have grown as large, deltas are merged with
 others of their size, and small partitions (of tables that shrank or went) are joined only many at a time.
 
+Reads can make either step due sooner: once they have applied about as many records of some layers as rewriting those would.
+
 Pure: what is there goes in, one step comes out.
 """
 
 import itertools
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from neon_services.ground.lsn import INVALID_LSN, Lsn
@@ -21,6 +23,8 @@ _JOINED_MIN = 8  #: partitions are joined when so many neighbours together are s
 _MERGED_MAX = 4  #: times the size of an image: so much of level 0 at most is merged at a time
 _MERGED_LAYERS_MAX = 256  #: a merge has a block of each in memory, and reads it again and again when there are too many
 _SIMILAR = 4  #: a delta is merged with newer ones unless it is so many times larger than all of them
+_BYTES_PER_RECORD = 64  #: rewriting so much of a layer file costs about as much as applying one record
+RECORDS_READ_MIN = 100_000  #: fewer are not worth another object in the bucket
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,22 +55,24 @@ def plan(
     threshold: int,
     target_bytes: int,
     without_images: Collection[int] = (),
+    records_read: Mapping[LayerName, int] | None = None,
 ) -> Step | None:
     """The next step, or None when all is well.
 
     ``threshold`` layers of level 0 are merged; images should have ``target_bytes``. Partitions that begin at the keys
-    ``without_images`` get none.
+    ``without_images`` get none. ``records_read`` says how many records of each layer reads have applied.
     """
     everything = list(layers)
     present = partitions(everything, inherited)
     level0 = sorted((x for x in everything if x[0].is_l0), key=lambda x: x[0].lsn_start)
-    if len(level0) >= max(2, threshold):
+    read = records_read or {}
+    if len(level0) >= max(2, threshold) or _is_expensive(level0, sum(size for _, size in level0), read):
         sizes = list(itertools.accumulate(size for _, size in level0[:_MERGED_LAYERS_MAX]))
         count = max(2, sum(size <= _MERGED_MAX * target_bytes for size in sizes))
         edges = (*(partition.key_start for partition in present), present[-1].key_end)
         return MergeLayers(tuple(name for name, _ in level0[:count]), edges)
     for partition in present:
-        step = _plan_partition(partition, may_have_image=partition.key_start not in without_images)
+        step = _plan_partition(partition, read, may_have_image=partition.key_start not in without_images)
         if step is not None:
             return step
     return None if without_images else _join(present, target_bytes // 2)
@@ -89,11 +95,16 @@ def _join(present: Sequence[Partition], limit_bytes: int) -> CreateImages | None
     return None
 
 
-def _plan_partition(partition: Partition, *, may_have_image: bool) -> Step | None:
+def _is_expensive(deltas: Iterable[SizedLayer], rewritten_bytes: int, records_read: Mapping[LayerName, int]) -> bool:
+    return sum(records_read.get(name, 0) for name, _ in deltas) >= max(RECORDS_READ_MIN, rewritten_bytes // _BYTES_PER_RECORD)
+
+
+def _plan_partition(partition: Partition, records_read: Mapping[LayerName, int], *, may_have_image: bool) -> Step | None:
     deltas = partition.deltas
     if not deltas:
         return None
-    if may_have_image and sum(size for _, size in deltas) >= partition.image_bytes:
+    has_grown = sum(size for _, size in deltas) >= partition.image_bytes
+    if may_have_image and (has_grown or _is_expensive(deltas, partition.size, records_read)):
         return CreateImages(partition.key_start, partition.key_end, partition.last_lsn, partition.size)
     if len(deltas) <= DELTAS_MAX:
         return None

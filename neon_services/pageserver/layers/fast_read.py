@@ -1,8 +1,6 @@
 """The shortest way to one page, or to pages in a row: no waiting, and one layer file.
 
-Who reads by an index asks for one page, waits for it, and asks for the next; who scans a table asks for neighbours. What a
-vectored read costs for any set of keys would be most of that time, so this looks for the frequent cases, and gives up on every
-other.
+For programs written against release 0.2.0. The pageserver reads in C instead (timeline/thread_reads.py).
 
 Invariant: what it finds is what the vectored read finds (read_path.py). Damaged blocks are left to that one, which has them
 replaced.

@@ -12,6 +12,7 @@ import numpy as np
 
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.hits import Hits
+from neon_services.pageserver.layers.memory_index import ROW_BYTES, MemoryIndex
 from neon_services.pageserver.layers.rows import Rows
 from neon_services.pageserver.layers.values import (
     IndexArray,
@@ -72,6 +73,7 @@ class InMemoryLayer:
         self._used = 0  # bytes used of the last segment
         self._runs: list[tuple[U64Array, IndexArray]] = []
         self._indexed = 0  # rows below are in runs
+        self._thread_index: MemoryIndex | None = None
         self.data_bytes = 0
 
     def __len__(self) -> int:
@@ -84,8 +86,8 @@ class InMemoryLayer:
 
     @property
     def memory_bytes(self) -> int:
-        """Bytes of memory that it takes: the data, the columns and the index."""
-        return self.data_bytes + _ROW_BYTES * self._columns.n
+        """Bytes of memory that it takes: the data, the columns and the indexes."""
+        return self.data_bytes + (_ROW_BYTES + (ROW_BYTES if self._thread_index else 0)) * self._columns.n
 
     # -- writing (event loop only)
 
@@ -107,6 +109,19 @@ class InMemoryLayer:
         columns.position[new] = batch.offset.astype(np.uint64) + self._store(batch)
         columns.hash[new] = key_hash(columns.key_hi[new], columns.key_lo[new])
         columns.n += rows
+        if self._thread_index is not None:
+            self._extend(self._thread_index)
+
+    def index_for_threads(self) -> MemoryIndex:
+        """From the first call on, ``append`` keeps this index up to date."""
+        if self._thread_index is None:
+            self._thread_index = MemoryIndex(self.start_lsn)
+            self._extend(self._thread_index)
+        return self._thread_index
+
+    def _extend(self, index: MemoryIndex) -> None:
+        c = self._columns
+        index.extend((c.key_hi, c.key_lo, c.lsn, c.kind, c.position, c.length), self._segments, c.n)
 
     def _store(self, batch: ValueBatch) -> np.uint64:
         """Copy the batch's data into a segment; its position (segment number in the high half)."""

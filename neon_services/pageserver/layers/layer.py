@@ -36,6 +36,8 @@ from neon_services.pageserver.layers.reader import LayerFile
 from neon_services.pageserver.layers.remote_layout import layer_key
 from neon_services.pageserver.layers.remote_reader import RemoteLayerFile
 from neon_services.pageserver.layers.remote_writes import RemoteWrites
+from neon_services.pageserver.layers.shared_file import SharedFile
+from neon_services.pageserver.layers.thread_resources import ThreadResources
 from neon_services.pageserver.layers.values import U32Array, U64Array
 
 log = logging.getLogger(__name__)
@@ -87,6 +89,7 @@ class LayerEnvironment:
     remote_reads: int = 0  #: that remote storage has answered
     request_bytes: int = 1 << 20  #: what remote storage delivers in the time that a request takes
     short_of_disk: bool = False  #: layers are downloaded only where that cannot be avoided
+    thread_resources: ThreadResources | None = None  #: without them, and a real disk, Python reads every page
 
 
 def _call_on(loop: asyncio.AbstractEventLoop, call: Callable[..., None], *arguments: Any) -> None:
@@ -115,6 +118,7 @@ class Layer:
         self.residence_time = self.access_time = time.time()
         self._environment = environment
         self.path = directory / name.local(owner.generation)
+        self.shared = SharedFile()  #: what threads in C know of it
         self._file: LayerFile | None = None
         self._opening: asyncio.Task[LayerFile] | None = None
         self._no_download_before = 0.0  # monotonic time
@@ -204,7 +208,7 @@ class Layer:
         log.error("%s", error)
         self._environment.damaged += 1
         self.resident = False
-        self._file = None
+        self.close()
         self._environment.disk.unlink(self.path)
 
     async def _attempt(self, operation: Callable[[LayerFile], Awaitable[T]]) -> T:
@@ -293,7 +297,7 @@ class Layer:
         if not self.resident or not self.uploaded or self._opening is not None or self._needed_here:
             return False
         self.resident = False
-        self._file = None
+        self.close()
         self._no_download_before = 0.0
         self._environment.disk.unlink(self.path)
         return True
@@ -301,6 +305,21 @@ class Layer:
     def close(self) -> None:
         """Nobody begins to read it any more: a file that was removed would take disk space as long as it is open."""
         self._file = None
+        self.shared.close()
+
+    async def open_for_threads(self) -> bool:
+        """Let threads read the local copy; False when there is none. Raises CorruptionError, OSError."""
+        file = await self.file() if self.resident else None
+        if file is not None and self.resident and not file.far and not self.shared.is_open:
+            self.shared.open(file)
+        return self.shared.is_open
+
+    def note_thread_reads(self) -> None:
+        """Count the reads of threads as an access, or take their descriptor back if there was none since the last call."""
+        if self.shared.was_read():
+            self.access_time = time.time()
+        else:
+            self.shared.close()
 
     def when_unused(self, call: Callable[[str, Path], None]) -> None:
         """Call with the layer's key and path, on the event loop, when no reader can reach the layer any more.

@@ -71,6 +71,10 @@ class LayerView:
             found = self._intervals[number] = _Interval(self._list[n] for n in covering)
         return found
 
+    def intervals(self) -> tuple[np.ndarray, IndexArray, IndexArray]:
+        """The edges that cut the key space, as ``in_key_order`` gives them; and the first and the last edge of each layer."""
+        return self._edge_keys, self._first, self._last
+
     def next_layer(self, first: int, last: int, ceiling: Lsn) -> tuple[Layer, Lsn] | None:
         """The layer to read below an LSN for the keys from ``first`` to ``last``, and the lowest LSN to take from it.
 

@@ -132,6 +132,15 @@ class LayerFile:
         directory = Directory.unpack(disk.pread(file.number, footer.directory_stored, footer.directory_offset), footer, where)
         return cls(path, name, directory, footer.rows, cache, descriptors, disk)
 
+    @property
+    def directory(self) -> Directory:
+        return self._directory
+
+    def opened(self) -> OpenFile:
+        """A descriptor of the file. Raises CorruptionError when it is gone, or OSError."""
+        kept: OpenFile | None = self._descriptors.get(self.number)
+        return kept or OpenFile(self.path, self._disk)
+
     # -- lookups
 
     async def find(self, key_hi: U64Array, key_lo: U64Array, floor: U64Array, ceiling: U64Array, threads: Executor) -> Hits:
@@ -228,7 +237,7 @@ class LayerFile:
         values["number"], values["offset"], values["length"], values["out"] = block, offset, length, out
         return copy_values(values)
 
-    # -- neighbouring keys, without waiting
+    # -- neighbouring keys, without waiting; for programs written against 0.2.0, as is fast_read.py
 
     def rows_now(self, first: int, last: int) -> RowRange | None:
         """All rows of the keys from ``first`` to ``last``, which differ in the low half; None when they must be waited for."""

@@ -28,7 +28,8 @@ async def evict_when_due(
         periods = [policy[1] for policy in {x.conf.eviction_policy for x in timelines()} if policy is not None]
         await asyncio.sleep(min([limits.period_s, *periods]))
         for timeline in timelines():
-            timeline.stored_pages.forget()  # so that what is still read is seen to be, and files that are gone free their space
+            for layer in timeline.layer_map.view.layers.values():
+                layer.note_thread_reads()
         evict_idle(timelines(), time.time())
         excess = limits.excess_bytes(*await asyncio.to_thread(environment.disk.usage, directory))
         environment.short_of_disk = evict_oldest(timelines(), excess) < excess

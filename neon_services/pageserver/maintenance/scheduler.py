@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from neon_services.ground import backoff
 from neon_services.ground.supervision import report_failure
 from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
+from neon_services.pageserver.compaction.plan import RECORDS_READ_MIN
 from neon_services.pageserver.maintenance.orphans import delete_unnamed_objects
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.timeline.timeline import Timeline
@@ -27,7 +28,7 @@ class _Care:
 
     look_at: float = 0.0  #: when its layers are looked at again
     forget_at: float = 0.0
-    finished_version: int = -1  #: of the layers with which there was nothing to do
+    finished_version: tuple[int, int] | None = None  #: of the layers and of their reads, when there was nothing to do
     without_images: set[int] = field(default_factory=set)  #: partitions of which none could be made
     failures: int = 0
 
@@ -75,7 +76,8 @@ class Housekeeper:
                 care.forget_at = clock() + conf.seconds("gc_period")
                 care.without_images.clear()
                 await forget_history(timeline)
-            version = timeline.layer_map.version
+            records_read = sum(layer.shared.records_read for layer in timeline.layer_map.view.layers.values())
+            version = timeline.layer_map.version, records_read // RECORDS_READ_MIN
             if conf.seconds("compaction_period") and care.finished_version != version:
                 if await maintain(timeline, care.without_images):
                     care.failures = 0

@@ -4,7 +4,6 @@ Invariant: a page served at LSN L has exactly the effects of all records that en
 relation's size at L is a page of zeros. Consecutive GetPage requests are answered by one vectored read per effective LSN.
 """
 
-import itertools
 import logging
 import struct
 from collections.abc import Sequence
@@ -15,13 +14,15 @@ from neon_services.ground.errors import Cancelled, NeonError
 from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.pageserver import keys
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag
-from neon_services.pageserver.layers.values import U8Array
+from neon_services.pageserver.layers.values import U8Array, U64Array
+from neon_services.pageserver.page_service.metrics import PYTHON_PAGES
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.relations import UNKNOWN
 from neon_services.pageserver.timeline.retention import GarbageCollected
 from neon_services.pageserver.timeline.stored_pages import PagesAtLsn
 from neon_services.pageserver.timeline.timeline import LsnTimeout, MissingKey, Timeline
 from neon_services.protocols import pagestream
+from neon_services.protocols.page_keys import TABLESPACE_MAX
 from neon_services.protocols.pagestream import Request
 from neon_services.protocols.pgwire import copy_data
 
@@ -29,7 +30,6 @@ log = logging.getLogger(__name__)
 
 _ALIKE = struct.Struct("!QQIIIB")  # of a GetPage request: all but its identity and the block
 _ALIKE_AND_BLOCK = struct.Struct("!QQIIIBI")
-_FAILURES_MAX = 4  # then the other pages of a batch will probably have to be waited for, too
 
 
 class BadRequest(NeonError):
@@ -45,7 +45,6 @@ class PageRequests:
 
     def __init__(self, timeline: Timeline, version: int, wait_lsn_timeout_s: float) -> None:
         self._timeline = timeline
-        self._stored_pages: PagesAtLsn | None = None  # at the last LSN that was asked for: it lives as long as somebody has it
         self._relations = timeline.relations
         self._version = version
         self._wait_lsn_timeout_s = wait_lsn_timeout_s
@@ -76,48 +75,28 @@ class PageRequests:
             prefix = "LSN timeout: "
         return pagestream.error_response(request, f"{prefix}{error}", self._version)
 
-    # -- pages
+    # -- for programs written against release 0.2.0
 
     def page_now(self, request: bytes) -> bytes | None:
         """What ``get_pages`` answers to one request, if that needs no waiting and is a page."""
-        place = self._place_now(request, 1)
-        page = None if place is None else self._timeline.page_now(*place)
-        return None if page is None else pagestream.page_response(request, page, self._version)
-
-    def _place_now(self, request: bytes, count: int) -> tuple[int, int, Lsn] | None:
-        """Key and LSN to read for a request, if they are known and the relation goes on for ``count`` blocks from there."""
         wanted, since, *relation, block = _ALIKE_AND_BLOCK.unpack_from(request, len(request) - _ALIKE_AND_BLOCK.size)
         tag, tip = RelTag(*relation), self._timeline.last_record_lsn
         if not 0 < wanted >= since <= tip:
             return None
         lsn = min(tip, Lsn(wanted))
         size = self._relations.cached_size(tag, lsn)
-        if size is None or not block + count <= size or tag.rel == 0:
+        if size is None or not block < size or tag.rel == 0:
             return None
-        return *keys.relation_block(tag, block), lsn
-
-    def _fill_now(self, requests: Sequence[bytes], columns: np.ndarray, pages: U8Array) -> list[int]:
-        """Fill the rows of ``pages`` that need no waiting, neighbours together; the numbers of the others."""
-        alike = columns.view(np.uint8).reshape(len(requests), -1)[:, -_ALIKE_AND_BLOCK.size : -4]
-        neighbours = (np.diff(columns["block"].astype(np.int64)) == 1) & (alike[1:] == alike[:-1]).all(axis=1)
-        edges = [0, *(np.flatnonzero(~neighbours) + 1).tolist(), len(requests)]
-        left: list[int] = []
-        for begin, end in itertools.pairwise(edges):
-            if len(left) > _FAILURES_MAX:
-                return [*left, *range(begin, len(requests))]
-            place = self._place_now(requests[begin], end - begin)
-            if place is None or not self._timeline.pages_now(*place, pages[begin:end]):
-                left += range(begin, end)
-        return left
+        page = self._timeline.page_now(*keys.relation_block(tag, block), lsn)
+        return None if page is None else pagestream.page_response(request, page, self._version)
 
     def stored_pages(self, request: bytes) -> PagesAtLsn | None:
-        """Where this page and its neighbours are stored, if that is or may become known."""
+        """What a thread can go on with after this request."""
         wanted, _, *relation, block = _ALIKE_AND_BLOCK.unpack_from(request, len(request) - _ALIKE_AND_BLOCK.size)
-        if not 0 < wanted <= self._timeline.last_record_lsn:
-            return None
-        if self._stored_pages is None or self._stored_pages.lsn != wanted:
-            self._stored_pages = self._timeline.stored_pages.at(Lsn(wanted))
-        return self._stored_pages if self._stored_pages.asked_for(RelTag(*relation), block) else None
+        pages = self._timeline.stored_pages.at(Lsn(wanted))
+        return pages if 0 < wanted <= self._timeline.last_record_lsn and pages.asked_for(RelTag(*relation), block) else None
+
+    # -- pages
 
     async def get_pages(self, requests: Sequence[bytes]) -> bytes | memoryview:
         """The answers to encoded GetPage requests, as CopyData messages one after another; some may be error responses.
@@ -126,13 +105,10 @@ class PageRequests:
         """
         columns = np.frombuffer(b"".join(requests), pagestream.GET_PAGE_DTYPES[self._version])
         messages, pages = pagestream.page_responses(columns, self._version)
-        left = self._fill_now(requests, columns, pages)
-        if not left:
-            return messages.reshape(-1).data
         errors: dict[int, NeonError] = {}
         alike: dict[bytes, list[int]] = {}  # numbers of the requests with equal LSNs and relation
-        for number in left:
-            alike.setdefault(requests[number][-_ALIKE.size - 4 : -4], []).append(number)
+        for number, request in enumerate(requests):
+            alike.setdefault(request[-_ALIKE.size - 4 : -4], []).append(number)
         by_lsn: dict[Lsn, list[int]] = {}
         for key, numbers in alike.items():
             wanted, since, *relation = _ALIKE.unpack(key)
@@ -165,7 +141,10 @@ class PageRequests:
         if tag.rel == 0 or tag.fork > keys.INIT_FORK:
             raise BadRequest(f"invalid relation {tag}")
         size = self._relations.cached_size(tag, lsn)
-        return (await self._relations.size(tag, lsn) if size == UNKNOWN else size) or 0
+        blocks = (await self._relations.size(tag, lsn) if size == UNKNOWN else size) or 0
+        if self._timeline.thread_reads is not None and tag.spc <= TABLESPACE_MAX:
+            self._timeline.thread_reads.remember_size(tag, lsn, blocks)
+        return blocks
 
     async def _read_pages(self, columns: np.ndarray, numbers: list[int], lsn: Lsn, pages: U8Array) -> dict[int, NeonError]:
         """Fill these rows of ``pages`` (the numbers ascend); the errors of those that cannot be had."""
@@ -174,7 +153,7 @@ class PageRequests:
         room = pages if everything else np.empty((len(numbers), PAGE_SIZE), np.uint8)
         key_hi, key_lo = keys.block_keys(some["spc"], some["db"], some["rel"], some["fork"], some["block"])
         try:
-            errors = await self._timeline.read_pages(key_hi, key_lo, lsn, room)
+            errors = await self._read_by_either_route(key_hi, key_lo, lsn, room)
         except Cancelled:
             raise
         except NeonError as error:
@@ -183,6 +162,18 @@ class PageRequests:
         if not everything:
             pages[numbers] = room
         return {numbers[number]: error for number, error in errors.items()}
+
+    async def _read_by_either_route(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn, pages: U8Array) -> dict[int, NeonError]:
+        timeline, left = self._timeline, np.arange(len(pages))
+        if timeline.thread_reads is not None:
+            left = await timeline.thread_reads.read_pages(key_hi, key_lo, lsn, pages)
+        if not len(left):
+            return {}
+        PYTHON_PAGES.inc(len(left))
+        room = np.empty((len(left), PAGE_SIZE), np.uint8)
+        errors = await timeline.read_pages(key_hi[left], key_lo[left], lsn, room)
+        pages[left] = room
+        return {int(left[number]): error for number, error in errors.items()}
 
     # -- everything else
 

@@ -10,11 +10,11 @@ and become the next batch, so batches are as large as the client's pipelining an
 
 import asyncio
 import logging
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 
-from prometheus_client import Counter, Histogram
+from prometheus_client import Histogram
 
 from neon_services.ground.auth import Claims, KeyRing, Scope
 from neon_services.ground.errors import Cancelled, NeonError
@@ -23,9 +23,10 @@ from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.ground.turns import Turns
 from neon_services.pageserver.page_service.basebackup import BasebackupOptions, basebackup
+from neon_services.pageserver.page_service.metrics import BATCH_SIZE, QUERY_TYPES, REQUEST_SECONDS, SECONDS_BOUNDS, count_thread
 from neon_services.pageserver.page_service.requests import PageRequests
 from neon_services.pageserver.page_service.threads import PageThreads
-from neon_services.pageserver.timeline.stored_pages import PagesAtLsn
+from neon_services.pageserver.timeline.thread_stream import INPUT_BYTES, ThreadStream
 from neon_services.pageserver.timeline.timeline import DEFAULT_WAIT_LSN_TIMEOUT_S, Timeline
 from neon_services.protocols import pagestream, pg_access
 from neon_services.protocols.pgserver import EndConnection, PgServer, ServerConnection
@@ -34,25 +35,10 @@ from neon_services.protocols.pgwire import COPY_DONE, TEXT_OID, ServerError, Sta
 log = logging.getLogger(__name__)
 
 MAX_BATCH = 128
-_ONE_BY_ONE_MAX = 4  # more requests at a time are answered faster by a vectored read
 _QUEUE_HIGH, _QUEUE_LOW = 1024, 256  # requests; above, the socket is not read
 _SHUTDOWN = "57P01"
 
-_REQUESTS = Counter("pageserver_smgr_query_started_count", "Pagestream requests", ["smgr_query_type"])
-_REQUEST_SECONDS = Histogram(
-    "pageserver_smgr_query_seconds_global",
-    "Time to answer a batch of pagestream requests",
-    buckets=(0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30),
-)
-_BATCH_SIZE = Histogram("pageserver_page_service_batch_size", "Requests per batch", buckets=(1, 2, 4, 8, 16, 32, 64, 128))
 _BASEBACKUPS = Histogram("pageserver_basebackup_query_seconds", "Time of a basebackup", ["result"])
-_QUERY_TYPES = {
-    pagestream.EXISTS: _REQUESTS.labels("get_rel_exists"),
-    pagestream.NBLOCKS: _REQUESTS.labels("get_rel_size"),
-    pagestream.GET_PAGE: _REQUESTS.labels("get_page_at_lsn"),
-    pagestream.DB_SIZE: _REQUESTS.labels("get_db_size"),
-    pagestream.GET_SLRU_SEGMENT: _REQUESTS.labels("get_slru_segment"),
-}
 
 #: Finds an active timeline of a tenant. Raises ApiError 404 when it is not here, 503 when it is not active in time.
 FindTimeline = Callable[[TenantId, TimelineId], Awaitable[Timeline]]
@@ -213,10 +199,8 @@ class _Pagestream:
         self._requests = PageRequests(timeline, version, service.wait_lsn_timeout_s)
         self._threads = service.threads
         self._turns = service.turns
-        self._pages: PagesAtLsn | None = None  # that a thread might go on with
         self._queue: deque[pagestream.Request | bytes] = deque()  # those for pages stay encoded: they are read as columns
         self._wake = asyncio.Event()
-        self._idle = False  # everything before the requests in the queue is answered
         self._ended = False
         self._paused = False
 
@@ -231,16 +215,13 @@ class _Pagestream:
                 if not self._queue:
                     if self._ended or connection.closed:
                         break
-                    if self._pages is not None:
-                        await self._serve_from_thread(self._pages)
-                        continue
                     self._wake.clear()
-                    self._idle = True
                     await self._wake.wait()
-                    self._idle = False
                     continue
-                await self._turns.take()
-                await self._answer_batch()
+                await self._serve_from_thread()
+                if self._queue:
+                    await self._turns.take()
+                    await self._answer_batch()
         except Cancelled as error:
             connection.fail(f"the timeline is shutting down: {error}", _SHUTDOWN)
             raise EndConnection(str(error)) from error
@@ -250,24 +231,19 @@ class _Pagestream:
         connection.write(COPY_DONE)
         connection.send_command_complete("COPY 0")
 
-    async def _serve_from_thread(self, pages: PagesAtLsn) -> None:
-        self._pages = None
-        looking = pages.look_up()
-        looking.add_done_callback(lambda _: self._wake.set())
-        self._idle = True
-        while not (looking.done() or self._queue or self._ended):
-            self._wake.clear()
-            await self._wake.wait()
-        self._idle = False
-        if self._queue or self._ended or self._paused or looking.cancelled() or not looking.result():
+    async def _serve_from_thread(self) -> None:
+        """Give the queue and the connection to a thread, if it has only requests for pages. What is left is queued again."""
+        queue, reads = self._queue, self._timeline.thread_reads
+        if reads is None or self._ended or self._paused or not self._threads.may_serve(self._connection):
             return
-        if self._threads.may_serve(self._connection):
-            await self._threads.serve(self._connection, pages, _QUERY_TYPES[pagestream.GET_PAGE].inc)
-
-    def _answered(self, request: bytes) -> None:
-        """After the answer to the last request for a page: decide whether a thread should go on."""
-        if self._version == pagestream.V3:
-            self._pages = self._requests.stored_pages(request)
+        pages = [request for request in queue if isinstance(request, bytes)]
+        received = b"".join(map(copy_data, pages))
+        if len(pages) < len(queue) or len(received) > INPUT_BYTES:
+            return
+        queue.clear()
+        stream = ThreadStream(reads, self._version, received, SECONDS_BOUNDS)
+        if not await self._threads.serve(self._connection, stream, partial(count_thread, stream)):
+            queue.extend(pages)
 
     def _receive(self, body: memoryview) -> None:
         if len(body) == self._get_page_bytes and body[0] == pagestream.GET_PAGE:
@@ -276,28 +252,11 @@ class _Pagestream:
             self._queue.append(pagestream.parse_request(body, self._version))
 
     def _received(self) -> None:
-        if self._idle and len(self._queue) <= _ONE_BY_ONE_MAX and self._connection.has_room:
-            self._answer_now()
-        if self._queue or self._pages is not None:
+        if self._queue:
             self._wake.set()
         if len(self._queue) > _QUEUE_HIGH and not self._paused and self._connection.transport is not None:
             self._paused = True
             self._connection.transport.pause_reading()
-
-    def _answer_now(self) -> None:
-        """Answer requests for pages that need no waiting, as long as there are such."""
-        queue = self._queue
-        while queue and isinstance(request := queue[0], bytes):
-            started = time.perf_counter()
-            answer = self._requests.page_now(request)
-            if answer is None:
-                return
-            self._connection.write(answer)
-            queue.popleft()
-            self._answered(request)
-            _QUERY_TYPES[pagestream.GET_PAGE].inc()
-            _BATCH_SIZE.observe(1)
-            _REQUEST_SECONDS.observe(time.perf_counter() - started)
 
     async def _watch_for_end(self) -> None:
         """CopyDone, CopyFail or the end of the connection."""
@@ -314,16 +273,15 @@ class _Pagestream:
         while queue and len(pages) < MAX_BATCH and isinstance(request := queue[0], bytes):
             pages.append(request)
             queue.popleft()
-        with _REQUEST_SECONDS.time():
+        with REQUEST_SECONDS.time():
             if pages:
-                _QUERY_TYPES[pagestream.GET_PAGE].inc(len(pages))
-                _BATCH_SIZE.observe(len(pages))
+                QUERY_TYPES[pagestream.GET_PAGE].inc(len(pages))
+                BATCH_SIZE.observe(len(pages))
                 answer = await self._requests.get_pages(pages)
-                self._answered(pages[-1])
             else:
                 other = queue.popleft()
                 assert isinstance(other, pagestream.Request)
-                _QUERY_TYPES[other.tag].inc()
+                QUERY_TYPES[other.tag].inc()
                 answer = copy_data(await self._requests.answer(other))
         connection.write(answer)
         await connection.drain()

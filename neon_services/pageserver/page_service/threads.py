@@ -12,9 +12,9 @@ import os
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import Protocol
 
 from neon_services.ground.errors import NeonError
-from neon_services.pageserver.timeline.stored_pages import PagesAtLsn
 from neon_services.protocols.pgframe import FrameConnection
 
 log = logging.getLogger(__name__)
@@ -22,6 +22,12 @@ log = logging.getLogger(__name__)
 _MOST_THREADS = 256
 _IDLE_MS = 2000
 _COUNT_EVERY_S = 5.0
+
+
+class Answerer(Protocol):
+    """What a thread runs: see ``ThreadStream.serve``."""
+
+    def serve(self, connection: socket.socket, idle_ms: int, served: ctypes.c_uint64) -> bytes: ...
 
 
 class PageThreads:
@@ -43,8 +49,11 @@ class PageThreads:
             and transport.get_extra_info("socket") is not None
         )
 
-    async def serve(self, connection: FrameConnection, pages: PagesAtLsn, count: Callable[[int], None]) -> None:
-        """Have a thread answer until it gives the connection back; ``count`` hears how many pages it answers."""
+    async def serve(self, connection: FrameConnection, pages: Answerer, count: Callable[[int], None]) -> bool:
+        """Have a thread answer until it gives the connection back; ``count`` hears how many pages it answers.
+
+        False, without having waited, when no thread can take it.
+        """
         loop, transport = asyncio.get_running_loop(), connection.transport
         assert transport is not None
         served, counted = ctypes.c_uint64(), 0
@@ -52,7 +61,7 @@ class PageThreads:
             own = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
         except OSError as error:
             log.warning("cannot hand a connection over to a thread: %s", error)
-            return
+            return False
         self.busy += 1
         transport.pause_reading()
         try:
@@ -61,7 +70,7 @@ class PageThreads:
             log.warning("cannot hand a connection over to a thread: %s", error)
             self._ended(own)
             transport.resume_reading()
-            return
+            return False
         thread.add_done_callback(lambda _: self._ended(own))
         try:
             while not thread.done():
@@ -76,12 +85,13 @@ class PageThreads:
             left = thread.result()
         except NeonError:
             connection.abort()
-            return
+            return True
         if not connection.closed:
             connection.received_bytes += len(left)
             connection.feed(memoryview(left))
         if not connection.closed:
             transport.resume_reading()
+        return True
 
     def _ended(self, own: socket.socket) -> None:
         own.close()

@@ -168,11 +168,20 @@ class TenantManager:
     # -- changes
 
     async def set_location(self, shard: TenantShardId, conf: LocationConf | None, *, flush_ms: int | None = None) -> None:
-        """Carry out PUT location_config; None detaches. Idempotent. Raises ApiError 400 for a generation that went down."""
+        """Carry out PUT location_config; None detaches. Idempotent.
+
+        Raises ApiError 400 for a generation that went down, and for a new location that is one of several shards.
+        """
         with self._changing(shard):
             if conf is None:
                 await self._detach(shard)
                 return
+            if max(shard.count, conf.shard_count) > 1 and shard not in self.tenants:
+                raise ApiError(
+                    400,
+                    f"tenant {shard}: sharding is not supported, because each shard would store all data: use the tenant id "
+                    "without a shard suffix, and a shard_count of 0 or 1",
+                )
             conf = dataclasses.replace(conf, shard_number=shard.number, shard_count=shard.count)
             tenant = self.tenants.get(shard)
             if tenant is not None and conf.attached:

@@ -47,6 +47,7 @@ from neon_services.pageserver.timeline.page_images import make_images
 from neon_services.pageserver.timeline.relations import Relations
 from neon_services.pageserver.timeline.retention import Retention
 from neon_services.pageserver.timeline.stored_pages import StoredPages
+from neon_services.pageserver.timeline.thread_reads import ThreadReads
 from neon_services.pageserver.timeline.uploads import TimelineUploads
 from neon_services.pageserver.timeline.wal_arrivals import WalArrivals
 
@@ -123,10 +124,12 @@ class Timeline:
         self.layer_map.replace(add=listed_layers(index, self.layer_map))
         self.uploads = TimelineUploads(self.layer_map, self.index, needs_validation=resources.needs_validation)
         self._flusher = Flusher(
-            self.layer_map, index.disk_consistent_lsn, self.prev_record_lsn, self.uploads.upload, partial(make_images, self)
+            self.layer_map, index.disk_consistent_lsn, self.prev_record_lsn, self._flushed, partial(make_images, self)
         )
         self._one_rewrite = asyncio.Lock()
         self._rewrite: asyncio.Task[Any] | None = None
+        shared = resources.environment.thread_resources
+        self.thread_reads = None if shared is None else ThreadReads(self, shared)
 
     def __str__(self) -> str:
         return str(self.owner)
@@ -168,6 +171,8 @@ class Timeline:
         """Stop. With ``flush`` everything is first written to layer files and, if there is time, uploaded."""
         self.state = "Stopping"
         self.stored_pages.close()
+        if self.thread_reads is not None:
+            self.thread_reads.stop()
         if self._rewrite is not None:
             self._rewrite.cancel()
             await asyncio.gather(self._rewrite, return_exceptions=True)
@@ -217,6 +222,7 @@ class Timeline:
         self.ancestor = None
         self._index = dataclasses.replace(self._index, ancestor_timeline=None)
         self.retention.advance(self.ancestor_lsn, time.time_ns() // 1_000_000)
+        self.publish_layers()
         self.uploads.upload([])
 
     async def mark_deleted(self) -> None:
@@ -244,9 +250,14 @@ class Timeline:
                 and self._open.is_due(last_record_lsn, self.conf, self.tenant_shard_id.count, batch.data_bytes)
             ):
                 self.freeze()
+            begins_layer = self._open.layer is None
             self.layer_map.environment.memory.opened(self, self._open.append(batch))
+            if begins_layer:
+                self.publish_layers()
         self.prev_record_lsn = prev_record_lsn
         self._last_record.advance(last_record_lsn)
+        if self.thread_reads is not None:
+            self.thread_reads.publish_tip()
         self._taken_in.advance(last_record_lsn)
 
     async def ingest_backpressure(self) -> None:
@@ -290,9 +301,18 @@ class Timeline:
     def replace_layers(self, *, add: Sequence[Layer] = (), remove: Sequence[Layer] = ()) -> None:
         """Let readers change over to other layer files in one step; upload the new ones, and delete the old ones everywhere."""
         self.layer_map.replace(add=add, remove=remove)
-        self.stored_pages.forget()
+        self.publish_layers()
         self.uploads.upload(add)
         self.uploads.delete(remove)
+
+    def publish_layers(self) -> None:
+        """Tell the threads that read pages of a change of the layers, the cutoff or the ancestor."""
+        if self.thread_reads is not None:
+            self.thread_reads.publish_layers()
+
+    def _flushed(self, added: list[Layer]) -> None:
+        self.publish_layers()
+        self.uploads.upload(added)
 
     @property
     def loaded_layers(self) -> dict[LayerName, int]:
@@ -354,11 +374,21 @@ class Timeline:
 
     async def values_at(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> list[Any]:
         """The same for those who write and rewrite layers: whatever is kept, and while the timeline stops, too."""
+        if self.thread_reads is None:
+            return await self._values_in_python(key_hi, key_lo, lsn)
+        values: list[Any] = await self.thread_reads.values(key_hi, key_lo, lsn)
+        left = [number for number, value in enumerate(values) if value is None]
+        if left:
+            for number, value in zip(left, await self._values_in_python(key_hi[left], key_lo[left], lsn), strict=True):
+                values[number] = value
+        return values
+
+    async def _values_in_python(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> list[Any]:
         search = await search_timeline(self, key_hi, key_lo, lsn)
         return await self._reconstructor.reconstruct(key_hi.tolist(), key_lo.tolist(), await search.histories(), lsn)
 
     async def read_pages(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn, pages: U8Array) -> dict[int, NeonError]:
-        """``get_many`` for pages, which come to the rows of ``pages``; the errors of those that cannot be had, by number."""
+        """Pages by the Python route alone, to the rows of ``pages``; the errors of those that cannot be had, by number."""
         if self.state == "Stopping":
             raise self._stopped()
         with self.retention_at(lsn).reading(lsn):

@@ -11,6 +11,7 @@ from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.shard import TenantShardId
+from neon_services.pageserver.layers.thread_resources import ThreadResources
 from neon_services.pageserver.layers.values import IMAGE, ValueBatch
 from neon_services.pageserver.location_config import LocationConf
 from neon_services.pageserver.tenants.manager import TenantManager
@@ -68,7 +69,13 @@ class FakeServices:
 class Engine:
     """One pageserver's storage engine; ``restart`` makes another one over the same directories."""
 
-    def __init__(self, base: Path, remote: RemoteStorage | None = None, node_conf: dict[str, Any] | None = None) -> None:
+    def __init__(
+        self,
+        base: Path,
+        remote: RemoteStorage | None = None,
+        node_conf: dict[str, Any] | None = None,
+        threads: ThreadResources | None = None,
+    ) -> None:
         self.base = base
         self.remote = remote or LocalFsStorage(base / "remote")
         self.services = FakeServices()
@@ -76,6 +83,7 @@ class Engine:
         self.environment = LayerEnvironment(
             LruCache(1 << 20), ThreadPoolExecutor(2), ThreadPoolExecutor(2), ThreadPoolExecutor(1), self.remote, sync=False
         )
+        self.environment.thread_resources = threads
         reconstructor = Reconstructor(self.redo, concatenate)
         self.node = NodeResources(self.environment, lambda *_: reconstructor, self.remote, self.services, node_conf or {})
         self.tenants = TenantManager(self.node, base / "tenants")

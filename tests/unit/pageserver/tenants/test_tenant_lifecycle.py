@@ -21,6 +21,7 @@ from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.compaction.compact_and_gc import forget_history
+from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.values import IMAGE, WAL, ValueBatch
 from neon_services.pageserver.location_config import LocationConf
 from neon_services.pageserver.remote.index_part import IndexPart
@@ -592,3 +593,15 @@ async def test_files_stay_when_remote_storage_has_lost_everything(tmp_path: Path
     healed.tenants.start()
     assert await (await healed.tenant(shard)).get_timeline(main).get(0, 0, timeline.last_record_lsn) == b"initdb"
     await healed.crash()
+
+
+@pytest.mark.parametrize(("in_id", "in_body"), [(2, 2), (2, 0), (0, 2)])
+async def test_more_than_one_shard_is_refused(tmp_path: Path, in_id: int, in_body: int):
+    engine, tenant_id = Engine(tmp_path), new_shard().tenant_id
+    with pytest.raises(ApiError, match="sharding is not supported") as refusal:
+        await engine.tenants.set_location(
+            TenantShardId(tenant_id, 0, in_id), LocationConf("AttachedSingle", 1, shard_count=in_body)
+        )
+    assert refusal.value.status == 400 and not engine.tenants.tenants and not [*tmp_path.glob("tenants/*")]
+    await engine.attach(TenantShardId(tenant_id, 0, 1))
+    await engine.crash()

@@ -1,0 +1,44 @@
+"""The index by which threads search an in-memory layer (postgres_ext/pageserver/memory_index.h)."""
+
+import ctypes
+import functools
+import weakref
+from collections.abc import Sequence
+
+import numpy as np
+
+from neon_services.ground.libraries import load_any_waldec
+from neon_services.ground.lsn import Lsn
+from neon_services.pageserver.layers.values import U8Array
+
+ROW_BYTES = 24  #: of memory, when about every second row has a new key
+
+
+@functools.cache
+def _library() -> ctypes.CDLL:
+    library = load_any_waldec()
+    pointer = ctypes.c_void_p
+    library.memory_index_new.restype, library.memory_index_new.argtypes = pointer, [ctypes.c_uint64]
+    library.memory_index_free.restype, library.memory_index_free.argtypes = None, [pointer]
+    library.memory_index_extend.restype, library.memory_index_extend.argtypes = None, [pointer, pointer, ctypes.c_uint64]
+    return library
+
+
+class MemoryIndex:
+    """It refers to the layer's arrays and copies none of them."""
+
+    def __init__(self, start_lsn: Lsn) -> None:
+        self.address: int = _library().memory_index_new(start_lsn)
+        if not self.address:
+            raise MemoryError("no memory for the index of an in-memory layer")
+        weakref.finalize(self, _library().memory_index_free, self.address).atexit = False
+        self._arrays: Sequence[np.ndarray] = ()  # threads read these until the next ones are in place
+        self._segments = np.empty(0, np.uint64)
+
+    def extend(self, columns: Sequence[np.ndarray], segments: Sequence[U8Array], rows: int) -> None:
+        """Index the rows up to this number. ``columns`` are in the order of ``MemoryColumns``."""
+        if len(segments) != len(self._segments):
+            self._segments = np.array([segment.ctypes.data for segment in segments], np.uint64)
+        arrays = (*columns, self._segments)
+        _library().memory_index_extend(self.address, (ctypes.c_uint64 * len(arrays))(*(x.ctypes.data for x in arrays)), rows)
+        self._arrays = arrays

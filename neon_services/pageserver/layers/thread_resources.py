@@ -1,0 +1,70 @@
+"""What the reads in C of all timelines share: caches, threads, redo helpers and a part of the descriptors."""
+
+import ctypes
+import functools
+import os
+import resource
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+
+from neon_services.ground.libraries import load_any_waldec
+from neon_services.pageserver.layers.published import fields
+from neon_services.pageserver.layers.shared_file import SharedFile
+from neon_services.wal.redo_for_threads import ThreadRedoPools
+
+_VALUES_SHARE = 4  # of the cache. Pages have their own part, or a scan would push out the index blocks
+_DESCRIPTORS_SHARE = 8
+
+
+class CacheStatistics(ctypes.Structure):
+    """As in postgres_ext/pageserver/cache.h."""
+
+    _fields_ = fields("bytes hits misses")
+
+
+@functools.cache
+def _library() -> ctypes.CDLL:
+    library = load_any_waldec()
+    pointer = ctypes.c_void_p
+    library.cache_new.restype, library.cache_new.argtypes = pointer, [ctypes.c_uint64]
+    library.cache_free.restype, library.cache_free.argtypes = None, [pointer]
+    library.cache_add_statistics.restype, library.cache_add_statistics.argtypes = None, [pointer, pointer]
+    return library
+
+
+class ThreadResources:
+    """One for the process."""
+
+    def __init__(self, cache_bytes: int, redo: ThreadRedoPools) -> None:
+        self.cache_bytes = cache_bytes
+        self.redo = redo
+        self.values = self._new_cache(cache_bytes // _VALUES_SHARE)  #: address of the cache of reconstructed pages
+        self.blocks = self._new_cache(cache_bytes - cache_bytes // _VALUES_SHARE)  #: and of decompressed blocks
+        #: One timeline gets so many of ``threads`` at a time, so that it cannot take all of them.
+        self.threads_per_timeline = max(2, len(os.sched_getaffinity(0)))
+        #: For batches of reads. Most connections have a thread of their own (page_service/threads.py).
+        self.threads = ThreadPoolExecutor(4 * self.threads_per_timeline, thread_name_prefix="page-batches")
+        self._files: weakref.WeakSet[SharedFile] = weakref.WeakSet()
+
+    def _new_cache(self, size: int) -> int:
+        address: int = _library().cache_new(size)
+        if not address:
+            raise MemoryError(f"no memory for a cache of {size} bytes: lower page_cache_size")
+        weakref.finalize(self, _library().cache_free, address).atexit = False
+        return address
+
+    def cache_statistics(self) -> CacheStatistics:
+        """Of both caches together."""
+        total = CacheStatistics()
+        for cache in (self.values, self.blocks):
+            _library().cache_add_statistics(cache, ctypes.byref(total))
+        return total
+
+    def admit(self, file: SharedFile) -> bool:
+        """Whether threads may have one more file open; if so, this one counts from now on."""
+        most = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _DESCRIPTORS_SHARE
+        if len(self._files) >= most:
+            self._files = weakref.WeakSet(other for other in self._files if other.is_open)
+        if len(self._files) < most:
+            self._files.add(file)
+        return file in self._files

@@ -1,0 +1,114 @@
+/*
+ * Keys, and the rows that a search collects for one of them: see layers/values.py.
+ */
+#ifndef NEON_HISTORY_H
+#define NEON_HISTORY_H
+
+#include <stdbool.h>
+#include <stdint.h>
+#include <stdlib.h>
+
+#include "network_order.h"
+
+#define PAGE_BYTES 8192
+
+/* The Python route applies a longer history in pieces. */
+#define HISTORY_ROWS_MAX (1 << 18)
+#define HISTORY_BYTES_MAX (16 << 20)
+
+__extension__ typedef unsigned __int128 Key;
+
+enum Kind
+{
+	KIND_IMAGE, KIND_WAL, KIND_WAL_INIT, KIND_NATIVE, KIND_TOMBSTONE
+};
+
+typedef enum Found
+{
+	FOUND_NO_BASE,				/* older layers have the rest */
+	FOUND_BASE,					/* the history is complete */
+	FOUND_FAILURE				/* the Python route must read this key */
+} Found;
+
+typedef struct Row
+{
+	const struct LayerFile *file;	/* NULL: the value is in memory */
+	uint64_t	place;			/* its address, or the number of the data block and, below that, the offset */
+	uint32_t	length;
+	uint8_t		kind;
+} Row;
+
+typedef struct History
+{
+	Row		   *rows;			/* newest first */
+	uint32_t	count;
+	uint32_t	capacity;
+	uint64_t	bytes;
+	uint64_t	newest_lsn;		/* of the first row */
+} History;
+
+static inline Key
+make_key(uint64_t hi, uint64_t lo)
+{
+	return (Key) hi << 64 | lo;
+}
+
+/* An element of an array that in_key_order() has made. */
+static inline Key
+key_at(const uint8_t *keys, size_t number)
+{
+	return make_key(network_u64(keys + 16 * number), network_u64(keys + 16 * number + 8));
+}
+
+/* How many of these sorted keys are not greater than "key". */
+static inline uint32_t
+keys_up_to(const uint8_t *keys, uint32_t count, Key key)
+{
+	uint32_t	low = 0;
+
+	while (low < count)
+	{
+		uint32_t	middle = low + (count - low) / 2;
+
+		if (key_at(keys, middle) <= key)
+			low = middle + 1;
+		else
+			count = middle;
+	}
+	return low;
+}
+
+static inline uint64_t
+hash_key(Key key)
+{
+	uint64_t	mixed = (uint64_t) key * UINT64_C(0x9E3779B97F4A7C15) ^ (uint64_t) (key >> 64) * UINT64_C(0xC2B2AE3D27D4EB4F);
+
+	mixed = (mixed ^ mixed >> 29) * UINT64_C(0xBF58476D1CE4E5B9);
+	return mixed ^ mixed >> 32;
+}
+
+/* Add the next older row. */
+static inline Found
+history_add(History *history, Row row, uint64_t lsn)
+{
+	if (row.kind == KIND_NATIVE || row.kind > KIND_TOMBSTONE || history->count == HISTORY_ROWS_MAX ||
+		history->bytes + row.length > HISTORY_BYTES_MAX)
+		return FOUND_FAILURE;
+	if (history->count == history->capacity)
+	{
+		uint32_t	capacity = history->capacity ? 2 * history->capacity : 128;
+		Row		   *rows = realloc(history->rows, capacity * sizeof(Row));
+
+		if (rows == NULL)
+			return FOUND_FAILURE;
+		history->rows = rows;
+		history->capacity = capacity;
+	}
+	if (history->count == 0)
+		history->newest_lsn = lsn;
+	history->rows[history->count++] = row;
+	history->bytes += row.length;
+	return row.kind == KIND_WAL ? FOUND_NO_BASE : FOUND_BASE;
+}
+
+#endif

@@ -1,0 +1,48 @@
+/*
+ * Finds and reads the rows of a key in a layer file: see layers/format.py and layers/shared_file.py.
+ */
+#ifndef NEON_LAYER_FILE_H
+#define NEON_LAYER_FILE_H
+
+#include "cache.h"
+
+typedef struct BlockTable
+{
+	uint64_t	count;
+	const uint64_t *offset;
+	const uint32_t *stored;
+	const uint32_t *raw;
+	const uint32_t *crc;
+} BlockTable;
+
+/* An open file and its directory, which Python has checked and owns. */
+typedef struct LayerFile
+{
+	uint64_t	number;			/* which no other file has had in this process */
+	uint64_t	descriptor;
+	uint64_t	is_image;
+	BlockTable	data;
+	BlockTable	index;
+	const uint8_t *first_keys;	/* of each index block */
+	const uint8_t *last_keys;
+} LayerFile;
+
+/* What one thread keeps between reads of files. */
+typedef struct FileReader
+{
+	Cache	   *blocks;
+	CacheEntry *held[2];		/* the last index block and data block: the next key mostly needs them again */
+	uint32_t	neighbours;		/* how many of the keys that come next follow this one: their blocks are read with its own */
+	uint8_t    *window;			/* stored bytes, as the last read gave them */
+	size_t		window_capacity;
+	uint64_t	window_file;
+	uint64_t	window_offset;
+	uint64_t	window_bytes;
+} FileReader;
+
+extern Found layer_file_collect(FileReader *reader, const LayerFile *file, Key key, uint64_t floor, uint64_t ceiling,
+								History *history);
+extern bool layer_file_copy(FileReader *reader, const Row *row, uint8_t *out);
+extern void file_reader_end(FileReader *reader);
+
+#endif

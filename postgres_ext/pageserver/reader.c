@@ -1,0 +1,234 @@
+#include "reader.h"
+
+#include <string.h>
+
+#define FRAME_BYTES (1 << 20)	/* a frame takes no further request once it is this large */
+
+static Key
+key_of(const Read *read)
+{
+	return make_key(read->key_hi, read->key_lo);
+}
+
+static uint32_t
+length_of(const Read *read)
+{
+	return (uint32_t) read->key_lo == SIZE_BLOCK ? 4 : PAGE_BYTES;
+}
+
+void
+reader_begin(Reader *reader, const Timeline *timeline, bool remembers)
+{
+	*reader = (Reader) {.timeline = timeline,.remembers = remembers,.files.blocks = timeline->blocks};
+	epoch_join(&reader->epoch);
+}
+
+void
+reader_end(Reader *reader)
+{
+	epoch_resign(&reader->epoch);
+	file_reader_end(&reader->files);
+	free(reader->history.rows);
+	free(reader->frame);
+}
+
+bool
+reader_keeps(Reader *reader, uint64_t lsn)
+{
+	bool		keeps;
+
+	epoch_enter(&reader->epoch);
+	keeps = snapshot_take(&reader->snapshot, reader->timeline) && snapshot_keeps(&reader->snapshot, lsn);
+	epoch_leave(&reader->epoch);
+	return keeps;
+}
+
+/* Cache the value of a finished read.  It has not changed since "first_lsn". */
+void
+timeline_remember(const Timeline *timeline, const Read *read, uint64_t first_lsn)
+{
+	CacheEntry *entry = cache_entry_new(timeline->number, key_of(read), length_of(read));
+
+	if (entry == NULL)
+		return;
+	entry->first_lsn = first_lsn;
+	entry->last_lsn = read->lsn;
+	memcpy(entry->data, read->out, entry->size);
+	cache_put(timeline->values, entry);
+	cache_release(entry);
+}
+
+static bool
+copy_row(Reader *reader, const Row *row, uint8_t *out)
+{
+	if (row->file != NULL)
+		return layer_file_copy(&reader->files, row, out);
+	memcpy(out, (const void *) (uintptr_t) row->place, row->length);
+	return true;
+}
+
+/* Room at the end of the frame, or NULL. */
+static uint8_t *
+frame_room(Reader *reader, size_t bytes)
+{
+	if (reader->frame_bytes + bytes > reader->frame_capacity)
+	{
+		size_t		capacity = reader->frame_bytes + bytes + reader->frame_capacity;
+		uint8_t    *frame = realloc(reader->frame, capacity);
+
+		if (frame == NULL)
+			return NULL;
+		reader->frame = frame;
+		reader->frame_capacity = capacity;
+	}
+	return reader->frame + reader->frame_bytes;
+}
+
+/* Add the history to the frame.  "base" is the page that its oldest row changes, unless that row is a base itself. */
+static void
+request_redo(Reader *reader, Read *read, const CacheEntry *base)
+{
+	const History *history = &reader->history;
+	const Row  *oldest = &history->rows[history->count - 1];
+	bool		from_image = oldest->kind == KIND_IMAGE;
+	size_t		bytes = sizeof(RedoRequest) + (base ? PAGE_BYTES : 0) + history->bytes;
+	RedoRequest request = {
+		.spc = (uint16_t) (read->key_hi >> 40),.db = (uint32_t) (read->key_hi >> 8),.rel = (uint32_t) (key_of(read) >> 40),
+		.block = (uint32_t) read->key_lo,.fork = (uint8_t) (read->key_lo >> 32),.has_base = base || from_image,
+		.records = history->count - from_image,.record_bytes = (uint32_t) history->bytes - (from_image ? PAGE_BYTES : 0)
+	};
+	uint8_t    *at;
+
+	if (length_of(read) != PAGE_BYTES || (from_image && oldest->length != PAGE_BYTES) || request.record_bytes % 8 != 0 ||
+		reader->timeline->redo == NULL)
+		return;
+	if (reader->waiting == 0 && !redo_pool_has_helper(reader->timeline->redo))
+	{
+		reader->needs_helper = true;
+		return;
+	}
+	if ((at = frame_room(reader, bytes)) == NULL)
+		return;
+	at = mempcpy(at, &request, sizeof(request));
+	if (base != NULL)
+		at = mempcpy(at, base->data, PAGE_BYTES);
+	for (uint32_t i = history->count; i-- > 0; at += history->rows[i].length)
+		if (!copy_row(reader, &history->rows[i], at))
+			return;
+	reader->frame_bytes += bytes;
+	reader->first_lsns[reader->waiting] = history->newest_lsn;
+	reader->reads[reader->waiting++] = read;
+}
+
+/* Finish a read, or request its redo, or leave it.  "cached" is its value at this or an earlier LSN, or NULL. */
+static void
+begin_read(Reader *reader, Read *read, const CacheEntry *cached)
+{
+	History    *history = &reader->history;
+	Found		found = snapshot_search(&reader->snapshot, &reader->files, key_of(read), cached ? cached->last_lsn + 1 : 0,
+										read->lsn, history);
+	const Row  *oldest = history->count ? &history->rows[history->count - 1] : NULL;
+
+	if (found == FOUND_FAILURE)
+		return;
+	if (oldest == NULL && cached != NULL)
+	{
+		memcpy(read->out, cached->data, cached->size);
+		read->status = READ_DONE;
+	}
+	else if (oldest == NULL || oldest->kind == KIND_TOMBSTONE)
+		read->status = history->count <= 1 ? READ_MISSING : READ_LEFT;
+	else if (oldest->kind == KIND_IMAGE && history->count == 1)
+	{
+		if (oldest->length != length_of(read) || !copy_row(reader, oldest, read->out))
+			return;
+		read->status = READ_DONE;
+		if (length_of(read) != PAGE_BYTES)
+			timeline_remember(reader->timeline, read, history->newest_lsn);
+	}
+	else if (found == FOUND_BASE || cached != NULL)
+		request_redo(reader, read, found == FOUND_BASE ? NULL : cached);
+}
+
+static void
+finish_redo(Reader *reader)
+{
+	uint8_t    *pages[REDO_FRAME_PAGES];
+	bool		done[REDO_FRAME_PAGES];
+
+	for (uint32_t i = 0; i < reader->waiting; i++)
+		pages[i] = reader->reads[i]->out;
+	if (!redo_pool_apply(reader->timeline->redo, reader->frame, reader->frame_bytes, reader->waiting, pages, done))
+		return;
+	for (uint32_t i = 0; i < reader->waiting; i++)
+		if (done[i])
+		{
+			reader->reads[i]->status = READ_DONE;
+			if (reader->remembers)
+				timeline_remember(reader->timeline, reader->reads[i], reader->first_lsns[i]);
+		}
+}
+
+/* Begin reads until the frame is full; how many. */
+static size_t
+begin_reads(Reader *reader, Read *reads, size_t count)
+{
+	size_t		i = 0,
+				run_end = 0;
+
+	for (; i < count && reader->waiting < REDO_FRAME_PAGES && reader->frame_bytes < FRAME_BYTES; i++)
+	{
+		Read	   *read = &reads[i];
+		CacheEntry *cached;
+
+		for (run_end = run_end > i ? run_end : i + 1; run_end < count && key_of(&reads[run_end]) == key_of(&reads[run_end - 1]) + 1;)
+			run_end++;
+		reader->files.neighbours = (uint32_t) (run_end - i - 1);
+		if (read->status != READ_LEFT || read->key_hi >> 56 != 0 || read->lsn > reader->snapshot.last_record_lsn ||
+			!snapshot_keeps(&reader->snapshot, read->lsn))
+			continue;
+		cached = cache_get(reader->timeline->values, reader->timeline->number, key_of(read));
+		begin_read(reader, read, cached && cached->first_lsn <= read->lsn ? cached : NULL);
+		cache_release(cached);
+	}
+	return i;
+}
+
+/* Carry out the reads whose status is READ_LEFT.  "out" of one that keeps this status holds garbage. */
+void
+reader_read(Reader *reader, Read *reads, size_t count)
+{
+	for (size_t begun = 0; begun < count;)
+	{
+		reader->waiting = 0;
+		reader->frame_bytes = sizeof(RedoHeader);
+		epoch_enter(&reader->epoch);
+		if (snapshot_take(&reader->snapshot, reader->timeline))
+			begun += begin_reads(reader, reads + begun, count - begun);
+		else
+			begun = count;
+		/* before the redo, so that one tenant's hung helper does not keep the old layers of all tenants in memory */
+		epoch_leave(&reader->epoch);
+		if (reader->waiting > 0)
+			finish_redo(reader);
+	}
+	if (reader->frame_capacity > 2 * FRAME_BYTES)
+	{
+		free(reader->frame);
+		free(reader->history.rows);
+		reader->frame = NULL;
+		reader->frame_capacity = 0;
+		reader->history = (History) {0};
+	}
+}
+
+void
+timeline_read(const Timeline *timeline, Read *reads, size_t count, bool remembers, Obstacles *obstacles)
+{
+	Reader		reader;
+
+	reader_begin(&reader, timeline, remembers);
+	reader_read(&reader, reads, count);
+	*obstacles = (Obstacles) {reader.snapshot.closed, reader.needs_helper};
+	reader_end(&reader);
+}

@@ -1,0 +1,63 @@
+/*
+ * Reads pages of relations at any LSN, in any thread: see timeline/thread_reads.py.
+ *
+ * Invariant: a page that is read here is the one that layers/read_path.py and reconstruct.py give.  Whatever is unusual (a layer
+ * in the bucket, damage, a failed redo, forgotten history) is left to those, which also word the errors.
+ */
+#ifndef NEON_READER_H
+#define NEON_READER_H
+
+#include "epochs.h"
+#include "redo_pool.h"
+#include "search.h"
+
+#define SIZE_BLOCK UINT32_C(0xFFFFFFFF) /* the key of a fork's size */
+
+enum ReadStatus
+{
+	READ_LEFT, READ_DONE, READ_MISSING
+};
+
+typedef struct Read
+{
+	uint64_t	key_hi;
+	uint64_t	key_lo;
+	uint64_t	lsn;
+	uint8_t    *out;			/* for a page, or for 4 bytes if the key is that of a size */
+	uint64_t	status;
+} Read;
+
+/* What Python can do so that reads which were left succeed. */
+typedef struct Obstacles
+{
+	const LayerSlot *closed;	/* open this layer */
+	uint64_t	no_helper;		/* start a redo helper */
+} Obstacles;
+
+/* One thread's buffers. */
+typedef struct Reader
+{
+	const Timeline *timeline;
+	bool		remembers;		/* reconstructed pages go into the cache */
+	bool		needs_helper;
+	EpochMember epoch;
+	Snapshot	snapshot;
+	FileReader	files;
+	History		history;
+	uint8_t    *frame;			/* for a redo helper */
+	size_t		frame_bytes;
+	size_t		frame_capacity;
+	uint32_t	waiting;		/* reads that have a request in the frame */
+	Read	   *reads[REDO_FRAME_PAGES];
+	uint64_t	first_lsns[REDO_FRAME_PAGES];
+} Reader;
+
+extern void reader_begin(Reader *reader, const Timeline *timeline, bool remembers);
+extern void reader_end(Reader *reader);
+extern bool reader_keeps(Reader *reader, uint64_t lsn);
+extern void reader_read(Reader *reader, Read *reads, size_t count);
+
+extern void timeline_read(const Timeline *timeline, Read *reads, size_t count, bool remembers, Obstacles *obstacles);
+extern void timeline_remember(const Timeline *timeline, const Read *read, uint64_t first_lsn);
+
+#endif

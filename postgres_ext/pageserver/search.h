@@ -1,0 +1,68 @@
+/*
+ * Collects the history of a key from the layers of a timeline and its ancestors, as layers/read_path.py does.
+ *
+ * Python fills these structures and owns their memory: see timeline/published_view.py.  All calls are made inside an epoch.
+ */
+#ifndef NEON_SEARCH_H
+#define NEON_SEARCH_H
+
+#include "layer_file.h"
+#include "memory_index.h"
+
+#define LEVELS_MAX 256			/* a timeline and its ancestors */
+
+/* What threads know of one layer for as long as it exists. */
+typedef struct LayerSlot
+{
+	const LayerFile *file;		/* published; NULL while it is not open for threads */
+	uint64_t	visited;		/* since Python last cleared it */
+	uint64_t	records;		/* WAL records that threads have collected here */
+} LayerSlot;
+
+typedef struct LayerEntry
+{
+	uint64_t	lsn_start;
+	uint64_t	lsn_end;
+	LayerSlot  *slot;
+} LayerEntry;
+
+/* The layers of a timeline at one moment.  It never changes, but the open layer grows. */
+typedef struct View
+{
+	const struct Timeline *ancestor;
+	uint64_t	ancestor_lsn;
+	uint64_t	cutoff_lsn;
+	uint64_t	leased_count;
+	const uint64_t *leased_lsns;	/* readable though below the cutoff */
+	uint64_t	memory_count;
+	MemoryIndex *const *memory; /* newest first */
+	uint64_t	edge_count;
+	const uint8_t *edges;		/* they cut the key space into intervals */
+	const uint64_t *starts;		/* in "entries", of interval i: [2i] of its deltas, [2i + 1] of its images; both oldest first */
+	const LayerEntry *entries;
+} View;
+
+typedef struct Timeline
+{
+	uint64_t	number;			/* which no other timeline has had in this process */
+	const View *view;			/* published; NULL when the timeline has stopped */
+	uint64_t	last_record_lsn;	/* published after the view that has its rows */
+	Cache	   *blocks;
+	Cache	   *values;
+	struct RedoPool *redo;		/* NULL: no helpers */
+} Timeline;
+
+/* The views of a timeline and its ancestors as they all were at one moment. */
+typedef struct Snapshot
+{
+	uint64_t	last_record_lsn;
+	uint32_t	levels;
+	const View *views[LEVELS_MAX];
+	const LayerSlot *closed;	/* a layer that a search needed and did not find open */
+} Snapshot;
+
+extern bool snapshot_take(Snapshot *snapshot, const Timeline *timeline);
+extern bool snapshot_keeps(const Snapshot *snapshot, uint64_t lsn);
+extern Found snapshot_search(Snapshot *snapshot, FileReader *files, Key key, uint64_t floor, uint64_t lsn, History *history);
+
+#endif

@@ -1,0 +1,139 @@
+"""GetPage for uniformly random pages, by where their history lies, against the pageserver of release 0.2.0.
+
+Run as root: ``python -m tests.benchmarks.bench_get_page [--pages 36000] [--seconds 2] [--only SUBSTRING] [--fixed-lsn]``
+
+Background compaction is off, so that each state stays as it is named.
+"""
+
+import argparse
+import contextlib
+import subprocess
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from tests.benchmarks.table import row
+from tests.benchmarks.with_baseline import BASELINE, checkpoint, cluster_of, pageserver_cpu_s, wait_for_ingest
+from tests.support.cluster import Cluster, Compute, client_environment
+
+_ROWS_PER_PAGE = 111  # of 44 bytes, at a fillfactor of 60: there is room for 70 more versions
+_LATEST = (1 << 64) - 1
+_LOADS = {"1 client": (1, 1), "8 clients": (8, 1), "queue of 32": (1, 32)}
+_TARGETS = {"deltas, 8 records": (5.2, 10, 3.8), "images": (1.0, 1.75, 1.4)}
+_QUIET = {"compaction_period": "0s", "gc_period": "0s", "checkpoint_timeout": "1 day", "compaction_threshold": 2}
+
+
+def load(cluster: Cluster, pages: int) -> Compute:
+    cluster.ask_pageserver("PUT", "/v1/tenant/config", {"tenant_id": str(cluster.tenant), **_QUIET})
+    compute = cluster.make_compute(shared_buffers="512MB", max_wal_size="8GB", autovacuum="off")
+    compute.start()
+    compute.query(
+        "create table t (id int, version int, filler float8) with (fillfactor = 60); create table other (id int); "
+        f"insert into t select id, 0, random() from generate_series(1, {pages * _ROWS_PER_PAGE}) as id; "
+        f"create index on t (id) where id % {_ROWS_PER_PAGE} = 1"
+    )
+    return compute
+
+
+def make_images(compute: Compute) -> None:
+    compute.query("vacuum t")
+    checkpoint(compute, "force_image_layer_creation=true&compact=true")
+
+
+def add_records(compute: Compute, count: int) -> None:
+    """So many HOT updates of each page. In one transaction, because pruning would add records."""
+    compute.query("set enable_seqscan = off;" + f"update t set version = version + 1 where id % {_ROWS_PER_PAGE} = 1;" * count)
+
+
+def image_bytes(cluster: Cluster) -> int:
+    layers = cluster.ask_pageserver("GET", f"/v1/tenant/{cluster.tenant}/timeline/{cluster.timeline}/layer")
+    return sum(layer["layer_file_size"] for layer in layers["historic_layers"] if layer["kind"] == "Image")
+
+
+def make_deltas(compute: Compute) -> None:
+    before = image_bytes(compute.cluster)
+    checkpoint(compute, "compact=false")
+    compute.query("insert into other values (1)")  # compaction wants two layers of level 0
+    checkpoint(compute, "compact=true")
+    assert image_bytes(compute.cluster) < before + (1 << 20), "compaction has replaced the deltas by images"
+
+
+def deltas_with(count: int) -> Callable[[Compute], None]:
+    def make(compute: Compute) -> None:
+        make_images(compute)
+        add_records(compute, count)
+        make_deltas(compute)
+
+    return make
+
+
+#: Each state is made from the one before.
+_STATES = {
+    "images": make_images,
+    "open layer, 8 records": lambda compute: add_records(compute, 8),
+    "level 0, 8 records": lambda compute: checkpoint(compute, "compact=false"),
+    "deltas, 8 records": make_deltas,
+    "deltas, 1 record": deltas_with(1),
+    "deltas, 60 records": deltas_with(60),
+}
+
+
+@contextlib.contextmanager
+def writer(compute: Compute) -> Iterator[None]:
+    """200 transactions a second on another table of the timeline."""
+    command = [compute.cluster.binary("pgbench"), "-n", "-R", "200", "-T", "600", "-f", "-", compute.connstr]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, env=client_environment()) as process:
+        process.stdin.write(b"insert into other select generate_series(1, 50)")
+        process.stdin.close()
+        try:
+            yield
+            assert process.poll() is None, "the writer has failed"
+        finally:
+            process.terminate()
+
+
+def measure(program: Path, compute: Compute, load: tuple[int, int], seconds: float, fixed_lsn: bool) -> tuple[float, float]:
+    """Pages a second, and microseconds of the pageserver's CPU for each."""
+    cluster, lsn = compute.cluster, wait_for_ingest(compute)
+    (relation,) = compute.query(
+        "select d.oid, pg_relation_filenode('t'), pg_relation_size('t') / 8192 from pg_database d where datname = 'postgres'"
+    )
+    command = [program, cluster.ps_pg_port, cluster.tenant, cluster.timeline, *relation, lsn if fixed_lsn else _LATEST, lsn]
+    used = pageserver_cpu_s(cluster)
+    pages, elapsed = map(float, subprocess.check_output([*map(str, (*command, *load, seconds))]).split())
+    return pages / elapsed, (pageserver_cpu_s(cluster) - used) / pages * 1e6
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--pages", type=int, default=36_000, help="of the table (default 36,000: 281 MiB)")
+    parser.add_argument("--seconds", type=float, default=2)
+    parser.add_argument("--only", default="", help="measure only the states whose name contains this")
+    parser.add_argument("--fixed-lsn", action="store_true", help="ask as our computes do; by default as Neon's, for the latest")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as scratch, cluster_of(None) as ours, cluster_of(BASELINE) as baseline:
+        program = Path(scratch, "page_load")
+        subprocess.run(["cc", "-O2", "-Wall", "-Wextra", "-o", program, Path(__file__).with_name("page_load.c")], check=True)
+        computes = [load(cluster, options.pages) for cluster in (ours, baseline)]
+        states = list(_STATES.items())
+        for state, make in states[: max(n for n, (name, _) in enumerate(states) if options.only in name) + 1]:
+            for compute in computes:
+                make(compute)
+            if options.only not in state:
+                continue
+            for compute in computes:
+                measure(program, compute, (2, 32), options.seconds, options.fixed_lsn)  # opens layers, starts helpers
+            for writing in (False, True):
+                for number, (name, shape) in enumerate(_LOADS.items()):
+                    results = []
+                    for compute in computes:
+                        with writer(compute) if writing else contextlib.nullcontext():
+                            results.append(measure(program, compute, shape, options.seconds, options.fixed_lsn))
+                    (rate, cpu), (base_rate, base_cpu) = results
+                    figure = f"{rate / base_rate:5.1f} x  {rate:,.0f} / {base_rate:,.0f} pages/s, {cpu:.0f} / {base_cpu:.0f} us"
+                    target = f">= {_TARGETS[state][number]} x" if state in _TARGETS and not writing else "(stated)"
+                    row(f"{state}, {name}{', beside a writer' if writing else ''}", figure, target)
+
+
+if __name__ == "__main__":
+    main()

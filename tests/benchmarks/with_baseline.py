@@ -1,0 +1,60 @@
+"""Two clusters that differ only in their pageserver: the working tree's, and that of release 0.2.0."""
+
+import contextlib
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from neon_services.ground.lsn import parse_lsn
+from neon_services.local.processes import USER, descendants
+from tests.benchmarks.bench_cold_reads import processor_s
+from tests.releases import RELEASES, released_python, released_tree
+from tests.support.cluster import Cluster, Compute, http, wait_until
+
+BASELINE = RELEASES["0.2.0"]
+
+
+@contextlib.contextmanager
+def cluster_of(commit: str | None) -> Iterator[Cluster]:
+    """A running cluster with the pageserver of a released commit, or of the working tree."""
+    with tempfile.TemporaryDirectory(prefix="neon-bench-") as text:
+        Path(text).chmod(0o755)
+        shutil.chown(text, USER, USER)
+        cluster = Cluster(Path(text, "cluster"), safekeepers=1, safekeeper_options=())
+        if commit is not None:
+            cluster.pageserver.argv[0] = str(released_python(commit).with_name("pageserver"))
+            libraries = released_tree(commit) / "build/optimized"  # the tests' own are built without optimization
+            make = ["make", "-s", "-j2", "-C", "postgres_ext", f"OUT={libraries}/pg{cluster.major}"]
+            subprocess.run([*make, f"PG_CONFIG={cluster.binary('pg_config')}"], cwd=released_tree(commit), check=True)
+            cluster.pageserver.environment["NEON_LIB_DIR"] = str(libraries)
+        try:
+            cluster.start()
+            yield cluster
+        finally:
+            cluster.close()
+
+
+def pageserver_cpu_s(cluster: Cluster) -> float:
+    """Of the pageserver and of the redo helpers that it has now."""
+    pid = cluster.pageserver.popen.pid
+    return sum(map(processor_s, [pid, *descendants(pid)]))
+
+
+def wait_for_ingest(compute: Compute) -> int:
+    """Return when the pageserver has all that is committed; its LSN."""
+    lsn = parse_lsn(compute.query("select pg_current_wal_flush_lsn()")[0][0])
+    wait_until(lambda: parse_lsn(compute.cluster.timeline_detail()["last_record_lsn"]) >= lsn, "ingest", 600)
+    return lsn
+
+
+def checkpoint(compute: Compute, query: str) -> None:
+    """Flush the open layer, and do what else the query string says."""
+    cluster = compute.cluster
+    wait_for_ingest(compute)
+    http(
+        "PUT",
+        f"{cluster.pageserver_api}/v1/tenant/{cluster.tenant}/timeline/{cluster.timeline}/checkpoint?{query}",
+        timeout=900,
+    )
