@@ -82,7 +82,7 @@ _STATES = {
 def writer(compute: Compute) -> Iterator[None]:
     """200 transactions a second on another table of the timeline."""
     command = [compute.cluster.binary("pgbench"), "-n", "-R", "200", "-T", "600", "-f", "-", compute.connstr]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, env=client_environment()) as process:
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, env=client_environment()) as process:
         process.stdin.write(b"insert into other select generate_series(1, 50)")
         process.stdin.close()
         try:

@@ -15,8 +15,7 @@ import re
 import struct
 import tarfile
 import time
-import zlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, replace
 
 import crc32c
@@ -25,7 +24,6 @@ import numpy as np
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import (
     INVALID_LSN,
-    SHORT_PAGE_HEADER,
     WAL_SEGMENT_SIZE,
     XLOG_BLCKSZ,
     Lsn,
@@ -40,6 +38,7 @@ from neon_services.pageserver import keys
 from neon_services.pageserver.catalogs.catalog_pages import catalog_pages
 from neon_services.pageserver.ingest.tip import decode_prepared, replication_origins
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag
+from neon_services.pageserver.page_service.gzip_stream import ZEROS, GzipStream
 from neon_services.pageserver.page_service.slru_repair import LAST_MEMBERS_PAGE, UsedXids, with_wrapped_members
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
@@ -95,7 +94,7 @@ async def basebackup(timeline: Timeline, lsn: Lsn, options: BasebackupOptions) -
             f"invalid basebackup lsn: {format_lsn(lsn)} is below the garbage collection cutoff "
             f"{format_lsn(retention.cutoff_lsn)}"
         )
-    packer = zlib.compressobj(1, wbits=31) if options.gzip else None
+    packer = GzipStream() if options.gzip else None
     ready = bytearray()
     with retention.reading(lsn):
         async for part in _Basebackup(timeline, lsn, options).parts():
@@ -161,7 +160,9 @@ class _Basebackup:
         yield self._file("global/pg_control", control)
         if not self._options.skeleton:
             wal_file = segment_file_name(segment_number(self._lsn))
-            yield self._file(f"pg_wal/{wal_file}", first_segment(self._lsn, major, int.from_bytes(control[:8], "little")))
+            yield self._member(f"pg_wal/{wal_file}", tarfile.REGTYPE, 0o600, WAL_SEGMENT_SIZE)
+            for part in _first_segment_parts(self._lsn, major, int.from_bytes(control[:8], "little")):
+                yield part
         yield bytes(2 * tarfile.BLOCKSIZE)
 
     # -- members
@@ -353,17 +354,19 @@ def _segment(writes: list[tuple[int, bytes]], size: int) -> bytes:
 
 def first_segment(lsn: Lsn, pg_major: int, system_identifier: int) -> bytes:
     """The WAL segment that holds ``lsn``: zeros but for the page headers that lead to a record there."""
-    segment = bytearray(WAL_SEGMENT_SIZE)
-    start = lsn - lsn % WAL_SEGMENT_SIZE
+    return b"".join(_first_segment_parts(lsn, pg_major, system_identifier))
 
-    def put_header(page: int, remaining: int) -> None:
-        header = build_page_header(page, pg_major=pg_major, system_identifier=system_identifier, remaining_len=remaining)
-        segment[page - start : page - start + len(header)] = header
 
-    page = lsn - lsn % XLOG_BLCKSZ
-    put_header(start, 0)
-    if page == start:
-        put_header(start, max(lsn % XLOG_BLCKSZ - page_header_size(start), 0))
-    else:
-        put_header(page, max(lsn % XLOG_BLCKSZ - SHORT_PAGE_HEADER, 0))
-    return bytes(segment)
+def _first_segment_parts(lsn: Lsn, pg_major: int, system_identifier: int) -> Iterator[bytes]:
+    start, page = lsn - lsn % WAL_SEGMENT_SIZE, lsn - lsn % XLOG_BLCKSZ
+    remaining = {start: 0, page: max(lsn % XLOG_BLCKSZ - page_header_size(page), 0)}  # by the page that has the header
+    for first in range(start, start + WAL_SEGMENT_SIZE, len(ZEROS)):
+        pages = [at for at in remaining if first <= at < first + len(ZEROS)]
+        headers = (
+            (
+                at - first,
+                build_page_header(at, pg_major=pg_major, system_identifier=system_identifier, remaining_len=remaining[at]),
+            )
+            for at in pages
+        )
+        yield _segment(list(headers), len(ZEROS)) if pages else ZEROS
