@@ -1,7 +1,8 @@
 """Reads of a timeline's pages in C, in threads and without the GIL (postgres_ext/pageserver/reader.h).
 
 Invariants: the timeline publishes a view that has its open layer before it publishes an LSN in that layer. A page that is read
-here is the one that ``Timeline.read_pages`` gives; the caller asks that for the pages which are left.
+here is the one that ``Timeline.read_pages`` gives; the caller asks that for the pages which are left. Cached
+pages are never invalidated, because the history up to a published LSN does not change.
 """
 
 import asyncio
@@ -89,7 +90,7 @@ class ThreadReads:
         self._tip = Published(self._structure, "last_record_lsn")
         self._table: FileTable | None = FileTable(timeline.layer_map.view)  # None: stopped
         self._threads = asyncio.Semaphore(resources.threads_per_timeline)
-        self.publish_layers()
+        self._published: tuple[int, list[Lsn]] | None = None  # what the view has
         self.publish_tip()
 
     # -- what the timeline tells
@@ -113,9 +114,15 @@ class ThreadReads:
             timeline.ancestor_lsn,
         )
         self._view.set(view.address, (view, ancestor))
+        self._published = self._layers()
+
+    def _layers(self) -> tuple[int, list[Lsn]]:
+        return self._timeline.layer_map.version, [layer.start_lsn for layer in self._timeline.in_memory_layers()]
 
     def publish_tip(self) -> None:
-        """``last_record_lsn`` has moved."""
+        """``last_record_lsn`` has moved, perhaps into a new open layer."""
+        if self._published != self._layers():
+            self.publish_layers()
         self._tip.set(self._timeline.last_record_lsn)
 
     def stop(self) -> None:

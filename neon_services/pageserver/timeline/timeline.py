@@ -250,10 +250,7 @@ class Timeline:
                 and self._open.is_due(last_record_lsn, self.conf, self.tenant_shard_id.count, batch.data_bytes)
             ):
                 self.freeze()
-            begins_layer = self._open.layer is None
             self.layer_map.environment.memory.opened(self, self._open.append(batch))
-            if begins_layer:
-                self.publish_layers()
         self.prev_record_lsn = prev_record_lsn
         self._last_record.advance(last_record_lsn)
         if self.thread_reads is not None:
