@@ -19,6 +19,7 @@ from neon_services.ground.validation import U32, U64, convert, read_json
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP, MembershipConfiguration
 
 MAX_SAFEKEEPERS = 31
+PIPELINE_AFTER_MS = 200
 
 
 class _Document(msgspec.Struct, forbid_unknown_fields=True):
@@ -34,6 +35,7 @@ class _Document(msgspec.Struct, forbid_unknown_fields=True):
     reconnect_timeout_ms: Annotated[int, Meta(ge=10, le=600_000)] = 1000
     connect_timeout_ms: Annotated[int, Meta(ge=100, le=600_000)] = 10_000
     lazy_ms: Annotated[int, Meta(ge=0, le=1000)] | None = None
+    pipeline_after_ms: Annotated[int, Meta(ge=0, le=3_600_000)] = PIPELINE_AFTER_MS
     ring_mb: Annotated[int, Meta(ge=8, le=4096)] = 32
     safekeeper_conninfo_options: str = ""
     positions_file: str = ""
@@ -67,6 +69,8 @@ class WalProposerConfig:
     token_file: Path | None = None
     #: How connections to safekeepers are protected: ``sslmode`` and ``sslrootcert`` of safekeeper_conninfo_options.
     tls: ClientTls = field(default_factory=ClientTls)
+    #: Small appends to a safekeeper are pipelined when its slow round trips in a row add up to this (window.py); 0 = always.
+    pipeline_after_s: float = PIPELINE_AFTER_MS / 1000
 
     def token(self) -> str | None:
         """It is read for each connection, because it can change. Raises ConfigError."""
@@ -141,6 +145,7 @@ def parse_config(value: Any) -> WalProposerConfig:
         term_file=Path(given.term_file) if given.term_file else None,
         token_file=Path(given.token_file) if given.token_file else None,
         tls=parse_conninfo_options(given.safekeeper_conninfo_options),
+        pipeline_after_s=given.pipeline_after_ms / 1000,
     )
 
 

@@ -10,6 +10,7 @@ from typing import Protocol
 
 from neon_services.consensus.proposer import Proposer
 from neon_services.ground.errors import NeonError
+from neon_services.ground.lsn import Lsn
 from neon_services.ground.pgtime import to_postgres_us
 from neon_services.lanes.event_loop import Lane, LaneEventLoop
 from neon_services.lanes.structures import function_address, library
@@ -152,8 +153,10 @@ class ProposerLanes:
             self._owner.start_timers(lazy=lazy, broadcast=broadcast)
 
     def _grant_member(self, link: SafekeeperLink, lane: _MemberLane) -> None:
-        c, connection = lane.c, lane.connection
+        c, connection, window = lane.c, lane.connection, link.window
         c.awaiting, c.answer_s = link.awaiting, link.answer_s
+        c.window_bytes, c.slow_s = window.open_bytes, window.slow_s
+        c.timed_lsn, c.timed_at_s = window.timed_lsn, window.timed_at_s
         c.last_sent_ns, c.sent_at_ns = 0, int(link.sent_at_s * 1e9)
         if link.feeding or not link.writable:
             c.mode = _CLOSED
@@ -185,12 +188,13 @@ class ProposerLanes:
         c.statuses = 0
 
     def _collect_member(self, link: SafekeeperLink, lane: _MemberLane) -> None:
-        c = lane.c
+        c, window = lane.c, link.window
         if c.last_sent_ns:
             link.last_sent_s, link.sent_at_s = c.last_sent_ns / 1e9, c.sent_at_ns / 1e9
         if c.heard:
             link.heard()
         link.awaiting, link.answer_s = bool(c.awaiting), c.answer_s
+        window.slow_s, window.timed_lsn, window.timed_at_s = c.slow_s, Lsn(c.timed_lsn), c.timed_at_s
         if c.unsent:
             unsent, c.unsent = c.unsent, 0
             if lane.connection is not None:

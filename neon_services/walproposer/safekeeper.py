@@ -23,8 +23,9 @@ from neon_services.protocols.safekeeper_messages import (
     parse_acceptor_message,
     parse_append_response,
 )
-from neon_services.walproposer.config import WalProposerConfig
+from neon_services.walproposer.config import PIPELINE_AFTER_MS, WalProposerConfig
 from neon_services.walproposer.ring import WalRing
+from neon_services.walproposer.window import AppendWindow
 
 log = logging.getLogger(__name__)
 
@@ -87,23 +88,24 @@ class _Client(pgclient.PgClient):
 class SafekeeperLink:
     """The connection to one safekeeper of the list."""
 
-    def __init__(self, owner: Owner, slot: int) -> None:
+    def __init__(self, owner: Owner, slot: int, pipeline_after_s: float = PIPELINE_AFTER_MS / 1000) -> None:
         self.owner = owner
         self.slot = slot
         self.host, self.port = owner.config.safekeepers[slot]
         self.member: Member = owner.core.members[slot]
         #: Takes acknowledgements in C while the event loop waits; None where it runs no lanes.
         self.lane: Lane | None = None
-        #: An append is on its way and nothing was answered since: small ones wait, to become one.
+        #: An append is on its way and nothing was answered since: small ones wait, to become one, unless the window has room.
         self.awaiting = False
+        self.window = AppendWindow(pipeline_after_s)
         #: A donor feeds this member; the ring must not.
         self.feeding = False
-        #: Smoothed time from append to answer, seconds.
+        #: Smoothed round trip of the appends that the window times, seconds.
         self.answer_s = 0.0
         self.last_sent_s = 0.0
         #: When it told of a pageserver that reads there.
         self.pageserver_at_s = -math.inf
-        #: When the append was sent whose answer is awaited.
+        #: Since when an answer is awaited.
         self.sent_at_s = 0.0
         self._client: _Client | None = None
         self._last_heard_s = 0.0
@@ -146,6 +148,7 @@ class SafekeeperLink:
     def _down(self) -> None:
         self.owner.core.disconnected(self.slot)
         self.awaiting = False
+        self.window.disconnected()
         self.owner.member_changed(self)
 
     async def _session(self) -> None:
@@ -222,9 +225,9 @@ class SafekeeperLink:
         if response.pageserver_feedback is not None:
             self.pageserver_at_s = self._loop.time()
         moved = self.owner.core.append_response(self.slot, response)
-        if self.awaiting:
-            self.awaiting = False
-            self.answer_s += (self._loop.time() - self.sent_at_s - self.answer_s) / 16
+        self.awaiting = False
+        if (took_s := self.window.answered(self.member, response.flush_lsn, self._loop.time())) is not None:
+            self.answer_s += (took_s - self.answer_s) / 16
         self.owner.acknowledged(self, moved)
 
     def _break(self, error: NeonError) -> None:
@@ -277,6 +280,7 @@ class SafekeeperLink:
         assert client is not None
         member, core = self.member, self.owner.core
         end = min(ring.end, member.sent_lsn + BURST_BYTES)
+        self.window.sending(member.sent_lsn, self._loop.time())
         pieces: list[bytes] = []
         while (begin := member.sent_lsn) < end:
             until = Lsn(min(end, begin + MAX_APPEND_BYTES))
@@ -288,6 +292,7 @@ class SafekeeperLink:
     def send_append(self, data: memoryview) -> None:
         """Send WAL that follows what was sent before, at most MAX_APPEND_BYTES."""
         assert self._client is not None
+        self.window.sending(self.member.sent_lsn, self._loop.time())
         head = self.owner.core.append_header(self.slot, Lsn(self.member.sent_lsn + len(data)))
         self._client.write(append_message(head, (data,), len(data)))
         self._mark_sent()

@@ -7,8 +7,9 @@ Invariants:
   another safekeeper. Above, reading from Postgres stops when the ring is full, and Postgres's slot keeps the rest.
 * Only one member that the quorum does not need is sent WAL late, by at most ``lazy_s``, and only while all are healthy.
 
-Speed: small appends wait for the answer to the one before and then go as one (group commit at the proposer). Every commit waits
-for what ``on_wal`` and ``acknowledged`` do, so they do what it waits for first and in few steps.
+Speed: small appends to a near safekeeper wait for the answer to the one before and then go as one (group commit at the
+proposer); to a distant one they are pipelined (window.py). Full appends never wait for an answer. Every commit waits for what
+``on_wal`` and ``acknowledged`` do, so they do what it waits for first and in few steps.
 """
 
 import asyncio
@@ -67,7 +68,9 @@ class WalProposer:
         self.ring: WalRing | None = None
         self._emit = emit
         self._loop = asyncio.get_running_loop()
-        self.links: list[SafekeeperLink] = [SafekeeperLink(self, slot) for slot in range(len(config.safekeepers))]
+        self.links: list[SafekeeperLink] = [
+            SafekeeperLink(self, slot, config.pipeline_after_s) for slot in range(len(config.safekeepers))
+        ]
         self.ended: asyncio.Future[None] = self._loop.create_future()
         self.postgres: PostgresLink | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -271,7 +274,7 @@ class WalProposer:
                 if pending < LAZY_BYTES:
                     self._arm_lazy()
                     return
-            elif link.awaiting and pending < MAX_APPEND_BYTES:
+            elif link.awaiting and pending < MAX_APPEND_BYTES and not link.window.has_room(link.member):
                 return
         if link.feeding or not link.writable:
             return

@@ -18,6 +18,7 @@
 #define XLOG_START 6
 #define XLOG_MOST (1 << 20)		/* a longer message is Python's */
 #define ANSWER_WEIGHT 16
+#define QUICK_S 0.001			/* as in window.py */
 #define BURST_BYTES (1024 * 1024)	/* that go to one member at once: the others wait meanwhile */
 
 _Static_assert(ANSWER_STANDBY + PROPOSER_STANDBY_BYTES == APPEND_ANSWER, "the layout of a framed AppendResponse");
@@ -164,6 +165,11 @@ send_append(ProposerMember *member, uint64_t end_lsn, int64_t now_ns)
 		member->awaiting = 1;
 		member->sent_at_ns = now_ns;
 	}
+	if (member->timed_lsn == 0)
+	{
+		member->timed_lsn = begin_lsn;
+		member->timed_at_s = (double) now_ns / 1e9;
+	}
 	lane_touch(&member->lane);
 	sent = lane_send(&member->lane, head, sizeof(head), proposer->ring + at, first, proposer->ring, size - first);
 	if (sent < sizeof(head) + size)
@@ -177,6 +183,13 @@ send_append(ProposerMember *member, uint64_t end_lsn, int64_t now_ns)
 		member->mode = MEMBER_PYTHON;
 		wake_python(proposer);
 	}
+}
+
+/* As AppendWindow.has_room(). */
+static bool
+window_has_room(const ProposerMember *member)
+{
+	return (member->sent_lsn > member->flush_lsn ? member->sent_lsn - member->flush_lsn : 0) < member->window_bytes;
 }
 
 /* As WalProposer.pump(): send what is due. */
@@ -203,7 +216,7 @@ pump(ProposerLane *proposer, uint32_t slot, bool now, int64_t now_ns)
 					return;
 				}
 			}
-			else if (member->awaiting && pending < APPEND_MOST_BYTES)
+			else if (member->awaiting && pending < APPEND_MOST_BYTES && !window_has_room(member))
 				return;
 		}
 		if (member->mode != MEMBER_DIRECT || !lane_sends_directly(&member->lane) || member->sent_lsn < proposer->ring_start ||
@@ -318,7 +331,7 @@ proposer_lane_postgres_readable(Lane *lane)
 
 /* --- from a safekeeper -------------------------------------------------------------------------------------------------- */
 
-/* As Proposer.append_response() and WalProposer.acknowledged(). */
+/* As Proposer.append_response(), AppendWindow.answered() and WalProposer.acknowledged(). */
 static void
 acknowledged(ProposerMember *member, uint64_t flush_lsn, uint64_t commit_lsn)
 {
@@ -338,10 +351,14 @@ acknowledged(ProposerMember *member, uint64_t flush_lsn, uint64_t commit_lsn)
 	if (moved)
 		send_status(proposer);	/* first of all: commits wait for it */
 	now_ns = lane_now_ns();
-	if (member->awaiting)
+	member->awaiting = 0;
+	if (member->timed_lsn != 0 && flush_lsn > member->timed_lsn)
 	{
-		member->awaiting = 0;
-		member->answer_s += ((double) (now_ns - member->sent_at_ns) / 1e9 - member->answer_s) / ANSWER_WEIGHT;
+		double		took_s = (double) now_ns / 1e9 - member->timed_at_s;
+
+		member->timed_lsn = 0;
+		member->slow_s = took_s < QUICK_S ? 0 : member->slow_s + took_s;
+		member->answer_s += (took_s - member->answer_s) / ANSWER_WEIGHT;
 	}
 	if (moved)
 	{

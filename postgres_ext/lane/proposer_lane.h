@@ -27,13 +27,17 @@ typedef struct ProposerMember
 	uint64_t	told_commit_lsn;	/* the highest commit_lsn that it was sent */
 	uint64_t	persisted_commit_lsn;
 	int64_t		last_sent_ns;
-	int64_t		sent_at_ns;		/* when the append was sent whose answer is awaited */
-	double		answer_s;		/* smoothed time from append to answer */
+	int64_t		sent_at_ns;		/* since when an answer is awaited */
+	double		answer_s;		/* smoothed round trip of the timed appends */
+	uint64_t	window_bytes;	/* small appends are pipelined while less WAL is unacknowledged; 0: never */
+	uint64_t	timed_lsn;		/* where the append begins whose round trip is being timed; 0: none */
+	double		timed_at_s;		/* when that was sent */
+	double		slow_s;			/* sum of the round trips since the last quick one: Python opens the window by it */
 	uint32_t	slot;
 	uint32_t	voter;			/* bit 0: of the first set of voters; bit 1: of the second */
 	uint32_t	mode;			/* MemberMode */
 	uint32_t	active;			/* its acknowledgements are expected */
-	uint32_t	awaiting;		/* an answer: small appends wait for it, to become one */
+	uint32_t	awaiting;		/* an answer: small appends beyond the window wait for it, to become one */
 	uint32_t	heard;			/* it has acknowledged something since Python collected the results */
 	uint32_t	unsent;			/* bytes at the end of `message` that the socket did not take */
 	uint32_t	message_bytes;

@@ -30,13 +30,20 @@ from neon_services.walproposer.walproposer import WalProposer
 START = Lsn(0x10000000)
 TERM = 1
 RING = 8 << 20
+NEVER_MS = 3_600_000  # so that the speed of the machine opens no window
 NO_FEEDBACK = HotStandbyFeedback()
 
 
 class ProposerHarness:
     """An elected proposer that streams; the test is its Postgres and its safekeepers."""
 
-    def __init__(self, members: int = 3, mconf: MembershipConfiguration = NO_MEMBERSHIP, lazy_ms: int = 0) -> None:
+    def __init__(
+        self,
+        members: int = 3,
+        mconf: MembershipConfiguration = NO_MEMBERSHIP,
+        lazy_ms: int = 0,
+        pipeline_after_ms: int = NEVER_MS,
+    ) -> None:
         self.generation = mconf.generation
         config = parse_config(
             {
@@ -47,6 +54,7 @@ class ProposerHarness:
                 "pg_version": 150020,
                 "system_id": None,
                 "lazy_ms": lazy_ms,
+                "pipeline_after_ms": pipeline_after_ms,
             }
         )
         self.proposer = WalProposer(config, lambda _: None)

@@ -27,6 +27,7 @@ from neon_services.walproposer.postgres import PostgresLink
 from neon_services.walproposer.ring import WalRing
 from neon_services.walproposer.safekeeper import _Client
 from neon_services.walproposer.walproposer import WalProposer
+from tests.unit.walproposer.proposer_harness import NEVER_MS
 
 START = Lsn(0x1000000)
 ONE = bytes(30_000)
@@ -67,7 +68,7 @@ def connect(client: pgclient.PgClient) -> Transport:
 class ProposerHarness:
     """An elected proposer whose sockets are transports of the test."""
 
-    def __init__(self) -> None:
+    def __init__(self, pipeline_after_ms: int = NEVER_MS) -> None:
         config = parse_config(
             {
                 "tenant_id": "0" * 31 + "1",
@@ -76,6 +77,7 @@ class ProposerHarness:
                 "generation": 0,
                 "pg_version": 150020,
                 "system_id": None,
+                "pipeline_after_ms": pipeline_after_ms,
             }
         )
         self.proposer = WalProposer(config, lambda _: None)
@@ -151,11 +153,12 @@ def at_once(count: int) -> int:
     return count
 
 
+@pytest.mark.parametrize("pipeline_after_ms", [0, NEVER_MS])
 @pytest.mark.parametrize("seed", range(5))
-async def test_reads_that_cut_messages_change_nothing(seed: int) -> None:
+async def test_reads_that_cut_messages_change_nothing(seed: int, pipeline_after_ms: int) -> None:
     print("seed", seed)
     rng = random.Random(seed)
-    cut_up, whole = ProposerHarness(), ProposerHarness()
+    cut_up, whole = ProposerHarness(pipeline_after_ms), ProposerHarness(pipeline_after_ms)
     flushed = [START] * 3
     for _ in range(300):
         assert cut_up.postgres_paused == whole.postgres_paused

@@ -24,7 +24,7 @@ from neon_services.protocols.safekeeper_messages import (
 from neon_services.walproposer import walproposer
 from neon_services.walproposer.lazy_member import PAGESERVER_READS_S
 from neon_services.walproposer.walproposer import WalProposer
-from tests.unit.walproposer.proposer_harness import NO_FEEDBACK, RING, START, TERM, ProposerHarness, available, run
+from tests.unit.walproposer.proposer_harness import NEVER_MS, NO_FEEDBACK, RING, START, TERM, ProposerHarness, available, run
 from tests.waiting import eventually
 
 
@@ -51,15 +51,15 @@ def test_a_commit_takes_no_step_of_python(monkeypatch: pytest.MonkeyPatch) -> No
     run(scenario())
 
 
-@pytest.mark.parametrize("seed", range(6))
-def test_whatever_comes(seed: int) -> None:
+@pytest.mark.parametrize(("seed", "pipeline_after_ms"), [*((seed, NEVER_MS) for seed in range(6)), (6, 0), (7, 0), (8, 0)])
+def test_whatever_comes(seed: int, pipeline_after_ms: int) -> None:
     """Any sizes, cuts, members that read nothing for a while, feedback, keepalives; the ring comes round several times."""
     print("seed", seed)
 
     async def scenario() -> None:
         rng = random.Random(seed)
         members = rng.choice((3, 3, 5))
-        harness = await ProposerHarness(members, lazy_ms=rng.choice((0, 10))).connect()
+        harness = await ProposerHarness(members, lazy_ms=rng.choice((0, 10)), pipeline_after_ms=pipeline_after_ms).connect()
         harness.proposer._choose_lazy()
         acknowledged = [int(START)] * members
         feedback = [NO_FEEDBACK] * members
