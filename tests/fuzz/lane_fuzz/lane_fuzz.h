@@ -27,6 +27,8 @@ typedef struct Seen
 				answers_taken,
 				statuses,
 				sends_cut,
+				pipelined,
+				window_full,
 				rings_round,
 				left_to_python;
 } Seen;

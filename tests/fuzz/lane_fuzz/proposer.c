@@ -15,6 +15,22 @@
 #define BEFORE (64 * 1024)		/* WAL that was there before the ring */
 #define BEGIN_LSN UINT64_C(0x12345678)
 
+/* Without an answer, only full appends may go beyond the window. */
+static void
+check_window(const Safekeeper *keeper, bool wal_came)
+{
+	const ProposerMember *member = keeper->member;
+	uint64_t	sent_bytes = member->sent_lsn - keeper->old_sent_lsn;
+
+	if (keeper->old_sent_lsn - member->flush_lsn < member->window_bytes)
+		seen.pipelined += sent_bytes > 0;
+	else
+	{
+		require(sent_bytes % APPEND_MOST_BYTES == 0, "a small append goes beyond the window");
+		seen.window_full += wal_came && member->window_bytes > 0;
+	}
+}
+
 /* Whatever came, the C structures must now say what the lanes did. */
 static void
 check_state(Proposal *run, uint64_t before_end_lsn, uint64_t before_commit_lsn)
@@ -42,10 +58,13 @@ check_state(Proposal *run, uint64_t before_end_lsn, uint64_t before_commit_lsn)
 				"a member goes back");
 		require(member->sent_lsn == run->safekeepers[i].old_sent_lsn || member->told_commit_lsn >= before_commit_lsn,
 				"an append counts as one that told of less");
-		require(proposer->ring_end == before_end_lsn || member->sent_lsn == proposer->ring_end || member->awaiting ||
+		require(proposer->ring_end == before_end_lsn || member->sent_lsn == proposer->ring_end ||
+				(member->awaiting && member->sent_lsn - member->flush_lsn >= member->window_bytes) ||
 				member->mode == MEMBER_CLOSED || (proposer->lazy == i && proposer->lazy_due_ns != 0) ||
 				proposer->pump >> i & 1,
 				"nobody will send a member what has come");
+		if (run->safekeepers[i].unanswered && proposer->lazy != i)
+			check_window(&run->safekeepers[i], proposer->ring_end != before_end_lsn);
 		require(member->told_commit_lsn <= proposer->commit_lsn, "a member was told of more than is committed");
 	}
 	require(proposer->commit_lsn == max_u64(before_commit_lsn, sorted_quorum_lsn(proposer, flush_lsns)),
@@ -80,6 +99,7 @@ collect(Proposal *run, uint64_t before_end_lsn, uint64_t before_commit_lsn)
 		Safekeeper *keeper = &run->safekeepers[i];
 		const Lane *lane = &keeper->member->lane;
 
+		keeper->unanswered &= !keeper->member->heard;
 		answers_used(run, keeper, keeper->link.received + lane->received - lane->filled - keeper->link.held.size);
 	}
 	check_state(run, before_end_lsn, before_commit_lsn);

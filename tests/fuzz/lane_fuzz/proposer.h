@@ -28,6 +28,7 @@ typedef struct Safekeeper
 	ProposerMember *member;
 	uint64_t	old_sent_lsn;
 	uint64_t	old_flush_lsn;
+	bool		unanswered;		/* it awaited an answer before the wait, and the lane took none */
 	Link		link;
 	Sent		answers;
 	Bytes		appends;		/* received, not looked at */

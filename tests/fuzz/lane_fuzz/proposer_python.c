@@ -180,6 +180,9 @@ grant(Proposal *run)
 		member->mode = keeper->full || !member->active ? MEMBER_CLOSED : one_in(30) ? MEMBER_PYTHON : MEMBER_DIRECT;
 		keeper->old_sent_lsn = member->sent_lsn;
 		keeper->old_flush_lsn = member->flush_lsn;
+		keeper->unanswered = member->awaiting;
+		if (one_in(30))
+			member->window_bytes = one_in(3) ? 0 : some(2 * proposer->room_bytes);
 		member->lane.granted = member->active && keeper->link.held.size == 0;
 	}
 	/* timers that Python had: both, one of them, or none after all */
