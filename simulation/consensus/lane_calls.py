@@ -87,6 +87,11 @@ class CommitCode:
         #: What safekeepers were sent, by their places in the list.
         self.appends: list[tuple[int, AppendRequest]] = []
 
+    def set_window(self, slot: int, open_bytes: int, *, awaiting: bool) -> None:
+        """Tell it what decides whether small appends wait. The round trips that it times by the real clock are not used."""
+        member = self.state.members[slot]
+        member.window_bytes, member.awaiting = open_bytes, awaiting
+
     def take_answer(self, slot: int, received: bytes, *, sends: bool) -> bool:
         """Offer it an acknowledgement. False when it did nothing. ``sends``: it may send appends."""
         return self._call("proposer_lane_take_answers", ctypes.addressof(self.state.members[slot]), received, sends=sends)
@@ -100,7 +105,6 @@ class CommitCode:
             return False
         for member in self.state.members:
             member.mode = _DIRECT if sends and member.active else _CLOSED
-            member.awaiting = 0
         compiled = self.compiled()
         wires = _wires(compiled)
         wires.attach(self._lanes)

@@ -5,14 +5,22 @@ state machine handles the others: both must be able to take over from each other
 """
 
 import struct
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from neon_services.consensus.proposer import Deposed, MemberPhase, ProposerConfig
 from neon_services.ground.errors import NeonError
-from neon_services.ground.lsn import Lsn
+from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.protocols.pgwire import copy_data
-from neon_services.protocols.safekeeper_messages import AcceptorMessage, AppendResponse, ProposerElected, parse_append_request
+from neon_services.protocols.safekeeper_messages import (
+    AcceptorMessage,
+    AppendRequest,
+    AppendResponse,
+    ProposerElected,
+    parse_append_request,
+)
 from neon_services.walproposer.ring import WalRing
+from neon_services.walproposer.window import WINDOW_BYTES, AppendWindow
 from simulation.consensus.lane_calls import CommitCode
 from simulation.consensus.network import Connection
 
@@ -22,6 +30,18 @@ if TYPE_CHECKING:
 TICK_US = 100_000
 RING_BYTES = 32 * 1024  # little, so that it wraps around
 _XLOG_DATA = struct.Struct("!cQQq")
+
+
+@dataclass(slots=True)
+class _Flow:
+    """The WAL on its way to one safekeeper, as SafekeeperLink follows it."""
+
+    window: AppendWindow
+    awaiting: bool = False
+    #: Production would have sent the WAL up to here; _pump() does it in small pieces.
+    released_lsn: Lsn = INVALID_LSN
+    #: Ends of the appends that production would have made, and that are not acknowledged.
+    in_flight: list[Lsn] = field(default_factory=list)
 
 
 class SimulatedProposer:
@@ -57,6 +77,9 @@ class SimulatedProposer:
         self.ring = WalRing(RING_BYTES, Lsn(0))
         #: Write before everything of former terms is committed, which a real compute does not.
         self.eager = world.random.random() < 0.5
+        open_after_s = world.random.choice((0.0, 0.0, 0.01, 0.2))
+        window_bytes = world.random.choice((WINDOW_BYTES, 400 * world.writer.stretch))
+        self._flows = [_Flow(AppendWindow(open_after_s, window_bytes)) for _ in self.nodes]
         self._pump_due: set[int] = set()
         self._tick()
 
@@ -118,6 +141,10 @@ class SimulatedProposer:
         if self.connections.get(connection.slot) is connection:
             del self.connections[connection.slot]
             self.core.disconnected(connection.slot)
+            flow = self._flows[connection.slot]
+            self.world.stats.broken_pipelines += len(flow.in_flight) > 1
+            flow.window.disconnected()
+            self._flows[connection.slot] = _Flow(flow.window)
             if self.alive and self.world.random.random() < 0.5:
                 self._connect_soon(connection.slot)  # at once; else with the next tick
 
@@ -128,6 +155,8 @@ class SimulatedProposer:
         world, core = self.world, self.core
         world.trace("%s <- %s: %s", self, connection.node, message)
         before = core.commit_lsn
+        if isinstance(message, AppendResponse):
+            self._answered(connection.slot, message.flush_lsn)
         try:
             outgoing = [] if self._acknowledge(connection.slot, message) else core.received(connection.slot, message)
         except Deposed as error:
@@ -168,13 +197,49 @@ class SimulatedProposer:
             return
         self._pump_soon(connection.slot)
 
+    # -- the window
+
+    def _answered(self, slot: int, flush_lsn: Lsn) -> None:
+        flow, world = self._flows[slot], self.world
+        flow.awaiting = False
+        flow.window.answered(self.core.members[slot], flush_lsn, world.now_us / 1e6)
+        left = [end_lsn for end_lsn in flow.in_flight if end_lsn > flush_lsn]
+        world.stats.merged_answers += len(flow.in_flight) - len(left) > 1
+        flow.in_flight = left
+
+    def _release(self, slot: int) -> None:
+        """As WalProposer.pump: all new WAL may go, unless it has to wait for an answer."""
+        flow, member, stats = self._flows[slot], self.core.members[slot], self.world.stats
+        if flow.released_lsn == self.end_lsn or member.sent_lsn == self.end_lsn:
+            return
+        if not flow.awaiting or flow.window.has_room(member):
+            stats.pipelined += flow.awaiting and bool(flow.in_flight)
+            flow.released_lsn = self.end_lsn
+            flow.in_flight.append(self.end_lsn)
+        elif flow.window.open_bytes:
+            stats.window_full += 1
+        else:
+            stats.window_closed += 1
+
+    def _send_append(self, slot: int, append: AppendRequest) -> None:
+        flow = self._flows[slot]
+        flow.awaiting = True
+        if append.wal_data:
+            flow.window.sending(append.begin_lsn, self.world.now_us / 1e6)
+        self.connections[slot].send_to_safekeeper(append)
+
     # -- the C code
+
+    def _grant_windows(self, code: CommitCode) -> None:
+        for slot, flow in enumerate(self._flows):
+            code.set_window(slot, flow.window.open_bytes, awaiting=flow.awaiting)
 
     def _acknowledge(self, slot: int, message: AcceptorMessage) -> bool:
         """Offer every other acknowledgement to the C code, as the bytes that come through a socket. True when it took it."""
         world = self.world
         if self.code is None or not isinstance(message, AppendResponse) or world.random.random() < 0.5:
             return False
+        self._grant_windows(self.code)
         taken = self.code.take_answer(slot, copy_data(message.pack()), sends=self.code_sends)
         if taken:
             world.stats.c_answers += 1
@@ -187,6 +252,7 @@ class SimulatedProposer:
         if self.code is None or world.random.random() < 0.5:
             return False
         head = _XLOG_DATA.pack(b"w", self.end_lsn, self.end_lsn + len(data), 0)
+        self._grant_windows(self.code)
         if not self.code.take_wal(copy_data(head + data), sends=self.code_sends):
             return False
         world.stats.c_wal += 1
@@ -202,7 +268,12 @@ class SimulatedProposer:
             checker.told_postgres(self, lsn)
         for slot, append in code.appends:
             checker.told_safekeeper(self, append)
-            self.connections[slot].send_to_safekeeper(append)
+            flow = self._flows[slot]
+            self.world.stats.c_pipelined += flow.awaiting and bool(flow.in_flight)
+            if append.end_lsn > flow.released_lsn:
+                flow.released_lsn = append.end_lsn
+                flow.in_flight.append(append.end_lsn)
+            self._send_append(slot, append)
         try:
             code.collect()
         except NeonError as error:
@@ -228,7 +299,7 @@ class SimulatedProposer:
 
     def _heartbeat(self, slot: int) -> None:
         if slot in self.connections and self.core.members[slot].phase is MemberPhase.ACTIVE:
-            self.connections[slot].send_to_safekeeper(self.core.heartbeat(slot))
+            self._send_append(slot, self.core.heartbeat(slot))
 
     def _pump_soon(self, slot: int) -> None:
         if slot not in self._pump_due:
@@ -243,8 +314,10 @@ class SimulatedProposer:
         if not self.alive or connection is None or member.phase is not MemberPhase.ACTIVE:
             return
         world = self.world
+        self._release(slot)
         begin = member.sent_lsn
-        end = Lsn(min(self.end_lsn, begin + 1 + world.soon_us(world.profile.chunk * world.writer.stretch)))
+        released_lsn = max(begin, self._flows[slot].released_lsn, core.term_start_lsn)  # what a donor feeds does not wait
+        end = Lsn(min(released_lsn, begin + 1 + world.soon_us(world.profile.chunk * world.writer.stretch)))
         if begin < core.term_start_lsn:
             end = Lsn(min(end, core.term_start_lsn))
             data = self._from_donor(slot, begin, end)
@@ -255,10 +328,10 @@ class SimulatedProposer:
         else:
             data = bytes(self.log[begin - world.start_lsn : end - world.start_lsn])
         if end > begin:
-            connection.send_to_safekeeper(parse_append_request(core.append_header(slot, end) + data))
+            self._send_append(slot, parse_append_request(core.append_header(slot, end) + data))
         elif member.told_commit_lsn < core.commit_lsn:
             self._heartbeat(slot)
-        if member.sent_lsn < self.end_lsn:
+        if member.sent_lsn < released_lsn:
             self._pump_soon(slot)
 
     def _from_donor(self, slot: int, begin: Lsn, end: Lsn) -> bytes | None:

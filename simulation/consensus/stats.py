@@ -19,6 +19,15 @@ class Stats:
     c_answers: int = 0
     c_wal: int = 0
     c_commits: int = 0
+    #: Times that WAL followed an unanswered append because the window had room: by Python's rule, and by the C code.
+    pipelined: int = 0
+    c_pipelined: int = 0
+    #: Times that WAL waited for an answer: behind a closed window, and behind a full one.
+    window_closed: int = 0
+    window_full: int = 0
+    #: Answers that acknowledged several pipelined appends at once, and connections that ended with several unacknowledged.
+    merged_answers: int = 0
+    broken_pipelines: int = 0
     crashes: int = 0
     kills: int = 0
     deposed: int = 0

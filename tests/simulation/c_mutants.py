@@ -49,6 +49,11 @@ CHANGES = {
         "network_put_u64(status + 14, proposer->commit_lsn);",
         "network_put_u64(status + 14, proposer->ring_end);",
     ),
+    "AcknowledgesAllInFlight": Change(
+        "Takes the answer to one append for the answer to all that are in flight.",
+        "member->flush_lsn = flush_lsn;",
+        "member->flush_lsn = member->sent_lsn;",
+    ),
     "TruncatesAtTheCommit": Change(
         "Tells safekeepers that everybody has the WAL that a quorum has.",
         "truncate_lsn = everywhere_lsn(proposer);",

@@ -105,6 +105,7 @@ _C_CODE: list[tuple[str, int, str]] = [
     ("CountsWhoeverAnswers", 100, "moving"),
     ("CountsAnyGeneration", 50, "moving"),
     ("TellsWhatItReceived", 20, "any"),
+    ("AcknowledgesAllInFlight", 20, "any"),
     ("TruncatesAtTheCommit", 20, "any"),
     ("SendsWhatTheRingForgot", 50, "any"),
     ("WrapsTooEarly", 50, "any"),
