@@ -1,8 +1,8 @@
 """Reads of a timeline's pages in C, in threads and without the GIL (postgres_ext/pageserver/reader.h).
 
 Invariants: the timeline publishes a view that has its open layer before it publishes an LSN in that layer. A page that is read
-here is the one that ``Timeline.read_pages`` gives; the caller asks that for the pages which are left. Cached
-pages are never invalidated, because the history up to a published LSN does not change.
+here is the one that ``Timeline.read_pages`` gives; the caller asks that for the pages which are left.
+Cached pages are never invalidated, because the history up to a published LSN does not change.
 """
 
 import asyncio
@@ -78,7 +78,7 @@ class Source(Protocol):
 
 
 class ThreadReads:
-    """One timeline, as threads see it. Whoever passes ``address`` to C keeps this object meanwhile."""
+    """One timeline, as threads see it. A caller that passes ``address`` to C keeps this object meanwhile."""
 
     def __init__(self, timeline: Source, resources: ThreadResources) -> None:
         self._timeline = timeline
