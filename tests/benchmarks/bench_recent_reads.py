@@ -125,7 +125,8 @@ def main() -> None:
     targets["random rows"] = f"<= 1.5 x stock with a cold cache, {stock_s:.2f} s"
     for what, figure in ours.items():
         target = next((text for word, text in targets.items() if word in what), "(stated)")
-        row(what, f"{figure:,.2f} / {baseline[what]:,.2f} = {figure / baseline[what]:.2f} x", target)
+        ratio = f" = {figure / baseline[what]:.2f} x" if baseline[what] else ""  # CPU time comes in ticks
+        row(what, f"{figure:,.2f} / {baseline[what]:,.2f}{ratio}", target)
 
 
 if __name__ == "__main__":

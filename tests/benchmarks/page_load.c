@@ -105,7 +105,7 @@ main(int argc, char **argv)
 	begun = now_s();
 	for (int i = 0; i < clients; i++)
 		ask(servers[i].fd, (size_t) atoi(argv[10]), atol(argv[6]));
-	while (now_s() < begun + atof(argv[11]))
+	while (pages == 0 || now_s() < begun + atof(argv[11]))
 	{
 		check(poll(servers, (nfds_t) clients, 60000) > 0, "no answer");
 		for (int i = 0; i < clients; i++)
