@@ -116,5 +116,14 @@ def test_benchmarks_print_their_figures(in_clone):
     assert "read-write pgbench -N -c 64" in in_clone.run(short, timeout=1800)
 
 
+def test_benchmarks_against_a_baseline_print_their_figures(in_clone):
+    zones = documented("python -m tests.benchmarks.bench_zones", {"3": 1, "64": 1})
+    assert "round trips" in in_clone.run(zones, timeout=1800)
+    pages = documented("python -m tests.benchmarks.bench_get_page", {"36000": 300, "1": 0.1})
+    assert "deltas, 60 records, queue of 32, beside a writer" in in_clone.run(pages, timeout=1800)
+    recent = documented("python -m tests.benchmarks.bench_recent_reads", {"50": 1, "45": 1})
+    assert "beside a bulk UPDATE" in in_clone.run(recent, timeout=1800)
+
+
 def test_the_cost_table_is_printed(in_clone):
     assert "| scrubbing 1 GiB" in in_clone.run(documented("python -m tests.benchmarks.bench_object_storage"), timeout=1800)
