@@ -102,7 +102,11 @@ def check_the_bucket(operator: Operator) -> None:
     store = on("two", "grep ^remote_storage /etc/neon/pageserver-1/pageserver.toml | grep -o 'http://[^\"]*'")
     programs = on("two", "grep -o '/opt/neon/[^ ]*/bin' /etc/systemd/system/pageserver@1.service").strip()
     access = f"AWS_ENDPOINT_URL={store.split()[0]} AWS_SHARED_CREDENTIALS_FILE=/etc/neon/remote_storage.credentials"
-    say(on("two", f"PATH={programs}:$PATH {access} {documented('storage_scrubber --pages')}"))
+    scrub = f"PATH={programs}:$PATH {access} {documented('storage_scrubber --pages')}"
+    # a partial segment is uploaded only after minutes, so a young cluster may have no WAL in the bucket
+    operator.sql("CREATE TABLE first_segment AS SELECT repeat('x', 1000) FROM generate_series(1, 20000)")
+    wait_until(lambda: "found no safekeeper data" not in on("two", scrub, 0, 2), "WAL to reach the bucket", 180)
+    say(on("two", scrub))
     on("one", "systemctl stop object_store")
     operator.sql("CREATE TABLE filler AS SELECT repeat('x', 1000) FROM generate_series(1, 20000)")  # fills a segment of WAL
     command = documented("journalctl -u 'safekeeper@*' -g bucket")
