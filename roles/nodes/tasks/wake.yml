@@ -12,8 +12,11 @@
   neon_api:
     url: "{{ asked.url }}/proxy/api/v1/wake_compute?endpointish={{ item | urlencode }}"
     token: "{{ cluster_operator_tokens.proxy }}"
-    accept: [404, 406, 422] # deleted, disabled, no room
+    accept: [404, 406] # deleted, disabled
     timeout_s: 300
+  register: __nodes_wake
+  # Full hosts say nothing about the build, but have the same status as a Postgres that cannot start.
+  failed_when: __nodes_wake is failed and 'for another running endpoint' not in __nodes_wake.msg
   delegate_to: "{{ asked.name }}"
   loop: "{{ nodes_woken }}"
   vars:
