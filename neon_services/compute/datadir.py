@@ -20,6 +20,7 @@ from pathlib import Path, PurePosixPath
 import numpy as np
 
 from neon_services.compute import block_map
+from neon_services.compute.slru_spool import SLRU_SEGMENT
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn
@@ -50,7 +51,7 @@ _DIRECTORIES = (
 #: What a start needs of a basebackup. Above all no settings: those are compute_ctl's to write, and some of them run commands.
 _TAKEN = re.compile(
     r"PG_VERSION|global/pg_filenode\.map|base/\d+/(PG_VERSION|pg_filenode\.map)|(global|base/\d+)/\d+(_init|_fsm|_vm)?"
-    r"|(pg_xact|pg_commit_ts|pg_multixact/members|pg_multixact/offsets|pg_twophase)/[0-9A-F]+"
+    rf"|pg_twophase/[0-9A-F]+|{SLRU_SEGMENT.pattern}"
 )
 _ORIGINS_FILE, _ORIGIN_SIZE = "pg_logical/replorigin_checkpoint", 16
 _PROPOSER_SLOTS = 2  # while one walproposer takes over from another
@@ -89,9 +90,12 @@ class _Members:
     is_branch: bool = False
 
 
-def build_data_directory(path: Path, basebackup: bytes, base_lsn: Lsn, ttid: TenantTimelineId) -> DataDirectory:
+def build_data_directory(
+    path: Path, basebackup: bytes, base_lsn: Lsn, ttid: TenantTimelineId, spool: Path | None = None
+) -> DataDirectory:
     """Make ``path`` (which must not exist) from an uncompressed basebackup tar taken at ``base_lsn``.
 
+    ``spool`` is the directory of the SlruSpool that the tar went through; it becomes ``path``.
     Raises ProtocolViolation when the basebackup is not complete or makes no sense, OSError when the disk refuses.
     """
     members = _read_members(basebackup)
@@ -100,6 +104,8 @@ def build_data_directory(path: Path, basebackup: bytes, base_lsn: Lsn, ttid: Ten
     sizes, pages = _relations(members, bool(start.control.data_checksum_version))
 
     path.mkdir(mode=0o700)
+    if spool is not None:
+        spool.replace(path)
     _make_directories(path, members, sizes)
     for name, content in (members.files | snapshots_of(members.files)).items():
         _write(path / _placed(name), content)
@@ -266,6 +272,7 @@ def _pad_slrus(path: Path, start: FirstCheckpoint) -> None:
 
 
 def _install_pages(path: Path, sizes: np.ndarray, pages: np.ndarray) -> None:
+    sizes = sizes[np.isin(sizes["rel"], pages["rel"])]
     for fork, blocks in _by_fork(pages):
         spc, db, rel, number = fork
         matching = sizes[(sizes["rel"] == rel) & (sizes["db"] == db) & (sizes["fork"] == number) & (sizes["spc"] == spc)]

@@ -408,12 +408,13 @@ class ComputeNode:
             spec.pageserver.host,
             spec.pageserver.port,
         )
-        basebackup = await fetch_basebackup(spec.pageserver, spec.ttid, base_lsn, spec.storage_auth_token)
+        spool = pgdata.with_name(f"{pgdata.name}.spool")
+        basebackup = await fetch_basebackup(spec.pageserver, spec.ttid, base_lsn, spec.storage_auth_token, spool=spool)
         self.times.basebackup_ms = milliseconds_since(started)
-        self.times.basebackup_bytes = len(basebackup)
+        self.times.basebackup_bytes = len(basebackup) + sum(file.stat().st_size for file in spool.rglob("[0-9A-F]*"))
         started = time.monotonic()
         retire_directory(pgdata)
-        self.directory = await asyncio.to_thread(build_data_directory, pgdata, basebackup, base_lsn, spec.ttid)
+        self.directory = await asyncio.to_thread(build_data_directory, pgdata, basebackup, base_lsn, spec.ttid, spool)
         if self.directory.pg_major != self.pg_version // 10000:
             raise NeonError(
                 f"timeline {spec.ttid} is of Postgres {self.directory.pg_major}, but --pgbin {self.options.pgbin} is "

@@ -1,10 +1,14 @@
 """What compute_ctl asks of the pageserver: the basebackup, and leases on the LSN that the compute reads at."""
 
 import asyncio
+import io
 import logging
 import time
-import zlib
+from pathlib import Path
 
+from isal import isal_zlib as zlib  # twice as fast as the standard library
+
+from neon_services.compute.slru_spool import SlruSpool
 from neon_services.compute.spec import PageserverAddress
 from neon_services.ground.errors import NeonError, ProtocolViolation
 from neon_services.ground.ids import TenantTimelineId
@@ -26,13 +30,22 @@ async def _connect(address: PageserverAddress, ttid: TenantTimelineId, token: st
 
 
 async def fetch_basebackup(
-    address: PageserverAddress, ttid: TenantTimelineId, lsn: Lsn, token: str | None, *, patience_s: float = PATIENCE_S
+    address: PageserverAddress,
+    ttid: TenantTimelineId,
+    lsn: Lsn,
+    token: str | None,
+    *,
+    patience_s: float = PATIENCE_S,
+    spool: Path | None = None,
 ) -> bytes:
-    """The tar of the basebackup at ``lsn``, unpacked. Tries for a while; raises NeonError with the last failure."""
+    """The tar of the basebackup at ``lsn``, unpacked. Tries for a while; raises NeonError with the last failure.
+
+    With ``spool``, the SLRU segments are written to that directory instead.
+    """
     pause_s, deadline = FIRST_PAUSE_S, time.monotonic() + patience_s
     while True:
         try:
-            return await _fetch_once(address, ttid, lsn, token)
+            return await _fetch_once(address, ttid, lsn, token, io.BytesIO() if spool is None else SlruSpool(spool))
         except (OSError, TimeoutError, NeonError) as error:
             reason = str(error) or type(error).__name__
             if time.monotonic() + pause_s > deadline:
@@ -45,18 +58,19 @@ async def fetch_basebackup(
         pause_s *= PAUSE_FACTOR
 
 
-async def _fetch_once(address: PageserverAddress, ttid: TenantTimelineId, lsn: Lsn, token: str | None) -> bytes:
+async def _fetch_once(
+    address: PageserverAddress, ttid: TenantTimelineId, lsn: Lsn, token: str | None, tar: io.BytesIO
+) -> bytes:
     client = await _connect(address, ttid, token)
     try:
         command = f"basebackup {ttid.tenant_id} {ttid.timeline_id} {format_lsn(lsn)} --gzip --skeleton"
         unpacker = zlib.decompressobj(wbits=31)
-        chunks: list[bytes] = []
         # to the very end: an error of the server may follow the last byte of the tar
         async for chunk in client.copy_out(command):
-            chunks.append(unpacker.decompress(chunk))
+            tar.write(unpacker.decompress(chunk))
         if not unpacker.eof:
             raise ProtocolViolation("the basebackup is truncated")
-        return b"".join(chunks)
+        return tar.getvalue()
     except zlib.error as error:
         raise ProtocolViolation(f"the basebackup is not gzip: {error}") from error
     finally:

@@ -12,7 +12,9 @@ import os
 import re
 import shutil
 import subprocess
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.postgres_majors import postgres_major
@@ -101,3 +103,17 @@ def load_any_waldec() -> ctypes.CDLL:
     for path in sorted(lib_dir().glob(f"pg*/{WALDEC}"), reverse=True):
         return _load(path)
     raise ConfigError(f"no {WALDEC} in {lib_dir()}/pg*: run `make ext` and set NEON_LIB_DIR, or install the libraries")
+
+
+def bind_waldec(**functions: Sequence[Any]) -> Callable[[], ctypes.CDLL]:
+    """A getter of ``load_any_waldec()`` with these functions declared, each as ``(result type, *argument types)``."""
+
+    @functools.cache
+    def library() -> ctypes.CDLL:
+        loaded = load_any_waldec()
+        for name, (result, *arguments) in functions.items():
+            function = getattr(loaded, name)
+            function.restype, function.argtypes = result, arguments
+        return loaded
+
+    return library

@@ -11,6 +11,8 @@ so that creating a relation costs one small value whatever the number of relatio
 range scan. A relation fork exists exactly when its size key has a value.
 """
 
+import numpy as np
+
 from neon_services.protocols.page_keys import (
     FORK_SUFFIXES,
     FSM_FORK,
@@ -87,6 +89,12 @@ def relation_directory_range(spc: int | None = None, db: int | None = None) -> t
 def relation_of(hi: int, lo: int) -> RelTag:
     """The relation fork that a block, size or directory key belongs to."""
     return RelTag(hi >> 40 & 0xFFFF, hi >> 8 & 0xFFFF_FFFF, (hi & 0xFF) << 24 | lo >> 40, lo >> 32 & 0xFF)
+
+
+def of_relations(key_hi: U64Array, key_lo: U64Array) -> np.ndarray:
+    """Which keys are those of a relation fork's pages or size, as a mask."""
+    has_relation = (key_hi & np.uint64(0xFF) != 0) | (key_lo >> np.uint64(40) != 0)
+    return np.asarray((key_hi >> np.uint64(56) == 0) & has_relation)
 
 
 def slru_directory(kind: int) -> Halves:

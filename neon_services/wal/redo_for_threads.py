@@ -6,16 +6,16 @@ go to ``RedoPool``, which finds the one to blame.
 
 import asyncio
 import ctypes
-import functools
 import logging
 import os
 import time
 import weakref
 from collections.abc import Awaitable, Callable
+from ctypes import c_int, c_void_p
 
 from neon_services.ground.errors import Cancelled
 from neon_services.ground.ids import TenantId
-from neon_services.ground.libraries import load_any_waldec
+from neon_services.ground.libraries import bind_waldec
 from neon_services.wal.redo_helper import RedoHelper
 
 log = logging.getLogger(__name__)
@@ -27,16 +27,13 @@ class _Statistics(ctypes.Structure):
     _fields_ = [(name, ctypes.c_uint64) for name in ("helpers", "frames", "waits")]
 
 
-@functools.cache
-def _library() -> ctypes.CDLL:
-    library = load_any_waldec()
-    pointer, number = ctypes.c_void_p, ctypes.c_int
-    library.redo_pool_new.restype, library.redo_pool_new.argtypes = pointer, [number]
-    for function in (library.redo_pool_free, library.redo_pool_remove_all):
-        function.restype, function.argtypes = None, [pointer]
-    library.redo_pool_add.argtypes = [pointer, number, number, number]
-    library.redo_pool_statistics.restype, library.redo_pool_statistics.argtypes = None, [pointer, pointer]
-    return library
+_library = bind_waldec(
+    redo_pool_new=(c_void_p, c_int),
+    redo_pool_free=(None, c_void_p),
+    redo_pool_remove_all=(None, c_void_p),
+    redo_pool_add=(c_int, c_void_p, c_int, c_int, c_int),
+    redo_pool_statistics=(None, c_void_p, c_void_p),
+)
 
 
 class ThreadRedo:

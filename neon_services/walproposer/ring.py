@@ -5,6 +5,7 @@ Invariant: ``views(begin, end)`` gives exactly the bytes that were appended for 
 """
 
 import ctypes
+import mmap
 
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import Lsn, format_lsn
@@ -14,7 +15,7 @@ class WalRing:
     """A window of the WAL that ends at ``end``."""
 
     def __init__(self, size: int, start: Lsn) -> None:
-        self._buffer = bytearray(size)
+        self._buffer = mmap.mmap(-1, size, mmap.MAP_PRIVATE)  # unlike a bytearray it costs nothing until it is used
         self._view = memoryview(self._buffer)
         self._size = size
         self._first = start
@@ -68,7 +69,7 @@ class WalRing:
         held = [bytes(view) for view in self.views(self.start, self.end)]
         start = self.start
         self._size *= 2
-        self._buffer = bytearray(self._size)
+        self._buffer = mmap.mmap(-1, self._size, mmap.MAP_PRIVATE)
         self._view = memoryview(self._buffer)
         self._first = self.end = start
         for piece in held:

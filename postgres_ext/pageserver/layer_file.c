@@ -88,6 +88,7 @@ get_block(FileReader *reader, const LayerFile *file, enum BlockKind kind, uint32
 	const BlockTable *table = kind == INDEX_BLOCK ? &file->index : &file->data;
 	Key			key = make_key(kind, number);
 	CacheEntry *block = reader->held[kind];
+	bool		passes = kind == DATA_BLOCK && reader->single_pass;
 
 	if (block != NULL && block->owner == file->number && block->key == key)
 		return block;
@@ -97,12 +98,13 @@ get_block(FileReader *reader, const LayerFile *file, enum BlockKind kind, uint32
 		if (table->raw[number] > BLOCK_BYTES_MAX)
 			return NULL;
 		block = cache_entry_new(file->number, key, table->raw[number]);
-		if (block == NULL || !read_block(reader, file, table, number, 0, block->data))
+		if (block == NULL || !read_block(reader, file, table, number, passes ? reader->neighbours : 0, block->data))
 		{
 			cache_release(block);
 			return NULL;
 		}
-		cache_put(reader->blocks, block);
+		if (!passes)
+			cache_put(reader->blocks, block);
 	}
 	cache_release(reader->held[kind]);
 	return reader->held[kind] = block;

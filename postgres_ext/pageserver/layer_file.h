@@ -33,6 +33,7 @@ typedef struct FileReader
 	Cache	   *blocks;
 	CacheEntry *held[2];		/* the last index block and data block: the next key mostly needs them again */
 	uint32_t	neighbours;		/* how many of the keys that come next follow this one: their blocks are read with its own */
+	bool		single_pass;	/* data blocks are read once and in order, so they stay out of the cache */
 	uint8_t    *window;			/* stored bytes, as the last read gave them */
 	size_t		window_capacity;
 	uint64_t	window_file;

@@ -3,6 +3,7 @@
 #include <string.h>
 
 #define FRAME_BYTES (1 << 20)	/* a frame takes no further request once it is this large */
+#define VALUES_AHEAD 32			/* blocks that one read of a file takes along in a run of keys */
 
 static Key
 key_of(const Read *read)
@@ -230,5 +231,47 @@ timeline_read(const Timeline *timeline, Read *reads, size_t count, bool remember
 	reader_begin(&reader, timeline, remembers);
 	reader_read(&reader, reads, count);
 	*obstacles = (Obstacles) {reader.snapshot.closed, reader.needs_helper};
+	reader_end(&reader);
+}
+
+/* Finish the read if its key is missing or its newest row is an image that fits; how many bytes that took. */
+static size_t
+read_value(Reader *reader, ValueRead *read, uint64_t lsn, uint8_t *out, size_t offset, size_t room)
+{
+	History    *history = &reader->history;
+	Key			key = make_key(read->key_hi, read->key_lo);
+
+	if (snapshot_search(&reader->snapshot, &reader->files, key, 0, lsn, history) == FOUND_FAILURE || history->count > 1)
+		return 0;
+	if (history->count == 0 || history->rows[0].kind == KIND_TOMBSTONE)
+		read->status = READ_MISSING;
+	else if (history->rows[0].kind == KIND_IMAGE && history->rows[0].length <= room - offset &&
+			 copy_row(reader, &history->rows[0], out + offset))
+		*read = (ValueRead) {read->key_hi, read->key_lo, offset, history->rows[0].length, READ_DONE};
+	return read->length;
+}
+
+/* Carry out the reads whose status is READ_LEFT.  Their values go behind those that an earlier call has put into "out". */
+void
+timeline_read_values(const Timeline *timeline, ValueRead *reads, size_t count, uint64_t lsn, uint8_t *out, size_t room,
+					 Obstacles *obstacles)
+{
+	Reader		reader;
+	size_t		used = 0;
+
+	for (size_t i = 0; i < count; i++)
+		used += reads[i].length;
+	reader_begin(&reader, timeline, false);
+	reader.files.single_pass = true;
+	epoch_enter(&reader.epoch);
+	if (snapshot_take(&reader.snapshot, timeline) && lsn <= reader.snapshot.last_record_lsn && snapshot_keeps(&reader.snapshot, lsn))
+		for (size_t i = 0; i < count; i++)
+			if (reads[i].status == READ_LEFT)
+			{
+				reader.files.neighbours = i + 1 < count && reads[i + 1].key_lo == reads[i].key_lo + 1 ? VALUES_AHEAD : 0;
+				used += read_value(&reader, &reads[i], lsn, out, used, room);
+			}
+	epoch_leave(&reader.epoch);
+	*obstacles = (Obstacles) {reader.snapshot.closed, false};
 	reader_end(&reader);
 }

@@ -27,6 +27,16 @@ typedef struct Read
 	uint64_t	status;
 } Read;
 
+/* The read of a key that is no page of a relation. */
+typedef struct ValueRead
+{
+	uint64_t	key_hi;
+	uint64_t	key_lo;
+	uint64_t	offset;			/* of the value in the caller's buffer */
+	uint64_t	length;
+	uint64_t	status;
+} ValueRead;
+
 /* What Python can do so that reads which were left succeed. */
 typedef struct Obstacles
 {
@@ -58,6 +68,8 @@ extern bool reader_keeps(Reader *reader, uint64_t lsn);
 extern void reader_read(Reader *reader, Read *reads, size_t count);
 
 extern void timeline_read(const Timeline *timeline, Read *reads, size_t count, bool remembers, Obstacles *obstacles);
+extern void timeline_read_values(const Timeline *timeline, ValueRead *reads, size_t count, uint64_t lsn, uint8_t *out,
+								 size_t room, Obstacles *obstacles);
 extern void timeline_remember(const Timeline *timeline, const Read *read, uint64_t first_lsn);
 
 #endif

@@ -122,7 +122,7 @@ search_files(Snapshot *snapshot, FileReader *files, const View *view, Key key, u
 	return found;
 }
 
-/* Collect the rows of a relation's key with floor <= their LSN <= lsn, from the newest one down to a base. */
+/* Collect the rows of a key that branches inherit, with floor <= their LSN <= lsn, from the newest one down to a base. */
 Found
 snapshot_search(Snapshot *snapshot, FileReader *files, Key key, uint64_t floor, uint64_t lsn, History *history)
 {

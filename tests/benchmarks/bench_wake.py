@@ -1,46 +1,136 @@
-"""How long a client waits for an endpoint that sleeps: from connecting to the first answer, against one that is awake.
+"""Cold start: the time from connecting to a suspended endpoint to the first row, for databases that are large or old.
 
-Run: ``python -m tests.benchmarks.bench_wake [--times 20] [--megabytes 200]``. The whole system on loopback, through the proxy;
-the answer needs a row of a table of that size, by its index.
+Run as root: ``python -m tests.benchmarks.bench_wake [--times 20] [--scale 1]``. The whole system runs on loopback, and the
+client connects through the proxy. The cases take turns, so that a noisy machine disturbs all alike.
 """
 
 import argparse
-import random
+import asyncio
 import statistics
+import subprocess
 import time
+from collections import defaultdict
+from pathlib import Path
 
+import numpy as np
+import psycopg
+
+from neon_services.local.processes import AS_USER, give_to_services, make_directory
+from neon_services.pageserver.tenants.bootstrap import run_initdb
 from tests.benchmarks.table import row
-from tests.support.control_plane_support import Project, running_whole
+from tests.support.control_plane_support import Project, Whole, import_project, running_whole
 
-_ROWS_PER_MB = 800  # of a kilobyte each, with their index
+_XIDS_PER_SEGMENT = 1 << 20
+_ONE_ROW = "create table t (id int primary key, text text); insert into t values (1, 'a')"
+
+
+class Case:
+    """An endpoint with a table ``t``."""
+
+    def __init__(self, project: Project, branch: str | None = None) -> None:
+        self._project = project
+        self._path = f"{project.path}/endpoints/{project.endpoint(branch)['id']}"
+        self._uri = project.uri(branch)
+
+    def suspend(self) -> None:
+        assert self._project.api("POST", f"{self._path}/suspend")["endpoint"]["current_state"] == "idle"
+
+    def read(self) -> None:
+        assert self._project.query("select text from t where id = 1", uri=self._uri) == [("a",)]
+
+
+def empty(whole: Whole) -> Case:
+    project = Project(whole, "empty")
+    project.query(_ONE_ROW)
+    return Case(project)
+
+
+def large(whole: Whole, megabytes: int) -> Case:
+    project = Project(whole, "large")
+    project.query(f"{_ONE_ROW}; insert into t select n, repeat(md5(n::text), 32) from generate_series(2, {megabytes * 800}) n")
+    return Case(project)
+
+
+def many_tables(whole: Whole, tables: int) -> Case:
+    project = Project(whole, "tables")
+    with psycopg.connect(project.uri(), autocommit=True) as session:
+        session.execute(_ONE_ROW)
+        for first in range(0, tables, 100):
+            session.execute(";".join(_ONE_ROW.replace(" t ", f" t{n} ") for n in range(first, min(first + 100, tables))))
+    return Case(project)
+
+
+def old(whole: Whole, segments: int) -> Case:
+    """An imported cluster with so many segments of pg_xact, in which one transaction in a hundred has aborted."""
+    make_directory(whole.base / "old")
+    data, programs = whole.base / "old" / "data", Path(f"/usr/lib/postgresql/{whole.major}/bin")
+    asyncio.run(run_initdb(programs, data, whole.major))
+    next_xid = segments * _XIDS_PER_SEGMENT - 100_000
+    subprocess.run([programs / "pg_resetwal", "-x", str(next_xid), "-D", data], check=True, capture_output=True, **AS_USER)
+    random = np.random.default_rng(1)
+    for segment in range(segments):
+        statuses = np.where(random.random(_XIDS_PER_SEGMENT) < 0.01, 2, 1).astype(np.uint8)
+        statuses[: 0 if segment else 32768] = 1  # those of initdb
+        statuses[next_xid - segment * _XIDS_PER_SEGMENT :] = 0
+        path = data / "pg_xact" / f"{segment:04X}"
+        path.write_bytes(np.bitwise_or.reduce(statuses.reshape(-1, 4) << np.array([0, 2, 4, 6], np.uint8), axis=1).tobytes())
+        give_to_services(path)
+    project = Project.existing(whole, import_project(whole, data))
+    branch = f"{project.path}/branches/{project.main}"
+    project.api("POST", f"{project.path}/endpoints", {"endpoint": {"branch_id": project.main}})
+    project.api("POST", f"{branch}/roles", {"role": {"name": "neondb_owner"}})
+    project.api("POST", f"{branch}/databases", {"database": {"name": "neondb", "owner_name": "neondb_owner"}})
+    project.query(_ONE_ROW)
+    return Case(project)
+
+
+def deep(whole: Whole, depth: int) -> Case:
+    project = Project(whole, "deep")
+    project.query(_ONE_ROW)
+    branch = project.main
+    for level in range(depth):
+        parent, branch = branch, project.make_branch(f"level-{level}", parent_id=branch)
+        project.query(f"insert into t values ({level + 2}, 'b')", branch)
+        Case(project, parent).suspend()
+    return Case(project, branch)
+
+
+def make_cases(whole: Whole, scale: float) -> dict[str, Case]:
+    megabytes, tables, segments, depth = (max(1, round(count * scale)) for count in (200, 10_000, 188, 30))
+    return {
+        "empty": empty(whole),
+        f"a table of {megabytes} MB": large(whole, megabytes),
+        f"{tables:,} tables": many_tables(whole, tables),
+        f"{segments / 4:.0f} MiB of pg_xact": old(whole, segments),
+        f"branch depth {depth}": deep(whole, depth),
+    }
+
+
+def measure(cases: dict[str, Case], times: int) -> None:
+    taken: dict[tuple[str, str], list[float]] = defaultdict(list)
+    for case in cases.values():
+        case.suspend()
+    for _ in range(times):
+        for name, case in cases.items():
+            for step, action in (("cold", case.read), ("warm", case.read), ("suspend", case.suspend)):
+                began = time.perf_counter()
+                action()
+                taken[name, step].append((time.perf_counter() - began) * 1e3)
+    for name in cases:
+        cold, warm, suspend = (statistics.median(taken[name, step]) for step in ("cold", "warm", "suspend"))
+        ratio = cold / statistics.median(taken["empty", "cold"])
+        slowest = max(taken[name, "cold"])
+        figure = f"{cold:.0f} / {warm:.0f} ms, {ratio:.2f} x empty, slowest {slowest:.0f}, suspend {suspend:.0f}"
+        row(f"{name}: first row, suspended / running, median", figure, "<= 200 ms" if name == "empty" else "<= 400 ms")
 
 
 def main() -> None:
-    """Print all rows."""
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.bench_wake", description=__doc__)
     parser.add_argument("--times", type=int, default=20)
-    parser.add_argument("--megabytes", type=int, default=200)
+    parser.add_argument("--scale", type=float, default=1.0, help="multiplies the sizes of all cases")
     options = parser.parse_args()
-    rows = options.megabytes * _ROWS_PER_MB
-    times: tuple[list[float], list[float]] = ([], [])
     with running_whole("wake") as whole:
-        project = Project(whole, "wake")
-        project.query(
-            "create table t (id int primary key, text text);"
-            f"insert into t select n, repeat(md5(n::text), 32) from generate_series(0, {rows - 1}) n"
-        )
-        path = f"{project.path}/endpoints/{project.endpoint()['id']}"
-        uri = project.uri()
-        for _ in range(options.times):
-            assert project.api("POST", f"{path}/suspend")["endpoint"]["current_state"] == "idle"
-            for column in times:
-                began = time.perf_counter()
-                [(length,)] = project.query(f"select length(text) from t where id = {random.randrange(rows)}", uri=uri)
-                column.append((time.perf_counter() - began) * 1e3)
-                assert length == 1024
-    asleep, awake = (statistics.median(column) for column in times)
-    figure = f"{asleep:.0f} / {awake:.0f} ms, the slowest {max(times[0]):.0f} ms"
-    row("first answer of an endpoint that sleeps / is awake, median", figure, "<= 800 ms")
+        measure(make_cases(whole, options.scale), options.times)
 
 
 if __name__ == "__main__":

@@ -1,17 +1,13 @@
 """The product's side: a project and its endpoints, by the public API and through the proxy."""
 
-import subprocess
-import urllib.request
 from pathlib import Path
 from typing import Any
 
-from neon_services.ground.auth import Scope
-from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.local import services
 from neon_services.local.processes import descendants, kill
 from tests.differential.server import TEST_SETTINGS, Server
 from tests.differential.sessions import DEADLINE_S, ROLE
-from tests.support.control_plane_support import Whole
+from tests.support.control_plane_support import Whole, import_project
 from tests.waiting import is_running, wait_until
 
 _NEVER = -1
@@ -25,7 +21,7 @@ class Project:
         if imported is None:
             project_id = whole.control.call("POST", "/projects", {"project": {"name": "differential"}})["project"]["id"]
         else:
-            project_id = _import(whole, imported)
+            project_id = import_project(whole, imported)
         self._path = f"/projects/{project_id}"
         defaults = {"suspend_timeout_seconds": _NEVER, "pg_settings": TEST_SETTINGS}
         self.call("PATCH", "", {"project": {"default_endpoint_settings": defaults}})
@@ -146,23 +142,3 @@ class Endpoint(Server):
 
 def _parent(pid: int) -> int:
     return int(Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[1])
-
-
-def _import(whole: Whole, data: Path) -> str:
-    """Import a stopped cluster as a new tenant, and have the control plane adopt that; the project's id."""
-    tenant, timeline = TenantId.generate(), TimelineId.generate()
-    attachment = {"mode": "AttachedSingle", "generation": 1, "tenant_conf": {}}
-    whole.ask_pageserver("PUT", f"/v1/tenant/{tenant}/location_config", attachment)
-    path = f"/v1/tenant/{tenant}/timeline/{timeline}"
-    backup = subprocess.run(["tar", "-c", "-C", data, "."], capture_output=True, check=True).stdout
-    headers = {"Authorization": f"Bearer {whole.token(Scope.PAGESERVER_API)}"}
-    request = urllib.request.Request(f"{whole.pageserver_api}{path}/import_basebackup", backup, headers, method="PUT")
-    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=DEADLINE_S).close()
-    members = whole.safekeepers[:3]
-    services.register_timeline(members, tenant, timeline, whole.major, whole.ask_pageserver("GET", path)["last_record_lsn"])
-    main = {"timeline_id": str(timeline), "name": "main", "safekeepers": [member.id for member in members]}
-    tenancy = {"tenant_id": str(tenant), "pg_version": whole.major, "pageserver": 1, "generation": 1}
-    project_id: str = whole.control.operate("POST", "/project", tenancy | {"name": "imported", "timelines": [main]})[
-        "project_id"
-    ]
-    return project_id

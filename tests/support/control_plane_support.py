@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import subprocess
+import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,10 @@ import psycopg
 from neon_services.control_plane.reconcile.commit_watermarks import read_notes
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import State
+from neon_services.ground.auth import Scope
+from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.remote_storage import LocalFsStorage
+from neon_services.local import services
 from neon_services.local.control_plane import ControlPlane
 from neon_services.local.processes import give_to_services, kill, make_directory
 from neon_services.local.tokens import Tokens
@@ -140,3 +144,23 @@ def running_whole(name: str, next_keys: bytes = b"") -> Iterator[Whole]:
     finally:
         running.close()
         subprocess.run(["rm", "-rf", str(base)], check=True)
+
+
+def import_project(whole: Whole, data: Path) -> str:
+    """Import a stopped cluster as a new tenant, and have the control plane adopt that; the project's id."""
+    tenant, timeline = TenantId.generate(), TimelineId.generate()
+    attachment = {"mode": "AttachedSingle", "generation": 1, "tenant_conf": {}}
+    whole.ask_pageserver("PUT", f"/v1/tenant/{tenant}/location_config", attachment)
+    path = f"/v1/tenant/{tenant}/timeline/{timeline}"
+    backup = subprocess.run(["tar", "-c", "-C", data, "."], capture_output=True, check=True).stdout
+    headers = {"Authorization": f"Bearer {whole.token(Scope.PAGESERVER_API)}"}
+    request = urllib.request.Request(f"{whole.pageserver_api}{path}/import_basebackup", backup, headers, method="PUT")
+    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=600).close()
+    members = whole.safekeepers[:3]
+    services.register_timeline(members, tenant, timeline, whole.major, whole.ask_pageserver("GET", path)["last_record_lsn"])
+    main = {"timeline_id": str(timeline), "name": "main", "safekeepers": [member.id for member in members]}
+    tenancy = {"tenant_id": str(tenant), "pg_version": whole.major, "pageserver": 1, "generation": 1}
+    project_id: str = whole.control.operate("POST", "/project", tenancy | {"name": "imported", "timelines": [main]})[
+        "project_id"
+    ]
+    return project_id

@@ -125,7 +125,7 @@ def remove_files(timeline: Timeline, layers: list[Layer]) -> None:
 async def _existing(timeline: Timeline, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> np.ndarray:
     """Which keys are not pages beyond the end of their relation, as a mask."""
     block = key_lo & _BLOCK
-    is_block = (key_hi >> np.uint64(56) == 0) & ((key_hi & np.uint64(0xFF) != 0) | (key_lo >> np.uint64(40) != 0))
+    is_block = keys.of_relations(key_hi, key_lo)
     fork_hi, fork_lo = key_hi[is_block], key_lo[is_block] | _BLOCK
     first = np.ones(len(fork_hi), bool)  # of its fork: keys are sorted
     first[1:] = (fork_hi[1:] != fork_hi[:-1]) | (fork_lo[1:] != fork_lo[:-1])

@@ -1,27 +1,24 @@
 """The index by which threads search an in-memory layer (postgres_ext/pageserver/memory_index.h)."""
 
 import ctypes
-import functools
 import weakref
 from collections.abc import Sequence
+from ctypes import c_uint64, c_void_p
 
 import numpy as np
 
-from neon_services.ground.libraries import load_any_waldec
+from neon_services.ground.libraries import bind_waldec
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.values import U8Array
 
 ROW_BYTES = 24  #: of memory, when about every second row has a new key
 
 
-@functools.cache
-def _library() -> ctypes.CDLL:
-    library = load_any_waldec()
-    pointer = ctypes.c_void_p
-    library.memory_index_new.restype, library.memory_index_new.argtypes = pointer, [ctypes.c_uint64]
-    library.memory_index_free.restype, library.memory_index_free.argtypes = None, [pointer]
-    library.memory_index_extend.restype, library.memory_index_extend.argtypes = None, [pointer, pointer, ctypes.c_uint64]
-    return library
+_library = bind_waldec(
+    memory_index_new=(c_void_p, c_uint64),
+    memory_index_free=(None, c_void_p),
+    memory_index_extend=(None, c_void_p, c_void_p, c_uint64),
+)
 
 
 class MemoryIndex:

@@ -6,21 +6,19 @@ pointer changed has finished that read.
 
 import asyncio
 import ctypes
-import functools
+from ctypes import c_uint64, c_void_p
 
-from neon_services.ground.libraries import load_any_waldec
+from neon_services.ground.libraries import bind_waldec
 
 _SWEEP_S = 0.01
 
 _retired: list[tuple[int, object]] = []  # each with the epoch from which no thread can reach it
 
 
-@functools.cache
-def _library() -> ctypes.CDLL:
-    library = load_any_waldec()
-    library.epoch_publish.restype, library.epoch_publish.argtypes = ctypes.c_uint64, [ctypes.c_void_p, ctypes.c_uint64]
-    library.epoch_oldest.restype, library.epoch_oldest.argtypes = ctypes.c_uint64, []
-    return library
+_library = bind_waldec(
+    epoch_publish=(c_uint64, c_void_p, c_uint64),
+    epoch_oldest=(c_uint64,),
+)
 
 
 def _sweep() -> None:

@@ -1,13 +1,13 @@
 """What the reads in C of all timelines share: caches, threads, redo helpers and a part of the descriptors."""
 
 import ctypes
-import functools
 import os
 import resource
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from ctypes import c_uint64, c_void_p
 
-from neon_services.ground.libraries import load_any_waldec
+from neon_services.ground.libraries import bind_waldec
 from neon_services.pageserver.layers.published import fields
 from neon_services.pageserver.layers.shared_file import SharedFile
 from neon_services.wal.redo_for_threads import ThreadRedoPools
@@ -22,14 +22,11 @@ class CacheStatistics(ctypes.Structure):
     _fields_ = fields("bytes hits misses")
 
 
-@functools.cache
-def _library() -> ctypes.CDLL:
-    library = load_any_waldec()
-    pointer = ctypes.c_void_p
-    library.cache_new.restype, library.cache_new.argtypes = pointer, [ctypes.c_uint64]
-    library.cache_free.restype, library.cache_free.argtypes = None, [pointer]
-    library.cache_add_statistics.restype, library.cache_add_statistics.argtypes = None, [pointer, pointer]
-    return library
+_library = bind_waldec(
+    cache_new=(c_void_p, c_uint64),
+    cache_free=(None, c_void_p),
+    cache_add_statistics=(None, c_void_p, c_void_p),
+)
 
 
 class ThreadResources:

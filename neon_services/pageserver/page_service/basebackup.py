@@ -11,6 +11,8 @@ With ``full`` (fullbackup) all relation files are in it, and a shutdown checkpoi
 """
 
 import contextlib
+import itertools
+import operator
 import re
 import struct
 import tarfile
@@ -38,7 +40,7 @@ from neon_services.pageserver import keys
 from neon_services.pageserver.catalogs.catalog_pages import catalog_pages
 from neon_services.pageserver.ingest.tip import decode_prepared, replication_origins
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag
-from neon_services.pageserver.page_service.gzip_stream import ZEROS, GzipStream
+from neon_services.pageserver.page_service.gzip_stream import ZEROS, compressed
 from neon_services.pageserver.page_service.slru_repair import LAST_MEMBERS_PAGE, UsedXids, with_wrapped_members
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
@@ -68,6 +70,7 @@ host    replication     all             ::1/128                 trust
 """
 _SEGMENT_BLOCKS = 131072
 _READ_BLOCKS = 512
+_READ_SEGMENTS = 4
 _ORIGINS_MAGIC = 0x1257DADE
 
 
@@ -94,16 +97,14 @@ async def basebackup(timeline: Timeline, lsn: Lsn, options: BasebackupOptions) -
             f"invalid basebackup lsn: {format_lsn(lsn)} is below the garbage collection cutoff "
             f"{format_lsn(retention.cutoff_lsn)}"
         )
-    packer = GzipStream() if options.gzip else None
     ready = bytearray()
     with retention.reading(lsn):
-        async for part in _Basebackup(timeline, lsn, options).parts():
-            ready += part if packer is None else packer.compress(part)
+        parts = _Basebackup(timeline, lsn, options).parts()
+        async for part in compressed(parts) if options.gzip else parts:
+            ready += part
             while len(ready) >= CHUNK_BYTES:
                 yield bytes(ready[:CHUNK_BYTES])
                 del ready[:CHUNK_BYTES]
-    if packer is not None:
-        ready += packer.flush()
     if ready:
         yield bytes(ready)
 
@@ -142,8 +143,7 @@ class _Basebackup:
         if self._options.skeleton:
             if BRANCHED in self._files or self._timeline.is_at_branch_point(self._lsn):
                 yield self._file(BRANCHED, b"")
-            rows = [(*tag, blocks) for tag, blocks in sizes.items()]
-            yield self._file("neon.relation_sizes", np.array(rows, "<u4").tobytes())
+            yield self._file("neon.relation_sizes", _size_rows(sizes))
             yield self._file("neon.catalog_pages", await catalog_pages(self._timeline, self._lsn, sizes))
         control = await self._control_file()
         if self._options.full:
@@ -172,7 +172,7 @@ class _Basebackup:
 
     def _file(self, name: str, content: bytes) -> bytes:
         padding = bytes(-len(content) % tarfile.BLOCKSIZE)
-        return self._member(name, tarfile.REGTYPE, 0o600, len(content)) + content + padding
+        return b"".join((self._member(name, tarfile.REGTYPE, 0o600, len(content)), content, padding))
 
     def _member(self, name: str, kind: bytes, mode: int, size: int) -> bytes:
         info = tarfile.TarInfo(name)
@@ -182,8 +182,7 @@ class _Basebackup:
     async def _slrus(self) -> AsyncIterator[bytes]:
         for kind, name in enumerate(keys.SLRU_DIRECTORIES):
             segments = dict(await slru.list_segments(self._timeline, kind, self._lsn))
-            for segment, pages in segments.items():
-                content = await slru.read_segment(self._timeline, kind, segment, pages, self._lsn)
+            async for segment, content in self._segments(kind, list(segments.items())):
                 if kind == keys.CLOG:
                     self._used_xids.note(segment, content)
                 elif kind == keys.COMMIT_TS:  # a start skips transaction ids, maybe whole pages, and they may be asked for
@@ -193,13 +192,21 @@ class _Basebackup:
                     if segments.get(last_segment, 0) > last_block:
                         last_page = await self._timeline.get(*keys.slru_page(kind, LAST_MEMBERS_PAGE), self._lsn)
                         content = with_wrapped_members(content, last_page)
-                yield self._file(f"{name}/{segment:04X}", content)
+                yield self._member(f"{name}/{segment:04X}", tarfile.REGTYPE, 0o600, len(content))
+                yield content  # whole pages need no padding
+
+    async def _segments(self, kind: int, segments: list[tuple[int, int]]) -> AsyncIterator[tuple[int, bytes]]:
+        for first in range(0, len(segments), _READ_SEGMENTS):
+            some = segments[first : first + _READ_SEGMENTS]
+            contents = await slru.read_segments(self._timeline, kind, some, self._lsn)
+            for (segment, _), content in zip(some, contents, strict=True):
+                yield segment, content
 
     async def _databases(self, sizes: dict[RelTag, int]) -> AsyncIterator[bytes]:
         version = str(self._timeline.pg_version).encode() + b"\n"
         by_database: dict[tuple[int, int], list[RelTag]] = {}
-        for tag in sizes:
-            by_database.setdefault((tag.spc, tag.db), []).append(tag)
+        for database, run in itertools.groupby(sizes, operator.itemgetter(0, 1)):
+            by_database.setdefault(database, []).extend(run)
         for (spc, db), has_map in sorted((await self._relations.databases(self._lsn)).items()):
             tags = by_database.get((spc, db), [])
             if spc == keys.GLOBAL_TABLESPACE:
@@ -229,7 +236,7 @@ class _Basebackup:
         """Init forks, and unlogged relations as a clean stop has left them, else empty; with ``full`` all other forks."""
         kept = self._clean_stop.unlogged
         unlogged = {tag.rel for tag in tags if tag.fork == keys.INIT_FORK}
-        for tag in tags:
+        for tag in tags if unlogged or self._options.full else ():
             if tag.fork == keys.INIT_FORK:
                 content = await self._blocks(tag, 0, sizes[tag])
                 yield self._file(f"{directory}/{tag.file_name()}", content)
@@ -343,6 +350,11 @@ class _Basebackup:
             track_commit_timestamp=checkpoint.oldest_commit_ts_xid != 0,  # a start reports what it changes
             state=DBState.SHUTDOWNED,
         ).to_bytes()
+
+
+def _size_rows(sizes: dict[RelTag, int]) -> bytes:
+    tags = np.fromiter(itertools.chain.from_iterable(sizes), "<u4").reshape(-1, 4)
+    return np.column_stack((tags, np.fromiter(sizes.values(), "<u4"))).tobytes()
 
 
 def _segment(writes: list[tuple[int, bytes]], size: int) -> bytes:

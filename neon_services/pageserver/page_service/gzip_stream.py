@@ -3,15 +3,19 @@
 The stream has one member, because some readers stop after the first.
 """
 
+import asyncio
 import functools
 import struct
-import zlib
+from collections.abc import AsyncIterator
+
+from isal import isal_zlib as zlib  # five times as fast as the standard library
 
 ZEROS = bytes(256 * 1024)  #: pass this very object, and it is neither compressed nor checksummed again
+_BATCH_BYTES = 1 << 20
 _HEADER = b"\x1f\x8b\x08\0\0\0\0\0\x04\x03"
 
 
-def _deflater() -> "zlib._Compress":
+def _deflater() -> "zlib.Compress":
     return zlib.compressobj(1, wbits=-15)
 
 
@@ -53,3 +57,23 @@ class GzipStream:
     def flush(self) -> bytes:
         """The end of the stream."""
         return self._header + self._deflater.flush() + struct.pack("<II", self._crc, self._size & 0xFFFF_FFFF)
+
+
+async def compressed(parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """The parts as a gzip stream. A thread compresses one batch while the event loop reads the next."""
+    stream, loop = GzipStream(), asyncio.get_running_loop()
+
+    def pack(batch: list[bytes]) -> bytes:
+        return b"".join(map(stream.compress, batch))
+
+    packing: asyncio.Future[bytes] | None = None
+    batch, size = [], 0
+    async for part in parts:
+        batch.append(part)
+        size += 0 if part is ZEROS else len(part)
+        if size >= _BATCH_BYTES:
+            packed = await packing if packing else b""
+            packing, batch, size = loop.run_in_executor(None, pack, batch), [], 0
+            yield packed
+    yield await packing if packing else b""
+    yield pack(batch) + stream.flush()

@@ -3,7 +3,9 @@
 Invariant: a segment is in the directory of its SLRU exactly when it has a size, and all pages below the size have values.
 """
 
+import itertools
 import struct
+from collections.abc import Sequence
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn
@@ -45,12 +47,18 @@ async def list_segments(timeline: Timeline, kind: int, lsn: Lsn) -> list[tuple[i
 
 async def read_segment(timeline: Timeline, kind: int, segment: int, pages: int, lsn: Lsn) -> bytes:
     """The pages of a segment, 8192 bytes each (a clog page without its commit time)."""
-    halves = [keys.slru_block(kind, segment, block) for block in range(pages)]
+    return (await read_segments(timeline, kind, [(segment, pages)], lsn))[0]
+
+
+async def read_segments(timeline: Timeline, kind: int, segments: Sequence[tuple[int, int]], lsn: Lsn) -> list[bytes]:
+    """The same for several (segment, pages) in one read."""
+    halves = [keys.slru_block(kind, segment, block) for segment, pages in segments for block in range(pages)]
     values = await timeline.get_many([hi for hi, _ in halves], [lo for _, lo in halves], lsn)
     for value in values:
         if isinstance(value, Exception):
             raise value
-    return b"".join(value[:PAGE_SIZE] for value in values)
+    contents = (value[:PAGE_SIZE] for value in values)
+    return [b"".join(itertools.islice(contents, pages)) for _, pages in segments]
 
 
 def _xid_precedes(first: int, second: int) -> bool:

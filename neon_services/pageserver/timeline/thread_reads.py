@@ -7,16 +7,17 @@ Cached pages are never invalidated, because the history up to a published LSN do
 
 import asyncio
 import ctypes
-import functools
 import itertools
 import logging
+from collections.abc import Callable
+from ctypes import c_bool, c_size_t, c_uint64, c_void_p
 from typing import Protocol
 
 import numpy as np
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TenantId
-from neon_services.ground.libraries import load_any_waldec
+from neon_services.ground.libraries import bind_waldec
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver import keys
 from neon_services.pageserver.keys import PAGE_SIZE, SIZE_BLOCK, RelTag
@@ -25,14 +26,17 @@ from neon_services.pageserver.layers.layer import Layer
 from neon_services.pageserver.layers.layer_map import LayerMap
 from neon_services.pageserver.layers.published import Published, fields
 from neon_services.pageserver.layers.thread_resources import ThreadResources
-from neon_services.pageserver.layers.values import IndexArray, U8Array, U64Array
+from neon_services.pageserver.layers.values import NOT_INHERITED_FIELD1, IndexArray, MissingKey, U8Array, U64Array
 from neon_services.pageserver.timeline.published_view import FileTable, PublishedView
 from neon_services.pageserver.timeline.retention import Retention
 
 log = logging.getLogger(__name__)
 
 _READ_DTYPE = np.dtype([(name, np.uint64) for name in ("key_hi", "key_lo", "lsn", "out", "status")])
+_VALUE_DTYPE = np.dtype([(name, np.uint64) for name in ("key_hi", "key_lo", "offset", "length", "status")])
 _DONE, _MISSING = 1, 2
+_VALUES_AT_A_TIME = 512
+_VALUE_BYTES = PAGE_SIZE + 8  # a page of pg_xact with its commit time; what a batch has no room for is left
 _numbers = itertools.count()
 
 
@@ -44,14 +48,11 @@ class _Obstacles(ctypes.Structure):
     _fields_ = fields("closed no_helper")
 
 
-@functools.cache
-def _library() -> ctypes.CDLL:
-    library = load_any_waldec()
-    pointer = ctypes.c_void_p
-    library.timeline_read.restype = library.timeline_remember.restype = None
-    library.timeline_read.argtypes = [pointer, pointer, ctypes.c_size_t, ctypes.c_bool, pointer]
-    library.timeline_remember.argtypes = [pointer, pointer, ctypes.c_uint64]
-    return library
+_library = bind_waldec(
+    timeline_read=(None, c_void_p, c_void_p, c_size_t, c_bool, c_void_p),
+    timeline_read_values=(None, c_void_p, c_void_p, c_size_t, c_uint64, c_void_p, c_size_t, c_void_p),
+    timeline_remember=(None, c_void_p, c_void_p, c_uint64),
+)
 
 
 def _is_size(key_lo: U64Array) -> np.ndarray:
@@ -150,32 +151,51 @@ class ThreadReads:
         reads["key_hi"], reads["key_lo"], reads["lsn"] = key_hi, key_lo, lsn
         reads["status"] = np.where(_is_size(key_lo), _MISSING, 0)  # C would give its four bytes for a page
         reads["out"] = pages.ctypes.data + np.arange(len(reads)) * pages.strides[0]
+        await self._attempt(self._read, reads, pages, remember)
+        return np.flatnonzero(reads["status"] != _DONE)
+
+    async def _attempt(self, read: Callable[..., _Obstacles], *arguments: object) -> None:
+        """Call it in a thread, and again whenever one of its obstacles could be removed."""
         tried: set[int] = set()  # each obstacle once: a page that kills its helper must not do so for ever
         while True:
             async with self._threads:
-                obstacles = await asyncio.get_running_loop().run_in_executor(
-                    self._resources.threads, self._read, reads, pages, remember
-                )
+                obstacles = await asyncio.get_running_loop().run_in_executor(self._resources.threads, read, *arguments)
             if obstacles.no_helper and 0 not in tried:
                 tried.add(0)
                 await self._redo.ensure_helper()
             elif obstacles.closed and obstacles.closed not in tried and await self._open(obstacles.closed):
                 tried.add(obstacles.closed)
             else:
-                return np.flatnonzero(reads["status"] != _DONE)
+                return
 
-    async def values(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> list[bytes | None]:
-        """The pages among the values of any keys, without caching them; None for the keys that are left."""
-        values: list[bytes | None] = [None] * len(key_hi)
-        has_relation = (key_hi & np.uint64(0xFF) != 0) | (key_lo >> np.uint64(40) != 0)
-        numbers = np.flatnonzero((key_hi >> np.uint64(56) == 0) & has_relation & ~_is_size(key_lo))
-        if len(numbers):
+    async def values(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> list[bytes | MissingKey | None]:
+        """The values of any keys, without caching them; None for the keys that are left."""
+        values: list[bytes | MissingKey | None] = [None] * len(key_hi)
+        is_page = keys.of_relations(key_hi, key_lo) & ~_is_size(key_lo)
+        if len(numbers := np.flatnonzero(is_page)):
             pages = np.empty((len(numbers), PAGE_SIZE), np.uint8)
             left = set((await self.read_pages(key_hi[numbers], key_lo[numbers], lsn, pages, remember=False)).tolist())
             for row, number in enumerate(numbers.tolist()):
                 if row not in left:
                     values[number] = pages[row].tobytes()
+        others = np.flatnonzero(~is_page & ~np.isin(key_hi >> np.uint64(56), NOT_INHERITED_FIELD1))
+        for first in range(0, len(others), _VALUES_AT_A_TIME):
+            numbers = others[first : first + _VALUES_AT_A_TIME]
+            reads = np.zeros(len(numbers), _VALUE_DTYPE)
+            reads["key_hi"], reads["key_lo"] = key_hi[numbers], key_lo[numbers]
+            out = np.empty(len(reads) * _VALUE_BYTES, np.uint8)
+            await self._attempt(self._read_values, reads, lsn, out)
+            for number, (hi, lo, offset, length, status) in zip(numbers.tolist(), reads.tolist(), strict=True):
+                if status:
+                    values[number] = out[offset : offset + length].tobytes() if status == _DONE else MissingKey(hi, lo, lsn)
         return values
+
+    def _read_values(self, reads: np.ndarray, lsn: Lsn, out: U8Array) -> _Obstacles:
+        """Blocking."""
+        obstacles = _Obstacles()
+        buffer = (out.ctypes.data, len(out))
+        _library().timeline_read_values(self.address, reads.ctypes.data, len(reads), lsn, *buffer, ctypes.byref(obstacles))
+        return obstacles
 
     def _read(self, reads: np.ndarray, _pages: U8Array, remember: bool) -> _Obstacles:
         """Blocking. The argument ``_pages`` keeps their memory alive when the caller is cancelled."""

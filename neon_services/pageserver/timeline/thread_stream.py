@@ -1,12 +1,12 @@
 """One stretch of a pagestream that a thread answers in C (postgres_ext/pageserver/pagestream.h)."""
 
 import ctypes
-import functools
 import socket
 from collections.abc import Sequence
+from ctypes import c_int, c_int64, c_size_t, c_void_p
 
 from neon_services.ground.errors import NeonError
-from neon_services.ground.libraries import load_any_waldec
+from neon_services.ground.libraries import bind_waldec
 from neon_services.pageserver.timeline.thread_reads import ThreadReads
 
 INPUT_BYTES = 16 * 1024
@@ -23,13 +23,7 @@ class _Statistics(ctypes.Structure):
     )
 
 
-@functools.cache
-def _library() -> ctypes.CDLL:
-    library = load_any_waldec()
-    pointer, number = ctypes.c_void_p, ctypes.c_int
-    library.pagestream_serve.restype = ctypes.c_int64
-    library.pagestream_serve.argtypes = [pointer, number, number, number, pointer, ctypes.c_size_t, pointer, pointer]
-    return library
+_library = bind_waldec(pagestream_serve=(c_int64, c_void_p, c_int, c_int, c_int, c_void_p, c_size_t, c_void_p, c_void_p))
 
 
 class ThreadStream:

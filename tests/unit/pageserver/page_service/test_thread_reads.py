@@ -8,16 +8,19 @@ import time
 import weakref
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from neon_services.ground.ids import TimelineId
+from neon_services.pageserver import keys
 from neon_services.pageserver.compaction import plan
 from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
 from neon_services.pageserver.compaction.detach import detach_from_ancestor
 from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.layers import format as layer_format
-from neon_services.pageserver.layers.values import IMAGE, NATIVE, TOMBSTONE, WAL, WAL_INIT
+from neon_services.pageserver.layers.read_path import search_timeline
+from neon_services.pageserver.layers.values import IMAGE, NATIVE, TOMBSTONE, WAL, WAL_INIT, MissingKey
 from neon_services.pageserver.maintenance.scheduler import Housekeeper
 from neon_services.pageserver.timeline.retention import GarbageCollected
 from tests import seeds
@@ -39,6 +42,7 @@ from tests.waiting import eventually
 
 ALL = range(BLOCKS)
 OTHER = RelTag(1664, 0, 1262, 2)
+NO_PAGES = [*(keys.slru_page(keys.COMMIT_TS, page) for page in range(4)), keys.twophase_file(9), keys.aux_file("pg_stat/a")]
 
 
 def change(timeline, rng: random.Random, gone: set) -> int:
@@ -49,6 +53,10 @@ def change(timeline, rng: random.Random, gone: set) -> int:
         kind = rng.choices((WAL, WAL_INIT, IMAGE, TOMBSTONE), (0 if page in gone else 60, 2, 2, 1))[0]
         (gone.add if kind == TOMBSTONE else gone.discard)(page)
         rows.append((step, row(rng, *page, kind)))
+    for step in range(1, 6):
+        kind = rng.choices((IMAGE, TOMBSTONE), (8, 1))[0]
+        value = b"" if kind == TOMBSTONE else rng.randbytes(rng.choice((0, 4, 8200, 70_000)))
+        rows.append((step, (*rng.choice(NO_PAGES), kind, value)))
     order = {step: rng.random() for step in range(1, 6)}
     rows.sort(key=lambda x: order[x[0]])
     return write(timeline, [x[1] for x in rows], [x[0] for x in rows])
@@ -67,6 +75,19 @@ async def compare(timeline, rng: random.Random, lsn: int) -> int:
     return sum(page is not None for page in found)
 
 
+async def compare_values(timeline, lsn: int) -> int:
+    """How many values of other keys threads gave; each is the one that Python finds."""
+    hi, lo = np.array(NO_PAGES, np.uint64).T.copy()
+    found = await timeline.thread_reads.values(hi, lo, lsn)
+    histories = await (await search_timeline(timeline, hi, lo, lsn)).histories() if any(x is not None for x in found) else []
+    for value, history in zip(found, histories, strict=False):
+        if isinstance(value, MissingKey):
+            assert history.kinds in ([], [TOMBSTONE])
+        elif value is not None:
+            assert (history.kinds, history.values) == ([IMAGE], [value])
+    return sum(isinstance(value, bytes) for value in found)
+
+
 @pytest.mark.parametrize("cache_bytes", [0, 1 << 20, 64 << 20])
 async def test_both_routes_agree_on_random_histories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cache_bytes: int):
     monkeypatch.setattr(layer_format, "INDEX_BLOCK_ROWS", 16)  # so that a history spans several
@@ -75,7 +96,7 @@ async def test_both_routes_agree_on_random_histories(tmp_path: Path, monkeypatch
     async with thread_engine(tmp_path, cache_bytes=cache_bytes, **conf) as engine:
         main = await engine.make_timeline(rng)
         first = write(main, [size_row(OTHER, BLOCKS), *(row(rng, OTHER, block, WAL_INIT) for block in ALL)])
-        gone, pages = {main: set()}, 0
+        gone, pages, values = {main: set()}, 0, 0
         for _ in range(200):
             timeline = rng.choice(list(gone))
             change(timeline, rng, gone[timeline])
@@ -108,7 +129,8 @@ async def test_both_routes_agree_on_random_histories(tmp_path: Path, monkeypatch
                 rng.choice([rng.randint(first, tip), *timeline.retention.leased_lsns()]),
             ):
                 pages += await compare(timeline, rng, lsn)
-        assert pages > 3000
+                values += await compare_values(timeline, lsn)
+        assert pages > 3000 and values > 500
         used = engine.resources.cache_statistics()
         assert used.bytes <= cache_bytes and (used.hits > 0) == (cache_bytes > 0)
 
