@@ -29,6 +29,7 @@ from neon_services.ground.process import die_with_parent
 
 #: A service imports no other service: these are programs that it runs. compute_ctl forks the second one itself.
 COMPUTE_CTL, WALPROPOSER = "neon_services.compute.main", "neon_services.walproposer.main"
+_IMPORTED_ON_FIRST_USE = ("encodings.ascii", "encodings.idna", "numpy.ma")  # else by every compute, while its client waits
 _MESSAGE_BYTES = 1 << 17
 
 
@@ -137,7 +138,9 @@ def _run(start: Start, parent: int, log: int, main: Callable[[], int]) -> None:
 def main() -> int:
     """The process."""
     program = importlib.import_module(COMPUTE_CTL)
-    importlib.import_module(WALPROPOSER)
+    for name in (WALPROPOSER, *_IMPORTED_ON_FIRST_USE):
+        importlib.import_module(name)
+    program.build_parser()  # compiles argparse's patterns
     gc.collect()
     gc.freeze()  # a collection in a child would copy the memory that it shares
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for children: the agent sees their end by itself
