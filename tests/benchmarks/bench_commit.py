@@ -42,7 +42,7 @@ def main():
         standby.follow(primary)
         standby.start()
         primary.require_standby()
-        uris = Project(whole, "commit").uri(), f"host=127.0.0.1 port={primary.port} user=cloud_admin dbname=postgres"
+        uris = Project(whole, "commit").uri(), primary.uri
         sessions = [stack.enter_context(psycopg.connect(uri, autocommit=True)) for uri in uris]
         times = [], []
         for session in sessions:

@@ -1,12 +1,11 @@
-"""SQL on a compute with an empty disk, on data that was just written, against the pageserver of release 0.2.0.
+"""SQL through the proxy right after a cold start, on data that was just written, against the pageserver of release 0.2.0.
 
 Run as root: ``python -m tests.benchmarks.bench_recent_reads [--scale 50] [--update-seconds 45]``
 
-The client connects to the compute directly. Tenant settings are the defaults, so compaction runs when it likes.
+Settings are those of ``make local``, so compaction runs when it likes.
 """
 
 import argparse
-import copy
 import random
 import statistics
 import time
@@ -14,101 +13,119 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 
-from neon_services.ground.ids import TenantId, TimelineId
+from neon_services.ground.auth import Scope
 from tests.benchmarks import pgbench
-from tests.benchmarks.bench_cold_reads import cold_stock, seconds
+from tests.benchmarks.bench_cold_reads import cold_stock
 from tests.benchmarks.stock import StockServer
 from tests.benchmarks.table import row
-from tests.benchmarks.with_baseline import BASELINE, cluster_of, pageserver_cpu_s, wait_for_ingest
-from tests.support.cluster import Cluster, Compute, make_directory
+from tests.benchmarks.with_baseline import BASELINE, cluster_of, pageserver_cpu_s
+from tests.support.cluster import make_directory
+from tests.support.control_plane_support import Project, Whole
 
 _SCAN = "select sum(abalance) from pgbench_accounts"
+_ONE_BY_ONE = "set max_parallel_workers_per_gather = 0; set enable_hashjoin = off; set enable_mergejoin = off"
+_TIMES = 3  # of each short measurement, of which the median counts
 
 
-def wake(compute: Compute) -> None:
-    """A new compute on an empty disk."""
-    compute.kill_everything()
-    compute.wipe()
-    compute.start()
+class Endpoint:
+    """Of a new project with pgbench's tables."""
+
+    def __init__(self, whole: Whole, name: str, scale: int) -> None:
+        self.whole, self.project = whole, Project(whole, name)
+        self.uri = self.project.uri()
+        self._path = f"{self.project.path}/endpoints/{self.project.endpoint()['id']}"
+        pgbench.load(whole.major, self.uri, scale)
+
+    def suspend(self) -> None:
+        """The next connection gets a new compute on an empty disk."""
+        self.project.api("POST", f"{self._path}/suspend")
 
 
-def random_rows(scale: int) -> str:
-    chosen = random.Random(scale).choices(range(1, 100_000 * scale + 1), k=5000)
+def seconds(uri: str, sql: str) -> float:
+    """The time that a new session needs for a statement."""
+    with psycopg.connect(uri, autocommit=True) as session:
+        session.execute(f"{_ONE_BY_ONE}; select 1 from pgbench_branches limit 1")
+        begun = time.perf_counter()
+        session.execute(sql)
+        return time.perf_counter() - begun
+
+
+def random_rows(scale: int, seed: int) -> str:
+    chosen = random.Random(seed).choices(range(1, 100_000 * scale + 1), k=5000)
     return f"select sum(abalance) from unnest(array{chosen}) as k join pgbench_accounts on aid = k"
 
 
-def basebackup_ms(cluster: Cluster, lsn: str) -> float:
-    times = []
-    with psycopg.connect(host="127.0.0.1", port=cluster.ps_pg_port, user="bench", sslmode="disable", autocommit=True) as client:
-        for _ in range(5):
+def basebackup_ms(endpoint: Endpoint) -> float:
+    whole, times = endpoint.whole, []
+    tenant, timeline = whole.branch_of(endpoint.project.path, endpoint.project.main)
+    lsn = whole.ask_pageserver("GET", f"/v1/tenant/{tenant}/timeline/{timeline}")["last_record_lsn"]
+    login = {"user": "bench", "password": whole.token(Scope.PAGESERVER_API), "sslmode": "disable"}
+    with psycopg.connect(host="127.0.0.1", port=whole.ps_pg_port, autocommit=True, **login) as client:
+        for _ in range(3 * _TIMES):
             begun = time.perf_counter()
-            with client.cursor().copy(f"basebackup {cluster.tenant} {cluster.timeline} {lsn} --gzip") as chunks:
+            with client.cursor().copy(f"basebackup {tenant} {timeline} {lsn} --gzip") as chunks:
                 assert sum(map(len, chunks))
             times.append((time.perf_counter() - begun) * 1000)
     return statistics.median(times)
 
 
-def after_wakes(when: str, compute: Compute, scale: int) -> dict[str, float]:
-    cluster, figures = compute.cluster, {}
-    wait_for_ingest(compute)
-    figures[f"{when}: gzip basebackup, ms"] = basebackup_ms(cluster, cluster.timeline_detail()["last_record_lsn"])
-    wake(compute)
-    figures[f"{when}: 5,000 random rows, s"] = seconds(compute.port, random_rows(scale))[0]
-    wake(compute)
-    used = pageserver_cpu_s(cluster)
-    cold = figures[f"{when}: scan, s"] = seconds(compute.port, _SCAN)[0]
-    figures[f"{when}: pageserver CPU for that, s"] = pageserver_cpu_s(cluster) - used
-    figures[f"{when}: scan / warm scan"] = cold / min(seconds(compute.port, _SCAN)[0] for _ in range(3))
-    wake(compute)
-    figures[f"{when}: pgbench -S -c 4 for 5 s, tps"] = pgbench.tps(cluster.major, compute.port, ["-S", "-c", "4"], 5)
-    return figures
+def after_cold_starts(when: str, endpoint: Endpoint, stock: StockServer, scale: int) -> dict[str, float]:
+    whole, uri, figures, pairs = endpoint.whole, endpoint.uri, {}, []
+    for seed in range(_TIMES):  # other rows each time, or the pageserver would have them cached
+        cold_stock(stock)
+        endpoint.suspend()
+        pairs.append([seconds(server, random_rows(scale, seed)) for server in (uri, stock.uri)])
+    figures["5,000 random rows, s"] = statistics.median(ours for ours, _ in pairs)
+    figures["5,000 random rows / stock with a cold cache"] = statistics.median(ours / theirs for ours, theirs in pairs)
+    endpoint.suspend()
+    used = pageserver_cpu_s(whole)
+    cold = figures["scan, s"] = seconds(uri, _SCAN)
+    figures["pageserver CPU for that, s"] = pageserver_cpu_s(whole) - used
+    figures["scan / warm scan"] = cold / statistics.median(seconds(uri, _SCAN) for _ in range(_TIMES))
+    figures["gzip basebackup, ms"] = basebackup_ms(endpoint)
+    endpoint.suspend()
+    figures["pgbench -S -c 4 for 5 s, tps"] = pgbench.tps(whole.major, uri, ["-S", "-c", "4"], 5)
+    return {f"{when}: {what}": figure for what, figure in figures.items()}
 
 
-def beside_bulk_update(compute: Compute) -> dict[str, float]:
-    """Another tenant of the same pageserver wakes and scans a table of 13 MB."""
-    other = copy.copy(compute.cluster)  # the same processes, and the same list of computes to end
-    other.tenant, other.timeline = TenantId.generate(), TimelineId.generate()
-    other.attach_tenant()
-    other.create_timeline(other.timeline)
-    neighbour = other.make_compute("neighbour")
-    neighbour.start()
-    pgbench.load(other.major, neighbour.port, 1)
+def beside_bulk_update(endpoint: Endpoint) -> dict[str, float]:
+    """Another project of the same pageserver starts and scans a table of 13 MB."""
+    neighbour = Endpoint(endpoint.whole, "neighbour", 1)
 
-    def wake_and_scan() -> float:
+    def start_and_scan() -> float:
+        neighbour.suspend()
         begun = time.perf_counter()
-        wake(neighbour)
-        neighbour.query(_SCAN)
+        neighbour.project.query(_SCAN, uri=neighbour.uri)
         return time.perf_counter() - begun
 
-    alone, beside = statistics.median(wake_and_scan() for _ in range(3)), []
+    alone, beside = statistics.median(start_and_scan() for _ in range(3 * _TIMES)), []
     with ThreadPoolExecutor(1) as thread:
-        update = thread.submit(compute.query, "update pgbench_accounts set abalance = abalance + 1")
+        update = thread.submit(seconds, endpoint.uri, "update pgbench_accounts set abalance = abalance + 1")
         while not beside or not update.done():
-            beside.append(wake_and_scan())
+            beside.append(start_and_scan())
         update.result()
-    return {"neighbour's wake and scan, s": alone, "the slowest beside a bulk UPDATE / alone": max(beside) / alone}
+    return {
+        "neighbour's cold start and scan, s": alone,
+        "the median beside a bulk UPDATE / alone": statistics.median(beside) / alone,
+        "the slowest of those / alone": max(beside) / alone,
+    }
 
 
-def measure(cluster: Cluster, scale: int, update_seconds: int) -> dict[str, float]:
-    compute = cluster.make_compute(shared_buffers="128MB", max_wal_size="4GB")
-    compute.start()
-    pgbench.load(cluster.major, compute.port, scale)
-    figures = after_wakes("after loading", compute, scale)
-    pgbench.tps(cluster.major, compute.port, ["-N", "-c", "4"], update_seconds)
-    return figures | after_wakes("after updates", compute, scale) | beside_bulk_update(compute)
-
-
-def stock_random_rows_s(cluster: Cluster, scale: int) -> float:
-    make_directory(cluster.base / "stock")
-    stock = StockServer(cluster.base / "stock" / "server", cluster.major)
+def measure(whole: Whole, scale: int, update_seconds: int) -> dict[str, float]:
+    make_directory(whole.base / "stock")
+    stock = StockServer(whole.base / "stock" / "server", whole.major)
     try:
         stock.initialise()
         stock.start()
-        pgbench.load(cluster.major, stock.port, scale)
-        cold_stock(stock)
-        return seconds(stock.port, random_rows(scale))[0]
+        pgbench.load(whole.major, stock.port, scale)
+        endpoint = Endpoint(whole, "recent", scale)
+        figures = after_cold_starts("after loading", endpoint, stock, scale)
+        for server in (stock.uri, endpoint.uri):
+            pgbench.tps(whole.major, server, ["-N", "-c", "4"], update_seconds)
+        figures |= after_cold_starts("after updates", endpoint, stock, scale)
     finally:
         stock.destroy()
+    return figures | beside_bulk_update(endpoint)
 
 
 def main() -> None:
@@ -116,13 +133,12 @@ def main() -> None:
     parser.add_argument("--scale", type=int, default=50, help="of pgbench (default 50: 650 MB)")
     parser.add_argument("--update-seconds", type=int, default=45)
     options = parser.parse_args()
-    with cluster_of(None) as cluster:
-        stock_s = stock_random_rows_s(cluster, options.scale)
-        ours = measure(cluster, options.scale, options.update_seconds)
-    with cluster_of(BASELINE) as cluster:
-        baseline = measure(cluster, options.scale, options.update_seconds)
-    targets = {"basebackup": "<= 0.25 x", "warm scan": "<= 5", "bulk UPDATE": "<= 2"}
-    targets["random rows"] = f"<= 1.5 x stock with a cold cache, {stock_s:.2f} s"
+    results = []
+    for commit in (None, BASELINE):
+        with cluster_of(commit, whole=True) as whole:
+            results.append(measure(whole, options.scale, options.update_seconds))
+    ours, baseline = results
+    targets = {"basebackup": "<= 0.25 x", "warm scan": "<= 5", "bulk UPDATE": "<= 2", "cold cache": "<= 1.5"}
     for what, figure in ours.items():
         target = next((text for word, text in targets.items() if word in what), "(stated)")
         ratio = f" = {figure / baseline[what]:.2f} x" if baseline[what] else ""  # CPU time comes in ticks

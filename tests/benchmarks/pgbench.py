@@ -5,25 +5,31 @@ import statistics
 import subprocess
 
 
-def tps(major: int, port: int, arguments: list[str], seconds: int) -> float:
-    """Transactions a second of one run."""
-    command = [f"/usr/lib/postgresql/{major}/bin/pgbench", "-h", "127.0.0.1", "-p", str(port), "-U", "cloud_admin"]
-    command += ["-n", "-M", "prepared", "-T", str(seconds), *arguments, "postgres"]
-    done = subprocess.run(command, capture_output=True, text=True, env={"PGPASSWORD": "cloud_admin"}, timeout=seconds + 120)
-    found = re.search(r"tps = ([0-9.]+) \(without", done.stdout)
-    if done.returncode != 0 or found is None:
+def _run(major: int, server: int | str, arguments: list[str], timeout_s: int) -> str:
+    """``server`` is a connection string, or the port of a server on loopback."""
+    if isinstance(server, int):
+        server = f"host=127.0.0.1 port={server} user=cloud_admin dbname=postgres"
+    command = [f"/usr/lib/postgresql/{major}/bin/pgbench", *arguments, server]
+    done = subprocess.run(command, capture_output=True, text=True, env={"PGPASSWORD": "cloud_admin"}, timeout=timeout_s)
+    if done.returncode != 0:
         raise RuntimeError(f"pgbench failed: {done.stdout}\n{done.stderr}")
-    return float(found[1])
+    return done.stdout
 
 
-def load(major: int, port: int, scale: int) -> None:
+def tps(major: int, port: int | str, arguments: list[str], seconds: int) -> float:
+    """Transactions a second of one run."""
+    printed = _run(major, port, ["-n", "-M", "prepared", "-T", str(seconds), *arguments], seconds + 120)
+    return float(re.search(r"tps = ([0-9.]+) \(without", printed)[1])
+
+
+def load(major: int, port: int | str, scale: int) -> None:
     """Fill a server with pgbench's tables."""
-    command = [f"/usr/lib/postgresql/{major}/bin/pgbench", "-h", "127.0.0.1", "-p", str(port), "-U", "cloud_admin"]
-    command += ["-i", "-q", "-s", str(scale), "postgres"]
-    subprocess.run(command, check=True, capture_output=True, env={"PGPASSWORD": "cloud_admin"}, timeout=900)
+    _run(major, port, ["-i", "-q", "-s", str(scale)], 900)
 
 
-def paired(major: int, ours: int, baseline: int, arguments: list[str], seconds: int, pairs: int) -> tuple[float, float, float]:
+def paired(
+    major: int, ours: int | str, baseline: int | str, arguments: list[str], seconds: int, pairs: int
+) -> tuple[float, float, float]:
     """(median ratio ours/baseline, median tps of ours, of the baseline); the order alternates from pair to pair."""
     ratios, our_tps, base_tps = [], [], []
     for number in range(pairs):

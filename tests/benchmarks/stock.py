@@ -18,6 +18,7 @@ class StockServer:
         self.directory = directory
         self.data = directory / "data"
         self.port = free_port()
+        self.uri = f"host=127.0.0.1 port={self.port} user=cloud_admin dbname=postgres"
 
     def _run(self, *arguments: str) -> None:
         done = subprocess.run(
@@ -54,9 +55,7 @@ class StockServer:
 
     def query(self, sql: str) -> list[tuple[Any, ...]]:
         """Rows of one statement."""
-        with psycopg.connect(
-            f"host=127.0.0.1 port={self.port} user=cloud_admin dbname=postgres", autocommit=True
-        ) as connection:
+        with psycopg.connect(self.uri, autocommit=True) as connection:
             cursor = connection.execute(sql)
             return cursor.fetchall() if cursor.description else []
 

@@ -12,23 +12,32 @@ from neon_services.local.processes import USER, descendants
 from tests.benchmarks.bench_cold_reads import processor_s
 from tests.releases import RELEASES, released_python, released_tree
 from tests.support.cluster import Cluster, Compute, http, wait_until
+from tests.support.control_plane_support import Whole
 
 BASELINE = RELEASES["0.2.0"]
 
 
+def _use_pageserver(cluster: Cluster, commit: str) -> None:
+    cluster.pageserver.argv[0] = str(released_python(commit).with_name("pageserver"))
+    libraries = released_tree(commit) / "build/optimized"  # the tests' own are built without optimization
+    make = ["make", "-s", "-j2", "-C", "postgres_ext", f"OUT={libraries}/pg{cluster.major}"]
+    subprocess.run([*make, f"PG_CONFIG={cluster.binary('pg_config')}"], cwd=released_tree(commit), check=True)
+    cluster.pageserver.environment["NEON_LIB_DIR"] = str(libraries)
+
+
 @contextlib.contextmanager
-def cluster_of(commit: str | None) -> Iterator[Cluster]:
-    """A running cluster with the pageserver of a released commit, or of the working tree."""
+def cluster_of(commit: str | None, *, whole: bool = False) -> Iterator[Cluster]:
+    """A running cluster with the pageserver of a released commit, or of the working tree.
+
+    With ``whole`` it has a control plane, a compute host and a proxy.
+    """
     with tempfile.TemporaryDirectory(prefix="neon-bench-") as text:
         Path(text).chmod(0o755)
         shutil.chown(text, USER, USER)
-        cluster = Cluster(Path(text, "cluster"), safekeepers=1, safekeeper_options=())
+        base = Path(text, "c")
+        cluster = Whole(base) if whole else Cluster(base, safekeepers=1, safekeeper_options=())
         if commit is not None:
-            cluster.pageserver.argv[0] = str(released_python(commit).with_name("pageserver"))
-            libraries = released_tree(commit) / "build/optimized"  # the tests' own are built without optimization
-            make = ["make", "-s", "-j2", "-C", "postgres_ext", f"OUT={libraries}/pg{cluster.major}"]
-            subprocess.run([*make, f"PG_CONFIG={cluster.binary('pg_config')}"], cwd=released_tree(commit), check=True)
-            cluster.pageserver.environment["NEON_LIB_DIR"] = str(libraries)
+            _use_pageserver(cluster, commit)
         try:
             cluster.start()
             yield cluster
