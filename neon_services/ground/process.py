@@ -29,6 +29,7 @@ _LOOK_EVERY_S = 1.0  # whether the pid file is there
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _M_MMAP_THRESHOLD, _MMAP_THRESHOLD_BYTES = -3, 1 << 20  # a setting of glibc's mallopt, and its value
+_M_TRIM_THRESHOLD = -1
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -120,9 +121,14 @@ def adopt_orphans() -> None:
     _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def give_back_large_buffers() -> None:
-    """Have the C library return freed buffers to the system: left alone, it keeps all the memory that was ever in use."""
-    _libc.mallopt(_M_MMAP_THRESHOLD, _MMAP_THRESHOLD_BYTES)
+def give_back_large_buffers(reused_bytes: int = 0) -> None:
+    """Have the C library return freed buffers to the system: left alone, it keeps all the memory that was ever in use.
+
+    Buffers up to ``reused_bytes`` are kept for reuse, which saves a page fault for every 4 KiB that passes through them.
+    """
+    _libc.mallopt(_M_MMAP_THRESHOLD, max(_MMAP_THRESHOLD_BYTES, reused_bytes))
+    if reused_bytes:
+        _libc.mallopt(_M_TRIM_THRESHOLD, 4 * reused_bytes)
 
 
 async def wait_for_stop_signal() -> signal.Signals:

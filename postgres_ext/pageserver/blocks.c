@@ -1,5 +1,5 @@
 /*
- * Copy values out of the stored blocks of a layer file.
+ * Make the stored blocks of a layer file, and copy values out of them.
  *
  * A pageserver answers with pages, most of which are blocks of their own: each
  * is checked and unpacked right into the answer.  Python gives the addresses;
@@ -7,7 +7,7 @@
  */
 #include "blocks.h"
 
-#include <stdbool.h>
+#include <pthread.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -17,6 +17,12 @@
 typedef struct ZSTD_DCtx_s ZSTD_DCtx;
 extern ZSTD_DCtx *ZSTD_createDCtx(void);
 extern size_t ZSTD_decompressDCtx(ZSTD_DCtx *context, void *out, size_t room, const void *data, size_t size);
+typedef struct ZSTD_CCtx_s ZSTD_CCtx;
+extern ZSTD_CCtx *ZSTD_createCCtx(void);
+extern size_t ZSTD_freeCCtx(ZSTD_CCtx *context);
+extern size_t ZSTD_compressCCtx(ZSTD_CCtx *context, void *out, size_t room, const void *data, size_t size, int level);
+
+#define COMPRESSION_LEVEL 1
 
 static _Thread_local ZSTD_DCtx *context;
 static _Thread_local uint8_t *scratch;
@@ -34,14 +40,23 @@ scratch_of(size_t size)
 	return scratch;
 }
 
+/* From the block's number on: a block that was read from the wrong place fails, too. */
+static uint32_t
+checksum(uint32_t number, const uint8_t *stored, size_t bytes)
+{
+	static pthread_once_t once = PTHREAD_ONCE_INIT;
+
+	pthread_once(&once, crc32c_init);
+	return crc32c_finish(crc32c_extend(crc32c_finish(number), stored, bytes));
+}
+
 /* The contents of the block; in "out", if that is where all of it is wanted.  NULL when it is damaged. */
 static const uint8_t *
 unpack(const struct neon_value *value, uint8_t *out)
 {
 	const uint8_t *stored = (const uint8_t *) (uintptr_t) value->block;
 
-	/* from the block's number on: a block that was read from the wrong place fails, too */
-	if (crc32c_finish(crc32c_extend(crc32c_finish(value->number), stored, value->stored)) != value->crc)
+	if (checksum(value->number, stored, value->stored) != value->crc)
 		return NULL;
 	if (value->stored == value->raw)
 		return stored;
@@ -58,12 +73,8 @@ unpack(const struct neon_value *value, uint8_t *out)
 size_t
 neon_copy_values(const struct neon_value *values, size_t count)
 {
-	static bool initialised;
 	const uint8_t *block = NULL;
 
-	if (!initialised)
-		crc32c_init();
-	initialised = true;
 	for (size_t i = 0; i < count; i++)
 	{
 		const struct neon_value *value = &values[i];
@@ -79,4 +90,35 @@ neon_copy_values(const struct neon_value *values, size_t count)
 			memcpy(out, block + value->offset, value->length);
 	}
 	return count;
+}
+
+/*
+ * Compress consecutive blocks, whose raw lengths are given, and fill in their stored lengths; how many bytes that makes.
+ * "out" has room for the raw bytes: a block that does not get smaller, for whatever reason, is stored as it is.
+ */
+size_t
+neon_pack_blocks(const uint8_t *data, struct neon_block *blocks, size_t count, uint8_t *out)
+{
+	ZSTD_CCtx  *packer = ZSTD_createCCtx();
+	size_t		used = 0;
+
+	for (struct neon_block *block = blocks; block < blocks + count; data += block->raw, used += block->stored, block++)
+	{
+		/* error codes are huge numbers */
+		size_t		stored = packer ? ZSTD_compressCCtx(packer, out + used, block->raw, data, block->raw, COMPRESSION_LEVEL) : SIZE_MAX;
+
+		block->stored = stored < block->raw ? (uint32_t) stored : block->raw;
+		if (block->stored == block->raw)
+			memcpy(out + used, data, block->raw);
+	}
+	ZSTD_freeCCtx(packer);
+	return used;
+}
+
+/* Fill in the checksums that consecutive stored blocks have under these numbers. */
+void
+neon_checksum_blocks(const uint8_t *stored, struct neon_block *blocks, const uint32_t *numbers, size_t count)
+{
+	for (size_t i = 0; i < count; stored += blocks[i++].stored)
+		blocks[i].crc = checksum(numbers[i], stored, blocks[i].stored);
 }

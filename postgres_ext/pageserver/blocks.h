@@ -19,6 +19,16 @@ struct neon_value
 	uint32_t	length;
 };
 
+/* A row of a layer's directory. */
+struct neon_block
+{
+	uint32_t	stored;
+	uint32_t	raw;
+	uint32_t	crc;
+};
+
 extern size_t neon_copy_values(const struct neon_value *values, size_t count);
+extern size_t neon_pack_blocks(const uint8_t *data, struct neon_block *blocks, size_t count, uint8_t *out);
+extern void neon_checksum_blocks(const uint8_t *stored, struct neon_block *blocks, const uint32_t *numbers, size_t count);
 
 #endif

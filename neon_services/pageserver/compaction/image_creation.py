@@ -5,6 +5,7 @@ existing; and they appear in the layer map all at once. Pages that are beyond th
 left out: nobody reads them, and so they leave the bucket with the older layers.
 """
 
+import asyncio
 import itertools
 import logging
 import time
@@ -147,10 +148,17 @@ async def _write_one(timeline: Timeline, name: LayerName, key_hi: U64Array, key_
     environment = layer_map.environment
     writer = ImageLayerWriter(layer_map.directory, name, timeline.owner, sync=environment.sync, disk=environment.disk)
     threads = environment.writers
+
+    def read(first: int) -> "asyncio.Task[list[Any]]":
+        some = slice(first, first + _KEYS_PER_READ)
+        return asyncio.create_task(timeline.values_at(key_hi[some], key_lo[some], name.lsn_start))
+
+    reading = read(0)
     try:
         for first in range(0, len(key_hi), _KEYS_PER_READ):
             hi, lo = key_hi[first : first + _KEYS_PER_READ], key_lo[first : first + _KEYS_PER_READ]
-            values = await timeline.values_at(hi, lo, name.lsn_start)
+            values = await reading
+            reading = read(first + _KEYS_PER_READ)  # while these are compressed
             values = [_usable(value, *key) for value, *key in zip(values, hi.tolist(), lo.tolist(), strict=True)]
             present = np.array([value is not None for value in values], bool)
             kept = [value for value in values if value is not None]
@@ -159,6 +167,9 @@ async def _write_one(timeline: Timeline, name: LayerName, key_hi: U64Array, key_
     except BaseException:
         writer.abandon()
         raise
+    finally:
+        reading.cancel()
+        await asyncio.gather(reading, return_exceptions=True)  # it read nothing, or another error is on its way
     return layer_map.written(name, size)
 
 

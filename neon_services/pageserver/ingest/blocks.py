@@ -89,14 +89,14 @@ def put_blocks(tip: TipState, batch: WalBatch, blocks: BlockRefs, first: int, la
 def _put_page_rows(tip: TipState, batch: WalBatch, refs: np.ndarray, implied: npt.NDArray[np.bool_]) -> None:
     hi, lo = keys.block_keys(refs["spc"], refs["db"], refs["rel"], refs["fork"], refs["blk"])
     initialises = ((refs["flags"] & (REF_WILL_INIT | REF_FPI)) != 0) & ~implied
-    records = batch.records[refs["rec"]]
+    offsets, lengths = (batch.records[column][refs["rec"]] for column in ("blob_off", "tot_len"))
     tip.rows.put_columns(
         hi,
         lo,
         refs["end_lsn"].astype(np.uint64),
         np.where(initialises, np.uint8(WAL_INIT), np.uint8(WAL)),
-        records["blob_off"].astype(np.uint64),
-        (records["tot_len"] + np.uint32(15)) & np.uint32(0xFFFF_FFF8),  # [u64 end_lsn][record] padded to 8
+        offsets.astype(np.uint64),
+        (lengths + np.uint32(15)) & np.uint32(0xFFFF_FFF8),  # [u64 end_lsn][record] padded to 8
     )
 
 

@@ -23,6 +23,7 @@ def write_level0(
     sync: bool = True,
     images: ValueBatch | None = None,
     disk: Disk = REAL_DISK,
+    sorted_rows: Rows | None = None,
 ) -> tuple[LayerName, int]:
     """Write a frozen layer, and images of some of its pages, as one L0 delta file. Returns name and size.
 
@@ -32,7 +33,7 @@ def write_level0(
     name = LayerName.level0(layer.start_lsn, layer.end_lsn)
     writer = LayerWriter(directory, name, owner, sync=sync, disk=disk)
     try:
-        rows, buffers = with_images(layer.sorted_rows(), layer.segments, images)
+        rows, buffers = with_images(sorted_rows or layer.sorted_rows(), layer.segments, images)
         write_rows(writer, rows, buffers)
         return name, writer.finish()
     except BaseException:

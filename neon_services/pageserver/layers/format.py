@@ -12,13 +12,12 @@
 
 All integers are little-endian. Checksums are over the stored bytes and start from the block's number, so a block that is read
 from the wrong place fails too. A value is (block, offset, length); rows may share one. Data blocks follow the order of the
-first row that uses them, so the history of one key lies together.
+first row that uses them, or nearly so, and the history of one key lies together.
 
 Invariant: the file appears under its name only when whole and synced.
 """
 
 import contextlib
-import itertools
 import struct
 from pathlib import Path
 from typing import Any
@@ -31,13 +30,14 @@ from neon_services.ground.disk import REAL_DISK, Disk
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
+from neon_services.pageserver.layers.block_packing import StoredBlocks, pack_blocks
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.values import IndexArray, U8Array, U32Array, U64Array, in_key_order, split_key
 
 FORMAT_VERSION = 1
 INDEX_BLOCK_ROWS = 4096
-DELTA_BLOCK_BYTES = 32 * 1024
+DELTA_BLOCK_BYTES = 8 * 1024  # a random read decompresses one in each layer; 32 KiB would compress 5 to 25 % better
 IMAGE_BLOCK_BYTES = 8 * 1024  # a page of its own: a random page read decompresses nothing else
 _TEMP_SUFFIX = ".___temp"
 
@@ -173,7 +173,8 @@ class LayerWriter:
         self._file = disk.create(self._temp)
         self._compressor = zstandard.ZstdCompressor(level=1)
         self._target = IMAGE_BLOCK_BYTES if name.is_image else DELTA_BLOCK_BYTES
-        self._blocks: list[tuple[int, int, int]] = []  # stored, raw, crc
+        self._blocks = [np.empty((0, 3), np.uint32)]  # stored, raw, crc
+        self._block_count = 0
         self._index_blocks = bytearray()  # they come after the data; compressed, a row has some 10 bytes
         self._index: list[tuple[int, int, int, int]] = []  # stored, raw, crc, rows
         self._fences: list[tuple[int, int, int, int]] = []  # first key and last key, in halves
@@ -196,19 +197,28 @@ class LayerWriter:
         ends = np.cumsum(lengths, dtype=np.int64)
         starts = ends - lengths
         _, first, number = np.unique(starts // self._target, return_index=True, return_inverse=True)
-        edges = [*starts[first].tolist(), len(data)]
-        block = number + len(self._blocks)
+        blocks = pack_blocks(data, np.diff(starts[first], append=len(data)))
         offset = starts - starts[first][number]
-        view = memoryview(data)
-        for begin, end in itertools.pairwise(edges):
-            self._write_data_block(view[begin:end])
-        for column, values in (("key_hi", key_hi), ("key_lo", key_lo), ("lsn", lsn), ("kind", kind)):
-            self._columns[column].append(np.asarray(values))
-        self._columns["block"].append(block[value].astype(np.uint32))
-        self._columns["offset"].append(offset[value].astype(np.uint32))
-        self._columns["length"].append(np.asarray(lengths, np.uint32)[value])
-        self.rows += len(value)
-        self._waiting += len(value)
+        self.add_stored(key_hi, key_lo, lsn, kind, (number[value], offset[value], np.asarray(lengths)[value]), blocks)
+
+    def add_stored(
+        self,
+        key_hi: U64Array,
+        key_lo: U64Array,
+        lsn: U64Array,
+        kind: U8Array,
+        places: tuple[np.ndarray, np.ndarray, np.ndarray],
+        blocks: StoredBlocks,
+    ) -> None:
+        """Add rows whose values are in these blocks. ``places`` are the number of the block there, offset and length."""
+        block, offset, length = places
+        first, self._block_count = self._block_count, self._block_count + len(blocks.stored)
+        self._blocks.append(blocks.directory(np.arange(first, self._block_count)))
+        self._file.write(blocks.content.data)
+        for (column, dtype), values in zip(COLUMNS, (key_hi, key_lo, lsn, block + first, offset, length, kind), strict=True):
+            self._columns[column].append(np.asarray(values).astype(dtype, copy=False))
+        self.rows += len(block)
+        self._waiting += len(block)
         if self._waiting >= INDEX_BLOCK_ROWS:
             self._write_index_blocks(self._waiting // INDEX_BLOCK_ROWS * INDEX_BLOCK_ROWS)
 
@@ -226,26 +236,19 @@ class LayerWriter:
         self._columns = {c: [values[rows:].copy()] for c, values in columns.items()}
         self._waiting -= rows
 
-    def _write_data_block(self, raw: bytes | memoryview) -> None:
-        stored: bytes | memoryview = self._compressor.compress(raw)
-        if len(stored) >= len(raw):
-            stored = raw  # stored length equal to raw length marks an uncompressed block
-        self._blocks.append((len(stored), len(raw), crc32c(stored, len(self._blocks))))
-        self._file.write(stored)
-
     def finish(self) -> int:
         """Write index, directory and footer; sync; rename. Returns the size of the file."""
         if self._waiting:
             self._write_index_blocks(self._waiting)
         self._file.write(self._index_blocks)
-        raw = np.array(self._blocks, np.uint32).T.tobytes() + np.array(self._index, np.uint32).T.tobytes()
+        raw = np.concatenate(self._blocks).T.tobytes() + np.array(self._index, np.uint32).T.tobytes()
         raw += np.array(self._fences, np.uint64).T.tobytes()
         offset = self._file.tell()
         directory = self._compressor.compress(raw)
         self._file.write(directory)
         size = self._file.tell() + FOOTER_SIZE
         footer = _FOOTER.pack(
-            FOOTER_MAGIC, self.rows, offset, len(directory), crc32c(directory), len(self._blocks), len(self._index), 0, size
+            FOOTER_MAGIC, self.rows, offset, len(directory), crc32c(directory), self._block_count, len(self._index), 0, size
         )
         self._file.write(footer + crc32c(footer).to_bytes(4, "little"))
         self._file.flush()

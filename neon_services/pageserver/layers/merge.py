@@ -90,11 +90,16 @@ def _write_partition(
 
     try:
         for some in layers.rows(start, end):
-            for rows, buffers in layers.with_values(some, _VALUE_BYTES):
+            for part, may_copy in layers.runs_to_copy(some):
                 writer = writer or LayerWriter(merge.directory, name, merge.owner, sync=merge.sync, disk=merge.disk)
-                # there may be more rows of the last key, and its image comes behind them
-                write_rows(writer, *with_images(rows, buffers, images_between(start, rows.last_key)))
-                start = rows.last_key
+                if may_copy and not len(images_between(start, part.last_key)):
+                    layers.copy(part, writer, _VALUE_BYTES)
+                    start = part.last_key
+                    continue
+                for rows, buffers in layers.with_values(part, _VALUE_BYTES):
+                    # there may be more rows of the last key, and its image comes behind them
+                    write_rows(writer, *with_images(rows, buffers, images_between(start, rows.last_key)))
+                    start = rows.last_key
         if writer is None:
             return None
         write_rows(writer, *with_images(Rows.none(), [], images_between(start, end)))

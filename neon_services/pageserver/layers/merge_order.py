@@ -8,11 +8,14 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from neon_services.pageserver.layers.format import LayerWriter
 from neon_services.pageserver.layers.reader import LayerFile
 from neon_services.pageserver.layers.rows import Rows
 from neon_services.pageserver.layers.values import U8Array
 
 _INDEX_BLOCKS = 128  #: in memory at a time, of all layers together, but at least one of each
+_COPIED_BYTES_MIN = 256 << 10
+_FILLED = 0.9  #: the rest of a copied block is values of other rows
 _BLOCK_SHIFT = np.uint64(32)
 _OFFSET_MASK = np.uint64(0xFFFF_FFFF)
 
@@ -64,13 +67,50 @@ class MergedLayers:
             yield from self.with_values(rows.take(slice(0, half)), limit_bytes)
             yield from self.with_values(rows.take(slice(half, None)), limit_bytes)
             return
-        edges = np.searchsorted(needed, self._first_block)
-        buffers: list[U8Array] = []
+        starts = np.concatenate(([0], np.cumsum(self._data_sizes[needed], dtype=np.int64)))
+        buffer = np.empty(starts[-1], np.uint8)
+        for file, part, numbers in self._by_file(needed):
+            file.unpack_data(numbers, buffer[starts[part.start] : starts[part.stop]])
+        position = starts[number].astype(np.uint64) + (rows.position & _OFFSET_MASK)
+        yield Rows(rows.key_hi, rows.key_lo, rows.lsn, rows.kind, position, rows.length), [buffer]
+
+    def _by_file(self, blocks: np.ndarray) -> Iterator[tuple[LayerFile, slice, np.ndarray]]:
+        """Each file that has some of these ascending blocks, where they are among them, and their numbers in that file."""
+        blocks = blocks.astype(np.int64)
+        edges = np.searchsorted(blocks, self._first_block).tolist()
         for file, first, last, base in zip(self._files, edges[:-1], edges[1:], self._first_block[:-1], strict=True):
-            content = file.read_data((needed[first:last].astype(np.int64) - base).tolist())
-            buffers += [np.frombuffer(block, np.uint8) for block in content]
-        position = number.astype(np.uint64) << _BLOCK_SHIFT | rows.position & _OFFSET_MASK
-        yield Rows(rows.key_hi, rows.key_lo, rows.lsn, rows.kind, position, rows.length), buffers
+            if first < last:
+                yield file, slice(first, last), blocks[first:last] - base
+
+    def runs_to_copy(self, rows: Rows) -> list[tuple[Rows, bool]]:
+        """The same rows in parts, each with whether ``copy`` may take it.
+
+        That is a long run of rows from one layer that fill their blocks, as a bulk load leaves them. Compressing them again
+        would give much the same blocks.
+        """
+        block = (rows.position >> _BLOCK_SHIFT).astype(np.int64)
+        file = np.searchsorted(self._first_block, block, "right")
+        edges = np.flatnonzero(np.diff(file, prepend=-1, append=-1))
+        ends = np.concatenate(([0], np.cumsum(rows.length, dtype=np.int64)))
+        parts, done = [], 0
+        for run in np.flatnonzero(np.diff(ends[edges]) >= _COPIED_BYTES_MIN).tolist():
+            first, last = edges[run : run + 2].tolist()
+            _, distinct = np.unique(rows.position[first:last], return_index=True)
+            if rows.length[first:last][distinct].sum() >= _FILLED * self._data_sizes[np.unique(block[first:last])].sum():
+                parts += [(rows.take(slice(done, first)), False), (rows.take(slice(first, last)), True)]
+                done = last
+        return [(part, whole) for part, whole in (*parts, (rows.take(slice(done, None)), False)) if len(part)]
+
+    def copy(self, rows: Rows, writer: LayerWriter, limit_bytes: int) -> None:
+        """Add rows of one layer to a new one, with their blocks as they are stored, about ``limit_bytes`` at a time."""
+        needed, number = np.unique(rows.position >> _BLOCK_SHIFT, return_inverse=True)
+        if len(rows) > 1 and int(self._data_sizes[needed].sum(dtype=np.uint64)) > limit_bytes:
+            for half in (slice(0, len(rows) // 2), slice(len(rows) // 2, None)):
+                self.copy(rows.take(half), writer, limit_bytes)
+            return
+        ((file, _, numbers),) = self._by_file(needed)
+        places = (number, rows.position & _OFFSET_MASK, rows.length)
+        writer.add_stored(rows.key_hi, rows.key_lo, rows.lsn, rows.kind, places, file.read_stored(numbers))
 
 
 class _Reader:

@@ -23,6 +23,7 @@ from crc32c import crc32c
 from neon_services.ground.disk import REAL_DISK, Disk
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
+from neon_services.pageserver.layers.block_packing import StoredBlocks
 from neon_services.pageserver.layers.block_values import PLACE_DTYPE, VALUE_DTYPE, copy_values
 from neon_services.pageserver.layers.format import (
     COLUMNS,
@@ -324,6 +325,28 @@ class LayerFile:
     def read_data(self, numbers: list[int]) -> list[bytes]:
         """The contents of data blocks; ``numbers`` ascend."""
         return self._load_now(_DATA, numbers)
+
+    def read_stored(self, numbers: np.ndarray) -> StoredBlocks:
+        """Data blocks as they are stored, checked; ``numbers`` ascend."""
+        file, (_, stored, raw, crc) = OpenFile(self.path, self._disk), self._places(_DATA)
+        content = b"".join(self._disk.pread(file.number, size, start) for _, start, size in self._runs(_DATA, numbers.tolist()))
+        blocks = StoredBlocks(np.frombuffer(content, np.uint8), stored[numbers], raw[numbers])
+        if len(content) != blocks.stored.sum(dtype=np.uint64):
+            raise corrupt(str(self.path), "ends inside a block")
+        for number in numbers[blocks.directory(numbers)[:, 2] != crc[numbers]]:
+            raise corrupt(str(self.path), f"data block {number} fails its checksum")
+        return blocks
+
+    def unpack_data(self, numbers: np.ndarray, out: U8Array) -> None:
+        """Write the contents of data blocks to ``out``, one after another; ``numbers`` ascend."""
+        blocks, values = self.read_stored(numbers), np.zeros(len(numbers), VALUE_DTYPE)
+        assert blocks.raw.sum(dtype=np.uint64) == len(out)
+        for field, base, sizes in (("block", blocks.content, blocks.stored), ("out", out, blocks.raw)):
+            values[field] = np.cumsum(sizes, dtype=np.uint64) - sizes + np.uint64(base.ctypes.data)
+        values["stored"], values["raw"], values["length"] = blocks.stored, blocks.raw, blocks.raw
+        values["number"], values["crc"] = numbers, self._directory.data_crc[numbers]
+        if (damaged := copy_values(values)) is not None:
+            raise corrupt(str(self.path), f"data block {damaged} cannot be decompressed")
 
     def _load_now(self, kind: int, numbers: list[int]) -> list[bytes]:
         answer: list[bytes] = []

@@ -32,6 +32,15 @@ class _Care:
     without_images: set[int] = field(default_factory=set)  #: partitions of which none could be made
     failures: int = 0
 
+    def is_due(self, timeline: Timeline, now: float) -> bool:
+        """Level 0 does not wait for the period: under load it grows by gigabytes in that time."""
+        if self.look_at <= now:
+            return True
+        if self.failures or self.finished_version is None or self.finished_version[0] == timeline.layer_map.version:
+            return False
+        level0 = sum(name.is_l0 for name in timeline.layer_map.view.layers)
+        return bool(timeline.conf.seconds("compaction_period")) and level0 >= timeline.conf.integer("compaction_threshold")
+
 
 @dataclass(slots=True)
 class Housekeeper:
@@ -57,7 +66,7 @@ class Housekeeper:
             if timeline.state == "Active" and not timeline.is_archived
         ]
         self._cares = {timeline: self._cares.get(timeline) or _Care() for _, timeline in served}
-        due = [(tenant, timeline) for tenant, timeline in served if self._cares[timeline].look_at <= now]
+        due = [(tenant, timeline) for tenant, timeline in served if self._cares[timeline].is_due(timeline, now)]
         busy = False
         for tenant, timeline in sorted(due, key=lambda x: -sum(name.is_l0 for name in x[1].layer_map.view.layers)):
             busy |= await self._look_at(tenant, timeline, self._cares[timeline])

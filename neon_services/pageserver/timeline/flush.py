@@ -109,7 +109,8 @@ class Flusher:
         added: list[Layer] = []
         if len(frozen):
             environment = layer_map.environment
-            long = await run_to_end(environment.writers, lambda: frozen.sorted_rows().long_histories())
+            rows = await run_to_end(environment.writers, frozen.sorted_rows)
+            long = await run_to_end(environment.writers, rows.long_histories)
             images = await self._make_images(long, _last_lsn(frozen))
             name, size = await run_to_end(
                 environment.writers,
@@ -120,6 +121,7 @@ class Flusher:
                 environment.sync,
                 images,
                 environment.disk,
+                rows,
             )
             added.append(layer_map.written(name, size))
             STORAGE_OPERATIONS.labels("layer flush").observe(time.monotonic() - started)

@@ -211,7 +211,7 @@ class WalConnection:
                     await self._wake.wait()
                     continue
                 await self._gather()
-                chunk = bytes(self._buffer[:CHUNK_BYTES])
+                chunk = self._buffer[:CHUNK_BYTES]
                 del self._buffer[: len(chunk)]
                 _RECEIVED_BYTES.inc(len(chunk))
                 batch = decoder.feed(chunk)

@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers import format as layer_format
@@ -51,12 +52,14 @@ def read_layer(path: Path, name: LayerName, owner: LayerOwner) -> list[Row]:
     return found
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(80))
 def test_all_rows_come_in_order(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     rng = random.Random(seed)
     monkeypatch.setattr(layer_format, "INDEX_BLOCK_ROWS", rng.choice((2, 5, 100)))
     monkeypatch.setattr(merge_order, "_INDEX_BLOCKS", rng.choice((1, 10)))
     monkeypatch.setattr(merge, "_VALUE_BYTES", rng.choice((1, 100, 1 << 20)))
+    monkeypatch.setattr(layer_format, "DELTA_BLOCK_BYTES", rng.choice((16, 200, 8192)))
+    monkeypatch.setattr(merge_order, "_COPIED_BYTES_MIN", rng.choice((1, 50, 1 << 20)))
     owner, lsn = LayerOwner(new_shard(), TimelineId.generate(), 1), 100
     keys = sorted(rng.randrange(1 << 70) for _ in range(8))
     sources, everything = [], list[Row]()
@@ -88,6 +91,37 @@ def test_all_rows_come_in_order(seed: int, tmp_path: Path, monkeypatch: pytest.M
     written = merge.carry_out(work, batch_of(pages))
     found = [row for name, _ in written for row in read_layer(tmp_path / name.local(1), name, owner)]
     assert found == sorted(everything + pages, key=lambda row: row[:2])
+
+
+def bulk_load(directory: Path, owner: LayerOwner) -> tuple[merge.Merge, list[Row]]:
+    """Two layers, each with 100 new pages."""
+    rng, sources = random.Random(1), []
+    rows = [(block, 8 * block + 8, WAL_INIT, rng.randbytes(1000) * 5) for block in range(200)]
+    for part in (rows[:100], rows[100:]):
+        batch, name = batch_of(part), LayerName.level0(Lsn(part[0][1]), Lsn(part[-1][1] + 8))
+        sources.append(write_layer(directory, owner, name, rows_of(batch), np.frombuffer(batch.data, np.uint8)))
+    return merge.Merge(tuple(sources), (KEY_MIN, KEY_MAX), directory, owner, sync=False), rows
+
+
+def test_blocks_of_a_bulk_load_are_not_compressed_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    owner = LayerOwner(new_shard(), TimelineId.generate(), 1)
+    work, rows = bulk_load(tmp_path, owner)
+    monkeypatch.setattr(layer_format, "pack_blocks", lambda *_: pytest.fail("a block was compressed"))
+    ((name, _),) = merge.carry_out(work, batch_of([]))
+    assert read_layer(tmp_path / name.local(1), name, owner) == rows
+
+
+@pytest.mark.parametrize("copied_bytes_min", [1, 1 << 30])
+def test_a_damaged_block_never_gets_a_new_checksum(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, copied_bytes_min: int):
+    monkeypatch.setattr(merge_order, "_COPIED_BYTES_MIN", copied_bytes_min)
+    work, _ = bulk_load(tmp_path, LayerOwner(new_shard(), TimelineId.generate(), 1))
+    path = work.sources[1][0]
+    content = bytearray(path.read_bytes())
+    content[len(content) // 2] ^= 1
+    path.write_bytes(content)
+    with pytest.raises(CorruptionError, match=r"data block \d+ fails its checksum"):
+        merge.carry_out(work, batch_of([]))
+    assert sorted(tmp_path.iterdir()) == [path for path, _ in work.sources]
 
 
 def test_the_memory_of_a_merge_does_not_grow_with_the_history_of_a_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

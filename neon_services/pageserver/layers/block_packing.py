@@ -1,0 +1,41 @@
+"""Compression and checksums of many data blocks of a layer file in one C call (postgres_ext/pageserver/blocks.h)."""
+
+from ctypes import c_size_t, c_void_p
+from dataclasses import dataclass
+
+import numpy as np
+
+from neon_services.ground.libraries import bind_waldec
+from neon_services.pageserver.layers.values import U8Array, U32Array
+
+_library = bind_waldec(
+    neon_pack_blocks=(c_size_t, c_void_p, c_void_p, c_size_t, c_void_p),
+    neon_checksum_blocks=(None, c_void_p, c_void_p, c_void_p, c_size_t),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class StoredBlocks:
+    """Blocks as a file has them, one after another."""
+
+    content: U8Array
+    stored: U32Array
+    raw: U32Array
+
+    def directory(self, numbers: np.ndarray) -> U32Array:
+        """Stored length, raw length and checksum of each block, if the blocks have these numbers."""
+        assert len(numbers) == len(self.stored) and self.stored.sum(dtype=np.uint64) == len(self.content)
+        table = np.column_stack((self.stored, self.raw, self.raw)).astype(np.uint32, order="C")
+        seeds = np.ascontiguousarray(numbers, np.uint32)
+        _library().neon_checksum_blocks(self.content.ctypes.data, table.ctypes.data, seeds.ctypes.data, len(table))
+        return table
+
+
+def pack_blocks(data: bytes | memoryview, lengths: np.ndarray) -> StoredBlocks:
+    """``data`` is blocks of these lengths, one after another."""
+    source = np.frombuffer(data, np.uint8)
+    assert lengths.sum() == len(source) and (lengths >= 0).all()
+    table, out = np.zeros((len(lengths), 3), np.uint32), np.empty_like(source)
+    table[:, 1] = lengths
+    used = _library().neon_pack_blocks(source.ctypes.data, table.ctypes.data, len(table), out.ctypes.data)
+    return StoredBlocks(out[:used], table[:, 0], table[:, 1])

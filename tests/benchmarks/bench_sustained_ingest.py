@@ -1,0 +1,62 @@
+"""How fast a pageserver takes WAL from a safekeeper into compacted layers, against the pageserver of release 0.2.0.
+
+Run as root: ``python -m tests.benchmarks.bench_sustained_ingest [--scale 100]``
+
+The pageserver is paused while Postgres writes, so that the two do not compete for the CPUs. The time ends when all WAL is
+flushed and compaction has nothing left to do.
+"""
+
+import argparse
+import signal
+import time
+from collections.abc import Callable
+
+from tests.benchmarks import pgbench
+from tests.benchmarks.table import row
+from tests.benchmarks.with_baseline import BASELINE, checkpoint, cluster_of, wait_for_ingest
+from tests.support.cluster import Compute
+
+_READ_CATALOGS = """create extension pg_prewarm;
+select pg_prewarm(oid, 'read', fork) from pg_class, unnest('{main,fsm,vm}'::text[]) fork
+where pg_relation_size(oid, fork) > 0"""
+_SETTINGS = {"max_replication_write_lag": "-1", "autovacuum": "off", "max_wal_size": "16GB"}
+
+
+def catch_up(compute: Compute, write: Callable[[], object]) -> tuple[float, float]:
+    """MB of WAL, and MB a second."""
+    pageserver, start_lsn = compute.cluster.pageserver.popen, wait_for_ingest(compute)
+    pageserver.send_signal(signal.SIGSTOP)
+    try:
+        write()
+    finally:
+        pageserver.send_signal(signal.SIGCONT)
+    begun = time.perf_counter()
+    megabytes = (wait_for_ingest(compute) - start_lsn) / 1e6
+    checkpoint(compute, "compact=true")
+    return megabytes, megabytes / (time.perf_counter() - begun)
+
+
+def measure(commit: str | None, scale: int) -> dict[str, tuple[float, float]]:
+    with cluster_of(commit) as cluster:
+        compute = cluster.make_compute(**_SETTINGS)
+        compute.start()
+        compute.query(_READ_CATALOGS)  # from here on it needs no page of the pageserver
+        update = f"update pgbench_accounts set abalance = 1 where aid <= {scale * 40_000}"
+        return {
+            "COPY and CREATE INDEX": catch_up(compute, lambda: pgbench.load(cluster.major, compute.port, scale)),
+            "UPDATE": catch_up(compute, lambda: compute.query(update)),
+        }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--scale", type=int, default=100, help="of pgbench (default 100: 1.2 GB of WAL for each workload)")
+    scale = parser.parse_args().scale
+    ours, baseline = measure(None, scale), measure(BASELINE, scale)
+    for workload, (megabytes, rate) in ours.items():
+        figure = f"{rate:.0f} / {baseline[workload][1]:.0f} MB/s = {rate / baseline[workload][1]:.2f} x"
+        row(f"ingest with compaction, {megabytes:,.0f} MB of WAL from {workload}", figure, ">= 100 MB/s")
+
+
+if __name__ == "__main__":
+    main()
