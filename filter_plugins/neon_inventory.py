@@ -53,6 +53,7 @@ def problems(groups: Groups, hostvars: HostVars, runs: bool = False, without_tok
         *_group_problems(groups, hostvars),
         *_identity_problems(groups, hostvars, "safekeepers", "safekeeper_node_id"),
         *_identity_problems(groups, hostvars, "pageservers", "pageserver_node_id"),
+        *_process_problems(groups, hostvars),
         *_sharing_problems(groups, hostvars),
         *_tenant_problems(groups, hostvars),
         *_control_plane_problems(groups, hostvars),
@@ -124,6 +125,23 @@ def _identity_problems(groups: Groups, hostvars: HostVars, group: str, variable:
             yield f"{variable} is {value} for {owners}: a node ID belongs to one host, give the others new numbers"
 
 
+def _process_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
+    hosts = groups.get("pageservers", [])
+    owners = {str(cluster.setting(hostvars, host, "pageserver_node_id")): host for host in hosts}
+    for host in hosts:
+        count = cluster.number(hostvars[host].get("pageserver_processes", 1))
+        if type(count) is not int or not 1 <= count <= cluster.PROCESSES_MAX:
+            yield f"pageserver_processes of {host} is {count!r}: use a whole number from 1 to {cluster.PROCESSES_MAX}"
+        elif count > 1 and not groups.get("control_plane"):
+            yield f"pageserver_processes of {host} is {count}: use 1, or add a control plane, which spreads tenants over them"
+        for node in cluster.pageservers_of(hostvars, host)[1:]:
+            if (owner := owners.setdefault(str(node["id"]), host)) != host:
+                yield (
+                    f"pageserver_processes gives {host} the node ID {node['id']}, which {owner} has too: further processes count "
+                    f"up from pageserver_node_id in steps of {cluster.PROCESS_ID_STEP}, so use fewer, or another ID for a new host"
+                )
+
+
 def _serving(groups: Groups) -> list[str]:
     return [host for host in groups.get("all", []) if any(host in groups.get(role, []) for role in cluster.GROUPS)]
 
@@ -157,12 +175,14 @@ def _mesh_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
 def _sharing_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
     taken: dict[tuple[str, int], str] = {}
     for host, variable in cluster.listening(groups):
-        port = cluster.setting(hostvars, host, variable)
-        where = (cluster.machine(hostvars, host), int(port))
-        mine = f"{variable} of {host}"
-        if where in taken:
-            yield f"{mine} and {taken[where]} are both {port} on machine {where[0]}: give each its own port"
-        taken[where] = mine
+        for process, port in enumerate(cluster.ports(hostvars, host, variable)):
+            where = (cluster.machine(hostvars, host), int(port))
+            mine = f"{variable} of {host}" + (f" plus {process} (pageserver_processes)" if process else "")
+            if where in taken:
+                yield f"{mine} and {taken[where]} are both {port} on machine {where[0]}: give each its own port"
+            elif port > 65535:
+                yield f"{mine} is {port}: choose a lower {variable}"
+            taken[where] = mine
     for host in cluster.compute_agents(groups, hostvars):
         first, agent = (int(cluster.setting(hostvars, host, f"compute_agent_{name}_port")) for name in ("first", "http"))
         for (where_machine, port), owner in taken.items():
@@ -220,7 +240,10 @@ def _control_plane_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]
         return
     for variable, meaning in (
         ("neon_zone", "the domain of all endpoints, such as db.example.org, whose DNS record *.ZONE points to the proxies"),
-        ("control_plane_password_key", "a secret of 64 hexadecimal digits (openssl rand -hex 32), which encrypts passwords at rest"),
+        (
+            "control_plane_password_key",
+            "a secret of 64 hexadecimal digits (openssl rand -hex 32), which encrypts passwords at rest",
+        ),
     ):
         if not hostvars[members[0]].get(variable):
             yield f"{variable} is not set: the group control_plane needs it, {meaning}"
@@ -279,6 +302,7 @@ class FilterModule:
             "neon_mesh": cluster.mesh,
             "neon_mesh_sources": cluster.mesh_sources,
             "neon_nodes": cluster.nodes,
+            "neon_pageserver_processes": cluster.pageserver_processes,
             "neon_peers": cluster.peers,
             "neon_problems": problems,
             "neon_warnings": warnings,

@@ -116,7 +116,7 @@ class Cluster:
     """What the nodes say."""
 
     def __init__(self, params: Mapping[str, Any]) -> None:
-        self._pageservers = {node["name"]: node for node in params["pageservers"]}
+        self._pageservers = {node["name"]: node for node in reversed(params["pageservers"])}  # each host's first process
         self._tokens, token = params["tokens"], params["tokens"].get("safekeeperdata")
         self._safekeepers = {
             node["id"]: Api(f"http://{node['host']}:{node['http_port']}", token=token) for node in params["safekeepers"]
@@ -176,11 +176,19 @@ class Cluster:
         )
 
 
+def place(node_id: int | None, pageservers: list[dict[str, Any]]) -> dict[str, Any]:
+    """How a tenant's entry names this pageserver: by its host and, unless it is the first there, by its process."""
+    host = next((node["name"] for node in pageservers if node["id"] == node_id), None)
+    if host is None:
+        return {}
+    process = [node["id"] for node in pageservers if node["name"] == host].index(node_id)
+    return {"pageserver": host} | ({"process": process} if process else {})
+
+
 def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
     p = module.params
     api, cluster, adopted = Api(p["control_plane"], token=p["tokens"].get("infra")), Cluster(p), []
-    names = {node["id"]: node["name"] for node in p["pageservers"]}
     try:
         known = {one["tenant_id"]: one for one in api.listed("/control/v1/project", check_mode=module.check_mode)}
         for tenant in p["tenants"]:
@@ -191,8 +199,7 @@ def main() -> None:
                     api.call_patiently("POST", "/control/v1/project", cluster.wish(tenant, fixed=fixed), patience_s=_PATIENCE_S)
     except (ApiError, AdoptionError) as error:
         module.fail_json(msg=f"tenant {adopted[-1] if adopted else ''} cannot become a project: {error}")
-    placed = {tenant_id: names.get(one["pageserver"]) for tenant_id, one in known.items()}
-    tenants = [tenant | {"pageserver": placed.get(tenant["id"]) or tenant["pageserver"]} for tenant in p["tenants"]]
+    tenants = [tenant | place(known.get(tenant["id"], {}).get("pageserver"), p["pageservers"]) for tenant in p["tenants"]]
     module.exit_json(changed=bool(adopted), adopted=adopted, tenants=tenants)
 
 

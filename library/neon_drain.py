@@ -15,7 +15,7 @@ DOCUMENTATION = r"""
 module: neon_drain
 short_description: Drain a pageserver before its host is rebooted
 description:
-  - Returns when no client reads from the pageserver any more. Does nothing if no other pageserver is reachable.
+  - Returns when no client reads from the pageserver any more. Does nothing if no other host has a reachable pageserver.
   - The pageserver accepts tenants again after its next restart, whatever causes it. If it never restarts, M(neon_nodes)
     returns it to service. A pageserver that an operator has drained stays drained.
 options:
@@ -62,8 +62,9 @@ _LOOK_EVERY_S = 1.0
 
 
 def has_others(nodes: list[dict[str, Any]], pageserver: int) -> bool:
-    """Whether another pageserver takes tenants."""
-    others = (node for node in nodes if node["id"] != pageserver and node.get("scheduling", "active") == "active")
+    """Whether a pageserver of another host takes tenants."""
+    here = {node_address(node)[0] for node in nodes if node["id"] == pageserver}
+    others = (node for node in nodes if node_address(node)[0] not in here and node.get("scheduling", "active") == "active")
     return any(listens(node_address(node)) for node in others)
 
 

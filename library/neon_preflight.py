@@ -354,7 +354,8 @@ def forgotten(url: str, token: str, nodes: Mapping[str, Mapping[str, str]]) -> I
         if lives:
             yield (
                 f"the cluster depends on {name} of {group} at {host}, which is running but not listed there in the inventory",
-                "restore its entry, with its own node ID; to remove it permanently, run playbooks/remove_host.yml first",
+                "restore its entry, with its own node ID; to remove it permanently, run playbooks/remove_host.yml first"
+                + (" (to lower pageserver_processes: with -e keep_pageserver_processes=N)" if group == "pageservers" else ""),
             )
 
 

@@ -27,6 +27,11 @@ options:
   pageserver:
     description: Node ID of a pageserver.
     type: int
+  leaving:
+    description: Node IDs of the pageservers that are removed in the same run, and so cannot replace this one.
+    type: list
+    elements: int
+    default: []
   safekeeper:
     description: Node ID of a safekeeper.
     type: int
@@ -66,6 +71,7 @@ removed:
 ARGUMENTS = {
     "control_plane": {"type": "str", "required": True},
     "pageserver": {"type": "int"},
+    "leaving": {"type": "list", "elements": "int", "default": []},
     "safekeeper": {"type": "int"},
     "compute_host": {"type": "str"},
     "address": {"type": "str", "required": True},
@@ -104,7 +110,8 @@ def plan(known: Mapping[str, list[dict[str, Any]]], wanted: Mapping[str, Any]) -
     """The kinds of which a node is to be removed and still known; ``known`` has others only if they answer. Raises TooFew."""
     kinds = [kind for kind in KINDS if any(node["id"] == wanted.get(kind) for node in known[kind])]
     for kind in kinds:
-        others = [n for n in known[kind] if n["id"] != wanted[kind] and n.get("scheduling", "active") == "active"]
+        leaving = [wanted[kind], *(wanted.get("leaving", ()) if kind == "pageserver" else ())]
+        others = [n for n in known[kind] if n["id"] not in leaving and n.get("scheduling", "active") == "active"]
         if len(others) < KINDS[kind][1]:
             name = kind.replace("_", " ")
             raise TooFew(

@@ -166,7 +166,12 @@ def plan(
     going = [name for name in found if units is None or name in units]
     used = {path for name, paths in found.items() if name not in going or name == _BUCKET for path in paths} | set(keep)
     data = sorted({path for name in going for path in found[name]})
-    deleted = [path for path in data if purge and not any(_overlap(path, other) for other in used)]
+    # a host's further pageservers keep their caches in the directory of the first one
+    hosting = {path for name, paths in found.items() if name.startswith("pageserver@") for path in paths[:1]} - set(keep)
+    own = {path for path in data if path.name.startswith("node-") and path.parent in hosting}
+    deleted = [
+        path for path in data if purge and not any(_overlap(path, x) for x in used - ({path.parent} if path in own else set()))
+    ]
     return going, deleted, [path for path in data if path not in deleted]
 
 

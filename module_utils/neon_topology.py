@@ -35,6 +35,8 @@ DEFAULTS = {
 ROLES = ("storage_broker", "safekeepers", "pageservers", "computes", "object_store", "control_plane", "proxies")
 GROUPS = (*ROLES, "monitoring")  # all that an inventory may have
 ENDPOINT_PORTS = 9000  # from compute_agent_first_port on
+PROCESSES_MAX = 32  # pageservers of one inventory host
+PROCESS_ID_STEP = 1000  # between their node IDs
 
 
 def setting(hostvars: HostVars, host: str, name: str) -> Any:
@@ -97,9 +99,9 @@ def topology(groups: Groups, hostvars: HostVars) -> dict[str, Any]:
             for host in groups.get("safekeepers", [])
         ],
         "pageservers": [
-            _instance(hostvars, host, "pageserver", "pg_port", "http_port")
-            | {"id": setting(hostvars, host, "pageserver_node_id"), "outside_host": outside_address(hostvars, host)}
+            {"name": host, "host": address(hostvars, host), "outside_host": outside_address(hostvars, host)} | process
             for host in groups.get("pageservers", [])
+            for process in pageservers_of(hostvars, host)
         ],
         "computes": [
             _instance(hostvars, host, "compute", "pg_port", "http_port")
@@ -119,6 +121,29 @@ def topology(groups: Groups, hostvars: HostVars) -> dict[str, Any]:
             for host in groups.get("proxies", [])
         ],
     }
+
+
+def pageserver_processes(count: Any, node_id: Any, pg_port: Any, http_port: Any) -> list[dict[str, Any]]:
+    """Node ID and ports of each of a host's pageservers. Values that the validation refuses give only the first one."""
+    count, node_id, pg_port, http_port = values = [number(value) for value in (count, node_id, pg_port, http_port)]
+    further = range(1, count) if all(type(value) is int for value in values) and count <= PROCESSES_MAX else ()
+    return [
+        {"id": node_id, "pg_port": pg_port, "http_port": http_port},
+        *({"id": node_id + n * PROCESS_ID_STEP, "pg_port": pg_port + n, "http_port": http_port + n} for n in further),
+    ]
+
+
+def pageservers_of(hostvars: HostVars, host: str) -> list[dict[str, Any]]:
+    """``pageserver_processes`` of a host of group ``pageservers``."""
+    first = (setting(hostvars, host, f"pageserver_{name}") for name in ("node_id", "pg_port", "http_port"))
+    return pageserver_processes(hostvars[host].get("pageserver_processes", 1), *first)
+
+
+def ports(hostvars: HostVars, host: str, variable: str) -> list[Any]:
+    """The ports that an instance takes from this variable's on: one for each process."""
+    if variable.startswith("pageserver_"):
+        return [process[variable.removeprefix("pageserver_")] for process in pageservers_of(hostvars, host)]
+    return [setting(hostvars, host, variable)]
 
 
 def _instance(hostvars: HostVars, host: str, service: str, *ports: str) -> dict[str, Any]:
@@ -247,7 +272,6 @@ def _units(groups: Groups, hostvars: HostVars, host: str) -> list[str]:
     found = {
         "storage_broker": "storage_broker.service",
         "safekeepers": f"safekeeper@{variables.get('safekeeper_node_id')}.service",
-        "pageservers": f"pageserver@{variables.get('pageserver_node_id')}.service",
         "object_store": "object_store.service",
         "control_plane": "control_plane.service",
         "proxies": "proxy.service",
@@ -260,6 +284,11 @@ def _units(groups: Groups, hostvars: HostVars, host: str) -> list[str]:
     watched = bool(groups.get("monitoring")) and machine_of(groups, hostvars, host)["leader"]
     return [
         *(unit for group, unit in found.items() if host in groups.get(group, [])),
+        *(
+            f"pageserver@{node['id']}.service"
+            for node in pageservers_of(hostvars, host)
+            if host in groups.get("pageservers", [])
+        ),
         *(unit for unit, runs in computes.items() if runs and host in groups.get("computes", [])),
         *(["prometheus-node-exporter.service"] if watched else []),
     ]
@@ -309,11 +338,12 @@ def metrics_targets(groups: Groups, hostvars: HostVars) -> list[dict[str, str]]:
     return [
         {
             "job": job,
-            "instance": machine(hostvars, host) if job == "node" else host,
-            "netloc": _netloc(address(hostvars, host), setting(hostvars, host, port)),
+            "instance": machine(hostvars, host) if job == "node" else f"{host}:{port}" if process else host,
+            "netloc": _netloc(address(hostvars, host), port),
         }
-        for job, group, port in _METRICS
+        for job, group, variable in _METRICS
         for host in known.get(group, [])
+        for process, port in enumerate(ports(hostvars, host, variable))
     ]
 
 
@@ -339,8 +369,9 @@ def machine_ports(groups: Groups, hostvars: HostVars, host: str) -> dict[str, st
     here = machine_of(groups, hostvars, host)["instances"]
     agents = [(agent, "compute_agent_http_port") for agent in compute_agents(groups, hostvars)]
     return {
-        str(setting(hostvars, instance, variable)): f"{variable} of {instance}"
+        str(port): f"{variable} of {instance}"
         for instance, variable in (*listening(groups), *agents)
+        for port in ports(hostvars, instance, variable)
         if instance in here and (variable not in ("compute_pg_port", "compute_http_port") or is_fixed(hostvars, instance))
     }
 
@@ -389,9 +420,10 @@ def peers(groups: Groups, hostvars: HostVars, host: str) -> list[str]:
 
 
 def _ports(hostvars: HostVars, host: str, variable: str) -> int | str:
-    """A port, or the range that endpoints take theirs from."""
+    """A port, or the range that endpoints or several processes take theirs from."""
     first = int(setting(hostvars, host, variable))
-    return f"{first}-{min(first + ENDPOINT_PORTS, 65535)}" if variable == "compute_agent_first_port" else first
+    last = min(first + ENDPOINT_PORTS, 65535) if variable == "compute_agent_first_port" else ports(hostvars, host, variable)[-1]
+    return first if first == last else f"{first}-{last}"
 
 
 def client_ports(groups: Groups, hostvars: HostVars, host: str) -> list[int]:

@@ -93,14 +93,16 @@
 
     - name: Check the pageserver's status
       ansible.builtin.uri:
-        url: http://{{ cluster_local_address }}:{{ pageserver_http_port | default(9898) }}/v1/status
+        url: http://{{ cluster_local_address }}:{{ item.http_port }}/v1/status
         return_content: true
       register: pageserver
-      failed_when: pageserver is failed or pageserver.json.id != pageserver_node_id | int
+      failed_when: pageserver is failed or pageserver.json.id != item.id
       until: pageserver.json.unavailable is not defined # it may have started just now
       retries: 5
       delay: 2
-      when: inventory_hostname in groups['pageservers']
+      loop: "{{ cluster_topology.pageservers | selectattr('name', 'eq', inventory_hostname) }}"
+      loop_control:
+        label: "{{ item.id }}"
 
 - name: Check that a control plane returns connection details
   hosts: control_plane

@@ -185,15 +185,19 @@ def report(directory: Path, name: str, value: float) -> None:
 
 
 async def _run(arguments: argparse.Namespace) -> None:
-    settings = tomllib.loads((arguments.pageserver / "pageserver.toml").read_text())
-    living = Pageserver(
-        parse_host_port(settings["listen_pg_addr"], what="listen_pg_addr"),
-        parse_host_port(settings["listen_http_addr"], what="listen_http_addr"),
-        arguments.token_file.read_text().strip() if arguments.token_file else None,
-    )
+    pageservers = []
+    for directory in arguments.pageserver:
+        settings = tomllib.loads((directory / "pageserver.toml").read_text())
+        living = Pageserver(
+            parse_host_port(settings["listen_pg_addr"], what="listen_pg_addr"),
+            parse_host_port(settings["listen_http_addr"], what="listen_http_addr"),
+            arguments.token_file.read_text().strip() if arguments.token_file else None,
+        )
+        pageservers.append((living, settings))
     succeeded = False
     try:
-        await drill(living, settings, arguments.directory)
+        for living, settings in pageservers:
+            await drill(living, settings, arguments.directory)
         succeeded = True
     finally:
         report(arguments.directory, "recovery_drill_success", succeeded)
@@ -206,7 +210,12 @@ def main() -> int:
     parser = argparse.ArgumentParser("recovery_drill", description=__doc__)
     parser.add_argument("--version", action="version", version=f"recovery_drill {__version__}")
     parser.add_argument(
-        "--pageserver", type=Path, required=True, metavar="DIR", help="directory with the settings of the running pageserver"
+        "--pageserver",
+        type=Path,
+        required=True,
+        action="append",
+        metavar="DIR",
+        help="directory with the settings of a running pageserver; repeat it for each",
     )
     parser.add_argument("--token-file", type=Path, help="file with a token of scope pageserverapi")
     parser.add_argument("--directory", type=Path, required=True, help="directory for the second pageserver and for the metrics")

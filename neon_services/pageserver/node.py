@@ -7,6 +7,7 @@ tenants (flushed, uploaded if there is time), HTTP last, so that clients see 503
 import asyncio
 import json
 import logging
+import os
 import resource
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
@@ -57,6 +58,7 @@ log = logging.getLogger(__name__)
 
 _LAYER_THREADS = 4
 _WRITER_THREADS = 2
+_WRITER_NICENESS = 10  # on Linux, of the calling thread alone: reads and ingest go first
 _REDO_HELPERS = 2  # per tenant; started when first needed
 _THREAD_REDO_TIMEOUT_S = 5.0  # then the pages go to the event loop's helpers, which get all of wal_redo_timeout
 _PYTHON_CACHE_SHARE = 4  # of page_cache_size; the rest is for threads
@@ -85,7 +87,9 @@ class PageserverNode:
         self.environment = LayerEnvironment(
             LruCache(python_cache_bytes),
             ThreadPoolExecutor(_LAYER_THREADS, thread_name_prefix="layers"),
-            ThreadPoolExecutor(_WRITER_THREADS, thread_name_prefix="layer-writers"),
+            ThreadPoolExecutor(
+                _WRITER_THREADS, thread_name_prefix="layer-writers", initializer=os.nice, initargs=(_WRITER_NICENESS,)
+            ),
             ThreadPoolExecutor(1, thread_name_prefix="layer-rewriter"),
             self.remote,
             not settings.no_sync,

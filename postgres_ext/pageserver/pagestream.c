@@ -19,6 +19,8 @@
 #define FIELDS 33				/* at the end of a request: two LSNs, tablespace, database, relation, fork, block */
 #define INIT_FORK 3
 #define TABLESPACE_MAX 0xFFFF
+#define BUSY_WAIT_US 100
+#define SLEEPS_MAX 255
 
 typedef struct Stream
 {
@@ -29,6 +31,8 @@ typedef struct Stream
 	uint8_t    *answers;
 	Read		size;			/* the last size that was read */
 	uint32_t	blocks;
+	uint32_t	sleeps;			/* so many waits are not busy ones, */
+	uint32_t	penalty;		/* and so many after the next miss */
 	uint64_t   *served;
 	PagestreamStatistics *statistics;
 } Stream;
@@ -167,6 +171,33 @@ begins_request(const Stream *stream, const uint8_t *bytes, size_t count)
 	return count == 0 || (bytes[0] == 'd' && (count < FRAME_HEAD || network_u32(bytes + 1) == stream->request_bytes - 1));
 }
 
+/*
+ * Receive without sleeping, for a short time.  A compute on the same host or switch sends its next request sooner than an idle
+ * CPU wakes up.  Each miss doubles the number of waits that sleep at once, so a distant or busy client costs next to no CPU.
+ */
+static ssize_t
+receive_soon(Stream *stream, uint8_t *input, size_t room)
+{
+	if (stream->sleeps > 0)
+	{
+		stream->sleeps--;
+		return -1;
+	}
+	for (uint64_t until_us = now_us() + BUSY_WAIT_US; now_us() < until_us;)
+	{
+		ssize_t		got = recv(stream->socket, input, room, MSG_DONTWAIT);
+
+		if (got >= 0)
+		{
+			stream->penalty /= 2;
+			return got;
+		}
+	}
+	stream->sleeps = stream->penalty;
+	stream->penalty = stream->penalty < SLEEPS_MAX ? 2 * stream->penalty + 1 : SLEEPS_MAX;
+	return -1;
+}
+
 static int64_t
 serve(Stream *stream, int idle_ms, uint8_t *input, size_t filled)
 {
@@ -186,9 +217,14 @@ serve(Stream *stream, int idle_ms, uint8_t *input, size_t filled)
 				return (int64_t) filled;
 			continue;
 		}
-		if (!begins_request(stream, input, filled) || !wait_for(stream->socket, POLLIN, idle_ms))
+		if (!begins_request(stream, input, filled))
 			return (int64_t) filled;
-		got = recv(stream->socket, input + filled, PAGESTREAM_INPUT_BYTES - filled, MSG_DONTWAIT);
+		if ((got = receive_soon(stream, input + filled, PAGESTREAM_INPUT_BYTES - filled)) < 0)
+		{
+			if (!wait_for(stream->socket, POLLIN, idle_ms))
+				return (int64_t) filled;
+			got = recv(stream->socket, input + filled, PAGESTREAM_INPUT_BYTES - filled, MSG_DONTWAIT);
+		}
 		if (got > 0)
 			filled += (size_t) got;
 		else if (got == 0 || (errno != EINTR && errno != EAGAIN))

@@ -24,6 +24,7 @@ from tests.support.control_plane_support import Project, Whole
 
 _SCAN = "select sum(abalance) from pgbench_accounts"
 _ONE_BY_ONE = "set max_parallel_workers_per_gather = 0; set enable_hashjoin = off; set enable_mergejoin = off"
+_IDLE_S = 1.0  # of the neighbour between two starts
 _TIMES = 3  # of each short measurement, of which the median counts
 
 
@@ -94,6 +95,7 @@ def beside_bulk_update(endpoint: Endpoint) -> dict[str, float]:
 
     def start_and_scan() -> float:
         neighbour.suspend()
+        time.sleep(_IDLE_S)
         begun = time.perf_counter()
         neighbour.project.query(_SCAN, uri=neighbour.uri)
         return time.perf_counter() - begun

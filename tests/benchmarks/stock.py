@@ -27,11 +27,11 @@ class StockServer:
         if done.returncode != 0:
             raise RuntimeError(f"{arguments[0]} failed: {done.stdout}\n{done.stderr}")
 
-    def initialise(self) -> None:
-        """initdb with trust authentication."""
+    def initialise(self, *settings: str) -> None:
+        """initdb with trust authentication; ``settings`` are further lines of postgresql.conf."""
         make_directory(self.directory)
         self._run(str(self.bin / "initdb"), "-D", str(self.data), "-U", "cloud_admin", "-A", "trust", "--no-sync")
-        self._configure("wal_level = replica", "max_wal_size = 4GB", "listen_addresses = '127.0.0.1'")
+        self._configure("wal_level = replica", "max_wal_size = 4GB", "listen_addresses = '127.0.0.1'", *settings)
 
     def follow(self, primary: "StockServer") -> None:
         """Become a synchronous standby of the primary, by pg_basebackup."""

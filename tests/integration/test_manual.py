@@ -107,7 +107,10 @@ def test_the_reference_is_regenerated_unchanged(in_clone):
 
 def test_benchmarks_print_their_figures(in_clone):
     """Whatever they are: how fast this machine is decides nothing."""
-    assert re.search(r"median +\d+ / \d+ ms", in_clone.run(documented("python -m tests.benchmarks.bench_wake"), timeout=1800))
+    wake = documented("python -m tests.benchmarks.bench_wake", {"20": 2, "1.0": 0.05})
+    assert re.search(r"pg_xact.*median +\d+ / \d+ ms", in_clone.run(wake, timeout=1800))
+    path = documented("python -m tests.benchmarks.bench_user_path", {"10": 1, "5": 1, "3": 1})
+    assert "read-write, 64 clients, proxy / PgBouncer" in in_clone.run(path, timeout=1800)
     assert re.search(r"\d .* target", in_clone.run(documented("python -m tests.benchmarks.bench_proxy"), timeout=1800))
     assert "latency p99" in in_clone.run(documented("python -m tests.benchmarks.bench_commit", {"5000": 100}), timeout=1800)
     small = documented("python -m tests.benchmarks.bench_cold_reads", {"30": 2, "3": 1})
@@ -123,6 +126,8 @@ def test_benchmarks_against_a_baseline_print_their_figures(in_clone):
     assert "deltas, 60 records, queue of 32, beside a writer" in in_clone.run(pages, timeout=1800)
     recent = documented("python -m tests.benchmarks.bench_recent_reads", {"50": 1, "45": 1})
     assert "beside a bulk UPDATE" in in_clone.run(recent, timeout=1800)
+    ingest = documented("python -m tests.benchmarks.bench_sustained_ingest", {"100": 1})
+    assert "of WAL from UPDATE" in in_clone.run(ingest, timeout=1800)
 
 
 def test_the_cost_table_is_printed(in_clone):

@@ -42,7 +42,9 @@ def run() -> None:
             cluster.play("site.yml", fails_with="depends on 1 of safekeepers")
             cluster.groups = groups(1, 2, 3, 4, 5)
             for host in ("sk1", "sk2"):
-                cluster.operate(documented("ansible-playbook playbooks/remove_host.yml", {"ps2": host}))
+                cluster.operate(
+                    documented("ansible-playbook playbooks/remove_host.yml -i inventory/mine -e remove_host=ps2", {"ps2": host})
+                )
             cluster.groups = groups(3, 4, 5)
             cluster.play("site.yml")
             cluster.lab("destroy", "sk1", "sk2")

@@ -1,9 +1,11 @@
 """Servers as a company has them: Debian 13, ssh on another port, sudo with a password, and a certificate that was bought.
 
-On these, while clients work: a run for one tag, a host that is gone for good and is replaced, and a reboot of every host.
+On these, while clients work: a run for one tag, a host that is permanently lost and replaced, more and then fewer pageserver
+processes, and a reboot of every host.
 """
 
 import copy
+import json
 
 from tests.credentials import Authority
 from tests.manual import documented
@@ -33,6 +35,8 @@ def run() -> None:
             "endpoint_certificate_file": str(chain),
             "endpoint_certificate_key_file": str(key),
         }
+        cluster.groups["pageservers"]["two"]["pageserver_processes"] = 2
+        cluster.variables["neon_projects"] += [{"name": "blog"}, {"name": "wiki"}]
         make_hosts(cluster, "one", "two", "three")
         cluster.play("site.yml", fails_with="allow ansible_user to become root with sudo")
         cluster.variables["ansible_become_password"] = _PASSWORD
@@ -44,7 +48,9 @@ def run() -> None:
         with cluster.clients() as log:
             log.goes_on()
             change_only_safekeepers(cluster)
+            cluster.groups["pageservers"]["three"]["pageserver_processes"] = 3
             replace_lost_host(cluster)
+            remove_processes(cluster)
             log.goes_on()
             say(f"the longest pause until now: {log.longest_pause_s():.1f} s")
             cluster.operate(documented("ansible-playbook playbooks/reboot.yml"))
@@ -80,4 +86,32 @@ def replace_lost_host(cluster: Cluster) -> None:
     for hosts in cluster.groups.values():
         hosts.pop("two", None)
     cluster.lab("destroy", "two")
+
+
+def remove_processes(cluster: Cluster) -> None:
+    """Of the three on host three, two stay."""
+    expect_pageservers(cluster, {"three": [2, 1002, 2002], "four": [3]})
+    wanted = cluster.groups["pageservers"]["three"]
+    wanted["pageserver_processes"] = 2
+    cluster.play("site.yml", fails_with="to lower pageserver_processes: with -e keep_pageserver_processes=N")
+    wanted["pageserver_processes"] = 3
+    cluster.operate(
+        documented("ansible-playbook playbooks/remove_host.yml -i inventory/mine -e remove_host=ps1", {"ps1": "three"})
+    )
+    wanted["pageserver_processes"] = 2
     cluster.play("site.yml")
+    expect_pageservers(cluster, {"three": [2, 1002], "four": [3]})
+    if (
+        caches := cluster.lab("exec", "three", "--", "sh", "-c", "cd /var/lib/neon/pageserver-2; echo node-*")
+    ) != "node-1002\n":
+        raise Failed(f"the first pageserver's directory has {caches}")
+
+
+def expect_pageservers(cluster: Cluster, ids: dict[str, list[int]]) -> None:
+    running = {unit for unit in cluster.processes() if "pageserver@" in unit}
+    nodes = json.loads(cluster.lab("exec", "one", "--", "neon-admin", "nodes", "--json"))["rows"]
+    registered = sorted(int(node["id"]) for node in nodes if node["kind"] == "pageserver")
+    if running != {f"{host} pageserver@{i}.service" for host in ids for i in ids[host]}:
+        raise Failed(f"these pageservers run: {sorted(running)}")
+    if registered != sorted(i for there in ids.values() for i in there):
+        raise Failed(f"these pageservers are registered: {registered}")

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from neon_services.control_plane.nodes.attachments import move_project
 from neon_services.control_plane.state.model import State
-from neon_services.control_plane.state.placement import NoRoom, choose_pageserver, tenants_by_pageserver
+from neon_services.control_plane.state.placement import NoRoom, choose_pageserver, crowding, tenants_by_pageserver
 
 MOVES_AT_ONCE = 8
 _CALM_S = 300.0  # a pageserver that was gone gets nothing back for so long: it may go again
@@ -28,10 +28,14 @@ def choose_moves(state: State, health: Health, now: float) -> dict[str, int]:
     """Where projects are to go. Without a pageserver to go to they stay."""
     load = tenants_by_pageserver(state)
     lost, drained, under_way = list[str](), list[str](), 0
+    rebooting = {node.host for node in state.pageservers.values() if node.until_restart}
     fillable = {
         node_id
         for node_id, node in state.pageservers.items()
-        if node.scheduling == "active" and node_id in health.answering and node.left_at <= now - _CALM_S
+        if node.scheduling == "active"
+        and node_id in health.answering
+        and node.left_at <= now - _CALM_S
+        and node.host not in rebooting
     }
     movable: dict[int, list[str]] = {node_id: [] for node_id in fillable}
     for project_id, project in state.peek():
@@ -46,12 +50,18 @@ def choose_moves(state: State, health: Health, now: float) -> dict[str, int]:
         elif project.pageserver in fillable and not project.placed and not project.deleting:
             movable[project.pageserver].append(project_id)
     room = max(MOVES_AT_ONCE - under_way - len(lost), 0)
+    # the other processes of a host that has failed, or is being drained, are likely to follow
+    leaving = {node.host for i, node in state.pageservers.items() if i in health.gone or node.scheduling == "draining"}
     try:
-        moves = {project_id: choose_pageserver(state, load, but=health.gone) for project_id in [*lost, *drained[:room]]}
+        moves = {
+            project_id: choose_pageserver(state, load, but=health.gone, avoid_hosts=leaving)
+            for project_id in [*lost, *drained[:room]]
+        }
     except NoRoom:
         return {}
     while len(moves) < len(lost) + room and (full := [node_id for node_id, there in movable.items() if there]):
-        source, target = max(full, key=lambda i: (load[i], i)), min(fillable, key=lambda i: (load[i], i))
+        crowded = crowding(state, load)
+        source, target = max(full, key=crowded), min(fillable, key=crowded)
         if not _is_worth_it(load[source], load[target]):
             break
         moves[movable[source].pop()] = target

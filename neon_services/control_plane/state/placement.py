@@ -4,6 +4,7 @@ Whoever places many at once counts the load once; each choice of a pageserver or
 """
 
 from collections import Counter
+from collections.abc import Callable, Set
 from itertools import chain
 
 from neon_services.control_plane.state.model import State
@@ -36,13 +37,24 @@ def units_by_compute_host(state: State) -> Counter[str]:
     return units
 
 
-def choose_pageserver(state: State, load: Counter[int] | None = None, *, but: frozenset[int] = frozenset()) -> int:
-    """The pageserver with the fewest tenants. Raises NoRoom."""
+def crowding(state: State, load: Counter[int]) -> Callable[[int], tuple[int, int, int]]:
+    """A sort key for pageservers: by their tenants, then by those of their host, whose CPUs and disk they share."""
+    hosts: Counter[str] = Counter()
+    for node_id, node in state.pageservers.items():
+        hosts[node.host] += load[node_id]
+    return lambda node_id: (load[node_id], hosts[state.pageservers[node_id].host], node_id)
+
+
+def choose_pageserver(
+    state: State, load: Counter[int] | None = None, *, but: frozenset[int] = frozenset(), avoid_hosts: Set[str] = frozenset()
+) -> int:
+    """The least crowded pageserver; one of ``avoid_hosts`` only if there is no other. Raises NoRoom."""
     tenants = tenants_by_pageserver(state) if load is None else load
     usable = [node_id for node_id, node in state.pageservers.items() if node.scheduling == "active" and node_id not in but]
     if not usable:
         raise NoRoom("no pageserver accepts tenants: register one, or activate one that is paused")
-    chosen = min(usable, key=lambda node_id: (not state.pageservers[node_id].started, tenants[node_id], node_id))
+    nodes, crowded = state.pageservers, crowding(state, tenants)
+    chosen = min(usable, key=lambda i: (not nodes[i].started, nodes[i].host in avoid_hosts, crowded(i)))
     tenants[chosen] += 1
     return chosen
 

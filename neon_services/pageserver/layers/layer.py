@@ -32,6 +32,7 @@ from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.memory import LayerMemory
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
+from neon_services.pageserver.layers.precedence import Precedence
 from neon_services.pageserver.layers.reader import LayerFile
 from neon_services.pageserver.layers.remote_layout import layer_key
 from neon_services.pageserver.layers.remote_reader import RemoteLayerFile
@@ -90,6 +91,7 @@ class LayerEnvironment:
     request_bytes: int = 1 << 20  #: what remote storage delivers in the time that a request takes
     short_of_disk: bool = False  #: layers are downloaded only where that cannot be avoided
     thread_resources: ThreadResources | None = None  #: without them, and a real disk, Python reads every page
+    precedence: Precedence = field(default_factory=Precedence)
 
 
 def _call_on(loop: asyncio.AbstractEventLoop, call: Callable[..., None], *arguments: Any) -> None:

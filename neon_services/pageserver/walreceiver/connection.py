@@ -197,6 +197,7 @@ class WalConnection:
     async def _ingest_all(self, client: pgclient.PgClient, start: Lsn, end: "asyncio.Task[None]") -> None:
         decoder = WalDecoder(start, self._timeline.pg_version)
         ingest = WalIngest(self._timeline)
+        precedence = self._timeline.layer_map.environment.precedence
         self._timeline.wal_source = self
         try:
             self._send_feedback(client)
@@ -211,6 +212,7 @@ class WalConnection:
                     await self._wake.wait()
                     continue
                 await self._gather()
+                await precedence.give_way(self._is_awaited)
                 chunk = self._buffer[:CHUNK_BYTES]
                 del self._buffer[: len(chunk)]
                 _RECEIVED_BYTES.inc(len(chunk))
@@ -229,13 +231,16 @@ class WalConnection:
         finally:
             decoder.close()
 
+    def _is_awaited(self) -> bool:
+        return self._timeline.has_lsn_waiters or self._ingested.waiting
+
     async def _gather(self) -> None:
         """Let a small buffer grow until ``GATHER_S`` after the last batch, or until it is due."""
         rest_s = self._ingested_at + GATHER_S - time.monotonic()
         self._due.clear()
         if rest_s <= 0 or self._ended or len(self._buffer) >= GATHER_BYTES:
             return
-        if self._timeline.has_lsn_waiters or self._ingested.waiting:
+        if self._is_awaited():
             return
         timer = asyncio.get_running_loop().call_later(rest_s, self._due.set)
         try:

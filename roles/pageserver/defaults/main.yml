@@ -1,4 +1,5 @@
 # pageserver_node_id has no default: it is an identity, given in the inventory and never reused.
+pageserver_processes: 1
 pageserver_listen_address: "{{ cluster_listen_address }}"
 pageserver_address: "{{ cluster_address }}"
 pageserver_pg_port: 6400

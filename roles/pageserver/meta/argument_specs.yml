@@ -1,11 +1,17 @@
 argument_specs:
   main:
-    short_description: Run one pageserver on this host
+    short_description: Run pageservers on this host
     options:
       pageserver_node_id:
         description: Unique ID of the pageserver. Never reuse it for another host.
         type: int
         required: true
+      pageserver_processes:
+        description: >-
+          Number of pageserver processes, up to 32. Each further one adds 1000 to the node ID and 1 to both ports, and has a
+          subdirectory of the data directory.
+        type: int
+        default: 1
       pageserver_listen_address:
         description: Listen address of the page service and HTTP. Defaults to the mesh address, or all addresses without a mesh.
         type: str

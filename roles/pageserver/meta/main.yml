@@ -1,7 +1,7 @@
 galaxy_info:
   role_name: pageserver
   author: Neon services contributors
-  description: Run one pageserver
+  description: Run pageservers
   license: Apache-2.0
   min_ansible_version: "2.19"
   platforms:

@@ -11,7 +11,7 @@
     user: "{{ cluster_user }}"
     prefix: "{{ remote_storage_prefix }}"
     # Not those in the mesh: another cluster made from a copy of the inventory has the same.
-    pageservers: "{{ cluster_topology.pageservers | map(attribute='outside_host') | list }}"
+    pageservers: "{{ cluster_topology.pageservers | map(attribute='outside_host') | unique }}"
     hosts: "{{ cluster_topology.hosts }}"
     password_key: "{{ remote_storage_password_key }}"
     epoch: "{{ cluster_epoch }}"

@@ -16,6 +16,9 @@ argument_specs:
             description: Inventory name of the pageserver to attach it to.
             type: str
             required: true
+          process:
+            description: Internal. Which of the host's pageserver processes the control plane has put it on, from 0.
+            type: int
           generation:
             description: Minimum attachment generation. A new attachment takes one above the highest in the bucket.
             type: int

@@ -12,7 +12,7 @@
 
 - name: Wait until the control plane has attached each tenant
   neon_api:
-    url: http://{{ cluster_local_address }}:{{ tenants_pageserver_http_port }}/v1/tenant/{{ item.id }}
+    url: http://{{ cluster_local_address }}:{{ tenants_pageserver_http_port | int + item.process | default(0) }}/v1/tenant/{{ item.id }}
     token: "{{ cluster_operator_tokens.pageserverapi }}"
   loop: "{{ tenants_list | selectattr('pageserver', 'eq', inventory_hostname) }}"
   loop_control:

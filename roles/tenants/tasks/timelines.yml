@@ -1,6 +1,6 @@
 - name: Create each timeline on its pageserver and its safekeepers
   neon_timeline:
-    pageserver: http://{{ cluster_local_address }}:{{ tenants_pageserver_http_port }}
+    pageserver: http://{{ cluster_local_address }}:{{ tenants_pageserver_http_port | int + item.0.process | default(0) }}
     safekeepers: "{{ tenants_safekeepers }}"
     generation: "{{ tenants_safekeepers_generation }}"
     tenant_id: "{{ item.0.id }}"

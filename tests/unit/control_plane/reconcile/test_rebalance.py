@@ -6,6 +6,7 @@ import pytest
 
 from neon_services.control_plane.reconcile.rebalance import MOVES_AT_ONCE, Health, choose_moves, move_tenants
 from neon_services.control_plane.state.model import Pageserver, Project, State
+from neon_services.control_plane.state.placement import choose_pageserver
 
 ALL_WELL = Health(frozenset(), {1, 2, 3})
 
@@ -62,3 +63,26 @@ def test_nothing_moves_where_it_would_not_help() -> None:
     assert not choose_moves(state, ALL_WELL, 1000), "an operator has put them there"
     assert not choose_moves(a_state(5, 0), Health(frozenset(), {1}), 1000), "the other one does not answer"
     assert not choose_moves(a_state(5), Health(frozenset({1}), set()), 1000), "there is no other one"
+
+
+def with_hosts(state: State, *hosts: str) -> State:
+    for node, host in zip(state.pageservers.values(), hosts, strict=True):
+        node.host = host
+    return state
+
+
+def test_new_tenants_alternate_between_hosts_before_processes() -> None:
+    state, tenants = with_hosts(a_state(0, 0, 0, 0), "a", "a", "b", "b"), Counter[int]()
+    assert [choose_pageserver(state, tenants) for _ in range(8)] == [1, 3, 2, 4] * 2
+
+
+def test_a_failover_prefers_another_host_and_takes_the_same_if_there_is_none() -> None:
+    state = with_hosts(a_state(4, 0, 9), "a", "a", "b")
+    assert {choose_moves(state, Health(frozenset({1}), {2, 3}), 1000)[f"p1-{n}"] for n in range(4)} == {3}
+    assert set(choose_moves(state, Health(frozenset({1, 3}), {2}), 1000).values()) == {2}
+
+
+def test_a_host_that_is_drained_for_a_reboot_gets_no_tenants() -> None:
+    state = with_hosts(a_state(2, 0, 9), "a", "a", "b")
+    state.pageservers[1].scheduling, state.pageservers[1].until_restart = "draining", True
+    assert choose_moves(state, ALL_WELL, 1000) == {"p1-0": 3, "p1-1": 3}

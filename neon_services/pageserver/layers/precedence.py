@@ -1,0 +1,55 @@
+"""Lets a cold start go ahead of other tenants' ingest, which can catch up afterwards without delaying any commit.
+
+A basebackup needs dozens of turns of the event loop, and would wait for a chunk of WAL before each of them. On a host without
+an idle CPU, so would the rest of the start and the first query.
+
+Invariant: ingest gives way for at most half of the time, however many starts there are.
+"""
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+WINDOW_S = 0.6  #: from the beginning of a basebackup
+_LOOK_EVERY_S = 0.01
+
+
+def _cpus_are_busy() -> bool:
+    """Whether every CPU has a task to run, not counting the caller."""
+    return int(Path("/proc/loadavg").read_text().split()[3].partition("/")[0]) > len(os.sched_getaffinity(0))
+
+
+class Precedence:
+    """One for the process. Used on the event loop only."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic, busy: Callable[[], bool] = _cpus_are_busy) -> None:
+        self._clock, self._busy = clock, busy
+        self._basebackups = 0
+        self._window_end = -WINDOW_S
+        self._is_contended = False
+
+    @contextlib.contextmanager
+    def taken(self) -> Iterator[None]:
+        """While a compute waits for its basebackup."""
+        if (now := self._clock()) >= self._window_end + WINDOW_S:
+            self._window_end, self._is_contended = now + WINDOW_S, False
+        self._basebackups += 1
+        try:
+            yield
+        finally:
+            self._basebackups -= 1
+
+    def is_taken(self) -> bool:
+        """Whether ingest should wait now."""
+        if self._clock() >= self._window_end:
+            return False
+        self._is_contended = self._is_contended or self._busy()
+        return self._is_contended or self._basebackups > 0
+
+    async def give_way(self, is_awaited: Callable[[], bool]) -> None:
+        """Wait while a start has precedence, unless a read needs the caller's WAL."""
+        while self.is_taken() and not is_awaited():  # noqa: ASYNC110 - the window and the load send no event
+            await asyncio.sleep(_LOOK_EVERY_S)
