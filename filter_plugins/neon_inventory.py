@@ -130,15 +130,16 @@ def _process_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
     owners = {str(cluster.setting(hostvars, host, "pageserver_node_id")): host for host in hosts}
     for host in hosts:
         count = cluster.number(hostvars[host].get("pageserver_processes", 1))
-        if type(count) is not int or not 1 <= count <= cluster.PROCESSES_MAX:
+        if not cluster.is_whole(count) or not 1 <= count <= cluster.PROCESSES_MAX:
             yield f"pageserver_processes of {host} is {count!r}: use a whole number from 1 to {cluster.PROCESSES_MAX}"
         elif count > 1 and not groups.get("control_plane"):
             yield f"pageserver_processes of {host} is {count}: use 1, or add a control plane, which spreads tenants over them"
         for node in cluster.pageservers_of(hostvars, host)[1:]:
             if (owner := owners.setdefault(str(node["id"]), host)) != host:
                 yield (
-                    f"pageserver_processes gives {host} the node ID {node['id']}, which {owner} has too: further processes count "
-                    f"up from pageserver_node_id in steps of {cluster.PROCESS_ID_STEP}, so use fewer, or another ID for a new host"
+                    f"pageserver_processes gives {host} the node ID {node['id']}, which {owner} has too: further processes "
+                    f"count up from pageserver_node_id in steps of {cluster.PROCESS_ID_STEP}, so use fewer, or another ID for a "
+                    "new host"
                 )
 
 

@@ -48,6 +48,10 @@ def number(value: Any) -> Any:
     return int(value) if isinstance(value, str) and value.isascii() and value.isdigit() else value
 
 
+def is_whole(value: Any) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool)
+
+
 def outside_address(hostvars: HostVars, host: str) -> str:
     """Where clients, and other hosts without a mesh, reach this one: ``neon_address``, else what Ansible connects to."""
     variables = hostvars[host]
@@ -126,7 +130,7 @@ def topology(groups: Groups, hostvars: HostVars) -> dict[str, Any]:
 def pageserver_processes(count: Any, node_id: Any, pg_port: Any, http_port: Any) -> list[dict[str, Any]]:
     """Node ID and ports of each of a host's pageservers. Values that the validation refuses give only the first one."""
     count, node_id, pg_port, http_port = values = [number(value) for value in (count, node_id, pg_port, http_port)]
-    further = range(1, count) if all(type(value) is int for value in values) and count <= PROCESSES_MAX else ()
+    further = range(1, count) if all(map(is_whole, values)) and count <= PROCESSES_MAX else ()
     return [
         {"id": node_id, "pg_port": pg_port, "http_port": http_port},
         *({"id": node_id + n * PROCESS_ID_STEP, "pg_port": pg_port + n, "http_port": http_port + n} for n in further),

@@ -38,7 +38,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols.aux_files import CLEAN_STOP, STATISTICS
 from neon_services.protocols.clean_stop import CleanStop
-from neon_services.protocols.page_keys import FORK_SUFFIXES, FSM_FORK, INIT_FORK, MAIN_FORK, PAGE_SIZE, RelTag
+from neon_services.protocols.page_keys import FORK_SUFFIXES, FSM_FORK, MAIN_FORK, PAGE_SIZE, RelTag
 from neon_services.wal.control_data import ControlFile, DBState
 from neon_services.wal.writer import WalWriter
 
@@ -50,7 +50,6 @@ UNLOGGED_MAX_BYTES = 64 << 20  # of all forks together: each stop writes them, a
 FREE_SPACE_MAX_PAGES = 8192  # maps of about 250 GB of tables that have changed since the start
 STATISTICS_MAX_BYTES = 16 << 20  # of one file, which is one record
 
-_FILE = re.compile(r"(\d+)(|_fsm|_vm|_init)")
 _PAGE_HEADER_SIZE = 24
 _SEQUENCE_MAGIC = struct.pack("<I", 0x1717)
 _MAGIC_AT = slice(PAGE_SIZE - 8, PAGE_SIZE - 4)
@@ -112,14 +111,15 @@ def wal_behind_clean_stop(directory: DataDirectory) -> Iterator[tuple[Lsn, bytes
         return
     control = ControlFile.parse((directory.path / CONTROL_FILE).read_bytes())
     wal = WalWriter(control, directory.pg_major)
-    unlogged = {fork.tag for fork in _forks(directory.path) if fork.tag.fork == INIT_FORK}
+    unlogged = {(fork.tag.db, fork.tag.rel) for fork in _forks(directory.path, "_init")}
 
-    def forks(*, logged: bool) -> Iterator[_Fork]:
-        for fork in _forks(directory.path):
-            if fork.tag.fork != INIT_FORK and (fork.tag._replace(fork=INIT_FORK) not in unlogged) == logged:
+    def forks(suffix: str = "|_fsm|_vm", *, logged: bool) -> Iterator[_Fork]:
+        for fork in _forks(directory.path, suffix) if logged or unlogged else ():
+            if ((fork.tag.db, fork.tag.rel) not in unlogged) == logged:
                 yield fork
 
-    logged_pages = itertools.chain(_sequences(forks(logged=True), directory.base_lsn), _free_space(forks(logged=True)))
+    sequences = _sequences(forks("", logged=True), directory.base_lsn)
+    logged_pages = itertools.chain(sequences, _free_space(forks("_fsm", logged=True)))
     yield from _put(wal, wal.put_page, logged_pages)
     for name in STATISTICS:
         wal.put_file(name, _statistics(directory.path / name))
@@ -147,8 +147,9 @@ def _put(wal: WalWriter, put: Callable[[RelTag, int, bytes], None], pages: Itera
             yield wal.take()
 
 
-def _forks(path: Path) -> Iterator[_Fork]:
-    """The first files of all relation forks; what is behind them (1 GiB) is neither small nor a free space map."""
+def _forks(path: Path, suffixes: str) -> Iterator[_Fork]:
+    """The first files of the forks whose suffix matches; what is behind them (1 GiB) is neither small nor a free space map."""
+    pattern = re.compile(rf"(\d+)({suffixes})")
     places = [(path / "global", GLOBAL_TABLESPACE, 0)]
     places += [
         (entry, DEFAULT_TABLESPACE, int(entry.name)) for entry in (path / BASE_DIRECTORY).iterdir() if entry.name.isdecimal()
@@ -156,7 +157,7 @@ def _forks(path: Path) -> Iterator[_Fork]:
     for directory, spc, db in places:
         with os.scandir(directory) as entries:
             for entry in entries:
-                if match := _FILE.fullmatch(entry.name):
+                if match := pattern.fullmatch(entry.name):
                     yield _Fork(RelTag(spc, db, int(match[1]), FORK_SUFFIXES.index(match[2])), entry)
 
 

@@ -71,7 +71,7 @@ async def _fetch_once(
         if not unpacker.eof:
             raise ProtocolViolation("the basebackup is truncated")
         return tar.getvalue()
-    except zlib.error as error:
+    except zlib.IsalError as error:
         raise ProtocolViolation(f"the basebackup is not gzip: {error}") from error
     finally:
         client.close()

@@ -1,6 +1,6 @@
 """pgbench by the path that users take, through the proxy with TLS, against stock Postgres with TLS behind PgBouncer.
 
-Run as root: ``python -m tests.benchmarks.bench_user_path [--scale 10] [--seconds 5] [--pairs 5]``. Needs Debian's ``pgbouncer``.
+Run as root: ``python -m tests.benchmarks.bench_user_path [--scale 10] [--seconds 5] [--pairs 5]``
 
 Both sides have default settings and warm caches, and encrypt both hops. PgBouncer pools sessions, and for writes stock
 Postgres has one synchronous standby.

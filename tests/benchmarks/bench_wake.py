@@ -21,6 +21,7 @@ from tests.benchmarks.table import row
 from tests.support.control_plane_support import Project, Whole, import_project, running_whole
 
 _XIDS_PER_SEGMENT = 1 << 20
+_PAUSE_S = 0.3  # in which the files of the last compute are deleted, and the pageserver ingests its last WAL
 _ONE_ROW = "create table t (id int primary key, text text); insert into t values (1, 'a')"
 
 
@@ -108,10 +109,13 @@ def make_cases(whole: Whole, scale: float) -> dict[str, Case]:
 
 def measure(cases: dict[str, Case], times: int) -> None:
     taken: dict[tuple[str, str], list[float]] = defaultdict(list)
-    for case in cases.values():
+    for name, case in cases.items():
+        began = time.perf_counter()
         case.suspend()
+        row(f"{name}: suspension after loading", f"{(time.perf_counter() - began) * 1e3:.0f} ms", "(stated)")
     for _ in range(times):
         for name, case in cases.items():
+            time.sleep(_PAUSE_S)
             for step, action in (("cold", case.read), ("warm", case.read), ("suspend", case.suspend)):
                 began = time.perf_counter()
                 action()

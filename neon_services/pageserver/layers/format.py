@@ -12,7 +12,8 @@
 
 All integers are little-endian. Checksums are over the stored bytes and start from the block's number, so a block that is read
 from the wrong place fails too. A value is (block, offset, length); rows may share one. Data blocks follow the order of the
-first row that uses them, or nearly so, and the history of one key lies together.
+first row that uses them, except where a merge has copied them, so the history of one key lies together. Readers depend on no
+block size.
 
 Invariant: the file appears under its name only when whole and synced.
 """
@@ -39,6 +40,7 @@ FORMAT_VERSION = 1
 INDEX_BLOCK_ROWS = 4096
 DELTA_BLOCK_BYTES = 8 * 1024  # a random read decompresses one in each layer; 32 KiB would compress 5 to 25 % better
 IMAGE_BLOCK_BYTES = 8 * 1024  # a page of its own: a random page read decompresses nothing else
+_SLRU_FIELD1, _SLRU_BLOCK_FACTOR = 1, 8  # SLRUs are read whole, and larger blocks decompress twice as fast
 _TEMP_SUFFIX = ".___temp"
 
 HEADER_MAGIC = b"NEONLYR1"
@@ -196,7 +198,9 @@ class LayerWriter:
         """Add rows. ``data`` holds values of these lengths one after another; ``value[i]`` is the number of row i's value."""
         ends = np.cumsum(lengths, dtype=np.int64)
         starts = ends - lengths
-        _, first, number = np.unique(starts // self._target, return_index=True, return_inverse=True)
+        weights = np.array(lengths, np.int64)
+        weights[value[np.asarray(key_hi) >> np.uint64(56) == _SLRU_FIELD1]] //= _SLRU_BLOCK_FACTOR
+        _, first, number = np.unique((np.cumsum(weights) - weights) // self._target, return_index=True, return_inverse=True)
         blocks = pack_blocks(data, np.diff(starts[first], append=len(data)))
         offset = starts - starts[first][number]
         self.add_stored(key_hi, key_lo, lsn, kind, (number[value], offset[value], np.asarray(lengths)[value]), blocks)

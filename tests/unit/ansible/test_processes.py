@@ -11,7 +11,7 @@ from tests.unit.ansible.test_topology import Inventory
 def inventory() -> Inventory:
     made = Inventory()
     made.with_control_plane()
-    made.hostvars["ps1"]["pageserver_processes"] = "3"
+    made.hostvars["ps1"]["pageserver_processes"] = type("Tagged", (int,), {})(3)  # as Ansible hands numbers over
     return made
 
 

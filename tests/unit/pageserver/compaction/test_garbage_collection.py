@@ -306,3 +306,17 @@ async def test_history_is_kept_for_its_interval_though_clocks_were_wrong(
         assert max(kept) >= min(clocks.hour, 7 * 24), f"in hour {clocks.hour}"
     assert max(kept) < 7.5 * 24
     await engine.crash()
+
+
+async def test_level_0_is_merged_without_waiting_for_the_period(tmp_path: Path):
+    engine = Engine(tmp_path, node_conf=CONF | {"compaction_period": "1h"})
+    tenant = await engine.attach(new_shard())
+    timeline = await tenant.create_timeline(TimelineId.generate(), pg_version=15)
+    housekeeper = Housekeeper(lambda: [tenant])
+    for flushes in (0, 3):
+        for _ in range(flushes):
+            await flushed(timeline, b"x")
+        while await housekeeper.look_at_all():
+            pass
+    assert sum(layer.name.is_l0 for layer in timeline.layer_map.layers) < 3
+    await engine.crash()
