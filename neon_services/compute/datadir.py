@@ -26,6 +26,7 @@ from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols.aux_files import ALTER_SYSTEM, BRANCHED, is_aux_file
 from neon_services.protocols.replication_slots import Slot, slots_of, snapshots_of
+from neon_services.protocols.slru_pages import LAZY_XACT
 from neon_services.wal.control_data import ControlFile
 from neon_services.wal.first_checkpoint import FirstCheckpoint, make_first_checkpoint, parse_previous_lsn
 
@@ -86,6 +87,7 @@ class _Members:
     signal: str | None = None
     sizes: bytes | None = None
     pages: bytes = b""
+    lazy_xact: bytes = b""
     system_settings: bytes = b""
     is_branch: bool = False
 
@@ -110,6 +112,7 @@ def build_data_directory(
     for name, content in (members.files | snapshots_of(members.files)).items():
         _write(path / _placed(name), content)
     _pad_slrus(path, start)
+    _place_lazy_segments(path / "pg_xact", members.lazy_xact)
     _write(path / CONTROL_FILE, start.control.to_bytes())
     for name, writes in start.segments.items():
         _write_sparse(path / WAL_DIRECTORY / name, start.control.xlog_seg_size, writes)
@@ -182,6 +185,8 @@ def _take_file(members: _Members, name: str, content: bytes) -> None:
         members.sizes = content
     elif name == PAGES_MEMBER:
         members.pages = content
+    elif name == LAZY_XACT:
+        members.lazy_xact = content
     elif name in SIGNAL_MEMBERS:
         members.signal = members.signal or content.decode("utf-8", "replace")
     elif name == ALTER_SYSTEM:
@@ -269,6 +274,17 @@ def _pad_slrus(path: Path, start: FirstCheckpoint) -> None:
                 os.ftruncate(descriptor, size)
         finally:
             os.close(descriptor)
+
+
+def _place_lazy_segments(directory: Path, numbers: bytes) -> None:
+    """Placeholders that the library replaces (postgres_ext/neon/xact_status.c). Links are faster to make than files."""
+    if len(numbers) % 4:
+        raise ProtocolViolation(f"{LAZY_XACT} in the basebackup has {len(numbers)} bytes, not a multiple of 4")
+    names = [f"{directory}/{number:04X}" for number in np.frombuffer(numbers, "<u4").tolist()]
+    if names:
+        os.close(os.open(names[0], os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0))
+    for name in names[1:]:
+        os.link(names[0], name)
 
 
 def _install_pages(path: Path, sizes: np.ndarray, pages: np.ndarray) -> None:

@@ -14,6 +14,7 @@ from neon_services.ground.errors import NeonError, ProtocolViolation
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.protocols import pgclient
+from neon_services.protocols.slru_pages import LAZY_XACT
 
 log = logging.getLogger(__name__)
 
@@ -25,7 +26,7 @@ PAUSE_FACTOR = 1.5
 
 async def _connect(address: PageserverAddress, ttid: TenantTimelineId, token: str | None) -> pgclient.PgClient:
     options = f"-c neon.compute_mode=primary -c tenant_id={ttid.tenant_id} -c timeline_id={ttid.timeline_id}"
-    parameters = {"application_name": "compute_ctl", "options": options}
+    parameters = {"application_name": "compute_ctl", "options": options, LAZY_XACT: "on"}
     return await pgclient.connect(address.host, address.port, parameters=parameters, password=token, timeout=CONNECT_TIMEOUT_S)
 
 
@@ -71,7 +72,7 @@ async def _fetch_once(
         if not unpacker.eof:
             raise ProtocolViolation("the basebackup is truncated")
         return tar.getvalue()
-    except zlib.IsalError as error:
+    except zlib.error as error:  # type: ignore[misc]  # the stub does not say that it is one
         raise ProtocolViolation(f"the basebackup is not gzip: {error}") from error
     finally:
         client.close()

@@ -10,3 +10,7 @@ COMMIT_TS_XIDS_PER_PAGE = PAGE_SIZE // COMMIT_TS_ENTRY_SIZE
 MULTIXACT_OFFSETS_PER_PAGE = PAGE_SIZE // 4
 MULTIXACT_MEMBERS_PER_GROUP, MULTIXACT_GROUP_SIZE = 4, 20  #: a group is a status byte and then an xid for each member
 MULTIXACT_MEMBERS_PER_PAGE = PAGE_SIZE // MULTIXACT_GROUP_SIZE * MULTIXACT_MEMBERS_PER_GROUP
+
+#: A compute that sends this startup parameter fetches old segments of pg_xact when it needs them. Its basebackup then has, in
+#: their place, a member of this name with their numbers (u32, little-endian). An older pageserver ignores the parameter.
+LAZY_XACT = "neon.lazy_xact"

@@ -229,8 +229,15 @@ extern uint32 neon_fetch_run(NeonMapEntry *entry, BlockNumber block, char **page
 extern void neon_fetched_run_done(BlockNumber block, uint32 count);
 extern void neon_fetched_page_read(void);
 extern void neon_prefetch_block(NeonMapEntry *entry, BlockNumber block);
+extern void neon_abandon_prefetches(void);
+
+/* ---- xact_status.c: old segments of pg_xact */
+extern void neon_fetch_xact_on_demand(void);
 
 /* ---- pagestream.c: one connection to the pageserver */
+#define NEON_XACT_BYTES		(32 * BLCKSZ)	/* a full segment of pg_xact */
+#define NEON_XACT_REQUEST	PG_UINT64_MAX	/* the number of every request for one */
+
 typedef struct NeonPageResponse
 {
 	uint64		request_id;
@@ -241,6 +248,7 @@ typedef struct NeonPageResponse
 				rel,
 				fork,
 				block;			/* what the pageserver says it answers (pages only) */
+	bool		is_xact;		/* "page" is a segment of pg_xact, and "block" its number */
 } NeonPageResponse;
 
 typedef enum NeonReceived
@@ -254,6 +262,7 @@ extern bool neon_pagestream_connected(void);
 extern bool neon_pagestream_connect(void);
 extern void neon_pagestream_disconnect(void);
 extern bool neon_pagestream_request(uint64 request_id, const NeonMapEntry *entry, BlockNumber block);
+extern bool neon_pagestream_request_xact(uint32 segment);
 extern bool neon_pagestream_flush(void);
 extern NeonReceived neon_pagestream_receive(NeonPageResponse *response);
 extern void neon_pagestream_wait(long timeout_ms);

@@ -25,10 +25,14 @@
 #define TAG_GETPAGE			2
 #define TAG_PAGE			102
 #define TAG_ERROR			103
+#define TAG_GETSLRU			4
+#define TAG_SLRU			105
 #define TOKEN_SIZE			8192
 #define REQUEST_SIZE		(1 + 3 * 8 + 4 * 3 + 1 + 4)
 #define RESPONSE_HEADER		REQUEST_SIZE
 #define ERROR_HEADER		(1 + 3 * 8)
+#define SLRU_REQUEST_SIZE	(ERROR_HEADER + 1 + 4)
+#define SLRU_XACT			0
 
 static PGconn *connection = NULL;
 static bool streaming = false;	/* the connection is in COPY BOTH mode */
@@ -283,28 +287,48 @@ get64(const char *at)
 	return pg_ntoh64(value);
 }
 
+static char *
+put_header(char *at, char tag, uint64 request_id)
+{
+	*at++ = tag;
+	at = put64(at, request_id);
+	at = put64(at, neon_map->base_lsn);
+	return put64(at, neon_map->base_lsn);	/* nothing newer is ever wanted from there */
+}
+
+static bool
+queue_request(const char *request, const char *end)
+{
+	Assert(streaming);
+	if (PQputCopyData(connection, request, (int) (end - request)) != 1)
+		return fail_libpq("lost the connection");
+	unsent = true;
+	return true;
+}
+
 /* Queue a GetPage request for the block as of the base LSN; false when the connection is broken. */
 bool
 neon_pagestream_request(uint64 request_id, const NeonMapEntry *entry, BlockNumber block)
 {
 	char		request[REQUEST_SIZE];
-	char	   *at = request;
+	char	   *at = put_header(request, TAG_GETPAGE, request_id);
 
-	Assert(streaming);
-	*at++ = TAG_GETPAGE;
-	at = put64(at, request_id);
-	at = put64(at, neon_map->base_lsn);
-	at = put64(at, neon_map->base_lsn); /* nothing newer is ever wanted from there */
 	at = put32(at, entry->spc);
 	at = put32(at, entry->db);
 	at = put32(at, entry->rel);
 	*at++ = (char) entry->fork;
-	at = put32(at, block);
-	Assert(at == request + REQUEST_SIZE);
-	if (PQputCopyData(connection, request, REQUEST_SIZE) != 1)
-		return fail_libpq("lost the connection");
-	unsent = true;
-	return true;
+	return queue_request(request, put32(at, block));
+}
+
+/* The same for a segment of pg_xact. */
+bool
+neon_pagestream_request_xact(uint32 segment)
+{
+	char		request[SLRU_REQUEST_SIZE];
+	char	   *at = put_header(request, TAG_GETSLRU, NEON_XACT_REQUEST);
+
+	*at++ = SLRU_XACT;
+	return queue_request(request, put32(at, segment));
 }
 
 bool
@@ -335,7 +359,14 @@ parse_response(int length, NeonPageResponse *response)
 
 	if (length >= ERROR_HEADER)
 	{
-		response->request_id = get64(at + 1);
+		*response = (NeonPageResponse) {.request_id = get64(at + 1)};
+		if (*at == TAG_SLRU && length == SLRU_REQUEST_SIZE + 4 + NEON_XACT_BYTES && at[ERROR_HEADER] == SLRU_XACT)
+		{
+			response->is_xact = true;
+			response->block = get32(at + ERROR_HEADER + 1);
+			response->page = at + SLRU_REQUEST_SIZE + 4;	/* behind the number of pages */
+			return NEON_RECEIVED_RESPONSE;
+		}
 		if (*at == TAG_ERROR && length > ERROR_HEADER && at[length - 1] == '\0')
 		{
 			response->error = at + ERROR_HEADER;
@@ -344,7 +375,6 @@ parse_response(int length, NeonPageResponse *response)
 		if (*at == TAG_PAGE && length == RESPONSE_HEADER + BLCKSZ)
 		{
 			at += ERROR_HEADER;
-			response->error = NULL;
 			response->spc = get32(at);
 			response->db = get32(at + 4);
 			response->rel = get32(at + 8);

@@ -525,3 +525,11 @@ neon_prefetch_block(NeonMapEntry *entry, BlockNumber block)
 	if (request_run(entry, block, 1, block) && ring_head % PREFETCHES_SENT == 0 && !neon_pagestream_flush())
 		lost();
 }
+
+/* Leave no request of the ring in flight, so that the connection can carry another one.  Never waits. */
+void
+neon_abandon_prefetches(void)
+{
+	if (ring_received < ring_head && pump() && ring_received < ring_head)
+		lost();
+}

@@ -46,7 +46,7 @@ from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.protocols.aux_files import ALTER_SYSTEM, BRANCHED, CLEAN_STOP, STATISTICS, decode_aux_files, is_aux_file
 from neon_services.protocols.clean_stop import CleanStop
-from neon_services.protocols.slru_pages import SLRU_PAGES_PER_SEGMENT
+from neon_services.protocols.slru_pages import CLOG_XIDS_PER_PAGE, LAZY_XACT, SLRU_PAGES_PER_SEGMENT
 from neon_services.wal.control_data import CheckPoint, ControlFile, DBState
 from neon_services.wal.first_checkpoint import make_first_checkpoint
 from neon_services.wal.framing import build_page_header
@@ -87,6 +87,7 @@ class BasebackupOptions:
     skeleton: bool = False
     full: bool = False
     previous_lsn: Lsn | None = None  #: fullbackup: what the caller says that the record before was
+    lazy_xact: bool = False  #: see slru_pages.LAZY_XACT
 
 
 async def basebackup(timeline: Timeline, lsn: Lsn, options: BasebackupOptions) -> AsyncIterator[bytes]:
@@ -185,6 +186,9 @@ class _Basebackup:
     async def _slrus(self) -> AsyncIterator[bytes]:
         for kind, name in enumerate(keys.SLRU_DIRECTORIES):
             segments = dict(await slru.list_segments(self._timeline, kind, self._lsn))
+            if kind == keys.CLOG and (lazy := await self._lazy_xact(segments)):
+                yield self._file(LAZY_XACT, np.array(lazy, "<u4").tobytes())
+                segments = {segment: segments[segment] for segment in sorted(segments.keys() - lazy)}
             async for segment, content in self._segments(kind, list(segments.items())):
                 if kind == keys.CLOG:
                     self._used_xids.note(segment, content)
@@ -197,6 +201,19 @@ class _Basebackup:
                         content = with_wrapped_members(content, last_page)
                 yield self._member(f"{name}/{segment:04X}", tarfile.REGTYPE, 0o600, len(content))
                 yield content  # whole pages need no padding
+
+    async def _lazy_xact(self, segments: dict[int, int]) -> list[int]:
+        """The segments of pg_xact that are left out: full ones in which no status can change any more."""
+        if not self._options.lazy_xact or len(segments) < 2 or await self._prepared_xids():
+            return []
+        checkpoint = CheckPoint.parse(await self._timeline.get(*keys.CHECKPOINT, self._lsn))
+        full = {segment for segment, pages in segments.items() if pages == SLRU_PAGES_PER_SEGMENT}
+        page = (checkpoint.next_full_xid & 0xFFFF_FFFF) // CLOG_XIDS_PER_PAGE
+        return sorted(slru.segments_before(full, page, CLOG_XIDS_PER_PAGE))
+
+    async def _prepared_xids(self) -> list[int]:
+        directory = await self._timeline.get(*keys.TWOPHASE_DIRECTORY, self._lsn)
+        return sorted(decode_prepared(directory, self._timeline.pg_version))
 
     async def _segments(self, kind: int, segments: list[tuple[int, int]]) -> AsyncIterator[tuple[int, bytes]]:
         for first in range(0, len(segments), _READ_SEGMENTS):
@@ -316,8 +333,7 @@ class _Basebackup:
         major = self._timeline.pg_version
         width = 2 * postgres_major(major).prepared_xid_size
         parts = []
-        xids = decode_prepared(await self._timeline.get(*keys.TWOPHASE_DIRECTORY, self._lsn), major)
-        for xid in sorted(xids):
+        for xid in await self._prepared_xids():
             content = await self._timeline.get(*keys.twophase_file(xid), self._lsn)
             parts.append(self._file(f"pg_twophase/{xid:0{width}X}", content + struct.pack("<I", crc32c.crc32c(content))))
         return b"".join(parts)

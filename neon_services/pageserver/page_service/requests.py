@@ -207,8 +207,10 @@ class PageRequests:
         kind, segment = request.body
         if kind >= len(keys.SLRU_DIRECTORIES):
             raise BadRequest(f"unknown SLRU kind {kind}")
-        segments = dict(await slru.list_segments(self._timeline, kind, lsn))
-        if segment not in segments:
-            raise NotFound(f"segment {segment:04X} of {keys.SLRU_DIRECTORIES[kind]} does not exist at {format_lsn(lsn)}")
-        pages = await slru.read_segment(self._timeline, kind, segment, segments[segment], lsn)
+        try:
+            count = await self._timeline.get(*keys.slru_segment_size(kind, segment), lsn)
+        except MissingKey:
+            name = f"segment {segment:04X} of {keys.SLRU_DIRECTORIES[kind]}"
+            raise NotFound(f"{name} does not exist at {format_lsn(lsn)}") from None
+        pages = await slru.read_segment(self._timeline, kind, segment, int.from_bytes(count, "little"), lsn)
         return pagestream.encode_slru_segment(pages)

@@ -31,6 +31,7 @@ from neon_services.pageserver.timeline.timeline import DEFAULT_WAIT_LSN_TIMEOUT_
 from neon_services.protocols import pagestream, pg_access
 from neon_services.protocols.pgserver import EndConnection, PgServer, ServerConnection
 from neon_services.protocols.pgwire import COPY_DONE, TEXT_OID, ServerError, StartupMessage, copy_data
+from neon_services.protocols.slru_pages import LAZY_XACT
 
 log = logging.getLogger(__name__)
 
@@ -84,9 +85,11 @@ class _Session:
         self._connection = connection
         self._claims: Claims | None = None
         self._tenant_id: TenantId | None = None
+        self._lazy_xact = False
 
     async def startup(self, message: StartupMessage) -> None:
         self._claims = await self._service.access.admit(self._connection)
+        self._lazy_xact = LAZY_XACT in message.parameters
 
     def connection_lost(self) -> None:
         pass
@@ -131,7 +134,12 @@ class _Session:
             raise ServerError("XX000", f"basebackup: unknown option {min(unknown)}")
         plain = [word for word in words if word not in flags]
         timeline = await self._timeline(plain[:2], sql)
-        options = BasebackupOptions(gzip="--gzip" in flags, replica="--replica" in flags, skeleton="--skeleton" in flags)
+        options = BasebackupOptions(
+            gzip="--gzip" in flags,
+            replica="--replica" in flags,
+            skeleton="--skeleton" in flags,
+            lazy_xact=self._lazy_xact,
+        )
         await self._send_basebackup(connection, timeline, _lsn(plain[2:3]), options)
 
     async def _lease(self, connection: ServerConnection, words: list[str], sql: str) -> None:
