@@ -183,7 +183,7 @@ async def test_shutdown_ends_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.
     def full(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(LayerWriter, "_write_data_block", full)
+    monkeypatch.setattr(LayerWriter, "add_stored", full)
     timeline.ingest(ValueBatch.build([(0, 0, 2000, WAL, b"+a")]), 2000, 1008)
     await asyncio.wait_for(engine.tenants.shutdown(), 10)
 
@@ -195,14 +195,14 @@ async def test_an_error_delays_the_flush_and_leaves_nothing_behind(
     monkeypatch.setattr(supervision, "FIRST_DELAY_S", 0.001)
     engine, shard, main = Engine(tmp_path), new_shard(), TimelineId.generate()
     timeline = await (await engine.attach(shard)).create_timeline(main, pg_version=15)
-    original, failures = LayerWriter._write_data_block, iter(range(3))
+    original, failures = LayerWriter.add_stored, iter(range(3))
 
-    def full(writer: LayerWriter, raw: bytes | memoryview) -> None:
+    def full(writer: LayerWriter, *raw: object) -> None:
         if next(failures, None) is not None:
             raise error
-        original(writer, raw)
+        original(writer, *raw)
 
-    monkeypatch.setattr(LayerWriter, "_write_data_block", full)
+    monkeypatch.setattr(LayerWriter, "add_stored", full)
     timeline.ingest(ValueBatch.build([(0, 0, 2000, WAL, b"+a")]), 2000, 1008)
     flushing = asyncio.create_task(timeline.freeze_and_flush())
     await asyncio.sleep(0)
