@@ -401,13 +401,8 @@ def firewall_rules(groups: Groups, hostvars: HostVars, host: str) -> list[dict[s
                 for user in groups.get(group, [])
                 if machine(hostvars, user) != machine(hostvars, instance)
             }
-            rules.append(
-                {
-                    "port": _ports(hostvars, instance, port),
-                    "sources": sorted(sources),
-                    "comment": f"{port.removesuffix('_port')} of {instance} from {', '.join(allowed)}",
-                }
-            )
+            comment = f"{port.removesuffix('_port')} of {instance} from {', '.join(allowed)}"
+            rules += [{"port": one, "sources": sorted(sources), "comment": comment} for one in _ports(hostvars, instance, port)]
     return rules
 
 
@@ -423,11 +418,12 @@ def peers(groups: Groups, hostvars: HostVars, host: str) -> list[str]:
     return sorted({*sources, *mesh_sources(groups, hostvars, host)})
 
 
-def _ports(hostvars: HostVars, host: str, variable: str) -> int | str:
-    """A port, or the range that endpoints or several processes take theirs from."""
+def _ports(hostvars: HostVars, host: str, variable: str) -> list[int | str]:
+    """The port of each process, or the range that endpoints take theirs from: roles/firewall takes any range for that."""
     first = int(setting(hostvars, host, variable))
-    last = min(first + ENDPOINT_PORTS, 65535) if variable == "compute_agent_first_port" else ports(hostvars, host, variable)[-1]
-    return first if first == last else f"{first}-{last}"
+    if variable == "compute_agent_first_port":
+        return [f"{first}-{min(first + ENDPOINT_PORTS, 65535)}"]
+    return [int(port) for port in ports(hostvars, host, variable)]
 
 
 def client_ports(groups: Groups, hostvars: HostVars, host: str) -> list[int]:

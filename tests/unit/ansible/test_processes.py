@@ -21,7 +21,7 @@ def test_each_process_is_registered_reachable_and_watched(load, problems, invent
     nodes = topology.nodes(*cluster)["pageservers"]
     assert [(x["id"], x["port"], x["http_port"]) for x in nodes] == [(1, 6400, 9898), (1001, 6401, 9899), (2001, 6402, 9900)]
     assert topology.units(*cluster, ["ps1"]) == [f"pageserver@{i}.service" for i in (1, 1001, 2001)]
-    assert [rule["port"] for rule in topology.firewall_rules(*cluster, "ps1")] == ["6400-6402", "9898-9900"]
+    assert [rule["port"] for rule in topology.firewall_rules(*cluster, "ps1")] == [6400, 6401, 6402, 9898, 9899, 9900]
     assert sorted(topology.machine_ports(*cluster, "ps1")) == ["6400", "6401", "6402", "9898", "9899", "9900"]
     targets = [x["instance"] for x in topology.metrics_targets(*cluster) if x["job"] == "pageserver"]
     assert targets == ["ps1", "ps1:9899", "ps1:9900"]
