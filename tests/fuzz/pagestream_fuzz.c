@@ -140,6 +140,29 @@ make_input(uint8_t *input)
 	return size > 0 && rand() % 4 == 0 ? (size_t) rand() % size : size;
 }
 
+/* Values of any length go into a buffer of any size, one after another. */
+static void
+read_values(const Timeline *timeline, bool sound)
+{
+	ValueRead	reads[ROWS];
+	size_t		room = (size_t) rand() % (ROWS * PAGE),
+				used = 0;
+	uint8_t    *out = malloc(room + 1);
+	Obstacles	obstacles;
+
+	for (int i = 0; i < ROWS; i++)
+		reads[i] = (ValueRead) {.key_hi = rows.hi[i],.key_lo = rows.lo[i]};
+	timeline_read_values(timeline, reads, ROWS, LSN, out, room, &obstacles);
+	for (int i = 0; i < ROWS; used += reads[i++].length)
+		if (reads[i].status == READ_DONE)
+		{
+			check(reads[i].offset == used && used + reads[i].length <= room, "a value outside of its place");
+			check(!sound || reads[i].length == rows.length[i], "another value");
+		}
+	check(!sound || room < PAGE || reads[0].status == READ_DONE, "a value that fits is left");
+	free(out);
+}
+
 int
 main(int argc, char **argv)
 {
@@ -171,6 +194,7 @@ main(int argc, char **argv)
 
 		write_index(sound ? 0 : 1 + rand() % 200);
 		timeline.number++;
+		read_values(&timeline, sound);
 		add_helper(timeline.redo, sink);
 		check(socketpair(AF_UNIX, SOCK_STREAM, 0, ends) == 0, "no sockets");
 		check(size == 0 || write(ends[0], input, size) == (ssize_t) size, "cannot send the input");

@@ -1,6 +1,7 @@
 """Waking endpoints."""
 
 import asyncio
+import re
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -24,6 +25,7 @@ from neon_services.control_plane.state.model import (
     State,
     Timeline,
 )
+from neon_services.ground.http import ApiError
 from neon_services.ground.remote_storage import LocalFsStorage
 
 
@@ -194,3 +196,13 @@ async def test_an_endpoint_goes_where_there_is_room(tmp_path: Path) -> None:
     await Computes(log, _Full("ch", "a")).wake("p", "e")
     project = log.state.projects["p"]
     assert (project.endpoints["e"].compute_host, project.departed) == ("b", {"e": "ch"})
+
+
+async def test_the_playbook_that_updates_postgres_recognises_full_hosts(tmp_path: Path) -> None:
+    """It must not take them for a build on which no endpoint starts, which has the same status."""
+    log = ControlLog(LocalFsStorage(tmp_path), writer="cp")
+    await log.decide("begin", _fill)
+    with pytest.raises(ApiError) as refusal:
+        await ProxyApi(Computes(log, _Full("ch")), None).wake_compute(SimpleNamespace(query={"endpointish": "e"}))
+    tasks = (Path(__file__).parents[4] / "roles/nodes/tasks/wake.yml").read_text()
+    assert re.search(r"'([^']+)' not in __nodes_wake.msg", tasks)[1] in str(refusal.value)
