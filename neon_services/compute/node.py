@@ -60,6 +60,7 @@ SUPERSEDED = 4  #: the exit code of a compute that gave way to another one: it i
 STOP_TIMEOUT_S = 30.0
 SHORT_STOP_S = 2.0
 DISK_POLL_S = 5.0
+_SLOTS_PATIENCE_S = 5.0
 LEASE_RETRY_S = 10.0
 LEASE_MARGIN_S = 60.0
 
@@ -220,7 +221,9 @@ class ComputeNode:
         self._terms.add(successor.term)
         await successor.attach(self.settings.socket_directory, self.settings.port, SUPERUSER, lsn)
         self._proposer = successor
-        await drop_former_proposer_slots(self.server)
+        # It needs catalog pages. If the pageserver is gone, only the next configuration can help, so it must not block that.
+        dropping = self._spawn("dropping old slots", lambda: drop_former_proposer_slots(self.server))
+        await asyncio.wait([dropping], timeout=_SLOTS_PATIENCE_S)
 
     # -- the life
 
@@ -508,10 +511,11 @@ class ComputeNode:
 
     # -- in the background
 
-    def _spawn(self, what: str, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def _spawn(self, what: str, work: Callable[[], Coroutine[Any, Any, None]]) -> "asyncio.Task[None]":
         task = supervise(what, work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     def watch_disk(self) -> None:
         """End the compute when it has filled its disk."""

@@ -4,6 +4,7 @@ import contextlib
 import http.server
 import json
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -17,6 +18,7 @@ import pytest
 
 from tests import seeds
 from tests.support.cluster import LIBRARIES, Cluster, Compute, make_directory, running_cluster
+from tests.support.cluster import http as request
 from tests.support.histories import Clients
 from tests.waiting import wait_until
 
@@ -161,7 +163,7 @@ def test_a_timeline_moves_under_a_writing_compute_and_back(cluster: Cluster) -> 
     print(f"told {operator.told}, {operator.restarts} restarts; clients' errors: {dict(clients.history.errors)}")
     assert operator.told[-1] == (5, [1, 2, 3]) and (2, [1, 2, 3, 4, 5]) in operator.told
     # four walproposers have been replaced; the walsender of the last one may have ended too late for its slot to go
-    assert len(compute.query("select from pg_replication_slots")) <= 2
+    assert len(compute.query("select 1 from pg_replication_slots")) <= 2
     compute.wait_ready()
     assert clients.verdict() == []
 
@@ -180,3 +182,19 @@ def test_a_timeline_moves_under_a_writing_compute_and_back(cluster: Cluster) -> 
     end = wait_until(same_end, "all members to reach the same flush_lsn")
     start = max(member.status(cluster.tenant, cluster.timeline)["local_start_lsn"] for member in members)
     assert len({member.digest(cluster.tenant, cluster.timeline, start, end) for member in members}) == 1
+
+
+def test_a_pageserver_that_hangs_does_not_block_a_change_of_safekeepers(cluster: Cluster) -> None:
+    """Or the compute would refuse the next configuration, which has the address of another pageserver."""
+    compute = cluster.make_compute()
+    compute.start()
+    config = json.loads((cluster.base / f"{compute.name}.json").read_text())
+    config["spec"]["safekeeper_connstrings"].reverse()
+    config["spec"]["skip_pg_catalog_updates"] = True
+    cluster.pageserver.popen.send_signal(signal.SIGSTOP)
+    try:
+        answer = request("POST", f"http://127.0.0.1:{compute.http_port}/configure", config, timeout=40)
+    finally:
+        cluster.pageserver.popen.send_signal(signal.SIGCONT)
+    assert answer["status"] == "running"
+    wait_until(lambda: len(compute.query("select 1 from pg_replication_slots where active")) == 1, "the new walproposer")
