@@ -76,7 +76,7 @@ def test_the_allow_list_follows_a_reload(project: Project) -> None:
 
 def test_the_owner_uses_pgvector(project: Project, owner: Session) -> None:
     """Debian 12 has no package of it: there the extension must fail for that reason, and for no other."""
-    if project.major == 15 and not owner.run("select from pg_available_extensions where name = 'vector'"):
+    if project.major == 15 and not owner.run("select name from pg_available_extensions where name = 'vector'"):
         with pytest.raises(psycopg.errors.FeatureNotSupported, match="is not available"):
             owner.run("create extension vector")
         return

@@ -192,7 +192,7 @@ def test_a_branch_has_no_slots(cluster: Cluster, compute: Compute) -> None:
     )
     child = cluster.make_compute("child", branch, wal_level="logical")
     child.start()
-    assert child.query(f"select from pg_replication_slots where {OURS}") == []
+    assert child.query(f"select slot_name from pg_replication_slots where {OURS}") == []
     child.query(create)
     lose(child)
     child.query("insert into t values (11)")
