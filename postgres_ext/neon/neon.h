@@ -233,6 +233,7 @@ extern void neon_abandon_prefetches(void);
 
 /* ---- xact_status.c: old segments of pg_xact */
 extern void neon_fetch_xact_on_demand(void);
+extern bool neon_fetch_all_xact(void);
 
 /* ---- pagestream.c: one connection to the pageserver */
 #define NEON_XACT_BYTES		(32 * BLCKSZ)	/* a full segment of pg_xact */

@@ -207,7 +207,7 @@ neon_define_settings(void)
 							"Largest number of blocks that a process reads ahead.", NULL,
 							&neon_readahead_buffer_size, 256, 16, 1024, PGC_USERSET, GUC_UNIT_BLOCKS, NULL, NULL, NULL);
 	DefineCustomIntVariable("neon.fill_delay",
-							"Delay before the files of unread relations are created in the background; -1 for never.", NULL,
+							"Delay before a background worker fetches old pg_xact and creates the files of unread relations; -1 for never.", NULL,
 							&neon_fill_delay, 1000, -1, INT_MAX, PGC_POSTMASTER, GUC_UNIT_MS, NULL, NULL, NULL);
 	DefineCustomIntVariable("neon.max_replication_write_lag",
 							"Backpressure limit on WAL that pageservers have not received; -1 for no limit.", NULL,

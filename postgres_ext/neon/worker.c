@@ -6,9 +6,10 @@
  * the result: it uses a scratch relation through smgr* and looks whether each
  * wrapper was called.  If one was not, the server is stopped at once.
  *
- * Afterwards, and late enough not to slow the start, the worker makes the sparse
- * files of relations that nobody has opened, so that no statement has to.  Then
- * it waits for the shutdown, to have replication slots saved while there is WAL.
+ * Afterwards, and late enough not to slow the start, the worker fetches the old
+ * segments of pg_xact and makes the sparse files of relations that nobody has
+ * opened, so that no statement has to.  Then it waits for the shutdown, to have
+ * replication slots saved while there is WAL.
  */
 #include "neon.h"
 
@@ -30,6 +31,7 @@
 #define SCRATCH_DATABASE	1	/* template1 */
 #define SCRATCH_RELATION	0xFFFFFFF0U
 #define IDLE_WAIT_MS		3600000
+#define RETRY_WAIT_MS		10000
 #define SCRATCH_BACKEND		1	/* a temporary relation's file: no fsync requests, removed at once */
 
 static SMgrRelation
@@ -184,12 +186,16 @@ neon_worker_main(Datum arg)
 	neon_invalidate_slots();
 	if (neon_fill_delay >= 0 && wait_ms(neon_fill_delay))
 	{
+		bool		has_xact = neon_fetch_all_xact();
+
 		started = GetCurrentTimestamp();
 		made = neon_make_files(InvalidOid);
 		smgrreleaseall();
 		ereport(LOG,
 				(errmsg("made the files of " UINT64_FORMAT " relation forks in %ld ms", made,
 						TimestampDifferenceMilliseconds(started, GetCurrentTimestamp()))));
+		while (!has_xact && wait_ms(RETRY_WAIT_MS))
+			has_xact = neon_fetch_all_xact();
 	}
 	while (wait_ms(IDLE_WAIT_MS))
 		;

@@ -7,11 +7,14 @@
  * segment before the current one.  The server lists and removes these like any
  * other, and without this code fails to open them instead of reading zeros.
  *
- * No transaction of such a segment can still end, because a basebackup with a
- * prepared transaction has all segments.  So the server only reads them, and
- * never in a critical section.  It does hold an LWLock, and with it interrupts:
- * the waits here end for a pending one, and failure is reported through errno,
- * so that slru.c can clean up.
+ * No transaction of such a segment can still end, because they all precede the
+ * oldest prepared one.  So the server only reads them, and never in a critical
+ * section.  It does hold the lock of an SLRU buffer, and others who need the same
+ * page cannot be interrupted while they wait for it.  To keep that rare, the
+ * background worker soon fetches the remaining segments, without any lock.
+ *
+ * An ERROR here leaves the buffer marked as being read; SimpleLruWaitIO() expects
+ * that, and frees it.
  */
 #include "neon.h"
 
@@ -21,11 +24,13 @@
 
 #include "common/file_perm.h"
 #include "miscadmin.h"
+#include "postmaster/interrupt.h"
 #include "storage/latch.h"
 #include "utils/timestamp.h"
 #include "utils/wait_event.h"
 
 #define WAIT_SLICE_MS	100
+#define SEGMENTS		4096
 
 static bool
 is_placeholder(const char *path)
@@ -38,7 +43,7 @@ is_placeholder(const char *path)
 static bool
 is_interrupted(void)
 {
-	return QueryCancelPending || ProcDiePending;
+	return (QueryCancelPending && QueryCancelHoldoffCount == 0) || ProcDiePending || ShutdownRequestPending;
 }
 
 /* One attempt.  False when the connection was lost, or is given up with its answer still to come. */
@@ -63,9 +68,9 @@ request_segment(uint32 segment, NeonPageResponse *response)
 	return false;
 }
 
-/* The content of the segment, valid until the next use of the page stream; NULL with errno. */
+/* The content of the segment, valid until the next use of the page stream.  NULL after an interrupt, or a report at this level. */
 static const char *
-fetch_segment(uint32 segment)
+fetch_segment(uint32 segment, int level)
 {
 	TimestampTz deadline = 0;
 	NeonPageResponse response;
@@ -73,17 +78,14 @@ fetch_segment(uint32 segment)
 
 	for (int attempts = 0;; attempts++)
 	{
+		if (is_interrupted())
+			return NULL;
 		if (request_segment(segment, &response))
 		{
 			if (response.error == NULL)
 				return response.page;
 			problem = response.error;
 			break;
-		}
-		if (is_interrupted())
-		{
-			errno = ECANCELED;
-			return NULL;
 		}
 		neon_count(NEON_RECONNECTS, 1);
 		problem = neon_pagestream_error();
@@ -96,13 +98,24 @@ fetch_segment(uint32 segment)
 						   PG_WAIT_EXTENSION) & WL_LATCH_SET)
 			ResetLatch(MyLatch);
 	}
-	ereport(WARNING,
+	ereport(level,
 			(errcode(ERRCODE_CONNECTION_FAILURE),
-			 errmsg("could not fetch \"pg_xact/%04X\" from pageserver %s", segment, neon_pagestream_peer()),
+			 errmsg("could not read \"pg_xact/%04X\" from pageserver %s", segment, neon_pagestream_peer()),
 			 errdetail("Last failure: %s.", problem),
 			 errhint("Retry the statement when the pageserver is reachable again.")));
-	errno = EREMOTEIO;
 	return NULL;
+}
+
+/* The statement ends in any case, so let it end with the error of its cancellation or termination, in spite of the lock. */
+static void
+raise_interrupt(void)
+{
+	uint32		held = InterruptHoldoffCount;
+
+	InterruptHoldoffCount = 0;
+	CHECK_FOR_INTERRUPTS();
+	InterruptHoldoffCount = held;
+	errno = ECANCELED;
 }
 
 /* Put the segment in the place of its placeholder, unless another process has done so or removed it.  False with errno. */
@@ -147,10 +160,36 @@ neon_open(const char *path, int flags,...)
 	fd = open(path, flags, mode);
 	if (fd >= 0 || errno != EACCES)
 		return fd;
-	if (IsUnderPostmaster && CritSectionCount == 0 && sscanf(path, "pg_xact/%4X%c", &segment, &rest) == 1 && is_placeholder(path) &&
-		((content = fetch_segment(segment)) == NULL || !install_segment(path, content)))
-		return -1;
+	if (IsUnderPostmaster && CritSectionCount == 0 && sscanf(path, "pg_xact/%4X%c", &segment, &rest) == 1 && is_placeholder(path))
+	{
+		if ((content = fetch_segment(segment, ERROR)) == NULL)
+			raise_interrupt();
+		if (content == NULL || !install_segment(path, content))
+			return -1;
+	}
 	return open(path, flags, mode); /* also when another process has fetched it meanwhile */
+}
+
+/* For the worker: fetch all segments that are still absent; false when one failed, or the server stops. */
+bool
+neon_fetch_all_xact(void)
+{
+	bool		ok = true;
+
+	for (uint32 segment = 0; ok && segment < SEGMENTS; segment++)
+	{
+		char		path[16];
+		const char *content;
+
+		snprintf(path, sizeof(path), "pg_xact/%04X", segment);
+		if (!is_placeholder(path))
+			continue;
+		ok = (content = fetch_segment(segment, LOG)) != NULL;
+		if (ok && !(ok = install_segment(path, content)))
+			ereport(LOG, (errcode_for_file_access(), errmsg("could not write file \"%s\": %m", path)));
+	}
+	neon_pagestream_disconnect();
+	return ok;
 }
 
 void

@@ -16,6 +16,7 @@ from neon_services.local.processes import give_to_services
 from tests.integration.test_import import put
 from tests.support.cluster import Cluster, Compute, running_cluster
 from tests.support.compute_fixture import run, running_stock
+from tests.waiting import wait_until
 
 SEGMENT_XIDS, SEGMENT_BYTES, SEGMENTS = 1 << 20, 32 * 8192, 5
 #: Each round has committed and aborted rows, and nothing reads them, so they have no hint bits.
@@ -24,6 +25,7 @@ WRITE = (
     "if i % 3 = 0 then rollback; else commit; end if; end loop; end $$"
 )
 READ = "select round, count(*), sum(i) from t group by round order by round"
+USE_XIDS = "do $$ begin for i in 1..3000 loop perform txid_current(); rollback; end loop; end $$"
 STATUS = "select pg_xact_status(({} + 7)::text::xid8)"
 
 
@@ -37,8 +39,9 @@ def imported() -> Iterator[tuple[Cluster, TimelineId, list]]:
             old.query(WRITE.format(segment))
             old.stop()
             os.truncate(old.pgdata / f"pg_xact/{segment:04X}", SEGMENT_BYTES)
-            run(old.bin / "pg_resetwal", "-x", str((segment + 1) * SEGMENT_XIDS), old.pgdata)
-            (current := old.pgdata / f"pg_xact/{segment + 1:04X}").write_bytes(bytes(8192))
+            late = SEGMENT_XIDS - 2500 if segment == SEGMENTS - 1 else 0  # so that a test can reach the next segment
+            run(old.bin / "pg_resetwal", "-x", str((segment + 1) * SEGMENT_XIDS + late), old.pgdata)
+            (current := old.pgdata / f"pg_xact/{segment + 1:04X}").write_bytes(bytes(SEGMENT_BYTES if late else 8192))
             give_to_services(current)
             old.start()
         old.stop()
@@ -51,10 +54,11 @@ def imported() -> Iterator[tuple[Cluster, TimelineId, list]]:
 
 
 @pytest.fixture
-def compute(imported) -> Iterator[Compute]:
+def compute(imported, request) -> Iterator[Compute]:
     cluster, parent, _ = imported
     cluster.create_timeline(branch := TimelineId.generate(), ancestor=parent)
-    made = cluster.make_compute(f"c{branch}"[:9], branch, max_prepared_transactions="2", autovacuum="off")
+    settings = {"neon.fill_delay": getattr(request, "param", "-1"), "max_prepared_transactions": "2", "autovacuum": "off"}
+    made = cluster.make_compute(f"c{branch}"[:9], branch, **settings)
     made.start()
     yield made
     made.kill_everything()
@@ -86,7 +90,7 @@ def test_a_pageserver_that_does_not_answer_costs_one_statement(compute, victim):
         session.execute("set statement_timeout = '500ms'" if victim == "hangs" else "set neon.pageserver_retry_timeout = 100")
         pageserver.popen.send_signal(signal.SIGSTOP) if victim == "hangs" else pageserver.kill()
         try:
-            with pytest.raises(psycopg.Error, match="could not access status of transaction"):
+            with pytest.raises(psycopg.errors.QueryCanceled if victim == "hangs" else psycopg.errors.ConnectionFailure):
                 session.execute(STATUS.format(3 * SEGMENT_XIDS))
         finally:
             pageserver.popen.send_signal(signal.SIGCONT) if victim == "hangs" else pageserver.start()
@@ -95,13 +99,23 @@ def test_a_pageserver_that_does_not_answer_costs_one_statement(compute, victim):
         assert session.execute(STATUS.format(3 * SEGMENT_XIDS)).fetchone() == ("committed",)
 
 
-def test_a_prepared_transaction_makes_a_start_fetch_all_segments(imported, compute):
+@pytest.mark.parametrize("compute", ["0"], indirect=True)
+def test_the_worker_fetches_what_no_session_has_needed(imported, compute):
+    wait_until(lambda: not absent(compute), "all segments")
+    assert compute.query(READ) == imported[2]
+
+
+def test_the_segment_of_a_prepared_transaction_is_never_left_out(imported, compute):
+    """Its commit writes there, in a critical section."""
     compute.query("begin; insert into t values (9, 9); prepare transaction 'p'")
+    compute.query(USE_XIDS)
+    compute.query("create table later ()")
     restart(compute)
-    assert not absent(compute)
+    assert (compute.pgdata / f"pg_xact/{SEGMENTS + 1:04X}").exists()
+    assert absent(compute) - {0} == set(range(1, SEGMENTS))
     compute.query("commit prepared 'p'")
     restart(compute)
-    assert absent(compute) and compute.query(READ) == [*imported[2], (9, 1, 9)]
+    assert compute.query(READ) == [*imported[2], (9, 1, 9)]
 
 
 def test_vacuum_truncates_segments_that_were_never_fetched(compute):

@@ -204,12 +204,15 @@ class _Basebackup:
 
     async def _lazy_xact(self, segments: dict[int, int]) -> list[int]:
         """The segments of pg_xact that are left out: full ones in which no status can change any more."""
-        if not self._options.lazy_xact or len(segments) < 2 or await self._prepared_xids():
+        if not self._options.lazy_xact or len(segments) < 2:
             return []
         checkpoint = CheckPoint.parse(await self._timeline.get(*keys.CHECKPOINT, self._lsn))
-        full = {segment for segment, pages in segments.items() if pages == SLRU_PAGES_PER_SEGMENT}
-        page = (checkpoint.next_full_xid & 0xFFFF_FFFF) // CLOG_XIDS_PER_PAGE
-        return sorted(slru.segments_before(full, page, CLOG_XIDS_PER_PAGE))
+        lazy = {segment for segment, pages in segments.items() if pages == SLRU_PAGES_PER_SEGMENT}
+        for page in {
+            (xid & 0xFFFF_FFFF) // CLOG_XIDS_PER_PAGE for xid in (checkpoint.next_full_xid, *await self._prepared_xids())
+        }:
+            lazy = slru.segments_before(lazy, page, CLOG_XIDS_PER_PAGE)
+        return sorted(lazy)
 
     async def _prepared_xids(self) -> list[int]:
         directory = await self._timeline.get(*keys.TWOPHASE_DIRECTORY, self._lsn)
