@@ -50,6 +50,11 @@ def questions(machine: Mapping[str, Any], topology: Mapping[str, Any], hostvars:
     asks = _STORING & {*machine["runs"]} and not variables.get("remote_storage_local_path") and not is_own
     return {
         "releases": RELEASES,
+        "pageservers": [
+            ids
+            for name in machine["instances"]
+            if (ids := [node["id"] for node in topology["pageservers"] if node["name"] == name and isinstance(node["id"], int)])
+        ],
         "addresses": sorted({*others}),
         "directories": ["/opt", "/var/lib/neon", *(some[name] for some in instances for name in _DIRECTORIES if name in some)],
         "firewall": boolean(variables.get("firewall_enabled", True), strict=False),

@@ -304,6 +304,7 @@ class FilterModule:
             "neon_mesh_sources": cluster.mesh_sources,
             "neon_nodes": cluster.nodes,
             "neon_pageserver_processes": cluster.pageserver_processes,
+            "neon_surplus_processes": cluster.surplus_processes,
             "neon_peers": cluster.peers,
             "neon_problems": problems,
             "neon_warnings": warnings,

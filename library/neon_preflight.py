@@ -19,6 +19,7 @@ from ansible.module_utils.basic import AnsibleModule
 from ..module_utils.neon_disks import absent, repair
 from ..module_utils.neon_http import Api, ApiError, listens, node_address
 from ..module_utils.neon_s3 import STORE, Fault, examine, fetch, other_cluster, read_cluster, sealed_otherwise
+from ..module_utils.neon_topology import first_process, surplus_processes
 from ..module_utils.neon_turns import begun
 
 DOCUMENTATION = r"""
@@ -44,6 +45,15 @@ options:
     description: What is to listen on each port, by the inventory's variable.
     type: dict
     required: true
+  pageservers:
+    description: For each inventory host on this machine that is a pageserver, the node IDs of its processes.
+    type: list
+    elements: list
+    default: []
+  partial:
+    description: Whether the run is limited to some hosts or tags.
+    type: bool
+    default: false
   addresses:
     description: Addresses of the other hosts.
     type: list
@@ -191,6 +201,8 @@ ARGUMENTS = {
     "asked_at": {"type": "float", "required": True},
     "releases": {"type": "list", "elements": "str", "required": True},
     "ports": {"type": "dict", "required": True},
+    "pageservers": {"type": "list", "elements": "list", "default": []},
+    "partial": {"type": "bool", "default": False},
     "addresses": {"type": "list", "elements": "str", "default": []},
     "peers": {"type": "list", "elements": "str", "default": []},
     "directories": {"type": "list", "elements": "path", "default": []},
@@ -346,7 +358,11 @@ def forgotten(url: str, token: str, nodes: Mapping[str, Mapping[str, str]]) -> I
         return
     strange = []
     for group, node in known:
-        if nodes[group].get(str(node["id"])) != node_address(node)[0]:
+        listed = nodes[group].get(str(node["id"]))
+        there = [int(name) for name, host in nodes[group].items() if host == node_address(node)[0] and name.isdecimal()]
+        if group == "pageservers" and listed is None and first_process(node["id"], there) is not None:
+            continue  # ``other_processes`` reports it on its own host
+        if listed != node_address(node)[0]:
             strange.append((group, node["id"], node_address(node)))
     with ThreadPoolExecutor(64) as pool:
         living = pool.map(lambda node: listens(node[2]), strange)
@@ -354,8 +370,23 @@ def forgotten(url: str, token: str, nodes: Mapping[str, Mapping[str, str]]) -> I
         if lives:
             yield (
                 f"the cluster depends on {name} of {group} at {host}, which is running but not listed there in the inventory",
-                "restore its entry, with its own node ID; to remove it permanently, run playbooks/remove_host.yml first"
-                + (" (to lower pageserver_processes: with -e keep_pageserver_processes=N)" if group == "pageservers" else ""),
+                "restore its entry, with its own node ID; to remove it permanently, run playbooks/remove_host.yml first",
+            )
+
+
+def other_processes(pageservers: list[list[int]], units: list[str], *, partial: bool) -> Iterator[Fault]:
+    """A changed ``pageserver_processes`` that would leave a process without firewall rules, on this host or on others."""
+    for ids in pageservers:
+        if surplus := surplus_processes(units, [node_id for some in pageservers for node_id in some], ids[0]):
+            yield (
+                f"pageserver_processes is {len(ids)}, but it also has the pageservers {', '.join(map(str, surplus))}",
+                "run playbooks/remove_processes.yml first, or restore the previous number",
+            )
+        installed = [f"pageserver@{node_id}.service" in units for node_id in ids]
+        if partial and installed[0] and not all(installed):
+            yield (
+                f"pageserver_processes has grown to {len(ids)}, which needs new firewall rules on several hosts",
+                "run site.yml without --tags and --limit",
             )
 
 
@@ -418,6 +449,7 @@ def main() -> None:
     own_store_runs = Path("/etc/systemd/system/object_store.service").exists()
     store = p["store"] or (p["own_store"] if own_store_runs else None)
     unreachable = examine(p["store"]) if p["store"] else None
+    units = [path.name for path in Path("/etc/systemd/system").glob("*.service")]
     faults = [
         *release(p["releases"], Path("/etc/os-release").read_text()),
         *taken({int(port): variable for port, variable in p["ports"].items()}),
@@ -426,13 +458,13 @@ def main() -> None:
         *names(sorted({*p["addresses"], *p["peers"]})),
         *(firewalls() if p["firewall"] else ()),
         *moved(p["mesh_address"]),
+        *other_processes(p["pageservers"], units, partial=p["partial"]),
         *(forgotten(**p["control_plane"]) if p["control_plane"] else ()),
         *([unreachable] if unreachable else []),
         *(left_behind(p["objects"]) if p["objects"] else ()),
         *(taken_over(store, p["cluster_epoch"], take_over=p["take_over"]) if store else ()),
         *(other_key(store, p["fingerprint"]) if store and p["fingerprint"] else ()),
     ]
-    units = [path.name for path in Path("/etc/systemd/system").glob("*.service")]
     stores = any(map(STORING.fullmatch, units))
     busy = sorted(thing for thing, works in begun().items() if works)
     keys = "".join(path.read_text() for path in Path(p["config_dir"]).glob("tokens/keys.pem"))

@@ -180,6 +180,11 @@ def _overlap(one: Path, other: Path) -> bool:
     return one.is_relative_to(other) or other.is_relative_to(one)
 
 
+def outermost(paths: list[Path]) -> list[Path]:
+    """Those that exist and are not part of another one. A mounted disk is no part of the directory above it."""
+    return [path for path in paths if path.exists() and (path.parent not in paths or path.is_mount())]
+
+
 def run(*argv: str) -> None:
     """Run a program. Raises CalledProcessError with its output."""
     subprocess.run(argv, check=True, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
@@ -291,7 +296,7 @@ def main() -> None:
         module.exit_json(changed=bool(was_running), units=was_running, deleted=[], kept=[], killed=killed)
     last = not running.keys() - {*going}
     shared = [path for path in (*_SHARED, Path(p["config_dir"])) if last and path.exists()]
-    existing = {True: [path for path in deleted if path.exists()], False: [path for path in kept if path.exists()]}
+    existing = {goes: outermost(paths) for goes, paths in ((True, deleted), (False, kept))}
     answer: dict[str, Any] = {
         "units": stopping,
         "killed": killed,

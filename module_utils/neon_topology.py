@@ -7,6 +7,7 @@ service; several may share a machine (``neon_machine``), which is how one server
 
 import hashlib
 import ipaddress
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -141,6 +142,17 @@ def pageservers_of(hostvars: HostVars, host: str) -> list[dict[str, Any]]:
     """``pageserver_processes`` of a host of group ``pageservers``."""
     first = (setting(hostvars, host, f"pageserver_{name}") for name in ("node_id", "pg_port", "http_port"))
     return pageserver_processes(hostvars[host].get("pageserver_processes", 1), *first)
+
+
+def first_process(node_id: int, ids: Iterable[int]) -> int | None:
+    """The lowest of these node IDs of which ``node_id`` could be a further process."""
+    return min({*ids} & {node_id - n * PROCESS_ID_STEP for n in range(1, PROCESSES_MAX)}, default=None)
+
+
+def surplus_processes(units: Iterable[str], listed: Iterable[int], first_id: int | str) -> list[int]:
+    """Node IDs of the further processes of pageserver ``first_id`` that have one of these units, and are not listed."""
+    installed = {int(found[1]) for unit in units if (found := re.fullmatch(r"pageserver@(\d+)\.service", unit))}
+    return sorted(node_id for node_id in installed - {*listed} if first_process(node_id, [int(first_id)]) is not None)
 
 
 def ports(hostvars: HostVars, host: str, variable: str) -> list[Any]:

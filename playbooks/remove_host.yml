@@ -8,8 +8,6 @@
 # Afterwards remove the host from the inventory and run site.yml, which closes the firewalls of the others to it. Its data stay on its
 # disks until playbooks/uninstall.yml purges them.
 #
-# With -e keep_pageserver_processes=N the host stays, and only its pageserver processes beyond N go. Then set pageserver_processes to N.
-#
 # More: docs/operate/remove-host.md
 
 - name: Validate the request
@@ -47,17 +45,6 @@
       vars:
         __removed: "{{ remove_host | default('') }}"
 
-    - name: Check that the host has more pageserver processes than are to stay
-      ansible.builtin.assert:
-        that: keep_pageserver_processes | string is match('[1-9][0-9]*$') and keep_pageserver_processes | int < __processes | int
-        fail_msg: >-
-          keep_pageserver_processes is '{{ keep_pageserver_processes }}', and the inventory gives {{ remove_host }} {{ __processes }} pageserver
-          processes: use a smaller number from 1, and lower pageserver_processes only afterwards. Nothing was changed
-        quiet: true
-      when: keep_pageserver_processes is defined
-      vars:
-        __processes: "{{ (groups | neon_topology(hostvars)).pageservers | selectattr('name', 'eq', remove_host) | length }}"
-
     # Its services go all together.
     - name: Refuse to remove the only host of a required service
       ansible.builtin.assert:
@@ -66,7 +53,6 @@
           {{ remove_host }} is the only host of {{ __only | join(', ') }}, and the cluster would stop without it: add another host
           for that to the inventory and run site.yml first. To move an object store, copy all its objects. Nothing was changed
         quiet: true
-      when: keep_pageserver_processes is not defined
       vars:
         __kinds: [storage_broker, object_store, control_plane, proxies]
         __only: "{{ groups | dict2items | selectattr('key', 'in', __kinds) | selectattr('value', 'eq', [remove_host]) | map(attribute='key') }}"
@@ -78,7 +64,6 @@
           {{ remove_host }} runs the compute of tenant {{ hostvars[remove_host].compute_tenant_id | default('') }}, as the inventory defines:
           remove compute_tenant_id from that host and run site.yml. Clients then connect through a proxy
         quiet: true
-      when: keep_pageserver_processes is not defined
 
 - name: Drain and deregister the host
   hosts: control_plane
@@ -91,28 +76,10 @@
         tasks_from: remove
       vars:
         nodes_removed: "{{ remove_host }}"
-        nodes_kept_processes: "{{ keep_pageserver_processes | default(0) }}"
       run_once: true
 
-- name: Uninstall only the surplus pageserver processes
-  hosts: "{{ remove_host if keep_pageserver_processes is defined else [] }}"
-  become: true
-  gather_facts: false
-  roles:
-    - role: cluster
-  tasks:
-    - name: Stop and remove the processes, and delete their cached layers
-      neon_uninstall:
-        units: "{{ (groups | neon_units(hostvars, [inventory_hostname]) | select('match', 'pageserver@') | list)[keep_pageserver_processes | int :] }}"
-        config_dir: "{{ cluster_config_dir }}"
-        purge: true
-
-    - name: Report the next step
-      ansible.builtin.debug:
-        msg: "Set pageserver_processes: {{ keep_pageserver_processes }} for {{ inventory_hostname }} in the inventory, and run site.yml"
-
 - name: Uninstall the services from the host, if it is reachable
-  hosts: "{{ remove_host | default([]) if keep_pageserver_processes is not defined else [] }}"
+  hosts: "{{ remove_host | default([]) }}"
   become: true
   gather_facts: false
   ignore_unreachable: true

@@ -36,15 +36,23 @@
 - name: Check that every service is running
   hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies
   gather_facts: false
+  vars:
+    __units: "{{ groups | neon_units(hostvars, [inventory_hostname]) | reject('match', 'prometheus') }}"
   tasks:
     - name: Check that the systemd units are active
       ansible.builtin.command:
         argv: "{{ ['systemctl', 'is-active'] + __units }}"
       register: running
       changed_when: false
-      failed_when: running.stdout_lines | unique != ['active']
+      failed_when: running.stdout_lines | length != __units | length
+
+    - name: Name the units that are not active
+      ansible.builtin.assert:
+        that: __inactive | length == 0
+        fail_msg: "Not running: {{ __inactive | join(', ') }}. See journalctl -u UNIT on {{ inventory_hostname }}"
+        quiet: true
       vars:
-        __units: "{{ groups | neon_units(hostvars, [inventory_hostname]) | reject('match', 'prometheus') }}"
+        __inactive: "{{ __units | zip(running.stdout_lines) | rejectattr(1, 'eq', 'active') | map('first') }}"
 
 - name: Check the status and identity of every storage service
   hosts: storage_broker:safekeepers:pageservers

@@ -92,13 +92,16 @@ def remove_processes(cluster: Cluster) -> None:
     """Of the three on host three, two stay."""
     expect_pageservers(cluster, {"three": [2, 1002, 2002], "four": [3]})
     wanted = cluster.groups["pageservers"]["three"]
+    wanted["pageserver_processes"] = 4
+    cluster.play("site.yml", "--tags", "pageserver", fails_with="three: pageserver_processes has grown to 4")
     wanted["pageserver_processes"] = 2
-    cluster.play("site.yml", fails_with="to lower pageserver_processes: with -e keep_pageserver_processes=N")
+    cluster.lab("exec", "three", "--", "systemctl", "stop", "pageserver@2002")
+    cluster.play("site.yml", fails_with="three: pageserver_processes is 2, but it also has the pageservers 2002")
     wanted["pageserver_processes"] = 3
-    cluster.operate(
-        documented("ansible-playbook playbooks/remove_host.yml -i inventory/mine -e remove_host=ps1", {"ps1": "three"})
-    )
+    cluster.play("playbooks/verify.yml", fails_with="Not running: pageserver@2002.service")
+    cluster.lab("exec", "three", "--", "systemctl", "start", "pageserver@2002")
     wanted["pageserver_processes"] = 2
+    cluster.operate(documented("ansible-playbook playbooks/remove_processes.yml"))
     cluster.play("site.yml")
     expect_pageservers(cluster, {"three": [2, 1002], "four": [3]})
     if (

@@ -7,6 +7,8 @@
     asked_at: "{{ now().timestamp() }}"
     releases: "{{ __cluster_questions.releases }}"
     ports: "{{ groups | neon_machine_ports(hostvars, inventory_hostname) }}"
+    pageservers: "{{ __cluster_questions.pageservers }}"
+    partial: "{{ ansible_limit is defined or ansible_run_tags | list != ['all'] }}"
     addresses: "{{ __cluster_questions.addresses }}"
     peers: "{{ groups | neon_peers(hostvars, inventory_hostname) if __cluster_questions.firewall else [] }}"
     directories: "{{ __cluster_questions.directories }}"

@@ -26,10 +26,11 @@ argument_specs:
         description: Internal. Inventory name of the host to remove.
         type: str
         required: true
-      nodes_kept_processes:
-        description: Internal. Remove only the host's pageserver processes beyond this number; 0 removes the whole host.
-        type: int
-        default: 0
+      nodes_removed_processes:
+        description: Internal. Remove only the pageservers with these node IDs, instead of the whole host.
+        type: list
+        elements: int
+        default: []
   drain:
     short_description: Move a machine's tenants to other pageservers, if any, before it reboots
     options: *options

@@ -10,5 +10,5 @@
   become: true # to let others see that it was begun
   loop: "{{ __pageservers or [0] }}"
   vars:
-    __whole: "{{ nodes_kept_processes | int == 0 }}"
-    __pageservers: "{{ (cluster_topology.pageservers | selectattr('name', 'eq', nodes_removed) | map(attribute='id'))[nodes_kept_processes | int :] }}"
+    __whole: "{{ nodes_removed_processes | length == 0 }}"
+    __pageservers: "{{ nodes_removed_processes or cluster_topology.pageservers | selectattr('name', 'eq', nodes_removed) | map(attribute='id') }}"

@@ -1,6 +1,7 @@
 """Several pageserver processes on one host, by ``pageserver_processes``."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -86,3 +87,36 @@ def test_the_cache_of_a_removed_process_goes_and_the_first_one_keeps_its_own(loa
     assert plan(found, ["pageserver@1001.service"], purge=True, keep=[])[1:] == ([first / "node-1001"], [])
     assert plan(found, ["pageserver@1.service"], purge=True, keep=[])[1:] == ([], [first])
     assert plan(found, ["pageserver@1001.service"], purge=True, keep=[first])[1:] == ([], [first / "node-1001"])
+
+
+def test_a_changed_number_is_noticed_by_the_units_whether_they_run_or_not(load):
+    check = load("library/neon_preflight.py").other_processes
+    units = ["proxy.service", *(f"pageserver@{i}.service" for i in (1, 1001, 2001, 7))]
+
+    def faults(*pageservers, partial=False):
+        return [f"{fault}: {repair}" for fault, repair in check([*pageservers], units, partial=partial)]
+
+    assert faults([1, 1001, 2001], partial=True) == faults([1, 1001, 2001, 3001]) == faults([1], [1001, 2001]) == []
+    assert faults([1, 1001, 2001], [3, 1003], partial=True) == [], "a new host may be deployed alone"
+    (fewer,), (more,) = faults([1]), faults([1, 1001, 2001, 3001], partial=True)
+    assert "is 1, but it also has the pageservers 1001, 2001: run playbooks/remove_processes.yml" in fewer
+    assert "without --tags and --limit" in more
+
+
+def test_the_control_plane_host_does_not_advise_removing_the_host_of_a_surplus_process(load, monkeypatch):
+    preflight = load("library/neon_preflight.py")
+    nodes = [
+        {"id": i, "host": host, "http_port": 9898} for i, host in ((1, "10.0.0.1"), (1001, "10.0.0.1"), (2001, "10.0.0.2"))
+    ]
+    api = SimpleNamespace(call=lambda _, path: nodes if path == "/control/v1/node" else [])
+    monkeypatch.setattr(preflight, "Api", lambda *_, **__: api)
+    monkeypatch.setattr(preflight, "listens", lambda _: True)
+    ((fault, _),) = preflight.forgotten("", "", {"pageservers": {"1": "10.0.0.1"}})
+    assert "depends on 2001" in fault
+
+
+def test_a_cache_inside_another_one_is_reported_once(load, tmp_path):
+    (tmp_path / "node-1001").mkdir()
+    outermost = load("library/neon_uninstall.py").outermost
+    assert outermost([tmp_path, tmp_path / "node-1001"]) == [tmp_path]
+    assert outermost([tmp_path / "node-1001", tmp_path / "node-2001"]) == [tmp_path / "node-1001"]

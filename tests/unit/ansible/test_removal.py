@@ -135,7 +135,12 @@ def test_a_host_that_the_cluster_cannot_do_without_stays() -> None:
 
 
 @pytest.mark.parametrize(
-    "argv", [["remove_host.yml", "--limit=ps2", "--extra-vars=remove_host=ps2"], ["recover.yml", "--tags=remote_storage"]]
+    "argv",
+    [
+        ["remove_host.yml", "--limit=ps2", "--extra-vars=remove_host=ps2"],
+        ["recover.yml", "--tags=remote_storage"],
+        ["remove_processes.yml", "--limit=ps2"],
+    ],
 )
 def test_what_is_safe_only_as_a_whole_is_not_done_in_part(argv: list[str]) -> None:
     """Otherwise services go that nobody has taken over, or a bucket is taken from a cluster that lives."""
