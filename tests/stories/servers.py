@@ -91,15 +91,15 @@ def replace_lost_host(cluster: Cluster) -> None:
 def remove_processes(cluster: Cluster) -> None:
     """Of the three on host three, two stay."""
     expect_pageservers(cluster, {"three": [2, 1002, 2002], "four": [3]})
-    wanted = cluster.groups["pageservers"]["three"]
+    wanted, surplus = cluster.groups["pageservers"]["three"], "pageserver@2002.service"
     wanted["pageserver_processes"] = 4
     cluster.play("site.yml", "--tags", "pageserver", fails_with="three: pageserver_processes has grown to 4")
     wanted["pageserver_processes"] = 2
-    cluster.lab("exec", "three", "--", "systemctl", "stop", "pageserver@2002")
+    cluster.lab("exec", "three", "--", "systemctl", "stop", surplus)
     cluster.play("site.yml", fails_with="three: pageserver_processes is 2, but it also has the pageservers 2002")
     wanted["pageserver_processes"] = 3
-    cluster.play("playbooks/verify.yml", fails_with="Not running: pageserver@2002.service")
-    cluster.lab("exec", "three", "--", "systemctl", "start", "pageserver@2002")
+    cluster.play("playbooks/verify.yml", fails_with=f"Not running: {surplus}")
+    cluster.lab("exec", "three", "--", "systemctl", "start", surplus)
     wanted["pageserver_processes"] = 2
     cluster.operate(documented("ansible-playbook playbooks/remove_processes.yml"))
     cluster.play("site.yml")

@@ -14,7 +14,7 @@ _SOURCES = (
     "neon_services/**/*.py",
 )
 #: What a message gets at run time: numbers, names of variables, hosts and groups.
-_VALUE = re.compile(r"\{.*?\}|\d+|\w+_\w+|\btwo\b|(?<=of )safekeepers")
+_VALUE = re.compile(r"\{.*?\}|\d+|\w+_\w+|\b(?:two|three)\b|(?<=of )safekeepers")
 
 
 def test_expected_messages_and_tasks_exist():
