@@ -7,8 +7,8 @@
     code: "{{ {neon_services_release_dir: neon_services_programs.pageserver} }}"
     reads: "{{ __pageserver_files | map(attribute='path') | list + [remote_storage_credentials_file] }}"
     check: "{{ __pageserver_command + ['--check-config'] }}"
-    status_url: http://{{ cluster_local_address }}:{{ __pageserver.http_port }}/v1/status
-    status: {id: "{{ __pageserver.id }}"}
+    status_url: http://{{ cluster_local_address }}:{{ __pageserver_process.http_port }}/v1/status
+    status: {id: "{{ __pageserver_process.id }}"}
   throttle: 1
   loop: "{{ __pageserver_all | map(attribute='id') }}"
   loop_control:

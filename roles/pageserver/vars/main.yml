@@ -1,16 +1,16 @@
 __pageserver_all: "{{ pageserver_processes | neon_pageserver_processes(pageserver_node_id, pageserver_pg_port, pageserver_http_port) }}"
 # The process that the rest is about. Tasks that loop over all of them set the index.
-__pageserver: "{{ __pageserver_all[__pageserver_index | default(0)] }}"
-__pageserver_data_dir: "{{ pageserver_data_dir ~ ('/node-' ~ __pageserver.id if __pageserver_index | default(0) else '') }}"
+__pageserver_process: "{{ __pageserver_all[__pageserver_index | default(0)] }}"
+__pageserver_data_dir: "{{ pageserver_data_dir ~ ('/node-' ~ __pageserver_process.id if __pageserver_index | default(0) else '') }}"
 # The processes share the memory that one has by default.
 __pageserver_share: "{{ {'ephemeral_bytes_per_memory_kb': 64 // __pageserver_all | length} if __pageserver_all | length > 1 else {} }}"
-__pageserver_unit: pageserver@{{ __pageserver.id }}.service
+__pageserver_unit: pageserver@{{ __pageserver_process.id }}.service
 # Not in the data directory: a pageserver that has lost its disk starts again by itself.
-__pageserver_config_dir: "{{ cluster_config_dir }}/pageserver-{{ __pageserver.id }}"
+__pageserver_config_dir: "{{ cluster_config_dir }}/pageserver-{{ __pageserver_process.id }}"
 __pageserver_command: ["{{ pageserver_program }}", -D, "{{ __pageserver_data_dir }}", --config-dir, "{{ __pageserver_config_dir }}"]
 __pageserver_toml:
-  listen_pg_addr: "{{ pageserver_listen_address }}:{{ __pageserver.pg_port }}"
-  listen_http_addr: "{{ pageserver_listen_address }}:{{ __pageserver.http_port }}"
+  listen_pg_addr: "{{ pageserver_listen_address }}:{{ __pageserver_process.pg_port }}"
+  listen_http_addr: "{{ pageserver_listen_address }}:{{ __pageserver_process.http_port }}"
   broker_endpoint: "{{ pageserver_broker_endpoint }}"
   pg_distrib_dir: "{{ pageserver_pg_distrib_dir }}"
   availability_zone: "{{ pageserver_availability_zone }}"
@@ -26,14 +26,14 @@ __pageserver_control_plane: >-
      else {'control_plane_emergency_mode': true} }}
 __pageserver_metadata:
   host: "{{ pageserver_address }}"
-  port: "{{ __pageserver.pg_port | int }}"
+  port: "{{ __pageserver_process.pg_port | int }}"
   http_host: "{{ pageserver_address }}"
-  http_port: "{{ __pageserver.http_port | int }}"
+  http_port: "{{ __pageserver_process.http_port | int }}"
   availability_zone_id: "{{ pageserver_availability_zone }}"
 # What the pageserver reads when it starts.
 __pageserver_files:
   - path: "{{ __pageserver_config_dir }}/identity.toml"
-    content: "{{ {'id': __pageserver.id | int} | to_toml }}"
+    content: "{{ {'id': __pageserver_process.id | int} | to_toml }}"
     owner: "{{ cluster_user }}"
     mode: "0600"
   - path: "{{ __pageserver_config_dir }}/pageserver.toml"
