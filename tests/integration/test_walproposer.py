@@ -145,7 +145,7 @@ async def test_wal_of_the_parent_is_appended_where_the_log_ends(world: World) ->
     (proposer,) = world.proposers
     await world.execute("create table t (a int)")
     await world.shutdown_postgres()
-    end = world.safekeepers[0].acceptor.flush_lsn
+    end = max(s.acceptor.flush_lsn for s in world.safekeepers)  # the shutdown waits for a quorum, not for each
     path = world.base / "wal"
     path.write_bytes(build_record(0, 0x20, bytes(70), prev_lsn=0))  # 96 bytes: XLOG_NOOP
     for start_lsn, file, reason in (
