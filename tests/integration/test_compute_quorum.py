@@ -16,6 +16,7 @@ import pytest
 from neon_services.ground.ids import TimelineId
 from tests.support.cluster import PASSWORD, USER, Cluster, Compute, running_cluster, wait_until
 from tests.support.compute_fixture import SUPERUSER, Database, run, running_stock
+from tests.waiting import is_running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
@@ -32,11 +33,11 @@ def cluster() -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def compute(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Compute]:
+def compute(cluster: Cluster) -> Iterator[Compute]:
     """A compute on a branch of its own."""
     timeline = TimelineId.generate()
     cluster.create_timeline(timeline, ancestor=cluster.timeline)
-    name = request.node.name.removeprefix("test_")[:30]
+    name = f"c{str(timeline)[:8]}"
     settings = {"wal_level": "logical", "max_prepared_transactions": "5"}
     settings["synchronous_commit"] = "local"  # without a standby, but durable
     made = cluster.make_compute(name, timeline, **settings)
@@ -47,9 +48,9 @@ def compute(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Comput
 
 
 @pytest.fixture
-def stock(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Database]:
+def stock(cluster: Cluster, compute: Compute) -> Iterator[Database]:
     """An ordinary Postgres at the other end of a subscription."""
-    with running_stock(cluster.base / f"stock-{request.node.name}") as made:
+    with running_stock(cluster.base / f"stock-{compute.name}") as made:
         yield made
 
 
@@ -206,26 +207,74 @@ def test_a_publication_sends_what_a_quorum_has(cluster: Cluster, compute: Comput
         receiver.wait(10)
 
 
-def test_a_subscription_confirms_what_a_quorum_has(cluster: Cluster, compute: Compute, stock: Database) -> None:
-    """Rows that a publisher counts as delivered are there after the compute is lost."""
+def subscribe(compute: Compute, stock: Database, options: str = "two_phase = false") -> None:
+    """The compute follows table t of the stock server."""
     for database in (stock, compute):
         database.query("create table t (i int primary key)")
     stock.query("create publication p for table t")
     connection = f"host=127.0.0.1 port={stock.port} user={SUPERUSER} dbname=postgres"
-    compute.query(f"create subscription s connection '{connection}' publication p")
-    ready = "select srsubstate::text from pg_subscription_rel"
+    compute.query(f"create subscription s connection '{connection}' publication p with ({options})")
+    ready = "select srsubstate::text from pg_subscription_rel join pg_subscription on subtwophasestate <> 'p'"
     wait_until(lambda: compute.query(ready) == [("r",)], "the subscription to follow", 30)
+
+
+def waiting_worker(compute: Compute) -> int:
+    """The pid of the subscription's worker, when it waits for the quorum."""
+    query = "select pid from pg_stat_activity where wait_event = 'SyncRep'"
+    ((pid,),) = wait_until(lambda: compute.query(query), "the subscription to wait for the quorum", 20)
+    return pid
+
+
+def assert_unconfirmed(stock: Database, lsn: str) -> None:
+    """For a while, the publisher keeps what it wrote after this position."""
+    confirmed = f"select confirmed_flush_lsn > '{lsn}' from pg_replication_slots where slot_name = 's'"
+    deadline = time.monotonic() + UNHEARD_S
+    while time.monotonic() < deadline:
+        assert stock.query(confirmed) == [(False,)], "the publisher takes rows for delivered that no quorum has"
+
+
+@pytest.mark.parametrize("postmaster_first", [False, True], ids=["power cut", "postmaster killed"])
+def test_a_subscription_confirms_what_a_quorum_has(
+    postmaster_first: bool, cluster: Cluster, compute: Compute, stock: Database
+) -> None:
+    """Rows that a publisher counts as delivered are there after the compute is lost."""
+    subscribe(compute, stock)
     with no_quorum(cluster):
-        before = stock.query("select pg_current_wal_lsn()")
+        ((before,),) = stock.query("select pg_current_wal_lsn()")
         for number in range(100):
             stock.query(f"insert into t values ({number})")
-        confirmed = f"select confirmed_flush_lsn > '{before[0][0]}' from pg_replication_slots where slot_name = 's'"
-        deadline = time.monotonic() + UNHEARD_S
-        while time.monotonic() < deadline:
-            assert stock.query(confirmed) == [(False,)], "the publisher takes rows for delivered that no quorum has"
-        waiting = "select count(*) > 0 from pg_stat_activity where wait_event = 'SyncRep'"
-        wait_until(lambda: compute.query(waiting) == [(True,)], "the subscription to wait for the quorum", 20)
+        worker = waiting_worker(compute)
+        assert_unconfirmed(stock, before)
+        if postmaster_first:
+            os.kill(compute.process.popen.pid, signal.SIGSTOP)  # compute_ctl would race to kill the worker
+            os.kill(int((compute.pgdata / "postmaster.pid").read_text().split()[0]), signal.SIGKILL)
+            wait_until(lambda: not is_running(worker), "the worker to notice", 20)
+            assert_unconfirmed(stock, before)
         compute.kill_everything()
         compute.wipe()
     compute.start()
     wait_until(lambda: compute.query("select count(*) from t") == [(100,)], "all rows", 60)
+
+
+@pytest.mark.parametrize("interrupt", ["pg_cancel_backend", "pg_terminate_backend"])
+def test_two_phase_subscription_is_interrupted(interrupt: str, cluster: Cluster, compute: Compute, stock: Database) -> None:
+    """Its worker gives up the wait of COMMIT PREPARED, and still confirms nothing before the quorum."""
+    stock.query("alter system set max_prepared_transactions = 1")
+    stock.stop("fast")
+    stock.start()
+    compute.query("alter system set wal_retrieve_retry_interval = '100ms'")
+    compute.query("select pg_reload_conf()")
+    subscribe(compute, stock, "two_phase = true")
+    stock.query("begin; insert into t values (1); prepare transaction 'p'")
+    wait_until(lambda: compute.query("select gid from pg_prepared_xacts"), "the prepared transaction", 30)
+    idle = "select wait_event from pg_stat_activity join pg_stat_subscription using (pid)"
+    wait_until(lambda: compute.query(idle) == [("LogicalApplyMain",)], "the quorum to have it", 30)
+    with no_quorum(cluster):
+        ((before,),) = stock.query("select pg_current_wal_lsn()")
+        stock.query("commit prepared 'p'")
+        compute.query(f"select {interrupt}({waiting_worker(compute)})")
+        assert_unconfirmed(stock, before)
+        compute.kill_everything()
+        compute.wipe()
+    compute.start()
+    wait_until(lambda: compute.query("select i from t") == [(1,)], "the row", 60)
