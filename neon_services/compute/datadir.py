@@ -23,7 +23,7 @@ from neon_services.compute import block_map
 from neon_services.compute.slru_spool import SLRU_SEGMENT
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.ids import TenantTimelineId
-from neon_services.ground.lsn import Lsn
+from neon_services.ground.lsn import XLOG_BLCKSZ, Lsn, skip_page_header
 from neon_services.protocols.aux_files import ALTER_SYSTEM, BRANCHED, is_aux_file
 from neon_services.protocols.replication_slots import Slot, slots_of, snapshots_of
 from neon_services.protocols.slru_pages import LAZY_XACT
@@ -93,15 +93,16 @@ class _Members:
 
 
 def build_data_directory(
-    path: Path, basebackup: bytes, base_lsn: Lsn, ttid: TenantTimelineId, spool: Path | None = None
+    path: Path, basebackup: bytes, base_lsn: Lsn | None, ttid: TenantTimelineId, spool: Path | None = None
 ) -> DataDirectory:
-    """Make ``path`` (which must not exist) from an uncompressed basebackup tar taken at ``base_lsn``.
+    """Make ``path`` (which must not exist) from an uncompressed basebackup tar taken at ``base_lsn``; None: as it says.
 
     ``spool`` is the directory of the SlruSpool that the tar went through; it becomes ``path``.
     Raises ProtocolViolation when the basebackup is not complete or makes no sense, OSError when the disk refuses.
     """
     members = _read_members(basebackup)
     major = _major_of(members)
+    base_lsn = _lsn_of(members) if base_lsn is None else base_lsn
     start = make_first_checkpoint(members.control, base_lsn, parse_previous_lsn(members.signal), major)
     sizes, pages = _relations(members, bool(start.control.data_checksum_version))
 
@@ -195,6 +196,13 @@ def _take_file(members: _Members, name: str, content: bytes) -> None:
         members.is_branch = True
     elif _TAKEN.fullmatch(name) or is_aux_file(name):
         members.files[name] = content
+
+
+def _lsn_of(members: _Members) -> Lsn:
+    """The control file says where the next record begins, which is behind a page's header if the last one filled its page."""
+    redo = ControlFile.parse(members.control).checkpoint.redo
+    page = Lsn(redo - redo % XLOG_BLCKSZ)
+    return page if skip_page_header(page) == redo else redo
 
 
 def _major_of(members: _Members) -> int:

@@ -20,9 +20,9 @@ from neon_services.compute.apply_spec import apply_spec
 from neon_services.compute.catalog_changes import CatalogChanges
 from neon_services.compute.children import fence_orphan, place_dynamic_shared_memory
 from neon_services.compute.clean_stop import keep_local_state, stopped_cleanly
-from neon_services.compute.datadir import DataDirectory, build_data_directory
-from neon_services.compute.disk_room import delete_retired, has_filled_disk, make_room, retire_directory
-from neon_services.compute.pageserver_client import fetch_basebackup, lease_lsn
+from neon_services.compute.datadir import DataDirectory
+from neon_services.compute.disk_room import delete_retired, has_filled_disk, make_room
+from neon_services.compute.pageserver_client import lease_lsn
 from neon_services.compute.postgres_conf import (
     SUPERUSER,
     PostgresSettings,
@@ -35,6 +35,7 @@ from neon_services.compute.postgres_conf import (
     read_system_settings,
 )
 from neon_services.compute.postgres_process import PostgresProcess, server_version
+from neon_services.compute.preparation import Preparation
 from neon_services.compute.proposer_child import ProposerChild, ProposerFailed, ProposerProgram, config_of
 from neon_services.compute.sessions import Server
 from neon_services.compute.slot_wal import drop_former_proposer_slots, fetch_slot_wal
@@ -337,8 +338,7 @@ class ComputeNode:
         if fenced is not None:
             log.info("the earlier Postgres (pid %d) has ended", fenced)
         await asyncio.to_thread(make_room, self.options.pgdata)
-        base_lsn = await self._elect()
-        await self._make_directory(base_lsn)
+        base_lsn = (await self._make_directory()).base_lsn
         # before anybody can change anything: from here on the mark of the last clean stop is void (protocols/clean_stop.py)
         assert self.directory is not None
         await self._proposer.append(base_lsn, self.directory.first_wal, self.directory.path)
@@ -402,22 +402,9 @@ class ComputeNode:
         path.write_text(json.dumps(config))
         return path
 
-    async def _make_directory(self, base_lsn: Lsn) -> None:
-        started = time.monotonic()
-        spec, pgdata = self.spec, self.options.pgdata
-        log.info(
-            "taking the basebackup at %s from pageserver %s:%d",
-            format_lsn(base_lsn),
-            spec.pageserver.host,
-            spec.pageserver.port,
-        )
-        spool = pgdata.with_name(f"{pgdata.name}.spool")
-        basebackup = await fetch_basebackup(spec.pageserver, spec.ttid, base_lsn, spec.storage_auth_token, spool=spool)
-        self.times.basebackup_ms = milliseconds_since(started)
-        self.times.basebackup_bytes = len(basebackup) + sum(file.stat().st_size for file in spool.rglob("[0-9A-F]*"))
-        started = time.monotonic()
-        retire_directory(pgdata)
-        self.directory = await asyncio.to_thread(build_data_directory, pgdata, basebackup, base_lsn, spec.ttid, spool)
+    async def _make_directory(self) -> DataDirectory:
+        spec = self.spec
+        self.directory = await Preparation(spec, self.options.pgdata, self.times).beside(self._elect())
         if self.directory.pg_major != self.pg_version // 10000:
             raise NeonError(
                 f"timeline {spec.ttid} is of Postgres {self.directory.pg_major}, but --pgbin {self.options.pgbin} is "
@@ -427,7 +414,7 @@ class ComputeNode:
         if self.directory.slots:
             keep_size = self._system_settings.get("max_slot_wal_keep_size", spec.setting("max_slot_wal_keep_size"))
             await fetch_slot_wal(self.directory, self._proposer, keep_size)
-        self.times.build_data_directory_ms = milliseconds_since(started)
+        return self.directory
 
     def _make_settings(self, spec: ComputeSpec) -> PostgresSettings:
         return make_postgres_settings(

@@ -33,14 +33,15 @@ async def _connect(address: PageserverAddress, ttid: TenantTimelineId, token: st
 async def fetch_basebackup(
     address: PageserverAddress,
     ttid: TenantTimelineId,
-    lsn: Lsn,
+    lsn: Lsn | None,
     token: str | None,
     *,
     patience_s: float = PATIENCE_S,
     spool: Path | None = None,
 ) -> bytes:
-    """The tar of the basebackup at ``lsn``, unpacked. Tries for a while; raises NeonError with the last failure.
+    """The tar of the basebackup at ``lsn``, or at the last that the pageserver has ingested, unpacked.
 
+    Tries for a while; raises NeonError with the last failure.
     With ``spool``, the SLRU segments are written to that directory instead.
     """
     pause_s, deadline = FIRST_PAUSE_S, time.monotonic() + patience_s
@@ -50,8 +51,9 @@ async def fetch_basebackup(
         except (OSError, TimeoutError, NeonError) as error:
             reason = str(error) or type(error).__name__
             if time.monotonic() + pause_s > deadline:
+                at = "" if lsn is None else f" at {format_lsn(lsn)}"
                 raise NeonError(
-                    f"no basebackup of timeline {ttid} at {format_lsn(lsn)} from pageserver {address.host}:{address.port} "
+                    f"no basebackup of timeline {ttid}{at} from pageserver {address.host}:{address.port} "
                     f"in {patience_s:g} s: {reason}"
                 ) from error
             log.warning("no basebackup yet: %s", reason)
@@ -60,11 +62,12 @@ async def fetch_basebackup(
 
 
 async def _fetch_once(
-    address: PageserverAddress, ttid: TenantTimelineId, lsn: Lsn, token: str | None, tar: io.BytesIO
+    address: PageserverAddress, ttid: TenantTimelineId, lsn: Lsn | None, token: str | None, tar: io.BytesIO
 ) -> bytes:
     client = await _connect(address, ttid, token)
     try:
-        command = f"basebackup {ttid.tenant_id} {ttid.timeline_id} {format_lsn(lsn)} --gzip --skeleton"
+        at = "--ingested" if lsn is None else format_lsn(lsn)
+        command = f"basebackup {ttid.tenant_id} {ttid.timeline_id} {at} --gzip --skeleton"
         unpacker = zlib.decompressobj(wbits=31)
         # to the very end: an error of the server may follow the last byte of the tar
         async for chunk in client.copy_out(command):

@@ -205,7 +205,7 @@ class WalProposer:
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():  # noqa: ASYNC110 - rare, short, and many events could make it true
-            await asyncio.sleep(0.005)
+            await asyncio.sleep(0.001)
 
     def _settled(self) -> bool:
         """All WAL is committed; or what is left is a part of a record that will never be complete."""

@@ -16,9 +16,10 @@ from tests.benchmarks.table import row
 from tests.benchmarks.with_baseline import BASELINE, checkpoint, cluster_of, wait_for_ingest
 from tests.support.cluster import Compute
 
+# A session does not keep the last page that it fetched, so that is one of a table that the workloads do not need.
 _READ_CATALOGS = """create extension pg_prewarm;
 select pg_prewarm(oid, 'read', fork) from pg_class, unnest('{main,fsm,vm}'::text[]) fork
-where pg_relation_size(oid, fork) > 0"""
+where pg_relation_size(oid, fork) > 0 order by relname = 'sql_parts'"""
 _SETTINGS = {"max_replication_write_lag": "-1", "autovacuum": "off", "max_wal_size": "16GB"}
 
 

@@ -165,6 +165,34 @@ def test_start_at_many_ends_of_wal(cluster: Cluster) -> None:
     end(compute)
 
 
+def test_a_basebackup_from_before_the_election_is_used_only_at_its_lsn(cluster: Cluster) -> None:
+    compute = branch(cluster, "guess")
+    compute.start()
+    compute.query("create table t as select 1 as i")
+    assert compute.process.stop(timeout=20) == 0
+    end_lsn = max(cluster.flush_lsns(compute.timeline))
+    wait_until(lambda: parse_lsn(cluster.timeline_detail(compute.timeline)["last_record_lsn"]) == end_lsn, "all WAL ingested")
+    compute.process.log.write_text("")
+    compute.start()
+    assert compute.process.log.read_text().count("taking the basebackup") == 1
+
+    compute.query("insert into t values (2)")  # it now has the pages that the next insert needs
+    cluster.pageserver.stop()
+    compute.query("insert into t values (3)")
+    compute.kill_everything()
+    for safekeeper in cluster.safekeepers:
+        safekeeper.process.kill()
+    cluster.pageserver.start()
+    wait_until(lambda: cluster.timeline_detail(compute.timeline), "the pageserver, without that commit")
+    compute.process.start()
+    wait_until(lambda: not (compute.pgdata / "postmaster.pid").exists(), "the stale directory")
+    for safekeeper in cluster.safekeepers:
+        safekeeper.process.start()
+    compute.wait_ready()
+    assert compute.query("select sum(i) from t") == [(6,)]
+    end(compute)
+
+
 def test_a_branch_in_the_past_and_a_clean_stop(cluster: Cluster) -> None:
     main = cluster.make_compute("main")
     main.start()

@@ -129,7 +129,7 @@ class _Session:
 
     async def _basebackup(self, connection: ServerConnection, words: list[str], sql: str) -> None:
         flags = {word for word in words if word.startswith("--")}
-        unknown = flags - {"--gzip", "--replica", "--skeleton"}
+        unknown = flags - {"--gzip", "--replica", "--skeleton", "--ingested"}
         if unknown:
             raise ServerError("XX000", f"basebackup: unknown option {min(unknown)}")
         plain = [word for word in words if word not in flags]
@@ -140,7 +140,9 @@ class _Session:
             skeleton="--skeleton" in flags,
             lazy_xact=self._lazy_xact,
         )
-        await self._send_basebackup(connection, timeline, _lsn(plain[2:3]), options)
+        # without an LSN it would wait for the WAL that safekeepers have not sent yet
+        lsn = timeline.last_record_lsn if "--ingested" in flags else _lsn(plain[2:3])
+        await self._send_basebackup(connection, timeline, lsn, options)
 
     async def _lease(self, connection: ServerConnection, words: list[str], sql: str) -> None:
         lsn = _lsn(words[3:4])

@@ -191,7 +191,8 @@ class SourceHandler:
     async def query(self, connection: ServerConnection, sql: str) -> None:
         words = sql.split()
         if words[0] == "basebackup":
-            tar = self.source.basebackup(parse_lsn(words[3]), skeleton="--skeleton" in words)
+            lsn = self.source.end_lsn if words[3] == "--ingested" else parse_lsn(words[3])
+            tar = self.source.basebackup(lsn, skeleton="--skeleton" in words)
             if "--gzip" in words:
                 packer = zlib.compressobj(1, wbits=31)
                 tar = packer.compress(tar) + packer.flush()

@@ -1,0 +1,61 @@
+"""From a basebackup of the pageserver to the data directory of one start.
+
+The LSN of a start is known only after the election. But the pageserver mostly has all WAL by then, so a directory at its latest
+LSN is built meanwhile. Invariant: such a directory is used only if the election gives exactly that LSN.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable
+from pathlib import Path
+
+from neon_services.compute.datadir import DataDirectory, build_data_directory
+from neon_services.compute.disk_room import retire_directory
+from neon_services.compute.pageserver_client import PATIENCE_S, fetch_basebackup
+from neon_services.compute.spec import ComputeSpec
+from neon_services.compute.start_times import StartTimes, milliseconds_since
+from neon_services.ground.errors import NeonError
+from neon_services.ground.lsn import Lsn, format_lsn
+
+log = logging.getLogger(__name__)
+
+
+class Preparation:
+    """Builds ``pgdata``, and notes in ``times`` how long that took."""
+
+    def __init__(self, spec: ComputeSpec, pgdata: Path, times: StartTimes) -> None:
+        self._spec, self._pgdata, self._times = spec, pgdata, times
+
+    async def beside(self, election: Awaitable[Lsn]) -> DataDirectory:
+        """The directory at the LSN that the election gives. Raises NeonError, OSError."""
+        guess = asyncio.create_task(self._at_latest())
+        try:
+            lsn = await election
+            directory = await guess
+        finally:
+            guess.cancel()
+        return directory if directory is not None and directory.base_lsn == lsn else await self.at(lsn)
+
+    async def _at_latest(self) -> DataDirectory | None:
+        try:
+            return await self.at(None, patience_s=0)
+        except (NeonError, OSError) as error:
+            log.info("no basebackup before the end of the election: %s", error)
+            return None
+
+    async def at(self, lsn: Lsn | None, patience_s: float = PATIENCE_S) -> DataDirectory:
+        """The directory at this LSN, or at the pageserver's latest. Raises NeonError, OSError."""
+        spec, pgdata, times, started = self._spec, self._pgdata, self._times, time.monotonic()
+        where = "the latest LSN" if lsn is None else format_lsn(lsn)
+        log.info("taking the basebackup at %s from pageserver %s:%d", where, spec.pageserver.host, spec.pageserver.port)
+        spool = pgdata.with_name(f"{pgdata.name}.spool")
+        tar = await fetch_basebackup(
+            spec.pageserver, spec.ttid, lsn, spec.storage_auth_token, patience_s=patience_s, spool=spool
+        )
+        times.basebackup_ms, started = milliseconds_since(started), time.monotonic()
+        times.basebackup_bytes = len(tar) + sum(file.stat().st_size for file in spool.rglob("[0-9A-F]*"))
+        retire_directory(pgdata)
+        directory = await asyncio.to_thread(build_data_directory, pgdata, tar, lsn, spec.ttid, spool)
+        times.build_data_directory_ms = milliseconds_since(started)
+        return directory
