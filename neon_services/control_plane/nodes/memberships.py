@@ -164,9 +164,8 @@ class Memberships:
             missing = timeline.safekeepers_missing
             if effect.expected.mconf.new_members is not None:  # a majority was enough; the others get it later
                 missing = [i for i in timeline.safekeepers if i not in having]
+                timeline.wanted_safekeepers = []  # only here: during the cleanup it may be the request for the next change
             timeline.safekeepers_missing = [i for i in missing if i in timeline.safekeepers]
-            if not timeline.new_safekeepers:
-                timeline.wanted_safekeepers = []
             return True
 
         return await self._log.decide(f"members of timeline {timeline_id}: generation {effect.row.mconf.generation}", store)
