@@ -1,7 +1,8 @@
 """Cold start: the time from connecting to a suspended endpoint to the first row, for databases that are large or old.
 
 Run as root: ``python -m tests.benchmarks.bench_wake [--times 20] [--scale 1]``. The whole system runs on loopback, and the
-client connects through the proxy. The cases take turns, so that a noisy machine disturbs all alike.
+client connects through the proxy. The cases take turns, so that a noisy machine disturbs all alike. The baseline is an
+empty database with the control plane, compute host and pageserver of release 0.2.0.
 """
 
 import argparse
@@ -18,9 +19,11 @@ import psycopg
 from neon_services.local.processes import AS_USER, give_to_services, make_directory
 from neon_services.pageserver.tenants.bootstrap import run_initdb
 from tests.benchmarks.table import row
+from tests.benchmarks.with_baseline import BASELINE, cluster_of
 from tests.support.control_plane_support import Project, Whole, import_project, running_whole
 
 _XIDS_PER_SEGMENT = 1 << 20
+_BASELINE = "empty, release 0.2.0"
 _PAUSE_S = 0.3  # in which the files of the last compute are deleted, and the pageserver ingests its last WAL
 _ONE_ROW = "create table t (id int primary key, text text); insert into t values (1, 'a')"
 
@@ -120,12 +123,13 @@ def measure(cases: dict[str, Case], times: int) -> None:
                 began = time.perf_counter()
                 action()
                 taken[name, step].append((time.perf_counter() - began) * 1e3)
+    targets = {"empty": "<= 200 ms", _BASELINE: "(stated)"}
     for name in cases:
         cold, warm, suspend = (statistics.median(taken[name, step]) for step in ("cold", "warm", "suspend"))
-        ratio = cold / statistics.median(taken["empty", "cold"])
+        ratio = cold / statistics.median(taken[_BASELINE, "cold"])
         slowest = max(taken[name, "cold"])
-        figure = f"{cold:.0f} / {warm:.0f} ms, {ratio:.2f} x empty, slowest {slowest:.0f}, suspend {suspend:.0f}"
-        row(f"{name}: first row, suspended / running, median", figure, "<= 200 ms" if name == "empty" else "<= 400 ms")
+        figure = f"{cold:.0f} / {warm:.0f} ms, {ratio:.2f} x baseline, slowest {slowest:.0f}, suspend {suspend:.0f}"
+        row(f"{name}: first row, suspended / running, median", figure, targets.get(name, "<= 400 ms"))
 
 
 def main() -> None:
@@ -133,8 +137,8 @@ def main() -> None:
     parser.add_argument("--times", type=int, default=20)
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the sizes of all cases")
     options = parser.parse_args()
-    with running_whole("wake") as whole:
-        measure(make_cases(whole, options.scale), options.times)
+    with running_whole("wake") as whole, cluster_of(BASELINE, whole=True, computes=True) as released:
+        measure(make_cases(whole, options.scale) | {_BASELINE: empty(released)}, options.times)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,10 @@ def _run(major: int, server: int | str, arguments: list[str], timeout_s: int) ->
 def tps(major: int, port: int | str, arguments: list[str], seconds: int) -> float:
     """Transactions a second of one run."""
     printed = _run(major, port, ["-n", "-M", "prepared", "-T", str(seconds), *arguments], seconds + 120)
-    return float(re.search(r"tps = ([0-9.]+) \(without", printed)[1])
+    found = re.search(r"tps = ([0-9.]+) \(without", printed)
+    # connecting counts against -T, so on a slow machine many clients may leave no time for a transaction
+    assert found or seconds < 60, printed
+    return float(found[1]) if found else tps(major, port, arguments, 2 * seconds)
 
 
 def load(major: int, port: int | str, scale: int) -> None:

@@ -1,4 +1,4 @@
-"""Two clusters that differ only in their pageserver: the working tree's, and that of release 0.2.0."""
+"""Two clusters that differ in their pageserver: the working tree's, and that of release 0.2.0."""
 
 import contextlib
 import shutil
@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from neon_services.ground.lsn import parse_lsn
-from neon_services.local.processes import USER, descendants
+from neon_services.local.processes import USER, Process, descendants
 from tests.benchmarks.bench_cold_reads import processor_s
 from tests.releases import RELEASES, released_python, released_tree
 from tests.support.cluster import Cluster, Compute, http, wait_until
@@ -17,19 +17,19 @@ from tests.support.control_plane_support import Whole
 BASELINE = RELEASES["0.2.0"]
 
 
-def _use_pageserver(cluster: Cluster, commit: str) -> None:
-    cluster.pageserver.argv[0] = str(released_python(commit).with_name("pageserver"))
+def _use_release(cluster: Cluster, process: Process, commit: str) -> None:
+    process.argv[0] = str(released_python(commit).with_name(Path(process.argv[0]).name))
     libraries = released_tree(commit) / "build/optimized"  # the tests' own are built without optimization
     make = ["make", "-s", "-j2", "-C", "postgres_ext", f"OUT={libraries}/pg{cluster.major}"]
     subprocess.run([*make, f"PG_CONFIG={cluster.binary('pg_config')}"], cwd=released_tree(commit), check=True)
-    cluster.pageserver.environment["NEON_LIB_DIR"] = str(libraries)
+    process.environment["NEON_LIB_DIR"] = str(libraries)
 
 
 @contextlib.contextmanager
-def cluster_of(commit: str | None, *, whole: bool = False) -> Iterator[Cluster]:
+def cluster_of(commit: str | None, *, whole: bool = False, computes: bool = False) -> Iterator[Cluster]:
     """A running cluster with the pageserver of a released commit, or of the working tree.
 
-    With ``whole`` it has a control plane, a compute host and a proxy.
+    With ``whole`` it has a control plane, a compute host and a proxy; with ``computes`` the first two are of the commit, too.
     """
     with tempfile.TemporaryDirectory(prefix="neon-bench-") as text:
         Path(text).chmod(0o755)
@@ -37,7 +37,9 @@ def cluster_of(commit: str | None, *, whole: bool = False) -> Iterator[Cluster]:
         base = Path(text, "c")
         cluster = Whole(base) if whole else Cluster(base, safekeepers=1, safekeeper_options=())
         if commit is not None:
-            _use_pageserver(cluster, commit)
+            starters = (cluster.control.agent, cluster.control.process) if computes else ()
+            for process in (cluster.pageserver, *starters):
+                _use_release(cluster, process, commit)
         try:
             cluster.start()
             yield cluster
