@@ -40,6 +40,9 @@ options:
   compute_units:
     description: The endpoint's resource limit. A unit is one processor and 4 GiB of memory.
     type: float
+  min_compute_units:
+    description: What the endpoint is guaranteed while it runs. Without it, it has no guarantee.
+    type: float
   suspend_after_s:
     description: Idle time in seconds after which the endpoint is suspended. 0 means the default, 5 minutes; -1 means never.
     type: int
@@ -75,6 +78,7 @@ ARGUMENTS = ACCESS | {
     "project": {"type": "str", "required": True},
     "branch": {"type": "str", "required": True},
     "compute_units": {"type": "float"},
+    "min_compute_units": {"type": "float"},
     "suspend_after_s": {"type": "int"},
     "pg_settings": {"type": "dict"},
 }
@@ -86,7 +90,7 @@ def plan(current: dict[str, Any] | None, params: dict[str, Any]) -> tuple[str, d
         return None if current is None else ("DELETE", {})
     units, settings = params["compute_units"], params["pg_settings"]
     wish = {
-        "autoscaling_limit_min_cu": units,
+        "autoscaling_limit_min_cu": params["min_compute_units"],
         "autoscaling_limit_max_cu": units,
         "suspend_timeout_seconds": params["suspend_after_s"],
         "settings": None if settings is None else {"pg_settings": {name: _text(value) for name, value in settings.items()}},

@@ -38,6 +38,10 @@ _ENTRY = np.dtype(
 )
 STATE_FILE = 1
 STATE_NO_FILE = 2
+#: Behind the fixed part: the library's counters, then horizon, cached blocks, and the offset of the later entries.
+_CHANGING = struct.Struct("<104x16Q3Q")
+_FETCHED, _EVICTED = 0, 5
+_LATER_SLOTS = (1 << 16) + 48000
 
 SIZE_ROW = np.dtype([("spc", "<u4"), ("db", "<u4"), ("rel", "<u4"), ("fork", "<u4"), ("nblocks", "<u4")])
 PAGE_ROW = np.dtype([("spc", "<u4"), ("db", "<u4"), ("rel", "<u4"), ("fork", "<u4"), ("block", "<u4"), ("page", "V8192")])
@@ -50,6 +54,77 @@ class MapIdentity:
     system_id: int
     base_lsn: Lsn
     ttid: TenantTimelineId
+
+
+@dataclass(frozen=True, slots=True)
+class CacheState:
+    """What the library notes in the map while it runs."""
+
+    horizon: Lsn  #: pages are fetched at this LSN
+    cached_bytes: int
+    fetched_pages: int
+    evicted_pages: int
+
+
+@dataclass(frozen=True, slots=True)
+class LocalForks:
+    """Forks whose files exist, with their presence bits."""
+
+    sizes: np.ndarray  #: SIZE_ROW
+    words: np.ndarray  #: 64 bits each; those of a fork begin with a word, and are 0 behind its end
+
+    @property
+    def starts(self) -> np.ndarray:
+        """The first word of each fork, and the number of all."""
+        return np.concatenate(([0], np.cumsum(word_counts(self.sizes))))
+
+
+def word_counts(sizes: np.ndarray) -> np.ndarray:
+    """How many words the bitmaps of these forks have."""
+    return (sizes["nblocks"].astype(np.int64) + 63) // 64
+
+
+def read_cache_state(path: Path) -> CacheState:
+    """From the map of a running server. Raises OSError."""
+    with path.open("rb") as file:
+        header = file.read(_CHANGING.size).ljust(_CHANGING.size, b"\0")
+    *counters, horizon, blocks, _ = _CHANGING.unpack(header)
+    base_lsn = _FIXED.unpack_from(header, _PREFIX.size)[1]
+    return CacheState(
+        Lsn(horizon or base_lsn), blocks * BLOCK_SIZE if blocks < 1 << 63 else 0, counters[_FETCHED], counters[_EVICTED]
+    )
+
+
+def read_presence(content: bytes, sizes: np.ndarray) -> LocalForks:
+    """Which blocks of files of these sizes are present, by the map of a server that has ended. Raises ValueError."""
+    slots, later = _FIXED.unpack_from(content, _PREFIX.size)[3], _CHANGING.unpack_from(content)[-1]
+    tables = [np.frombuffer(content, _ENTRY, slots, HEADER_SIZE), np.frombuffer(content, _ENTRY, later and _LATER_SLOTS, later)]
+    entries = np.concatenate([table[table["state"] != 0] for table in tables])
+    rows, found = match_forks(sizes, entries)
+    limit, offset = np.zeros(len(sizes), np.int64), np.zeros(len(sizes), np.int64)
+    limit[rows], offset[rows] = entries["base_nblocks"][found], entries["bitmap_offset"][found] // 8
+    fork, word = _expand(word_counts(sizes))
+    mapped = np.frombuffer(content, "<u8", len(content) // 8).take(offset[fork] + word, mode="clip")
+    words = (mapped | ~_low_bits(limit[fork] - 64 * word)) & _low_bits(sizes["nblocks"][fork] - 64 * word)
+    return LocalForks(sizes, words)
+
+
+def match_forks(these: np.ndarray, those: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """The rows of the forks that both lists have, in the one and in the other."""
+    databases = np.union1d(these["db"], those["db"])
+    _, here, there = np.intersect1d(_fork_keys(these, databases), _fork_keys(those, databases), return_indices=True)
+    return here, there
+
+
+def _expand(counts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """For all items of groups of these sizes: the number of the group, and the place in it."""
+    group = np.repeat(np.arange(len(counts)), counts)
+    return group, np.arange(len(group)) - (np.cumsum(counts) - counts)[group]
+
+
+def _low_bits(counts: np.ndarray) -> np.ndarray:
+    shifts = np.clip(counts, 0, 63).astype(np.uint64)
+    return np.where(counts >= 64, ~np.uint64(0), (np.uint64(1) << shifts) - np.uint64(1))
 
 
 def parse_relation_sizes(content: bytes) -> np.ndarray:
@@ -81,11 +156,12 @@ def _fork_keys(rows: np.ndarray, databases: np.ndarray) -> np.ndarray:
     return (rank << np.uint64(34)) ^ (rows["rel"].astype(np.uint64) << np.uint64(2)) ^ rows["fork"]
 
 
-def build_map(identity: MapIdentity, sizes: np.ndarray, present: np.ndarray) -> bytes:
+def build_map(identity: MapIdentity, sizes: np.ndarray, present: np.ndarray, adopted: LocalForks | None = None) -> bytes:
     """The content of the map file.
 
     ``sizes`` are the forks of the base image (SIZE_ROW), ``present`` the blocks that are in local files already (PAGE_ROW or
-    its key fields); the files of their forks must exist. All other forks are marked as still without files.
+    its key fields); the files of their forks must exist. So must those of ``adopted``, cut to ``sizes``. All other forks
+    are marked as still without files.
     """
     count = len(sizes)
     home_count = 16
@@ -98,7 +174,7 @@ def build_map(identity: MapIdentity, sizes: np.ndarray, present: np.ndarray) -> 
     slots = np.maximum.accumulate(home[order] - steps) + steps if count else steps
     slot_count = max(home_count, int(slots[-1]) + 1 if count else 0) + 1
 
-    bitmap_bytes = (sizes["nblocks"].astype(np.int64) + 63) // 64 * 8
+    bitmap_bytes = word_counts(sizes) * 8
     bitmaps_start = HEADER_SIZE + slot_count * _ENTRY.itemsize
     offsets = bitmaps_start + np.concatenate(([0], np.cumsum(bitmap_bytes)))
     total_size = int(offsets[-1])
@@ -126,6 +202,12 @@ def build_map(identity: MapIdentity, sizes: np.ndarray, present: np.ndarray) -> 
         positions = offsets[forks] + (present["block"] >> np.uint32(3)).astype(np.int64)
         np.bitwise_or.at(bits, positions, (1 << (present["block"] & np.uint32(7))).astype(np.uint8))
         del bits
+    if adopted is not None:
+        forks, old = match_forks(sizes, adopted.sizes)
+        states[forks] = STATE_FILE
+        fork, word = _expand(np.minimum(word_counts(sizes)[forks], word_counts(adopted.sizes)[old]))
+        kept = adopted.words[adopted.starts[old][fork] + word] & _low_bits(sizes["nblocks"][forks][fork] - 64 * word)
+        np.frombuffer(content, dtype="<u8")[offsets[forks][fork] // 8 + word] |= kept
 
     table = np.zeros(slot_count, dtype=_ENTRY)
     for name in ("spc", "db", "rel", "fork"):

@@ -33,10 +33,10 @@ from neon_services.compute.datadir import (
     DataDirectory,
 )
 from neon_services.compute.proposer_child import ProposerChild
-from neon_services.compute.writeback import check_file
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import Lsn
-from neon_services.protocols.aux_files import CLEAN_STOP, STATISTICS
+from neon_services.ground.writeback import check_file
+from neon_services.protocols.aux_files import CLEAN_STOP, HOT_PAGES, STATISTICS
 from neon_services.protocols.clean_stop import CleanStop
 from neon_services.protocols.page_keys import FORK_SUFFIXES, FSM_FORK, MAIN_FORK, PAGE_SIZE, RelTag
 from neon_services.wal.control_data import ControlFile, DBState
@@ -87,12 +87,12 @@ def stopped_cleanly(pgdata: Path) -> bool:
     return ControlFile.parse((pgdata / CONTROL_FILE).read_bytes()).state == DBState.SHUTDOWNED
 
 
-async def keep_local_state(directory: DataDirectory, proposer: ProposerChild) -> None:
+async def keep_local_state(directory: DataDirectory, proposer: ProposerChild, hot_pages: bytes | None = None) -> None:
     """When Postgres has shut down cleanly, put what it kept in files only into the WAL, in a bounded time."""
     size = 0
     try:
         async with asyncio.timeout(KEEP_TIMEOUT_S):
-            pieces = wal_behind_clean_stop(directory)
+            pieces = wal_behind_clean_stop(directory, hot_pages)
             while piece := await asyncio.to_thread(next, pieces, None):
                 await proposer.append(*piece, directory.path)
                 size += len(piece[1])
@@ -105,7 +105,7 @@ async def keep_local_state(directory: DataDirectory, proposer: ProposerChild) ->
         )
 
 
-def wal_behind_clean_stop(directory: DataDirectory) -> Iterator[tuple[Lsn, bytes]]:
+def wal_behind_clean_stop(directory: DataDirectory, hot_pages: bytes | None = None) -> Iterator[tuple[Lsn, bytes]]:
     """Pieces of WAL, each with its position; none after anything but a clean shutdown."""
     if not stopped_cleanly(directory.path):
         return
@@ -121,6 +121,8 @@ def wal_behind_clean_stop(directory: DataDirectory) -> Iterator[tuple[Lsn, bytes
     sequences = _sequences(forks("", logged=True), directory.base_lsn)
     logged_pages = itertools.chain(sequences, _free_space(forks("_fsm", logged=True)))
     yield from _put(wal, wal.put_page, logged_pages)
+    if hot_pages:
+        wal.put_file(HOT_PAGES, hot_pages)
     for name in STATISTICS:
         wal.put_file(name, _statistics(directory.path / name))
         yield wal.take()

@@ -13,7 +13,7 @@ import io
 import os
 import re
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
@@ -93,11 +93,17 @@ class _Members:
 
 
 def build_data_directory(
-    path: Path, basebackup: bytes, base_lsn: Lsn | None, ttid: TenantTimelineId, spool: Path | None = None
+    path: Path,
+    basebackup: bytes,
+    base_lsn: Lsn | None,
+    ttid: TenantTimelineId,
+    spool: Path | None = None,
+    adopt: Callable[[Path, np.ndarray], block_map.LocalForks] | None = None,
 ) -> DataDirectory:
     """Make ``path`` (which must not exist) from an uncompressed basebackup tar taken at ``base_lsn``; None: as it says.
 
-    ``spool`` is the directory of the SlruSpool that the tar went through; it becomes ``path``.
+    ``spool`` is the directory of the SlruSpool that the tar went through; it becomes ``path``. ``adopt`` moves relation
+    files of an earlier run there, and gives them the sizes of the basebackup.
     Raises ProtocolViolation when the basebackup is not complete or makes no sense, OSError when the disk refuses.
     """
     members = _read_members(basebackup)
@@ -105,10 +111,12 @@ def build_data_directory(
     base_lsn = _lsn_of(members) if base_lsn is None else base_lsn
     start = make_first_checkpoint(members.control, base_lsn, parse_previous_lsn(members.signal), major)
     sizes, pages = _relations(members, bool(start.control.data_checksum_version))
+    pages = pages if adopt is None else pages[:0]
 
     path.mkdir(mode=0o700)
     if spool is not None:
         spool.replace(path)
+    adopted = None if adopt is None else adopt(path, sizes)
     _make_directories(path, members, sizes)
     for name, content in (members.files | snapshots_of(members.files)).items():
         _write(path / _placed(name), content)
@@ -119,7 +127,7 @@ def build_data_directory(
         _write_sparse(path / WAL_DIRECTORY / name, start.control.xlog_seg_size, writes)
     _install_pages(path, sizes, pages)
     identity = block_map.MapIdentity(start.control.system_identifier, base_lsn, ttid)
-    block_map.write_map(path / block_map.MAP_FILE, block_map.build_map(identity, sizes, pages))
+    block_map.write_map(path / block_map.MAP_FILE, block_map.build_map(identity, sizes, pages, adopted))
     _guard(path)
     return DataDirectory(
         path=path,

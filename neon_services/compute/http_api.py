@@ -107,7 +107,7 @@ class ExternalApi:
         described: dict[str, Any] = self._node.status.describe(str(ttid.tenant_id), str(ttid.timeline_id))
         if self._reports_changes and self._node.spec.catalog_changes:
             described["catalog_changes"] = msgspec.to_builtins(self._node.outcomes(), str_keys=True)
-        return described
+        return described | {"figures": self._node.figures()}
 
     async def _status(self, request: web.Request) -> web.Response:
         if "look" in request.query:  # whoever wants to suspend the compute

@@ -67,6 +67,14 @@ def build_parser() -> argparse.ArgumentParser:
         help="fencing: exit with code 4 if another compute has taken over the timeline since this one last ran "
         "(recorded in PGDATA.term)",
     )
+    parser.add_argument(
+        "--park", action="store_true", help="leave the cache in PGDATA.parked at a clean stop, and list it for prewarming"
+    )
+    parser.add_argument(
+        "--adopt",
+        action="store_true",
+        help="use PGDATA.parked if it is current; for the compute agent",
+    )
     parser.add_argument("--dev", action="store_true", help="accepted for compatibility")
     for option in ("--remote-ext-base-url", "--installed-extensions-collection-interval", "--pg-init-timeout"):
         parser.add_argument(option, help=argparse.SUPPRESS)
@@ -93,6 +101,8 @@ def _options(arguments: argparse.Namespace, proposer: ProposerProgram) -> Comput
         privileged_role=arguments.privileged_role_name,
         proposer=proposer,
         give_way=arguments.give_way,
+        park=arguments.park,
+        adopt=arguments.adopt,
     )
 
 

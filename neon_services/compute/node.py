@@ -9,6 +9,7 @@ import contextlib
 import json
 import logging
 import os
+import shutil
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
@@ -17,12 +18,15 @@ from typing import Any
 
 from neon_services.compute.activity import ActivityWatch
 from neon_services.compute.apply_spec import apply_spec
+from neon_services.compute.block_map import MAP_FILE, CacheState, LocalForks, read_cache_state
 from neon_services.compute.catalog_changes import CatalogChanges
 from neon_services.compute.children import fence_orphan, place_dynamic_shared_memory
 from neon_services.compute.clean_stop import keep_local_state, stopped_cleanly
 from neon_services.compute.datadir import DataDirectory
 from neon_services.compute.disk_room import delete_retired, has_filled_disk, make_room
+from neon_services.compute.hot_pages import list_hot_pages
 from neon_services.compute.pageserver_client import lease_lsn
+from neon_services.compute.parked_files import find_parked, park, retire_parked, take_stock
 from neon_services.compute.postgres_conf import (
     SUPERUSER,
     PostgresSettings,
@@ -43,12 +47,13 @@ from neon_services.compute.spec import ComputeSpec
 from neon_services.compute.start_times import StartTimes, milliseconds_since
 from neon_services.compute.status import TERMINATING, ComputeStatus, Status, WrongStatus
 from neon_services.compute.takeover import ARCHIVE_SETTINGS, store_system_settings
-from neon_services.compute.writeback import WritebackWatch
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.libraries import COMPUTE, library_path
 from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.ground.process import notify_systemd
 from neon_services.ground.supervision import supervise
+from neon_services.ground.writeback import WritebackWatch
+from neon_services.protocols.aux_files import HOT_PAGES
 from neon_services.protocols.catalogs import Outcome
 
 log = logging.getLogger(__name__)
@@ -77,6 +82,8 @@ class ComputeOptions:
     privileged_role: str
     proposer: ProposerProgram
     give_way: bool = False
+    park: bool = False
+    adopt: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +155,13 @@ class ComputeNode:
         """Where its Postgres listens, once that is configured."""
         assert self.settings is not None
         return Server(self.settings.socket_directory, self.settings.port, self.pg_version // 10000)
+
+    def figures(self) -> dict[str, float]:
+        """For the metrics of its host."""
+        if self.status.current is not Status.RUNNING:
+            return {}
+        cache = self.cache_state()
+        return {"cache_bytes": cache.cached_bytes, "fetched_pages": cache.fetched_pages, "evicted_pages": cache.evicted_pages}
 
     def outcomes(self) -> dict[int, Outcome]:
         """How the catalog changes of the specification have ended, as far as they have."""
@@ -319,17 +333,24 @@ class ComputeNode:
             log.error("walproposer ended before Postgres: %s", self._proposer.reason)
             await self._postgres.stop("immediate")
         code = await stopping
-        await self._keep_local_state()
+        cache = await self._take_stock() if code == 0 else None
+        await self._keep_local_state(cache)
         # a Postgres that had to be stopped at once leaves nothing to wait for
         self.final_lsn = await self._proposer.stop(STOP_TIMEOUT_S if code == 0 else SHORT_STOP_S)
         log.info("stopped at %s", format_lsn(self.final_lsn) if self.final_lsn else "an unknown LSN")
+        if cache is not None and self.final_lsn and not self._files_are_stale:
+            await asyncio.to_thread(park, self.options.pgdata, cache, self.spec.ttid, self.final_lsn)
         if request.mode == "fast" and code != 0:
             notify_systemd("STATUS=Postgres did not shut down cleanly, so the next start behaves as after a crash")
         return 0 if request.mode == "fast" and code == 0 else int(request.mode == "fast" and code != 0)
 
-    async def _keep_local_state(self) -> None:
+    async def _take_stock(self) -> LocalForks | None:
+        return await asyncio.to_thread(take_stock, self.options.pgdata) if self.options.park else None
+
+    async def _keep_local_state(self, cache: LocalForks | None = None) -> None:
         if self.directory is not None and not self._files_are_stale:
-            await keep_local_state(self.directory, self._proposer)
+            hot = None if cache is None else list_hot_pages(cache, self.spec.setting("effective_cache_size"))
+            await keep_local_state(self.directory, self._proposer, hot)
 
     # -- the start
 
@@ -351,7 +372,7 @@ class ComputeNode:
         await self._start_postgres()
         log.info("Postgres serves on port %d, reading at %s", settings.port, format_lsn(base_lsn))
         await self._attach(settings, base_lsn)
-        self._spawn("the lease on history", lambda: self._keep_lease(base_lsn))
+        self._spawn("the lease on history", self._keep_lease)
         self._spawn("the watch of writeback", lambda: self._watch_writeback(writeback))
         started = time.monotonic()
         self._changes = CatalogChanges(self.server, self.options.privileged_role)
@@ -375,7 +396,9 @@ class ComputeNode:
         )
         self.watch_disk()
         notify_systemd(f"READY=1\nSTATUS={' '.join((problem or '').split())}")
-        log.info("running; start took %s", json.dumps(self.times.describe()))
+        log.info(
+            "running%s; start took %s", " on parked files" if self.times.adopted else "", json.dumps(self.times.describe())
+        )
 
     def _leave_sources_archive_alone(self) -> bool:
         """Whether ALTER SYSTEM had to lose settings. The pageserver does this for a new timeline, but not for a kept branch."""
@@ -403,8 +426,13 @@ class ComputeNode:
         return path
 
     async def _make_directory(self) -> DataDirectory:
-        spec = self.spec
-        self.directory = await Preparation(spec, self.options.pgdata, self.times).beside(self._elect())
+        spec, pgdata = self.spec, self.options.pgdata
+        parked = find_parked(pgdata, spec.ttid) if self.options.adopt else None
+        self.directory = await Preparation(spec, pgdata, self.times).beside(self._elect(), parked)
+        retire_parked(pgdata)
+        self.times.adopted = parked is not None and parked.is_adopted and parked.lsn == self.directory.base_lsn
+        if self.times.adopted or not self.options.park:
+            (pgdata / HOT_PAGES).unlink(missing_ok=True)
         if self.directory.pg_major != self.pg_version // 10000:
             raise NeonError(
                 f"timeline {spec.ttid} is of Postgres {self.directory.pg_major}, but --pgbin {self.options.pgbin} is "
@@ -425,6 +453,7 @@ class ComputeNode:
             system_settings=self._system_settings,
             needed=self.directory.needed_settings if self.directory else {},
             privileged_role=self.options.privileged_role,
+            disk_bytes=shutil.disk_usage(self.options.pgdata.parent).total,
         )
 
     def _configure(self) -> PostgresSettings:
@@ -526,13 +555,20 @@ class ComputeNode:
         )
         await self._stop_at_once()
 
-    async def _keep_lease(self, lsn: Lsn) -> None:
-        """Keep the history at the base LSN from garbage collection while the compute reads there."""
+    def cache_state(self) -> CacheState:
+        """Raises OSError before there is a data directory."""
+        return read_cache_state(self.options.pgdata / MAP_FILE)
+
+    async def _keep_lease(self) -> None:
+        """Keep the history at the horizon from garbage collection. Eviction moves it, and takes the first lease there."""
         complaint = ""
         while True:
             pause_s = LEASE_RETRY_S
             try:
+                lsn = self.cache_state().horizon
                 valid_until_ms = await lease_lsn(self.spec.pageserver, self.spec.ttid, lsn, self.spec.storage_auth_token)
+                if valid_until_ms is None and lsn != self.cache_state().horizon:
+                    continue
                 if valid_until_ms is None:  # pages that are not here yet cannot be had any more
                     self._failed(
                         f"the pageserver has garbage-collected the history at {format_lsn(lsn)}: the next start takes a "

@@ -4,6 +4,7 @@ import asyncio
 import io
 import logging
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from isal import isal_zlib as zlib  # twice as fast as the standard library
@@ -38,6 +39,7 @@ async def fetch_basebackup(
     *,
     patience_s: float = PATIENCE_S,
     spool: Path | None = None,
+    options: Sequence[str] = (),
 ) -> bytes:
     """The tar of the basebackup at ``lsn``, or at the last that the pageserver has ingested, unpacked.
 
@@ -47,7 +49,7 @@ async def fetch_basebackup(
     pause_s, deadline = FIRST_PAUSE_S, time.monotonic() + patience_s
     while True:
         try:
-            return await _fetch_once(address, ttid, lsn, token, io.BytesIO() if spool is None else SlruSpool(spool))
+            return await _fetch_once(address, ttid, lsn, token, io.BytesIO() if spool is None else SlruSpool(spool), options)
         except (OSError, TimeoutError, NeonError) as error:
             reason = str(error) or type(error).__name__
             if time.monotonic() + pause_s > deadline:
@@ -62,12 +64,17 @@ async def fetch_basebackup(
 
 
 async def _fetch_once(
-    address: PageserverAddress, ttid: TenantTimelineId, lsn: Lsn | None, token: str | None, tar: io.BytesIO
+    address: PageserverAddress,
+    ttid: TenantTimelineId,
+    lsn: Lsn | None,
+    token: str | None,
+    tar: io.BytesIO,
+    options: Sequence[str],
 ) -> bytes:
     client = await _connect(address, ttid, token)
     try:
         at = "--ingested" if lsn is None else format_lsn(lsn)
-        command = f"basebackup {ttid.tenant_id} {ttid.timeline_id} {at} --gzip --skeleton"
+        command = " ".join((f"basebackup {ttid.tenant_id} {ttid.timeline_id} {at} --gzip --skeleton", *options))
         unpacker = zlib.decompressobj(wbits=31)
         # to the very end: an error of the server may follow the last byte of the tar
         async for chunk in client.copy_out(command):

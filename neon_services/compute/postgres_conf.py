@@ -143,6 +143,7 @@ def make_postgres_settings(
     system_settings: Mapping[str, str],
     needed: Mapping[str, int | str] = {},
     privileged_role: str = "neon_superuser",
+    disk_bytes: int | None = None,
 ) -> PostgresSettings:
     """Write the configuration. Raises ConfigError when the specification asks for what a compute cannot do."""
     preload: list[str] = []
@@ -183,12 +184,19 @@ def make_postgres_settings(
     forced["neon.privileged_role_name"] = privileged_role
     if spec.endpoint_id:  # the proxy is the only way in, also for a superuser who wants to take ALTER SYSTEM back
         forced |= {name: values[name] for name in ("listen_addresses", "ssl") if name in values}
-    defaults = _DEFAULTS | (_CRON_DEFAULTS if "pg_cron" in preload else {})
+    defaults = _DEFAULTS | _wal_sizes(disk_bytes) | (_CRON_DEFAULTS if "pg_cron" in preload else {})
     forced |= _raised(_BUILT_IN | defaults | values | dict(system_settings), needed)
     first, last = ([f"{name} = {quote(value)}" for name, value in part.items()] for part in (defaults, forced))
     text = "\n".join(["# Written by compute_ctl at each start.", *first, *lines, *last]) + "\n"
     fixed = {name: value for name, value in forced.items() if not name.startswith("neon.")}  # those may follow a reload
     return PostgresSettings(text, fixed, int(port), socket_directory)
+
+
+def _wal_sizes(disk_bytes: int | None) -> dict[str, str]:
+    """On a small disk, stock Postgres's 1 GB of WAL between checkpoints would leave nothing for the cache."""
+    if disk_bytes is None or (megabytes := disk_bytes >> 23) >= 1024:
+        return {}
+    return {"min_wal_size": "32MB", "max_wal_size": f"{max(32, megabytes)}MB"}
 
 
 def _names(value: str) -> list[str]:

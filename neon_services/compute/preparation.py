@@ -1,7 +1,9 @@
 """From a basebackup of the pageserver to the data directory of one start.
 
 The LSN of a start is known only after the election. But the pageserver mostly has all WAL by then, so a directory at its latest
-LSN is built meanwhile. Invariant: such a directory is used only if the election gives exactly that LSN.
+LSN is built meanwhile, or at that of parked files.
+
+Invariant: such a directory is used only if the election gives exactly that LSN.
 """
 
 import asyncio
@@ -13,6 +15,7 @@ from pathlib import Path
 from neon_services.compute.datadir import DataDirectory, build_data_directory
 from neon_services.compute.disk_room import retire_directory
 from neon_services.compute.pageserver_client import PATIENCE_S, fetch_basebackup
+from neon_services.compute.parked_files import ParkedFiles
 from neon_services.compute.spec import ComputeSpec
 from neon_services.compute.start_times import StartTimes, milliseconds_since
 from neon_services.ground.errors import NeonError
@@ -27,9 +30,9 @@ class Preparation:
     def __init__(self, spec: ComputeSpec, pgdata: Path, times: StartTimes) -> None:
         self._spec, self._pgdata, self._times = spec, pgdata, times
 
-    async def beside(self, election: Awaitable[Lsn]) -> DataDirectory:
+    async def beside(self, election: Awaitable[Lsn], parked: ParkedFiles | None = None) -> DataDirectory:
         """The directory at the LSN that the election gives. Raises NeonError, OSError."""
-        guess = asyncio.create_task(self._at_latest())
+        guess = asyncio.create_task(self._guess(parked))
         try:
             lsn = await election
             directory = await guess
@@ -37,25 +40,26 @@ class Preparation:
             guess.cancel()
         return directory if directory is not None and directory.base_lsn == lsn else await self.at(lsn)
 
-    async def _at_latest(self) -> DataDirectory | None:
+    async def _guess(self, parked: ParkedFiles | None) -> DataDirectory | None:
         try:
-            return await self.at(None, patience_s=0)
+            return await self.at(None if parked is None else parked.lsn, 0, parked)
         except (NeonError, OSError) as error:
             log.info("no basebackup before the end of the election: %s", error)
             return None
 
-    async def at(self, lsn: Lsn | None, patience_s: float = PATIENCE_S) -> DataDirectory:
+    async def at(self, lsn: Lsn | None, patience_s: float = PATIENCE_S, parked: ParkedFiles | None = None) -> DataDirectory:
         """The directory at this LSN, or at the pageserver's latest. Raises NeonError, OSError."""
         spec, pgdata, times, started = self._spec, self._pgdata, self._times, time.monotonic()
         where = "the latest LSN" if lsn is None else format_lsn(lsn)
         log.info("taking the basebackup at %s from pageserver %s:%d", where, spec.pageserver.host, spec.pageserver.port)
-        spool = pgdata.with_name(f"{pgdata.name}.spool")
+        spool, options = pgdata.with_name(f"{pgdata.name}.spool"), [] if parked is None else ["--no-pages"]
         tar = await fetch_basebackup(
-            spec.pageserver, spec.ttid, lsn, spec.storage_auth_token, patience_s=patience_s, spool=spool
+            spec.pageserver, spec.ttid, lsn, spec.storage_auth_token, patience_s=patience_s, spool=spool, options=options
         )
         times.basebackup_ms, started = milliseconds_since(started), time.monotonic()
         times.basebackup_bytes = len(tar) + sum(file.stat().st_size for file in spool.rglob("[0-9A-F]*"))
         retire_directory(pgdata)
-        directory = await asyncio.to_thread(build_data_directory, pgdata, tar, lsn, spec.ttid, spool)
+        adopt = None if parked is None else parked.adopt
+        directory = await asyncio.to_thread(build_data_directory, pgdata, tar, lsn, spec.ttid, spool, adopt)
         times.build_data_directory_ms = milliseconds_since(started)
         return directory

@@ -21,6 +21,7 @@ class StartTimes:
     config_ms: int = 0
     total_startup_ms: int = 0
     started_s: float = field(default_factory=time.monotonic)
+    adopted: bool = False  #: it runs on parked files
 
     def describe(self) -> dict[str, int]:
         """Neon's fields; those of what does not exist here are 0."""

@@ -14,6 +14,7 @@ from neon_services.compute_agent.directory import Trash
 from neon_services.compute_agent.endpoint import CONFIG, Endpoint, Place
 from neon_services.compute_agent.installation import Installation
 from neon_services.compute_agent.launcher import Launcher
+from neon_services.compute_agent.parking import Parking
 from neon_services.compute_agent.resting_ports import RestingPorts
 from neon_services.compute_agent.wanted import ENDPOINT_ID, HostSettings, Wanted
 from neon_services.ground.http import ApiError
@@ -49,8 +50,17 @@ class Agent:
         self._directory = directory
         trash = Trash(directory / "_trash")
         left = RestingPorts(directory)
+        self._parking = Parking(directory, trash)
         self._place = Place(
-            settings, launcher, lambda: tls.pem if tls else b"", trash, first_port, self._taken_ports, most, left_ports=left
+            settings,
+            launcher,
+            lambda: tls.pem if tls else b"",
+            trash,
+            first_port,
+            self._taken_ports,
+            most,
+            left_ports=left,
+            parking=self._parking if settings.warm_wake else None,
         )
         self._endpoints: dict[str, Endpoint] = {}
         self.installation = Installation(settings.pg_distrib_dir, directory / "_settings")
@@ -65,6 +75,7 @@ class Agent:
             if ENDPOINT_ID.fullmatch(old.name) and old.stat().st_uid == os.geteuid() and not file.exists():
                 with contextlib.suppress(FileNotFoundError, NotADirectoryError):
                     (old / CONFIG).rename(file)
+        self._parking.forget_earlier()
         self._place.trash.empty_soon()
         names = {path.stem for path in self._directory.glob("*.json")} | self._place.launcher.endpoints()
         endpoints = [Endpoint(name, self._directory / name, self._place) for name in filter(ENDPOINT_ID.fullmatch, names)]
@@ -118,9 +129,9 @@ class Agent:
     def _disk_is_full(self) -> bool:
         return shutil.disk_usage(self._directory).free < _START_BYTES
 
-    async def suspend(self, endpoint_id: str) -> dict[str, Any]:
+    async def suspend(self, endpoint_id: str, *, keep_cache: bool = True) -> dict[str, Any]:
         """Stop it in order."""
-        await self._known(endpoint_id).suspend()
+        await self._known(endpoint_id).suspend(keep_cache=keep_cache)
         return self._known(endpoint_id).describe()  # unless somebody has deleted it meanwhile
 
     async def schema(self, endpoint_id: str, database: str) -> str:
@@ -132,9 +143,20 @@ class Agent:
         with self._use(endpoint_id) as endpoint:
             await endpoint.delete()
 
-    def room(self) -> dict[str, int]:
-        """How many endpoints run, and how many may."""
-        return {"running": len(self._place.running), "max_running": 0 if self._disk_is_full() else self._place.most}
+    def room(self) -> dict[str, float]:
+        """How many endpoints run and how many may, and the same of compute units."""
+        place = self._place
+        return {
+            "running": len(place.running),
+            "max_running": 0 if self._disk_is_full() else place.most,
+            "parked": len(self._parking),
+            "units": place.settings.units,
+            "free_units": max(0.0, place.free_units()),
+        }
+
+    def figures(self) -> dict[str, dict[str, float]]:
+        """What endpoints measure, by id."""
+        return {endpoint_id: endpoint.figures() for endpoint_id, endpoint in self._endpoints.items()}
 
     async def describe(self, endpoint_id: str) -> dict[str, Any]:
         """One endpoint."""

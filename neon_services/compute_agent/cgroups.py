@@ -24,13 +24,15 @@ from pathlib import Path
 
 from neon_services.compute_agent import sandbox
 from neon_services.compute_agent.directory import Directory
+from neon_services.compute_agent.sizing import UNIT_MEMORY_BYTES as UNIT_MEMORY_BYTES
+from neon_services.compute_agent.sizing import UNRESERVED_UNITS
 from neon_services.compute_agent.template import Start, Template
 from neon_services.ground.errors import ConfigError
 
 log = logging.getLogger(__name__)
 
 OWN = "_agent"  # no endpoint can have this name
-UNIT_MEMORY_BYTES = 4 << 30  # what one compute unit has, beside one processor
+_WEIGHT_PER_UNIT = 176  # the largest endpoint stays within the kernel's 10,000
 _PERIOD_US = 100_000
 _KILL_TIMEOUT_MS = 5000
 
@@ -40,6 +42,14 @@ def limits(compute_units: float) -> dict[str, str]:
     return {
         "cpu.max": f"{int(compute_units * _PERIOD_US)} {_PERIOD_US}",
         "memory.max": str(int(compute_units * UNIT_MEMORY_BYTES)),
+    }
+
+
+def guarantees(reserved_units: float) -> dict[str, str]:
+    """The same for what the endpoint gets when the host is busy. memory.high would stall backends on a host without swap."""
+    return {
+        "cpu.weight": str(min(round(max(reserved_units, UNRESERVED_UNITS) * _WEIGHT_PER_UNIT), 10_000)),
+        "memory.low": str(int(reserved_units * UNIT_MEMORY_BYTES)),
     }
 
 
@@ -82,6 +92,8 @@ class CgroupLauncher:
                 "the cgroup controller %s is not available: its limits do not apply to endpoints", " and ".join(sorted(missing))
             )
         (self._top / "cgroup.subtree_control").write_text(" ".join(f"+{name}" for name in self._controllers))
+        if "cpu" in self._controllers:  # a busy host must still answer the control plane
+            (self._top / OWN / "cpu.weight").write_text(guarantees(1)["cpu.weight"])
         self._try_sandbox()
         self._template = Template()
         self._template.prepare()
@@ -111,9 +123,9 @@ class CgroupLauncher:
         group.mkdir(exist_ok=True)
         return await self._template.start(replace(start, cgroup=str(group)))
 
-    def limit(self, endpoint_id: str, compute_units: float) -> None:
+    def limit(self, endpoint_id: str, compute_units: float, reserved_units: float = 0) -> None:
         """Change the limits of the endpoint's group."""
-        for name, value in limits(compute_units).items():
+        for name, value in (limits(compute_units) | guarantees(reserved_units)).items():
             if name.split(".")[0] in self._controllers:
                 try:
                     (self._top / endpoint_id / name).write_text(value)

@@ -48,16 +48,19 @@ class _Answer:
     error: str | None
     last_active: float | None
     outcomes: dict[str, Outcome] | None  #: None: none are due, or it is of a release that does not know them
+    figures: dict[str, float]
 
     @classmethod
     def parse(cls, content: bytes) -> Self:
         """Raises ValueError."""
         try:
-            status, error, used, changes = map(json.loads(content).get, ("status", "error", "last_active", "catalog_changes"))
+            answer = json.loads(content)
+            status, error, used, changes = map(answer.get, ("status", "error", "last_active", "catalog_changes"))
+            figures = msgspec.convert(answer.get("figures", {}), dict[str, float])
             outcomes = msgspec.convert(changes, dict[int, Outcome] | None, str_keys=True)
             used_at = None if used is None else _past(datetime.fromisoformat(used).timestamp())
             by_text = None if outcomes is None else {str(number): outcome for number, outcome in outcomes.items()}
-            return cls(str(status), str(error)[:_ERROR_CHARACTERS] if error else None, used_at, by_text)
+            return cls(str(status), str(error)[:_ERROR_CHARACTERS] if error else None, used_at, by_text, figures)
         except (AttributeError, TypeError, OverflowError, RecursionError, msgspec.ValidationError) as problem:
             raise ValueError(f"invalid status response: {problem}") from None
 
@@ -86,6 +89,7 @@ class Compute:
         self.error: str | None = None
         #: Of the catalog changes in its specification, as of its last answer.
         self.outcomes: dict[str, Outcome] | None = None
+        self.figures: dict[str, float] = {}  #: of its last answer
 
     def environment(self) -> dict[str, str]:
         """Ours, and where compute_ctl says how it is."""
@@ -213,8 +217,13 @@ class Compute:
             raise ComputeFailed(f"no answer from compute_ctl: {str(error)[:_ERROR_CHARACTERS] or 'timeout'}") from error
         if response.status != 200:
             raise ComputeFailed(str(answer.error))
-        self.outcomes = answer.outcomes
+        self.outcomes, self.figures = answer.outcomes, answer.figures
         return answer
+
+    def abort(self) -> None:
+        """Let it end at once, and save nothing."""
+        if self._process is not None:
+            self._process.signal(signal.SIGQUIT)
 
     def ask_to_stop(self) -> bool:
         """Begin to stop it; whether it may have something to save."""

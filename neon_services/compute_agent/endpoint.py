@@ -12,7 +12,7 @@ import shutil
 import socket
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -21,8 +21,10 @@ import msgspec
 from neon_services.compute_agent.compute import STOP_TIMEOUT_S, Compute, ComputeFailed
 from neon_services.compute_agent.directory import Directory, Trash
 from neon_services.compute_agent.launcher import Launcher
+from neon_services.compute_agent.parking import Parking
 from neon_services.compute_agent.resting_ports import RestingPorts
 from neon_services.compute_agent.schema import dump_schema
+from neon_services.compute_agent.sizing import outgrows
 from neon_services.compute_agent.template import Start
 from neon_services.compute_agent.wanted import (
     PORTS_PER_ENDPOINT,
@@ -51,6 +53,7 @@ class Place:
 
     ``taken_ports``: the first port of every endpoint, with the others' consent. ``running``: the endpoints that run or start;
     ``most``: so many may. ``left_ports``: those that endpoints have given up. ``tls``: key and certificate, if any.
+    ``reserved``: the compute units of running endpoints. ``parking``: None without warm wakes.
     """
 
     settings: HostSettings
@@ -62,6 +65,12 @@ class Place:
     most: int
     running: set[str] = field(default_factory=set)
     left_ports: RestingPorts = field(default_factory=RestingPorts)
+    reserved: dict[str, float] = field(default_factory=dict)
+    parking: Parking | None = None
+
+    def free_units(self, but: str = "") -> float:
+        """What is not reserved by other endpoints than this one."""
+        return self.settings.units - sum(units for endpoint_id, units in self.reserved.items() if endpoint_id != but)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +98,7 @@ class Endpoint:
         self._used_at = 0.0  # somebody asked for it then
         self._failure: _Failure | None = None
         self._error: str | None = None  # of the last compute
+        self._has_adopted = False  # its compute runs on parked files
 
     # -- what others ask for
 
@@ -110,8 +120,9 @@ class Endpoint:
                 return
             self._compute, self._used_at = compute, time.time()
             self._place.running.add(self.id)
+            self._place.reserved[self.id] = self.file.reserved_units
             if compute.serves and self._directory.owner == self._place.launcher.user(self.file.first_port):
-                self._place.launcher.limit(self.id, self.file.wanted.compute_units)
+                self._place.launcher.limit(self.id, self.file.wanted.compute_units, self.file.reserved_units)
                 self.reload()
             else:
                 compute.ask_to_stop()  # nobody waits for it, except who wakes it
@@ -127,7 +138,12 @@ class Endpoint:
                 if wanted.needs_restart(self.file.wanted):
                     log.info("%s: the new configuration needs a restart", self.id)
                     await self._stop()
-                elif not wanted.is_outdated(self.file.wanted):
+                elif wanted.is_outdated(self.file.wanted):
+                    pass
+                elif outgrows(self.file.start_settings, wanted.compute_units):
+                    log.info("%s: its shared buffers do not fit its new size, which needs a restart", self.id)
+                    await self._stop()
+                else:
                     await self._configure(self._compute, wanted)
             if self._compute is None or not self._compute.serves:
                 failure = self._failure
@@ -142,10 +158,12 @@ class Endpoint:
             outcomes = {i: outcome for i, outcome in (self._compute.outcomes or {}).items() if i in wanted.change_ids}
             return {**self.describe(), "cold": cold, "catalog_changes": msgspec.to_builtins(outcomes)}
 
-    async def suspend(self) -> None:
+    async def suspend(self, *, keep_cache: bool = True) -> None:
         """Stop it in order."""
         async with self._lock:
             await self._stop()
+            if not keep_cache:
+                self._drop_cache()
 
     async def schema(self, database: str) -> str:
         """The schema of a database. Raises ApiError."""
@@ -161,6 +179,7 @@ class Endpoint:
         async with self._lock:
             await self._stop(_PATIENCE_AT_THE_END_S)
             await self._clear(crashed=False)
+            self._drop_cache()
             self._leave_port()
             self.file = None
             for suffix in (".log", ".log.old", ".new", ".json"):
@@ -217,22 +236,49 @@ class Endpoint:
             "error": compute.error if compute else self._error,
         }
 
+    def figures(self) -> dict[str, float]:
+        """For metrics; none unless it runs."""
+        if self._compute is None or self.file is None:
+            return {}
+        return self._compute.figures | {"missing_units": self.file.wanted.min_compute_units - self.file.reserved_units}
+
+    def _on_stale_files(self) -> None:
+        if self._compute is not None and self._has_adopted:
+            log.error("%s: stopping at once: a write to the files that it has adopted may be lost", self.id)
+            self._compute.abort()
+
     # -- with the lock
+
+    def _drop_cache(self) -> None:
+        if self._place.parking is not None:
+            self._place.parking.drop(self.id)
+
+    def _reservable(self, wanted: Wanted) -> float:
+        """Its minimum if that fits; else what it has."""
+        fits = wanted.min_compute_units <= self._place.free_units(but=self.id)
+        return wanted.min_compute_units if fits else min(self._place.reserved.get(self.id, 0), wanted.min_compute_units)
 
     async def _start(self, wanted: Wanted) -> None:
         place = self._place
         if len(place.running) >= place.most:
             raise ApiError(507, f"{len(place.running)} endpoints run on this compute host, which is its limit (--max-running)")
+        reserved = self._reservable(wanted)
+        if reserved < wanted.min_compute_units:
+            shortage = f"{max(0, place.free_units()):g} compute units are free here, and it needs {wanted.min_compute_units:g}"
+            if not wanted.overcommit:
+                raise ApiError(507, f"endpoint {self.id} does not fit this compute host: {shortage}")
+            log.warning("%s starts without its minimum: %s", self.id, shortage)
         compute, began = None, time.monotonic()
         place.running.add(self.id)
+        place.reserved[self.id] = reserved
         try:
             log.info("%s: starting", self.id)
-            await self._prepare(wanted)
+            await self._prepare(wanted, reserved)
             compute = Compute(self._directory, place.launcher)
             postgres = place.settings.pg_distrib_dir / str(wanted.pg_version) / "bin" / "postgres"
             start = Start(str(self._directory.path), str(postgres), self._arguments(postgres), compute.environment())
             compute.watch(await place.launcher.launch(start))
-            place.launcher.limit(self.id, wanted.compute_units)
+            place.launcher.limit(self.id, wanted.compute_units, reserved)
             await compute.wait_ready()
         except BaseException as error:
             if compute is not None:
@@ -247,16 +293,21 @@ class Endpoint:
         self._watch(compute)
         self.reload()
 
-    async def _prepare(self, wanted: Wanted) -> None:
+    async def _prepare(self, wanted: Wanted, reserved_units: float) -> None:
         """Have a port, and a directory with all that compute_ctl needs."""
         await self._clear(crashed=True)
         if shutil.disk_usage(self._file_path.parent).free < _ROOM_BYTES:
             await self._place.trash.empty()
-        file = EndpointFile(wanted, self._choose_port())
+        if self._place.parking is not None:
+            await self._place.parking.make_room()
+        sized = self._place.settings.machine.start_settings(reserved_units, wanted.compute_units)
+        file = EndpointFile(wanted, self._choose_port(), reserved_units, sized)
         if self.file is not None and self.file.first_port != file.first_port:
             self._leave_port()
         self._save(file)
         self._directory.make(self._place.launcher.user(file.first_port))
+        parking = self._place.parking
+        self._has_adopted = parking is not None and parking.restore(self._directory, wanted.timeline)
         self._directory.write(CONFIG, self._file_path.read_bytes())
         self._give_certificate()
 
@@ -287,21 +338,24 @@ class Endpoint:
             *("-C", f"postgresql://cloud_admin@localhost:{port}/postgres", "--http-host", settings.advertise_host),
             *("--external-http-port", str(port + 1), "--internal-http-port", str(port + 2)),
             *("--http-socket", str(directory / "api")),
+            *(["--park"] if self._place.parking is not None else []),
+            *(["--adopt"] if self._has_adopted else []),
         ]
 
     async def _configure(self, compute: Compute, wanted: Wanted) -> None:
         assert self.file is not None
         unfinished = wanted.change_ids - (compute.outcomes or {}).keys()
-        if wanted == self.file.wanted and not unfinished:
+        reserved = self._place.reserved[self.id] = self._reservable(wanted)
+        file = replace(self.file, wanted=wanted, reserved_units=reserved)
+        if file == self.file and not unfinished:
             return
-        file = EndpointFile(wanted, self.file.first_port)
-        if wanted.config != self.file.wanted.config or unfinished:
+        if (wanted.config, wanted.compute_units) != (self.file.wanted.config, self.file.wanted.compute_units) or unfinished:
             await compute.configure(file.text(self._place.settings, self._directory.path))
         if unfinished and compute.outcomes is None:
             log.info("%s: its compute_ctl is of an earlier release, and restarts for a change of roles or databases", self.id)
             await self._stop()
             return
-        self._place.launcher.limit(self.id, wanted.compute_units)
+        self._place.launcher.limit(self.id, wanted.compute_units, reserved)
         self._save(file)  # only now: what could not be applied is tried again by the next agent, too
         self._watch(compute)  # the timeout may be another
 
@@ -318,6 +372,7 @@ class Endpoint:
 
     async def _ended(self, *, crashed: bool) -> None:
         self._place.running.discard(self.id)
+        self._place.reserved.pop(self.id, None)
         try:
             await self._clear(crashed=crashed)
         except OSError as error:
@@ -325,6 +380,8 @@ class Endpoint:
 
     async def _clear(self, *, crashed: bool) -> None:
         if await self._place.launcher.clear(self._directory.path, crashed=crashed):
+            if not crashed and self._place.parking is not None and self.file is not None and self._directory.path.exists():
+                self._place.parking.park(self._directory, self.file.wanted.timeline, self._on_stale_files)
             self._place.trash.take(self._directory.path)
 
     # -- suspension when idle

@@ -80,7 +80,8 @@ class HttpApi:
         return json_response(await self._agent.wake(request.match_info["endpoint_id"], wanted))
 
     async def _suspend(self, request: web.Request) -> web.Response:
-        return json_response(await self._agent.suspend(request.match_info["endpoint_id"]))
+        keep_cache = "drop_cache" not in request.query
+        return json_response(await self._agent.suspend(request.match_info["endpoint_id"], keep_cache=keep_cache))
 
     async def _schema(self, request: web.Request) -> web.Response:
         database = request.query.get("database", "")

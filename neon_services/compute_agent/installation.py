@@ -14,8 +14,8 @@ from pathlib import Path
 
 import msgspec
 
-from neon_services.compute_agent.cgroups import UNIT_MEMORY_BYTES
 from neon_services.compute_agent.sandbox import drop_capabilities
+from neon_services.compute_agent.sizing import UNIT_MEMORY_BYTES, Machine
 from neon_services.ground.http import ApiError
 from neon_services.ground.postgres_messages import complaints
 
@@ -83,7 +83,8 @@ class Installation:
             return await asyncio.to_thread(self._check, major, wish)
 
     def _check(self, major: int, wish: SettingsToCheck) -> list[str]:
-        data, given = self._cluster(major), wish.settings
+        machine = Machine.this()
+        data, given = self._cluster(major), machine.start_settings(0, wish.compute_units) | wish.settings
         prefixes = [name.partition(".")[0] for name in given if "." in name]
         libraries = [*given.get(_PRELOAD, "").split(","), *(_LIBRARY_OF_PREFIX.get(prefix, prefix) for prefix in prefixes)]
         settings = given | {_PRELOAD: ",".join(dict.fromkeys(filter(None, libraries))), "fsync": "off"}
@@ -91,7 +92,7 @@ class Installation:
 
         # This form makes the postmaster's checks of settings against each other, and allocates nothing.
         sized = self._postgres(major, ["-C", "shared_memory_size", *options])
-        memory = min(wish.compute_units * UNIT_MEMORY_BYTES, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+        memory = min(wish.compute_units * UNIT_MEMORY_BYTES, machine.memory_bytes)
         if int(sized) << 20 > memory:
             raise ApiError(422, f"they need {int(sized)} MB of shared memory, and the endpoint has {int(memory) >> 20} MB")
         if given.get("huge_pages", "try").lower() not in ("try", "off"):

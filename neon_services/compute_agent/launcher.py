@@ -19,8 +19,8 @@ class Launcher(Protocol):
         """Start compute_ctl; its pid. Raises NeonError."""
         ...
 
-    def limit(self, endpoint_id: str, compute_units: float) -> None:
-        """Let the endpoint's processes have so much processor time and memory, from now on."""
+    def limit(self, endpoint_id: str, compute_units: float, reserved_units: float = 0) -> None:
+        """Let the endpoint's processes have so much CPU time and memory at most, and the reserved units at least."""
         ...
 
     def user(self, port: int) -> int:
@@ -63,7 +63,7 @@ class ProcessLauncher:
         """Start compute_ctl."""
         return await self._template.start(start)
 
-    def limit(self, endpoint_id: str, compute_units: float) -> None:
+    def limit(self, endpoint_id: str, compute_units: float, reserved_units: float = 0) -> None:
         """Nothing: these are for machines that are somebody's own."""
 
     def user(self, port: int) -> int:

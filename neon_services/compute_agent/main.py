@@ -4,15 +4,20 @@ import argparse
 import asyncio
 import functools
 import logging
+import math
 import os
 import sys
 from pathlib import Path
+
+from prometheus_client import REGISTRY
 
 from neon_services import __version__
 from neon_services.compute_agent.agent import Agent, EndpointTls
 from neon_services.compute_agent.cgroups import CgroupLauncher
 from neon_services.compute_agent.http_api import HttpApi
 from neon_services.compute_agent.launcher import Launcher, ProcessLauncher
+from neon_services.compute_agent.metrics import AgentCollector
+from neon_services.compute_agent.sizing import Machine
 from neon_services.compute_agent.wanted import PORTS_PER_ENDPOINT, HostSettings
 from neon_services.ground.auth import KeyRing
 from neon_services.ground.errors import ConfigError
@@ -58,6 +63,21 @@ def make_parser() -> argparse.ArgumentParser:
         help="maximum number of running endpoints (default: one for each 256 MiB of memory)",
     )
     parser.add_argument(
+        "--compute-units",
+        type=float,
+        default=Machine.this().units,
+        metavar="N",
+        help="sum of the minimums of running endpoints (default: one for each CPU with 4 GiB of memory)",
+    )
+    parser.add_argument(
+        "--cache-limit-mb",
+        type=int,
+        default=0,
+        metavar="N",
+        help="disk space for the cache of each endpoint (default: as much as the disk can spare)",
+    )
+    parser.add_argument("--no-warm-wake", action="store_true", help="keep no cache of suspended endpoints, and prewarm none")
+    parser.add_argument(
         "--tls-certificate", type=Path, metavar="FILE", help="TLS certificate (PEM) for Postgres on all endpoints"
     )
     parser.add_argument("--tls-key", type=Path, metavar="FILE", help="private key of --tls-certificate")
@@ -91,7 +111,18 @@ def _settings(arguments: argparse.Namespace) -> HostSettings:
         raise ConfigError("--tls-certificate and --tls-key: give both or none")
     if arguments.max_running < 1:
         raise ConfigError(f"--max-running: {arguments.max_running} is too few")
-    return HostSettings(arguments.advertise_host, arguments.pg_distrib_dir.absolute(), tls=arguments.tls_key is not None)
+    if not 0 <= arguments.compute_units < math.inf:
+        raise ConfigError(f"--compute-units: {arguments.compute_units} is not a number of units")
+    if not 0 <= arguments.cache_limit_mb < 1 << 31:
+        raise ConfigError(f"--cache-limit-mb: {arguments.cache_limit_mb} is not a size; 0 means no limit")
+    return HostSettings(
+        arguments.advertise_host,
+        arguments.pg_distrib_dir.absolute(),
+        tls=arguments.tls_key is not None,
+        units=arguments.compute_units,
+        cache_limit_mb=arguments.cache_limit_mb,
+        warm_wake=not arguments.no_warm_wake,
+    )
 
 
 async def _serve(arguments: argparse.Namespace) -> int:
@@ -108,6 +139,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
     launcher = _LAUNCHERS[arguments.launcher]()
     agent = Agent(workdir, settings, launcher, certificate, arguments.first_port, arguments.max_running)
     await agent.start()
+    REGISTRY.register(AgentCollector(agent))
     loop = asyncio.get_running_loop()
     if certificate is not None:
         certificate.on_change = functools.partial(loop.call_soon_threadsafe, agent.reload)

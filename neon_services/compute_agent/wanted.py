@@ -8,12 +8,13 @@ import json
 import re
 import zlib
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Any, Self
 
 from msgspec import Meta, Struct
 
+from neon_services.compute_agent.sizing import Machine
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.validation import convert
 
@@ -36,6 +37,14 @@ class Wanted:
     pg_version: int
     compute_units: float
     suspend_timeout_s: int
+    min_compute_units: float = 0
+    #: No other host has room for the minimum either.
+    overcommit: bool = field(default=False, compare=False)
+
+    @property
+    def timeline(self) -> str:
+        """What its cache files belong to."""
+        return "/".join(str(self.config["spec"].get(name)) for name in _FIXED_FIELDS)
 
     @property
     def idle_timeout_s(self) -> int | None:
@@ -85,13 +94,24 @@ class _Request(Struct):
     config: _Config
     pg_version: Annotated[int, Meta(gt=0, description="a major version, such as 15")]
     compute_units: Annotated[float, Meta(ge=0.01, le=1024)] = 1.0
+    min_compute_units: Annotated[float, Meta(ge=0, le=1024)] = 0
+    overcommit: bool = False
     suspend_timeout_seconds: Annotated[int, Meta(ge=NEVER, description="seconds; 0 is the default, -1 is never")] = 0
 
 
 def parse_wanted(body: dict[str, Any]) -> Wanted:
     """Check a request. Raises ConfigError that names the field."""
     request = convert(body, _Request)
-    return Wanted(body["config"], request.pg_version, request.compute_units, request.suspend_timeout_seconds)
+    if request.min_compute_units > request.compute_units:
+        raise ConfigError("min_compute_units: it is above compute_units")
+    return Wanted(
+        body["config"],
+        request.pg_version,
+        request.compute_units,
+        request.suspend_timeout_seconds,
+        request.min_compute_units,
+        request.overcommit,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +121,10 @@ class HostSettings:
     advertise_host: str
     pg_distrib_dir: Path
     tls: bool = False
+    machine: Machine = field(default_factory=Machine.this)
+    units: float = 0  #: that it guarantees in all
+    warm_wake: bool = False
+    cache_limit_mb: int = 0  #: of each endpoint
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,9 +133,11 @@ class EndpointFile:
 
     wanted: Wanted
     first_port: int
+    reserved_units: float = 0  #: of its minimum, while it runs
+    start_settings: dict[str, str] = field(default_factory=dict)  #: those that its size gave it at its start
 
     def text(self, host: HostSettings, directory: Path) -> str:
-        """compute_ctl's configuration, with the settings that are this host's to choose; they win over the request's."""
+        """compute_ctl's configuration, with this host's settings: its own win over the request's, those of the size do not."""
         spec = self.wanted.config["spec"]
         cluster = spec.get("cluster") or {}
         local = {
@@ -119,18 +145,24 @@ class EndpointFile:
             "listen_addresses": host.advertise_host,
             "unix_socket_directories": str(directory),
         }
+        if host.cache_limit_mb:
+            local["neon.cache_limit"] = f"{host.cache_limit_mb}MB"
         if host.tls:
             local |= {"ssl": "on", "ssl_cert_file": str(directory / TLS_FILE), "ssl_key_file": str(directory / TLS_FILE)}
-        settings = [{"name": name, "value": value, "vartype": "string"} for name, value in local.items()]
+        defaults = self.start_settings | host.machine.live_settings(self.wanted.compute_units)
+        first, last = ([{"name": n, "value": v, "vartype": "string"} for n, v in part.items()] for part in (defaults, local))
         whole = {
             **self.wanted.config,
-            "spec": {**spec, "cluster": {**cluster, "settings": [*(cluster.get("settings") or []), *settings]}},
+            "spec": {**spec, "cluster": {**cluster, "settings": [*first, *(cluster.get("settings") or []), *last]}},
             "compute_agent": {
                 "config": self.wanted.config,
                 "pg_version": self.wanted.pg_version,
                 "compute_units": self.wanted.compute_units,
                 "suspend_timeout_seconds": self.wanted.suspend_timeout_s,
+                "min_compute_units": self.wanted.min_compute_units,
                 "first_port": self.first_port,
+                "reserved_units": self.reserved_units,
+                "start_settings": self.start_settings,
             },
         }
         return json.dumps(whole)
@@ -140,7 +172,8 @@ class EndpointFile:
         """Read what ``text`` has written. Raises ConfigError."""
         try:
             own = json.loads(text)["compute_agent"]
-            return cls(parse_wanted(own), int(own["first_port"]))
+            size = float(own.get("reserved_units", 0)), dict(own.get("start_settings", {}))
+            return cls(parse_wanted(own), int(own["first_port"]), *size)
         except (ValueError, KeyError, TypeError) as error:
             raise ConfigError(f"not a valid endpoint file: {error!r}") from None
 

@@ -1,6 +1,6 @@
 """Aux files: small files outside of relations, such as a replication slot's state, that WAL carries to the next compute.
 
-Invariant: nobody who can only speak SQL makes one, and there are only those that Postgres itself keeps, and two of ours. A
+Invariant: nobody who can only speak SQL makes one, and there are only those that Postgres itself keeps, and a few of ours. A
 logical message with the prefix ``neon-file:<path>`` says what is in a file. Every role may call ``pg_logical_emit_message``,
 but the server then writes the oid of the session's database into the record; only our own code leaves 0 there.
 """
@@ -18,6 +18,8 @@ CLEAN_STOP = "neon.clean_stop"
 #: Marks a timeline that began as a branch, so that compute_ctl detaches it from its parent's publishers. Ingest writes it with
 #: the first record; WAL cannot, and branches that an earlier release has started have none.
 BRANCHED = "neon.branched"
+#: What was in the cache at the last clean stop (compute/hot_pages.py).
+HOT_PAGES = "neon.hot"
 #: Written by a shutdown and read by the next start; stale after anything else. The last one says what was in shared buffers.
 STATISTICS = ("pg_stat/pgstat.stat", "pg_stat/pg_stat_statements.stat", "autoprewarm.blocks")
 
@@ -28,7 +30,7 @@ _PATH = re.compile(
     r"|pg_logical/snapshots/[0-9A-F]{1,8}-[0-9A-F]{1,8}\.snap"
     r"|pg_logical/mappings/map(-[0-9a-f]{1,8}){2}-[0-9A-F]{1,8}_[0-9A-F]{1,8}(-[0-9a-f]{1,8}){2}"
     r"|pg_logical/replorigin_checkpoint"
-    r"|" + "|".join(map(re.escape, (*STATISTICS, ALTER_SYSTEM, CLEAN_STOP)))
+    r"|" + "|".join(map(re.escape, (*STATISTICS, ALTER_SYSTEM, CLEAN_STOP, HOT_PAGES)))
 )
 
 

@@ -4,8 +4,8 @@
  *
  * One file, mapped once in the postmaster and inherited by fork:
  *		header (NEON_MAP_HEADER_SIZE) | table of NeonMapEntry | presence bitmaps
- * The table is open-addressed, written once by whoever made the data directory,
- * and never grows: relations made later are local and have no entry.
+ * The table is open-addressed, and written once by compute_ctl.  Relations made
+ * later are local and have no entry, until eviction adds one (map_growth.c).
  */
 #include "neon.h"
 
@@ -77,9 +77,11 @@ check_header(const NeonMapHeader *header, uint64 file_size)
 	FIN_CRC32C(crc);
 	if (!EQ_CRC32C(crc, header->crc))
 		refuse("Its header fails its checksum.", NULL);
-	if (header->total_size != file_size ||
+	if (header->total_size > file_size || header->total_size < NEON_MAP_HEADER_SIZE ||
+		header->later_table > file_size ||
+		(header->later_table != 0 && file_size - header->later_table < NEON_LATER_SLOTS * sizeof(NeonMapEntry)) ||
 		header->nhome == 0 || (header->nhome & (header->nhome - 1)) != 0 || header->nhome > header->nslots ||
-		header->nslots > (file_size - NEON_MAP_HEADER_SIZE) / sizeof(NeonMapEntry))
+		header->nslots > (header->total_size - NEON_MAP_HEADER_SIZE) / sizeof(NeonMapEntry))
 		refuse("Its size does not agree with its header.", NULL);
 
 	control = get_controlfile(DataDir, &control_ok);
@@ -112,7 +114,7 @@ neon_map_open(void)
 		ereport(FATAL, (errcode_for_file_access(), errmsg("could not stat \"%s\": %m", NEON_MAP_FILE)));
 	if (status.st_size < NEON_MAP_HEADER_SIZE + (off_t) sizeof(NeonMapEntry))
 		refuse("It is too short.", NULL);
-	neon_map = mmap(NULL, status.st_size, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+	neon_map = mmap(NULL, status.st_size + NEON_MAP_RESERVE, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
 	if (neon_map == MAP_FAILED)
 		ereport(FATAL, (errcode_for_file_access(), errmsg("could not map \"%s\": %m", NEON_MAP_FILE)));
 	close(fd);
@@ -124,11 +126,11 @@ neon_map_open(void)
 	{
 		const NeonMapEntry *entry = &neon_entries[i];
 
-		if (entry->state > NEON_ENTRY_NO_FILE ||
+		if (entry->state > NEON_ENTRY_NEW ||
 			(entry->state != NEON_ENTRY_EMPTY &&
 			 (entry->bitmap_offset < NEON_MAP_HEADER_SIZE + neon_map->nslots * sizeof(NeonMapEntry) ||
-			  entry->bitmap_offset > neon_map->total_size ||
-			  ((uint64) entry->base_nblocks + 7) / 8 > neon_map->total_size - entry->bitmap_offset)))
+			  entry->bitmap_offset > (uint64) status.st_size ||
+			  ((uint64) entry->base_nblocks + 7) / 8 > status.st_size - entry->bitmap_offset)))
 			refuse(psprintf("Entry " UINT64_FORMAT " of its table is invalid.", i), NULL);
 	}
 }
@@ -206,7 +208,7 @@ neon_entry_ensure_files(NeonMapEntry *entry, bool missing_ok)
 }
 
 /*
- * Blocks from nblocks on leave the base image for good, before they leave the
+ * Blocks from nblocks on stop coming from the pageserver, before they leave the
  * file.  Pages that were read ahead are installed by processes that hold no lock on
  * the relation: when this returns, none of them is still writing there.  entry may
  * be NULL.
@@ -238,6 +240,7 @@ neon_entry_forget(NeonMapEntry *entry)
 	neon_entry_cut(entry, 0);
 	lock = neon_entry_lock(entry, 0);
 	LWLockAcquire(lock, LW_EXCLUSIVE);
-	__atomic_store_n(&entry->state, NEON_ENTRY_FILE, __ATOMIC_RELEASE);
+	__atomic_store_n(&entry->state, NEON_ENTRY_NEW, __ATOMIC_RELEASE);
 	LWLockRelease(lock);
+	neon_drop_command_ids(entry);
 }

@@ -12,18 +12,17 @@
 #include "neon.h"
 
 #include <fcntl.h>
-#include <sys/statvfs.h>
 #include <unistd.h>
 
+#include "access/xact.h"
 #include "access/xlog.h"
+#include "miscadmin.h"
 #include "storage/bufpage.h"
 #include "storage/fd.h"
 #include "storage/md.h"
 #include "utils/wait_event.h"
 
 uint64		neon_wrapper_calls[NEON_WRAPPERS];
-
-#define RESERVED_BYTES	(UINT64CONST(4) << 30)
 
 #define COUNT_CALL(kind) (neon_wrapper_calls[kind]++)
 
@@ -53,6 +52,21 @@ neon_nblocks(SMgrRelation reln, ForkNumber fork)
 	return mdnblocks(reln, fork);
 }
 
+/* Keep eviction from the file, and return its entry, which eviction may have added just now.  Ends with end_resize(). */
+static NeonMapEntry *
+begin_resize(const NeonRelFile *file, ForkNumber fork)
+{
+	LWLockAcquire(NEON_RESIZE_LOCK, LW_SHARED);
+	return neon_map_lookup(file, fork);
+}
+
+static void
+end_resize(const NeonRelFile *file)
+{
+	__atomic_fetch_add(&neon_chunk(file, 0)->stamp, 1, __ATOMIC_SEQ_CST);
+	LWLockRelease(NEON_RESIZE_LOCK);
+}
+
 static void
 neon_create(SMgrRelation reln, ForkNumber fork, bool isRedo)
 {
@@ -61,32 +75,85 @@ neon_create(SMgrRelation reln, ForkNumber fork, bool isRedo)
 	COUNT_CALL(NEON_CREATE);
 	entry = entry_with_files(reln, fork);
 	/* redo "creates" every file before it touches a page: that must not reset an existing one */
-	if (entry && isRedo && entry->base_nblocks > 0 &&
-		(reln->md_num_open_segs[fork] > 0 || mdexists(reln, fork)))
+	if (isRedo && (reln->md_num_open_segs[fork] > 0 || mdexists(reln, fork)))
 		return;
+	entry = begin_resize(&NeonRelFileOf(reln), fork);
 	mdcreate(reln, fork, isRedo);
-	neon_entry_limit(entry, 0);
+	neon_entry_forget(entry);
+	end_resize(&NeonRelFileOf(reln));
 }
 
 static void
 neon_unlink(NeonRelFile file, ForkNumber fork, bool isRedo)
 {
 	COUNT_CALL(NEON_UNLINK);
-	if (fork == InvalidForkNumber)
-		for (int each = 0; each <= MAX_FORKNUM; each++)
-			neon_entry_forget(neon_map_lookup(&file, (ForkNumber) each));
-	else
-		neon_entry_forget(neon_map_lookup(&file, fork));
+	for (int each = 0; each <= MAX_FORKNUM; each++)
+		if (fork == InvalidForkNumber || fork == each)
+		{
+			neon_entry_forget(begin_resize(&file, (ForkNumber) each));
+			end_resize(&file);
+		}
+	/* without the lock, because it may wait for the checkpointer: whatever is evicted now, nobody reads it */
 	mdunlink(file, fork, isRedo);
 }
 
 static void
 neon_truncate(SMgrRelation reln, ForkNumber fork, BlockNumber old_blocks, BlockNumber nblocks)
 {
+	NeonMapEntry *entry;
+
 	COUNT_CALL(NEON_TRUNCATE);
 	/* (the server asked for the size before: the files exist) */
-	neon_entry_cut(neon_map_lookup(&NeonRelFileOf(reln), fork), nblocks);
+	entry = begin_resize(&NeonRelFileOf(reln), fork);
+	if (entry != NULL && entry->state == NEON_ENTRY_FILE)
+		__atomic_store_n(&entry->state, NEON_ENTRY_CUT, __ATOMIC_RELEASE);
+	neon_entry_cut(entry, nblocks);
 	mdtruncate(reln, fork, old_blocks, nblocks);
+	end_resize(&NeonRelFileOf(reln));
+}
+
+static inline void
+note_use(NeonChunk *chunk)
+{
+	uint32		round = neon_round();
+
+	if (chunk->used != round)
+		chunk->used = round;
+}
+
+/* Keep eviction and installation from the block's chunk, and note the write.  Returns the entry as of now. */
+static NeonMapEntry *
+begin_write(SMgrRelation reln, ForkNumber fork, BlockNumber block)
+{
+	NeonChunk  *chunk = neon_chunk(&NeonRelFileOf(reln), block);
+	uint32		round,
+				written;
+
+	LWLockAcquire(neon_chunk_lock(chunk), LW_SHARED);
+	round = neon_round();
+	written = chunk->written;
+	while (written < round && !__atomic_compare_exchange_n(&chunk->written, &written, round, true, __ATOMIC_SEQ_CST, __ATOMIC_RELAXED))
+		;
+	note_use(chunk);
+	return neon_map_lookup(&NeonRelFileOf(reln), fork);
+}
+
+/* The file has these blocks of one chunk now, of which so many are new on the disk. */
+static void
+end_write(SMgrRelation reln, NeonMapEntry *entry, BlockNumber block, int count, int added)
+{
+	for (int i = 0; i < count; i++)
+		neon_block_mark(entry, block + i);
+	LWLockRelease(neon_chunk_lock(neon_chunk(&NeonRelFileOf(reln), block)));
+	if (added > 0 && !NeonIsTemp(NeonRelFileOf(reln)))
+		neon_count_cached(added);
+}
+
+/* How many of so many blocks are in the chunk of the first. */
+static inline int
+in_chunk(BlockNumber block, int count)
+{
+	return Min(count, (int) (NEON_CHUNK_BLOCKS - block % NEON_CHUNK_BLOCKS));
 }
 
 static void
@@ -96,49 +163,42 @@ neon_extend(SMgrRelation reln, ForkNumber fork, BlockNumber block, NeonWriteBuff
 
 	COUNT_CALL(NEON_EXTEND);
 	neon_wait_for_storage();
-	entry = entry_with_files(reln, fork);
+	neon_need_room(reln, 1, !RecoveryInProgress());
+	entry_with_files(reln, fork);
+	entry = begin_write(reln, fork, block);
 	/* the file is a cache: durability is the safekeepers' */
-	mdextend(reln, fork, block, buffer, skip_fsync || entry != NULL);
-	neon_block_mark(entry, block);
+	mdextend(reln, fork, block, buffer, true);
+	end_write(reln, entry, block, 1, 1);
 }
 
 #if PG_VERSION_NUM >= 160000
 static void
 neon_zeroextend(SMgrRelation reln, ForkNumber fork, BlockNumber block, int nblocks, bool skip_fsync)
 {
-	NeonMapEntry *entry;
-
 	COUNT_CALL(NEON_ZEROEXTEND);
 	neon_wait_for_storage();
-	entry = entry_with_files(reln, fork);
-	mdzeroextend(reln, fork, block, nblocks, skip_fsync || entry != NULL);
-	for (int i = 0; i < nblocks; i++)
-		neon_block_mark(entry, block + i);
+	neon_need_room(reln, nblocks, !RecoveryInProgress());
+	entry_with_files(reln, fork);
+	for (int count; nblocks > 0; block += count, nblocks -= count)
+	{
+		NeonMapEntry *entry = begin_write(reln, fork, block);
+
+		count = in_chunk(block, nblocks);
+		mdzeroextend(reln, fork, block, count, true);
+		end_write(reln, entry, block, count, count);
+	}
 }
 #endif
 
 static inline void
-md_read_one(SMgrRelation reln, ForkNumber fork, BlockNumber block, void *buffer)
+md_read(SMgrRelation reln, ForkNumber fork, BlockNumber block, void **buffers, int count)
 {
 #if NEON_VECTORED
-	mdreadv(reln, fork, block, &buffer, 1);
+	mdreadv(reln, fork, block, buffers, count);
 #else
-	mdread(reln, fork, block, buffer);
+	mdread(reln, fork, block, *buffers);
 #endif
-	neon_check_writeback(reln, fork, block, 1);
-}
-
-/*
- * Is what is left of the disk for WAL and for changed pages?  They have nowhere
- * else to go; a page that was only read can be fetched again.
- */
-static bool
-disk_is_short(void)
-{
-	struct statvfs disk;
-
-	return statvfs(".", &disk) == 0 &&
-		disk.f_bavail < Min(disk.f_blocks / 4, RESERVED_BYTES / disk.f_frsize);
+	neon_check_writeback(reln, fork, block, count);
 }
 
 /*
@@ -177,12 +237,12 @@ write_run(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count)
 bool		neon_disk_is_full = false;
 
 /*
- * Put pages of the base image, in a row from block on, into the local file, up to
- * the first one that is there already.  Returns how many were put there; *absent
+ * Put pages that were requested under this stamp, in a row from block on, into the local
+ * file, up to the first one that is there already.  Returns how many were put there; *absent
  * says whether the first one still had to be.
  */
 uint32
-neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, bool *absent)
+neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, uint32 stamp, bool *absent)
 {
 	uint32		install = 0;
 	LWLock	   *lock = neon_entry_lock(entry, block);
@@ -191,7 +251,9 @@ neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, 
 	while (install < count && neon_block_absent(entry, block + install))
 		install++;
 	*absent = install > 0;
-	neon_disk_is_full = install > 0 && (disk_is_short() || !write_run(entry, block, pages, install));
+	if (stamp != neon_entry_stamp(entry, block))
+		install = 0;
+	neon_disk_is_full = install > 0 && (neon_cache_is_short() || !write_run(entry, block, pages, install));
 	if (neon_disk_is_full)
 		install = 0;
 	for (uint32 i = 0; i < install; i++)
@@ -199,6 +261,8 @@ neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, 
 	LWLockRelease(lock);
 	if (install > 0)
 	{
+		note_use(neon_chunk_at(entry->db, entry->rel, block));
+		neon_count_cached(install);
 		neon_count(NEON_INSTALLS, 1);
 		neon_count(NEON_PAGES_INSTALLED, install);
 	}
@@ -208,26 +272,46 @@ neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, 
 /*
  * Read an absent block: fetch it, and install it together with the blocks behind
  * it that have arrived as well.  A single one is installed while the process waits
- * for another.  When the disk is full it stays absent.
+ * for another.  When the cache is full it stays absent.  False when another process
+ * has installed, written or truncated it meanwhile.
  */
-static void
-read_absent(SMgrRelation reln, NeonMapEntry *entry, ForkNumber fork, BlockNumber block, void *buffer)
+static bool
+read_absent(NeonMapEntry *entry, BlockNumber block, void *buffer)
 {
 	char	   *pages;
-	uint32		count = neon_fetch_run(entry, block, &pages);
+	uint32		stamp;
+	uint32		count = neon_fetch_run(entry, block, &pages, &stamp);
 	uint32		installed = 0;
 	bool		absent = neon_block_absent(entry, block);
 
 	if (count > 1)
-		installed = neon_install(entry, block, pages, count, &absent);
+		installed = neon_install(entry, block, pages, count, stamp, &absent);
 	if (absent)
 		memcpy(buffer, pages, BLCKSZ);
 	if (absent && count == 1)
 		neon_fetched_page_read();
 	else
 		neon_fetched_run_done(block, Max(installed, 1));	/* those that were not installed are still wanted */
-	if (!absent)
-		md_read_one(reln, fork, block, buffer); /* somebody else installed, wrote or truncated it meanwhile */
+	return absent;
+}
+
+/* Read the first of so many blocks, and maybe more; how many.  0: try again. */
+static int
+read_some(SMgrRelation reln, ForkNumber fork, BlockNumber block, void **buffers, int count)
+{
+	NeonChunk  *chunk = neon_chunk(&NeonRelFileOf(reln), block);
+	uint32		stamp = __atomic_load_n(&chunk->stamp, __ATOMIC_SEQ_CST);
+	NeonMapEntry *entry = entry_with_files(reln, fork);
+	int			present = 0;
+
+	while (present < in_chunk(block, count) && !neon_block_absent(entry, block + present))
+		present++;
+	if (present == 0)
+		return read_absent(entry, block, *buffers);
+	md_read(reln, fork, block, buffers, present);
+	note_use(chunk);
+	pg_read_barrier();
+	return __atomic_load_n(&chunk->stamp, __ATOMIC_SEQ_CST) == stamp ? present : 0;
 }
 
 /*
@@ -236,78 +320,54 @@ read_absent(SMgrRelation reln, NeonMapEntry *entry, ForkNumber fork, BlockNumber
  * of the table clears, and the flag in the table's page that belongs to a set bit.
  */
 static bool
-is_base_image(ForkNumber fork, const void *page)
+is_base_image(const NeonMapEntry *entry, const void *page)
 {
-	return fork == MAIN_FORKNUM && PageGetLSN((Page) page) <= neon_map->base_lsn && !PageIsAllVisible((Page) page);
+	return entry->fork == MAIN_FORKNUM && entry->state == NEON_ENTRY_FILE && !PageIsNew((Page) page) &&
+		PageGetLSN((Page) page) <= neon_map->base_lsn && !PageIsAllVisible((Page) page);
 }
 
-/*
- * Write a block that the local file does not hold yet.  When the disk is short, one
- * that can be fetched again stays absent.
- */
-static void
-write_absent(SMgrRelation reln, NeonMapEntry *entry, ForkNumber fork, BlockNumber block, NeonWriteBuffer page)
+/* Write the first of so many blocks, and maybe more; how many. */
+static int
+write_some(SMgrRelation reln, ForkNumber fork, BlockNumber block, const void **pages, int count)
 {
-	LWLock	   *lock;
+	NeonMapEntry *entry = entry_with_files(reln, fork);
+	int			added = 0;
 
-	if (is_base_image(fork, page) && disk_is_short())
-		return;
-	lock = neon_entry_lock(entry, block);
-	LWLockAcquire(lock, LW_EXCLUSIVE);
+	count = in_chunk(block, count);
+	if (neon_block_absent(entry, block))
+	{
+		if (is_base_image(entry, *pages) && neon_cache_is_short())
+			return 1;			/* it can be fetched again */
+		neon_need_room(reln, count, TransactionIdIsValid(GetTopTransactionIdIfAny()));
+	}
+	entry = begin_write(reln, fork, block);
+	for (int i = 0; i < count; i++)
+		added += neon_block_absent(entry, block + i);
 #if NEON_VECTORED
-	mdwritev(reln, fork, block, &page, 1, true);
+	mdwritev(reln, fork, block, pages, count, true);
 #else
-	mdwrite(reln, fork, block, page, true);
+	mdwrite(reln, fork, block, (char *) *pages, true);
 #endif
-	neon_block_mark(entry, block);
-	LWLockRelease(lock);
+	end_write(reln, entry, block, count, added);
+	return count;
 }
 
 #if NEON_VECTORED
 static void
 neon_readv(SMgrRelation reln, ForkNumber fork, BlockNumber block, void **buffers, BlockNumber nblocks)
 {
-	NeonMapEntry *entry;
-	BlockNumber i = 0;
-
 	COUNT_CALL(NEON_READ);
-	entry = entry_with_files(reln, fork);
-	while (i < nblocks)
-	{
-		BlockNumber end = i;
-
-		while (end < nblocks && !neon_block_absent(entry, block + end))
-			end++;
-		if (end > i)
-		{
-			mdreadv(reln, fork, block + i, buffers + i, end - i);
-			neon_check_writeback(reln, fork, block + i, end - i);
-		}
-		for (i = end; i < nblocks && neon_block_absent(entry, block + i); i++)
-			read_absent(reln, entry, fork, block + i, buffers[i]);
-	}
+	for (BlockNumber i = 0; i < nblocks;)
+		i += read_some(reln, fork, block + i, buffers + i, nblocks - i);
 }
 
 static void
 neon_writev(SMgrRelation reln, ForkNumber fork, BlockNumber block, const void **buffers,
 			BlockNumber nblocks, bool skip_fsync)
 {
-	NeonMapEntry *entry;
-	BlockNumber i = 0;
-
 	COUNT_CALL(NEON_WRITE);
-	entry = entry_with_files(reln, fork);
-	while (i < nblocks)
-	{
-		BlockNumber end = i;
-
-		while (end < nblocks && !neon_block_absent(entry, block + end))
-			end++;
-		if (end > i)
-			mdwritev(reln, fork, block + i, buffers + i, end - i, skip_fsync || entry != NULL);
-		for (i = end; i < nblocks && neon_block_absent(entry, block + i); i++)
-			write_absent(reln, entry, fork, block + i, buffers[i]);
-	}
+	for (BlockNumber i = 0; i < nblocks;)
+		i += write_some(reln, fork, block + i, buffers + i, nblocks - i);
 }
 
 static bool
@@ -331,27 +391,20 @@ neon_prefetch(SMgrRelation reln, ForkNumber fork, BlockNumber block, int nblocks
 static void
 neon_read(SMgrRelation reln, ForkNumber fork, BlockNumber block, NeonReadBuffer buffer)
 {
-	NeonMapEntry *entry;
+	void	   *page = buffer;
 
 	COUNT_CALL(NEON_READ);
-	entry = entry_with_files(reln, fork);
-	if (unlikely(neon_block_absent(entry, block)))
-		read_absent(reln, entry, fork, block, buffer);
-	else
-		md_read_one(reln, fork, block, buffer);
+	while (read_some(reln, fork, block, &page, 1) == 0)
+		;
 }
 
 static void
 neon_write(SMgrRelation reln, ForkNumber fork, BlockNumber block, NeonWriteBuffer buffer, bool skip_fsync)
 {
-	NeonMapEntry *entry;
+	const void *page = buffer;
 
 	COUNT_CALL(NEON_WRITE);
-	entry = entry_with_files(reln, fork);
-	if (likely(!neon_block_absent(entry, block)))
-		mdwrite(reln, fork, block, buffer, skip_fsync || entry != NULL);
-	else
-		write_absent(reln, entry, fork, block, buffer);
+	write_some(reln, fork, block, &page, 1);
 }
 
 static bool

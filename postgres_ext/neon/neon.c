@@ -61,7 +61,7 @@ neon_shmem_request(void)
 	if (previous_shmem_request)
 		previous_shmem_request();
 	RequestAddinShmemSpace(MAXALIGN(sizeof(NeonShared)));
-	RequestNamedLWLockTranche("neon", NEON_LOCKS);
+	RequestNamedLWLockTranche("neon", NEON_LOCKS + 1);
 }
 
 static void
@@ -80,6 +80,8 @@ neon_shmem_startup(void)
 		pg_atomic_init_u32(&neon_shared->selftest_passed, 0);
 		pg_atomic_init_u32(&neon_shared->files_made, 0);
 		pg_atomic_init_u32(&neon_shared->writeback_failed, 0);
+		pg_atomic_init_u32(&neon_shared->round, 1);
+		pg_atomic_init_u64(&neon_shared->futile_passes, 0);
 		pg_atomic_init_u64(&neon_shared->connstring_begun, 0);
 		pg_atomic_init_u64(&neon_shared->connstring_done, 0);
 		neon_publish_connstring(neon_pageserver_connstring);
@@ -185,4 +187,5 @@ _PG_init(void)
 	neon_hide_secrets();
 	neon_hold_logins();
 	neon_register_worker();
+	neon_bound_cache();
 }

@@ -2,13 +2,13 @@
  * neon.h
  *		A stateless compute on an unmodified Postgres.
  *
- * Local relation files are a sparse, correctly sized cache of the database as it
- * was at one LSN, the base LSN.  The block map says which blocks of that image
- * are present; an absent block is fetched from the pageserver as of the base
- * LSN when it is read first.  A block written locally stays local.
+ * Local relation files are a sparse, correctly sized cache of the database.  The
+ * block map says which blocks are present; an absent block is fetched from the
+ * pageserver as of one LSN, the horizon.  That is the base LSN, at which the server
+ * started, until blocks that were written since are evicted (evict.c).
  *
- * Invariant: no block is ever read from a local file before the map says that it
- * is present, and the map never says so before the file holds the block.
+ * Invariant: no block is ever used from a local file unless the map said that it was
+ * present throughout the read, and the map never says so before the file holds it.
  */
 #ifndef NEON_H
 #define NEON_H
@@ -35,6 +35,7 @@ extern int	neon_fill_delay;	/* ms, -1 = never */
 extern int	neon_max_write_lag; /* MB; 0 or less: no limit */
 extern int	neon_max_flush_lag;
 extern int	neon_max_apply_lag;
+extern int	neon_cache_limit;	/* MB; 0: the disk */
 extern char *neon_positions_file;
 extern bool neon_regress_test_mode;
 extern char *neon_privileged_role;
@@ -50,6 +51,9 @@ typedef struct NeonShared
 	pg_atomic_uint32 selftest_passed;	/* the wrappers were seen to be called */
 	pg_atomic_uint32 files_made;	/* no relation is without its files */
 	pg_atomic_uint32 writeback_failed;	/* a process is about to stop the server for that */
+	pg_atomic_uint32 round;		/* the cache's clock, from 1 */
+	pg_atomic_uint64 futile_passes; /* of eviction, in which nothing could go */
+	Latch	   *cache_latch;	/* of the worker, while it runs */
 	pg_atomic_uint64 connstring_begun;	/* a reader's copy is good when both */
 	pg_atomic_uint64 connstring_done;	/* are equal before and after copying */
 	char		connstring[NEON_CONNSTRING_SIZE];
@@ -63,18 +67,25 @@ extern uint64 neon_copy_connstring(char *copy);
 
 /* ---- writeback.c: writes that the kernel has lost */
 extern void neon_check_writeback(SMgrRelation reln, ForkNumber fork, BlockNumber block, BlockNumber nblocks);
+extern void neon_check_descriptor(int fd, const char *name);
 
 /* ---- block_map.c: which blocks are here */
 #define NEON_MAP_FILE		"neon.map"
 #define NEON_MAP_MAGIC		UINT64CONST(0x3150414D4E4F454E)	/* "NEONMAP1" */
 #define NEON_MAP_VERSION	1
 #define NEON_MAP_HEADER_SIZE 4096
+#define NEON_MAP_RESERVE	(UINT64CONST(2) << 30)	/* address space for its growth, enough for 32 TB of relations */
+#define NEON_LATER_HOMES	(1 << 16)	/* the table of later entries; the rest of it keeps a search from its end */
+#define NEON_LATER_ENTRIES_MAX	48000
+#define NEON_LATER_SLOTS	(NEON_LATER_HOMES + NEON_LATER_ENTRIES_MAX)
 
 typedef enum NeonEntryState
 {
 	NEON_ENTRY_EMPTY = 0,		/* unused slot of the table */
 	NEON_ENTRY_FILE = 1,		/* its files exist (or it is gone for good) */
-	NEON_ENTRY_NO_FILE = 2		/* its sparse files are still to be made */
+	NEON_ENTRY_NO_FILE = 2,		/* its sparse files are still to be made */
+	NEON_ENTRY_CUT = 3,			/* as FILE, but it was truncated since the start */
+	NEON_ENTRY_NEW = 4			/* as FILE, but it was created since the start */
 } NeonEntryState;
 
 typedef struct NeonMapEntry
@@ -83,7 +94,7 @@ typedef struct NeonMapEntry
 	uint32		db;
 	uint32		rel;
 	uint32		fork;
-	uint32		base_nblocks;	/* blocks below still belong to the base image */
+	uint32		base_nblocks;	/* blocks from here on are present, and have no bit */
 	uint32		state;			/* NeonEntryState */
 	uint64		bitmap_offset;	/* of this fork's presence bits in the map file */
 } NeonMapEntry;
@@ -95,6 +106,7 @@ typedef enum NeonCounter
 	NEON_INSTALLS,				/* writes that installed them */
 	NEON_READS_WAITED,			/* reads that had to wait for the network */
 	NEON_RECONNECTS,
+	NEON_PAGES_EVICTED,
 	NEON_COUNTERS = 16
 } NeonCounter;
 
@@ -113,6 +125,11 @@ typedef struct NeonMapHeader
 	uint8		timeline_id[16];
 	uint64		fixed_end;		/* zero; nothing behind is covered by the checksum */
 	pg_atomic_uint64 counters[NEON_COUNTERS];
+	pg_atomic_uint64 horizon;	/* 0: the base LSN */
+	pg_atomic_uint64 cached_blocks; /* of relation files on the disk; too high after a drop, until the worker measures */
+	uint64		later_table;	/* offset of the entries that map_growth.c adds; 0: none */
+	uint32		later_entries;
+	pg_atomic_uint32 has_command_ids;	/* see command_ids.c */
 } NeonMapHeader;
 
 extern NeonMapHeader *neon_map;
@@ -123,47 +140,124 @@ extern void neon_entry_cut(NeonMapEntry *entry, BlockNumber nblocks);
 extern void neon_entry_forget(NeonMapEntry *entry);
 extern void neon_count(NeonCounter counter, uint64 n);
 
-#define NEON_CHUNK_BLOCKS	128 /* blocks that one lock covers; an install never crosses a chunk */
-#define NEON_LOCKS			256
+#define NEON_CHUNK_BLOCKS	128 /* the unit of locks and eviction; an install never crosses a chunk */
+#define NEON_CHUNK_SLOTS	(1 << 18)
+#define NEON_LOCKS			128 /* one process can hold all of them */
+/* Eviction holds it exclusively; creation, truncation and removal of a file share it.  It comes before a chunk's lock. */
+#define NEON_RESIZE_LOCK	(&neon_locks[NEON_LOCKS].lock)
 
-/*
- * Excludes "install the base image of an absent block" against "first local
- * write of an absent block".  The buffer manager does so for its own I/O, but
- * smgrread() is also called outside of it.
- */
+/* Found by a hash of file and block, so it needs no entry.  Chunks that share one are evicted later than they could be. */
+typedef struct NeonChunk
+{
+	uint32		stamp;			/* changes with each eviction; that of a file's first chunk also with each resize */
+	uint32		written;		/* the round of the last write; 0: none */
+	uint32		used;			/* the round of the last read or write */
+} NeonChunk;
+
+extern NeonChunk *neon_chunks;
+
+static inline NeonChunk *
+neon_chunk_at(Oid db, uint32 rel, BlockNumber block)
+{
+	return &neon_chunks[((db * 0x85EBCA6Bu ^ rel * 0xC2B2AE35u) / 8192 + block / NEON_CHUNK_BLOCKS) % NEON_CHUNK_SLOTS];
+}
+
+static inline NeonChunk *
+neon_chunk(const NeonRelFile *file, BlockNumber block)
+{
+	return neon_chunk_at(NeonDbOid(*file), NeonRelNumber(*file), block);
+}
+
+/* Writes share it; the installation of fetched pages and eviction hold it exclusively. */
+static inline LWLock *
+neon_chunk_lock(const NeonChunk *chunk)
+{
+	return &neon_locks[(chunk - neon_chunks) % NEON_LOCKS].lock;
+}
+
 static inline LWLock *
 neon_entry_lock(const NeonMapEntry *entry, BlockNumber block)
 {
-	uint32		stripe = (uint32) (entry - neon_entries) * 31 + block / NEON_CHUNK_BLOCKS;
+	return neon_chunk_lock(neon_chunk_at(entry->db, entry->rel, block));
+}
 
-	return &neon_locks[stripe % NEON_LOCKS].lock;
+static inline uint32
+neon_entry_stamp(const NeonMapEntry *entry, BlockNumber block)
+{
+	return __atomic_load_n(&neon_chunk_at(entry->db, entry->rel, block)->stamp, __ATOMIC_SEQ_CST);
+}
+
+static inline uint32
+neon_round(void)
+{
+	return __atomic_load_n(&neon_shared->round.value, __ATOMIC_SEQ_CST);
+}
+
+static inline uint32
+neon_next_round(void)
+{
+	return pg_atomic_add_fetch_u32(&neon_shared->round, 1);
+}
+
+static inline XLogRecPtr
+neon_horizon(void)
+{
+	XLogRecPtr	moved = pg_atomic_read_u64(&neon_map->horizon);
+
+	return moved != 0 ? moved : neon_map->base_lsn;
+}
+
+static inline int64
+neon_cached_blocks(void)
+{
+	return (int64) pg_atomic_read_u64(&neon_map->cached_blocks);
+}
+
+static inline void
+neon_count_cached(int64 blocks)
+{
+	pg_atomic_fetch_add_u64(&neon_map->cached_blocks, blocks);
 }
 
 static inline uint8 *
 neon_entry_bitmap(const NeonMapEntry *entry)
 {
-	return (uint8 *) neon_map + entry->bitmap_offset;
+	return (uint8 *) neon_map + __atomic_load_n(&entry->bitmap_offset, __ATOMIC_ACQUIRE);
+}
+
+static inline uint32
+neon_fork_hash(const NeonRelFile *file, ForkNumber fork)
+{
+	uint32		hash = NeonSpcOid(*file) * 0x9E3779B1u ^ NeonDbOid(*file) * 0x85EBCA6Bu ^
+		NeonRelNumber(*file) * 0xC2B2AE35u ^ (uint32) fork * 0x27D4EB2Fu;
+
+	return hash ^ hash >> 15;
+}
+
+/* The search ends: the last slot of a table is always empty. */
+static inline NeonMapEntry *
+neon_table_search(NeonMapEntry *entry, const NeonRelFile *file, ForkNumber fork)
+{
+	for (; __atomic_load_n(&entry->state, __ATOMIC_ACQUIRE) != NEON_ENTRY_EMPTY; entry++)
+		if (entry->rel == NeonRelNumber(*file) && entry->db == NeonDbOid(*file) &&
+			entry->spc == NeonSpcOid(*file) && entry->fork == (uint32) fork)
+			return entry;
+	return NULL;
 }
 
 static inline NeonMapEntry *
 neon_map_lookup(const NeonRelFile *file, ForkNumber fork)
 {
-	uint32		hash;
+	uint32		hash = neon_fork_hash(file, fork);
+	NeonMapEntry *entry;
+	uint64		later;
 
 	if (NeonIsTemp(*file))
 		return NULL;
-	hash = NeonSpcOid(*file) * 0x9E3779B1u ^ NeonDbOid(*file) * 0x85EBCA6Bu ^
-		NeonRelNumber(*file) * 0xC2B2AE35u ^ (uint32) fork * 0x27D4EB2Fu;
-	hash ^= hash >> 15;
-	/* the search ends: the last slot is always empty */
-	for (NeonMapEntry *entry = &neon_entries[hash & (neon_map->nhome - 1)];; entry++)
-	{
-		if (entry->state == NEON_ENTRY_EMPTY)
-			return NULL;
-		if (entry->rel == NeonRelNumber(*file) && entry->db == NeonDbOid(*file) &&
-			entry->spc == NeonSpcOid(*file) && entry->fork == (uint32) fork)
-			return entry;
-	}
+	entry = neon_table_search(&neon_entries[hash & (neon_map->nhome - 1)], file, fork);
+	if (entry != NULL || fork != MAIN_FORKNUM || (later = __atomic_load_n(&neon_map->later_table, __ATOMIC_ACQUIRE)) == 0)
+		return entry;
+	return neon_table_search((NeonMapEntry *) ((char *) neon_map + later) + hash % NEON_LATER_HOMES, file, fork);
 }
 
 /* Does the block still have to come from the pageserver?  entry may be NULL. */
@@ -175,7 +269,7 @@ neon_block_absent(const NeonMapEntry *entry, BlockNumber block)
 	return (__atomic_load_n(&neon_entry_bitmap(entry)[block >> 3], __ATOMIC_ACQUIRE) & (1 << (block & 7))) == 0;
 }
 
-/* The local file holds the block now.  entry may be NULL. */
+/* The local file holds the block now; the caller has the chunk's lock.  entry may be NULL. */
 static inline void
 neon_block_mark(NeonMapEntry *entry, BlockNumber block)
 {
@@ -189,7 +283,7 @@ neon_block_mark(NeonMapEntry *entry, BlockNumber block)
 		__atomic_fetch_or(byte, bit, __ATOMIC_RELEASE);
 }
 
-/* Blocks from nblocks on are not part of the base image any more.  entry may be NULL. */
+/* Blocks from nblocks on do not come from the pageserver any more.  entry may be NULL. */
 static inline void
 neon_entry_limit(NeonMapEntry *entry, BlockNumber nblocks)
 {
@@ -205,7 +299,7 @@ typedef enum NeonWrapper
 } NeonWrapper;
 
 extern bool neon_disk_is_full;	/* pages that this process fetched last could not be kept */
-extern uint32 neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, bool *absent);
+extern uint32 neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, uint32 stamp, bool *absent);
 extern uint64 neon_wrapper_calls[NEON_WRAPPERS];	/* of this process */
 
 typedef struct NeonOverride
@@ -219,13 +313,30 @@ typedef struct NeonOverride
 extern const NeonOverride neon_overrides[];
 extern const int neon_overrides_count;
 
+/* ---- cache.c, evict.c, horizon.c, map_growth.c, command_ids.c, prewarm.c: the cache is bounded */
+extern void neon_bound_cache(void);
+extern bool neon_cache_is_short(void);
+extern void neon_need_room(SMgrRelation reln, int blocks, bool may_fail);
+extern PGDLLEXPORT void neon_cache_worker_main(Datum arg);
+extern void neon_measure_cache(void);
+extern int64 neon_evict(int64 (*goal) (void));
+extern uint32 neon_move_horizon(void);
+extern NeonMapEntry *neon_map_add(const NeonRelFile *file);
+extern bool neon_entry_cover(NeonMapEntry *entry, BlockNumber nblocks);
+extern void neon_forget_transactions(void);
+extern bool neon_page_is_logged(char *page, bool is_new, CommandId *cid);
+extern bool neon_save_command_ids(const NeonMapEntry *entry, BlockNumber first, const bool *chosen, const CommandId *cids);
+extern void neon_restore_command_id(const NeonMapEntry *entry, BlockNumber block, char *page);
+extern void neon_drop_command_ids(const NeonMapEntry *entry);
+extern bool neon_prewarm_some(int64 blocks_max);
+
 /* ---- smgr_override.c */
 extern void neon_install_overrides(void);
 extern void neon_replace_import(void *original, void *replacement, const char *name);
 extern void neon_replace_function(PGFunction original, PGFunction replacement, const char *name);
 
 /* ---- readahead.c: pages on their way */
-extern uint32 neon_fetch_run(NeonMapEntry *entry, BlockNumber block, char **pages);
+extern uint32 neon_fetch_run(NeonMapEntry *entry, BlockNumber block, char **pages, uint32 *stamp);
 extern void neon_fetched_run_done(BlockNumber block, uint32 count);
 extern void neon_fetched_page_read(void);
 extern void neon_prefetch_block(NeonMapEntry *entry, BlockNumber block);
@@ -264,6 +375,7 @@ extern bool neon_pagestream_connect(void);
 extern void neon_pagestream_disconnect(void);
 extern bool neon_pagestream_request(uint64 request_id, const NeonMapEntry *entry, BlockNumber block);
 extern bool neon_pagestream_request_xact(uint32 segment);
+extern bool neon_pagestream_lease(XLogRecPtr lsn);
 extern bool neon_pagestream_flush(void);
 extern NeonReceived neon_pagestream_receive(NeonPageResponse *response);
 extern void neon_pagestream_wait(long timeout_ms);

@@ -105,8 +105,8 @@ fail_libpq(const char *what)
 	return fail(what, PQerrorMessage(connection));
 }
 
-/* Wait for the socket or the deadline; errors of the backend leave from here. */
-static void
+/* Wait for the socket; false, and disconnected, after the deadline.  Errors of the backend leave from here. */
+static bool
 wait_while_connecting(int socket_events, TimestampTz deadline)
 {
 	long		left = TimestampDifferenceMilliseconds(GetCurrentTimestamp(), deadline);
@@ -116,6 +116,7 @@ wait_while_connecting(int socket_events, TimestampTz deadline)
 	if (events & WL_LATCH_SET)
 		ResetLatch(MyLatch);
 	CHECK_FOR_INTERRUPTS();
+	return (events & socket_events) || GetCurrentTimestamp() < deadline || fail("could not connect", "no answer in time");
 }
 
 /* The token for the pageserver, read for each connection, because it can change while the server runs; "" when none is needed. */
@@ -180,38 +181,33 @@ start_connection(void)
 	return true;
 }
 
-static bool
-start_stream(TimestampTz deadline)
+/* Connect, and send a command.  Its first result if that has the expected status; else NULL, and disconnected. */
+static PGresult *
+connect_for(const char *command, ExecStatusType expected, const char *refusal)
 {
-	char		command[128];
+	TimestampTz deadline = TimestampTzPlusMilliseconds(GetCurrentTimestamp(), CONNECT_TIMEOUT_MS);
+	PostgresPollingStatusType polled = PGRES_POLLING_WRITING;
 	PGresult   *result;
-	ExecStatusType status;
+	bool		ok;
 
-	if (PQsetnonblocking(connection, 1) != 0)
-		return fail_libpq("could not connect");
-	snprintf(command, sizeof(command), "pagestream_v3 %s %s", neon_tenant_id, neon_timeline_id);
-	if (!PQsendQuery(connection, command))
-		return fail_libpq("could not start the page stream");
-	while (PQflush(connection) == 1 || PQisBusy(connection))
+	neon_pagestream_disconnect();	/* also what an interrupted attempt has left */
+	ok = start_connection();
+	while (ok && polled != PGRES_POLLING_OK)
 	{
-		if (GetCurrentTimestamp() >= deadline)
-			return fail("could not start the page stream", "no answer in time");
-		wait_while_connecting(WL_SOCKET_READABLE, deadline);
-		if (!PQconsumeInput(connection))
-			return fail_libpq("could not start the page stream");
+		ok = wait_while_connecting(polled == PGRES_POLLING_READING ? WL_SOCKET_READABLE : WL_SOCKET_WRITEABLE, deadline) &&
+			((polled = PQconnectPoll(connection)) != PGRES_POLLING_FAILED || fail_libpq("could not connect"));
 	}
+	ok = ok && ((PQsetnonblocking(connection, 1) == 0 && PQsendQuery(connection, command)) || fail_libpq("could not connect"));
+	while (ok && (PQflush(connection) == 1 || PQisBusy(connection)))
+		ok = wait_while_connecting(WL_SOCKET_READABLE, deadline) && (PQconsumeInput(connection) || fail_libpq("could not connect"));
+	if (!ok)
+		return NULL;
 	result = PQgetResult(connection);
-	status = PQresultStatus(result);
-	if (status != PGRES_COPY_BOTH)
-	{
-		set_error("the pageserver refused the page stream",
-				  result ? PQresultErrorMessage(result) : PQerrorMessage(connection));
-		PQclear(result);
-		neon_pagestream_disconnect();
-		return false;
-	}
+	if (PQresultStatus(result) == expected)
+		return result;
+	fail(refusal, result ? PQresultErrorMessage(result) : PQerrorMessage(connection));
 	PQclear(result);
-	return true;
+	return NULL;
 }
 
 static void
@@ -231,26 +227,34 @@ make_wait_set(void)
 bool
 neon_pagestream_connect(void)
 {
-	TimestampTz deadline = TimestampTzPlusMilliseconds(GetCurrentTimestamp(), CONNECT_TIMEOUT_MS);
-	PostgresPollingStatusType polled = PGRES_POLLING_WRITING;
+	char		command[128];
+	PGresult   *result;
 
-	neon_pagestream_disconnect();	/* also what an interrupted attempt has left */
-	if (!start_connection())
+	snprintf(command, sizeof(command), "pagestream_v3 %s %s", neon_tenant_id, neon_timeline_id);
+	if ((result = connect_for(command, PGRES_COPY_BOTH, "the pageserver refused the page stream")) == NULL)
 		return false;
-	while (polled != PGRES_POLLING_OK)
-	{
-		if (polled == PGRES_POLLING_FAILED)
-			return fail_libpq("could not connect");
-		if (GetCurrentTimestamp() >= deadline)
-			return fail("could not connect", "no answer in time");
-		wait_while_connecting(polled == PGRES_POLLING_READING ? WL_SOCKET_READABLE : WL_SOCKET_WRITEABLE, deadline);
-		polled = PQconnectPoll(connection);
-	}
-	if (!start_stream(deadline))
-		return false;
+	PQclear(result);
 	make_wait_set();
 	streaming = true;
 	return true;
+}
+
+/* Keep the history at this LSN from garbage collection for a while.  Ends the stream.  False with neon_pagestream_error(). */
+bool
+neon_pagestream_lease(XLogRecPtr lsn)
+{
+	char		command[128];
+	PGresult   *result;
+	bool		granted;
+
+	neon_abandon_prefetches();
+	snprintf(command, sizeof(command), "lease lsn %s %s %X/%X", neon_tenant_id, neon_timeline_id, LSN_FORMAT_ARGS(lsn));
+	if ((result = connect_for(command, PGRES_TUPLES_OK, "the pageserver refused a lease")) == NULL)
+		return false;
+	granted = PQntuples(result) == 1 && !PQgetisnull(result, 0, 0);
+	PQclear(result);
+	neon_pagestream_disconnect();
+	return granted || fail("the pageserver refused a lease", "it has garbage-collected that history");
 }
 
 static char *
@@ -290,10 +294,12 @@ get64(const char *at)
 static char *
 put_header(char *at, char tag, uint64 request_id)
 {
+	XLogRecPtr	horizon = neon_horizon();
+
 	*at++ = tag;
 	at = put64(at, request_id);
-	at = put64(at, neon_map->base_lsn);
-	return put64(at, neon_map->base_lsn);	/* nothing newer is ever wanted from there */
+	at = put64(at, horizon);
+	return put64(at, horizon);	/* nothing newer is ever wanted from there */
 }
 
 static bool
@@ -306,7 +312,7 @@ queue_request(const char *request, const char *end)
 	return true;
 }
 
-/* Queue a GetPage request for the block as of the base LSN; false when the connection is broken. */
+/* Queue a GetPage request for the block as of the horizon; false when the connection is broken. */
 bool
 neon_pagestream_request(uint64 request_id, const NeonMapEntry *entry, BlockNumber block)
 {

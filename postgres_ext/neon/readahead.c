@@ -5,8 +5,8 @@
  * Responses come in the order of the requests, so a request's number is its
  * place in the ring.  A page stays in the ring until it is installed: together with
  * others when it is read, while the process waits for another one, or when its place
- * is needed.  What is in the ring is the base image and never gets stale, because it
- * is looked at only while the map says that the block is absent.
+ * is needed.  A page in the ring counts only while the map says that the block is absent,
+ * and its chunk has the stamp of the request: else it may have been changed and evicted since.
  */
 #include "neon.h"
 
@@ -37,6 +37,7 @@ typedef struct Slot
 {
 	NeonMapEntry *entry;
 	BlockNumber block;
+	uint32		stamp;			/* of its chunk, before the request */
 	SlotState	state;			/* SLOT_READ: a page that is still to be installed; SLOT_ERROR: its page holds the message */
 } Slot;
 
@@ -121,6 +122,7 @@ take_response(const NeonPageResponse *response)
 			response->spc != slot->entry->spc || response->fork != slot->entry->fork)
 			return false;
 		memcpy(PAGE(ring_received), response->page, BLCKSZ);
+		neon_restore_command_id(slot->entry, slot->block, PAGE(ring_received));
 		/* pages rebuilt from WAL carry no checksum; the buffer manager verifies it if the cluster has them */
 		PageSetChecksumInplace(PAGE(ring_received), slot->block);
 		slot->state = SLOT_PAGE;
@@ -171,7 +173,7 @@ install_read_page(void)
 		if (SLOT(i)->state == SLOT_READ)
 		{
 			SLOT(i)->state = SLOT_EMPTY;
-			(void) neon_install(SLOT(i)->entry, SLOT(i)->block, PAGE(i), 1, &absent);
+			(void) neon_install(SLOT(i)->entry, SLOT(i)->block, PAGE(i), 1, SLOT(i)->stamp, &absent);
 			free_empty_places();
 			return true;
 		}
@@ -231,7 +233,8 @@ received_run(uint64 i)
 
 	while (i + n < ring_received && ((i + n) & (ring_size - 1)) != 0 &&
 		   (first->block + n) % NEON_CHUNK_BLOCKS != 0 &&
-		   SLOT(i + n)->state == SLOT_PAGE && SLOT(i + n)->entry == first->entry && SLOT(i + n)->block == first->block + n)
+		   SLOT(i + n)->state == SLOT_PAGE && SLOT(i + n)->entry == first->entry && SLOT(i + n)->block == first->block + n &&
+		   SLOT(i + n)->stamp == first->stamp)
 		n++;
 	return n;
 }
@@ -248,7 +251,7 @@ free_oldest(void)
 	if (SLOT(ring_tail)->state == SLOT_PAGE || SLOT(ring_tail)->state == SLOT_READ)
 	{
 		uint32		installed = neon_install(SLOT(ring_tail)->entry, SLOT(ring_tail)->block, PAGE(ring_tail),
-											 received_run(ring_tail), &absent);
+											 received_run(ring_tail), SLOT(ring_tail)->stamp, &absent);
 
 		count = Max(installed, 1);
 	}
@@ -272,9 +275,10 @@ request_run(NeonMapEntry *entry, BlockNumber block, uint32 count, BlockNumber wa
 			continue;
 		if (ring_head - ring_tail == ring_size && !free_oldest())
 			return false;
+		slot = SLOT(ring_head);
+		slot->stamp = neon_entry_stamp(entry, block + n);	/* before the horizon is read */
 		if (!neon_pagestream_request(ring_head, entry, block + n))
 			return lost();
-		slot = SLOT(ring_head);
 		slot->entry = entry;
 		slot->block = block + n;
 		slot->state = SLOT_IN_FLIGHT;
@@ -287,8 +291,10 @@ request_run(NeonMapEntry *entry, BlockNumber block, uint32 count, BlockNumber wa
 static int64
 find_slot(const NeonMapEntry *entry, BlockNumber block)
 {
+	uint32		stamp = neon_entry_stamp(entry, block);
+
 	for (uint64 i = ring_tail; i < ring_head; i++)
-		if (SLOT(i)->block == block && SLOT(i)->entry == entry && SLOT(i)->state != SLOT_EMPTY)
+		if (SLOT(i)->block == block && SLOT(i)->entry == entry && SLOT(i)->state != SLOT_EMPTY && SLOT(i)->stamp == stamp)
 			return (int64) i;
 	return -1;
 }
@@ -436,12 +442,12 @@ static uint64 current_run;		/* slot of the run that the caller is looking at */
 static Stream *current_stream;
 
 /*
- * Get the base image of an absent block.  *pages is set to its page, followed by
+ * Get the page of an absent block.  *pages is set to its page, followed by
  * those of the next blocks that have arrived too; returns how many there are.
- * They stay valid until neon_fetched_run_done().
+ * They stay valid until neon_fetched_run_done(); *stamp is what neon_install() needs.
  */
 uint32
-neon_fetch_run(NeonMapEntry *entry, BlockNumber block, char **pages)
+neon_fetch_run(NeonMapEntry *entry, BlockNumber block, char **pages, uint32 *stamp)
 {
 	Retry		retry = {0};
 	Stream	   *stream;
@@ -481,11 +487,12 @@ neon_fetch_run(NeonMapEntry *entry, BlockNumber block, char **pages)
 					(errcode(ERRCODE_IO_ERROR),
 					 errmsg("pageserver %s could not supply block %u of relation %u/%u/%u fork %u at %X/%X",
 							neon_pagestream_peer(), block, entry->spc, entry->db, entry->rel, entry->fork,
-							LSN_FORMAT_ARGS(neon_map->base_lsn)),
+							LSN_FORMAT_ARGS(neon_horizon())),
 					 errdetail("%s", message)));
 		}
 		Assert(SLOT(slot)->state == SLOT_PAGE || SLOT(slot)->state == SLOT_READ);
 		*pages = PAGE(slot);
+		*stamp = SLOT(slot)->stamp;
 		if (retry.deadline == 0)
 			learn_cost((double) (GetCurrentTimestamp() - started), ring_head - before);
 		current_run = slot;

@@ -33,6 +33,7 @@ int			neon_fill_delay = 1000;
 int			neon_max_write_lag = 256;
 int			neon_max_flush_lag = 10240;
 int			neon_max_apply_lag = -1;
+int			neon_cache_limit = 0;
 char	   *neon_positions_file = NULL;
 bool		neon_regress_test_mode = false;
 char	   *neon_privileged_role = NULL;
@@ -218,6 +219,9 @@ neon_define_settings(void)
 	DefineCustomIntVariable("neon.max_replication_apply_lag",
 							"Backpressure limit on WAL whose pages are not yet in object storage; -1 for no limit.",
 							NULL, &neon_max_apply_lag, -1, -1, INT_MAX, PGC_SIGHUP, GUC_UNIT_MB, NULL, NULL, NULL);
+	DefineCustomIntVariable("neon.cache_limit",
+							"Disk space for the local files of relations; 0 for as much as the disk can spare.", NULL,
+							&neon_cache_limit, 0, 0, INT_MAX, PGC_SIGHUP, GUC_UNIT_MB, NULL, NULL, NULL);
 	DefineCustomStringVariable("neon.positions_file", "File where the walproposer writes the pageservers' LSNs.", NULL,
 							   &neon_positions_file, "", PGC_POSTMASTER, GUC_SUPERUSER_ONLY, NULL, NULL, NULL);
 	DefineCustomBoolVariable("neon.regress_test_mode",

@@ -8,7 +8,7 @@
  * this server runs with fsync=off.  WAL made from such a block would corrupt the
  * timeline, so the server stops instead: the next start has no local files.
  *
- * neon_services/compute/writeback.py covers the files that md.c does not read.
+ * neon_services/ground/writeback.py covers the files that md.c does not read.
  */
 #include "neon.h"
 
@@ -23,21 +23,22 @@ struct _MdfdVec
 	BlockNumber mdfd_segno;
 };
 
-static void
-check_file(File file)
+/* To be called right after a read from this segment. */
+void
+neon_check_descriptor(int fd, const char *name)
 {
 	/*
 	 * Waiting for a range behind the end of a segment starts no I/O and waits
 	 * for none, but reports the errors of the whole file.  ENOSYS comes from
 	 * emulated kernels, which have nothing to report.
 	 */
-	if (sync_file_range(FileGetRawDesc(file), (off_t) RELSEG_SIZE * BLCKSZ, 1, SYNC_FILE_RANGE_WAIT_BEFORE) != 0 &&
+	if (sync_file_range(fd, (off_t) RELSEG_SIZE * BLCKSZ, 1, SYNC_FILE_RANGE_WAIT_BEFORE) != 0 &&
 		errno != ENOSYS)
 	{
 		pg_atomic_write_u32(&neon_shared->writeback_failed, 1);
 		ereport(PANIC,
 				(errcode_for_file_access(),
-				 errmsg("writeback of file \"%s\" failed: %m", FilePathName(file)),
+				 errmsg("writeback of file \"%s\" failed: %m", name),
 				 errhint("Check the disk of this host. The next start has every acknowledged commit.")));
 	}
 
@@ -52,8 +53,11 @@ neon_check_writeback(SMgrRelation reln, ForkNumber fork, BlockNumber block, Bloc
 {
 	for (BlockNumber segment = block / RELSEG_SIZE; segment <= (block + nblocks - 1) / RELSEG_SIZE; segment++)
 	{
+		File		file;
+
 		if ((int) segment >= reln->md_num_open_segs[fork] || reln->md_seg_fds[fork][segment].mdfd_segno != segment)
 			elog(PANIC, "segment %u is not open after a read: this library does not match the server", segment);
-		check_file(reln->md_seg_fds[fork][segment].mdfd_vfd);
+		file = reln->md_seg_fds[fork][segment].mdfd_vfd;
+		neon_check_descriptor(FileGetRawDesc(file), FilePathName(file));
 	}
 }

@@ -35,7 +35,8 @@ def cluster_of(commit: str | None, *, whole: bool = False, computes: bool = Fals
         Path(text).chmod(0o755)
         shutil.chown(text, USER, USER)
         base = Path(text, "c")
-        cluster = Whole(base) if whole else Cluster(base, safekeepers=1, safekeeper_options=())
+        options = {"agent_options": ()} if computes else {}  # the release knows none
+        cluster = Whole(base, **options) if whole else Cluster(base, safekeepers=1, safekeeper_options=())
         if commit is not None:
             starters = (cluster.control.agent, cluster.control.process) if computes else ()
             for process in (cluster.pageserver, *starters):

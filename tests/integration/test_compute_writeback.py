@@ -11,9 +11,9 @@ import psycopg
 import pytest
 
 from neon_services.compute.datadir import BASE_DIRECTORY
-from neon_services.compute.writeback import PERIOD_S
 from neon_services.ground.durable import sync_filesystem
 from neon_services.ground.errors import NeonError
+from neon_services.ground.writeback import PERIOD_S
 from neon_services.local.processes import USER, make_directory
 from tests.integration.test_compute_agent import Agent, query
 from tests.integration.test_compute_agent import cluster as cluster

@@ -1,6 +1,7 @@
 """Postgres's own suites on a stock server and on a compute, and where they differ.
 
 ``python -m tests.suites`` does it with the Postgres of this machine, ``--other-release`` with that of another Debian release.
+With ``--evicting`` the compute's cache is small.
 Afterwards the compute is killed and its disk is lost, and the regression database must come back as it was.
 """
 
@@ -11,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from debian_images.shell import UserError, say
+from neon_services.compute.block_map import MAP_FILE, read_cache_state
 from neon_services.local.processes import make_directory
 from tests.suites.other_release import run_in_other_release
 from tests.suites.outcomes import Outcome, allowed, differences
@@ -20,20 +22,25 @@ from tests.support.cluster import Compute, installed_major, temporary_cluster
 
 #: Computes refuse tablespaces, whose files the storage does not keep. The tests of much else make one and drop it.
 SETTINGS = {"neon.regress_test_mode": "on"}
+#: Far less than the regression database. The stock server gets the same buffers, so that the plans are the same.
+EVICTING = {"neon.cache_limit": "24MB", "shared_buffers": "2MB"}
 
 
-def run_here() -> list[str]:
+def run_here(*, evicting: bool = False) -> list[str]:
     """Run everything for the Postgres that is installed; what differs and should not."""
     tests = fetch_tests(installed_major())
     with temporary_cluster("neon-suites-") as cluster:
         results = STORE / f"results-{cluster.major}"
         make_directory(results)
-        compute = cluster.make_compute(**SETTINGS)
+        compute = cluster.make_compute(**SETTINGS | (EVICTING if evicting else {}))
         compute.start()
         faults = []
         with stock_server(cluster.base / "stock", compute) as stock:
             for suite in DATABASES:
                 faults += compare(suite, tests, results, stock, of_compute(compute))
+        evicted = read_cache_state(compute.pgdata / MAP_FILE).evicted_pages
+        say(f"the compute has evicted {evicted:,} pages")
+        faults += ["nothing was evicted"] if evicting and not evicted else []
         return faults + lose_the_disk(compute, results)
 
 
@@ -84,7 +91,7 @@ def main(arguments: list[str]) -> int:
         if arguments == ["--other-release"]:
             say(run_in_other_release("tests.suites"))
             return 0
-        faults = run_here()
+        faults = run_here(evicting=arguments == ["--evicting"])
     except UserError as error:
         faults = [str(error)]
     for fault in faults:

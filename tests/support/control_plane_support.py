@@ -5,7 +5,7 @@ import contextlib
 import os
 import subprocess
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,15 +26,19 @@ from tests.support.cluster import Cluster, descendants, free_port
 
 
 class Whole(Cluster):
-    """Storage with a control plane, one compute host and a proxy."""
+    """Storage with a control plane, one compute host and a proxy.
 
-    def __init__(self, base: Path) -> None:
+    Without ``agent_options`` every start is cold, so that what a test reads after a suspension comes from the storage.
+    """
+
+    def __init__(self, base: Path, agent_options: Sequence[str] = ("--no-warm-wake",)) -> None:
         make_directory(base)
         tokens = Tokens(base)
         super().__init__(base, safekeepers=4, tokens=tokens)
         self.control = ControlPlane(
             base, tokens, free_port(), free_port(), free_port(), free_port(), first_port=first_agent_port()
         )
+        self.control.agent.argv += agent_options
         self.control_plane_port = self.control.port
 
     def start(self) -> None:
@@ -129,10 +133,10 @@ class Project:
 
 
 @contextlib.contextmanager
-def running_whole(name: str, next_keys: bytes = b"") -> Iterator[Whole]:
+def running_whole(name: str, next_keys: bytes = b"", **options: Any) -> Iterator[Whole]:
     """Everything started, and at the end stopped and removed. ``next_keys``: services accept tokens of these, too."""
     base = Path(f"/tmp/neon-{name}-{os.getpid()}")
-    running = Whole(base)
+    running = Whole(base, **options)
     assert running.tokens is not None
     running.tokens.keys.write_bytes(running.tokens.public_pem + next_keys)
     try:

@@ -12,7 +12,7 @@ from tools.reference.pages import ROOT, codes, plain, table
 #: Commands that are run as ``python -m MODULE``.
 _MODULES = ("neon_services.safekeeper.migrate", "neon_services.local.recovery_drill", "neon_services.storage_scrubber.probe")
 #: Defaults that are computed from the machine, by command and destination.
-_DERIVED = {("compute_agent", "max_running"), ("neon-local", "data")}
+_DERIVED = {("compute_agent", "max_running"), ("compute_agent", "compute_units"), ("neon-local", "data")}
 
 
 class _Built(BaseException):

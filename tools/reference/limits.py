@@ -35,7 +35,7 @@ def _time(seconds: float) -> str:
 
 
 def _objects() -> Rows:
-    limits, units = Limits(), f"{settings._UNITS_MIN} to {min(settings._UNITS_MAX, Limits().max_autoscaling_limit):g}"
+    limits, units = Limits(), f"{settings.UNITS_MIN} to {min(settings._UNITS_MAX, Limits().max_autoscaling_limit):g}"
     yield "Projects", f"{limits.projects_limit:,}", "422 `PROJECTS_LIMIT_EXCEEDED`", "`control_plane_projects_limit`"
     branches = f"{limits.branches_limit:,}"
     yield "Branches and snapshots per project", branches, "422 `BRANCHES_LIMIT_EXCEEDED`", "`control_plane_branches_limit`"

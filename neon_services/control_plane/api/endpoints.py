@@ -11,7 +11,7 @@ from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.middleware import STATE, read_body
 from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services, add_operation
-from neon_services.control_plane.api.settings import EndpointSettings, apply_settings, defaults_of
+from neon_services.control_plane.api.settings import UNITS_MIN, EndpointSettings, apply_settings, defaults_of
 from neon_services.control_plane.reconcile.removal import check_unprotected, delete_endpoint, remove_endpoint
 from neon_services.control_plane.state.configuration import keep_settings
 from neon_services.control_plane.state.ids import new_id
@@ -65,7 +65,7 @@ def add_endpoint(state: State, project: Project, endpoint_id: str, branch_id: st
     _check_has_none(project, branch_id)
     now = time.time()
     host = choose_compute_host(state, project.pg_version)
-    endpoint = Endpoint(branch=branch_id, compute_host=host, created_at=now, updated_at=now)
+    endpoint = Endpoint(branch=branch_id, compute_host=host, created_at=now, updated_at=now, compute_units_min=UNITS_MIN)
     apply_settings(endpoint, defaults_of(project))
     apply_settings(endpoint, wish)
     endpoint.name = check_name(wish.name, "endpoint name") if wish.name else ""
@@ -188,7 +188,7 @@ class EndpointHandlers:
         return await self._work(request, "suspend_compute", suspend=True, start=False)
 
     async def restart(self, request: web.Request) -> web.Response:
-        """Stop and start it."""
+        """Stop it, and start it with an empty cache."""
         return await self._work(request, "start_compute", suspend=True, start=True)
 
     async def _work(self, request: web.Request, action: Action, *, suspend: bool, start: bool) -> web.Response:
@@ -197,7 +197,7 @@ class EndpointHandlers:
         if start and endpoint.disabled:
             raise Refused(422, f"endpoint {endpoint_id} is disabled: enable it first")
         if suspend:
-            await self._services.computes.suspend(request[STATE], endpoint_id, endpoint)
+            await self._services.computes.suspend(request[STATE], endpoint_id, endpoint, keep_cache=not start)
         if start:
             await self._services.reconciler.reconcile(project_id)  # its branch may have been begun by somebody who died
             await self._services.computes.wake(project_id, endpoint_id)

@@ -32,7 +32,7 @@ transform_null_equals vacuum_* wal_buffers wal_compression wal_keep_size wal_lev
 wal_writer_* work_mem xmlbinary xmloption
 """
 _NEVER, _DEFAULT, _SUSPEND_MIN_S, _SUSPEND_MAX_S = -1, 0, 60, 604800
-_UNITS_MIN, _UNITS_MAX = 0.25, 56
+UNITS_MIN, _UNITS_MAX = 0.25, 56
 _ANNOTATIONS_MAX, _ANNOTATION_MAX = 50, 2048
 
 
@@ -66,11 +66,12 @@ def apply_settings(endpoint: Endpoint, wish: EndpointSettings) -> None:
     """Change an endpoint in a draft. Raises Refused."""
     low, high = wish.autoscaling_limit_min_cu, wish.autoscaling_limit_max_cu
     for units in (low, high):
-        if units is not None and not _UNITS_MIN <= units <= _UNITS_MAX:
-            raise Refused(422, f"compute units must be from {_UNITS_MIN} to {_UNITS_MAX}, not {units:g}")
+        if units is not None and not UNITS_MIN <= units <= _UNITS_MAX:
+            raise Refused(422, f"compute units must be from {UNITS_MIN} to {_UNITS_MAX}, not {units:g}")
     if high is not None or low is not None:
         endpoint.compute_units = high if high is not None else max(low or 0, endpoint.compute_units)
         endpoint.compute_units_min = low if low is not None else min(endpoint.compute_units, endpoint.compute_units_min)
+        endpoint.reserves = endpoint.reserves or low is not None
         if endpoint.compute_units_min > endpoint.compute_units:
             raise Refused(422, "autoscaling_limit_min_cu is above autoscaling_limit_max_cu")
     timeout = wish.suspend_timeout_seconds

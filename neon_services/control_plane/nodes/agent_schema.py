@@ -19,6 +19,7 @@ class _Status(Struct):
     id: str
     running: int = 0
     max_running: int = 0
+    free_units: float = 0
 
 
 class _Endpoint(Struct):

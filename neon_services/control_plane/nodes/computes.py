@@ -20,7 +20,7 @@ from neon_services.control_plane.state.catalog_changes import due_changes, settl
 from neon_services.control_plane.state.configuration import settings_of
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import ComputeHost, Endpoint, Project, State
-from neon_services.control_plane.state.placement import NoRoom, choose_compute_host
+from neon_services.control_plane.state.placement import NoRoom, choose_compute_host, usable_compute_hosts
 from neon_services.ground.auth import Scope
 from neon_services.ground.errors import NeonError
 from neon_services.ground.net import Endpoint as Address
@@ -133,7 +133,7 @@ class Computes:
             raise NodeError(f"compute host {endpoint.compute_host} cannot replace passwords yet: upgrade it", 503)
         return answer
 
-    async def _start(self, state: State, project_id: str, endpoint_id: str) -> dict[str, Any]:
+    async def _start(self, state: State, project_id: str, endpoint_id: str, *, overcommit: bool = False) -> dict[str, Any]:
         project = state.project(project_id)
         endpoint = project.endpoint(endpoint_id)
         timeline = project.branch(endpoint.branch).timeline
@@ -145,6 +145,8 @@ class Computes:
             "config": {"spec": spec, "compute_ctl_config": {"jwks": {"keys": []}}},
             "pg_version": project.pg_version,
             "compute_units": endpoint.compute_units,
+            "min_compute_units": endpoint.reserved_units,
+            "overcommit": overcommit,
             "suspend_timeout_seconds": endpoint.suspend_timeout_s or DEFAULT_SUSPEND_TIMEOUT_S,
         }
         return await self._unless_silent(state, endpoint, self._agent(state, "PUT", endpoint_id, endpoint, body))
@@ -162,26 +164,35 @@ class Computes:
         finally:
             work.cancel()
 
-    async def _without_room(self, state: State) -> frozenset[str]:
-        """Compute hosts that can start nothing now."""
+    async def _free_units(self, state: State) -> dict[str, float]:
+        """Of the compute hosts that can start an endpoint now."""
 
-        async def ask(name: str, host: ComputeHost) -> bool:
+        async def ask(name: str, host: ComputeHost) -> float | None:
             try:
                 found = await self._nodes.call_agent(name, "GET", f"{host.url}/v1/status", timeout_s=_LOOK_TIMEOUT_S)
             except NodeError:
-                return False
-            return bool(found.get("running", 0) < found.get("max_running", 1))  # one of an older version does not say
+                return None
+            has_room = found.get("running", 0) < found.get("max_running", 1)  # one of an older version does not say
+            return float(found.get("free_units", 0)) if has_room else None
 
         answers = await asyncio.gather(*(ask(name, host) for name, host in state.compute_hosts.items()))
-        return frozenset(name for name, has_room in zip(state.compute_hosts, answers, strict=True) if not has_room)
+        return {name: units for name, units in zip(state.compute_hosts, answers, strict=True) if units is not None}
 
     async def _start_elsewhere(self, project_id: str, endpoint_id: str, left: str, error: NodeError) -> dict[str, Any]:
-        unfit = await self._without_room(self._log.state) | {left}
+        """On a host with room for its minimum. If there is none it starts without, which is better than not at all."""
+        known = self._log.state
+        free, project = await self._free_units(known), known.project(project_id)
+        reserved = project.endpoint(endpoint_id).reserved_units
+        others = free.keys() & set(usable_compute_hosts(known, project.pg_version)) - {left}
+        fitting = {name for name in others if free[name] >= reserved}
+        if reserved and not fitting and left in free and error.status == HOST_IS_FULL:
+            return await self._start(known, project_id, endpoint_id, overcommit=True)
 
         def move(state: State) -> None:
             project = state.project(project_id)
             endpoint = project.endpoint(endpoint_id)
             if endpoint.compute_host == left:
+                unfit = frozenset(state.compute_hosts.keys() - (fitting or others))
                 endpoint.compute_host = choose_compute_host(state, project.pg_version, but=unfit)
                 project.departed[endpoint_id] = left
                 endpoint.must_stop = False
@@ -191,7 +202,7 @@ class Computes:
         except NoRoom:
             raise error from None
         log.warning("endpoint %s leaves compute host %s: %s", endpoint_id, left, error)
-        return await self._start(self._log.state, project_id, endpoint_id)
+        return await self._start(self._log.state, project_id, endpoint_id, overcommit=True)  # another may have been faster
 
     async def _settle(self, project_id: str, branch_id: str, timeline_id: str, outcomes: dict[int, Outcome]) -> None:
         def take_out(state: State) -> None:
@@ -228,10 +239,13 @@ class Computes:
         if found is not None and (endpoint.disabled or found["timeline_id"] != project.branches[endpoint.branch].timeline):
             await self.suspend(state, endpoint_id, endpoint)
 
-    async def suspend(self, state: State, endpoint_id: str, endpoint: Endpoint) -> dict[str, Any] | None:
+    async def suspend(
+        self, state: State, endpoint_id: str, endpoint: Endpoint, *, keep_cache: bool = True
+    ) -> dict[str, Any] | None:
         """Stop an endpoint in order; None when its host does not know it. Raises NodeError."""
+        path = f"{endpoint_id}/suspend{'' if keep_cache else '?drop_cache'}"
         try:
-            answer: dict[str, Any] = await self._agent(state, "POST", f"{endpoint_id}/suspend", endpoint)
+            answer: dict[str, Any] = await self._agent(state, "POST", path, endpoint)
         except NodeError as error:
             if error.status == 404:
                 return None

@@ -214,7 +214,9 @@ class Endpoint(_Part):
     disabled: bool = False
     suspend_timeout_s: int = 0  # 0: the default; -1: never
     compute_units: float = 1  # at most: a unit is a processor with 4 GiB of memory
-    compute_units_min: float = 1  # only told to clients: processors that nobody uses cost nothing here
+    compute_units_min: float = 1
+    #: A client has set the minimum, and hosts reserve it. Earlier releases only stored it, and their hosts may have no room.
+    reserves: bool = False
     pg_settings: dict[str, str] = {}
     must_stop: bool = False  # it may still run on the timeline that its branch pointed to before
     preload: Preload | None = None  # None: the project's
@@ -224,6 +226,11 @@ class Endpoint(_Part):
     restart_version: int = 0
     #: Not 0: it is no client's, and exists until then at most, to change roles or databases of a branch without an endpoint.
     internal_until: float = 0
+
+    @property
+    def reserved_units(self) -> float:
+        """What it is guaranteed while it runs."""
+        return self.compute_units_min if self.reserves else 0
 
 
 class Operation(_Part):

@@ -78,16 +78,18 @@ def choose_substitute(state: State, members: list[int], load: Counter[int]) -> i
     return chosen
 
 
+def usable_compute_hosts(state: State, pg_version: int) -> list[str]:
+    """Those that accept endpoints of this major."""
+    hosts = state.compute_hosts.items()
+    return [name for name, host in hosts if host.scheduling == "active" and pg_version in host.pg_versions]
+
+
 def choose_compute_host(
     state: State, pg_version: int, load: Counter[str] | None = None, *, but: frozenset[str] = frozenset()
 ) -> str:
     """The compute host with the fewest compute units on it. Raises NoRoom."""
     units = units_by_compute_host(state) if load is None else load
-    usable = [
-        name
-        for name, host in state.compute_hosts.items()
-        if host.scheduling == "active" and pg_version in host.pg_versions and name not in but
-    ]
+    usable = set(usable_compute_hosts(state, pg_version)) - but
     if not usable:
         raise NoRoom(f"no compute host accepts endpoints of Postgres {pg_version}: register another")
     return min(usable, key=lambda name: (units[name], name))

@@ -88,6 +88,7 @@ class BasebackupOptions:
     full: bool = False
     previous_lsn: Lsn | None = None  #: fullbackup: what the caller says that the record before was
     lazy_xact: bool = False  #: see slru_pages.LAZY_XACT
+    catalog_pages: bool = True  #: of a skeleton; a compute that adopts its earlier files has them
 
 
 async def basebackup(timeline: Timeline, lsn: Lsn, options: BasebackupOptions) -> AsyncIterator[bytes]:
@@ -148,7 +149,8 @@ class _Basebackup:
             if BRANCHED in self._files or self._timeline.is_at_branch_point(self._lsn):
                 yield self._file(BRANCHED, b"")
             yield self._file("neon.relation_sizes", _size_rows(sizes))
-            yield self._file("neon.catalog_pages", await catalog_pages(self._timeline, self._lsn, sizes))
+            if self._options.catalog_pages:
+                yield self._file("neon.catalog_pages", await catalog_pages(self._timeline, self._lsn, sizes))
         control = await self._control_file()
         if self._options.full:
             previous = self._options.previous_lsn or self._previous_lsn

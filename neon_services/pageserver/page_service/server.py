@@ -129,7 +129,7 @@ class _Session:
 
     async def _basebackup(self, connection: ServerConnection, words: list[str], sql: str) -> None:
         flags = {word for word in words if word.startswith("--")}
-        unknown = flags - {"--gzip", "--replica", "--skeleton", "--ingested"}
+        unknown = flags - {"--gzip", "--replica", "--skeleton", "--ingested", "--no-pages"}
         if unknown:
             raise ServerError("XX000", f"basebackup: unknown option {min(unknown)}")
         plain = [word for word in words if word not in flags]
@@ -139,6 +139,7 @@ class _Session:
             replica="--replica" in flags,
             skeleton="--skeleton" in flags,
             lazy_xact=self._lazy_xact,
+            catalog_pages="--no-pages" not in flags,
         )
         # without an LSN it would wait for the WAL that safekeepers have not sent yet
         lsn = timeline.last_record_lsn if "--ingested" in flags else _lsn(plain[2:3])

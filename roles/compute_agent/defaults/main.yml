@@ -5,6 +5,11 @@ compute_agent_http_port: 3079
 compute_agent_first_port: 55500
 # Endpoints that run at once; 0 means one for each 256 MiB of memory.
 compute_agent_max_running: 0
+# Sum of the minimums of running endpoints; 0 means one for each CPU with 4 GiB of memory.
+compute_agent_compute_units: 0
+compute_agent_warm_wake: true
+# Of each endpoint; 0 means as much as the disk can spare.
+compute_agent_cache_limit_mb: 0
 compute_agent_data_dir: /var/lib/neon-endpoints
 compute_agent_pg_distrib_dir: /usr/lib/postgresql
 # PEM files that the user postgres can read; without them endpoints speak without TLS.

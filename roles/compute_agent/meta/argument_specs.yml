@@ -21,6 +21,20 @@ argument_specs:
         description: Maximum number of running endpoints. 0 means one per 256 MiB of memory.
         type: int
         default: 0
+      compute_agent_compute_units:
+        description: >-
+          Compute units that the host guarantees to running endpoints together. 0 means one per CPU with 4 GiB of memory;
+          set less on a host that runs other services.
+        type: float
+        default: 0
+      compute_agent_warm_wake:
+        description: Keep the cache of suspended endpoints on the disk, and prewarm endpoints that start without one.
+        type: bool
+        default: true
+      compute_agent_cache_limit_mb:
+        description: Disk space for the cache of each endpoint, from its next start. 0 means as much as the disk can spare.
+        type: int
+        default: 0
       compute_agent_data_dir:
         description: >-
           Directory for the endpoints' files, which are a cache. At most 51 characters, because it holds Unix sockets.

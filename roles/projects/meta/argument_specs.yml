@@ -55,7 +55,8 @@ argument_specs:
                 description: Protect the branch from deletion and reset.
                 type: bool
               endpoint:
-                description: Its endpoint, with the optional keys compute_units, suspend_after_s (-1 for never) and pg_settings.
+                description: >-
+                  Its endpoint, with the optional keys compute_units, min_compute_units, suspend_after_s (-1 for never) and pg_settings.
                 type: dict
       projects_api_url:
         description: Internal. URL of the public API.

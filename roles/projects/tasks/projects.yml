@@ -33,6 +33,7 @@
     project: "{{ item.0.name }}"
     branch: "{{ item.1.name }}"
     compute_units: "{{ item.1.endpoint.compute_units | default(omit) }}"
+    min_compute_units: "{{ item.1.endpoint.min_compute_units | default(omit) }}"
     suspend_after_s: "{{ item.1.endpoint.suspend_after_s | default(omit) }}"
     pg_settings: "{{ item.1.endpoint.pg_settings | default(omit) }}"
   loop: "{{ __projects_branches | selectattr('1.endpoint', 'defined') }}"

@@ -43,8 +43,13 @@ class WritebackWatch:
         while True:
             # By the clock, so that all computes of a host cause one flush together, and not one each.
             await asyncio.sleep(PERIOD_S - time.time() % PERIOD_S)
-            if code := await asyncio.to_thread(self._sync):
-                return os.strerror(code)
+            if problem := await self.sync():
+                return problem
+
+    async def sync(self) -> str | None:
+        """Write all dirty files; the description of an error since the last time."""
+        code = await asyncio.to_thread(self._sync)
+        return os.strerror(code) if code else None
 
     def _sync(self) -> int:
         return ctypes.get_errno() if _libc.syncfs(self._descriptor) else 0
