@@ -114,6 +114,7 @@ test-all: test ## Everything: make test, the other Postgres major, the different
 
 suites: lab-check packages venv ext ## Postgres's own regression and isolation tests on a compute: none may fail that stock Postgres passes
 	@tools/part "Postgres's own tests, here" python -m tests.suites
+	@tools/part "Postgres's own tests, under eviction" python -m tests.suites --evicting
 	@tools/part "Postgres's own tests, other major" python -m tests.suites --other-release
 
 history: lab-check packages venv ext ## At 50 LSNs of two loads every page must be as a stock Postgres recovers it, for Postgres 15 and 17

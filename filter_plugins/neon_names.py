@@ -20,7 +20,17 @@ from ansible.module_utils.neon_topology import GROUPS, Groups, HostVars  # noqa:
 _ROLES = Path(__file__).resolve().parents[1] / "roles"
 _PROJECT_KEYS = (
     *("name", "state", "pg_version", "database", "history_retention_s", "allowed_ips", "branches"),
-    *("parent", "as_of", "protected", "endpoint", "compute_units", "min_compute_units", "suspend_after_s", "pg_settings"),
+    *(
+        "parent",
+        "as_of",
+        "protected",
+        "endpoint",
+        "replicas",
+        "compute_units",
+        "min_compute_units",
+        "suspend_after_s",
+        "pg_settings",
+    ),
 )
 _DEPRECATED_VARIABLES = {
     "compute_mode": "every compute is a primary, so remove it",

@@ -37,6 +37,9 @@ options:
     description: Name or id of the branch.
     type: str
     required: true
+  replica:
+    description: Name of a read replica of the branch. Without it, the module manages the read-write endpoint.
+    type: str
   compute_units:
     description: The endpoint's resource limit. A unit is one processor and 4 GiB of memory.
     type: float
@@ -77,6 +80,7 @@ diff:
 ARGUMENTS = ACCESS | {
     "project": {"type": "str", "required": True},
     "branch": {"type": "str", "required": True},
+    "replica": {"type": "str"},
     "compute_units": {"type": "float"},
     "min_compute_units": {"type": "float"},
     "suspend_after_s": {"type": "int"},
@@ -97,7 +101,9 @@ def plan(current: dict[str, Any] | None, params: dict[str, Any]) -> tuple[str, d
     }
     change = differences(current or {}, wish)
     if current is None:
-        return "POST", {"type": "read_write"} | change
+        return "POST", (
+            {"type": "read_only", "name": params["replica"]} if params["replica"] else {"type": "read_write"}
+        ) | change
     return ("PATCH", change) if change else None
 
 
@@ -108,6 +114,8 @@ def _text(value: Any) -> str:
 def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
     p = module.params
+    if p["replica"] == "":  # that would be taken for the read-write endpoint
+        module.fail_json(msg=f"a replica of branch {p['branch']} has an empty name")
     try:
         api = PublicApi(p, check_mode=module.check_mode)
         project = api.project(p["project"])
@@ -118,7 +126,8 @@ def main() -> None:
             raise NotFound("there is no such branch")
         path = f"/projects/{project['id']}/endpoints"
         endpoints = api.get(f"/projects/{project['id']}/branches/{branch['id']}/endpoints")["endpoints"]
-        current = endpoints[0] if endpoints else None
+        wanted = {"type": "read_only", "name": p["replica"]} if p["replica"] else {"type": "read_write"}
+        current = next((endpoint for endpoint in endpoints if not differences(endpoint, wanted)), None)
         due = plan(current, p)
         answer = None
         if due is not None:

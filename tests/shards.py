@@ -64,6 +64,7 @@ SHARDS = {
     "differential": Shard("differential/test_*.py"),
     "simulation": Shard("simulation/test_*.py", command=_MORE_SCHEDULES),
     "suites": Shard(command="python -m tests.suites"),
+    "suites-evicting": Shard(command="python -m tests.suites --evicting"),
     "suites-other-major": Shard(command="python -m tests.suites --other-release"),
     "history": Shard(command="python -m tests.history"),
     "history-other-major": Shard(command="python -m tests.history --other-release"),

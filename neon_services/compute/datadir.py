@@ -20,15 +20,18 @@ from pathlib import Path, PurePosixPath
 import numpy as np
 
 from neon_services.compute import block_map
+from neon_services.compute.running_xids import running_xids
 from neon_services.compute.slru_spool import SLRU_SEGMENT
-from neon_services.ground.errors import ProtocolViolation
+from neon_services.ground.errors import NeonError, ProtocolViolation
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import XLOG_BLCKSZ, Lsn, skip_page_header
+from neon_services.ground.postgres_messages import NEEDS_PRIMARY
 from neon_services.protocols.aux_files import ALTER_SYSTEM, BRANCHED, is_aux_file
 from neon_services.protocols.replication_slots import Slot, slots_of, snapshots_of
 from neon_services.protocols.slru_pages import LAZY_XACT
 from neon_services.wal.control_data import ControlFile
 from neon_services.wal.first_checkpoint import FirstCheckpoint, make_first_checkpoint, parse_previous_lsn
+from neon_services.wal.standby_start import make_standby_start
 
 WAL_DESCRIPTOR = 977  # where the library opens the real directories; the links carry the numbers
 BASE_DESCRIPTOR = 978
@@ -99,17 +102,28 @@ def build_data_directory(
     ttid: TenantTimelineId,
     spool: Path | None = None,
     adopt: Callable[[Path, np.ndarray], block_map.LocalForks] | None = None,
+    *,
+    standby: bool = False,
+    follows: bool = False,
 ) -> DataDirectory:
     """Make ``path`` (which must not exist) from an uncompressed basebackup tar taken at ``base_lsn``; None: as it says.
 
     ``spool`` is the directory of the SlruSpool that the tar went through; it becomes ``path``. ``adopt`` moves relation
     files of an earlier run there, and gives them the sizes of the basebackup.
+    A ``standby`` that ``follows`` the WAL needs the spool.
     Raises ProtocolViolation when the basebackup is not complete or makes no sense, OSError when the disk refuses.
     """
     members = _read_members(basebackup)
     major = _major_of(members)
     base_lsn = _lsn_of(members) if base_lsn is None else base_lsn
-    start = make_first_checkpoint(members.control, base_lsn, parse_previous_lsn(members.signal), major)
+    if follows:
+        assert spool is not None
+        running = running_xids(spool / "pg_xact", ControlFile.parse(members.control).checkpoint)
+        start = make_standby_start(members.control, base_lsn, major, _record_before(members), running)
+    elif standby:
+        start = make_standby_start(members.control, base_lsn, major)
+    else:
+        start = make_first_checkpoint(members.control, base_lsn, parse_previous_lsn(members.signal), major)
     sizes, pages = _relations(members, bool(start.control.data_checksum_version))
     pages = pages if adopt is None else pages[:0]
 
@@ -141,8 +155,28 @@ def build_data_directory(
         first_wal=start.wal,
         system_settings=members.system_settings,
         is_branch=members.is_branch,
-        needed_settings=_needed_settings(members.files, start.control),
+        needed_settings={
+            **_needed_settings(members.files, start.control),
+            **(standby_settings(start.control) if standby else {}),
+        },
     )
+
+
+def standby_settings(control: ControlFile) -> dict[str, int]:
+    """Those that a standby must have at least as high as its primary."""
+    return {
+        "max_connections": control.max_connections,
+        "max_worker_processes": control.max_worker_processes,
+        "max_wal_senders": control.max_wal_senders,
+        "max_prepared_transactions": control.max_prepared_xacts,
+        "max_locks_per_transaction": control.max_locks_per_xact,
+    }
+
+
+def _record_before(members: _Members) -> Lsn:
+    if members.signal is not None and members.signal.endswith(("none", "invalid")):
+        raise NeonError(f"{NEEDS_PRIMARY}: nothing has been written there yet")
+    return parse_previous_lsn(members.signal)
 
 
 def _needed_settings(files: dict[str, bytes], control: ControlFile) -> dict[str, int | str]:

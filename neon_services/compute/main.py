@@ -18,6 +18,7 @@ from neon_services import __version__
 from neon_services.compute.http_api import ExternalApi, internal_application
 from neon_services.compute.node import ComputeNode, ComputeOptions
 from neon_services.compute.proposer_child import ProposerProgram
+from neon_services.compute.read_only_node import ReadOnlyNode
 from neon_services.compute.spec import read_config
 from neon_services.compute.status import Status
 from neon_services.compute.tokens import TokenVerifier
@@ -128,7 +129,7 @@ async def run(arguments: argparse.Namespace, proposer: ProposerProgram) -> int:
     external = arguments.external_http_port if arguments.http_port is None else arguments.http_port
     internal = arguments.internal_http_port if arguments.http_port is None else arguments.http_port + 1
     verifier = TokenVerifier(config.jwks, options.compute_id) if config.jwks else None
-    node = ComputeNode(options, config.spec)
+    node = (ReadOnlyNode if config.spec.is_read_only else ComputeNode)(options, config.spec)
     options.pgdata.parent.mkdir(parents=True, exist_ok=True)
     lock = PidFile(options.pgdata.with_name(f"{options.pgdata.name}.lock"))
     signalled = asyncio.Event()

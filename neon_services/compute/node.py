@@ -11,7 +11,7 @@ import logging
 import os
 import shutil
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -174,6 +174,8 @@ class ComputeNode:
         """Apply another specification to the running compute. Raises WrongStatus, ConfigError, NeonError."""
         if self.status.current is not Status.RUNNING or self.settings is None:
             raise WrongStatus(f"invalid compute status for configuration request: {self.status.current.value}")
+        if (spec.is_replica, spec.static_lsn) != (self.spec.is_replica, self.spec.static_lsn):
+            raise ConfigError("spec.mode: another mode needs another compute")
         if spec.ttid != self.spec.ttid:
             raise ConfigError(f"spec: the compute runs on timeline {self.spec.ttid}; another one needs another compute")
         settings = self._make_settings(spec)
@@ -182,7 +184,7 @@ class ComputeNode:
         try:
             self._write_token(spec)
             if (spec.safekeepers, spec.safekeepers_generation) != (self.spec.safekeepers, self.spec.safekeepers_generation):
-                await asyncio.shield(self._hand_over(spec))
+                await self._change_safekeepers(spec)
             self._write_file("postgresql.conf", settings.text)
             self._postgres.reload()
             if not spec.skip_pg_catalog_updates:
@@ -200,6 +202,9 @@ class ComputeNode:
     async def _apply_spec(self, spec: ComputeSpec) -> None:
         server = self.server
         await apply_spec(spec, self.options.privileged_role, server.socket_directory, server.port, server.major)
+
+    async def _change_safekeepers(self, spec: ComputeSpec) -> None:
+        await asyncio.shield(self._hand_over(spec))
 
     def _hand_over(self, spec: ComputeSpec) -> "asyncio.Task[None]":
         """Let another walproposer, elected by the safekeepers of this specification, go on with the running Postgres's WAL.
@@ -425,14 +430,18 @@ class ComputeNode:
         path.write_text(json.dumps(config))
         return path
 
-    async def _make_directory(self) -> DataDirectory:
+    async def _build(self) -> DataDirectory:
         spec, pgdata = self.spec, self.options.pgdata
         parked = find_parked(pgdata, spec.ttid) if self.options.adopt else None
-        self.directory = await Preparation(spec, pgdata, self.times).beside(self._elect(), parked)
+        directory = await Preparation(spec, pgdata, self.times).beside(self._elect(), parked)
         retire_parked(pgdata)
-        self.times.adopted = parked is not None and parked.is_adopted and parked.lsn == self.directory.base_lsn
+        self.times.adopted = parked is not None and parked.is_adopted and parked.lsn == directory.base_lsn
         if self.times.adopted or not self.options.park:
             (pgdata / HOT_PAGES).unlink(missing_ok=True)
+        return directory
+
+    async def _make_directory(self) -> DataDirectory:
+        spec, self.directory = self.spec, await self._build()
         if self.directory.pg_major != self.pg_version // 10000:
             raise NeonError(
                 f"timeline {spec.ttid} is of Postgres {self.directory.pg_major}, but --pgbin {self.options.pgbin} is "
@@ -454,12 +463,16 @@ class ComputeNode:
             needed=self.directory.needed_settings if self.directory else {},
             privileged_role=self.options.privileged_role,
             disk_bytes=shutil.disk_usage(self.options.pgdata.parent).total,
+            standby=self._standby_settings(spec),
         )
+
+    def _standby_settings(self, spec: ComputeSpec) -> Mapping[str, str]:
+        return {}
 
     def _configure(self) -> PostgresSettings:
         settings = self._write_settings()
         user = find_system_user(settings.socket_directory)
-        self._write_file("pg_hba.conf", make_pg_hba(user))
+        self._write_file("pg_hba.conf", make_pg_hba(user, library_asks=self.spec.verifiers is not None))
         self._write_file("pg_ident.conf", make_pg_ident(user))
         place_dynamic_shared_memory(self.options.pgdata)
         return settings

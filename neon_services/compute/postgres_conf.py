@@ -24,6 +24,7 @@ DEFAULT_PORT = 5432
 _UNCHANGEABLE = {"synchronous_standby_names": "walproposer", "restart_after_crash": "off"}
 
 _BUILT_IN = {"max_prepared_transactions": "0", "max_locks_per_transaction": "64", "max_connections": "100"}
+_BUILT_IN |= {"max_worker_processes": "8", "max_wal_senders": "10"}
 _DEFAULTS = {
     # as initdb writes them for the locale C.UTF-8
     "default_text_search_config": "pg_catalog.english",
@@ -57,7 +58,7 @@ PATCHED_SETTINGS = frozenset(
         "seqscan_prefetch_buffers",
     }
 )
-# decided here, or belonging to the read-only modes that do not exist yet
+# decided here
 _OURS = frozenset(
     {
         "shared_preload_libraries",
@@ -79,6 +80,7 @@ _OURS = frozenset(
         "recovery_prefetch",
     }
 )
+_FOLLOW_A_RELOAD = ("neon.", "primary_conninfo")
 _LINE = re.compile(r"^\s*([A-Za-z_][\w.]*)\s*(?:=\s*|\s)\s*(.*)$")
 _NAME = re.compile(r"^[A-Za-z_][\w.]*$")
 
@@ -144,6 +146,7 @@ def make_postgres_settings(
     needed: Mapping[str, int | str] = {},
     privileged_role: str = "neon_superuser",
     disk_bytes: int | None = None,
+    standby: Mapping[str, str] = {},
 ) -> PostgresSettings:
     """Write the configuration. Raises ConfigError when the specification asks for what a compute cannot do."""
     preload: list[str] = []
@@ -181,14 +184,14 @@ def make_postgres_settings(
     socket_directory = values.get("unix_socket_directories", "").split(",")[0].strip() or str(pgdata)
     preload = _names(system_settings.get("shared_preload_libraries", ",".join(preload)))
     forced = _forced(spec, library, preload, int(port), socket_directory, pgdata)
-    forced["neon.privileged_role_name"] = privileged_role
+    forced |= {"neon.privileged_role_name": privileged_role, **standby}
     if spec.endpoint_id:  # the proxy is the only way in, also for a superuser who wants to take ALTER SYSTEM back
         forced |= {name: values[name] for name in ("listen_addresses", "ssl") if name in values}
     defaults = _DEFAULTS | _wal_sizes(disk_bytes) | (_CRON_DEFAULTS if "pg_cron" in preload else {})
     forced |= _raised(_BUILT_IN | defaults | values | dict(system_settings), needed)
     first, last = ([f"{name} = {quote(value)}" for name, value in part.items()] for part in (defaults, forced))
     text = "\n".join(["# Written by compute_ctl at each start.", *first, *lines, *last]) + "\n"
-    fixed = {name: value for name, value in forced.items() if not name.startswith("neon.")}  # those may follow a reload
+    fixed = {name: value for name, value in forced.items() if not name.startswith(_FOLLOW_A_RELOAD)}
     return PostgresSettings(text, fixed, int(port), socket_directory)
 
 
@@ -211,7 +214,7 @@ def _raised(configured: Mapping[str, str], needed: Mapping[str, int | str]) -> d
     for name, least in needed.items():
         value = configured[name].strip().lower()
         if value != least if isinstance(least, str) else value.isdecimal() and int(value) < least:
-            log.warning("%s is %s instead of %s: prepared transactions, slots or subscriptions need that", name, least, value)
+            log.warning("%s is %s instead of %s: the data, or the primary, need that", name, least, value)
             raised[name] = str(least)
     return raised
 
@@ -244,19 +247,18 @@ def _forced(
     }
 
 
-def make_pg_hba(system_user: str | None) -> str:
+def make_pg_hba(system_user: str | None, *, library_asks: bool = False) -> str:
     """The system user that runs the compute is its superuser by socket; everybody else needs a password.
 
     Postgres cannot recognise a user without a name (None): then nobody else may be able to reach the socket.
+    With ``library_asks``, postgres_ext/neon/standby.c asks clients for their passwords instead of the server.
     """
     method = "peer map=neon" if system_user else "trust"
     return (
         f"local all {SUPERUSER} {method}\n"
         f"local replication {SUPERUSER} {method}\n"
         "local all all md5\n"  # md5 takes SCRAM verifiers too
-        "host all all all md5\n"
-        "host replication all all md5\n"
-    )
+    ) + ("host all all all trust\n" if library_asks else "host all all all md5\nhost replication all all md5\n")
 
 
 def make_pg_ident(system_user: str | None) -> str:

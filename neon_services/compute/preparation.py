@@ -10,6 +10,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable
+from functools import partial
 from pathlib import Path
 
 from neon_services.compute.datadir import DataDirectory, build_data_directory
@@ -48,11 +49,13 @@ class Preparation:
             return None
 
     async def at(self, lsn: Lsn | None, patience_s: float = PATIENCE_S, parked: ParkedFiles | None = None) -> DataDirectory:
-        """The directory at this LSN, or at the pageserver's latest. Raises NeonError, OSError."""
+        """The directory at this LSN, or at the pageserver's latest; a replica's may be later. Raises NeonError, OSError."""
         spec, pgdata, times, started = self._spec, self._pgdata, self._times, time.monotonic()
         where = "the latest LSN" if lsn is None else format_lsn(lsn)
         log.info("taking the basebackup at %s from pageserver %s:%d", where, spec.pageserver.host, spec.pageserver.port)
         spool, options = pgdata.with_name(f"{pgdata.name}.spool"), [] if parked is None else ["--no-pages"]
+        if spec.is_read_only:  # the record before is known only of the last one
+            options += ["--replica", *(["--ingested"] if spec.is_replica else [])]
         tar = await fetch_basebackup(
             spec.pageserver, spec.ttid, lsn, spec.storage_auth_token, patience_s=patience_s, spool=spool, options=options
         )
@@ -60,6 +63,7 @@ class Preparation:
         times.basebackup_bytes = len(tar) + sum(file.stat().st_size for file in spool.rglob("[0-9A-F]*"))
         retire_directory(pgdata)
         adopt = None if parked is None else parked.adopt
-        directory = await asyncio.to_thread(build_data_directory, pgdata, tar, lsn, spec.ttid, spool, adopt)
+        build = partial(build_data_directory, standby=spec.is_read_only, follows=spec.is_replica)
+        directory = await asyncio.to_thread(build, pgdata, tar, None if spec.is_replica else lsn, spec.ttid, spool, adopt)
         times.build_data_directory_ms = milliseconds_since(started)
         return directory

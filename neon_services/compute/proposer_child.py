@@ -79,6 +79,12 @@ class ProposerProgram:
         """For a process with an event loop, which must not be forked."""
         return cls([sys.executable, "-m", _MODULE])
 
+    def discard(self) -> None:
+        """It will not be started."""
+        if self._forked is not None:
+            self._forked.kill()
+            self._forked.communicate()
+
     def start(self, arguments: list[str], environment: dict[str, str]) -> "subprocess.Popen[bytes]":
         """Let it run."""
         if self._forked is None:

@@ -3,6 +3,7 @@
 Unknown fields are ignored, as everywhere in Neon. A required field that is missing or wrong is one ConfigError that names it.
 """
 
+import contextlib
 import json
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +16,7 @@ from neon_services.compute import spec_schema as schema
 from neon_services.compute.spec_schema import Database, DeltaOperation, Option
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
+from neon_services.ground.lsn import Lsn, branch_lsn, parse_lsn
 from neon_services.ground.net import parse_host_port
 from neon_services.ground.validation import convert, read_json
 from neon_services.protocols.catalogs import Change
@@ -59,6 +61,14 @@ class ComputeSpec:
     skip_pg_catalog_updates: bool
     delta_operations: tuple[DeltaOperation, ...] = ()
     catalog_changes: tuple[Change, ...] = ()  #: ours; applied also with ``skip_pg_catalog_updates``
+    is_replica: bool = False
+    static_lsn: Lsn | None = None  #: it shows the timeline as of this LSN
+    verifiers: dict[str, str] | None = None  #: ours; with ``static_lsn``, those that count instead of the stored ones
+
+    @property
+    def is_read_only(self) -> bool:
+        """Whether it is a hot standby."""
+        return self.is_replica or self.static_lsn is not None
 
     def setting(self, name: str) -> str | None:
         """The value of a setting of the specification; the last one counts."""
@@ -92,8 +102,7 @@ def parse_spec(spec: dict[str, Any]) -> ComputeSpec:
 
 
 def _interpret(given: schema.Spec, changes: tuple[Change, ...]) -> ComputeSpec:
-    if given.mode != "Primary":
-        raise ConfigError(f"spec.mode: {json.dumps(given.mode)} is not supported yet; only Primary computes are")
+    static_lsn = _static_lsn(given.mode)
     settings = {option.name: option.value for option in given.cluster.settings}
 
     def field(name: str) -> str:
@@ -107,7 +116,7 @@ def _interpret(given: schema.Spec, changes: tuple[Change, ...]) -> ComputeSpec:
         ttid = TenantTimelineId(TenantId.parse(field("tenant_id")), TimelineId.parse(field("timeline_id")))
     except ValueError as error:
         raise ConfigError(f"spec: {error}") from None
-    safekeepers, generation = _safekeepers(given, settings.get("neon.safekeepers", ""))
+    safekeepers, generation = ((), 0) if static_lsn else _safekeepers(given, settings.get("neon.safekeepers", ""))
     info = given.pageserver_connection_info
     return ComputeSpec(
         ttid=ttid,
@@ -127,7 +136,19 @@ def _interpret(given: schema.Spec, changes: tuple[Change, ...]) -> ComputeSpec:
         skip_pg_catalog_updates=given.skip_pg_catalog_updates is True,
         delta_operations=given.delta_operations,
         catalog_changes=changes,
+        is_replica=given.mode == "Replica",
+        static_lsn=static_lsn,
+        verifiers=given.verifiers if static_lsn else None,
     )
+
+
+def _static_lsn(mode: Any) -> Lsn | None:
+    if mode in ("Primary", "Replica"):
+        return None
+    with contextlib.suppress(TypeError, KeyError, ValueError):
+        if lsn := parse_lsn(str(mode["Static"])):
+            return branch_lsn(lsn)
+    raise ConfigError(f'spec.mode: {json.dumps(mode)} is none of "Primary", "Replica" and {{"Static": "LSN"}}')
 
 
 def _only_shard(info: schema.ConnectionInfo) -> PageserverAddress:
@@ -165,7 +186,7 @@ def _safekeepers(spec: schema.Spec, setting: str) -> tuple[tuple[str, ...], int]
             generation = int(number)
         listed = tuple(part.strip() for part in setting.split(",") if part.strip())
     if not listed:
-        raise ConfigError("spec.safekeeper_connstrings: a primary compute needs a list of HOST:PORT")
+        raise ConfigError("spec.safekeeper_connstrings: a primary or replica needs a list of HOST:PORT")
     for item in listed:
         parse_host_port(item, what="spec.safekeeper_connstrings")
     if len(set(listed)) != len(listed):

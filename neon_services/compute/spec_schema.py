@@ -93,6 +93,7 @@ class Spec(Struct):
     skip_pg_catalog_updates: Any = False
     cluster: Cluster = field(default_factory=Cluster)
     delta_operations: tuple[DeltaOperation, ...] = ()
+    verifiers: dict[str, str] | None = None
 
 
 class Jwks(Struct):

@@ -5,6 +5,7 @@ import contextlib
 import logging
 import os
 import shutil
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -18,11 +19,14 @@ from neon_services.compute_agent.parking import Parking
 from neon_services.compute_agent.resting_ports import RestingPorts
 from neon_services.compute_agent.wanted import ENDPOINT_ID, HostSettings, Wanted
 from neon_services.ground.http import ApiError
-from neon_services.ground.postgres_messages import CANNOT_START
+from neon_services.ground.postgres_messages import CANNOT_START, NEEDS_PRIMARY
 from neon_services.ground.tls import ServerTls
 
 log = logging.getLogger(__name__)
 
+PAST_MAX = 4  #: computes at fixed LSNs of one project
+PAST_PORTS_MAX = 1000  #: each leaves a port that rests for an hour, and endpoints need the others
+_PAST_IN_USE_S = 3.0
 _START_BYTES = 64 << 20  # of the disk, for a data directory with its first segments of WAL
 
 
@@ -63,6 +67,7 @@ class Agent:
             parking=self._parking if settings.warm_wake else None,
         )
         self._endpoints: dict[str, Endpoint] = {}
+        self._past_starts = asyncio.Lock()
         self.installation = Installation(settings.pg_distrib_dir, directory / "_settings")
 
     def _taken_ports(self) -> set[int]:
@@ -118,13 +123,31 @@ class Agent:
         """Let it run like this; its description when it accepts connections."""
         with self._use(endpoint_id) as endpoint:
             try:
+                if wanted.past_of is not None and endpoint.used_at is None:
+                    async with self._past_starts:
+                        await self._make_room_for_past(endpoint, wanted.past_of)
+                        return await endpoint.wake(wanted)
                 return await endpoint.wake(wanted)
             except (OSError, ComputeFailed) as error:  # only now: a start begins by deleting the files of the last one
                 if self._disk_is_full():
                     raise ApiError(507, f"the disk of {self._directory} on this compute host is full: {error}") from error
+                if str(error).startswith(NEEDS_PRIMARY):
+                    raise ApiError(424, str(error)) from error
                 if str(error).startswith(CANNOT_START):
                     raise ApiError(422, str(error)) from error
                 raise
+
+    async def _make_room_for_past(self, new: Endpoint, tenant: str) -> None:
+        """A client starts one of these before it has logged in, so they are few. Raises ApiError."""
+        if len(self._place.left_ports.now()) >= PAST_PORTS_MAX:
+            raise ApiError(422, "too many moments of the past were read on this compute host within an hour: create a branch")
+        others = [e for e in self._endpoints.values() if e is not new and e.file and e.file.wanted.past_of == tenant]
+        await asyncio.gather(*(other.look() for other in others))
+        running = sorted((other for other in others if other.used_at), key=lambda other: other.used_at or 0)
+        if len(running) >= PAST_MAX:
+            if time.time() - (running[0].used_at or 0) < _PAST_IN_USE_S:
+                raise ApiError(422, f"{PAST_MAX} moments of this project are being read: try again when one is idle")
+            await running[0].suspend()
 
     def _disk_is_full(self) -> bool:
         return shutil.disk_usage(self._directory).free < _START_BYTES
@@ -165,5 +188,6 @@ class Agent:
 
     async def describe_all(self) -> list[dict[str, Any]]:
         """All endpoints."""
+        self._endpoints = {i: endpoint for i, endpoint in self._endpoints.items() if endpoint.file or endpoint.users}
         await asyncio.gather(*(endpoint.look() for endpoint in self._endpoints.values()))
         return [endpoint.describe() for _, endpoint in sorted(self._endpoints.items()) if endpoint.file is not None]

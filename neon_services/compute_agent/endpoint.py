@@ -179,11 +179,7 @@ class Endpoint:
         async with self._lock:
             await self._stop(_PATIENCE_AT_THE_END_S)
             await self._clear(crashed=False)
-            self._drop_cache()
-            self._leave_port()
-            self.file = None
-            for suffix in (".log", ".log.old", ".new", ".json"):
-                self._file_path.with_suffix(suffix).unlink(missing_ok=True)
+            self._forget()
 
     async def close(self, *, stop: bool) -> None:
         """The agent ends, and the compute with it, or not."""
@@ -225,7 +221,7 @@ class Endpoint:
         spec = self.file.wanted.config["spec"]
         return {
             "endpoint_id": self.id,
-            **{name: spec.get(name) for name in ("project_id", "timeline_id", "pageserver_connstring")},
+            **{name: spec.get(name) for name in ("project_id", "branch_id", "timeline_id", "pageserver_connstring")},
             "configuration_version": spec.get("configuration_version") or 0,
             "state": "active" if active else "idle",
             "host": self._place.settings.advertise_host,
@@ -235,6 +231,11 @@ class Endpoint:
             "last_active": int(compute.last_active) if active and compute and compute.last_active else None,
             "error": compute.error if compute else self._error,
         }
+
+    @property
+    def used_at(self) -> float | None:
+        """When it was last asked for or seen in use; None unless it runs."""
+        return None if self._compute is None else max(self._used_at, self._compute.last_active or 0.0)
 
     def figures(self) -> dict[str, float]:
         """For metrics; none unless it runs."""
@@ -248,6 +249,13 @@ class Endpoint:
             self._compute.abort()
 
     # -- with the lock
+
+    def _forget(self) -> None:
+        self._drop_cache()
+        self._leave_port()
+        self.file = None
+        for suffix in (".log", ".log.old", ".new", ".json"):
+            self._file_path.with_suffix(suffix).unlink(missing_ok=True)
 
     def _drop_cache(self) -> None:
         if self._place.parking is not None:
@@ -375,6 +383,9 @@ class Endpoint:
         self._place.reserved.pop(self.id, None)
         try:
             await self._clear(crashed=crashed)
+            if self.file is not None and self.file.wanted.past_of is not None:  # no control plane will ask for its deletion
+                self._place.trash.take(self._directory.path)
+                self._forget()
         except OSError as error:
             log.error("%s: its leftovers remain until it is started or deleted: %s", self.id, error)
 

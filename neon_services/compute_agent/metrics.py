@@ -18,6 +18,8 @@ _OF_ENDPOINTS = {
     "cache_bytes": "Size of the endpoint's relation files on the disk",
     "fetched_pages": "Pages that the endpoint has fetched from the pageserver since its start",
     "evicted_pages": "Pages that the endpoint has evicted from its cache since its start",
+    "replica_lag_bytes": "Committed WAL that the replica has not replayed",
+    "replica_lag_seconds": "Age of the oldest commit that the replica has not replayed, to the second",
 }
 
 

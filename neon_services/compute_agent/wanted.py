@@ -42,6 +42,12 @@ class Wanted:
     overcommit: bool = field(default=False, compare=False)
 
     @property
+    def past_of(self) -> str | None:
+        """For a compute at a fixed LSN, its tenant."""
+        spec = self.config["spec"]
+        return str(spec.get("tenant_id")) if isinstance(spec.get("mode"), dict) else None
+
+    @property
     def timeline(self) -> str:
         """What its cache files belong to."""
         return "/".join(str(self.config["spec"].get(name)) for name in _FIXED_FIELDS)

@@ -12,6 +12,7 @@ from neon_services.control_plane.api.branches import BranchHandlers
 from neon_services.control_plane.api.catalog import CatalogHandlers
 from neon_services.control_plane.api.endpoints import EndpointHandlers
 from neon_services.control_plane.api.middleware import Access
+from neon_services.control_plane.api.past import Past
 from neon_services.control_plane.api.projects import ProjectHandlers
 from neon_services.control_plane.api.restore import RestoreHandlers
 from neon_services.control_plane.api.schema import SchemaHandlers
@@ -60,8 +61,8 @@ def make_server(services: Services, keys: KeyRing | None) -> web.Application:
     application = make_application()
     application.middlewares.append(_check_tokens(keys))
     application.add_subapp("/api/v2", public_application(services))
-    proxies = web.Application()
-    proxies.add_routes(ProxyApi(services.computes, services.front).routes())
+    proxies, past = web.Application(), Past(services, BranchHandlers(services, EndpointHandlers(services)))
+    proxies.add_routes(ProxyApi(services.computes, services.front, past).routes())
     application.add_subapp("/proxy/api/v1", proxies)
     application.add_routes(
         NodeApi(

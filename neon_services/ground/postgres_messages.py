@@ -4,6 +4,8 @@ import re
 
 #: compute_ctl's reason begins like this when Postgres itself has refused to start, so that trying again does not help.
 CANNOT_START = "Postgres cannot start"
+#: How the reason begins when a replica can start only after its primary has run.
+NEEDS_PRIMARY = "the replica waits for the primary of its branch"
 _LINE = re.compile(r"\b(PANIC|FATAL|ERROR|WARNING|LOG|DETAIL|HINT): +(.*)|^\S*postgres: (.*)")
 _ABOUT_A_SETTING = re.compile(r"invalid value for|unrecognized configuration|outside the valid range|requires a|syntax error")
 _REASON_MAX = 1000

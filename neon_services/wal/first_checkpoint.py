@@ -92,7 +92,7 @@ def make_first_checkpoint(
     writes = place_record(
         position, record, pg_major=major, system_identifier=stored.system_identifier, segment_size=stored.xlog_seg_size
     )
-    segments = _segments(writes, position, stored.system_identifier, stored.xlog_seg_size, major)
+    segments = segments_with(writes, position, stored.system_identifier, stored.xlog_seg_size, major)
     if segment_number(base_lsn, stored.xlog_seg_size) != segment_number(position, stored.xlog_seg_size):
         # the stream to the safekeepers begins in the padding at the end of the segment before
         segments.setdefault(segment_file_name(segment_number(base_lsn, stored.xlog_seg_size), stored.xlog_seg_size), [])
@@ -101,10 +101,10 @@ def make_first_checkpoint(
     return FirstCheckpoint(position, changed, segments, bytes(max(begin - base_lsn, 0)) + wal[max(base_lsn - begin, 0) :])
 
 
-def _segments(
+def segments_with(
     record: list[tuple[Lsn, bytes]], position: Lsn, system_id: int, segment_size: int, major: int
 ) -> dict[str, list[tuple[int, bytes]]]:
-    """The one or two segments with the record at ``position``, all else before it zero except page headers."""
+    """The segments with the records from ``position``, all else before it zero except page headers."""
     writes: dict[str, list[tuple[int, bytes]]] = {}
 
     def put(lsn: int, content: bytes) -> None:

@@ -14,6 +14,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "access/xlog_internal.h"
 #include "catalog/pg_control.h"
 #include "common/controldata_utils.h"
 #include "common/file_perm.h"
@@ -90,7 +91,8 @@ check_header(const NeonMapHeader *header, uint64 file_size)
 	if (control->system_identifier != header->system_identifier)
 		refuse(psprintf("It is for system identifier " UINT64_FORMAT ", \"global/pg_control\" says " UINT64_FORMAT ".",
 						header->system_identifier, control->system_identifier), NULL);
-	if (control->checkPoint < header->base_lsn)
+	/* a standby begins before the base LSN, which may be behind a page header, and replays up to it */
+	if (control->checkPoint < header->base_lsn && control->minRecoveryPoint + SizeOfXLogLongPHD < header->base_lsn)
 		refuse(psprintf("Its base LSN %X/%X is after the last checkpoint %X/%X.",
 						LSN_FORMAT_ARGS(header->base_lsn), LSN_FORMAT_ARGS(control->checkPoint)), NULL);
 	pfree(control);
@@ -119,6 +121,7 @@ neon_map_open(void)
 		ereport(FATAL, (errcode_for_file_access(), errmsg("could not map \"%s\": %m", NEON_MAP_FILE)));
 	close(fd);
 	check_header(neon_map, status.st_size);
+	neon_map->starts++;
 	neon_entries = (NeonMapEntry *) ((char *) neon_map + NEON_MAP_HEADER_SIZE);
 	if (neon_entries[neon_map->nslots - 1].state != NEON_ENTRY_EMPTY)
 		refuse("Its table is not terminated.", NULL);

@@ -112,6 +112,13 @@ neon_cache_is_short(void)
 	return disk.free < disk.reserve || neon_cached_blocks() >= of_limit(100);
 }
 
+/* On a disk that others have filled, even one record of the worker would be a PANIC. */
+bool
+neon_may_write_wal(void)
+{
+	return look_at_disk().free >= BLOCKS_PER_MB;
+}
+
 static bool
 is_full(bool counts, bool is_small)
 {
@@ -201,7 +208,7 @@ pass(void)
 		return neon_prewarm_some(goal()) ? 0 : ROUND_MS;
 	if (neon_evict(goal) > 0 || (!is_due() && look_at_disk().free >= disk.floor))
 		return 0;
-	if (disk.free < disk.floor)
+	if (disk.free < disk.floor && neon_may_write_wal())
 		RequestCheckpoint(CHECKPOINT_IMMEDIATE);
 	pg_atomic_fetch_add_u64(&neon_shared->futile_passes, 1);
 	pg_usleep(FUTILE_PAUSE_MS * 1000L); /* waiting writers would end a wait on the latch */

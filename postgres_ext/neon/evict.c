@@ -287,15 +287,18 @@ neon_evict(int64 (*goal) (void))
 	qsort(found.items, found.count, sizeof(Candidate), compare_use);
 	for (Candidate *chunk = found.items; chunk < found.items + found.count && evicted < wanted; chunk++)
 	{
+		/* an earlier server on this directory may have written any chunk */
+		bool		is_unsure = stored_round == 0 && neon_map->starts > 1;
 		int			count;
 
 		CHECK_FOR_INTERRUPTS();
-		/* also the first time: an earlier server on this directory may have written the chunk */
-		if (!moved && (stored_round == 0 || neon_chunk(&chunk->file, chunk->first)->written > stored_round))
+		if (!moved && neon_may_write_wal() && (is_unsure || neon_chunk(&chunk->file, chunk->first)->written > stored_round))
 		{
 			stored_round = neon_move_horizon();
 			moved = true;
 		}
+		else if (is_unsure)
+			break;
 		count = evict_chunk(chunk, stored_round);
 		neon_count(NEON_PAGES_EVICTED, count);
 		neon_count_cached(-count);

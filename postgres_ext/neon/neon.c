@@ -185,6 +185,7 @@ _PG_init(void)
 	neon_allow_extensions();
 	neon_guard_local_logins();
 	neon_hide_secrets();
+	neon_guard_standby();
 	neon_hold_logins();
 	neon_register_worker();
 	neon_bound_cache();

@@ -130,6 +130,7 @@ typedef struct NeonMapHeader
 	uint64		later_table;	/* offset of the entries that map_growth.c adds; 0: none */
 	uint32		later_entries;
 	pg_atomic_uint32 has_command_ids;	/* see command_ids.c */
+	uint32		starts;			/* of a server on this directory */
 } NeonMapHeader;
 
 extern NeonMapHeader *neon_map;
@@ -316,6 +317,7 @@ extern const int neon_overrides_count;
 /* ---- cache.c, evict.c, horizon.c, map_growth.c, command_ids.c, prewarm.c: the cache is bounded */
 extern void neon_bound_cache(void);
 extern bool neon_cache_is_short(void);
+extern bool neon_may_write_wal(void);
 extern void neon_need_room(SMgrRelation reln, int blocks, bool may_fail);
 extern PGDLLEXPORT void neon_cache_worker_main(Datum arg);
 extern void neon_measure_cache(void);
@@ -424,6 +426,10 @@ extern uint64 neon_make_files(Oid database);
 extern void neon_register_worker(void);
 extern void neon_set_worker_function(BackgroundWorker *worker, const char *function);
 extern PGDLLEXPORT void neon_worker_main(Datum arg);
+
+/* ---- standby.c: replicas, and the past */
+extern bool neon_is_standby;
+extern void neon_guard_standby(void);
 
 /* ---- hold.c: nothing acts on the data before compute_ctl has run its first SQL */
 extern void neon_hold_logins(void);

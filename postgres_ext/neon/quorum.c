@@ -47,7 +47,7 @@ neon_wait_for_quorum(XLogRecPtr lsn)
 	XLogRecPtr	reached;
 	long		poll_ms = 1;
 
-	if (SyncRepStandbyNames == NULL || SyncRepStandbyNames[0] == '\0')
+	if (neon_is_standby || SyncRepStandbyNames == NULL || SyncRepStandbyNames[0] == '\0')
 		return PG_UINT64_MAX;
 	if ((reached = quorum_lsn()) >= lsn)
 		return reached;

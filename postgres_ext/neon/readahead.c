@@ -15,6 +15,7 @@
 #include "access/xlogdefs.h"
 
 #include "miscadmin.h"
+#include "postmaster/startup.h"
 #include "storage/bufpage.h"
 #include "storage/latch.h"
 #include "utils/timestamp.h"
@@ -420,7 +421,12 @@ back_off(Retry *retry, const NeonMapEntry *entry, BlockNumber block)
 		retry->backoff_ms = 5;
 		return;
 	}
-	if (now >= retry->deadline || ++retry->attempts > neon_max_reconnect_attempts)
+	if (MyBackendType == B_STARTUP)	/* an ERROR in replay would end the server */
+	{
+		HandleStartupProcInterrupts();
+		retry->deadline = TimestampTzPlusMilliseconds(now, BACKOFF_MS_MAX);
+	}
+	else if (now >= retry->deadline || ++retry->attempts > neon_max_reconnect_attempts)
 		ereport(ERROR,
 				(errcode(ERRCODE_CONNECTION_FAILURE),
 				 errmsg("could not read block %u of relation %u/%u/%u fork %u from pageserver %s",

@@ -180,10 +180,11 @@ neon_worker_main(Datum arg)
 	pqsignal(SIGTERM, SignalHandlerForShutdownRequest);
 	BackgroundWorkerUnblockSignals();
 	self_test();
-	while (RecoveryInProgress())
+	while (!neon_is_standby && RecoveryInProgress())
 		if (!wait_ms(100))
 			proc_exit(0);
-	neon_invalidate_slots();
+	if (!neon_is_standby)
+		neon_invalidate_slots();
 	if (neon_fill_delay >= 0 && wait_ms(neon_fill_delay))
 	{
 		bool		has_xact = neon_fetch_all_xact();
@@ -199,7 +200,8 @@ neon_worker_main(Datum arg)
 	}
 	while (wait_ms(IDLE_WAIT_MS))
 		;
-	neon_save_slots();
+	if (!neon_is_standby)
+		neon_save_slots();
 	proc_exit(0);
 }
 

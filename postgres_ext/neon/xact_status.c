@@ -8,8 +8,9 @@
  * other, and without this code fails to open them instead of reading zeros.
  *
  * No transaction of such a segment can still end, because they all precede the
- * oldest prepared one.  So the server only reads them, and never in a critical
- * section.  It does hold the lock of an SLRU buffer, and others who need the same
+ * oldest prepared one, and on a replica the oldest open one.  So the server only reads
+ * them, and never in a critical section.
+ * It does hold the lock of an SLRU buffer, and others who need the same
  * page cannot be interrupted while they wait for it.  To keep that rare, the
  * background worker soon fetches the remaining segments, without any lock.
  *

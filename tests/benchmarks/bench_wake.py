@@ -1,6 +1,6 @@
 """Cold start: the time from connecting to a suspended endpoint to the first row, for databases that are large or old.
 
-Run as root: ``python -m tests.benchmarks.bench_wake [--times 20] [--scale 1]``. The whole system runs on loopback, and the
+Run as root: ``python -m tests.benchmarks.bench_wake [--times 20] [--scale 1] [--cold]``. The whole system runs on loopback, and the
 client connects through the proxy. The cases take turns, so that a noisy machine disturbs all alike. The baseline is an
 empty database with the control plane, compute host and pageserver of release 0.2.0.
 """
@@ -136,8 +136,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.bench_wake", description=__doc__)
     parser.add_argument("--times", type=int, default=20)
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the sizes of all cases")
+    parser.add_argument("--cold", action="store_true", help="as on another host: without the cache of the last run")
     options = parser.parse_args()
-    with running_whole("wake") as whole, cluster_of(BASELINE, whole=True, computes=True) as released:
+    with (
+        running_whole("wake", agent_options=["--no-warm-wake"] * options.cold) as whole,
+        cluster_of(BASELINE, whole=True, computes=True) as released,
+    ):
         measure(make_cases(whole, options.scale) | {_BASELINE: empty(released)}, options.times)
 
 

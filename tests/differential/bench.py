@@ -16,6 +16,7 @@ from tests.differential.stock import StockServers
 from tests.support.control_plane_support import Whole, running_whole
 
 _LOG_LINES = 8
+CACHE_LIMIT_MB = 8  # so that pages are evicted all the time
 
 
 class Bench:
@@ -66,5 +67,5 @@ class Bench:
 @contextlib.contextmanager
 def running_bench() -> Iterator[Bench]:
     """Start the whole system, and remove it at the end."""
-    with running_whole("differential") as whole:
+    with running_whole("differential", agent_options=("--cache-limit-mb", str(CACHE_LIMIT_MB))) as whole:
         yield Bench(whole)

@@ -87,6 +87,7 @@ class Endpoint(Server):
         super().__init__()
         self._project, self.branch_id = project, branch_id
         self.own_settings: dict[str, str] = {}
+        self._stops = 0
         self._described: dict[str, Any] | None = None
 
     @property
@@ -113,7 +114,12 @@ class Endpoint(Server):
         self.sessions.query("select")  # the proxy wakes it
 
     def stop(self) -> None:
+        """Every second start is cold, and the others adopt the cache."""
         self._call("POST", "/suspend")
+        self._stops += 1
+        if self._stops % 2:
+            for note in self._project.whole.base.glob(f"compute_agent/_parked.{self._endpoint['id']}/note"):
+                note.unlink()
         self.sessions.close()
 
     def crash(self, victim: str) -> None:

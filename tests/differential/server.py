@@ -11,7 +11,7 @@ from tests.differential.sessions import DEADLINE_S, Sessions
 from tests.waiting import wait_until
 
 #: Both sides run with these. Autovacuum would take xids and locks at moments of its own; the WAL writer ends ``flush``.
-TEST_SETTINGS = {"autovacuum": "off", "wal_writer_delay": "5ms"}
+TEST_SETTINGS = {"autovacuum": "off", "wal_writer_delay": "5ms", "shared_buffers": "2MB"}
 
 
 class Server(ABC):

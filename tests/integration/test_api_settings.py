@@ -224,6 +224,6 @@ def test_accepted_fields_have_their_effect_and_others_are_refused(running):
         ("PATCH", endpoint, {"endpoint": {"settings": {"pgbouncer_settings": {"pool_size": "5"}}}}),
     ):
         assert project.refused(*request)[0] == 422, request
-    assert project.refused("PATCH", endpoint, {"endpoint": {"type": "read_only"}})[0] == 501
+    assert project.refused("PATCH", endpoint, {"endpoint": {"type": "read_only"}})[0] == 422
     sized = project.api("POST", "/projects", {"project": {"autoscaling_limit_max_cu": 2}})
     assert sized["endpoints"][0]["autoscaling_limit_max_cu"] == 2

@@ -376,7 +376,7 @@ def test_pageserver_away_at_the_start(ctl: ComputeCtl) -> None:
     ({"pageserver_connstring": "nonsense"}, "spec.pageserver_connstring"),
     ({"safekeeper_connstrings": []}, "spec.safekeeper_connstrings"),
     ({"safekeeper_connstrings": ["a:1", "a:1"]}, "listed twice"),
-    ({"mode": "Replica"}, "spec.mode"),
+    ({"mode": "Standby"}, "spec.mode"),
 ])  # fmt: skip
 def test_bad_specifications_are_one_line(ctl: ComputeCtl, change: dict[str, Any], message: str) -> None:
     ctl.spec |= change

@@ -2,13 +2,14 @@
 
 import os
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.integration.test_safekeeper_disk_full import fill, mount
-from tests.support.cluster import Cluster, Compute, make_directory, running_cluster
+from tests.support.cluster import Cluster, Compute, make_directory, running_cluster, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 
@@ -69,9 +70,13 @@ def test_a_full_disk_of_a_compute(small: Compute) -> None:
         assert session.execute("select count(*) from vacuumed where id < 10").fetchone() == (8,)
 
     # its own pages fill the disk: it ends, and they do not keep the next start from its room
-    fill(small.pgdata / "base.neon" / "filler")
-    assert small.process.popen is not None and small.process.popen.wait(30) != 0
+    def has_ended() -> bool:
+        fill(small.pgdata / "base.neon" / f"filler{time.time_ns()}")  # also what eviction has freed
+        return not small.process.running
+
+    wait_until(has_ended, "the compute to end", 30)
+    assert small.process.popen is not None and small.process.popen.wait() != 0
     assert "has filled the disk" in small.process.tail()
     small.start()
-    assert not (small.pgdata / "base.neon" / "filler").exists()
+    assert not list((small.pgdata / "base.neon").glob("filler*"))
     assert small.query("select count(*) from written") == [(10000,)]

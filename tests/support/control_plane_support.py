@@ -119,6 +119,16 @@ class Project:
             cursor = session.execute(sql)
             return cursor.fetchall() if cursor.description else []
 
+    def endpoint_uri(self, endpoint_id: str) -> str:
+        query = f"endpoint_id={endpoint_id}&database_name=neondb&role_name=neondb_owner"
+        return f"{self.api('GET', f'{self.path}/connection_uri?{query}')['uri']}&hostaddr=127.0.0.1"
+
+    def add_replica(self, branch: str | None = None, **wish: Any) -> str:
+        """Its id."""
+        body = {"endpoint": {"branch_id": branch or self.main, "type": "read_only", **wish}}
+        endpoint_id: str = self.api("POST", f"{self.path}/endpoints", body)["endpoint"]["id"]
+        return endpoint_id
+
     def endpoint(self, branch: str | None = None) -> dict[str, Any]:
         found: dict[str, Any] = self.api("GET", f"{self.path}/branches/{branch or self.main}/endpoints")["endpoints"][0]
         return found

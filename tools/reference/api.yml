@@ -440,7 +440,7 @@ schemas:
     enabled_libraries?: string[]
   EndpointDefaults: &defaults
     autoscaling_limit_max_cu?: &units number CPU and memory limit, in compute units. Defaults to 1.
-    autoscaling_limit_min_cu?: &minimum number Stored and reported, without effect.
+    autoscaling_limit_min_cu?: &minimum number Guaranteed CPU and memory, in compute units. Nothing is reserved unless a client sets it.
     suspend_timeout_seconds?: &idle integer Idle time before scale to zero. 0 means the default, and -1 never.
     settings?: EndpointSettings
     pg_settings?: object Used if settings has no pg_settings.

@@ -6,7 +6,7 @@ from neon_services.compute import clean_stop
 from neon_services.compute_agent import agent, cgroups, wanted
 from neon_services.compute_agent import main as agent_main
 from neon_services.compute_agent import schema as agent_schema
-from neon_services.control_plane.api import catalog, postgres_settings, projects, schema, services, settings
+from neon_services.control_plane.api import catalog, endpoints, postgres_settings, projects, schema, services, settings
 from neon_services.control_plane.api.limits import Limits
 from neon_services.control_plane.state import model, placement
 from neon_services.ground import http
@@ -99,6 +99,8 @@ def _computes() -> Rows:
     yield "Free disk space to start an endpoint", _size(agent._START_BYTES), elsewhere, _FIXED
     unit, capped = f"1 CPU and {_size(cgroups.UNIT_MEMORY_BYTES)}", "CPU throttling; the kernel's OOM killer."
     yield "Resources per compute unit", unit, capped, "`autoscaling_limit_max_cu` sets the units"
+    yield "Read replicas per branch", str(endpoints.REPLICAS_MAX), "422", _FIXED
+    yield "Moments of the past that a project reads at once", str(agent.PAST_MAX), "The connection is refused.", _FIXED
     empty = "They are empty after the restart."
     yield "Unlogged tables kept over a clean stop", _size(clean_stop.UNLOGGED_MAX_BYTES), empty, _FIXED
     yield "Statistics kept over a clean stop, per file", _size(clean_stop.STATISTICS_MAX_BYTES), empty, _FIXED

@@ -41,6 +41,7 @@ all:
         branches:
           - name: dev
             endpoint: {compute_units: 2, suspend_after_s: 300}
+            replicas: [{name: reports, min_compute_units: 0.25}]
 storage_broker:
   hosts:
     broker1:

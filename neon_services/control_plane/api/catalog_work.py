@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from neon_services.control_plane.api.services import SETTLE_S, Services, add_operation
 from neon_services.control_plane.reconcile.removal import ensure_endpoint, remove_endpoint
-from neon_services.control_plane.state.model import CatalogChange, Endpoint, Project, Refused, State
+from neon_services.control_plane.state.model import CatalogChange, Endpoint, Refused, State
 from neon_services.ground.errors import NeonError
 
 log = logging.getLogger(__name__)
@@ -25,7 +25,7 @@ _RETRY_S = 0.5
 async def change_catalog(services: Services, project_id: str, branch_id: str, timeline: str, change: CatalogChange) -> str:
     """Have Postgres apply a change that was checked against this timeline; its operation. Raises Refused, NodeError."""
     what, change = f"{change.kind} {change.name} of {branch_id}", replace(change, tentative=True)
-    by_others = _is_run_by_others(services.log.state.project(project_id), branch_id)
+    by_others = services.log.state.project(project_id).is_run_by_others(branch_id)  # the change then waits for an endpoint
 
     def endpoint(state: State) -> str:
         if state.project(project_id).branch(branch_id).timeline != timeline:
@@ -57,12 +57,6 @@ async def change_catalog(services: Services, project_id: str, branch_id: str, ti
         return operation
     finally:
         await _release(services, project_id, endpoint_id)
-
-
-def _is_run_by_others(project: Project, branch_id: str) -> bool:
-    """Whether a compute of the inventory may serve it, which ours would supersede. The change then waits for an endpoint."""
-    adopted = not project.timelines[project.branch(branch_id).timeline].created_at
-    return project.fixed and adopted and not project.endpoints_of(branch_id)
 
 
 async def _outcome(services: Services, project_id: str, endpoint_id: str, operation_id: str, number: int) -> Refused | None:

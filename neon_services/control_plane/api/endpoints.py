@@ -1,7 +1,7 @@
 """Endpoints: computes that may be asleep."""
 
 import time
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 from aiohttp import web
@@ -19,12 +19,14 @@ from neon_services.control_plane.state.model import Action, Endpoint, Project, R
 from neon_services.control_plane.state.placement import choose_compute_host
 from neon_services.ground.http import json_response
 
+REPLICAS_MAX = 20  #: of a branch
+
 
 class EndpointWish(EndpointSettings):
     """What a client may say of an endpoint."""
 
     branch_id: str | None = None
-    type: str = "read_write"
+    type: Literal["read_write", "read_only"] | None = None
     name: str | None = None
     disabled: bool | None = None
     pooler_enabled: bool | None = None
@@ -38,19 +40,19 @@ class EndpointBody(msgspec.Struct):
 
 
 def _check_supported(wish: EndpointWish) -> None:
-    if wish.type != "read_write":
-        raise Refused(
-            501,
-            "read-only endpoints (read replicas) are not supported yet: connect to the branch's read-write endpoint, or "
-            "create a branch",
-        )
     if wish.pooler_enabled or wish.pooler_mode not in (None, "transaction"):
         raise Refused(422, "there is no connection pooler yet: omit pooler_enabled and pooler_mode")
 
 
-def _check_has_none(project: Project, branch_id: str) -> None:
+def _check_room(project: Project, branch_id: str, *, read_only: bool) -> None:
     project.branch(branch_id)
-    for endpoint_id, other in project.endpoints_of(branch_id).items():
+    if read_only:
+        if project.is_run_by_others(branch_id):
+            raise Refused(422, f"branch {branch_id} belongs to a static compute: replicas need a read-write endpoint there")
+        if sum(other.read_only for other in project.endpoints_of(branch_id).values()) >= REPLICAS_MAX:
+            raise Refused(422, f"branch {branch_id} has {REPLICAS_MAX} read replicas, which is the limit: delete one")
+    elif (endpoint_id := project.primary_of(branch_id)) is not None:
+        other = project.endpoints[endpoint_id]
         if not other.internal_until:
             raise Refused(409, f"branch {branch_id} has the read-write endpoint {endpoint_id} already")
         if other.internal_until > time.time():
@@ -62,10 +64,13 @@ def add_endpoint(state: State, project: Project, endpoint_id: str, branch_id: st
     """Add an endpoint to a draft. Raises Refused, Missing, NoRoom."""
     wish = wish or EndpointWish()
     _check_supported(wish)
-    _check_has_none(project, branch_id)
+    read_only = wish.type == "read_only"
+    _check_room(project, branch_id, read_only=read_only)
     now = time.time()
     host = choose_compute_host(state, project.pg_version)
-    endpoint = Endpoint(branch=branch_id, compute_host=host, created_at=now, updated_at=now, compute_units_min=UNITS_MIN)
+    endpoint = Endpoint(
+        branch=branch_id, compute_host=host, created_at=now, updated_at=now, compute_units_min=UNITS_MIN, read_only=read_only
+    )
     apply_settings(endpoint, defaults_of(project))
     apply_settings(endpoint, wish)
     endpoint.name = check_name(wish.name, "endpoint name") if wish.name else ""
@@ -122,7 +127,7 @@ class EndpointHandlers:
         return json_response({"endpoint": (await self.describe(project_id, [endpoint_id]))[0]})
 
     async def create(self, request: web.Request) -> web.Response:
-        """An endpoint for a branch that has none."""
+        """A read replica, or the read-write endpoint of a branch that has none."""
         project_id, endpoint_id, operation = request.match_info["project"], new_id("ep-"), ""
         wish = (await read_body(request, EndpointBody)).endpoint
 
@@ -145,6 +150,8 @@ class EndpointHandlers:
             project = state.project(project_id)
             endpoint = project.endpoint(endpoint_id)
             _check_supported(wish)
+            if wish.type is not None and (wish.type == "read_only") != endpoint.read_only:
+                raise Refused(422, "the type of an endpoint cannot be changed: create another endpoint")
             apply_settings(endpoint, wish)
             if wish.name is not None:
                 endpoint.name = wish.name and check_name(wish.name, "endpoint name")
@@ -153,7 +160,7 @@ class EndpointHandlers:
                 endpoint.must_stop = endpoint.must_stop or wish.disabled
             if wish.branch_id not in (None, endpoint.branch):
                 check_unprotected(project.branch(endpoint.branch), "its endpoint cannot be moved")
-                _check_has_none(project, wish.branch_id)
+                _check_room(project, wish.branch_id, read_only=endpoint.read_only)
                 keep_settings(project, endpoint.branch)
                 endpoint.branch, endpoint.must_stop = wish.branch_id, True
             endpoint.updated_at, endpoint.version = time.time(), endpoint.version + 1
@@ -171,7 +178,8 @@ class EndpointHandlers:
             nonlocal operation
             project = state.project(project_id)
             branch_id = project.endpoint(endpoint_id).branch
-            check_unprotected(project.branch(branch_id), "its endpoint cannot be deleted")
+            if not project.endpoint(endpoint_id).read_only:
+                check_unprotected(project.branch(branch_id), "its endpoint cannot be deleted")
             keep_settings(project, branch_id)
             delete_endpoint(state, project, endpoint_id, time.time())
             operation = add_operation(project, "suspend_compute", endpoint=endpoint_id)

@@ -137,7 +137,7 @@ def endpoint(project_id: str, endpoint_id: str, found: Endpoint, front: Front, s
         "host": front.host(endpoint_id),
         "project_id": project_id,
         "branch_id": found.branch,
-        "type": "read_write",
+        "type": "read_only" if found.read_only else "read_write",
         "current_state": running.get("state", "idle"),
         "region_id": REGION,
         "provisioner": PROVISIONER,

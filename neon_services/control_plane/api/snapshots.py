@@ -232,6 +232,6 @@ def _take_place(project: Project, branch_id: str, old_name: str | None, copy: Co
     take_over(branch, copy.passwords)
     take_over(old, None)
     keep_settings(project, old_id)
-    for endpoint in project.endpoints.values():  # a branch has one at most, so those of the two change places
+    for endpoint in project.endpoints.values():  # those of the two branches change places
         if endpoint.branch in (old_id, branch_id):
             endpoint.branch, endpoint.must_stop = branch_id if endpoint.branch == old_id else old_id, True

@@ -13,13 +13,15 @@ from typing import Any
 from urllib.parse import quote
 
 import msgspec
+from msgspec.structs import replace
 
 from neon_services.control_plane.nodes.attachments import pageserver_connstring
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.state.catalog_changes import due_changes, settle
 from neon_services.control_plane.state.configuration import settings_of
+from neon_services.control_plane.state.endpoints import ensure_endpoint, remove_endpoint
 from neon_services.control_plane.state.log import ControlLog
-from neon_services.control_plane.state.model import ComputeHost, Endpoint, Project, State
+from neon_services.control_plane.state.model import Branch, ComputeHost, Endpoint, Project, State
 from neon_services.control_plane.state.placement import NoRoom, choose_compute_host, usable_compute_hosts
 from neon_services.ground.auth import Scope
 from neon_services.ground.errors import NeonError
@@ -37,6 +39,8 @@ _LOOK_TIMEOUT_S = 2.0
 _READ_PATIENCE_S, _SILENT_S = 10.0, 10.0
 HOST_IS_FULL = 507  # the status that says that no more endpoints may run there
 CANNOT_START = 422  # and that Postgres itself refuses to start, so that trying again does not help
+_NEEDS_PRIMARY = 424
+_NO_TIMELINE = "0" * 32  # in the token of a compute that may write to none
 
 
 def make_spec(
@@ -59,17 +63,32 @@ def make_spec(
         "endpoint_id": endpoint_id,
         "tenant_id": project.tenant,
         "timeline_id": branch.timeline,
-        "mode": "Primary",
+        "mode": "Replica" if endpoint.read_only else "Primary",
         "pageserver_connstring": pageserver_connstring(pageserver),
         "safekeeper_connstrings": [Address(member.host, member.port).netloc for member in members],
         "safekeepers_generation": timeline.safekeepers_generation,
         "configuration_version": endpoint.version,
         "restart_version": endpoint.restart_version,
         "skip_pg_catalog_updates": True,
-        "catalog_changes": msgspec.to_builtins(due_changes(branch)),
+        "catalog_changes": [] if endpoint.read_only else msgspec.to_builtins(due_changes(branch)),
         "cluster": {"settings": [{"name": name, "value": value, "vartype": "string"} for name, value in settings.items()]},
     }
     return spec | ({} if storage_token is None else {"storage_auth_token": storage_token})
+
+
+def _request(project: Project, endpoint: Endpoint, spec: dict[str, Any]) -> dict[str, Any]:
+    return {
+        "config": {"spec": spec, "compute_ctl_config": {"jwks": {"keys": []}}},
+        "pg_version": project.pg_version,
+        "compute_units": endpoint.compute_units,
+        "min_compute_units": endpoint.reserved_units,
+        "suspend_timeout_seconds": endpoint.suspend_timeout_s or DEFAULT_SUSPEND_TIMEOUT_S,
+    }
+
+
+def _must_not_be_read(branch: Branch) -> bool:
+    """Whether its data still have other passwords or roles than clients were told."""
+    return branch.takeover is not None or any(not change.tentative for change in branch.catalog_changes.values())
 
 
 class Computes:
@@ -116,10 +135,14 @@ class Computes:
         state = state or await self.newest_state()
         project = state.project(project_id)
         endpoint = project.endpoint(endpoint_id)
+        if endpoint.read_only and _must_not_be_read(project.branch(endpoint.branch)):
+            state = await self._run_primary(project_id, endpoint.branch)
         try:
             answer = await self._start(state, project_id, endpoint_id)
         except NodeError as error:
-            if error.status in (None, HOST_IS_FULL):
+            if error.status == _NEEDS_PRIMARY:
+                answer = await self._start(await self._run_primary(project_id, endpoint.branch), project_id, endpoint_id)
+            elif error.status in (None, HOST_IS_FULL):
                 answer = await self._start_elsewhere(project_id, endpoint_id, endpoint.compute_host, error)
             else:
                 newest = await self.newest_state()
@@ -133,22 +156,57 @@ class Computes:
             raise NodeError(f"compute host {endpoint.compute_host} cannot replace passwords yet: upgrade it", 503)
         return answer
 
+    async def _run_primary(self, project_id: str, branch_id: str) -> State:
+        """Let the branch's primary, or an internal one, start once; the state after that. Raises NodeError, Refused."""
+
+        def primary(state: State) -> str:
+            if state.project(project_id).is_run_by_others(branch_id):
+                raise NodeError(f"branch {branch_id} waits for its static compute", CANNOT_START)
+            return ensure_endpoint(state, state.project(project_id), branch_id, time.time(), _START_TIMEOUT_S)
+
+        def release(state: State) -> None:
+            project = state.project(project_id)
+            if endpoint_id in project.endpoints and not project.branch(branch_id).awaited():
+                remove_endpoint(project, endpoint_id)
+
+        endpoint_id = await self._log.decide(f"a primary for the replicas of {branch_id}", primary)
+        await self.wake(project_id, endpoint_id)
+        endpoint = self._log.state.project(project_id).endpoints.get(endpoint_id)
+        if endpoint is not None and endpoint.disabled:
+            await self.suspend(self._log.state, endpoint_id, endpoint)
+            if endpoint.internal_until:
+                await self._log.decide(f"internal endpoint {endpoint_id} has done its work", release)
+        if _must_not_be_read(self._log.state.project(project_id).branch(branch_id)):
+            raise NodeError(f"roles of branch {branch_id} are still being changed: try again", 423)
+        return self._log.state
+
+    async def start_past(self, state: State, project_id: str, like: Endpoint, past: dict[str, Any]) -> dict[str, Any]:
+        """Have a compute run with these fields in the specification of an endpoint like this one. Raises NodeError."""
+        project = state.project(project_id)
+        trial = replace(state, projects={project_id: replace(project, endpoints={past["endpoint_id"]: like})})
+        token = self._nodes.tokens.for_compute(project.tenant, _NO_TIMELINE)
+        spec = make_spec(trial, project_id, past["endpoint_id"], token, self._cluster_settings) | past
+        problem = NodeError(f"no compute host accepts endpoints of Postgres {project.pg_version}", HOST_IS_FULL)
+        for host in sorted(usable_compute_hosts(state, project.pg_version), key=lambda name: (name != like.compute_host, name)):
+            there = replace(like, compute_host=host)
+            start = self._agent(state, "PUT", past["endpoint_id"], there, _request(project, there, spec))
+            try:
+                return await self._unless_silent(state, there, start)
+            except NodeError as error:
+                if error.status not in (None, HOST_IS_FULL):
+                    raise
+                problem = error
+        raise problem
+
     async def _start(self, state: State, project_id: str, endpoint_id: str, *, overcommit: bool = False) -> dict[str, Any]:
         project = state.project(project_id)
         endpoint = project.endpoint(endpoint_id)
         timeline = project.branch(endpoint.branch).timeline
         if not project.timelines[timeline].ready:
             raise NodeError(f"branch {endpoint.branch} is still being created: try again", 423)
-        token = self._nodes.tokens.for_compute(project.tenant, timeline)
+        token = self._nodes.tokens.for_compute(project.tenant, _NO_TIMELINE if endpoint.read_only else timeline)
         spec = make_spec(state, project_id, endpoint_id, token, self._cluster_settings)
-        body = {
-            "config": {"spec": spec, "compute_ctl_config": {"jwks": {"keys": []}}},
-            "pg_version": project.pg_version,
-            "compute_units": endpoint.compute_units,
-            "min_compute_units": endpoint.reserved_units,
-            "overcommit": overcommit,
-            "suspend_timeout_seconds": endpoint.suspend_timeout_s or DEFAULT_SUSPEND_TIMEOUT_S,
-        }
+        body = _request(project, endpoint, spec) | {"overcommit": overcommit}
         return await self._unless_silent(state, endpoint, self._agent(state, "PUT", endpoint_id, endpoint, body))
 
     async def _unless_silent(

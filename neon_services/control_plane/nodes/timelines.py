@@ -178,7 +178,7 @@ class TimelineKeeper:
         if (committed := await self._confirmed(state, project, timeline_id, _CONFIRMED_WITHIN_S)) is not None:
             return committed
         owners = {branch_id for branch_id, branch in project.branches.items() if branch.timeline == timeline_id}
-        endpoints = [i for i, endpoint in project.endpoints.items() if endpoint.branch in owners and not endpoint.disabled]
+        endpoints = [i for i in map(project.primary_of, owners) if i and not project.endpoints[i].disabled]
         if not endpoints:
             log.warning("timeline %s: its last commits may be missing, because it has no endpoint to confirm them", timeline_id)
             return max((committed for _, _, committed in await self._positions(state, project, timeline_id)), key=parse_lsn)

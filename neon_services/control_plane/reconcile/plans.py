@@ -10,10 +10,11 @@ none begins in it. A pageserver keeps a tenant that has moved until no running c
 import time
 from collections.abc import Iterator, Set
 from dataclasses import dataclass
+from typing import Any
 
 from neon_services.control_plane.nodes.attachments import pageserver_connstring
 from neon_services.control_plane.nodes.heartbeats import Seen
-from neon_services.control_plane.state.model import OPERATIONS_KEPT, Project, State, Timeline
+from neon_services.control_plane.state.model import OPERATIONS_KEPT, PAST_PREFIX, Project, State, Timeline
 
 _REQUEST_LIFE_S = 600.0  # no request to a node lands later than this
 
@@ -137,7 +138,9 @@ def plan_later(state: State, project_id: str, seen: Seen, now: float) -> list[St
         return steps
     if project.attached_generation == project.generation and Attach(project.generation) not in steps:
         steps += [Detach(i) for i in project.former_pageservers if not _may_be_read(state, project, i, seen)]
-    steps += [ChangeCatalog(i) for i, endpoint in project.endpoints.items() if project.branches[endpoint.branch].awaited()]
+    steps += [
+        ChangeCatalog(i) for i, e in project.endpoints.items() if project.branches[e.branch].awaited() and not e.read_only
+    ]
     unwanted = project.unwanted_timelines()
     for timeline_id, timeline in project.timelines.items():
         if timeline_id not in unwanted:
@@ -182,7 +185,10 @@ def _put_right(state: State, project_id: str, seen: Seen) -> Iterator[Step]:
     attached = project.attached_generation == project.generation and not project.deleting
     for host, endpoint_id, found in seen.of_project.get(project_id, ()):
         endpoint = project.endpoints.get(endpoint_id)
-        if endpoint is None or endpoint.compute_host != host:
+        if endpoint_id.startswith(PAST_PREFIX):
+            if not _is_past_of_use(state, project, found):
+                yield RemoveEndpoint(endpoint_id, host)
+        elif endpoint is None or endpoint.compute_host != host:
             yield RemoveEndpoint(endpoint_id, host)
         elif found["state"] == "active" and attached:
             if found["timeline_id"] != project.branches[endpoint.branch].timeline:
@@ -201,6 +207,16 @@ def _put_right(state: State, project_id: str, seen: Seen) -> Iterator[Step]:
             wanted = ("AttachedSingle", project.generation)
             if location is None or (location["mode"], location["generation"]) != wanted:
                 yield Attach(project.generation)
+
+
+def _is_past_of_use(state: State, project: Project, found: dict[str, Any]) -> bool:
+    """Whether a compute at a fixed LSN may still run. One whose pageserver has changed is started again by a client."""
+    return (
+        not (project.deleting or project.recoverable_until)
+        and found.get("branch_id") in project.branches
+        and found["timeline_id"] not in project.unwanted_timelines()
+        and found["pageserver_connstring"] == pageserver_connstring(state.pageservers[project.pageserver])
+    )
 
 
 def mark(state: State, project_id: str, done: list[Step], missing: dict[str, list[int]], operations: list[str]) -> None:

@@ -5,33 +5,11 @@ import time
 
 from neon_services.control_plane.nodes.attachments import move_project
 from neon_services.control_plane.state.catalog_changes import abandon_changes
+from neon_services.control_plane.state.endpoints import ensure_endpoint as ensure_endpoint
+from neon_services.control_plane.state.endpoints import remove_endpoint as remove_endpoint
 from neon_services.control_plane.state.history import former_timelines, heirs_of
-from neon_services.control_plane.state.ids import new_id
-from neon_services.control_plane.state.model import RECOVERY_WINDOW_S, Branch, Endpoint, Project, Refused, State
-from neon_services.control_plane.state.placement import NoRoom, choose_compute_host, choose_pageserver, units_by_compute_host
-
-
-def remove_endpoint(project: Project, endpoint_id: str) -> None:
-    """Remove an endpoint from a draft; its host is told in the background."""
-    project.departed[endpoint_id] = project.endpoints.pop(endpoint_id).compute_host
-
-
-def ensure_endpoint(state: State, project: Project, branch_id: str, now: float, life_s: float = 0, fallback: str = "") -> str:
-    """The endpoint of a branch of a draft. One without gets an internal endpoint, which lives for at least ``life_s``.
-
-    When no host takes new endpoints, it goes to the host ``fallback``. Raises NoRoom without one.
-    """
-    if existing := project.endpoints_of(branch_id):
-        return next(iter(existing))
-    try:
-        host = choose_compute_host(state, project.pg_version)
-    except NoRoom:
-        if not fallback:
-            raise
-        host = fallback
-    endpoint_id = new_id("ep-")
-    project.endpoints[endpoint_id] = Endpoint(branch_id, host, now, now, disabled=True, internal_until=now + life_s)
-    return endpoint_id
+from neon_services.control_plane.state.model import RECOVERY_WINDOW_S, Branch, Project, Refused, State
+from neon_services.control_plane.state.placement import choose_compute_host, choose_pageserver, units_by_compute_host
 
 
 def carry_changes_on(state: State, project: Project, now: float, fallback: str = "") -> None:

@@ -40,7 +40,7 @@ def settings_of(project: Project, endpoint: Endpoint) -> dict[str, str]:
 def inheritable_settings(project: Project, branch_id: str) -> dict[str, str]:
     """What a copy of a branch's data takes along from its endpoint."""
     source = project.branches.get(branch_id) or project.snapshots[branch_id]
-    own = [endpoint.pg_settings for endpoint in project.endpoints_of(branch_id).values()]
+    own = [endpoint.pg_settings for endpoint in project.endpoints_of(branch_id).values() if not endpoint.read_only]
     return source.inherited_settings | {
         k.lower(): v for settings in own for k, v in settings.items() if k.lower() in _INHERITED
     }

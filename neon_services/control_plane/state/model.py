@@ -24,6 +24,7 @@ T = TypeVar("T")
 DEFAULT_RETENTION_S = 7 * 86400
 RECOVERY_WINDOW_S = 7 * 86400  # of a deleted project
 OPERATIONS_KEPT = 100  # per project
+PAST_PREFIX = "past-"  # of the id of a compute at a fixed LSN, which only its host knows
 
 Scheduling = Literal["active", "pause", "draining"]
 #: Actions that old clients know, too: one that they do not know breaks them.
@@ -226,6 +227,7 @@ class Endpoint(_Part):
     restart_version: int = 0
     #: Not 0: it is no client's, and exists until then at most, to change roles or databases of a branch without an endpoint.
     internal_until: float = 0
+    read_only: bool = False  # a replica
 
     @property
     def reserved_units(self) -> float:
@@ -294,10 +296,19 @@ class Project(_Part):
         """The endpoints of a branch."""
         return {endpoint_id: endpoint for endpoint_id, endpoint in self.endpoints.items() if endpoint.branch == branch_id}
 
+    def primary_of(self, branch_id: str) -> str | None:
+        """The id of a branch's read-write endpoint."""
+        return next((i for i, endpoint in self.endpoints_of(branch_id).items() if not endpoint.read_only), None)
+
+    def is_run_by_others(self, branch_id: str) -> bool:
+        """Whether a compute of the inventory may serve it, which a primary of ours would supersede."""
+        adopted = not self.timelines[self.branch(branch_id).timeline].created_at
+        return self.fixed and adopted and self.primary_of(branch_id) is None
+
     def public_endpoints(self, branch_id: str | None = None) -> list[str]:
-        """The ids of the endpoints that clients see, of one branch or of all."""
+        """The ids of the endpoints that clients see, of one branch or of all; replicas last."""
         found = self.endpoints if branch_id is None else self.endpoints_of(branch_id)
-        return [endpoint_id for endpoint_id, endpoint in found.items() if not endpoint.internal_until]
+        return sorted((i for i, endpoint in found.items() if not endpoint.internal_until), key=lambda i: found[i].read_only)
 
     def children_of(self, branch_id: str) -> list[str]:
         """The branches that were made from this one."""
@@ -353,6 +364,13 @@ class State(_Part):
         if project.deleting:
             raise Missing(f"project {project_id} was deleted")
         return project
+
+    def project_of_branch(self, branch_id: str) -> tuple[str, Project]:
+        """The project with this branch. Raises Missing."""
+        for project_id, project in self.peek():
+            if branch_id in project.branches and not (project.deleting or project.recoverable_until):
+                return project_id, self.projects[project_id]
+        raise Missing(f"branch {branch_id} does not exist")
 
     def project_of_endpoint(self, endpoint_id: str) -> tuple[str, Project]:
         """The project with this endpoint. Raises Missing."""

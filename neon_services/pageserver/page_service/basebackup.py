@@ -210,9 +210,10 @@ class _Basebackup:
             return []
         checkpoint = CheckPoint.parse(await self._timeline.get(*keys.CHECKPOINT, self._lsn))
         lazy = {segment for segment, pages in segments.items() if pages == SLRU_PAGES_PER_SEGMENT}
-        for page in {
-            (xid & 0xFFFF_FFFF) // CLOG_XIDS_PER_PAGE for xid in (checkpoint.next_full_xid, *await self._prepared_xids())
-        }:
+        unfinished = [checkpoint.next_full_xid, *await self._prepared_xids()]
+        if self._options.replica:  # it replays the ends of transactions that are open now
+            unfinished.append(checkpoint.oldest_active_xid or checkpoint.oldest_xid)
+        for page in {(xid & 0xFFFF_FFFF) // CLOG_XIDS_PER_PAGE for xid in unfinished}:
             lazy = slru.segments_before(lazy, page, CLOG_XIDS_PER_PAGE)
         return sorted(lazy)
 

@@ -141,8 +141,10 @@ class _Session:
             lazy_xact=self._lazy_xact,
             catalog_pages="--no-pages" not in flags,
         )
-        # without an LSN it would wait for the WAL that safekeepers have not sent yet
-        lsn = timeline.last_record_lsn if "--ingested" in flags else _lsn(plain[2:3])
+        lsn = _lsn(plain[2:3])
+        if "--ingested" in flags:  # the last record, from that LSN on; without waiting for what safekeepers have not sent
+            await timeline.wait_lsn(lsn or timeline.last_record_lsn, self._service.wait_lsn_timeout_s)
+            lsn = timeline.last_record_lsn
         await self._send_basebackup(connection, timeline, lsn, options)
 
     async def _lease(self, connection: ServerConnection, words: list[str], sql: str) -> None:

@@ -152,8 +152,13 @@ class WalServiceHandler:
         term = None if command["term"] is None else int(command["term"])
         timeline = self._timelines.get(self._ttid())
         try:
+            # A standby asks from the beginning of a segment. Ours has records of its own before this, which must stay.
+            start_lsn = max(parse_lsn(command["lsn"]), parse_lsn(self._options.get("from_lsn", "0/0")))
+        except ValueError as error:
+            raise pgwire.ServerError("22023", str(error)) from error
+        try:
             async with timeline.residence():
-                await self._sender(timeline, term).run(parse_lsn(command["lsn"]))
+                await self._sender(timeline, term).run(start_lsn)
         except (EndConnection, ConnectionError, asyncio.CancelledError, ProtocolViolation):
             raise
         except (NeonError, OSError) as error:
@@ -171,13 +176,15 @@ class WalServiceHandler:
     async def _identify_system(self, _: str) -> None:
         timeline = self._timelines.get(self._ttid())
         lsn = self._readable_end(timeline)
+        # A walproposer is elected before it knows the identifier, and a standby refuses any other than its own.
+        system_id = str(timeline.acceptor.state.system_id or self._options.get("system_id", 0))
         columns = [
             ("systemid", pgwire.TEXT_OID),
             ("timeline", pgwire.INT4_OID),
             ("xlogpos", pgwire.TEXT_OID),
             ("dbname", pgwire.TEXT_OID),
         ]
-        self._connection.send_rows(columns, [[str(timeline.acceptor.state.system_id), "1", format_lsn(lsn), None]])
+        self._connection.send_rows(columns, [[system_id, "1", format_lsn(lsn), None]])
 
     def _readable_end(self, timeline: Timeline) -> Lsn:
         """Recovery of proposers and safekeepers reads uncommitted WAL; nobody else does."""

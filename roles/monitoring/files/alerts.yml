@@ -99,6 +99,20 @@ groups:
         annotations:
           summary: "Control plane {{ $labels.instance }} cannot reconcile {{ $value }} projects with their desired state"
           runbook_url: "{{ $externalURL }}/consoles/index.html#ProjectsNotAsDecided"
+      - alert: EndpointBelowMinimum
+        expr: compute_agent_endpoint_missing_units > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Endpoint {{ $labels.endpoint_id }} on {{ $labels.instance }} lacks {{ $value }} of its compute units"
+          runbook_url: "{{ $externalURL }}/consoles/index.html#EndpointBelowMinimum"
+      - alert: ReplicaBehind
+        expr: compute_agent_endpoint_replica_lag_seconds > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Read replica {{ $labels.endpoint_id }} lags by {{ $value | humanizeDuration }}"
+          runbook_url: "{{ $externalURL }}/consoles/index.html#ReplicaBehind"
       - alert: DiskFills
         expr: |
           node_filesystem_avail_bytes / node_filesystem_size_bytes < 0.1

@@ -39,3 +39,10 @@
   loop: "{{ __projects_branches | selectattr('1.endpoint', 'defined') }}"
   loop_control:
     label: "{{ item.0.name }}/{{ item.1.name }}"
+
+- name: Manage the read replicas of each branch
+  ansible.builtin.include_tasks: replicas.yml
+  loop: "{{ __projects_branches | selectattr('1.replicas', 'defined') | selectattr('1.replicas') }}"
+  loop_control:
+    loop_var: __projects_branch
+    label: "{{ __projects_branch.0.name }}/{{ __projects_branch.1.name }}"

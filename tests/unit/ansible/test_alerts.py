@@ -51,6 +51,8 @@ FAULTS = {
         fires=3,
         times=3,
     ),
+    "EndpointBelowMinimum": Fault({'compute_agent_endpoint_missing_units{endpoint_id="e"}': "0 1x20"}, silent=15, fires=17),
+    "ReplicaBehind": Fault({'compute_agent_endpoint_replica_lag_seconds{endpoint_id="e"}': "0+60x20"}, silent=6, fires=8),
     "SafekeepersDiverged": Fault({'safekeeper_diverged_timelines{instance="1"}': "0 0 1x9"}, silent=1, fires=2),
     "PageserverBehind": Fault(  # it stands still from the second minute on, and is known by the name of its branch
         {

@@ -132,7 +132,7 @@ def test_role_passwords() -> None:
     ({"safekeeper_connstrings": ["sk1"]}, "spec.safekeeper_connstrings: 'sk1' is not HOST:PORT"),
     ({"safekeepers_generation": -1}, "spec.safekeepers_generation"),
     ({"pageserver_connstring": "a,b"}, "several shards"),
-    ({"mode": {"Static": "0/1"}}, "spec.mode"),
+    ({"mode": {"Static": "yesterday"}}, "spec.mode"),
     ({"catalog_changes": [{"id": 1, "action": "take_over", "verifiers": {"a": None}}]}, "catalog_changes.*verifiers"),
     ({"cluster": []}, "spec.cluster"),
     ({"cluster": {"settings": [{"value": "1"}]}}, r"spec.cluster.settings\[0\]: object missing required field `name`"),

@@ -81,7 +81,7 @@ async def use_catalog(call, branch):
 
 
 async def use_endpoints(call, project, branch_id):
-    await call(f"POST {project}/endpoints", {"endpoint": {"type": "read_only"}}, error=501)
+    await call(f"POST {project}/endpoints", {"endpoint": {"type": "read_write"}}, error=409)
     made = await call(f"POST {project}/endpoints", {"endpoint": {"branch_id": branch_id, "name": "second"}})
     endpoint = f"{project}/endpoints/{made['endpoint']['id']}"
     settings = {"pg_settings": {"work_mem": "8MB"}, "preload_libraries": {"enabled_libraries": ["pg_cron"]}}

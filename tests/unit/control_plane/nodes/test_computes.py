@@ -206,3 +206,32 @@ async def test_the_playbook_that_updates_postgres_recognises_full_hosts(tmp_path
         await ProxyApi(Computes(log, _Full("ch")), None).wake_compute(SimpleNamespace(query={"endpointish": "e"}))
     tasks = (Path(__file__).parents[4] / "roles/nodes/tasks/wake.yml").read_text()
     assert re.search(r"'([^']+)' not in __nodes_wake.msg", tasks)[1] in str(refusal.value)
+
+
+class _Reserved(NodeClient):
+    """Compute hosts with so many free units."""
+
+    def __init__(self, **free: float) -> None:
+        super().__init__(Tokens())
+        self.free = free
+
+    async def call(self, _: Any, method: str, url: str, body: Any = None, **__: Any) -> Any:
+        free = self.free[url.split("/")[2]]
+        if method == "PUT" and body["min_compute_units"] > free and not body["overcommit"]:
+            raise NodeError("does not fit", HOST_IS_FULL)
+        return {"state": "active", "running": 1, "max_running": 5, "free_units": free}
+
+
+@pytest.mark.parametrize(
+    ("free", "host"), [({"ch": 2, "a": 9, "b": 9}, "ch"), ({"ch": 1, "a": 1, "b": 2}, "b"), ({"ch": 0, "a": 1, "b": 1}, "ch")]
+)
+async def test_an_endpoint_moves_only_to_a_host_that_has_its_minimum(tmp_path: Path, free: dict[str, float], host: str) -> None:
+    def fill(state: State) -> None:
+        _fill(state)
+        state.compute_hosts.update({i: ComputeHost(f"http://{i}", [15]) for i in "ab"})
+        state.projects["p"].endpoints["e"] = Endpoint("b", "ch", 1, 1, compute_units=2, compute_units_min=2, reserves=True)
+
+    log = ControlLog(LocalFsStorage(tmp_path), writer="cp")
+    await log.decide("begin", fill)
+    assert (await Computes(log, _Reserved(**free)).wake("p", "e"))["state"] == "active"
+    assert log.state.projects["p"].endpoints["e"].compute_host == host

@@ -1,0 +1,84 @@
+"""How a replica follows its branch: which safekeeper it streams from, and how far it lags."""
+
+import asyncio
+import logging
+import time
+from collections import deque
+from pathlib import Path
+
+from psycopg.conninfo import make_conninfo
+
+from neon_services.compute.spec import ComputeSpec
+from neon_services.ground.errors import NeonError
+from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
+from neon_services.ground.net import parse_host_port
+from neon_services.protocols import pgclient
+
+log = logging.getLogger(__name__)
+
+LOOK_EVERY_S = 1.0
+STALLED_S = 2.0  #: so long a safekeeper may withhold WAL that another one has
+_SAMPLES_MAX = 86400
+
+
+def _options(spec: ComputeSpec) -> str:
+    return f"-c tenant_id={spec.ttid.tenant_id} timeline_id={spec.ttid.timeline_id}"
+
+
+def primary_conninfo(spec: ComputeSpec, first: str | None, system_id: int, base_lsn: Lsn, passfile: Path) -> str:
+    """libpq tries the safekeepers in order, beginning with ``first``. Owners can read this, so the token is in a file."""
+    ordered = sorted(spec.safekeepers, key=lambda address: address != first)
+    hosts, ports = zip(*(parse_host_port(address, what="safekeeper") for address in ordered), strict=True)
+    return make_conninfo(
+        spec.setting("neon.safekeeper_conninfo_options") or "",
+        host=",".join(hosts),
+        port=",".join(map(str, ports)),
+        user="no_user",
+        application_name="replica",
+        options=f"{_options(spec)} system_id={system_id} from_lsn={format_lsn(base_lsn)}",
+        passfile=str(passfile),
+        connect_timeout=2,
+    )
+
+
+async def ask_commit_lsns(spec: ComputeSpec, patience_s: float = LOOK_EVERY_S) -> dict[str, Lsn]:
+    """By address, of the safekeepers that answer in time."""
+
+    async def ask(address: str) -> Lsn | None:
+        parameters = {"user": "no_user", "replication": "true", "application_name": "compute_ctl", "options": _options(spec)}
+        try:
+            async with asyncio.timeout(patience_s):
+                host, port = parse_host_port(address, what="safekeeper")
+                client = await pgclient.connect(host, port, parameters=parameters, password=spec.storage_auth_token)
+                try:
+                    rows = await client.query("TIMELINE_STATUS")
+                finally:
+                    client.close()
+            return parse_lsn(str(rows[0][1])) if rows else None
+        except (OSError, NeonError, ValueError) as error:  # the others are enough
+            log.debug("safekeeper %s: %s", address, error)
+            return None
+
+    answers = await asyncio.gather(*map(ask, spec.safekeepers))
+    return {address: lsn for address, lsn in zip(spec.safekeepers, answers, strict=True) if lsn is not None}
+
+
+class Lag:
+    """What the replica has not replayed of the WAL that was committed at each look."""
+
+    def __init__(self) -> None:
+        self._behind: deque[tuple[float, Lsn]] = deque()  # when a commit_lsn was first seen
+        self.bytes = 0
+
+    def note(self, commit_lsn: Lsn, replay_lsn: Lsn, now_s: float) -> None:
+        """``commit_lsn`` was asked for first."""
+        if not self._behind or (commit_lsn > self._behind[-1][1] and len(self._behind) < _SAMPLES_MAX):
+            self._behind.append((now_s, commit_lsn))
+        while self._behind and self._behind[0][1] <= replay_lsn:
+            self._behind.popleft()
+        self.bytes = max(0, commit_lsn - replay_lsn)
+
+    @property
+    def seconds(self) -> float:
+        """Since the oldest of that was seen."""
+        return time.monotonic() - self._behind[0][0] if self._behind else 0.0

@@ -1,0 +1,87 @@
+"""The start of a hot standby at any LSN X: records that are fabricated *before* X, and a control file that points to them.
+
+The real record at X names the place of the one before it. So a replica gets a checkpoint, the running transactions, and a
+no-op with the place and the length of that record. A standby that stays at X needs only a shutdown checkpoint, after which
+running transactions count as aborted. Invariant: none of these records ever leaves the compute.
+"""
+
+import struct
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+
+from neon_services.ground.errors import ProtocolViolation
+from neon_services.ground.lsn import LONG_PAGE_HEADER, SHORT_PAGE_HEADER, TLI, XLOG_BLCKSZ, Lsn, format_lsn, page_header_size
+from neon_services.ground.postgres_majors import COMPUTE_MAJORS, postgres_major
+from neon_services.wal.control_data import ControlFile, DBState
+from neon_services.wal.first_checkpoint import FirstCheckpoint, segments_with
+from neon_services.wal.framing import RECORD_HEADER_SIZE, build_record, place_record, record_end
+from neon_services.wal.record_kinds import STANDBY, XLOG
+
+_CHECKPOINT_SHUTDOWN, _CHECKPOINT_ONLINE, _NOOP, _RUNNING_XACTS = 0x00, 0x10, 0x20, 0x10
+_WAL_LEVEL_REPLICA = 1
+_PAGE_BYTES = XLOG_BLCKSZ - SHORT_PAGE_HEADER
+_LONGER = LONG_PAGE_HEADER - SHORT_PAGE_HEADER
+
+
+def make_standby_start(
+    control: bytes, base_lsn: Lsn, major: int, previous_lsn: Lsn | None = None, running: Sequence[int] = ()
+) -> FirstCheckpoint:
+    """With ``previous_lsn`` it can replay from ``base_lsn`` on; ``running`` are then the open transactions, oldest first."""
+    postgres_major(major, "computes", COMPUTE_MAJORS)
+    stored = ControlFile.parse(control)
+    size, next_xid, now = stored.xlog_seg_size, stored.checkpoint.next_full_xid & 0xFFFF_FFFF, int(time.time())
+    oldest = 0 if previous_lsn is None else next(iter(running), next_xid)
+    checkpoint = replace(stored.checkpoint, tli=TLI, prev_tli=TLI, time=now, oldest_active_xid=oldest)
+    records = [(XLOG, _CHECKPOINT_SHUTDOWN if previous_lsn is None else _CHECKPOINT_ONLINE, checkpoint.to_bytes())]
+    if previous_lsn is not None:
+        completed = next_xid - 1 if next_xid > 3 else 0xFFFF_FFFF
+        listed = struct.pack(f"<ii?3xIII{len(running)}I", len(running), 0, False, next_xid, oldest, completed, *running)
+        records += [(STANDBY, _RUNNING_XACTS, listed), (XLOG, _NOOP, _filler(previous_lsn, base_lsn, size))]
+    lengths = [-(-len(build_record(*record, prev_lsn=0)) // 8) * 8 for record in records]
+    first = _lsn_of(_position(base_lsn, size) - sum(lengths), size)
+    checkpoint = replace(checkpoint, redo=first)
+    records[0] = (*records[0][:2], checkpoint.to_bytes())
+
+    writes, before, start = [], 0, first
+    for record, length in zip(records, lengths, strict=True):
+        content = build_record(*record, prev_lsn=before)
+        writes += place_record(start, content, pg_major=major, system_identifier=stored.system_identifier, segment_size=size)
+        before, start = start, _lsn_of(_position(start, size) + length, size)
+    changed = replace(
+        stored,
+        state=DBState.SHUTDOWNED_IN_RECOVERY,
+        time=now,
+        checkpoint_lsn=first,
+        checkpoint=checkpoint,
+        min_recovery_point=record_end(before, lengths[-1], size),
+        min_recovery_point_tli=TLI,
+        wal_level=max(stored.wal_level, _WAL_LEVEL_REPLICA),  # that of an import is until its first start
+    )
+    return FirstCheckpoint(first, changed, segments_with(writes, first, stored.system_identifier, size, major), b"")
+
+
+def _filler(start_lsn: Lsn, end_lsn: Lsn, segment_size: int) -> bytes:
+    """The main data of a record that takes exactly this place."""
+    body = _position(end_lsn, segment_size) - _position(start_lsn, segment_size) - RECORD_HEADER_SIZE
+    if body < 0 or body % 8:
+        raise ProtocolViolation(f"no record can begin at {format_lsn(start_lsn)} and end at {format_lsn(end_lsn)}")
+    return bytes(body and body - (2 if body <= 256 else 5))  # without its own header
+
+
+def _segment_bytes(segment_size: int) -> int:
+    return segment_size // XLOG_BLCKSZ * _PAGE_BYTES - _LONGER
+
+
+def _position(lsn: int, segment_size: int) -> int:
+    """How many bytes of records come before an LSN: page headers do not count."""
+    page, offset = divmod(lsn % segment_size, XLOG_BLCKSZ)
+    within = max(0, offset - page_header_size(lsn - offset, segment_size))
+    return lsn // segment_size * _segment_bytes(segment_size) + (page and page * _PAGE_BYTES - _LONGER) + within
+
+
+def _lsn_of(position: int, segment_size: int) -> Lsn:
+    """Where a record at this position begins."""
+    segment, rest = divmod(position, _segment_bytes(segment_size))
+    page, offset = divmod(rest + _LONGER, _PAGE_BYTES)
+    return Lsn(segment * segment_size + page * XLOG_BLCKSZ + SHORT_PAGE_HEADER + offset)
