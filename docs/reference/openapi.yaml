@@ -2114,7 +2114,8 @@ components:
       type: object
       properties:
         autoscaling_limit_max_cu: {type: number, description: 'CPU and memory limit, in compute units. Defaults to 1.'}
-        autoscaling_limit_min_cu: {type: number, description: 'Stored and reported, without effect.'}
+        autoscaling_limit_min_cu: {type: number, description: 'Guaranteed CPU and memory, in compute units. Nothing is reserved unless
+            a client sets it.'}
         suspend_timeout_seconds: {type: integer, description: 'Idle time before scale to zero. 0 means the default, and -1 never.'}
         settings: {$ref: '#/components/schemas/EndpointSettings'}
         pg_settings: {type: object, description: Used if settings has no pg_settings.}
@@ -2129,7 +2130,8 @@ components:
       type: object
       properties:
         autoscaling_limit_max_cu: {type: number, description: 'CPU and memory limit, in compute units. Defaults to 1.'}
-        autoscaling_limit_min_cu: {type: number, description: 'Stored and reported, without effect.'}
+        autoscaling_limit_min_cu: {type: number, description: 'Guaranteed CPU and memory, in compute units. Nothing is reserved unless
+            a client sets it.'}
         suspend_timeout_seconds: {type: integer, description: 'Idle time before scale to zero. 0 means the default, and -1 never.'}
         settings: {$ref: '#/components/schemas/EndpointSettings'}
         pg_settings: {type: object, description: Used if settings has no pg_settings.}
@@ -2248,7 +2250,8 @@ components:
           enum: [active, idle]
         disabled: {type: boolean}
         autoscaling_limit_max_cu: {type: number, description: 'CPU and memory limit, in compute units. Defaults to 1.'}
-        autoscaling_limit_min_cu: {type: number, description: 'Stored and reported, without effect.'}
+        autoscaling_limit_min_cu: {type: number, description: 'Guaranteed CPU and memory, in compute units. Nothing is reserved unless
+            a client sets it.'}
         suspend_timeout_seconds: {type: integer, description: 'Idle time before scale to zero. 0 means the default, and -1 never.'}
         settings: {$ref: '#/components/schemas/EndpointSettings'}
         created_at: {type: string, format: date-time}

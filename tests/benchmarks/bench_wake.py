@@ -1,8 +1,8 @@
 """Cold start: the time from connecting to a suspended endpoint to the first row, for databases that are large or old.
 
-Run as root: ``python -m tests.benchmarks.bench_wake [--times 20] [--scale 1] [--cold]``. The whole system runs on loopback, and the
-client connects through the proxy. The cases take turns, so that a noisy machine disturbs all alike. The baseline is an
-empty database with the control plane, compute host and pageserver of release 0.2.0.
+Run as root: ``python -m tests.benchmarks.bench_wake [--times 20] [--scale 1] [--cold]``. The whole system runs on
+loopback, and the client connects through the proxy. The cases take turns, so that a noisy machine disturbs all alike. The
+baseline is an empty database with the control plane, compute host and pageserver of release 0.2.0.
 """
 
 import argparse

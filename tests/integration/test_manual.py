@@ -109,6 +109,8 @@ def test_benchmarks_print_their_figures(in_clone):
     """Whatever they are: how fast this machine is decides nothing."""
     wake = documented("python -m tests.benchmarks.bench_wake", {"20": 2, "1.0": 0.05})
     assert re.search(r"pg_xact.*median +\d+ / \d+ ms", in_clone.run(wake, timeout=1800))
+    endpoints = documented("python -m tests.benchmarks.bench_endpoints", {"30": 3, "5": 1, "3": 1})
+    assert "replica's lag" in in_clone.run(endpoints, timeout=1800)
     path = documented("python -m tests.benchmarks.bench_user_path", {"10": 1, "5": 1, "3": 1})
     assert "read-write, 64 clients, proxy / PgBouncer" in in_clone.run(path, timeout=1800)
     assert re.search(r"\d .* target", in_clone.run(documented("python -m tests.benchmarks.bench_proxy"), timeout=1800))
