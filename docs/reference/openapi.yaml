@@ -2139,7 +2139,7 @@ components:
         branch_id: {type: string, description: 'Defaults to the default branch. In an update, moves the endpoint. Ignored when creating
             a branch.'}
         name: {type: string}
-        type: {type: string, description: Must be read_write.}
+        type: {type: string, description: 'read_write, the default, or read_only for a read replica. It cannot be changed.'}
         disabled: {type: boolean, description: Stop the endpoint and refuse connections.}
         pooler_enabled: {type: boolean, description: Must be false.}
         pooler_mode: {type: string, description: Must be transaction.}
@@ -2244,7 +2244,7 @@ components:
         name: {type: string}
         host: {type: string, description: The host name that clients connect to.}
         proxy_host: {type: string, description: The DNS zone of the endpoints.}
-        type: {type: string, description: Always read_write.}
+        type: {type: string, description: read_write or read_only.}
         current_state:
           type: string
           enum: [active, idle]

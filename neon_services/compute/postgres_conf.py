@@ -80,6 +80,8 @@ _OURS = frozenset(
         "recovery_prefetch",
     }
 )
+_OWN_WORKERS = 3  # the launcher of subscriptions, and the two of our library
+_LIBRARIES_WITH_WORKERS = frozenset({"pg_cron", "pg_prewarm"})
 _FOLLOW_A_RELOAD = ("neon.", "primary_conninfo")
 _LINE = re.compile(r"^\s*([A-Za-z_][\w.]*)\s*(?:=\s*|\s)\s*(.*)$")
 _NAME = re.compile(r"^[A-Za-z_][\w.]*$")
@@ -188,6 +190,8 @@ def make_postgres_settings(
     if spec.endpoint_id:  # the proxy is the only way in, also for a superuser who wants to take ALTER SYSTEM back
         forced |= {name: values[name] for name in ("listen_addresses", "ssl") if name in values}
     defaults = _DEFAULTS | _wal_sizes(disk_bytes) | (_CRON_DEFAULTS if "pg_cron" in preload else {})
+    workers = _OWN_WORKERS + 2 * len(_LIBRARIES_WITH_WORKERS.intersection(preload))
+    needed = {**needed, "max_worker_processes": max(workers, int(needed.get("max_worker_processes", 0)))}
     forced |= _raised(_BUILT_IN | defaults | values | dict(system_settings), needed)
     first, last = ([f"{name} = {quote(value)}" for name, value in part.items()] for part in (defaults, forced))
     text = "\n".join(["# Written by compute_ctl at each start.", *first, *lines, *last]) + "\n"
@@ -214,7 +218,7 @@ def _raised(configured: Mapping[str, str], needed: Mapping[str, int | str]) -> d
     for name, least in needed.items():
         value = configured[name].strip().lower()
         if value != least if isinstance(least, str) else value.isdecimal() and int(value) < least:
-            log.warning("%s is %s instead of %s: the data, or the primary, need that", name, least, value)
+            log.warning("%s is %s instead of %s: the compute cannot work with less", name, least, value)
             raised[name] = str(least)
     return raised
 

@@ -134,6 +134,12 @@ def test_the_commands_of_the_manual(packages: Path, tmp_path: Path) -> None:
         [(now,)] = project.query("select date_trunc('milliseconds', now()) at time zone 'UTC'")  # neonctl takes no finer time
         then = {"2026-12-17T15:00:00Z": f"{now.isoformat(timespec='milliseconds')}Z"}
         project.query("insert into t values (2)")
+        past = shell.run(documented("neonctl connection-string main@", {"2026-12-01T09:00:00Z": then["2026-12-17T15:00:00Z"]}))
+        address = f"hostaddr=127.0.0.1&port={whole.control.proxy_port}"
+        assert project.query("select count(*) from t", uri=f"{past.strip()}&{address}") == [(1,)]
+        shell.run(documented("neonctl branches add-compute"))
+        replica = shell.run("neonctl connection-string main --endpoint-type read_only")
+        assert project.query("select pg_is_in_recovery(), count(*) from t", uri=f"{replica.strip()}&{address}") == [(True, 2)]
         shell.run(documented("npx neonctl branches create"))
         shell.run("neonctl branches delete dev")
         shell.run(documented("neonctl branches create --name dev"))

@@ -452,7 +452,7 @@ schemas:
   EndpointInput:
     branch_id?: string Defaults to the default branch. In an update, moves the endpoint. Ignored when creating a branch.
     name?: string
-    type?: string Must be read_write.
+    type?: string read_write, the default, or read_only for a read replica. It cannot be changed.
     disabled?: boolean Stop the endpoint and refuse connections.
     pooler_enabled?: boolean Must be false.
     pooler_mode?: string Must be transaction.
@@ -496,7 +496,7 @@ schemas:
     name?: string
     host: string The host name that clients connect to.
     proxy_host: *zone
-    type: string Always read_write.
+    type: string read_write or read_only.
     current_state: active|idle
     disabled: boolean
     autoscaling_limit_max_cu: *units

@@ -67,6 +67,8 @@ def assert_same_fields(schema, kind, where):
             assert {field.encode_name for field in fields if field.required} <= {*schema.get("required", ())}, where
             for field in fields:
                 assert_same_fields(schema["properties"][field.encode_name], field.type, f"{where}.{field.name}")
+        case msgspec.inspect.LiteralType(values=values):
+            assert all(value in schema["description"] for value in values), where
         case _:
             assert JSON_TYPES[type(kind).__name__] in schema["type"], where
 
