@@ -94,7 +94,7 @@ def test_a_running_endpoint_follows_and_restarts_only_when_it_must(new_project):
     project.api("PATCH", project.path, {"project": {"settings": {"enable_logical_replication": True}}})
     assert show(project, "wal_level") == ["logical"]
     project.configure()
-    assert show(project, "max_connections") == ["100"]
+    assert show(project, "max_connections") == ["450"]
 
 
 def test_preloaded_libraries_and_scheduled_jobs(new_project):
