@@ -36,7 +36,8 @@ class Preparation:
         guess = asyncio.create_task(self._guess(parked))
         try:
             lsn = await election
-            directory = await guess
+            # After a recovery from the bucket the WAL may end before the parked files, and the guess would wait for it.
+            directory = None if parked is not None and parked.lsn > lsn else await guess
         finally:
             guess.cancel()
         return directory if directory is not None and directory.base_lsn == lsn else await self.at(lsn)

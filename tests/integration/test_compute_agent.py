@@ -134,6 +134,13 @@ def test_data_written_before_a_suspension_is_there_after_the_wake(agent: Agent) 
     assert query(again, "select count(*) from kept") == [(1000,)]
 
 
+def test_a_compute_of_the_past_is_forgotten_when_it_is_idle(agent: Agent) -> None:
+    lsn = agent.cluster.timeline_detail()["last_record_lsn"]
+    assert agent.wake("past-one", timeout_s=1, storage={"mode": {"Static": lsn}})["state"] == "active"
+    wait_until(lambda: not list(agent.process.directory.glob("*past-one*")), "its files to go", 30)
+    assert http("GET", f"{agent.url}/endpoint")["endpoints"] == []
+
+
 def test_many_wakes_at_once_start_it_once(agent: Agent) -> None:
     with ThreadPoolExecutor(8) as pool:
         answers = list(pool.map(lambda _: agent.wake("ep-many"), range(8)))

@@ -9,6 +9,7 @@
 - name: Suspend the active endpoints
   neon_api:
     url: http://{{ compute_agent_address }}:{{ compute_agent_http_port }}/v1/endpoint/{{ item.endpoint_id }}/suspend
+    accept: [404] # a compute of the past is forgotten when it stops
     method: POST
     token: "{{ __compute_agent_token }}"
     timeout_s: 120
