@@ -1,21 +1,14 @@
 """Copying many small values out of large buffers in one C call, without holding up Python's other threads."""
 
-import ctypes
-import functools
 from collections.abc import Sequence
+from ctypes import c_size_t, c_void_p
 
 import numpy as np
 
-from neon_services.ground.libraries import load_any_waldec
+from neon_services.ground.libraries import bind_waldec
 from neon_services.pageserver.layers.values import IndexArray, U8Array, U32Array, U64Array
 
-
-@functools.cache
-def _library() -> ctypes.CDLL:
-    library = load_any_waldec()
-    library.neon_gather.restype = None
-    library.neon_gather.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t, ctypes.c_void_p]
-    return library
+_library = bind_waldec(neon_gather=(None, c_void_p, c_void_p, c_size_t, c_void_p))
 
 
 def gather(buffers: Sequence[U8Array], buffer: IndexArray, offset: U64Array, length: U32Array) -> U8Array:
