@@ -25,7 +25,7 @@ from neon_services.compute.clean_stop import keep_local_state, stopped_cleanly
 from neon_services.compute.datadir import DataDirectory
 from neon_services.compute.disk_room import delete_retired, has_filled_disk, make_room
 from neon_services.compute.hot_pages import list_hot_pages
-from neon_services.compute.pageserver_client import lease_lsn
+from neon_services.compute.lease import keep_lease
 from neon_services.compute.parked_files import find_parked, park, retire_parked, take_stock
 from neon_services.compute.postgres_conf import (
     SUPERUSER,
@@ -573,31 +573,11 @@ class ComputeNode:
         return read_cache_state(self.options.pgdata / MAP_FILE)
 
     async def _keep_lease(self) -> None:
-        """Keep the history at the horizon from garbage collection. Eviction moves it, and takes the first lease there."""
-        complaint = ""
-        while True:
-            pause_s = LEASE_RETRY_S
-            try:
-                lsn = self.cache_state().horizon
-                valid_until_ms = await lease_lsn(self.spec.pageserver, self.spec.ttid, lsn, self.spec.storage_auth_token)
-                if valid_until_ms is None and lsn != self.cache_state().horizon:
-                    continue
-                if valid_until_ms is None:  # pages that are not here yet cannot be had any more
-                    self._failed(
-                        f"the pageserver has garbage-collected the history at {format_lsn(lsn)}: the next start takes a "
-                        "new basebackup"
-                    )
-                    await self._stop_at_once()
-                    return
-                left_s = valid_until_ms / 1000 - time.time()
-                pause_s = max(min(left_s / 2, left_s - LEASE_MARGIN_S), 1.0)
-                complaint = ""
-            except (OSError, TimeoutError, NeonError) as error:
-                text = str(error) or type(error).__name__
-                if text != complaint:
-                    log.warning("no lease on %s from the pageserver: %s", format_lsn(lsn), text)
-                complaint = text
-            await asyncio.sleep(pause_s)
+        lost = await keep_lease(lambda: self.spec, lambda: self.cache_state().horizon, LEASE_RETRY_S, LEASE_MARGIN_S)
+        self._failed(
+            f"the pageserver has garbage-collected the history at {format_lsn(lost)}: the next start takes a new basebackup"
+        )
+        await self._stop_at_once()
 
     def _committed(self, lsn: Lsn) -> None:
         self.commit_lsn = max(self.commit_lsn, lsn)
