@@ -20,6 +20,7 @@
 #include "access/transam.h"
 #include "access/xlog.h"
 #include "common/file_perm.h"
+#include "storage/proc.h"
 #include "storage/procarray.h"
 #include "utils/snapmgr.h"
 
@@ -47,6 +48,8 @@ neon_forget_transactions(void)
 		return;
 	/* TransactionIdIsInProgress() compares with these, and this process takes no snapshots that would set them */
 	TransactionXmin = RecentXmin = GetOldestActiveTransactionId();
+	/* It also skips the caller's place in the process array.  This process has none, so that would be a session's. */
+	MyProc->pgxactoff = -1;
 	oldest_live_multi = GetOldestMultiXactId();
 }
 

@@ -122,6 +122,22 @@ def test_a_cursor_does_not_see_a_later_statement_of_its_transaction(make):
         assert session.execute("select count(*), sum(n) from t").fetchall() == [(30_000, 300)]
 
 
+def test_an_update_does_not_meet_its_own_rows_again_in_any_session(make):
+    """Postgres takes one place of its process array for the caller's own, and looks there only if a later transaction has ended."""
+    compute = make()
+    with compute.connect() as one, compute.connect() as other:
+        for number, (session, bystander) in enumerate(((one, other), (other, one))):
+            session.execute(f"create table t{number} as {ROWS.format(15_000)}; create index on t{number} (id)")
+            session.execute("set enable_seqscan = off; set enable_bitmapscan = off")
+            with session.transaction():
+                session.execute("create temp table first_command () on commit drop")
+                session.execute(f"declare before cursor for select count(*), sum(n) from t{number}")
+                bystander.execute("select txid_current()")
+                changed = session.execute(f"update t{number} set id = id + 15000, n = n + 1 where id between 1 and 30000")
+                assert changed.rowcount == 15_000
+                assert session.execute("fetch before").fetchall() == [(15_000, 0)]
+
+
 def test_pages_that_were_read_ahead_before_a_change_are_not_used_after_its_eviction(make):
     compute = make()
     compute.query(f"create table t with (fillfactor = 50) as {ROWS.format(8000)}")
