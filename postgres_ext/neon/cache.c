@@ -151,6 +151,9 @@ wait_for_room(int blocks, bool counts)
 	while (is_full(counts, added <= SMALL_WRITE_BLOCKS) && !QueryCancelPending && !ProcDiePending && !ShutdownRequestPending &&
 		   wake_worker())
 	{
+		/* the record that it waits for may need this write, or the buffer that this process holds */
+		if (pg_atomic_read_u32(&neon_shared->awaits_replay))
+			break;
 		if (pg_atomic_read_u64(&neon_shared->futile_passes) - futile >= FUTILE_PASSES_MAX)
 			return false;
 		pg_usleep(POLL_MS * 1000L);
@@ -219,6 +222,7 @@ static void
 forget_latch(int code, Datum arg)
 {
 	__atomic_store_n(&neon_shared->cache_latch, NULL, __ATOMIC_RELEASE);
+	pg_atomic_write_u32(&neon_shared->awaits_replay, 0);
 }
 
 void

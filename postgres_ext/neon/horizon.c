@@ -49,8 +49,10 @@ replayed_end_of_wal(void)
 {
 	XLogRecPtr	lsn = GetCurrentReplayRecPtr(NULL);
 
+	pg_atomic_write_u32(&neon_shared->awaits_replay, 1);
 	while (GetXLogReplayRecPtr(NULL) < lsn)
 		pause_briefly();
+	pg_atomic_write_u32(&neon_shared->awaits_replay, 0);
 	return lsn;
 }
 

@@ -82,6 +82,7 @@ neon_shmem_startup(void)
 		pg_atomic_init_u32(&neon_shared->writeback_failed, 0);
 		pg_atomic_init_u32(&neon_shared->round, 1);
 		pg_atomic_init_u64(&neon_shared->futile_passes, 0);
+		pg_atomic_init_u32(&neon_shared->awaits_replay, 0);
 		pg_atomic_init_u64(&neon_shared->connstring_begun, 0);
 		pg_atomic_init_u64(&neon_shared->connstring_done, 0);
 		neon_publish_connstring(neon_pageserver_connstring);

@@ -53,6 +53,7 @@ typedef struct NeonShared
 	pg_atomic_uint32 writeback_failed;	/* a process is about to stop the server for that */
 	pg_atomic_uint32 round;		/* the cache's clock, from 1 */
 	pg_atomic_uint64 futile_passes; /* of eviction, in which nothing could go */
+	pg_atomic_uint32 awaits_replay; /* the worker does, so nothing that replay needs may wait for the worker */
 	Latch	   *cache_latch;	/* of the worker, while it runs */
 	pg_atomic_uint64 connstring_begun;	/* a reader's copy is good when both */
 	pg_atomic_uint64 connstring_done;	/* are equal before and after copying */

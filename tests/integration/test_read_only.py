@@ -1,14 +1,17 @@
 """Read replicas, and connections to the past."""
 
+import os
 import re
 import signal
 import urllib.error
 import urllib.request
+from pathlib import Path
 
 import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from neon_services.compute.block_map import MAP_FILE, read_cache_state
 from neon_services.compute_agent.agent import PAST_MAX
 from neon_services.local.processes import descendants, kill
 from tests.support.control_plane_support import Project, running_whole
@@ -122,6 +125,24 @@ def test_a_replica_with_a_small_cache_replays_a_large_load(whole, project):
     assert replica.query("select count(*), sum(n) from t") == [(60_000, 600)]
     assert replica.query("select count(*) from t where id between 19999 and 20002") == [(6,)]
     assert metric(whole, replica, "evicted_pages") > 3000
+
+
+def test_replay_that_waits_for_room_in_the_middle_of_a_record_goes_on(whole, project):
+    """Eviction needs the end of that record before it can move the horizon."""
+    project.query("create table t (id int, n int, filler text)")
+    replica = Replica(project, settings={"pg_settings": {"shared_buffers": "1MB"}})
+    replica.gets("select count(*) from t", [(0,)])
+    pgdata = whole.base / "compute_agent" / replica.id / "pgdata"
+    postmaster = int((pgdata / "postmaster.pid").read_text().split()[0])
+    (worker,) = (pid for pid in descendants(postmaster) if b"neon cache" in Path(f"/proc/{pid}/cmdline").read_bytes())
+    for loads in (1, 2):
+        os.kill(worker, signal.SIGSTOP)
+        try:
+            project.query(f"insert into t {ROWS.format(40_000)}")
+            wait_until(lambda: read_cache_state(pgdata / MAP_FILE).cached_bytes >= 24 << 20, "a full cache")
+        finally:
+            os.kill(worker, signal.SIGCONT)
+        replica.gets("select count(*) from t", [(loads * 40_000,)])
 
 
 def test_a_branch_with_only_a_replica_has_its_own_passwords(project):

@@ -136,7 +136,7 @@ class BranchHandlers:
         branch = project.branch(branch_id)
         timeline, former = branch.timeline, former_timelines(project, branch)
         if moment is not None:
-            timeline = _timeline_at(project, branch, read_time(moment, "the time to branch from", future=False))
+            timeline = _timeline_at(project, branch, read_time(moment, "the point in time", future=False))
         while True:
             if not project.timelines[timeline].ready:
                 raise Refused(423, f"branch {branch_id} is still being created: try again")
