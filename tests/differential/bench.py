@@ -16,7 +16,7 @@ from tests.differential.stock import StockServers
 from tests.support.control_plane_support import Whole, running_whole
 
 _LOG_LINES = 8
-CACHE_LIMIT_MB = 8  # so that pages are evicted all the time
+CACHE_LIMIT_MB = 20  # little more than what cannot be evicted: first pages and maps take up to 3 MB in each of six databases
 
 
 class Bench:
