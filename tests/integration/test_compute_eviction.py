@@ -123,7 +123,7 @@ def test_a_cursor_does_not_see_a_later_statement_of_its_transaction(make):
 
 
 def test_an_update_does_not_meet_its_own_rows_again_in_any_session(make):
-    """Postgres takes one place of its process array for the caller's own, and looks there only if a later transaction has ended."""
+    """Postgres skips the caller's place in its process array, which it searches only once a later transaction has ended."""
     compute = make()
     with compute.connect() as one, compute.connect() as other:
         for number, (session, bystander) in enumerate(((one, other), (other, one))):
