@@ -18,6 +18,7 @@
 #include "miscadmin.h"
 #include "postmaster/bgwriter.h"
 #include "postmaster/interrupt.h"
+#include "replication/walsender.h"
 #include "storage/ipc.h"
 #include "storage/pmsignal.h"
 #include "tcop/tcopprot.h"
@@ -136,7 +137,8 @@ wait_for_room(int blocks, bool counts)
 	static int	unchecked = 0;
 	uint64		futile;
 
-	if (CritSectionCount > 0 || is_cache_worker || !IsUnderPostmaster)
+	/* the worker waits for the walsender of the walproposer, whose login may have to write a buffer */
+	if (CritSectionCount > 0 || is_cache_worker || !IsUnderPostmaster || (am_walsender && !am_db_walsender))
 		return true;
 	if (transaction != GetCurrentTransactionStartTimestamp())
 		transaction = GetCurrentTransactionStartTimestamp(), added = 0;

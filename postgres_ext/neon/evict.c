@@ -23,6 +23,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "access/xlog.h"
 #include "catalog/pg_tablespace_d.h"
 #include "miscadmin.h"
 #include "storage/bufpage.h"
@@ -282,6 +283,9 @@ neon_evict(int64 (*goal) (void))
 	int64		evicted = 0,
 				wanted;
 
+	/* a primary that is starting cannot move the horizon behind the writes of an earlier server yet */
+	if (!neon_is_standby && RecoveryInProgress())
+		return 0;
 	scan(&found);
 	wanted = neon_cached_blocks() - goal();
 	qsort(found.items, found.count, sizeof(Candidate), compare_use);
