@@ -14,7 +14,8 @@ DOCUMENTATION = r"""
 module: neon_endpoint
 short_description: Create, update or delete the endpoint of a branch
 description:
-  - An endpoint is a Postgres that scales to zero when idle and starts when a client connects. A branch has at most one.
+  - An endpoint is a Postgres that scales to zero when idle and starts when a client connects. A branch has at most one
+    read-write endpoint, and may have read replicas.
 options:
   api_url:
     description: URL of the API, such as https://api.db.example.org/api/v2.
@@ -37,9 +38,16 @@ options:
     description: Name or id of the branch.
     type: str
     required: true
-  replica:
-    description: Name of a read replica of the branch. Without it, the module manages the read-write endpoint.
-    type: str
+  read_write:
+    description: Whether to manage the read-write endpoint. If false, only I(replicas) counts.
+    type: bool
+    default: true
+  replicas:
+    description:
+      - Read replicas of the branch. Each has a C(name), and may have C(state), C(compute_units), C(min_compute_units),
+        C(suspend_after_s) and C(pg_settings). Replicas that are not listed stay as they are.
+    type: list
+    elements: dict
   compute_units:
     description: The endpoint's resource limit. A unit is one processor and 4 GiB of memory.
     type: float
@@ -71,21 +79,34 @@ host:
   description: The endpoint's DNS name.
   type: str
   returned: when the branch exists
+replica_hosts:
+  description: The DNS name of each listed replica, by its name.
+  type: dict
+  returned: when the branch exists
 diff:
   description: The endpoint, as C(before) and C(after).
   type: dict
   returned: when the branch exists
 """
 
-ARGUMENTS = ACCESS | {
-    "project": {"type": "str", "required": True},
-    "branch": {"type": "str", "required": True},
-    "replica": {"type": "str"},
+_SETTINGS = {
     "compute_units": {"type": "float"},
     "min_compute_units": {"type": "float"},
     "suspend_after_s": {"type": "int"},
     "pg_settings": {"type": "dict"},
 }
+_REPLICA = {"name": {"type": "str", "required": True}, "state": ACCESS["state"], **_SETTINGS}
+ARGUMENTS = ACCESS | {
+    "project": {"type": "str", "required": True},
+    "branch": {"type": "str", "required": True},
+    "read_write": {"type": "bool", "default": True},
+    "replicas": {"type": "list", "elements": "dict", "options": _REPLICA},
+    **_SETTINGS,
+}
+
+
+def _identity(params: dict[str, Any]) -> dict[str, str]:
+    return {"type": "read_only", "name": params["name"]} if "name" in params else {"type": "read_write"}
 
 
 def plan(current: dict[str, Any] | None, params: dict[str, Any]) -> tuple[str, dict[str, Any]] | None:
@@ -101,9 +122,7 @@ def plan(current: dict[str, Any] | None, params: dict[str, Any]) -> tuple[str, d
     }
     change = differences(current or {}, wish)
     if current is None:
-        return "POST", (
-            {"type": "read_only", "name": params["replica"]} if params["replica"] else {"type": "read_write"}
-        ) | change
+        return "POST", _identity(params) | change
     return ("PATCH", change) if change else None
 
 
@@ -111,34 +130,49 @@ def _text(value: Any) -> str:
     return ("on" if value else "off") if isinstance(value, bool) else str(value)
 
 
+def _ensure(api: PublicApi, path: str, branch_id: str, endpoints: list[dict[str, Any]], wish: dict[str, Any]) -> dict[str, Any]:
+    """The module's result for one endpoint."""
+    current = next((endpoint for endpoint in endpoints if not differences(endpoint, _identity(wish))), None)
+    due, answer = plan(current, wish), None
+    if due is not None:
+        method, body = due
+        body |= {} if current else {"branch_id": branch_id}
+        answer = api.change(method, path + (f"/{current['id']}" if current else ""), {"endpoint": body} if body else None)
+    after = {} if wish["state"] == "absent" else (current or {}) | (due[1] if due else {})
+    host = (answer["endpoint"] if answer else current or {}).get("host")
+    return {"changed": due is not None, "host": host, "diff": {"before": current or {}, "after": after}}
+
+
 def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
     p = module.params
-    if p["replica"] == "":  # that would be taken for the read-write endpoint
-        module.fail_json(msg=f"a replica of branch {p['branch']} has an empty name")
+    names = [replica["name"] for replica in p["replicas"] or ()]
+    if "" in names or len(set(names)) < len(names):
+        module.fail_json(msg=f"the replicas of branch {p['branch']} are called {names}: give each a name of its own")
+    wishes = ([p] if p["read_write"] else []) + (p["replicas"] or [])
     try:
         api = PublicApi(p, check_mode=module.check_mode)
         project = api.project(p["project"])
         branch = one(api.branches(project), p["branch"], "branch") if project else None
-        if branch is None and (module.check_mode or p["state"] == "absent"):
-            module.exit_json(changed=p["state"] == "present")
+        is_wanted = any(wish["state"] == "present" for wish in wishes)
+        if branch is None and (module.check_mode or not is_wanted):
+            module.exit_json(changed=is_wanted)
         if project is None or branch is None:
             raise NotFound("there is no such branch")
-        path = f"/projects/{project['id']}/endpoints"
         endpoints = api.get(f"/projects/{project['id']}/branches/{branch['id']}/endpoints")["endpoints"]
-        wanted = {"type": "read_only", "name": p["replica"]} if p["replica"] else {"type": "read_write"}
-        current = next((endpoint for endpoint in endpoints if not differences(endpoint, wanted)), None)
-        due = plan(current, p)
-        answer = None
-        if due is not None:
-            method, body = due
-            body |= {} if current else {"branch_id": branch["id"]}
-            answer = api.change(method, path + (f"/{current['id']}" if current else ""), {"endpoint": body} if body else None)
+        results = [_ensure(api, f"/projects/{project['id']}/endpoints", branch["id"], endpoints, wish) for wish in wishes]
     except (ApiError, NotFound, OSError) as error:
         module.fail_json(msg=f"endpoint of branch {p['branch']} of project {p['project']}: {error}")
-    after = {} if p["state"] == "absent" else (current or {}) | (due[1] if due else {})
-    host = (answer["endpoint"] if answer else current or {}).get("host")
-    module.exit_json(changed=due is not None, host=host, diff={"before": current or {}, "after": after})
+    primary = results.pop(0) if p["read_write"] else {"changed": False, "host": None, "diff": {"before": {}, "after": {}}}
+    replicas = dict(zip(names, results, strict=True))
+    for side, endpoint in primary["diff"].items() if replicas else ():
+        endpoint["replicas"] = {name: result["diff"][side] for name, result in replicas.items()}
+    module.exit_json(
+        changed=any(result["changed"] for result in (primary, *results)),
+        host=primary["host"],
+        replica_hosts={name: result["host"] for name, result in replicas.items()},
+        diff=primary["diff"],
+    )
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@
   loop_control:
     label: "{{ item.0.name }}/{{ item.1.name }}"
 
-- name: Create or update endpoints
+- name: Create or update endpoints and read replicas
   neon_endpoint:
     api_url: "{{ projects_api_url }}"
     api_key_file: "{{ projects_api_key_file }}"
@@ -36,13 +36,9 @@
     min_compute_units: "{{ item.1.endpoint.min_compute_units | default(omit) }}"
     suspend_after_s: "{{ item.1.endpoint.suspend_after_s | default(omit) }}"
     pg_settings: "{{ item.1.endpoint.pg_settings | default(omit) }}"
-  loop: "{{ __projects_branches | selectattr('1.endpoint', 'defined') }}"
+    read_write: "{{ item.1.endpoint is defined }}"
+    replicas: "{{ item.1.replicas | default(omit) }}"
+  loop: "{{ __projects_branches }}"
   loop_control:
     label: "{{ item.0.name }}/{{ item.1.name }}"
-
-- name: Manage the read replicas of each branch
-  ansible.builtin.include_tasks: replicas.yml
-  loop: "{{ __projects_branches | selectattr('1.replicas', 'defined') | selectattr('1.replicas') }}"
-  loop_control:
-    loop_var: __projects_branch
-    label: "{{ __projects_branch.0.name }}/{{ __projects_branch.1.name }}"
+  when: item.1.endpoint is defined or item.1.replicas | default([]) | length > 0

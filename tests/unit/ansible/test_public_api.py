@@ -95,6 +95,13 @@ def test_an_endpoint_is_as_large_as_it_should_be(endpoint: ModuleType) -> None:
     assert endpoint.plan(made | change, wish | {"pg_settings": tuned}) is None
 
 
+def test_a_replica_is_known_by_its_name(endpoint: ModuleType) -> None:
+    wish = arguments(endpoint, compute_units=2.0) | {"name": "reports"}
+    method, body = endpoint.plan(None, wish)
+    assert (method, body) == ("POST", {"type": "read_only", "name": "reports", "autoscaling_limit_max_cu": 2.0})
+    assert endpoint.plan(body, wish) is None
+
+
 def test_a_connection_string_has_parts(load: Callable[[str], ModuleType]) -> None:
     uri = "postgresql://o%40x:p%2Fw@ep-1.db.example.org/neondb?sslmode=require"
     assert load("library/neon_connection.py").parts(uri) == {
