@@ -95,6 +95,12 @@ def read_cache_state(path: Path) -> CacheState:
     )
 
 
+def read_sizes(content: bytes) -> np.ndarray:
+    """The forks of a new map (SIZE_ROW)."""
+    table = np.frombuffer(content, _ENTRY, _FIXED.unpack_from(content, _PREFIX.size)[3], HEADER_SIZE)
+    return table[table["state"] != 0][["spc", "db", "rel", "fork", "base_nblocks"]].astype(SIZE_ROW)
+
+
 def read_presence(content: bytes, sizes: np.ndarray) -> LocalForks:
     """Which blocks of files of these sizes are present, by the map of a server that has ended. Raises ValueError."""
     slots, later = _FIXED.unpack_from(content, _PREFIX.size)[3], _CHANGING.unpack_from(content)[-1]

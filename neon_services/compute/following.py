@@ -41,26 +41,42 @@ def primary_conninfo(spec: ComputeSpec, first: str | None, system_id: int, base_
     )
 
 
+async def _ask_commit_lsn(spec: ComputeSpec, address: str, patience_s: float) -> Lsn | None:
+    parameters = {"user": "no_user", "replication": "true", "application_name": "compute_ctl", "options": _options(spec)}
+    try:
+        async with asyncio.timeout(patience_s):
+            host, port = parse_host_port(address, what="safekeeper")
+            client = await pgclient.connect(host, port, parameters=parameters, password=spec.storage_auth_token)
+            try:
+                rows = await client.query("TIMELINE_STATUS")
+            finally:
+                client.close()
+        return parse_lsn(str(rows[0][1])) if rows else None
+    except (OSError, NeonError, ValueError) as error:  # the others are enough
+        log.debug("safekeeper %s: %s", address, error)
+        return None
+
+
 async def ask_commit_lsns(spec: ComputeSpec, patience_s: float = LOOK_EVERY_S) -> dict[str, Lsn]:
     """By address, of the safekeepers that answer in time."""
-
-    async def ask(address: str) -> Lsn | None:
-        parameters = {"user": "no_user", "replication": "true", "application_name": "compute_ctl", "options": _options(spec)}
-        try:
-            async with asyncio.timeout(patience_s):
-                host, port = parse_host_port(address, what="safekeeper")
-                client = await pgclient.connect(host, port, parameters=parameters, password=spec.storage_auth_token)
-                try:
-                    rows = await client.query("TIMELINE_STATUS")
-                finally:
-                    client.close()
-            return parse_lsn(str(rows[0][1])) if rows else None
-        except (OSError, NeonError, ValueError) as error:  # the others are enough
-            log.debug("safekeeper %s: %s", address, error)
-            return None
-
-    answers = await asyncio.gather(*map(ask, spec.safekeepers))
+    answers = await asyncio.gather(*(_ask_commit_lsn(spec, address, patience_s) for address in spec.safekeepers))
     return {address: lsn for address, lsn in zip(spec.safekeepers, answers, strict=True) if lsn is not None}
+
+
+async def find_source(spec: ComputeSpec, lsn: Lsn) -> str:
+    """The first safekeeper that can stream WAL up to this LSN. Waits for one."""
+
+    async def wait_at(address: str) -> str:
+        while (await _ask_commit_lsn(spec, address, LOOK_EVERY_S) or 0) < lsn:  # noqa: ASYNC110 - it sends no event
+            await asyncio.sleep(LOOK_EVERY_S / 20)
+        return address
+
+    asking = [asyncio.create_task(wait_at(address)) for address in spec.safekeepers]
+    try:
+        return await next(asyncio.as_completed(asking))
+    finally:
+        for task in asking:
+            task.cancel()
 
 
 class Lag:

@@ -17,12 +17,15 @@ from aiohttp import web
 
 from neon_services.compute.apply_spec import check_writability
 from neon_services.compute.node import ComputeNode
+from neon_services.compute.sessions import Server
 from neon_services.compute.spec import parse_config
+from neon_services.compute.standby_node import StandbyNode
 from neon_services.compute.status import TERMINATING, Status, WrongStatus
 from neon_services.compute.tokens import TokenError, TokenVerifier
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.http import MAX_BODY_BYTES, is_change_by_web_page, metrics_handler
 from neon_services.ground.lsn import format_lsn
+from neon_services.ground.pgbouncer import NoPooler
 
 log = logging.getLogger(__name__)
 
@@ -82,6 +85,9 @@ class ExternalApi:
         router = application.router
         router.add_get("/status", self._status)
         router.add_post("/configure", self._configure)
+        router.add_post("/promote", self._promote)
+        router.add_post("/pooler", self._start_pooler)
+        router.add_get("/verifier", self._verifier_of_role)
         router.add_post("/terminate", self._terminate)
         router.add_post("/check_writability", self._check_writability)
         router.add_get("/metrics", self._metrics)
@@ -114,15 +120,34 @@ class ExternalApi:
             await self._node.activity.look_now()
         return _json(self._describe())
 
-    async def _configure(self, request: web.Request) -> web.Response:
-        try:
-            body = json.loads(await request.text())
-        except (UnicodeDecodeError, json.JSONDecodeError) as error:
-            raise ConfigError(f"the body is not JSON: {error}") from None
+    def _running(self, request_name: str) -> ComputeNode:
         if self._node.status.current is not Status.RUNNING:
-            raise WrongStatus(f"invalid compute status for configuration request: {self._node.status.current.value}")
-        await self._node.reconfigure(parse_config(body).spec)
+            raise WrongStatus(f"invalid compute status for {request_name} request: {self._node.status.current.value}")
+        return self._node
+
+    async def _configure(self, request: web.Request) -> web.Response:
+        body = await _read_json(request)
+        await self._running("configuration").reconfigure(parse_config(body).spec)
         return _json(self._describe())
+
+    async def _promote(self, request: web.Request) -> web.Response:
+        if not isinstance(self._node, StandbyNode):
+            raise WrongStatus("only a standby can be promoted")
+        await self._node.promote(parse_config(await _read_json(request)).spec)
+        return _json(self._describe())
+
+    async def _start_pooler(self, _: web.Request) -> web.Response:
+        try:
+            return _json({"port": await self._node.pooler.start(self._serving())})
+        except NoPooler as error:
+            return _json({"error": str(error)}, 501)
+
+    async def _verifier_of_role(self, request: web.Request) -> web.Response:
+        return _json({"verifier": await self._node.pooler.verifier(self._serving(), request.query.get("role", ""))})
+
+    def _serving(self) -> Server:
+        is_configuring = self._node.status.current in (Status.CONFIGURATION_PENDING, Status.CONFIGURATION)
+        return (self._node if is_configuring else self._running("pooler")).server
 
     async def _terminate(self, request: web.Request) -> web.Response:
         mode = request.query.get("mode", "fast")
@@ -154,6 +179,13 @@ class ExternalApi:
 
     async def _metrics_json(self, _: web.Request) -> web.Response:
         return _json(self._node.times.describe())
+
+
+async def _read_json(request: web.Request) -> Any:
+    try:
+        return json.loads(await request.text())
+    except (UnicodeDecodeError, json.JSONDecodeError) as error:
+        raise ConfigError(f"the body is not JSON: {error}") from None
 
 
 def _text(node: ComputeNode) -> str | None:

@@ -20,6 +20,7 @@ from neon_services.compute.node import ComputeNode, ComputeOptions
 from neon_services.compute.proposer_child import ProposerProgram
 from neon_services.compute.read_only_node import ReadOnlyNode
 from neon_services.compute.spec import read_config
+from neon_services.compute.standby_node import StandbyNode
 from neon_services.compute.status import Status
 from neon_services.compute.tokens import TokenVerifier
 from neon_services.ground.errors import ConfigError
@@ -76,6 +77,9 @@ def build_parser() -> argparse.ArgumentParser:
         action="store_true",
         help="use PGDATA.parked if it is current; for the compute agent",
     )
+    parser.add_argument(
+        "--pooler-port", type=int, help="port of PgBouncer, which POST /pooler starts; it replaces an internal API on that port"
+    )
     parser.add_argument("--dev", action="store_true", help="accepted for compatibility")
     for option in ("--remote-ext-base-url", "--installed-extensions-collection-interval", "--pg-init-timeout"):
         parser.add_argument(option, help=argparse.SUPPRESS)
@@ -104,6 +108,7 @@ def _options(arguments: argparse.Namespace, proposer: ProposerProgram) -> Comput
         give_way=arguments.give_way,
         park=arguments.park,
         adopt=arguments.adopt,
+        pooler_port=arguments.pooler_port,
     )
 
 
@@ -129,7 +134,8 @@ async def run(arguments: argparse.Namespace, proposer: ProposerProgram) -> int:
     external = arguments.external_http_port if arguments.http_port is None else arguments.http_port
     internal = arguments.internal_http_port if arguments.http_port is None else arguments.http_port + 1
     verifier = TokenVerifier(config.jwks, options.compute_id) if config.jwks else None
-    node = (ReadOnlyNode if config.spec.is_read_only else ComputeNode)(options, config.spec)
+    kind = StandbyNode if config.spec.is_standby else ReadOnlyNode if config.spec.is_read_only else ComputeNode
+    node = kind(options, config.spec)
     options.pgdata.parent.mkdir(parents=True, exist_ok=True)
     lock = PidFile(options.pgdata.with_name(f"{options.pgdata.name}.lock"))
     signalled = asyncio.Event()
@@ -138,7 +144,8 @@ async def run(arguments: argparse.Namespace, proposer: ProposerProgram) -> int:
     try:
         api = ExternalApi(node, verifier, obeys_this_machine=arguments.http_socket is None)
         servers.append(await serve(api.application(), arguments.http_host or None, external))  # type: ignore[arg-type]
-        servers.append(await serve(internal_application(node), "127.0.0.1", internal))
+        if internal != options.pooler_port:
+            servers.append(await serve(internal_application(node), "127.0.0.1", internal))
         if arguments.http_socket is not None:
             servers.append(await serve_unix(ExternalApi(node, None).application(), arguments.http_socket))
         code = await node.run()

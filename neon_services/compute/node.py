@@ -27,6 +27,7 @@ from neon_services.compute.disk_room import delete_retired, has_filled_disk, mak
 from neon_services.compute.hot_pages import list_hot_pages
 from neon_services.compute.lease import keep_lease
 from neon_services.compute.parked_files import find_parked, park, retire_parked, take_stock
+from neon_services.compute.pooler import Pooler
 from neon_services.compute.postgres_conf import (
     SUPERUSER,
     PostgresSettings,
@@ -84,6 +85,7 @@ class ComputeOptions:
     give_way: bool = False
     park: bool = False
     adopt: bool = False
+    pooler_port: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +117,7 @@ class ComputeNode:
         self.library = library_path(self.pg_version // 10000, COMPUTE, options.pgbin)
         self.status = ComputeStatus()
         self.activity = ActivityWatch(self.status)
+        self.pooler = Pooler(options.pgdata, options.pooler_port)
         self.times = StartTimes()
         self.commit_lsn = Lsn(0)
         self.final_lsn: Lsn | None = None
@@ -137,6 +140,7 @@ class ComputeNode:
 
     def request_stop(self, mode: str, *, by_http: bool = False) -> None:
         """Let the compute end; the first request counts, except that ``immediate`` overrides ``fast``."""
+        self.pooler.close()
         pending = Status.TERMINATION_PENDING_IMMEDIATE if mode == "immediate" else Status.TERMINATION_PENDING_FAST
         with contextlib.suppress(WrongStatus):
             self.status.change(pending)
@@ -266,6 +270,7 @@ class ComputeNode:
             return await self._serve()
         finally:
             starting.cancel()
+            self.pooler.close()
             for task in self._tasks:
                 task.cancel()
             writeback.close()

@@ -18,13 +18,12 @@ import numpy as np
 
 from neon_services.compute import block_map
 from neon_services.compute.block_map import BLOCK_SIZE, SIZE_ROW, LocalForks
-from neon_services.compute.clean_stop import stopped_cleanly
 from neon_services.compute.datadir import BASE_DIRECTORY, CONTROL_FILE, DEFAULT_TABLESPACE, GLOBAL_TABLESPACE, SEGMENT_BLOCKS
 from neon_services.ground.errors import NeonError
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols.page_keys import FORK_SUFFIXES
-from neon_services.wal.control_data import ControlFile
+from neon_services.wal.control_data import ControlFile, DBState
 
 log = logging.getLogger(__name__)
 
@@ -45,11 +44,11 @@ def _databases(directory: Path) -> list[tuple[Path, int, int]]:
     return [(directory / "global", GLOBAL_TABLESPACE, 0), *own]
 
 
-def take_stock(pgdata: Path) -> LocalForks | None:
-    """What the cache of a server has that has shut down; None when that was not clean, or the files make no sense."""
+def take_stock(pgdata: Path, clean: DBState = DBState.SHUTDOWNED) -> LocalForks | None:
+    """What the cache of a server has that has shut down; None when its state is another, or the files make no sense."""
     blocks: dict[tuple[int, int, int, int], int] = {}
     try:
-        if not stopped_cleanly(pgdata):
+        if ControlFile.parse((pgdata / CONTROL_FILE).read_bytes()).state != clean:
             return None
         for directory, spc, db in _databases(pgdata):
             with os.scandir(directory) as entries:

@@ -186,9 +186,10 @@ def make_postgres_settings(
     socket_directory = values.get("unix_socket_directories", "").split(",")[0].strip() or str(pgdata)
     preload = _names(system_settings.get("shared_preload_libraries", ",".join(preload)))
     forced = _forced(spec, library, preload, int(port), socket_directory, pgdata)
-    forced |= {"neon.privileged_role_name": privileged_role, **standby}
+    forced |= {"neon.privileged_role_name": privileged_role}
     if spec.endpoint_id:  # the proxy is the only way in, also for a superuser who wants to take ALTER SYSTEM back
         forced |= {name: values[name] for name in ("listen_addresses", "ssl") if name in values}
+    forced |= standby
     defaults = _DEFAULTS | _wal_sizes(disk_bytes) | (_CRON_DEFAULTS if "pg_cron" in preload else {})
     workers = _OWN_WORKERS + 2 * len(_LIBRARIES_WITH_WORKERS.intersection(preload))
     needed = {**needed, "max_worker_processes": max(workers, int(needed.get("max_worker_processes", 0)))}

@@ -43,7 +43,8 @@ class ReadOnlyNode(ComputeNode):
 
     def __init__(self, options: ComputeOptions, spec: ComputeSpec) -> None:
         super().__init__(options, spec)
-        options.proposer.discard()
+        if not spec.is_standby:
+            options.proposer.discard()
         self._source = random.choice(spec.safekeepers) if spec.is_replica else None
         self._lag = Lag()
 
@@ -143,14 +144,18 @@ class ReadOnlyNode(ComputeNode):
                 last_received, fed_s = received, now_s
             elif now_s - fed_s >= STALLED_S:
                 others = [address for address in commits if commits[address] > received and address != self._source]
-                self._source, fed_s = next(iter(others), best), now_s
+                self._stream_from(next(iter(others), best))
+                fed_s = now_s
                 log.warning("no WAL since %s: streaming from safekeeper %s", format_lsn(received), self._source)
-                self._write_file("postgresql.conf", self._make_settings(self.spec).text)
-                self._postgres.reload()
             if self._lag.bytes and (outgrown := await self._outgrown(session)):
                 self._failed(f"the primary has raised {outgrown}: the next start of this replica follows it")
                 await self._stop_at_once()
                 return
+
+    def _stream_from(self, source: str | None) -> None:
+        self._source = source
+        self._write_file("postgresql.conf", self._make_settings(self.spec).text)
+        self._postgres.reload()
 
     async def _outgrown(self, session: Session) -> str | None:
         """The setting at whose change replay has paused."""

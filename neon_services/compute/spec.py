@@ -62,6 +62,7 @@ class ComputeSpec:
     delta_operations: tuple[DeltaOperation, ...] = ()
     catalog_changes: tuple[Change, ...] = ()  #: ours; applied also with ``skip_pg_catalog_updates``
     is_replica: bool = False
+    is_standby: bool = False  #: ours; a replica that serves no client, and waits to hand its cache to a primary
     static_lsn: Lsn | None = None  #: it shows the timeline as of this LSN
     verifiers: dict[str, str] | None = None  #: ours; with ``static_lsn``, those that count instead of the stored ones
 
@@ -137,6 +138,7 @@ def _interpret(given: schema.Spec, changes: tuple[Change, ...]) -> ComputeSpec:
         delta_operations=given.delta_operations,
         catalog_changes=changes,
         is_replica=given.mode == "Replica",
+        is_standby=given.mode == "Replica" and given.standby,
         static_lsn=static_lsn,
         verifiers=given.verifiers if static_lsn else None,
     )

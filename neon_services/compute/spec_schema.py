@@ -94,6 +94,7 @@ class Spec(Struct):
     cluster: Cluster = field(default_factory=Cluster)
     delta_operations: tuple[DeltaOperation, ...] = ()
     verifiers: dict[str, str] | None = None
+    standby: bool = False
 
 
 class Jwks(Struct):

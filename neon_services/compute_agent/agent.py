@@ -161,6 +161,23 @@ class Agent:
         """The schema of a database of a running endpoint."""
         return await self._known(endpoint_id).schema(database)
 
+    async def start_pooler(self, endpoint_id: str) -> int:
+        """The port of a running endpoint's PgBouncer."""
+        return await self._known(endpoint_id).start_pooler()
+
+    async def verifier(self, endpoint_id: str, role: str) -> str:
+        """A role's verifier in a running endpoint."""
+        return await self._known(endpoint_id).verifier(role)
+
+    def running(self) -> dict[str, Any]:
+        """The ports of the endpoints that serve clients, and the ids of the standbys. Asks no compute."""
+        endpoints = filter(None, map(self._endpoints.get, self._place.running))
+        files = {endpoint.id: endpoint.file for endpoint in endpoints if endpoint.serves and endpoint.file is not None}
+        return {
+            "ports": {i: file.first_port for i, file in files.items() if not file.wanted.is_standby},
+            "standbys": [i for i, file in files.items() if file.wanted.is_standby],
+        }
+
     async def delete(self, endpoint_id: str) -> None:
         """Stop it and delete its files, if there are any."""
         with self._use(endpoint_id) as endpoint:

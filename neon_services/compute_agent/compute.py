@@ -16,6 +16,7 @@ import time
 from dataclasses import dataclass
 from datetime import datetime
 from typing import BinaryIO, Self
+from urllib.parse import quote
 
 import aiohttp
 import msgspec
@@ -35,6 +36,7 @@ STOP_TIMEOUT_S = 90.0  # compute_ctl itself gives up earlier
 CRASH_GRACE_S = 5.0  # for a compute_ctl that has nothing to save
 REQUEST_TIMEOUT_S = 60.0
 _FIND_TIMEOUT_S = 10.0  # nothing wakes on this host until the agent has found all that runs
+_PROMOTE_TIMEOUT_S = 10.0
 _ANSWER_BYTES, _ERROR_CHARACTERS = 1 << 16, 2048
 
 
@@ -63,6 +65,10 @@ class _Answer:
             return cls(str(status), str(error)[:_ERROR_CHARACTERS] if error else None, used_at, by_text, figures)
         except (AttributeError, TypeError, OverflowError, RecursionError, msgspec.ValidationError) as problem:
             raise ValueError(f"invalid status response: {problem}") from None
+
+
+def _no_answer(error: Exception) -> ComputeFailed:
+    return ComputeFailed(f"no answer from compute_ctl: {str(error)[:_ERROR_CHARACTERS] or 'timeout'}")
 
 
 def _past(moment: float) -> float:
@@ -199,12 +205,31 @@ class Compute:
         """Let it run with another configuration. Raises ComputeFailed."""
         self.error = (await self._request("POST", "/configure", config)).error
 
+    async def promote(self, config: str) -> None:
+        """Let a standby prepare its cache for the primary with this configuration. Raises ComputeFailed."""
+        await self._request("POST", "/promote", config, _PROMOTE_TIMEOUT_S)
+
+    async def start_pooler(self) -> bool:
+        """Whether its PgBouncer runs now. Raises ComputeFailed."""
+        status, _ = await self._exchange("POST", "/pooler", None, _FIND_TIMEOUT_S)
+        if status not in (200, 404, 501):  # 404: it is of an earlier release
+            raise ComputeFailed(f"compute_ctl cannot start the pooler now: status {status}")
+        return status == 200
+
+    async def verifier(self, role: str) -> str:
+        """See ``compute/pooler.py``. Raises ComputeFailed."""
+        status, content = await self._exchange("GET", f"/verifier?role={quote(role, safe='')}", None, _FIND_TIMEOUT_S)
+        try:
+            return msgspec.json.decode(content, type=dict[str, str])["verifier"]
+        except (ValueError, KeyError):
+            raise ComputeFailed(f"compute_ctl cannot read the roles now: status {status}") from None
+
     def reload(self) -> None:
         """Let Postgres read its files again."""
         if self._postmaster is not None:
             self._postmaster.signal(signal.SIGHUP)
 
-    async def _request(self, method: str, path: str, body: str | None = None, timeout_s: float = REQUEST_TIMEOUT_S) -> _Answer:
+    async def _exchange(self, method: str, path: str, body: str | None, timeout_s: float) -> tuple[int, bytes]:
         try:
             with self._directory.pinned("api", stat.S_IFSOCK) as api:
                 async with (
@@ -212,10 +237,17 @@ class Compute:
                     aiohttp.ClientSession(connector=aiohttp.UnixConnector(api), auto_decompress=False) as session,
                     session.request(method, f"http://compute_ctl{path}", data=body, allow_redirects=False) as response,
                 ):
-                    answer = _Answer.parse(await read_at_most(response.content, _ANSWER_BYTES))
+                    return response.status, await read_at_most(response.content, _ANSWER_BYTES)
         except (aiohttp.ClientError, HttpProcessingError, OSError, ValueError) as error:  # TimeoutError is an OSError
-            raise ComputeFailed(f"no answer from compute_ctl: {str(error)[:_ERROR_CHARACTERS] or 'timeout'}") from error
-        if response.status != 200:
+            raise _no_answer(error) from error
+
+    async def _request(self, method: str, path: str, body: str | None = None, timeout_s: float = REQUEST_TIMEOUT_S) -> _Answer:
+        status, content = await self._exchange(method, path, body, timeout_s)
+        try:
+            answer = _Answer.parse(content)
+        except ValueError as error:
+            raise _no_answer(error) from error
+        if status != 200:
             raise ComputeFailed(str(answer.error))
         self.outcomes, self.figures = answer.outcomes, answer.figures
         return answer

@@ -27,6 +27,7 @@ from neon_services.compute_agent.schema import dump_schema
 from neon_services.compute_agent.sizing import outgrows
 from neon_services.compute_agent.template import Start
 from neon_services.compute_agent.wanted import (
+    POOLER_OFFSET,
     PORTS_PER_ENDPOINT,
     TLS_FILE,
     EndpointFile,
@@ -135,8 +136,14 @@ class Endpoint:
         async with self._lock:
             cold = False
             if self._compute is not None and self._compute.serves and self.file is not None:
-                if wanted.needs_restart(self.file.wanted):
+                if wanted.reverts_failover(self.file.wanted):
+                    raise ApiError(409, f"endpoint {self.id} has failed over since this request was made")
+                if wanted.promotes(self.file.wanted):
+                    await self._promote(self._compute, wanted)
+                elif wanted.needs_restart(self.file.wanted):
                     log.info("%s: the new configuration needs a restart", self.id)
+                    if wanted.is_standby:  # it is fenced, or about to be: a clean stop would wait in vain
+                        self._compute.abort()
                     await self._stop()
                 elif wanted.is_outdated(self.file.wanted):
                     pass
@@ -165,14 +172,34 @@ class Endpoint:
             if not keep_cache:
                 self._drop_cache()
 
+    async def start_pooler(self) -> int:
+        """The port of its PgBouncer. Raises ApiError, ComputeFailed."""
+        compute, file = self._serving()
+        if not await compute.start_pooler():
+            raise ApiError(501, f"endpoint {self.id} has no pooler")
+        return file.first_port + POOLER_OFFSET
+
+    async def verifier(self, role: str) -> str:
+        """What a proxy checks the password of a pooled client with. Raises ApiError, ComputeFailed."""
+        return await self._serving()[0].verifier(role)
+
+    def _serving(self) -> tuple[Compute, EndpointFile]:
+        if self._compute is None or self.file is None or not self.serves:
+            raise ApiError(409, f"endpoint {self.id} is suspended: start it first")
+        return self._compute, self.file
+
+    @property
+    def serves(self) -> bool:
+        """Whether it runs."""
+        return self._compute is not None and self._compute.serves
+
     async def schema(self, database: str) -> str:
         """The schema of a database. Raises ApiError."""
         async with self._dumping:
-            if self._compute is None or not self._compute.serves or self.file is None:
-                raise ApiError(409, f"endpoint {self.id} is suspended: start it first")
-            program = self._place.settings.pg_distrib_dir / str(self.file.wanted.pg_version) / "bin" / "pg_dump"
+            _, file = self._serving()
+            program = self._place.settings.pg_distrib_dir / str(file.wanted.pg_version) / "bin" / "pg_dump"
             pg_dump = [*self._place.launcher.wrapper(self._directory.path), str(program)]
-            return await dump_schema(pg_dump, self._directory.path, self.file.first_port, database, self.file.wanted.pg_version)
+            return await dump_schema(pg_dump, self._directory.path, file.first_port, database, file.wanted.pg_version)
 
     async def delete(self) -> None:
         """Stop it, and delete all that is here of it."""
@@ -224,6 +251,7 @@ class Endpoint:
             **{name: spec.get(name) for name in ("project_id", "branch_id", "timeline_id", "pageserver_connstring")},
             "configuration_version": spec.get("configuration_version") or 0,
             "state": "active" if active else "idle",
+            "standby": self.file.wanted.is_standby,
             "host": self._place.settings.advertise_host,
             "port": self.file.first_port,
             "http_port": self.file.first_port + 1,
@@ -265,6 +293,17 @@ class Endpoint:
         """Its minimum if that fits; else what it has."""
         fits = wanted.min_compute_units <= self._place.free_units(but=self.id)
         return wanted.min_compute_units if fits else min(self._place.reserved.get(self.id, 0), wanted.min_compute_units)
+
+    async def _promote(self, standby: Compute, wanted: Wanted) -> None:
+        """Stop a standby so that the next start adopts its cache. If that fails, the start is cold."""
+        assert self.file is not None
+        log.info("%s: promoting the standby", self.id)
+        if self._place.parking is not None:
+            try:
+                await standby.promote(replace(self.file, wanted=wanted).text(self._place.settings, self._directory.path))
+            except ComputeFailed as error:
+                log.warning("%s starts cold: %s", self.id, error)
+        await self._stop()
 
     async def _start(self, wanted: Wanted) -> None:
         place = self._place
@@ -315,6 +354,8 @@ class Endpoint:
         self._save(file)
         self._directory.make(self._place.launcher.user(file.first_port))
         parking = self._place.parking
+        if wanted.is_standby:
+            self._drop_cache()
         self._has_adopted = parking is not None and parking.restore(self._directory, wanted.timeline)
         self._directory.write(CONFIG, self._file_path.read_bytes())
         self._give_certificate()
@@ -345,7 +386,7 @@ class Endpoint:
             *("-D", str(directory / "pgdata"), "-i", self.id, "-c", str(directory / CONFIG), "-b", str(postgres)),
             *("-C", f"postgresql://cloud_admin@localhost:{port}/postgres", "--http-host", settings.advertise_host),
             *("--external-http-port", str(port + 1), "--internal-http-port", str(port + 2)),
-            *("--http-socket", str(directory / "api")),
+            *("--http-socket", str(directory / "api"), "--pooler-port", str(port + POOLER_OFFSET)),
             *(["--park"] if self._place.parking is not None else []),
             *(["--adopt"] if self._has_adopted else []),
         ]

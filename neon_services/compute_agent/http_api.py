@@ -13,6 +13,7 @@ from neon_services.compute_agent.installation import SettingsToCheck
 from neon_services.compute_agent.wanted import parse_wanted
 from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application, read_json_object
+from neon_services.ground.pgbouncer import NoPooler, find_pgbouncer
 
 _OPEN_PATHS = frozenset({"/metrics", "/v1/status"})
 
@@ -40,6 +41,14 @@ def _authorize(keys: KeyRing, agent_id: str) -> Any:
     return check
 
 
+def _pooler_problem() -> str:
+    try:
+        find_pgbouncer()
+    except NoPooler as error:
+        return str(error)
+    return ""
+
+
 class HttpApi:
     """Requests in, JSON out; the agent does the work."""
 
@@ -55,12 +64,15 @@ class HttpApi:
             application.middlewares.append(_authorize(keys, self._id))
         router = application.router
         router.add_get("/v1/status", self._status)
+        router.add_get("/v1/running", self._running)
         router.add_get("/v1/endpoint", self._list)
         router.add_get("/v1/endpoint/{endpoint_id}", self._describe)
         router.add_put("/v1/endpoint/{endpoint_id}", self._wake)
         router.add_delete("/v1/endpoint/{endpoint_id}", self._delete)
         router.add_post("/v1/endpoint/{endpoint_id}/suspend", self._suspend)
         router.add_get("/v1/endpoint/{endpoint_id}/schema", self._schema)
+        router.add_post("/v1/endpoint/{endpoint_id}/pooler", self._start_pooler)
+        router.add_get("/v1/endpoint/{endpoint_id}/verifier", self._verifier)
         router.add_get(r"/v1/postgres/{major:\d{2}}/libraries", self._libraries)
         router.add_post(r"/v1/postgres/{major:\d{2}}/check_settings", self._check_settings)
         return application
@@ -69,8 +81,20 @@ class HttpApi:
         majors = sorted(int(path.parts[-3]) for path in self._pg_distrib_dir.glob("[0-9]*/bin/postgres"))
         return json_response({"id": self._id, "version": __version__, "pg_versions": majors} | self._agent.room())
 
+    async def _running(self, _: web.Request) -> web.Response:
+        return json_response(self._agent.running())
+
     async def _list(self, _: web.Request) -> web.Response:
-        return json_response({"endpoints": await self._agent.describe_all()})
+        return json_response({"endpoints": await self._agent.describe_all(), "pooler_problem": _pooler_problem()})
+
+    async def _start_pooler(self, request: web.Request) -> web.Response:
+        if problem := _pooler_problem():
+            raise ApiError(501, problem)
+        return json_response({"port": await self._agent.start_pooler(request.match_info["endpoint_id"])})
+
+    async def _verifier(self, request: web.Request) -> web.Response:
+        role = request.query.get("role", "")
+        return json_response({"verifier": await self._agent.verifier(request.match_info["endpoint_id"], role)})
 
     async def _describe(self, request: web.Request) -> web.Response:
         return json_response(await self._agent.describe(request.match_info["endpoint_id"]))

@@ -21,6 +21,7 @@ from neon_services.ground.validation import convert
 DEFAULT_SUSPEND_TIMEOUT_S = 300
 NEVER = -1
 PORTS_PER_ENDPOINT = 3
+POOLER_OFFSET = 2  # from the port of Postgres; roles/firewall has it, too
 PORT_RANGE = 9000
 TLS_FILE = "tls.pem"  # key and certificate in the directory of a compute: Postgres wants a key that belongs to its user
 ENDPOINT_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")
@@ -50,7 +51,21 @@ class Wanted:
     @property
     def timeline(self) -> str:
         """What its cache files belong to."""
-        return "/".join(str(self.config["spec"].get(name)) for name in _FIXED_FIELDS)
+        mode = "Primary" if self.is_standby else self.config["spec"].get("mode")
+        return "/".join(map(str, (self.config["spec"].get("tenant_id"), self.config["spec"].get("timeline_id"), mode)))
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether the endpoint's primary is on another host."""
+        return self.config["spec"].get("standby") is True
+
+    def promotes(self, running: "Wanted") -> bool:
+        """Whether this is the primary that the other one has kept its cache for."""
+        return running.is_standby and not self.is_standby and self.timeline == running.timeline
+
+    def reverts_failover(self, running: "Wanted") -> bool:
+        """Whether this is a late request from before primary and standby changed places."""
+        return self.is_standby != running.is_standby and self._number("moves") < running._number("moves")
 
     @property
     def idle_timeout_s(self) -> int | None:
@@ -90,6 +105,7 @@ class _Spec(Struct):
 
     cluster: _Cluster | None = None
     catalog_changes: list[_Change] = []
+    moves: int = 0
 
 
 class _Config(Struct):
@@ -135,7 +151,7 @@ class HostSettings:
 
 @dataclass(frozen=True, slots=True)
 class EndpointFile:
-    """What the file of an endpoint says. ``first_port`` is Postgres's; those of compute_ctl follow it."""
+    """What the file of an endpoint says. ``first_port`` is Postgres's; those of compute_ctl and the pooler follow it."""
 
     wanted: Wanted
     first_port: int

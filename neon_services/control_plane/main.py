@@ -25,10 +25,13 @@ from neon_services.control_plane.nodes.client import NodeClient, Tokens
 from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.nodes.heartbeats import NodeWatch
 from neon_services.control_plane.nodes.memberships import Memberships
+from neon_services.control_plane.nodes.probes import Patience, Probes
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
 from neon_services.control_plane.reconcile.commit_watermarks import keep_notes
+from neon_services.control_plane.reconcile.failover import Failover
 from neon_services.control_plane.reconcile.metrics import BranchCollector
 from neon_services.control_plane.reconcile.reconciler import Reconciler
+from neon_services.control_plane.reconcile.secondaries import Secondaries
 from neon_services.control_plane.server import make_server
 from neon_services.control_plane.state.log import ControlLog, check_store
 from neon_services.control_plane.state.secrets import PasswordSeal, new_api_key
@@ -45,6 +48,8 @@ from neon_services.ground.supervision import supervise
 log = logging.getLogger(__name__)
 
 _RELOAD_PERIOD_S = 60.0
+_HANG_S = 10.0  # of a pageserver that takes connections
+_OFFLINE_MIN_S = 1.5  # a node that is well can be unheard of for two probes
 
 
 def _names(text: str) -> tuple[str, ...]:
@@ -96,9 +101,11 @@ def make_parser() -> argparse.ArgumentParser:
     run.add_argument(
         "--max-offline-interval",
         type=float,
-        default=10,
         metavar="SECONDS",
-        help="how long a pageserver may be unreachable before its tenants fail over to other pageservers",
+        help="how long a pageserver or compute host may be unreachable before failover (default: 2.5 to 10, by the failure)",
+    )
+    run.add_argument(
+        "--no-secondaries", action="store_true", help="keep no copies of a project's hot layers on a second pageserver"
     )
     usual = Limits()
     for option, default, what in (
@@ -156,7 +163,9 @@ async def _run(arguments: argparse.Namespace) -> int:
     extensions = arguments.allowed_extensions
     computes = Computes(control_log, nodes, {} if extensions is None else {"neon.allowed_extensions": ",".join(extensions)})
     timelines = TimelineKeeper(nodes, computes)
-    watch = NodeWatch(nodes, patience_s=arguments.max_offline_interval)
+    offline_s = arguments.max_offline_interval
+    watch = NodeWatch(nodes, patience_s=_HANG_S if offline_s is None else offline_s)
+    probes = Probes(nodes, Patience() if offline_s is None else Patience(*[max(offline_s, _OFFLINE_MIN_S)] * 2))
     memberships = Memberships(control_log, nodes, computes)
     reconciler = Reconciler(control_log, Attachments(nodes), timelines, computes, memberships, watch)
     REGISTRY.register(BranchCollector(control_log))
@@ -165,6 +174,8 @@ async def _run(arguments: argparse.Namespace) -> int:
     services = Services(control_log, nodes, timelines, computes, reconciler, seal, front, limits, arguments.preload_libraries)
     server: web.AppRunner = await serve(make_server(services, keys), host, port)
     work = [supervise("reconciling", reconciler.run), supervise("noting of commits", partial(keep_notes, storage, watch))]
+    work.append(supervise("failover", Failover(control_log, probes, computes, reconciler).run))
+    work.append(supervise("secondaries", Secondaries(control_log, nodes, watch, enabled=not arguments.no_secondaries).run))
     if keys is not None:
         work.append(supervise("reloading of keys", partial(watch_files, [keys], _RELOAD_PERIOD_S)))
     log.info("serving on %s, control log at entry %d", arguments.listen, control_log.number)
@@ -178,6 +189,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         await asyncio.gather(*work, return_exceptions=True)
         await memberships.stop()
         await server.cleanup()
+        await probes.close()
         await nodes.close()
         await storage.close()
     return 0

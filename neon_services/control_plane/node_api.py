@@ -104,7 +104,7 @@ class NodeApi:
                 project = state.projects[project_id]
                 project.generation += 1
                 tenants.append({"id": project.tenant, "gen": project.generation, "mode": "AttachedSingle"})
-            return tenants
+            return tenants + [{"id": p.tenant, "mode": "Secondary"} for _, p in state.peek() if p.secondary == node_id]
 
         return json_response({"tenants": await self._log.decide(f"pageserver {node_id} starts", attach)})
 
@@ -267,6 +267,7 @@ class NodeApi:
                     "recoverable_until": project.recoverable_until or None,
                     "timelines": list(project.timelines),
                     "former_pageservers": project.former_pageservers,
+                    "secondary": project.secondary,
                     "name": project.name,
                     "attached": project.attached_generation == project.generation,
                     "purging": project.deleting,

@@ -113,10 +113,17 @@ class PageserverNode:
         )
         self.tenants = TenantManager(node, settings.tenants_dir)
         self.tenants.starting = True
+        self.tenants.downloads.has_room = self._has_room_for_copy
         self._receivers: dict[Timeline, WalReceiver] = {}
         self._page_service = PageService(self.find_timeline, settings.pg_keys, wait_lsn_timeout_s=settings.wait_lsn_timeout_s)
         self._http: web.AppRunner | None = None
         self._tasks: list[asyncio.Task[None]] = []
+
+    def _has_room_for_copy(self, size: int) -> bool:
+        """With a margin below where eviction begins, or the same layers would be evicted and downloaded in turns."""
+        used, available = self.environment.disk.usage(self.settings.tenants_dir)
+        size += (used + available) // 20
+        return size < available and not self.settings.disk_limits.excess_bytes(used + size, available - size)
 
     # -- life
 
@@ -140,7 +147,12 @@ class PageserverNode:
         self._tasks.append(supervise("ending idle redo helpers", self._end_idle_helpers))
         self._tasks.append(supervise("housekeeping", Housekeeper(lambda: list(self.tenants.tenants.values())).run))
         evicting = partial(
-            evict_when_due, self.tenants.timelines, self.environment, self.settings.tenants_dir, self.settings.disk_limits
+            evict_when_due,
+            self.tenants.timelines,
+            self.environment,
+            self.settings.tenants_dir,
+            self.settings.disk_limits,
+            self.tenants.copies.values,
         )
         self._tasks.append(supervise("evicting layers", evicting))
         if self.settings.scrub_period_s:

@@ -84,7 +84,7 @@ class PgClient(FrameConnection):
             raise pgwire.parse_error_response(queued[1])
         return queued
 
-    async def _authenticate(self, parameters: dict[str, str], password: str | None) -> None:
+    async def _authenticate(self, parameters: dict[str, str], password: str | scram.Keys | None) -> None:
         self.write(pgwire.startup_message(parameters))
         exchange: scram.ScramClient | None = None
         while True:
@@ -96,10 +96,10 @@ class PgClient(FrameConnection):
             code = int.from_bytes(body[:4], "big")
             if code in (_CLEARTEXT, _SASL) and password is None:
                 raise NeonError(f"server {self.peer} asks for a password and none was given")
-            if code == _CLEARTEXT:
-                self.write(pgwire.password_message(str(password)))
-            elif code == _SASL and scram.MECHANISM.encode() in body[4:].split(b"\0"):
-                exchange = scram.ScramClient(str(password))
+            if code == _CLEARTEXT and isinstance(password, str):
+                self.write(pgwire.password_message(password))
+            elif code == _SASL and password is not None and scram.MECHANISM.encode() in body[4:].split(b"\0"):
+                exchange = scram.ScramClient(password)
                 head = scram.MECHANISM.encode() + b"\0" + struct.pack("!i", len(exchange.first))
                 self.write(pgwire.message(b"p", head + exchange.first))
             elif code == _SASL_CONTINUE and exchange is not None:
@@ -235,7 +235,7 @@ async def connect(
     port: int,
     *,
     parameters: dict[str, str] | None = None,
-    password: str | None = None,
+    password: str | scram.Keys | None = None,
     timeout: float = 10.0,
     factory: Callable[[], PgClient] = PgClient,
     tls: ClientTls | None = None,

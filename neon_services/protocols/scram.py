@@ -1,4 +1,4 @@
-"""SCRAM-SHA-256, the client's side, sans-IO (RFC 5802 and 7677), as Postgres speaks it: without a user's name of its own.
+"""SCRAM-SHA-256, both sides, sans-IO (RFC 5802 and 7677), as Postgres speaks it: without a user's name of its own.
 
 Invariant: the proof is useless to whoever does not know the verifier, and a server that does not know it is found out.
 """
@@ -8,13 +8,17 @@ import binascii
 import hashlib
 import hmac
 import os
+import re
 import stringprep
 import unicodedata
+from dataclasses import dataclass
+from typing import Self
 
 from neon_services.ground.errors import ProtocolViolation
 
 MECHANISM = "SCRAM-SHA-256"
-_NO_CHANNEL_BINDING = "n,,"
+BOUND_MECHANISM = "SCRAM-SHA-256-PLUS"
+_NO_CHANNEL_BINDING, _CHANNEL_BINDING = "n,,", "p=tls-server-end-point,,"
 #: Postgres's default is 4,096. A server must not keep us busy for minutes.
 _MAX_ITERATIONS = 1_000_000
 _PROHIBITED = (
@@ -45,10 +49,94 @@ def prepare_password(password: str) -> bytes:
     return (password if forbidden or mixed or not prepared else prepared).encode("utf-8", "surrogatepass")
 
 
+@dataclass(frozen=True, slots=True, repr=False)
+class Keys:
+    """As good as the password, for the verifier that they belong to."""
+
+    client: bytes
+    server: bytes
+
+    @classmethod
+    def of(cls, password: str, salt: bytes, iterations: int) -> Self:
+        """Takes milliseconds of processor time."""
+        salted = hashlib.pbkdf2_hmac("sha256", prepare_password(password), salt, iterations)
+        return cls(_hmac(salted, b"Client Key"), _hmac(salted, b"Server Key"))
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Verifier:
+    """What pg_authid stores of a password."""
+
+    iterations: int
+    salt: bytes
+    stored_key: bytes
+    server_key: bytes
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Raises ValueError."""
+        found = re.fullmatch(r"SCRAM-SHA-256\$(\d{1,10}):([^$]+)\$([^:]+):(.+)", text)
+        if found is None:
+            raise ValueError("not a SCRAM verifier")
+        return cls(int(found[1]), *(base64.b64decode(part, validate=True) for part in found.groups()[1:]))
+
+    @classmethod
+    def mock(cls, salt: bytes) -> Self:
+        """One that no password fits."""
+        return cls(4096, salt, os.urandom(32), os.urandom(32))
+
+    def __str__(self) -> str:
+        return f"{MECHANISM}${self.iterations}:{_encode(self.salt)}${_encode(self.stored_key)}:{_encode(self.server_key)}"
+
+
+class ScramServer:
+    """One exchange: offer ``mechanisms``, send what ``challenge`` returns, then ``check`` the proof."""
+
+    def __init__(self, verifier: Verifier, binding: bytes | None) -> None:
+        """``binding``: the hash of the TLS certificate that the client has seen, if there is one."""
+        self._verifier, self._binding = verifier, binding
+        self.mechanisms = (MECHANISM,) if binding is None else (BOUND_MECHANISM, MECHANISM)
+        self._nonce, self._channel, self._said = "", b"", b""
+
+    def challenge(self, mechanism: str, first: bytes) -> bytes:
+        """The answer to the client's first message. Raises ProtocolViolation."""
+        flag, _, rest = first.partition(b",,")
+        header, nonce = f"{flag.decode('latin-1')},,", _fields(rest).get("r", "")
+        if mechanism not in self.mechanisms or not rest.startswith(b"n=") or not re.fullmatch(r"[!-~]+", nonce):
+            raise ProtocolViolation("malformed SCRAM message")
+        # "y" says that the client saw no offer of channel binding: if there was one, it was removed on the way
+        unbound = (_NO_CHANNEL_BINDING, "y,,") if self._binding is None else (_NO_CHANNEL_BINDING,)
+        if header not in ((_CHANNEL_BINDING,) if mechanism == BOUND_MECHANISM else unbound):
+            raise ProtocolViolation("SCRAM channel binding negotiation error")
+        self._channel = header.encode() + (self._binding or b"" if mechanism == BOUND_MECHANISM else b"")
+        self._nonce = nonce + _encode(os.urandom(18))
+        answer = f"r={self._nonce},s={_encode(self._verifier.salt)},i={self._verifier.iterations}".encode()
+        self._said = rest + b"," + answer
+        return answer
+
+    def check(self, final: bytes) -> tuple[Keys, bytes] | None:
+        """The client's keys and the server's last message; None for a wrong password. Raises ProtocolViolation."""
+        without_proof, _, encoded = final.rpartition(b",p=")
+        fields = _fields(without_proof)
+        try:
+            proof = base64.b64decode(encoded, validate=True)
+        except ValueError:
+            proof = b""
+        if not self._nonce or fields.get("r") != self._nonce or len(proof) != hashlib.sha256().digest_size:
+            raise ProtocolViolation("malformed SCRAM message")
+        if fields.get("c") != _encode(self._channel):
+            raise ProtocolViolation("SCRAM channel binding check failed")
+        said, verifier = self._said + b"," + without_proof, self._verifier
+        client_key = _xor(proof, _hmac(verifier.stored_key, said))
+        if not hmac.compare_digest(hashlib.sha256(client_key).digest(), verifier.stored_key):
+            return None
+        return Keys(client_key, verifier.server_key), f"v={_encode(_hmac(verifier.server_key, said))}".encode()
+
+
 class ScramClient:
     """One exchange: send ``first``, then what ``answer`` returns, then ``check`` what the server says last."""
 
-    def __init__(self, password: str, *, user: str = "", nonce: str | None = None) -> None:
+    def __init__(self, password: "str | Keys", *, user: str = "", nonce: str | None = None) -> None:
         self._password = password
         self._nonce = nonce or base64.b64encode(os.urandom(18)).decode()
         self._bare = f"n={user},r={self._nonce}"
@@ -69,14 +157,11 @@ class ScramClient:
             raise ProtocolViolation("the server's SCRAM challenge is malformed") from None
         if not nonce.startswith(self._nonce) or len(nonce) == len(self._nonce) or not 0 < iterations <= _MAX_ITERATIONS:
             raise ProtocolViolation("the server's SCRAM challenge is not an answer to ours")
-        salted = hashlib.pbkdf2_hmac("sha256", prepare_password(self._password), salt, iterations)
-        without_proof = f"c={base64.b64encode(_NO_CHANNEL_BINDING.encode()).decode()},r={nonce}"
+        keys = self._password if isinstance(self._password, Keys) else Keys.of(self._password, salt, iterations)
+        without_proof = f"c={_encode(_NO_CHANNEL_BINDING.encode())},r={nonce}"
         said = b",".join((self._bare.encode(), challenge, without_proof.encode()))
-        client_key = _hmac(salted, b"Client Key")
-        signature = _hmac(hashlib.sha256(client_key).digest(), said)
-        self._signature = _hmac(_hmac(salted, b"Server Key"), said)
-        proof = bytes(a ^ b for a, b in zip(client_key, signature, strict=True))
-        return f"{without_proof},p={base64.b64encode(proof).decode()}".encode()
+        self._signature = _hmac(keys.server, said)
+        return f"{without_proof},p={_encode(_xor(keys.client, _hmac(hashlib.sha256(keys.client).digest(), said)))}".encode()
 
     def check(self, final: bytes) -> None:
         """Whether the server knows the password's verifier. Raises ProtocolViolation."""
@@ -84,6 +169,14 @@ class ScramClient:
         if not self._signature or not hmac.compare_digest(_fields(final).get("v", "").encode(), expected):
             raise ProtocolViolation("the server does not know the password's verifier: server authentication failed")
         self.server_is_known = True
+
+
+def _encode(data: bytes) -> str:
+    return base64.b64encode(data).decode()
+
+
+def _xor(one: bytes, other: bytes) -> bytes:
+    return bytes(a ^ b for a, b in zip(one, other, strict=True))
 
 
 def _hmac(key: bytes, text: bytes) -> bytes:

@@ -20,6 +20,7 @@ from neon_services.proxy import refusals
 from neon_services.proxy.control_plane import Compute, ControlPlane, NotNow
 from neon_services.proxy.limits import Places, Rate, RateLimit, address_group
 from neon_services.proxy.metrics import COMPUTE_SECONDS
+from neon_services.proxy.moves import Moves
 from neon_services.proxy.naming import Target
 from neon_services.proxy.relay import Opening
 from neon_services.proxy.shared_answers import Unanswered
@@ -41,6 +42,7 @@ class LimitSettings:
     client_rates: tuple[Rate, ...]
     sessions_per_endpoint: int
     connections_per_client: int
+    pooled_sessions_per_endpoint: int = 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +63,8 @@ class Computes:
         self._endpoint_rate = RateLimit(limits.endpoint_rates, time.monotonic)
         self._client_rate = RateLimit(limits.client_rates, time.monotonic)
         self._sessions = Places(limits.sessions_per_endpoint)
+        self._pooled_sessions = Places(limits.pooled_sessions_per_endpoint)
+        self.moves = Moves()
         self._clients = Places(limits.connections_per_client)
 
     def admit_client(self, address: str) -> Callable[[], None]:
@@ -88,22 +92,44 @@ class Computes:
         """
         with contextlib.suppress(Unanswered):  # _reach() asks again, for longer
             await self._control_plane.check_address(target.endpoint, address)
-        leave = self._sessions.take(target.endpoint) if self._endpoint_rate.allows(target.endpoint) else None
+        if not self._endpoint_rate.allows(target.endpoint):
+            raise refusals.too_many_for_endpoint()
+        with contextlib.ExitStack() as places:
+            places.callback(self.take_session(target.endpoint, pooled=target.pooled))
+
+            async def connect_within_limits(compute: Compute) -> T:
+                with contextlib.ExitStack() as place:
+                    if target.pooled and compute.direct_port is None:
+                        place.callback(self.take_session(target.endpoint, pooled=False))
+                    connection = await connect(compute)
+                    places.push(place.pop_all())
+                    return connection
+
+            return await self._reach(target, address, connect_within_limits), places.pop_all().close
+
+    def take_session(self, endpoint: str, *, pooled: bool) -> Callable[[], None]:
+        """Count a session; the function that gives its place back. Raises Refusal."""
+        leave = (self._pooled_sessions if pooled else self._sessions).take(endpoint)
         if leave is None:
             raise refusals.too_many_for_endpoint()
-        try:
-            return await self._reach(target, address, connect), leave
-        except BaseException:
-            leave()
-            raise
+        return leave
 
-    async def cancel(self, endpoint: str, address: str, packet: bytes) -> None:
+    async def verifier(self, endpoint: str, role: str) -> str:
+        """For a client of an endpoint's pooler; "" for an MD5 password. Raises Refusal."""
+        try:
+            return await self._control_plane.verifier(endpoint, role)
+        except Unanswered as error:
+            log.warning("no pooled login at endpoint %s: %s", endpoint, error)
+            raise refusals.from_control_plane(503, "") from error
+
+    async def cancel(self, endpoint: str, address: str, packet: bytes, *, pooled: bool = False) -> None:
         """Give a CancelRequest to the compute of an endpoint that the client has named. Raises Refusal."""
 
         async def send(compute: Compute) -> None:
-            await send_cancel(compute.host, compute.port, packet)
+            for port in {compute.port, compute.direct.port}:  # a pooled name may have led to either, and the key decides
+                await send_cancel(compute.host, port, packet)
 
-        _, leave = await self.reach(Target(endpoint), address, send)
+        _, leave = await self.reach(Target(endpoint, pooled=pooled), address, send)
         leave()
 
     async def _reach(self, target: Target, address: str, connect: Callable[[Compute], Awaitable[T]]) -> T:
@@ -114,7 +140,8 @@ class Computes:
                 await self._control_plane.check_address(target.endpoint, address)
                 compute = await self._control_plane.wake(target)
                 try:
-                    connection = await connect(compute)
+                    async with self.moves.unless_stale(compute):
+                        connection = await connect(compute)
                 except OSError as error:
                     self._control_plane.unreachable(target, compute)
                     reason, refusal = f"{compute.host}:{compute.port}: {error or type(error).__name__}", refusals.no_compute()

@@ -4,15 +4,17 @@ Invariants: no endpoint is woken before its project's list of allowed addresses 
 may be asked, and the next one is when one does not answer.
 """
 
+import asyncio
 import json
 import logging
 import time
 import uuid
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 import aiohttp
+import msgspec
 
 from neon_services.ground.auth import TokenSource
 from neon_services.ground.errors import ConfigError, NeonError
@@ -20,7 +22,7 @@ from neon_services.ground.net import parse_host_port
 from neon_services.proxy import refusals
 from neon_services.proxy.limits import is_allowed
 from neon_services.proxy.metrics import CONTROL_PLANE_SECONDS
-from neon_services.proxy.naming import Target
+from neon_services.proxy.naming import POOLER_SUFFIX, Target
 from neon_services.proxy.shared_answers import SharedAnswers, Unanswered
 
 log = logging.getLogger(__name__)
@@ -33,6 +35,7 @@ ANSWER_TIMEOUT_S = 20.0
 #: must stay below the hour for which a compute host gives a port to no other endpoint, with time left to connect.
 FRESH_S, USABLE_S = 10.0, 3300.0
 _AGAIN = frozenset({408, 423, 425, 429})
+_NEWS_TIMEOUT_S, _NEWS_RETRY_S, _NO_NEWS_S = 1.5, 0.5, 30.0
 
 
 class NotNow(NeonError):
@@ -46,6 +49,19 @@ class Compute:
     host: str
     port: int
     cold_start_info: str = "unknown"
+    endpoint: str = ""
+    moves: int | None = None  #: see moves.py
+    direct_port: int | None = None  #: if ``port`` is that of its pooler
+
+    @property
+    def direct(self) -> "Compute":
+        """The same without its pooler."""
+        return self if self.direct_port is None else replace(self, port=self.direct_port, direct_port=None)
+
+
+class _News(msgspec.Struct):
+    moves: dict[str, int]
+    again_in_s: float
 
 
 class Upstreams:
@@ -58,11 +74,15 @@ class Upstreams:
         """The addresses to try, one after another."""
         return list(self._urls)
 
+    def demote(self, url: str) -> None:
+        """It is asked last from now on."""
+        self._urls.remove(url)
+        self._urls.append(url)
+
     def failed(self, url: str, error: BaseException) -> None:
         """It did not answer: it is asked last from now on."""
         log.warning("control plane %s does not answer: %s", url, str(error) or type(error).__name__)
-        self._urls.remove(url)
-        self._urls.append(url)
+        self.demote(url)
 
 
 class ControlPlane:
@@ -74,6 +94,9 @@ class ControlPlane:
         self._token = token
         self._computes = SharedAnswers[Target, Compute](self._wake, FRESH_S, USABLE_S)
         self._allowed = SharedAnswers[str, tuple[str, ...]](self._ask_allowed, FRESH_S, USABLE_S)
+        self._verifiers = SharedAnswers[tuple[str, str], str](self._ask_verifier, 0, USABLE_S)  # SQL can change them any time
+        self._questions: dict[asyncio.Timeout, str] = {}  # under way, with whom they are for
+        self._answering: set[str] = set()
 
     async def check_address(self, endpoint: str, address: str) -> None:
         """Whether this client may connect to the endpoint. Raises Refusal or Unanswered."""
@@ -90,6 +113,47 @@ class ControlPlane:
         # allowed addresses starts nothing, so it is slow only when the control plane or its bucket is.
         return await self._computes.get(target, lambda _: self._allowed.is_slow(target.endpoint))
 
+    async def verifier(self, endpoint: str, role: str) -> str:
+        """What a running endpoint has of a role's password. Raises Refusal, NotNow or Unanswered.
+
+        An old one lets no wrong client in, because the pooler checks each login again.
+        """
+
+        async def is_good_enough(_: str) -> bool:
+            return True
+
+        return await self._verifiers.get((endpoint, role), is_good_enough)
+
+    async def follow(self, url: str, hear: Callable[[str, Mapping[str, int]], None]) -> None:
+        """Until cancelled, pass on which endpoints one control plane knows to have moved.
+
+        When it falls silent it may be lost with such an endpoint, so its open questions go to one that answers.
+        """
+        timeout = aiohttp.ClientTimeout(total=_NEWS_TIMEOUT_S)
+        while True:
+            news = _News({}, _NEWS_RETRY_S)
+            try:
+                async with self._session.get(
+                    f"{url}/moves", headers=self._headers(), timeout=timeout, allow_redirects=False
+                ) as answer:
+                    content = await answer.read()
+                # one of an earlier release does not know the question
+                news = msgspec.json.decode(content, type=_News) if answer.status == 200 else _News({}, _NO_NEWS_S)
+                self._answering.add(url)
+            except (aiohttp.ClientError, OSError, ValueError, Unanswered) as error:
+                log.debug("control plane %s: %s", url, error)
+                self._answering.discard(url)
+                if self._answering:
+                    self._give_up_on(url)
+            hear(url, news.moves)
+            await asyncio.sleep(min(max(news.again_in_s, _NEWS_RETRY_S), _NO_NEWS_S))
+
+    def _give_up_on(self, url: str) -> None:
+        self._upstreams.demote(url)
+        for deadline, asked in self._questions.items():
+            if asked == url and not deadline.expired():
+                deadline.reschedule(0)
+
     def unreachable(self, target: Target, compute: Compute) -> None:
         """Nobody is there: ask again."""
         self._computes.forget(target, compute)
@@ -98,16 +162,36 @@ class ControlPlane:
         """End what is under way."""
         await self._computes.stop()
         await self._allowed.stop()
+        await self._verifiers.stop()
 
     async def _wake(self, target: Target) -> Compute:
-        query = {"endpointish": target.endpoint, "session_id": str(uuid.uuid4()), "application_name": "proxy"}
+        query = {
+            "endpointish": target.endpoint + POOLER_SUFFIX * target.pooled,
+            "session_id": str(uuid.uuid4()),
+            "application_name": "proxy",
+        }
         answer = await self._ask("wake_compute", query | ({"options": target.options} if target.options else {}))
-        aux = answer.get("aux")
+        aux = answer["aux"] if isinstance(answer.get("aux"), dict) else {}
         try:
             host, port = parse_host_port(str(answer.get("address")), what="address")
         except ConfigError as error:
             raise NotNow(f"the control plane's answer is invalid: {error}") from error
-        return Compute(host, port, str(aux.get("cold_start_info", "unknown")) if isinstance(aux, dict) else "unknown")
+        moves, pooler_port = (aux[name] if isinstance(aux.get(name), int) else None for name in ("moves", "pooler_port"))
+        compute = Compute(host, port, str(aux.get("cold_start_info", "unknown")), target.endpoint, moves)
+        return compute if pooler_port is None else replace(compute, port=pooler_port, direct_port=port)
+
+    async def _ask_verifier(self, key: tuple[str, str]) -> str:
+        try:
+            return str((await self._ask("get_pooler_verifier", {"endpointish": key[0], "role": key[1]})).get("role_secret"))
+        except NotNow as error:  # as while the compute agent restarts
+            raise Unanswered(str(error)) from error
+
+    def _headers(self) -> dict[str, str]:
+        try:
+            token = self._token.read()
+        except ConfigError as error:
+            raise Unanswered(str(error)) from error
+        return {} if token is None else {"Authorization": f"Bearer {token}"}
 
     async def _ask_allowed(self, endpoint: str) -> tuple[str, ...]:
         # with TLS passed through nobody knows the role yet, and the list is the same for all
@@ -122,23 +206,23 @@ class ControlPlane:
 
     async def _ask(self, request: str, query: dict[str, str]) -> dict[str, Any]:
         """One question, to the first who answers. Raises Refusal, NotNow or Unanswered."""
-        try:
-            token = self._token.read()
-        except ConfigError as error:
-            raise Unanswered(str(error)) from error
-        headers = {} if token is None else {"Authorization": f"Bearer {token}"}
+        headers = self._headers()
         timeout = aiohttp.ClientTimeout(total=ANSWER_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S)
         refused = ""
         for url in self._upstreams.in_order():
-            began = time.monotonic()
+            began, deadline = time.monotonic(), asyncio.timeout(None)
             try:
-                async with self._session.get(
-                    f"{url}/{request}", params=query, headers=headers, timeout=timeout, allow_redirects=False
-                ) as answer:
-                    status, text = answer.status, await answer.text()
+                async with deadline:
+                    self._questions[deadline] = url
+                    async with self._session.get(
+                        f"{url}/{request}", params=query, headers=headers, timeout=timeout, allow_redirects=False
+                    ) as answer:
+                        status, text = answer.status, await answer.text()
             except (aiohttp.ClientError, OSError, TimeoutError, UnicodeDecodeError) as error:
                 self._upstreams.failed(url, error)
                 continue
+            finally:
+                self._questions.pop(deadline, None)
             CONTROL_PLANE_SECONDS.labels(request).observe(time.monotonic() - began)
             if status < 500 or status == 501:
                 return _judge(request, query["endpointish"], status, text)

@@ -98,7 +98,14 @@ def make_parser() -> argparse.ArgumentParser:
         f"{' '.join(CLIENT_RATES)})",
     )
     parser.add_argument(
-        "--endpoint-max-sessions", type=int, default=1000, metavar="N", help="maximum concurrent sessions per endpoint"
+        "--endpoint-max-sessions", type=int, default=1000, metavar="N", help="maximum concurrent direct sessions per endpoint"
+    )
+    parser.add_argument(
+        "--endpoint-max-pooled-sessions",
+        type=int,
+        default=10_000,
+        metavar="N",
+        help="maximum concurrent pooled sessions per endpoint",
     )
     parser.add_argument(
         "--client-max-connections",
@@ -121,6 +128,7 @@ def read_config(arguments: argparse.Namespace) -> ProxyConfig:
         raise ConfigError(f"--zone: {arguments.zone!r} is not a domain (for example db.example.org)")
     for option, value in (
         ("--endpoint-max-sessions", arguments.endpoint_max_sessions),
+        ("--endpoint-max-pooled-sessions", arguments.endpoint_max_pooled_sessions),
         ("--client-max-connections", arguments.client_max_connections),
     ):
         if value < 1:
@@ -150,6 +158,7 @@ def read_config(arguments: argparse.Namespace) -> ProxyConfig:
             client_rates=_rates(arguments.client_rps_limit or CLIENT_RATES, "--client-rps-limit"),
             sessions_per_endpoint=arguments.endpoint_max_sessions,
             connections_per_client=arguments.client_max_connections,
+            pooled_sessions_per_endpoint=arguments.endpoint_max_pooled_sessions,
         ),
         handshake_timeout_s=_seconds(arguments.handshake_timeout, "--handshake-timeout"),
         wake_timeout_s=_seconds(arguments.wake_timeout, "--wake-timeout"),

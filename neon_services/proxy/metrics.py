@@ -13,3 +13,4 @@ COMPUTE_SECONDS = Histogram(
     ["cold_start_info"],
 )
 POOLED_SESSIONS = Gauge("proxy_http_pool_opened_connections", "Sessions for SQL over HTTP, in use or waiting for it")
+FAILED_OVER_SESSIONS = Counter("proxy_failed_over_sessions", "Connections closed because their endpoint moved to another host")

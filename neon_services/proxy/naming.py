@@ -7,7 +7,7 @@ the connection over them.
 
 import re
 import struct
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.proxy import refusals
@@ -20,6 +20,18 @@ _WORD = re.compile(rb"(?:\\.|[^\s\\])+", re.DOTALL)
 _OURS = re.compile(rb"(endpoint|project)=(.*)", re.DOTALL)
 _FOR_CONTROL_PLANE = re.compile(rb"neon_[a-z_]+:.*", re.DOTALL)
 _PASSWORD = re.compile(r"(?:endpoint|project)=([^;$]+)[;$](.*)", re.DOTALL)
+_PROTOCOL_3_0 = struct.pack("!hh", 3, 0)
+#: What PgBouncer sets again for each transaction of a client.
+_POOLED_PARAMETERS = {
+    b"user",
+    b"database",
+    b"application_name",
+    b"client_encoding",
+    b"datestyle",
+    b"intervalstyle",
+    b"timezone",
+}
+_POOLED_PARAMETERS |= {b"standard_conforming_strings", b"extra_float_digits"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,10 +40,11 @@ class Target:
 
     endpoint: str
     options: str = ""
+    pooled: bool = False  #: it asks for the pooler, which the endpoint may not have
 
 
 def endpoint_id(text: str) -> str | None:
-    """The text as an endpoint's id, without the suffix that asks for a pooler: sessions are the endpoint's own."""
+    """The text as an endpoint's id, without the suffix that asks for a pooler."""
     text = text.lower().removesuffix(POOLER_SUFFIX)
     return text if _ENDPOINT.fullmatch(text) else None
 
@@ -40,6 +53,11 @@ def endpoint_of_host(host: str | None, zone: str) -> str | None:
     """The endpoint that a host below our zone stands for; None for any other host."""
     label, dot, rest = (host or "").lower().rstrip(".").partition(".")
     return endpoint_id(label) if dot and rest == zone else None
+
+
+def asks_for_pooler(name: str | None) -> bool:
+    """Of a host name, or of an endpoint as ``options`` names it."""
+    return (name or "").lower().partition(".")[0].endswith(POOLER_SUFFIX)
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +121,15 @@ def target_of(host_endpoint: str | None, options: Options) -> Target | None:
     if host_endpoint not in (None, named):
         raise refusals.inconsistent_names(str(host_endpoint), named)
     return Target(named, options.for_control_plane)
+
+
+def pooled_if_possible(target: Target, host: str | None, startup: Startup) -> Target:
+    """The target through its pooler, if the client asks for that and PgBouncer can give it the session that it describes."""
+    unknown = {name.lower() for name in startup.parameters} - _POOLED_PARAMETERS
+    # PgBouncer drops this one, and all values above 0 mean the same
+    digits = {value for name, value in startup.parameters.items() if name.lower() == b"extra_float_digits"} - {b"1", b"2", b"3"}
+    fits = not (unknown or digits or target.options) and startup.packet[4:8] == _PROTOCOL_3_0
+    return replace(target, pooled=fits and (asks_for_pooler(host) or asks_for_pooler(startup.options.endpoint)))
 
 
 def split_password(text: str) -> tuple[str, str]:

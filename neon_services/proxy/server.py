@@ -118,6 +118,8 @@ class ProxyServer:
         except ConfigError:
             await self.stop()
             raise
+        for url in config.auth_endpoints:
+            self._tasks.append(supervise("following failovers", partial(self._control_plane.follow, url, computes.moves.hear)))
         self._tasks.append(supervise("accepting clients", partial(self._front.accept, self._listener)))
         self._tasks.append(
             supervise("reloading of certificates", partial(watch, [self._postgres_tls, self._https_tls], CERTIFICATE_RELOAD_S))

@@ -431,6 +431,7 @@ extern PGDLLEXPORT void neon_worker_main(Datum arg);
 /* ---- standby.c: replicas, and the past */
 extern bool neon_is_standby;
 extern void neon_guard_standby(void);
+extern void neon_flush_standby(void);
 
 /* ---- hold.c: nothing acts on the data before compute_ctl has run its first SQL */
 extern void neon_hold_logins(void);

@@ -33,6 +33,7 @@ typedef void *NeonReadBuffer;
 #define NeonSpcOid(file)		((file).locator.spcOid)
 #define NeonDbOid(file)			((file).locator.dbOid)
 #define NeonRelNumber(file)		((file).locator.relNumber)
+#define NeonBufferDbOid(tag)	((tag).dbOid)
 #define NeonIsTemp(file)		RelFileLocatorBackendIsTemp(file)
 #else
 typedef RelFileNodeBackend NeonRelFile;
@@ -42,6 +43,7 @@ typedef char *NeonReadBuffer;
 #define NeonSpcOid(file)		((file).node.spcNode)
 #define NeonDbOid(file)			((file).node.dbNode)
 #define NeonRelNumber(file)		((file).node.relNode)
+#define NeonBufferDbOid(tag)	((tag).rnode.dbNode)
 #define NeonIsTemp(file)		RelFileNodeBackendIsTemp(file)
 #endif
 

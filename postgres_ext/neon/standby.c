@@ -3,7 +3,8 @@
  *		A read-only compute: a replica, or the database as it was at one LSN.
  *
  * Both are stock hot standbys.  Neither may be promoted: it has no walproposer, and the
- * storage knows no second Postgres timeline.
+ * storage knows no second Postgres timeline.  A replica can hand its files to a new primary
+ * instead (compute/standby_node.py).
  *
  * The past has the passwords of its time, which may have been replaced for a reason.  So
  * compute_ctl gives it today's in a file.  Its pg_hba.conf says "trust" for TCP, and the
@@ -16,11 +17,14 @@
 #include "access/xlog.h"
 #include "libpq/sasl.h"
 #include "libpq/scram.h"
+#include "storage/buf_internals.h"
 #include "storage/fd.h"
 #include "storage/ipc.h"
 #include "utils/fmgrprotos.h"
+#include "utils/resowner.h"
 
 #define VERIFIERS_FILE	"neon.verifiers"	/* pairs of a role's name and its verifier, each ended by a zero */
+#define FLUSH_FILE		"neon.flush"
 
 bool		neon_is_standby = false;
 
@@ -76,6 +80,30 @@ refuse_promotion(PG_FUNCTION_ARGS)
 			 errmsg("a read-only compute cannot be promoted"),
 			 errhint("Connect to the branch's read-write endpoint, or create a branch.")));
 	PG_RETURN_BOOL(false);
+}
+
+/*
+ * A standby's shutdown writes no buffer unless it has replayed a new checkpoint.  compute_ctl asks for
+ * that by a file, when replay has reached the end of the WAL, and learns of success by its removal.
+ */
+void
+neon_flush_standby(void)
+{
+	if (access(FLUSH_FILE, F_OK) != 0)
+		return;
+	CreateAuxProcessResourceOwner();
+	for (int i = 0; i < NBuffers; i++)
+	{
+		BufferDesc *buffer = GetBufferDescriptor(i);
+		uint32		state = LockBufHdr(buffer);
+		Oid			database = NeonBufferDbOid(buffer->tag);
+
+		UnlockBufHdr(buffer, state);
+		if (state & BM_DIRTY)
+			FlushDatabaseBuffers(database);
+	}
+	if (unlink(FLUSH_FILE) != 0)
+		ereport(LOG, (errcode_for_file_access(), errmsg("could not remove file \"%s\": %m", FLUSH_FILE)));
 }
 
 void

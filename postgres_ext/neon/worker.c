@@ -200,7 +200,9 @@ neon_worker_main(Datum arg)
 	}
 	while (wait_ms(IDLE_WAIT_MS))
 		;
-	if (!neon_is_standby)
+	if (neon_is_standby)
+		neon_flush_standby();
+	else
 		neon_save_slots();
 	proc_exit(0);
 }

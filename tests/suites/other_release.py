@@ -61,7 +61,7 @@ def _prepared(arguments: list[str]) -> Iterator[tuple[list[Path], Path, str, dic
     (release,) = RELEASES.keys() - {platform.freedesktop_os_release()["VERSION_CODENAME"]}
     major, python = RELEASES[release]
     images = Images(default_state() / "images")
-    packages = [*COMPILER, f"postgresql-{major}", *(f"postgresql-{major}-{name}" for name in _EXTENSIONS[release])]
+    packages = [*COMPILER, "pgbouncer", f"postgresql-{major}", *(f"postgresql-{major}-{name}" for name in _EXTENSIONS[release])]
     # the headers' package asks for a whole LLVM, which is for just-in-time compilation only
     lowers = list(images.image(release, install=packages, unpack=[f"postgresql-server-dev-{major}"], mirror=[]).lowers)
     target = Target(release, os.uname().machine, python)

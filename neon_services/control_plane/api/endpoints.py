@@ -31,6 +31,7 @@ class EndpointWish(EndpointSettings):
     disabled: bool | None = None
     pooler_enabled: bool | None = None
     pooler_mode: str | None = None
+    standby: bool | None = None
 
 
 class EndpointBody(msgspec.Struct):
@@ -39,9 +40,15 @@ class EndpointBody(msgspec.Struct):
     endpoint: EndpointWish
 
 
-def _check_supported(wish: EndpointWish) -> None:
-    if wish.pooler_enabled or wish.pooler_mode not in (None, "transaction"):
-        raise Refused(422, "there is no connection pooler yet: omit pooler_enabled and pooler_mode")
+def _apply_options(endpoint: Endpoint, wish: EndpointWish) -> None:
+    if wish.pooler_mode not in (None, "transaction"):
+        raise Refused(422, "pooler_mode must be transaction: for session mode, connect without -pooler")
+    if wish.standby and endpoint.read_only:
+        raise Refused(422, "a read replica cannot have a standby: add another replica")
+    if wish.pooler_enabled is not None:
+        endpoint.pooler_enabled = wish.pooler_enabled
+    if wish.standby is not None:
+        endpoint.standby, endpoint.standby_host = wish.standby, endpoint.standby_host if wish.standby else ""
 
 
 def _check_room(project: Project, branch_id: str, *, read_only: bool) -> None:
@@ -63,7 +70,6 @@ def _check_room(project: Project, branch_id: str, *, read_only: bool) -> None:
 def add_endpoint(state: State, project: Project, endpoint_id: str, branch_id: str, wish: EndpointWish | None = None) -> None:
     """Add an endpoint to a draft. Raises Refused, Missing, NoRoom."""
     wish = wish or EndpointWish()
-    _check_supported(wish)
     read_only = wish.type == "read_only"
     _check_room(project, branch_id, read_only=read_only)
     now = time.time()
@@ -71,6 +77,8 @@ def add_endpoint(state: State, project: Project, endpoint_id: str, branch_id: st
     endpoint = Endpoint(
         branch=branch_id, compute_host=host, created_at=now, updated_at=now, compute_units_min=UNITS_MIN, read_only=read_only
     )
+    endpoint.pooler_enabled = True
+    _apply_options(endpoint, wish)
     apply_settings(endpoint, defaults_of(project))
     apply_settings(endpoint, wish)
     endpoint.name = check_name(wish.name, "endpoint name") if wish.name else ""
@@ -103,7 +111,7 @@ class EndpointHandlers:
         """Endpoints as they are now."""
         state = self._services.log.state
         project = state.project(project_id)
-        seen = await self._services.computes.look(state, project) if ids else {}
+        seen = await self._services.computes.survey(state, project) if ids else {}
         front = self._services.front
         return [responses.endpoint(project_id, i, project.endpoint(i), front, seen.get(i)) for i in ids]
 
@@ -149,7 +157,7 @@ class EndpointHandlers:
             nonlocal operation
             project = state.project(project_id)
             endpoint = project.endpoint(endpoint_id)
-            _check_supported(wish)
+            _apply_options(endpoint, wish)
             if wish.type is not None and (wish.type == "read_only") != endpoint.read_only:
                 raise Refused(422, "the type of an endpoint cannot be changed: create another endpoint")
             apply_settings(endpoint, wish)

@@ -144,7 +144,7 @@ def endpoint(project_id: str, endpoint_id: str, found: Endpoint, front: Front, s
         "autoscaling_limit_min_cu": found.compute_units_min,
         "autoscaling_limit_max_cu": found.compute_units,
         "settings": {"pg_settings": found.pg_settings} | preload,
-        "pooler_enabled": False,
+        "pooler_enabled": found.pooler_enabled,
         "pooler_mode": "transaction",
         "disabled": found.disabled,
         "passwordless_access": True,
@@ -153,8 +153,12 @@ def endpoint(project_id: str, endpoint_id: str, found: Endpoint, front: Front, s
         "updated_at": format_time(found.updated_at),
         "proxy_host": front.zone,
         "suspend_timeout_seconds": found.suspend_timeout_s,
+        "standby": found.standby,
     }
+    problem = found.pooler_enabled and running.get("pooler_problem")
     optional = {
+        "standby_state": found.standby and (running.get("standby_state", "idle") if found.standby_host else "unplaced"),
+        "pooler_notice": problem and f"the -pooler name connects directly: {problem}",
         "name": found.name,
         "last_active": running.get("last_active") and format_time(running["last_active"]),
         "started_at": running.get("started_at") and format_time(running["started_at"]),

@@ -83,7 +83,7 @@ def apply_settings(endpoint: Endpoint, wish: EndpointSettings) -> None:
         endpoint.suspend_timeout_s = timeout
     inner = wish.settings or PgSettings()
     if wish.pgbouncer_settings or inner.pgbouncer_settings:
-        raise Refused(422, "there is no connection pooler yet: omit pgbouncer_settings")
+        raise Refused(422, "the settings of the pooler cannot be changed: omit pgbouncer_settings")
     if inner.preload_libraries is not None:
         endpoint.preload = preload_of(inner.preload_libraries)
     given = wish.pg_settings if inner.pg_settings is None else inner.pg_settings

@@ -36,6 +36,16 @@ class _Endpoint(Struct):
     catalog_changes: dict[int, Outcome] = {}
 
 
+class _Running(Struct):
+    ports: dict[str, Annotated[int, Meta(gt=0, lt=1 << 16)]]
+    standbys: list[str]
+
+
+class _Endpoints(Struct):
+    endpoints: list[_Endpoint]
+    pooler_problem: Annotated[str, Meta(max_length=500)] = ""
+
+
 def _with_field(name: str, kind: Any) -> Any:
     return msgspec.defstruct(name, [(name, kind)])
 
@@ -45,8 +55,9 @@ _ANSWERS = {
     "schema": _with_field("sql", str),
     "libraries": _with_field("libraries", dict[str, str]),
     "check_settings": _with_field("need_restart", list[str]),
+    "pooler": _with_field("port", int),
+    "verifier": _with_field("verifier", str),
 }
-_ENDPOINTS = _with_field("endpoints", list[_Endpoint])
 
 
 def size_max(url: str) -> int:
@@ -60,7 +71,9 @@ def check(method: str, url: str, answer: Any) -> None:
         case ["status"]:
             kind: Any = _Status
         case ["endpoint"]:
-            kind = _ENDPOINTS
+            kind = _Endpoints
+        case ["running"]:
+            kind = _Running
         case [_, _, last] if last in _ANSWERS:
             kind = _ANSWERS[last]
         case _:

@@ -42,6 +42,8 @@ def move_project(project: Project, pageserver: int) -> None:
         project.former_pageservers = [*(n for n in project.former_pageservers if n != pageserver), project.pageserver]
         project.pageserver, project.placed = pageserver, False
         project.generation += 1
+        if project.secondary == pageserver:
+            project.secondary = None
 
 
 class Attachments:

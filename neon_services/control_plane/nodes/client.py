@@ -4,10 +4,13 @@ Invariant: an answer that is no success is a NodeError that names the request an
 None when there was no answer, and then nobody knows whether the request was carried out.
 """
 
+import asyncio
 import json
 import socket
 import time
+from collections.abc import Set
 from typing import Any
+from urllib.parse import urlsplit
 
 import aiohttp
 from aiohttp import AddrInfoType
@@ -63,6 +66,15 @@ class NodeClient:
     def __init__(self, tokens: Tokens) -> None:
         self.tokens = tokens
         self._session: aiohttp.ClientSession | None = None
+        self._unreachable: Set[str] = frozenset()
+        self._calls: dict[asyncio.Timeout, str] = {}
+
+    def give_up_on(self, addresses: Set[str]) -> None:
+        """Until told otherwise, calls to these ``host:port`` fail at once, also those that are under way."""
+        self._unreachable = addresses
+        for deadline, address in self._calls.items() if addresses else ():
+            if address in addresses and not deadline.expired():
+                deadline.reschedule(0)
 
     async def call_agent(self, host: str, method: str, url: str, body: Any = None, *, timeout_s: float = 30.0) -> Any:
         """The same as ``call``, for the agent of a compute host. Raises NodeError."""
@@ -84,11 +96,15 @@ class NodeClient:
         token = self.tokens.for_service(scope, compute_host)
         headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=_CONNECT_TIMEOUT_S)
-        is_agent = scope is Scope.COMPUTE_AGENT
+        is_agent, address, deadline = scope is Scope.COMPUTE_AGENT, urlsplit(url).netloc, asyncio.timeout(None)
+        if address in self._unreachable:
+            raise NodeError(f"{method} {url}: the node is unreachable")
         try:
-            request = self._session.request(method, url, json=body, headers=headers, timeout=timeout, allow_redirects=False)
-            async with request as answer:
-                content = await (read_at_most(answer.content, agent_schema.size_max(url)) if is_agent else answer.read())
+            async with deadline:
+                self._calls[deadline] = address
+                request = self._session.request(method, url, json=body, headers=headers, timeout=timeout, allow_redirects=False)
+                async with request as answer:
+                    content = await (read_at_most(answer.content, agent_schema.size_max(url)) if is_agent else answer.read())
             if answer.status >= 400:
                 reason = _message(content)
                 raise NodeError(f"{method} {url}: {answer.status} {reason}", answer.status, reason)
@@ -100,6 +116,8 @@ class NodeClient:
             return found
         except (aiohttp.ClientError, TimeoutError, ValueError, RecursionError) as error:
             raise NodeError(f"{method} {url}: {str(error) or 'no answer in time'}") from error
+        finally:
+            self._calls.pop(deadline, None)
 
     async def find(self, scope: Scope, url: str, *, compute_host: str | None = None) -> Any:
         """The object at a URL, or None when there is none (404). Raises NodeError."""

@@ -6,32 +6,32 @@ newer one only.
 """
 
 import asyncio
+import contextlib
 import logging
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Collection, Coroutine, Iterator, Mapping
 from typing import Any
 from urllib.parse import quote
 
 import msgspec
 from msgspec.structs import replace
 
-from neon_services.control_plane.nodes.attachments import pageserver_connstring
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
-from neon_services.control_plane.state.catalog_changes import due_changes, settle
-from neon_services.control_plane.state.configuration import settings_of
-from neon_services.control_plane.state.endpoints import ensure_endpoint, remove_endpoint
+from neon_services.control_plane.nodes.metrics import FAILOVERS
+from neon_services.control_plane.nodes.specs import DEFAULT_SUSPEND_TIMEOUT_S as DEFAULT_SUSPEND_TIMEOUT_S
+from neon_services.control_plane.nodes.specs import make_request, make_spec
+from neon_services.control_plane.state.catalog_changes import settle
+from neon_services.control_plane.state.endpoints import ensure_endpoint, move_endpoint, remove_endpoint
 from neon_services.control_plane.state.log import ControlLog
-from neon_services.control_plane.state.model import Branch, ComputeHost, Endpoint, Project, State
+from neon_services.control_plane.state.model import Branch, Endpoint, Project, State
 from neon_services.control_plane.state.placement import NoRoom, choose_compute_host, usable_compute_hosts
 from neon_services.ground.auth import Scope
 from neon_services.ground.errors import NeonError
-from neon_services.ground.net import Endpoint as Address
 from neon_services.ground.remote_storage import RemoteStorageError
 from neon_services.protocols.catalogs import Outcome
 
 log = logging.getLogger(__name__)
 
-DEFAULT_SUSPEND_TIMEOUT_S = 300
 _START_TIMEOUT_S = 120.0
 _SILENCE_S = 5.0
 _LOOK_TIMEOUT_S = 2.0
@@ -40,50 +40,8 @@ _READ_PATIENCE_S, _SILENT_S = 10.0, 10.0
 HOST_IS_FULL = 507  # the status that says that no more endpoints may run there
 CANNOT_START = 422  # and that Postgres itself refuses to start, so that trying again does not help
 _NEEDS_PRIMARY = 424
+STANDBY_LIFE_S = 60  #: a standby that is not asked for again stops after this time
 _NO_TIMELINE = "0" * 32  # in the token of a compute that may write to none
-
-
-def make_spec(
-    state: State, project_id: str, endpoint_id: str, storage_token: str | None, cluster_settings: Mapping[str, str] = {}
-) -> dict[str, Any]:
-    """The specification of an endpoint, with the catalog changes that are due."""
-    project = state.projects[project_id]
-    endpoint = project.endpoint(endpoint_id)
-    branch = project.branch(endpoint.branch)
-    timeline = project.timelines[branch.timeline]
-    pageserver = state.pageservers[project.pageserver]
-    members = [state.safekeepers[i] for i in dict.fromkeys([*timeline.safekeepers, *timeline.new_safekeepers])]
-    settings = settings_of(project, endpoint) | dict(cluster_settings)
-    spec: dict[str, Any] = {
-        "format_version": 1.0,
-        "operation_uuid": "00000000-0000-0000-0000-000000000000",
-        "suspend_timeout_seconds": endpoint.suspend_timeout_s,
-        "project_id": project_id,
-        "branch_id": endpoint.branch,
-        "endpoint_id": endpoint_id,
-        "tenant_id": project.tenant,
-        "timeline_id": branch.timeline,
-        "mode": "Replica" if endpoint.read_only else "Primary",
-        "pageserver_connstring": pageserver_connstring(pageserver),
-        "safekeeper_connstrings": [Address(member.host, member.port).netloc for member in members],
-        "safekeepers_generation": timeline.safekeepers_generation,
-        "configuration_version": endpoint.version,
-        "restart_version": endpoint.restart_version,
-        "skip_pg_catalog_updates": True,
-        "catalog_changes": [] if endpoint.read_only else msgspec.to_builtins(due_changes(branch)),
-        "cluster": {"settings": [{"name": name, "value": value, "vartype": "string"} for name, value in settings.items()]},
-    }
-    return spec | ({} if storage_token is None else {"storage_auth_token": storage_token})
-
-
-def _request(project: Project, endpoint: Endpoint, spec: dict[str, Any]) -> dict[str, Any]:
-    return {
-        "config": {"spec": spec, "compute_ctl_config": {"jwks": {"keys": []}}},
-        "pg_version": project.pg_version,
-        "compute_units": endpoint.compute_units,
-        "min_compute_units": endpoint.reserved_units,
-        "suspend_timeout_seconds": endpoint.suspend_timeout_s or DEFAULT_SUSPEND_TIMEOUT_S,
-    }
 
 
 def _must_not_be_read(branch: Branch) -> bool:
@@ -100,6 +58,11 @@ class Computes:
         self._nodes = nodes
         self._cluster_settings = cluster_settings
         self._look_again_at = 0.0  # else each client would wait for a silent bucket
+
+    @property
+    def known_state(self) -> State:
+        """The state as of the last look into the bucket, a few seconds ago at most."""
+        return self._log.state
 
     async def newest_state(self) -> State:
         """The newest state that can be had: an old one serves when the bucket does not answer."""
@@ -127,7 +90,9 @@ class Computes:
                 )
         return self._log.state
 
-    async def wake(self, project_id: str, endpoint_id: str, state: State | None = None) -> dict[str, Any]:
+    async def wake(
+        self, project_id: str, endpoint_id: str, state: State | None = None, *, overcommit: bool = False
+    ) -> dict[str, Any]:
         """Have an endpoint run with its configuration in this state, or the newest; the agent's answer. Raises NodeError.
 
         The changes of roles and databases that it has applied or refused are taken out of the log.
@@ -138,7 +103,7 @@ class Computes:
         if endpoint.read_only and _must_not_be_read(project.branch(endpoint.branch)):
             state = await self._run_primary(project_id, endpoint.branch)
         try:
-            answer = await self._start(state, project_id, endpoint_id)
+            answer = await self._start(state, project_id, endpoint_id, overcommit=overcommit)
         except NodeError as error:
             if error.status == _NEEDS_PRIMARY:
                 answer = await self._start(await self._run_primary(project_id, endpoint.branch), project_id, endpoint_id)
@@ -189,7 +154,7 @@ class Computes:
         problem = NodeError(f"no compute host accepts endpoints of Postgres {project.pg_version}", HOST_IS_FULL)
         for host in sorted(usable_compute_hosts(state, project.pg_version), key=lambda name: (name != like.compute_host, name)):
             there = replace(like, compute_host=host)
-            start = self._agent(state, "PUT", past["endpoint_id"], there, _request(project, there, spec))
+            start = self._agent(state, "PUT", past["endpoint_id"], there, make_request(project, there, spec))
             try:
                 return await self._unless_silent(state, there, start)
             except NodeError as error:
@@ -206,61 +171,108 @@ class Computes:
             raise NodeError(f"branch {endpoint.branch} is still being created: try again", 423)
         token = self._nodes.tokens.for_compute(project.tenant, _NO_TIMELINE if endpoint.read_only else timeline)
         spec = make_spec(state, project_id, endpoint_id, token, self._cluster_settings)
-        body = _request(project, endpoint, spec) | {"overcommit": overcommit}
-        return await self._unless_silent(state, endpoint, self._agent(state, "PUT", endpoint_id, endpoint, body))
+        body = make_request(project, endpoint, spec) | {"overcommit": overcommit}
+        with self._until_moved(project_id, endpoint_id, endpoint.moves) as moved:
+            answer = await self._unless_silent(state, endpoint, self._agent(state, "PUT", endpoint_id, endpoint, body), moved)
+        return answer | {"moves": endpoint.moves}
+
+    async def keep_standby(self, state: State, project_id: str, endpoint_id: str) -> None:
+        """Have an endpoint's standby run with its present configuration, for ``STANDBY_LIFE_S``. Raises NodeError."""
+        project = state.project(project_id)
+        endpoint = project.endpoint(endpoint_id)
+        token = self._nodes.tokens.for_compute(project.tenant, _NO_TIMELINE)
+        spec = make_spec(state, project_id, endpoint_id, token, self._cluster_settings)
+        there = replace(endpoint, compute_host=endpoint.standby_host, suspend_timeout_s=STANDBY_LIFE_S)
+        body = make_request(project, there, spec | {"mode": "Replica", "standby": True, "catalog_changes": []})
+        await self._unless_silent(state, there, self._agent(state, "PUT", endpoint_id, there, body))
+
+    @contextlib.contextmanager
+    def _until_moved(self, project_id: str, endpoint_id: str, moves: int) -> Iterator[asyncio.Future[None]]:
+        """A future that is done when the log has put the endpoint on another host."""
+        moved: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+        def look() -> None:
+            project = self._log.state.projects.get(project_id)
+            endpoint = None if project is None else project.endpoints.get(endpoint_id)
+            if endpoint is not None and endpoint.moves > moves and not moved.done():
+                moved.set_result(None)
+
+        self._log.listeners.add(look)
+        try:
+            look()
+            yield moved
+        finally:
+            self._log.listeners.discard(look)
 
     async def _unless_silent(
-        self, state: State, endpoint: Endpoint, start: Coroutine[Any, Any, dict[str, Any]]
+        self, state: State, endpoint: Endpoint, start: Coroutine[Any, Any, dict[str, Any]], *moved: asyncio.Future[Any]
     ) -> dict[str, Any]:
         """The answer to a request that may take long, unless its host hangs, which takes connections, too. Raises NodeError."""
         work = asyncio.ensure_future(start)
         try:
-            while not (await asyncio.wait({work}, timeout=_SILENCE_S))[0]:
+            while not (await asyncio.wait([work, *moved], timeout=_SILENCE_S, return_when=asyncio.FIRST_COMPLETED))[0]:
                 url = f"{state.compute_hosts[endpoint.compute_host].url}/v1/status"
                 await self._nodes.call_agent(endpoint.compute_host, "GET", url, timeout_s=_SILENCE_S)
+            if not work.done():
+                raise NodeError(f"the endpoint has left compute host {endpoint.compute_host}")
             return work.result()
         finally:
             work.cancel()
 
-    async def _free_units(self, state: State) -> dict[str, float]:
-        """Of the compute hosts that can start an endpoint now."""
+    async def _status_of(self, state: State, names: Collection[str]) -> dict[str, dict[str, Any]]:
+        """Of those of these compute hosts that answer."""
 
-        async def ask(name: str, host: ComputeHost) -> float | None:
+        async def ask(name: str) -> dict[str, Any] | None:
             try:
-                found = await self._nodes.call_agent(name, "GET", f"{host.url}/v1/status", timeout_s=_LOOK_TIMEOUT_S)
+                url = f"{state.compute_hosts[name].url}/v1/status"
+                return dict(await self._nodes.call_agent(name, "GET", url, timeout_s=_LOOK_TIMEOUT_S))
             except NodeError:
                 return None
-            has_room = found.get("running", 0) < found.get("max_running", 1)  # one of an older version does not say
-            return float(found.get("free_units", 0)) if has_room else None
 
-        answers = await asyncio.gather(*(ask(name, host) for name, host in state.compute_hosts.items()))
-        return {name: units for name, units in zip(state.compute_hosts, answers, strict=True) if units is not None}
+        answers = await asyncio.gather(*map(ask, names))
+        return {name: answer for name, answer in zip(names, answers, strict=True) if answer is not None}
 
     async def _start_elsewhere(self, project_id: str, endpoint_id: str, left: str, error: NodeError) -> dict[str, Any]:
-        """On a host with room for its minimum. If there is none it starts without, which is better than not at all."""
-        known = self._log.state
-        free, project = await self._free_units(known), known.project(project_id)
-        reserved = project.endpoint(endpoint_id).reserved_units
-        others = free.keys() & set(usable_compute_hosts(known, project.pg_version)) - {left}
-        fitting = {name for name in others if free[name] >= reserved}
-        if reserved and not fitting and left in free and error.status == HOST_IS_FULL:
-            return await self._start(known, project_id, endpoint_id, overcommit=True)
+        await self.move_away(project_id, endpoint_id, left, error)
+        return await self._start(self._log.state, project_id, endpoint_id, overcommit=True)  # another may have been faster
 
-        def move(state: State) -> None:
+    async def move_away(self, project_id: str, endpoint_id: str, left: str, error: NodeError) -> None:
+        """Move an endpoint from a host that is full or does not answer. Raises ``error`` when it has nowhere to go.
+
+        It goes to its standby, or to a host with room for its minimum. If there is none it is to start without, which is
+        better than not at all.
+        """
+        known, is_full = self._log.state, error.status == HOST_IS_FULL
+        project = known.project(project_id)
+        endpoint = project.endpoint(endpoint_id)
+        if endpoint.compute_host != left:
+            return
+        usable = [name for name in usable_compute_hosts(known, project.pg_version) if name != left]
+        has_standby = endpoint.standby_host in usable and not is_full
+        targets = set(await self._status_of(known, [endpoint.standby_host])) if has_standby else set()
+        if not targets:
+            answers = await self._status_of(known, [*usable, left] if is_full else usable)
+            # an agent of an earlier release does not say what it runs
+            roomy = {name for name, found in answers.items() if found.get("running", 0) < found.get("max_running", 1)}
+            fitting = {name for name in roomy - {left} if answers[name].get("free_units", 0) >= endpoint.reserved_units}
+            if endpoint.reserved_units and not fitting and left in roomy:
+                return
+            targets = fitting or roomy - {left}
+
+        def move(state: State) -> bool:
             project = state.project(project_id)
-            endpoint = project.endpoint(endpoint_id)
-            if endpoint.compute_host == left:
-                unfit = frozenset(state.compute_hosts.keys() - (fitting or others))
-                endpoint.compute_host = choose_compute_host(state, project.pg_version, but=unfit)
-                project.departed[endpoint_id] = left
-                endpoint.must_stop = False
+            if (now := project.endpoint(endpoint_id)).compute_host != left or now.moves != endpoint.moves:
+                return False
+            host = choose_compute_host(state, project.pg_version, but=frozenset(state.compute_hosts.keys() - targets))
+            move_endpoint(project, endpoint_id, host, time.time())
+            return True
 
         try:
-            await self._log.decide(f"move endpoint {endpoint_id} away from {left}, which is full or does not answer", move)
+            if await self._log.decide(f"move endpoint {endpoint_id} away from {left}, which is full or does not answer", move):
+                log.warning("endpoint %s leaves compute host %s: %s", endpoint_id, left, error)
+                FAILOVERS.labels("endpoint").inc(not is_full)
         except NoRoom:
             raise error from None
-        log.warning("endpoint %s leaves compute host %s: %s", endpoint_id, left, error)
-        return await self._start(self._log.state, project_id, endpoint_id, overcommit=True)  # another may have been faster
 
     async def _settle(self, project_id: str, branch_id: str, timeline_id: str, outcomes: dict[int, Outcome]) -> None:
         def take_out(state: State) -> None:
@@ -330,25 +342,64 @@ class Computes:
         active = {seen["endpoint_id"] for seen in answer["endpoints"] if seen["state"] == "active"}
         told = []
         for project_id, project in state.projects.items():
-            for endpoint_id in sorted(active & project.endpoints.keys()):
+            for endpoint_id in sorted(
+                i for i in active & project.endpoints.keys() if project.endpoints[i].standby_host != host
+            ):
                 await self.wake(project_id, endpoint_id)
                 told.append(endpoint_id)
         return told
 
     async def look(self, state: State, project: Project) -> dict[str, dict[str, Any]]:
         """What the hosts say of a project's endpoints, by id; nothing of those whose host does not answer."""
-        found: dict[str, dict[str, Any]] = {}
-        for host in {endpoint.compute_host for endpoint in project.endpoints.values()}:
-            if host not in state.compute_hosts:
-                continue
+        lists = await self._lists(state, {endpoint.compute_host for endpoint in project.endpoints.values()})
+        found = {i: _listed(lists, endpoint.compute_host, i) for i, endpoint in project.endpoints.items()}
+        return {i: seen for i, seen in found.items() if seen}
+
+    async def survey(self, state: State, project: Project) -> dict[str, dict[str, Any]]:
+        """The same of all its endpoints, with ``standby_state``, and the ``pooler_problem`` of their hosts."""
+        lists = await self._lists(
+            state, {name for e in project.endpoints.values() for name in (e.compute_host, e.standby_host)}
+        )
+        found = {}
+        for i, endpoint in project.endpoints.items():
+            host = lists.get(endpoint.compute_host, {"pooler_problem": ""})
+            found[i] = _listed(lists, endpoint.compute_host, i) | {
+                "standby_state": _listed(lists, endpoint.standby_host, i).get("state", "idle"),
+                "pooler_problem": host.get("pooler_problem", "its compute host has no pooler yet: upgrade it"),
+            }
+        return found
+
+    async def _lists(self, state: State, hosts: set[str]) -> dict[str, dict[str, Any]]:
+        lists = {}
+        for host in sorted(hosts & state.compute_hosts.keys()):
             try:
                 answer = await self._nodes.call_agent(host, "GET", f"{state.compute_hosts[host].url}/v1/endpoint", timeout_s=3)
             except NodeError as error:
                 log.warning("%s", error)
-                continue
-            found |= {seen["endpoint_id"]: seen for seen in answer["endpoints"] if seen["endpoint_id"] in project.endpoints}
-        return found
+            else:
+                lists[host] = answer | {"endpoints": {seen["endpoint_id"]: seen for seen in answer["endpoints"]}}
+        return lists
 
-    async def _agent(self, state: State, method: str, path: str, endpoint: Endpoint, body: Any = None) -> Any:
+    async def start_pooler(self, state: State, endpoint_id: str, endpoint: Endpoint) -> int | None:
+        """Start the pooler of an endpoint that runs; its port, or None when its host has none. Raises NodeError."""
+        try:
+            return int((await self._agent(state, "POST", f"{endpoint_id}/pooler", endpoint, timeout_s=_SILENCE_S))["port"])
+        except NodeError as error:
+            if error.status in (404, 501):
+                return None
+            raise
+
+    async def verifier(self, state: State, endpoint_id: str, endpoint: Endpoint, role: str) -> str:
+        """What Postgres has of a role's password, which SQL may have set. Raises NodeError."""
+        path = f"{endpoint_id}/verifier?role={quote(role, safe='')}"
+        return str((await self._agent(state, "GET", path, endpoint, timeout_s=_SILENCE_S))["verifier"])
+
+    async def _agent(
+        self, state: State, method: str, path: str, endpoint: Endpoint, body: Any = None, timeout_s: float = _START_TIMEOUT_S
+    ) -> Any:
         url = f"{state.compute_hosts[endpoint.compute_host].url}/v1/endpoint/{path}"
-        return await self._nodes.call_agent(endpoint.compute_host, method, url, body, timeout_s=_START_TIMEOUT_S)
+        return await self._nodes.call_agent(endpoint.compute_host, method, url, body, timeout_s=timeout_s)
+
+
+def _listed(lists: dict[str, dict[str, Any]], host: str, endpoint_id: str) -> dict[str, Any]:
+    return dict(lists[host]["endpoints"].get(endpoint_id, {})) if host in lists else {}

@@ -188,9 +188,9 @@ def _put_right(state: State, project_id: str, seen: Seen) -> Iterator[Step]:
         if endpoint_id.startswith(PAST_PREFIX):
             if not _is_past_of_use(state, project, found):
                 yield RemoveEndpoint(endpoint_id, host)
-        elif endpoint is None or endpoint.compute_host != host:
+        elif endpoint is None or host not in (endpoint.compute_host, endpoint.standby_host):
             yield RemoveEndpoint(endpoint_id, host)
-        elif found["state"] == "active" and attached:
+        elif found["state"] == "active" and attached and host == endpoint.compute_host:
             if found["timeline_id"] != project.branches[endpoint.branch].timeline:
                 yield StopEndpoint(endpoint_id)
             elif (
@@ -201,7 +201,8 @@ def _put_right(state: State, project_id: str, seen: Seen) -> Iterator[Step]:
     for node_id, locations in seen.locations.items():
         location = locations.get(project.tenant)
         if node_id != project.pageserver or project.deleted_at:
-            if location is not None and node_id not in project.former_pageservers:
+            is_secondary = node_id == project.secondary and not project.deleting and (location or {}).get("mode") == "Secondary"
+            if location is not None and node_id not in project.former_pageservers and not is_secondary:
                 yield Detach(node_id)
         elif attached:
             wanted = ("AttachedSingle", project.generation)

@@ -9,7 +9,7 @@ from collections.abc import Set
 from dataclasses import dataclass
 
 from neon_services.control_plane.nodes.attachments import move_project
-from neon_services.control_plane.state.model import State
+from neon_services.control_plane.state.model import Project, State
 from neon_services.control_plane.state.placement import NoRoom, choose_pageserver, crowding, tenants_by_pageserver
 
 MOVES_AT_ONCE = 8
@@ -22,6 +22,7 @@ class Health:
 
     gone: frozenset[int]
     answering: Set[int]
+    doubtful: frozenset[int] = frozenset()  #: not gone yet, and no place to go to either
 
 
 def choose_moves(state: State, health: Health, now: float) -> dict[str, int]:
@@ -52,11 +53,19 @@ def choose_moves(state: State, health: Health, now: float) -> dict[str, int]:
     room = max(MOVES_AT_ONCE - under_way - len(lost), 0)
     # the other processes of a host that has failed, or is being drained, are likely to follow
     leaving = {node.host for i, node in state.pageservers.items() if i in health.gone or node.scheduling == "draining"}
+    unfit = health.gone | health.doubtful
+
+    def target_of(project: Project) -> int:
+        secondary = state.pageservers.get(project.secondary) if project.secondary is not None else None
+        if secondary is None or secondary.scheduling != "active" or secondary.host in leaving or project.secondary in unfit:
+            return choose_pageserver(state, load, but=unfit, avoid_hosts=leaving)
+        assert project.secondary is not None
+        load[project.secondary] += 1
+        return project.secondary
+
+    projects = dict(state.peek())
     try:
-        moves = {
-            project_id: choose_pageserver(state, load, but=health.gone, avoid_hosts=leaving)
-            for project_id in [*lost, *drained[:room]]
-        }
+        moves = {project_id: target_of(projects[project_id]) for project_id in [*lost, *drained[:room]]}
     except NoRoom:
         return {}
     while len(moves) < len(lost) + room and (full := [node_id for node_id, there in movable.items() if there]):

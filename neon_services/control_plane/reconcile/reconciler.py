@@ -17,6 +17,7 @@ from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.nodes.heartbeats import NOTHING_SEEN, NodeWatch
 from neon_services.control_plane.nodes.memberships import Memberships, vacate
+from neon_services.control_plane.nodes.metrics import FAILOVERS
 from neon_services.control_plane.nodes.timelines import TimelineKeeper, Unconfirmed
 from neon_services.control_plane.reconcile.metrics import FAILING_PROJECTS
 from neon_services.control_plane.reconcile.plans import (
@@ -92,6 +93,9 @@ class Reconciler:
         health, now = Health(self._watch.silent(state), seen.locations.keys()), time.time()
         if choose_moves(state, health, now):
             moves = await self._log.decide("tenants move", partial(move_tenants, health=health, now=now))
+            FAILOVERS.labels("tenant").inc(
+                sum(state.projects[i].pageserver in health.gone for i in moves if i in state.projects)
+            )
             log.warning(
                 "%d projects move to other pageservers; failover from offline pageservers: %s",
                 len(moves),

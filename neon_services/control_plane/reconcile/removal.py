@@ -128,6 +128,8 @@ def forget_pageserver(state: State, node_id: int) -> None:
                 raise Refused(409, f"project {project.name} is on pageserver {node_id}: drain it first")
             move_project(project, choose_pageserver(state, but=frozenset({node_id})))  # another one deletes its objects
         project.former_pageservers = [other for other in project.former_pageservers if other != node_id]
+        if project.secondary == node_id:
+            project.secondary = None
     del state.pageservers[node_id]
 
 
@@ -154,4 +156,6 @@ def forget_compute_host(state: State, host: str) -> None:
             if endpoint.compute_host == host:
                 endpoint.compute_host = choose_compute_host(state, project.pg_version, load)
                 load[endpoint.compute_host] += endpoint.compute_units  # type: ignore[assignment]
+            if endpoint.standby_host in (host, endpoint.compute_host):
+                endpoint.standby_host = ""
         project.departed = {endpoint_id: other for endpoint_id, other in project.departed.items() if other != host}

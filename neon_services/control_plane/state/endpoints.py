@@ -1,8 +1,10 @@
-"""Endpoints that come and go without a client's request. Pure."""
+"""Endpoints that come, go or move without a client's request. Pure."""
+
+from collections.abc import Set
 
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Endpoint, Project, State
-from neon_services.control_plane.state.placement import NoRoom, choose_compute_host
+from neon_services.control_plane.state.placement import NoRoom, choose_compute_host, units_by_compute_host, usable_compute_hosts
 
 
 def remove_endpoint(project: Project, endpoint_id: str) -> None:
@@ -26,3 +28,31 @@ def ensure_endpoint(state: State, project: Project, branch_id: str, now: float, 
     endpoint_id = new_id("ep-")
     project.endpoints[endpoint_id] = Endpoint(branch_id, host, now, now, disabled=True, internal_until=now + life_s)
     return endpoint_id
+
+
+def move_endpoint(project: Project, endpoint_id: str, host: str, now: float) -> None:
+    """Put an endpoint on another host in a draft. If its standby is there, the two change places."""
+    endpoint = project.endpoints[endpoint_id]
+    if endpoint.standby_host == host:
+        endpoint.standby_host = endpoint.compute_host
+    else:
+        project.departed[endpoint_id] = endpoint.compute_host
+    endpoint.compute_host, endpoint.must_stop = host, False
+    endpoint.moves, endpoint.moved_at = endpoint.moves + 1, now
+
+
+def choose_standby_host(state: State, project: Project, endpoint_id: str, answering: Set[str], gone: Set[str]) -> str:
+    """Where an endpoint's standby is to run: in another zone if possible, and else where it is; "" when nowhere."""
+    endpoint = project.endpoints[endpoint_id]
+    own = state.compute_hosts.get(endpoint.compute_host)
+    if own is None or not endpoint.standby:
+        return ""
+    # a host that it has left is about to delete it
+    usable = set(usable_compute_hosts(state, project.pg_version)) - {endpoint.compute_host, project.departed.get(endpoint_id)}
+    present = usable & {endpoint.standby_host}
+    candidates = (usable & answering) | (present - gone) or present
+    abroad = {name for name in candidates if state.compute_hosts[name].zone != own.zone} or candidates
+    if endpoint.standby_host in abroad or len(abroad) < 2:
+        return next(iter(present & abroad or abroad), "")
+    units = units_by_compute_host(state)
+    return min(abroad, key=lambda name: (units[name], name))

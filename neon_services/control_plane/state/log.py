@@ -110,6 +110,7 @@ class ControlLog:
         self._last_id = ""  # of that entry
         #: What all entries so far make. Read only: it is replaced, never changed.
         self.state = State()
+        self.listeners: set[Callable[[], None]] = set()  #: called after each entry
 
     async def read(self) -> State:
         """The state with all entries that are in the bucket now. Raises RemoteStorageError.
@@ -178,6 +179,8 @@ class ControlLog:
     def _append(self, following: tuple[Document, State, str]) -> None:
         self._document, self.state, self._last_id = following
         self.number += 1
+        for listener in list(self.listeners):
+            listener()
 
     async def _check_log(self) -> None:
         """Raise CorruptionError when the log in the bucket is not the one that was read."""

@@ -228,6 +228,12 @@ class Endpoint(_Part):
     #: Not 0: it is no client's, and exists until then at most, to change roles or databases of a branch without an endpoint.
     internal_until: float = 0
     read_only: bool = False  # a replica
+    pooler_enabled: bool = False
+    standby: bool = False  # a client has asked for one
+    standby_host: str = ""
+    #: Counts its changes of host. Proxies and agents tell a stale compute or request by it.
+    moves: int = 0
+    moved_at: float = 0
 
     @property
     def reserved_units(self) -> float:
@@ -259,6 +265,7 @@ class Project(_Part):
     generation: int = 1
     attached_generation: int = 0  # the pageserver and the running computes know of this one
     former_pageservers: list[int] = []  # they may still have the tenant
+    secondary: int | None = None  # the pageserver that keeps copies of its hot layers
     placed: bool = False  # an operator has put it there, so it stays as long as that pageserver does
     fixed: bool = False  # it stays where it is, even on nodes that are gone: a compute that is not ours knows no others
     history_retention_s: int = DEFAULT_RETENTION_S

@@ -24,6 +24,8 @@ NEEDS: Table = {
     ("GET", _TENANT): Needs.TENANT,
     ("DELETE", _TENANT): Needs.SERVICE,
     ("PUT", _TENANT + "/location_config"): Needs.SERVICE,
+    ("GET", _TENANT + "/heatmap"): Needs.SERVICE,
+    ("PUT", _TENANT + "/heatmap"): Needs.SERVICE,
     ("GET", _TENANT + "/config"): Needs.TENANT,
     ("GET", _TENANT + "/scan_remote_storage"): Needs.SERVICE,
     ("POST", _TENANT + "/timeline"): Needs.TENANT,

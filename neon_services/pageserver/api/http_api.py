@@ -6,11 +6,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any, Protocol
 
+import msgspec
 from aiohttp import web
 
 from neon_services.ground.auth import KeyRing
 from neon_services.ground.http import (
     ApiError,
+    bad_request,
     json_response,
     make_application,
     optional_field,
@@ -20,6 +22,7 @@ from neon_services.ground.http import (
 )
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
+from neon_services.ground.validation import convert
 from neon_services.pageserver.api.history_api import HistoryApi, parse_time
 from neon_services.pageserver.api.http_access import http_access
 from neon_services.pageserver.api.timeline_info import layer_map_info, tenant_info, timeline_info
@@ -30,6 +33,7 @@ from neon_services.pageserver.layers.values import MissingKey, format_key, parse
 from neon_services.pageserver.location_config import LocationConf, check_tenant_conf
 from neon_services.pageserver.tenants.import_cluster import ImportRefused
 from neon_services.pageserver.tenants.manager import TenantManager
+from neon_services.pageserver.tenants.secondary import Heatmap, heatmap_of
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.tenants.timelines import TimelineFactory
 from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout
@@ -92,6 +96,8 @@ class ManagementApi:
             ("GET", "/v1/tenant/{shard}", self.get_tenant),
             ("DELETE", "/v1/tenant/{shard}", self.delete_tenant),
             ("GET", "/v1/tenant/{shard}/scan_remote_storage", self.scan_remote_storage),
+            ("GET", "/v1/tenant/{shard}/heatmap", self.get_heatmap),
+            ("PUT", "/v1/tenant/{shard}/heatmap", self.put_heatmap),
             ("GET", "/v1/tenant/{shard}/config", self.get_tenant_config),
             ("POST", "/v1/tenant/{shard}/timeline", self.create_timeline),
             ("GET", "/v1/tenant/{shard}/timeline", self.list_timelines),
@@ -160,6 +166,19 @@ class ManagementApi:
         if conf is None:
             return json_response(None)
         return json_response({"shards": [{"shard_id": str(shard), "node_id": self._node_id}], "stripe_size": None})
+
+    async def get_heatmap(self, request: web.Request) -> web.Response:
+        """The layers that a secondary location should have."""
+        return json_response(msgspec.to_builtins(heatmap_of((await self._tenant(request)).timelines.values())))
+
+    async def put_heatmap(self, request: web.Request) -> web.Response:
+        """Be a secondary location, and download these layers in the background."""
+        heatmap = convert(await read_json_object(request), Heatmap, error=bad_request)
+        try:
+            await self._tenants.follow_heatmap(_shard(request), heatmap)
+        except ValueError as error:
+            raise ApiError(400, str(error)) from None
+        return json_response(None, 202)
 
     async def list_tenants(self, _: web.Request) -> web.Response:
         return json_response([tenant_info(tenant) for _, tenant in sorted(self._tenants.tenants.items())])

@@ -5,6 +5,7 @@ go on there.
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
@@ -13,6 +14,7 @@ from prometheus_client import Counter
 
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment
 from neon_services.pageserver.settings import DiskLimits
+from neon_services.pageserver.tenants.secondary import IDLE_S, Secondary
 from neon_services.pageserver.timeline.timeline import Timeline
 
 _EVICTED = Counter(
@@ -21,9 +23,13 @@ _EVICTED = Counter(
 
 
 async def evict_when_due(
-    timelines: Callable[[], Collection[Timeline]], environment: LayerEnvironment, directory: Path, limits: DiskLimits
+    timelines: Callable[[], Collection[Timeline]],
+    environment: LayerEnvironment,
+    directory: Path,
+    limits: DiskLimits,
+    secondaries: Callable[[], Iterable[Secondary]] = tuple,
 ) -> None:
-    """For ever: evict idle layers, and the oldest ones while the disk of ``directory`` is short."""
+    """For ever: evict idle layers, and while the disk of ``directory`` is short, copies and then the oldest layers."""
     while True:
         periods = [policy[1] for policy in {x.conf.eviction_policy for x in timelines()} if policy is not None]
         await asyncio.sleep(min([limits.period_s, *periods]))
@@ -32,6 +38,8 @@ async def evict_when_due(
                 layer.note_thread_reads()
         evict_idle(timelines(), time.time())
         excess = limits.excess_bytes(*await asyncio.to_thread(environment.disk.usage, directory))
+        for secondary in sorted(secondaries(), key=lambda secondary: secondary.told_at):
+            excess = max(0, excess - secondary.evict(math.inf if secondary.told_at < time.time() - IDLE_S else excess))
         environment.short_of_disk = evict_oldest(timelines(), excess) < excess
 
 

@@ -23,6 +23,7 @@ from neon_services.pageserver.layers.remote_layout import tenant_prefix
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.location_config import CONFIG_NAME, LocationConf
 from neon_services.pageserver.remote.index_part import find_indexes, newest_indexes
+from neon_services.pageserver.tenants.secondary import Downloads, Heatmap, Secondary
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.tenants.timelines import NodeResources
 from neon_services.pageserver.tenants.upcalls import Assignment, ControlPlane
@@ -44,6 +45,8 @@ class TenantManager:
         self._busy: set[TenantShardId] = set()
         self.tenants: dict[TenantShardId, Tenant] = {}
         self.secondaries: dict[TenantShardId, LocationConf] = {}
+        self.downloads = Downloads(node.remote, self._disk)
+        self.copies: dict[TenantShardId, Secondary] = {}  #: of each secondary
         self.starting = False  #: True from outside until ``start``: nobody knows yet which tenants are here
         self.stopping = False
 
@@ -95,6 +98,7 @@ class TenantManager:
     async def shutdown(self) -> None:
         """Stop all tenants, in-memory data flushed."""
         self.stopping = True
+        await asyncio.gather(*(secondary.stop() for secondary in self.copies.values()))
         await asyncio.gather(*(tenant.shutdown(flush=True) for tenant in self.tenants.values()))
 
     def _spawn(self, shard: TenantShardId, conf: LocationConf) -> None:
@@ -104,6 +108,12 @@ class TenantManager:
             tenant.start()
         else:
             self.secondaries[shard] = conf
+            self.copies[shard] = Secondary(shard, self._directory / str(shard), self.downloads)
+
+    async def _end_secondary(self, shard: TenantShardId) -> None:
+        self.secondaries.pop(shard, None)
+        if (secondary := self.copies.pop(shard, None)) is not None:
+            await secondary.stop()
 
     def why_unavailable(self) -> str | None:
         """Why this node cannot look after tenants now, though it answers."""
@@ -202,8 +212,16 @@ class TenantManager:
                 await tenant.shutdown(flush=flush_ms is not None, upload_timeout_s=(flush_ms or 0) / 1000)
                 del self.tenants[shard]
             await self._save(shard, conf)
-            self.secondaries.pop(shard, None)
+            await self._end_secondary(shard)
             self._spawn(shard, conf)
+
+    async def follow_heatmap(self, shard: TenantShardId, heatmap: Heatmap) -> None:
+        """Be a secondary location with these layers. Raises ApiError 409 where it is attached: the request may be late."""
+        if shard in self.tenants:
+            raise ApiError(409, f"tenant {shard} is attached here")
+        if shard not in self.copies:
+            await self.set_location(shard, LocationConf("Secondary", None, warm=True))
+        self.copies[shard].follow(heatmap)
 
     async def _refuse_stale_generation(self, shard: TenantShardId, conf: LocationConf) -> None:
         """Raise ApiError 400 for a generation older than the bucket's, while nothing has changed yet."""
@@ -255,7 +273,7 @@ class TenantManager:
         if tenant is not None:
             await tenant.shutdown(flush=False)
             self.tenants.pop(shard, None)
-        self.secondaries.pop(shard, None)
+        await self._end_secondary(shard)
         await _remove_directory_durably(self._disk, self._directory / str(shard))
 
     async def _save(self, shard: TenantShardId, conf: LocationConf) -> None:

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 
 from neon_services.ground.errors import NeonError, ProtocolViolation
 from neon_services.protocols import pgwire
+from neon_services.protocols.scram import Keys
 from neon_services.proxy import refusals
 from neon_services.proxy.computes import Computes
 from neon_services.proxy.control_plane import Compute
@@ -20,31 +21,48 @@ _MAX_PASSWORD_BYTES = 16 * 1024
 
 async def read_password(read: Callable[[int], Awaitable[bytes]]) -> str:
     """The client's PasswordMessage, of which ``read`` gives so many bytes. Raises ProtocolViolation."""
+    return pgwire.cstring(await read_response(read))
+
+
+async def read_response(read: Callable[[int], Awaitable[bytes]]) -> bytes:
+    """The body of its answer to any request for authentication. Raises ProtocolViolation."""
     head = await read(5)
     length = int.from_bytes(head[1:], "big")
     if head[:1] != b"p" or not 5 <= length <= _MAX_PASSWORD_BYTES:
         raise ProtocolViolation("expected a password message")
-    return pgwire.cstring(await read(length - 4))
+    return await read(length - 4)
 
 
 async def begin_session(
     computes: Computes, target: Target, address: str, startup: Startup, password: str
 ) -> tuple[SqlSession, Callable[[], None]]:
     """A session as the client has asked for it, and the function that gives its place back. Raises Refusal."""
+
+    async def connect(compute: Compute) -> SqlSession:
+        return await log_in_as_asked(compute, startup, password)
+
+    session, leave = await computes.reach(target, address, connect)
+    forget = computes.moves.watch(session.compute, session.abort)
+
+    def end() -> None:
+        forget()
+        leave()
+
+    return session, end
+
+
+async def log_in_as_asked(compute: Compute, startup: Startup, password: str | Keys) -> SqlSession:
+    """Raises Refusal, or OSError when the compute cannot be reached."""
     texts = {name.decode("utf-8", "replace"): value.decode("utf-8", "replace") for name, value in startup.parameters.items()}
     parameters = {name: text for name, text in texts.items() if not name.startswith(_EXTENSION)}
     parameters.setdefault("database", parameters.get("user", ""))
-
-    async def connect(compute: Compute) -> SqlSession:
-        try:
-            return await log_in(compute, parameters, password)
-        except pgwire.ServerError as error:
-            raise Refusal(str(error), "user", error.sqlstate) from error
-        except NeonError as error:
-            log.warning("logging in at %s:%d: %s", compute.host, compute.port, error)
-            raise refusals.no_compute() from error
-
-    return await computes.reach(target, address, connect)
+    try:
+        return await log_in(compute, parameters, password)
+    except pgwire.ServerError as error:
+        raise Refusal(str(error), "user", error.sqlstate) from error
+    except NeonError as error:
+        log.warning("logging in at %s:%d: %s", compute.host, compute.port, error)
+        raise refusals.no_compute() from error
 
 
 def greeting(session: SqlSession) -> bytes:

@@ -103,6 +103,8 @@ class SqlPool:
         )
         self._all.add(pooled)
         POOLED_SESSIONS.inc()
+        forget = self._computes.moves.watch(session.compute, session.abort)
+        session.lost.add_done_callback(lambda _: forget())
         session.lost.add_done_callback(lambda _: self._expire(login, pooled))  # its compute stops, for instance
         return pooled
 

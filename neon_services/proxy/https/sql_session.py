@@ -14,6 +14,7 @@ from neon_services.ground.errors import NeonError, ProtocolViolation
 from neon_services.ground.tls import ClientTls
 from neon_services.protocols import pgclient, pgwire
 from neon_services.protocols.pgwire import message
+from neon_services.protocols.scram import Keys
 from neon_services.proxy.computes import send_cancel
 from neon_services.proxy.control_plane import Compute
 
@@ -173,7 +174,7 @@ class SqlSession(pgclient.PgClient):
             log.info("cancelling at %s:%d: %s", self.compute.host, self.compute.port, error)
 
 
-async def log_in(compute: Compute, parameters: dict[str, str], password: str) -> SqlSession:
+async def log_in(compute: Compute, parameters: dict[str, str], password: str | Keys) -> SqlSession:
     """A session of this user. Raises OSError when the compute cannot be reached, ServerError when it refuses."""
     try:
         return await pgclient.connect(  # type: ignore[return-value]

@@ -18,7 +18,7 @@ from neon_services.proxy.https.cleartext import begin_session, greeting, read_pa
 from neon_services.proxy.https.preauth_limit import LARGE_AT_ONCE, EarlyBytes
 from neon_services.proxy.https.sql_session import SqlSession
 from neon_services.proxy.metrics import CONNECTIONS, FAILURES, OPEN_CONNECTIONS
-from neon_services.proxy.naming import endpoint_of_host, read_startup, target_of
+from neon_services.proxy.naming import asks_for_pooler, endpoint_of_host, pooled_if_possible, read_startup, target_of
 from neon_services.proxy.refusals import Refusal
 
 log = logging.getLogger(__name__)
@@ -77,7 +77,7 @@ class PostgresOverWebSocket:
         early = EarlyBytes(request, self._large)
         with OPEN_CONNECTIONS.labels("ws").track_inprogress():
             try:
-                await self._serve(socket, early, endpoint_of_host(request.url.host, self._zone), request.remote or "")
+                await self._serve(socket, early, request.url.host, request.remote or "")
             except Refusal as error:
                 FAILURES.labels(error.kind).inc()
                 await socket.send_bytes(pgwire.error_response(str(error), error.sqlstate))
@@ -89,8 +89,8 @@ class PostgresOverWebSocket:
             await socket.close()
         return socket
 
-    async def _serve(self, socket: web.WebSocketResponse, early: EarlyBytes, endpoint: str | None, address: str) -> None:
-        leave = self._computes.admit_client(address)
+    async def _serve(self, socket: web.WebSocketResponse, early: EarlyBytes, host: str | None, address: str) -> None:
+        endpoint, leave = endpoint_of_host(host, self._zone), self._computes.admit_client(address)
         try:
             frames = _Frames(socket)
             async with asyncio.timeout(self._timeout_s):
@@ -101,7 +101,7 @@ class PostgresOverWebSocket:
                 packet = head + await frames.read(length - 8)
                 if code == pgwire.CANCEL_REQUEST:
                     if endpoint is not None:
-                        await self._computes.cancel(endpoint, address, packet)
+                        await self._computes.cancel(endpoint, address, packet, pooled=asks_for_pooler(host))
                     return
                 if code >> 16 != 3:
                     raise ProtocolViolation(f"expected a start-up packet, not {code}")
@@ -111,6 +111,7 @@ class PostgresOverWebSocket:
                     raise refusals.no_endpoint()
                 await socket.send_bytes(pgwire.AUTHENTICATION_CLEARTEXT)
                 password = await read_password(frames.read)
+            target = pooled_if_possible(target, host, startup)
             session, left = await begin_session(self._computes, target, address, startup, password)
             early.end()
             try:

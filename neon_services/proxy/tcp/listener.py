@@ -1,8 +1,8 @@
 """Port 5432: from the first byte of a Postgres client to a session with the endpoint that it means.
 
 TLS goes through to the compute where that is possible, untouched. It ends here for clients whose endpoint, or what they want of
-it, is only said inside; for those that begin with TLS at once, which Postgres understands since 17 only; and to tell of errors.
-Where computes have the same certificate, the password exchange can be bound to it either way.
+it, is only said inside; for those that begin with TLS at once, which Postgres understands since 17 only; for clients of a
+pooler; and to tell of errors. Where computes have the same certificate, the password exchange can be bound to it either way.
 
 Invariants: nobody waits for a client for longer than the handshake timeout before it has a session. Whatever ends a connection,
 both its sockets are closed and its places in the limits are free again.
@@ -20,12 +20,25 @@ from neon_services.ground.net import keep_alive
 from neon_services.ground.supervision import report_failure, supervise
 from neon_services.ground.tls import HANDSHAKE_TIMEOUT_S, ClientTls, ServerTls
 from neon_services.protocols import pgwire
+from neon_services.protocols.scram import Verifier
 from neon_services.proxy import refusals
 from neon_services.proxy.accepting import clients
 from neon_services.proxy.computes import Computes, Link, connect_in_clear, open_link
-from neon_services.proxy.https.cleartext import begin_session, greeting, read_password
+from neon_services.proxy.control_plane import Compute
+from neon_services.proxy.https.cleartext import begin_session, greeting, log_in_as_asked, read_password
+from neon_services.proxy.https.sql_session import SqlSession
 from neon_services.proxy.metrics import CONNECTIONS, FAILURES, OPEN_CONNECTIONS
-from neon_services.proxy.naming import BRANCH_PREFIX, Startup, Target, endpoint_of_host, read_startup, split_password, target_of
+from neon_services.proxy.naming import (
+    BRANCH_PREFIX,
+    Startup,
+    Target,
+    asks_for_pooler,
+    endpoint_of_host,
+    pooled_if_possible,
+    read_startup,
+    split_password,
+    target_of,
+)
 from neon_services.proxy.refusals import Refusal
 from neon_services.proxy.relay import LINGER_S, Opening, relay
 from neon_services.proxy.tcp.cancel import Cancelling
@@ -33,6 +46,7 @@ from neon_services.proxy.tcp.client_hello import read_hello, server_name
 from neon_services.proxy.tcp.dead_peers import LostHosts, Session
 from neon_services.proxy.tcp.native_relay import Copying, take_from_loop
 from neon_services.proxy.tcp.peeking import peek, watched
+from neon_services.proxy.tcp.scram_login import authenticate, channel_binding
 
 log = logging.getLogger(__name__)
 
@@ -140,16 +154,16 @@ class PostgresFront:
             assert task is not None
             try:
                 with watched(client, seen, task.cancel):
-                    link = await self._link(Target(endpoint), address, held)
+                    link = await self._link(Target(endpoint, pooled=asks_for_pooler(host)), address, held)
             except Refusal as error:
                 refusal = error
-        if link is not None and link.tls:
+        if link is not None and link.tls and link.compute.direct_port is None:
             compute = take_from_loop(link.connection)
             end = self._copying.begin(socket.socket(fileno=client.detach()), compute, held.close)
             held.callback(end)
-            self._watch(Session(compute, lambda: compute.fileno() < 0, end), held)
+            self._watch(Session(compute, lambda: compute.fileno() < 0, end), link.compute, held)
         else:
-            await self._end_tls(client, address, endpoint, link, refusal, held, secure=way != "cleartext")
+            await self._end_tls(client, address, host if endpoint else None, link, refusal, held, secure=way != "cleartext")
         return True
 
     async def _negotiate(self, client: socket.socket, address: str) -> Literal["direct", "requested", "cleartext"] | None:
@@ -185,7 +199,7 @@ class PostgresFront:
         self,
         client: socket.socket,
         address: str,
-        endpoint: str | None,
+        host: str | None,
         link: Link | None,
         refusal: Refusal | None,
         held: ExitStack,
@@ -193,7 +207,7 @@ class PostgresFront:
         secure: bool,
     ) -> None:
         """Be the client's TLS server, and have TLS of our own with the compute. Unless ``secure``, neither side has TLS."""
-        opening = Opening()
+        opening, endpoint, certificate = Opening(), endpoint_of_host(host, self._zone), self._tls.certificate
         held.callback(opening.abort)
         async with asyncio.timeout(self._timeout_s):
             tls, timeout_s = (self._tls.current, self._timeout_s) if secure else (None, None)
@@ -203,7 +217,7 @@ class PostgresFront:
             packet = await _read_packet(opening)
         if int.from_bytes(packet[4:8], "big") == pgwire.CANCEL_REQUEST:
             if endpoint is not None and not endpoint.startswith(BRANCH_PREFIX):
-                await self._computes.cancel(endpoint, address, packet)
+                await self._computes.cancel(endpoint, address, packet, pooled=asks_for_pooler(host))
             else:
                 await self._cancelling.forward(address, packet)
             await _say(opening)  # the client takes a proper end for its answer
@@ -214,22 +228,63 @@ class PostgresFront:
                 raise refusal
             startup = read_startup(packet)
             target = target_of(endpoint, startup.options)
+            session: SqlSession | None
             if target is None:
-                compute = await self._log_in(opening, address, startup, held)
+                session = await self._log_in(opening, address, startup, held)
             else:
+                target = pooled_if_possible(target, host, startup)
                 link = link or await self._link(target, address, held)
-                compute = await self._behind(link, held, secure=secure) if link.tls else link.connection
+                binding = channel_binding(certificate) if secure else None
+                session = await self._log_in_pooled(opening, link, startup, binding, held) if target.pooled else None
+            if session is not None:
+                assert session.transport is not None
+                opening.transport.write(greeting(session))
+                compute, there = Opening.of(session.transport), session.compute
+            else:
+                assert link is not None
+                link = await self._past_pooler(link, address, held)
+                compute, there = await self._behind(link, held, secure=secure) if link.tls else link.connection, link.compute
                 compute.transport.write(startup.packet)
         except Refusal as error:
             await _say(opening, _error(error))
             raise
         end = relay(opening, compute, held.close)
         transport = compute.transport
-        self._watch(Session(transport.get_extra_info("socket"), transport.is_closing, end), held)
+        self._watch(Session(transport.get_extra_info("socket"), transport.is_closing, end), there, held)
 
-    def _watch(self, session: Session, held: ExitStack) -> None:
+    def _watch(self, session: Session, compute: Compute, held: ExitStack) -> None:
         self._lost_hosts.sessions.add(session)
         held.callback(self._lost_hosts.sessions.discard, session)
+        held.callback(self._computes.moves.watch(compute, session.end))
+
+    async def _log_in_pooled(
+        self, opening: Opening, link: Link, startup: Startup, binding: bytes | None, held: ExitStack
+    ) -> SqlSession | None:
+        """A session at the pooler; None when the endpoint has none, or the role's password is not SCRAM's."""
+        if link.compute.direct_port is None:
+            return None
+        link.connection.abort()  # it has shown that the pooler runs
+        role = startup.parameters.get(b"user", b"").decode("utf-8", "replace")
+        try:
+            verifier = Verifier.parse(await self._computes.verifier(link.compute.endpoint, role))
+        except ValueError:
+            return None
+        async with asyncio.timeout(self._timeout_s):
+            keys = await authenticate(opening, role, verifier, binding)
+        try:
+            async with self._computes.moves.unless_stale(link.compute):
+                session = await log_in_as_asked(link.compute, startup, keys)
+        except OSError as error:
+            raise refusals.no_compute() from error
+        held.callback(session.abort)
+        return session
+
+    async def _past_pooler(self, link: Link, address: str, held: ExitStack) -> Link:
+        """A link to Postgres itself."""
+        if link.compute.direct_port is None:
+            return link
+        link.connection.abort()
+        return await self._link(Target(link.compute.endpoint), address, held)
 
     async def _behind(self, link: Link, held: ExitStack, *, secure: bool) -> Opening:
         """TLS of our own with a compute; none if its certificate is another than the client has seen.
@@ -247,7 +302,7 @@ class PostgresFront:
         held.callback(clear.abort)
         return clear
 
-    async def _log_in(self, opening: Opening, address: str, startup: Startup, held: ExitStack) -> Opening:
+    async def _log_in(self, opening: Opening, address: str, startup: Startup, held: ExitStack) -> SqlSession:
         """The last way of naming an endpoint is in front of the password, so it must be shown to us."""
         opening.transport.write(pgwire.AUTHENTICATION_CLEARTEXT)
         async with asyncio.timeout(self._timeout_s):
@@ -257,9 +312,7 @@ class PostgresFront:
         held.callback(leave)
         held.callback(session.abort)
         held.callback(self._cancelling.session(address, session.compute))
-        opening.transport.write(greeting(session))
-        assert session.transport is not None
-        return Opening.of(session.transport)
+        return session
 
 
 async def _peek_host(client: socket.socket) -> tuple[int, str | None]:

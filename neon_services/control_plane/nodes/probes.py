@@ -1,0 +1,137 @@
+"""Fast failure detection for compute hosts and pageservers.
+
+Silence is counted in probes that were sent, not by the clock, so a control plane that was itself stalled accuses no node.
+A kind of node is probed only if there are several: one alone has nowhere to fail over to.
+"""
+
+import asyncio
+import logging
+import struct
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from urllib.parse import urlsplit
+
+import aiohttp
+
+from neon_services.control_plane.nodes.attachments import pageserver_url
+from neon_services.control_plane.nodes.client import NodeClient, NodeError
+from neon_services.control_plane.nodes.metrics import PROBE_ROUNDS
+from neon_services.control_plane.state.model import ComputeHost, Pageserver, State
+from neon_services.protocols import pgwire
+
+log = logging.getLogger(__name__)
+
+PERIOD_S = 0.5
+_ENDPOINTS_ASKED = 3  # of a host whose agent does not answer
+_SSL_REQUEST = struct.pack("!ii", 8, pgwire.SSL_REQUEST)
+
+
+@dataclass(frozen=True, slots=True)
+class Patience:
+    """How long a node may be unreachable."""
+
+    short_s: float = 2.5  #: a pageserver, or the host of an endpoint that has a standby
+    long_s: float = 7.5  #: the host of other endpoints, for which a false alarm costs the cache
+
+
+@dataclass(slots=True)
+class Probed:
+    """One node."""
+
+    down_s: float = 0  #: since it last showed that it works
+    silent_s: float = 0  #: since its machine last reacted, if only by refusing a connection
+    ports: dict[str, int] = field(default_factory=dict)  #: of the endpoints that ran at the last answer
+    standbys: frozenset[str] = frozenset()
+
+    @property
+    def answers(self) -> bool:
+        """Whether work may go there."""
+        return self.down_s <= 2 * PERIOD_S
+
+
+class Probes:
+    """What this control plane has heard."""
+
+    def __init__(self, nodes: NodeClient, patience: Patience) -> None:
+        """``nodes``: the client that is told not to wait for unreachable nodes. Probes have their own."""
+        self._others, self._nodes = nodes, NodeClient(nodes.tokens)
+        self.patience = patience
+        self.hosts: dict[str, Probed] = {}
+        self.pageservers: dict[int, Probed] = {}
+
+    def send(self, state: State, work: asyncio.TaskGroup) -> None:
+        """Begin one probe of each node. To be called every ``PERIOD_S``."""
+        hosts = state.compute_hosts if len(state.compute_hosts) > 1 else {}
+        pageservers = {i: node for i, node in state.pageservers.items() if node.started and len(state.pageservers) > 1}
+        self.hosts = {name: self.hosts.get(name) or Probed() for name in hosts}
+        self.pageservers = {i: self.pageservers.get(i) or Probed() for i in pageservers}
+        silent = [hosts[name].url for name, host in self.hosts.items() if host.silent_s >= self.patience.long_s]
+        silent += [
+            pageserver_url(pageservers[i]) for i, node in self.pageservers.items() if node.silent_s >= self.patience.short_s
+        ]
+        self._others.give_up_on({urlsplit(url).netloc for url in silent})
+        for name, host in self.hosts.items():
+            work.create_task(self._probe_host(name, hosts[name], host))
+        for node_id, node in self.pageservers.items():
+            work.create_task(self._probe_pageserver(pageservers[node_id], node))
+
+    def count(self) -> None:
+        """A period has passed."""
+        PROBE_ROUNDS.inc()
+        for node in (*self.hosts.values(), *self.pageservers.values()):
+            node.down_s += PERIOD_S
+            node.silent_s += PERIOD_S
+
+    async def close(self) -> None:
+        """End open connections."""
+        await self._nodes.close()
+
+    async def _probe_pageserver(self, server: Pageserver, node: Probed) -> None:
+        """Only the kernel has to answer: a busy pageserver is no lost one. ``NodeWatch`` finds those that hang."""
+        outcome = await self._knock(server.http_host, server.http_port, b"")
+        _note(node, works=outcome is True, reacts=outcome is not None)
+
+    async def _probe_host(self, name: str, host: ComputeHost, node: Probed) -> None:
+        asked = [] if node.answers else list(node.ports.values())[:_ENDPOINTS_ASKED]
+        address = urlsplit(host.url).hostname or ""
+        refusals: list[bool] = []
+
+        async def ask_endpoint(port: int) -> None:
+            outcome = await self._knock(address, port, _SSL_REQUEST)
+            # endpoints outlive a restart of their agent; if its host is up, a silent port is a firewall's doing
+            _note(node, works=outcome is True or (outcome is None and any(refusals)), reacts=outcome is not None)
+
+        await asyncio.gather(self._ask_agent(name, host, node, refusals.append), *map(ask_endpoint, asked))
+
+    async def _ask_agent(self, name: str, host: ComputeHost, node: Probed, refused: Callable[[bool], None]) -> None:
+        try:
+            answer = await self._nodes.call_agent(name, "GET", f"{host.url}/v1/running", timeout_s=self.patience.short_s)
+        except NodeError as error:
+            log.debug("%s", error)
+            cause = error.__cause__
+            is_refused = isinstance(cause, aiohttp.ClientConnectorError) and isinstance(cause.os_error, ConnectionRefusedError)
+            refused(is_refused)
+            _note(node, works=error.status is not None, reacts=is_refused)  # an agent of an earlier release says 404
+        else:
+            node.ports, node.standbys = answer["ports"], frozenset(answer["standbys"])
+            _note(node, works=True, reacts=True)
+
+    async def _knock(self, host: str, port: int, question: bytes) -> bool | None:
+        """True when it connects and answers the question, if any; False when it refuses; None when nothing comes."""
+        try:
+            async with asyncio.timeout(self.patience.short_s):
+                reader, writer = await asyncio.open_connection(host, port)
+                try:
+                    writer.write(question)
+                    return not question or bool(await reader.read(1))
+                finally:
+                    writer.close()
+        except OSError as error:
+            return False if isinstance(error, ConnectionError) else None
+
+
+def _note(node: Probed, *, works: bool, reacts: bool) -> None:
+    if works:
+        node.down_s = 0
+    if works or reacts:
+        node.silent_s = 0

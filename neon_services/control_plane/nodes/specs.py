@@ -1,0 +1,59 @@
+"""What a compute agent is told to run, made from the desired state. Pure."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from neon_services.control_plane.nodes.attachments import pageserver_connstring
+from neon_services.control_plane.state.catalog_changes import due_changes
+from neon_services.control_plane.state.configuration import settings_of
+from neon_services.control_plane.state.model import Endpoint, Project, State
+from neon_services.ground.net import Endpoint as Address
+
+DEFAULT_SUSPEND_TIMEOUT_S = 300
+
+
+def make_spec(
+    state: State, project_id: str, endpoint_id: str, storage_token: str | None, cluster_settings: Mapping[str, str] = {}
+) -> dict[str, Any]:
+    """The specification of an endpoint, with the catalog changes that are due."""
+    project = state.projects[project_id]
+    endpoint = project.endpoint(endpoint_id)
+    branch = project.branch(endpoint.branch)
+    timeline = project.timelines[branch.timeline]
+    pageserver = state.pageservers[project.pageserver]
+    members = [state.safekeepers[i] for i in dict.fromkeys([*timeline.safekeepers, *timeline.new_safekeepers])]
+    settings = settings_of(project, endpoint) | dict(cluster_settings)
+    spec: dict[str, Any] = {
+        "format_version": 1.0,
+        "operation_uuid": "00000000-0000-0000-0000-000000000000",
+        "suspend_timeout_seconds": endpoint.suspend_timeout_s,
+        "project_id": project_id,
+        "branch_id": endpoint.branch,
+        "endpoint_id": endpoint_id,
+        "tenant_id": project.tenant,
+        "timeline_id": branch.timeline,
+        "mode": "Replica" if endpoint.read_only else "Primary",
+        "pageserver_connstring": pageserver_connstring(pageserver),
+        "safekeeper_connstrings": [Address(member.host, member.port).netloc for member in members],
+        "safekeepers_generation": timeline.safekeepers_generation,
+        "configuration_version": endpoint.version,
+        "restart_version": endpoint.restart_version,
+        "moves": endpoint.moves,
+        "skip_pg_catalog_updates": True,
+        "catalog_changes": [] if endpoint.read_only else msgspec.to_builtins(due_changes(branch)),
+        "cluster": {"settings": [{"name": name, "value": value, "vartype": "string"} for name, value in settings.items()]},
+    }
+    return spec | ({} if storage_token is None else {"storage_auth_token": storage_token})
+
+
+def make_request(project: Project, endpoint: Endpoint, spec: dict[str, Any]) -> dict[str, Any]:
+    """The body that has an agent run an endpoint with this specification."""
+    return {
+        "config": {"spec": spec, "compute_ctl_config": {"jwks": {"keys": []}}},
+        "pg_version": project.pg_version,
+        "compute_units": endpoint.compute_units,
+        "min_compute_units": endpoint.reserved_units,
+        "suspend_timeout_seconds": endpoint.suspend_timeout_s or DEFAULT_SUSPEND_TIMEOUT_S,
+    }

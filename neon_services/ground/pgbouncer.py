@@ -1,0 +1,37 @@
+"""Finds the distribution's PgBouncer."""
+
+import functools
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+from neon_services.ground.errors import NeonError
+
+OLDEST = (1, 21)  #: the first that keeps prepared statements in transaction mode
+
+
+class NoPooler(NeonError):
+    """This host cannot pool connections. The text says why."""
+
+
+def find_pgbouncer() -> str:
+    """The path of a PgBouncer that is new enough. Raises NoPooler."""
+    path = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
+    needed = f"pooling needs PgBouncer {OLDEST[0]}.{OLDEST[1]} or later for prepared statements, as in Debian 13"
+    if path is None:
+        raise NoPooler(f"the compute host has no PgBouncer; {needed}")
+    try:
+        version = _version(path, Path(path).stat().st_mtime_ns)
+    except (OSError, subprocess.SubprocessError) as error:
+        raise NoPooler(f"the PgBouncer of the compute host does not run: {error}") from error
+    if version < OLDEST:
+        raise NoPooler(f"the compute host has PgBouncer {version[0]}.{version[1]}; {needed}")
+    return path
+
+
+@functools.cache
+def _version(path: str, _changed_ns: int) -> tuple[int, int]:
+    text = subprocess.run([path, "--version"], capture_output=True, text=True, check=True, timeout=10).stdout
+    found = re.search(r"(\d+)\.(\d+)", text)
+    return (int(found[1]), int(found[2])) if found else (0, 0)

@@ -1,0 +1,54 @@
+"""The proxy as the SCRAM server of a pooled client, because PgBouncer cannot bind the exchange to TLS.
+
+A correct proof reveals the client's key, with which the proxy then logs in at the pooler.
+
+Invariant: the key lives for that one login, and is stored nowhere.
+"""
+
+import functools
+import hashlib
+import struct
+
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.x509 import load_der_x509_certificate
+
+from neon_services.ground.errors import ProtocolViolation
+from neon_services.protocols import pgwire
+from neon_services.protocols.scram import Keys, ScramServer, Verifier
+from neon_services.proxy.https.cleartext import read_response
+from neon_services.proxy.refusals import Refusal
+from neon_services.proxy.relay import Opening
+
+_SASL, _SASL_CONTINUE, _SASL_FINAL = 10, 11, 12
+
+
+@functools.lru_cache(maxsize=4)
+def channel_binding(certificate: bytes) -> bytes | None:
+    """RFC 5929's tls-server-end-point; None for a certificate whose signature names no hash."""
+    try:
+        algorithm = load_der_x509_certificate(certificate).signature_hash_algorithm
+    except (ValueError, UnsupportedAlgorithm):
+        return None
+    if algorithm is None:
+        return None
+    return hashlib.new("sha256" if algorithm.name in ("md5", "sha1") else algorithm.name, certificate).digest()
+
+
+async def authenticate(client: Opening, role: str, verifier: Verifier, binding: bytes | None) -> Keys:
+    """Everything up to AuthenticationOk. Raises Refusal, ConnectionResetError."""
+
+    def say(code: int, content: bytes) -> None:
+        client.transport.write(pgwire.message(b"R", struct.pack("!i", code) + content))
+
+    exchange = ScramServer(verifier, binding)
+    try:
+        say(_SASL, "\0".join((*exchange.mechanisms, "", "")).encode())
+        mechanism, _, rest = (await read_response(client.read)).partition(b"\0")
+        say(_SASL_CONTINUE, exchange.challenge(mechanism.decode("latin-1"), rest[4:]))
+        proven = exchange.check(await read_response(client.read))
+    except ProtocolViolation as error:
+        raise Refusal(str(error), "client", "08P01") from error
+    if proven is None:
+        raise Refusal(f'password authentication failed for user "{role}"', "user", "28P01")
+    say(_SASL_FINAL, proven[1])
+    return proven[0]

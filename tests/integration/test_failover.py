@@ -1,0 +1,166 @@
+"""Failover of endpoints and pageservers, with real processes. ``bench_failover`` has the times."""
+
+import json
+import random
+import re
+import urllib.error
+
+import psycopg
+import pytest
+
+from neon_services.local import services
+from tests.support.cluster import wait_until
+from tests.support.failover_support import Served, metric, running_redundant
+from tests.support.histories import Clients
+
+_TABLES = """
+create table t (id int primary key, v int, pad text);
+insert into t select g, 0, repeat('x', 200) from generate_series(1, 40000) g;
+create unlogged table scratch as select 1 as one;
+create sequence numbers
+"""
+_SUMS = "select count(*), sum(v) from t"
+
+
+@pytest.fixture
+def whole():
+    with running_redundant("failover") as running:
+        yield running
+
+
+def fetched_pages(project):
+    port = re.search(r"&port=(\d+)", project.direct_uri())[1]
+    return services.http("GET", f"http://{project.host.address}:{int(port) + 1}/status")["figures"]["fetched_pages"]
+
+
+def test_a_standby_is_promoted_with_its_cache_and_dead_sessions_end(whole):
+    project = Served(whole, "standby", standby=False)
+    project.query(_TABLES)
+    assert project.change(standby=True)["standby"]
+    project.wait_until_watched()
+    lost = project.host
+    (other,) = set(whole.hosts.values()) - {lost}
+    standby_log = other.directory / f"{project.endpoint_id}.log"
+    wait_until(lambda: "prewarmed the local cache" in standby_log.read_text(), "the standby's prewarming")
+    with psycopg.connect(project.address, autocommit=True) as session, psycopg.connect(project.address) as unfinished:
+        # with no checkpoint after them, these pages are only in the standby's buffers
+        session.execute("update t set v = id where id % 3 = 0; create table late as select * from t where id < 5000")
+        unfinished.execute("update t set v = -1 where id % 3 = 1")
+        number = session.execute("select nextval('numbers')").fetchone()[0]
+        session.execute("delete from t where id > 39000 and id % 3 = 2")
+        expected = session.execute(_SUMS).fetchall()
+        lost.freeze()
+        with pytest.raises(psycopg.OperationalError):
+            session.execute("select 1")  # only the proxy can end this wait
+        with pytest.raises(psycopg.OperationalError):
+            unfinished.commit()
+    assert project.query(_SUMS) == expected
+    assert project.host is other and "running on parked files" in project.log()
+    assert fetched_pages(project) < 300  # the table has 1,200
+    assert project.query("select count(*), (select count(*) from scratch) from late") == [(4999, 0)]
+    assert project.query("select nextval('numbers')")[0][0] > number
+
+    lost.thaw()
+    project.wait_until_watched()
+    assert json.loads((lost.directory / f"{project.endpoint_id}.json").read_text())["spec"]["standby"]
+    project.query("update t set v = v + 1")
+    project.api("POST", f"{project.path}/endpoints/{project.endpoint_id}/restart")  # the storage agrees with that cache
+    assert project.query(_SUMS) == [(expected[0][0], sum(expected[0]))]
+
+    assert "standby_state" not in project.change(standby=False)
+    wait_until(lambda: not (lost.directory / f"{project.endpoint_id}.json").exists(), "the standby's removal")
+
+
+def test_running_endpoints_leave_a_dead_host_without_a_client(whole):
+    projects = [Served(whole, f"p{number}", standby=False) for number in range(3)]
+    running, sleeping = next((a, b) for a in projects for b in projects if a is not b and a.host is b.host)
+    running.query("create table t as select 7 as v")
+    sleeping.api("POST", f"{sleeping.path}/endpoints/{sleeping.endpoint_id}/suspend")
+    running.wait_until_watched()
+    lost = running.host
+    lost.kill()
+    wait_until(lambda: running.host is not lost and running.endpoint()["current_state"] == "active", "the failover", 60)
+    assert sleeping.host is lost
+    assert running.query("table t") == [(7,)] and sleeping.query("select 1") == [(1,)]
+    assert metric(f"{whole.control.url}/metrics", 'control_plane_failovers_total{kind="endpoint"}') == 2
+
+
+def test_after_a_false_alarm_the_old_primary_commits_nothing(whole):
+    project = Served(whole, "alarm", standby=True)
+    project.query("create table t (v int)")
+    project.wait_until_watched()
+    hidden = project.host
+    with psycopg.connect(project.direct_uri(), autocommit=True) as stale:
+        stale.execute("insert into t values (1)")
+        hidden.hide()
+        wait_until(lambda: project.host is not hidden and project.endpoint()["current_state"] == "active", "the failover", 60)
+        with pytest.raises(psycopg.OperationalError):
+            stale.execute("insert into t values (2)")
+    assert project.query("table t") == [(1,)]
+    with pytest.raises(urllib.error.HTTPError, match="422"):
+        project.add_replica(standby=True)
+
+
+def test_a_secondary_takes_over_with_the_layers_that_it_has_kept(whole):
+    project = Served(whole, "pages", standby=False)
+    project.query(_TABLES)
+    project.api("POST", f"{project.path}/endpoints/{project.endpoint_id}/restart")
+    tenant, timeline = whole.branch_of(project.path, project.main)
+    whole.ask_pageserver("PUT", f"/v1/tenant/{tenant}/timeline/{timeline}/checkpoint?wait_until_uploaded=true")
+    whole.add_pageserver()
+    there, here = (whole.base / base / f"pageserver/tenants/{tenant}/timelines/{timeline}" for base in (".", "second"))
+
+    def files(directory):
+        return {path.name: path.stat().st_ino for path in directory.glob("*-v1-????????")}
+
+    wait_until(lambda: files(there) and files(here).keys() == files(there).keys(), "the copies", 90)
+    copies = files(here)
+    with psycopg.connect(project.address, autocommit=True) as session:
+        whole.pageservers[1].kill()
+        assert session.execute(_SUMS).fetchall() == [(40000, 0)]  # none of it is in the compute's cache
+    assert project.stored().pageserver == 2 and copies.items() <= files(here).items()
+
+    whole.pageservers[1].start()
+    wait_until(lambda: project.stored().secondary == 1, "the old pageserver as the secondary", 90)
+
+
+@pytest.mark.long
+def test_fifty_failovers_under_load_lose_nothing(whole):
+    """Some clients go past the proxy and stay with a replaced compute, where a second writer would show in the history."""
+    rng, project = random.Random(50), Served(whole, "fifty", standby=True)
+    direct = [project.direct_uri()]
+    clients = Clients(lambda: psycopg.connect(rng.choice([project.address, *direct]), autocommit=True, connect_timeout=20), 50)
+    direct.clear()
+    clients.prepare()
+    project.query("create table rounds (n int)")
+    clients.start()
+    for number, fault in enumerate(["power loss", "pause", "false alarm", "crash", "power loss"] * 10):
+        project.change(standby=number % 7 != 6)
+        project.wait_until_watched()
+        direct[:] = [project.direct_uri()]
+        done, lost = clients.history.acknowledged, project.host
+        wait_until(lambda done=done: clients.history.acknowledged > done + 50, "commits", 60)
+        {"false alarm": lost.hide, "crash": lost.kill}.get(fault, lost.freeze)()
+        wait_until(lambda lost=lost: project.host is not lost, f"failover {number} after a {fault}", 60)
+        if fault == "pause":
+            lost.thaw()  # while its successor starts
+        wait_until(lambda number=number: _commits(project, number), "a commit", 60)
+        if fault in ("power loss", "crash"):
+            lost.kill()
+            lost.start()
+        lost.link.heal()
+    direct.clear()
+    clients.stop()
+    assert clients.verdict() == []
+    assert project.query("select count(distinct n) from rounds") == [(50,)]
+    assert project.stored().endpoints[project.endpoint_id].moves >= 50
+    project.api("POST", f"{project.path}/endpoints/{project.endpoint_id}/restart")
+    assert clients.verdict() == []  # also from the storage alone
+
+
+def _commits(project, number):
+    try:
+        project.query(f"insert into rounds values ({number})", uri=project.address)
+    except psycopg.OperationalError:  # the proxy had not heard of the failover yet
+        return False
+    return True

@@ -1,0 +1,173 @@
+"""Pooled names through the real proxy, control plane and PgBouncer.
+
+Debian 12's PgBouncer is too old, so there only the fallback is tested; ``make test-other-major`` runs the rest on Debian 13.
+"""
+
+import contextlib
+import os
+import signal
+import threading
+import urllib.error
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from neon_services.ground.auth import Scope
+from neon_services.ground.pgbouncer import NoPooler, find_pgbouncer
+from neon_services.local import services
+from tests.support.cluster import wait_until
+from tests.support.control_plane_support import Project, running_whole
+
+try:
+    find_pgbouncer()
+    HAS_POOLER = True
+except NoPooler:
+    HAS_POOLER = False
+
+needs_pooler = pytest.mark.skipif(not HAS_POOLER, reason="runs on Debian 13: make test-other-major")
+_IS_POOLED = "select inet_client_addr() is null"  # PgBouncer comes by the Unix socket
+
+
+@pytest.fixture(scope="module")
+def whole():
+    with running_whole("pooler") as running:
+        yield running
+
+
+class Pooled(Project):
+    def __init__(self, whole, name):
+        super().__init__(whole, name)
+        self.whole, self.id = whole, self.endpoint()["id"]
+        self.pooled = self.uri().replace(f"{self.id}.", f"{self.id}-pooler.")
+
+    def connect(self, **parameters):
+        return psycopg.connect(self.pooled, autocommit=True, **({"channel_binding": "require"} | parameters))
+
+    def is_pooled(self, **parameters):
+        with self.connect(**parameters) as session:
+            return session.execute(_IS_POOLED).fetchone()[0]
+
+    def pooler_pid(self):
+        return int((self.whole.base / "compute_agent" / self.id / "pgdata/pgbouncer.pid").read_text())
+
+
+@pytest.fixture
+def project(whole, request):
+    made = Pooled(whole, request.node.name[:60])
+    yield made
+    made.api("POST", f"{made.path}/endpoints/{made.id}/suspend")
+
+
+def test_the_api_says_when_the_name_connects_directly(project):
+    endpoint = project.endpoint()
+    assert endpoint["pooler_enabled"] and project.is_pooled() == HAS_POOLER
+    assert ("connects directly" in endpoint.get("pooler_notice", "")) != HAS_POOLER
+    assert project.query(_IS_POOLED) == [(False,)]
+    with pytest.raises(urllib.error.HTTPError, match="422"):
+        project.api("PATCH", f"{project.path}/endpoints/{project.id}", {"endpoint": {"pooler_mode": "session"}})
+
+
+@needs_pooler
+def test_an_endpoint_of_an_earlier_release_stays_direct_until_it_is_enabled(whole, project):
+    whole.decide(lambda state: setattr(state.project_of_endpoint(project.id)[1].endpoint(project.id), "pooler_enabled", False))
+    assert not project.is_pooled() and not project.endpoint()["pooler_enabled"]
+    project.api("PATCH", f"{project.path}/endpoints/{project.id}", {"endpoint": {"pooler_enabled": True}})
+    wait_until(project.is_pooled, "the proxy to ask again", 30)
+
+
+@needs_pooler
+def test_idle_clients_cost_no_backend_and_keep_their_prepared_statements(project):
+    backends = "select count(*) from pg_stat_activity where usename = current_user"
+    with contextlib.ExitStack() as stack:
+        sessions = [stack.enter_context(project.connect(application_name=f"app{n}")) for n in range(60)]
+        for _ in range(2):
+            for number, session in enumerate(sessions):
+                row = session.execute(
+                    f"select {number} + %s, current_setting('application_name')", [1], prepare=True
+                ).fetchone()
+                assert row == (number + 1, f"app{number}")
+        assert sessions[0].execute(backends).fetchone()[0] <= 2
+        with sessions[0].transaction():  # it holds the backend on which the others have prepared
+            sessions[0].execute("select 1")
+            assert (
+                sessions[7].execute("select 7 + %s, current_setting('application_name')", [1], prepare=True).fetchone()[0] == 8
+            )
+
+
+@needs_pooler
+def test_logins_follow_the_roles_at_once(project):
+    def refusal(user, password):
+        with pytest.raises(psycopg.OperationalError) as caught:
+            project.connect(user=user, password=password)
+        return str(caught.value).replace(user, "ROLE")
+
+    project.query("""create role "o'd d" login password 'first'""")
+    assert project.is_pooled(user="o'd d", password="first")
+    project.query("""alter role "o'd d" password 'second'""")
+    assert project.is_pooled(user="o'd d", password="second")
+    wrong = refusal("o'd d", "first")
+    assert 'password authentication failed for user "ROLE"' in wrong
+    assert refusal("stranger", "first") == refusal("cloud_admin", "first") == wrong
+    for change in ("valid until '2001-01-01'", "valid until 'infinity' nologin"):
+        project.query(f"""alter role "o'd d" {change}""")
+        assert "authentication failed" in refusal("o'd d", "second")
+    project.query("set password_encryption = md5; create role aged login password 'old'")
+    assert not project.is_pooled(user="aged", password="old", channel_binding="prefer")
+    with pytest.raises(psycopg.OperationalError, match='database "absent" does not exist'):
+        project.connect(dbname="absent")
+
+
+@needs_pooler
+def test_the_pooler_itself_lets_no_client_in_as_the_superuser(whole, project):
+    url = f"{whole.control.url}/proxy/api/v1/wake_compute?endpointish={project.id}-pooler"
+    port = services.http("GET", url, token=whole.token(Scope.PROXY))["aux"]["pooler_port"]
+    users = (whole.base / "compute_agent" / project.id / "pgdata/pgbouncer.users").read_text()
+    for user, database in (("cloud_admin", "postgres"), ("cloud_admin", "pgbouncer"), ("pgbouncer", "pgbouncer")):
+        for password in ("", "x", users.split('"')[3]):
+            with pytest.raises(psycopg.OperationalError, match=r"authentication failed|no password supplied|not allowed"):
+                psycopg.connect(host="127.0.0.1", port=port, user=user, dbname=database, password=password)
+
+
+@needs_pooler
+def test_what_pgbouncer_cannot_keep_goes_direct(project):
+    with project.connect(options="-c search_path=elsewhere") as session:
+        assert session.execute(f"{_IS_POOLED}, current_setting('search_path')").fetchone() == (False, "elsewhere")
+    assert project.is_pooled(options=f"endpoint={project.id}-pooler", sslsni=0)
+    assert project.is_pooled(channel_binding="disable")
+
+
+@needs_pooler
+def test_a_cancel_request_reaches_the_pooled_query(project):
+    def cancel():
+        wait_until(lambda: project.query("select 1 from pg_stat_activity where wait_event = 'PgSleep'"), "the query")
+        session.cancel()
+
+    with project.connect() as session:
+        canceller = threading.Thread(target=cancel)
+        canceller.start()
+        with pytest.raises(psycopg.errors.QueryCanceled):
+            session.execute("select pg_sleep(60)")
+        canceller.join()
+
+
+@needs_pooler
+def test_idle_clients_do_not_keep_an_endpoint_awake_and_the_pooler_comes_back(whole, project):
+    assert project.is_pooled()
+    first = project.pooler_pid()
+    os.kill(first, signal.SIGKILL)
+    wait_until(lambda: not Path(f"/proc/{first}").exists(), "its end")
+    with project.connect() as idle:
+        idle.execute("select 1")
+        second = project.pooler_pid()
+        whole.decide(lambda state: _set_timeout(state, project.id, 3))
+        wait_until(lambda: project.endpoint()["current_state"] == "idle", "the suspension", 60)
+        with pytest.raises(psycopg.OperationalError):
+            idle.execute("select 1")
+    assert second != first and not Path(f"/proc/{second}").exists()
+    assert project.is_pooled()
+
+
+def _set_timeout(state, endpoint_id, seconds):
+    endpoint = state.project_of_endpoint(endpoint_id)[1].endpoint(endpoint_id)
+    endpoint.suspend_timeout_s, endpoint.version = seconds, endpoint.version + 1
