@@ -29,6 +29,8 @@ _PROJECT_KEYS = (
         "compute_units",
         "min_compute_units",
         "suspend_after_s",
+        "standby",
+        "pooler_enabled",
         "pg_settings",
     ),
 )

@@ -45,7 +45,7 @@ options:
   replicas:
     description:
       - Read replicas of the branch. Each has a C(name), and may have C(state), C(compute_units), C(min_compute_units),
-        C(suspend_after_s) and C(pg_settings). Replicas that are not listed stay as they are.
+        C(suspend_after_s), C(pooler_enabled) and C(pg_settings). Replicas that are not listed stay as they are.
     type: list
     elements: dict
   compute_units:
@@ -57,6 +57,12 @@ options:
   suspend_after_s:
     description: Idle time in seconds after which the endpoint is suspended. 0 means the default, 5 minutes; -1 means never.
     type: int
+  standby:
+    description: Keep a standby on another compute host while the endpoint runs, for a failover within seconds.
+    type: bool
+  pooler_enabled:
+    description: Whether its -pooler name leads to PgBouncer. True for a new endpoint.
+    type: bool
   pg_settings:
     description: Settings for postgresql.conf, by name. Settings that are not listed are removed.
     type: dict
@@ -93,6 +99,7 @@ _SETTINGS = {
     "compute_units": {"type": "float"},
     "min_compute_units": {"type": "float"},
     "suspend_after_s": {"type": "int"},
+    "pooler_enabled": {"type": "bool"},
     "pg_settings": {"type": "dict"},
 }
 _REPLICA = {"name": {"type": "str", "required": True}, "state": ACCESS["state"], **_SETTINGS}
@@ -100,6 +107,7 @@ ARGUMENTS = ACCESS | {
     "project": {"type": "str", "required": True},
     "branch": {"type": "str", "required": True},
     "read_write": {"type": "bool", "default": True},
+    "standby": {"type": "bool"},
     "replicas": {"type": "list", "elements": "dict", "options": _REPLICA},
     **_SETTINGS,
 }
@@ -118,6 +126,8 @@ def plan(current: dict[str, Any] | None, params: dict[str, Any]) -> tuple[str, d
         "autoscaling_limit_min_cu": params["min_compute_units"],
         "autoscaling_limit_max_cu": units,
         "suspend_timeout_seconds": params["suspend_after_s"],
+        "standby": params.get("standby"),
+        "pooler_enabled": params["pooler_enabled"],
         "settings": None if settings is None else {"pg_settings": {name: _text(value) for name, value in settings.items()}},
     }
     change = differences(current or {}, wish)

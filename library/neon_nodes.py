@@ -34,7 +34,7 @@ options:
     elements: dict
     default: []
   compute_hosts:
-    description: Each with its name as C(id), C(url) and C(pg_versions).
+    description: Each with its name as C(id), C(url), C(pg_versions) and optionally C(zone).
     type: list
     elements: dict
     default: []

@@ -221,6 +221,7 @@ def nodes(groups: Groups, hostvars: HostVars) -> dict[str, list[dict[str, Any]]]
                 "id": node["name"],
                 "url": node["url"],
                 "pg_versions": [int(installed["major"])],
+                "zone": str(hostvars[node["name"]].get("compute_agent_availability_zone", "default")),
             }
             for node in known["compute_agents"]
             if (installed := hostvars[node["name"]].get("postgres_installed"))
@@ -323,10 +324,10 @@ FLOWS = (
     ("proxies", "proxy_http_port", ()),
 )
 _METRICS_PORTS = ("storage_broker_port", "control_plane_port", "monitoring_node_port")  # besides all that are called _http_port
-# The same as FLOWS for hosts that run endpoints. Clients reach those through the proxies only.
+# The same as FLOWS for hosts that run endpoints. Clients reach those through the proxies only; control planes probe them.
 _AGENT_FLOWS = (
     ("computes", "compute_agent_http_port", ("control_plane",)),
-    ("computes", "compute_agent_first_port", ("proxies",)),
+    ("computes", "compute_agent_first_port", ("proxies", "control_plane")),
 )
 # The same for the first instance of a machine, when there is somebody who reads the machine's metrics.
 _MACHINE_FLOWS = (("all", "monitoring_node_port", ()),)

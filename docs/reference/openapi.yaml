@@ -262,7 +262,7 @@ paths:
       - name: pooled
         in: query
         required: false
-        schema: {type: boolean, description: 'Use the host name with the suffix -pooler, which also connects directly.'}
+        schema: {type: boolean, description: 'Use the host name with the suffix -pooler, which leads to PgBouncer.'}
       responses:
         '200':
           description: OK
@@ -2141,7 +2141,8 @@ components:
         name: {type: string}
         type: {type: string, description: 'read_write, the default, or read_only for a read replica. It cannot be changed.'}
         disabled: {type: boolean, description: Stop the endpoint and refuse connections.}
-        pooler_enabled: {type: boolean, description: Must be false.}
+        standby: {type: boolean, description: Keep a standby on another compute host while the endpoint runs. Neon has no such field.}
+        pooler_enabled: {type: boolean, description: Whether the -pooler name leads to PgBouncer. True for a new endpoint.}
         pooler_mode: {type: string, description: Must be transaction.}
     Project:
       type: object
@@ -2235,8 +2236,8 @@ components:
     Endpoint:
       type: object
       required: [id, project_id, branch_id, host, proxy_host, type, current_state, disabled, autoscaling_limit_max_cu, autoscaling_limit_min_cu,
-        suspend_timeout_seconds, settings, created_at, updated_at, pooler_enabled, passwordless_access, region_id, provisioner, creation_source,
-        pooler_mode]
+        suspend_timeout_seconds, settings, created_at, updated_at, standby, pooler_enabled, passwordless_access, region_id, provisioner,
+        creation_source, pooler_mode]
       properties:
         id: {type: string}
         project_id: {type: string}
@@ -2258,12 +2259,15 @@ components:
         updated_at: {type: string, format: date-time}
         started_at: {type: string, format: date-time}
         last_active: {type: string, format: date-time}
-        pooler_enabled: {type: boolean, description: A placeholder.}
+        standby: {type: boolean}
+        pooler_enabled: {type: boolean}
+        standby_state: {type: string, description: 'With standby, active, idle, or unplaced when there is no other compute host.'}
+        pooler_notice: {type: string, description: Why the -pooler name connects directly although the pooler is enabled.}
         passwordless_access: {type: boolean, description: A placeholder.}
         region_id: {type: string, description: A placeholder.}
         provisioner: {type: string, description: A placeholder.}
         creation_source: {type: string, description: A placeholder.}
-        pooler_mode: {type: string, description: A placeholder.}
+        pooler_mode: {type: string, description: Always transaction.}
     Role:
       type: object
       required: [branch_id, name, authentication_method, protected, created_at, updated_at]

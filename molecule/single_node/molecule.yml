@@ -4,7 +4,7 @@ ansible:
   env:
     LAB_NAME: molecule-single
     LAB_HOSTS: server:trixie
-    LAB_MIRROR: postgresql-15,prometheus,prometheus-node-exporter
+    LAB_MIRROR: postgresql-15,pgbouncer,prometheus,prometheus-node-exporter
   executor:
     args:
       ansible_playbook:

@@ -220,7 +220,7 @@ def test_accepted_fields_have_their_effect_and_others_are_refused(running):
         ("PATCH", project.path, {"project": {"branch": {"name": "other"}}}),
         ("POST", "/projects", {"project": {"store_passwords": False}}),
         ("POST", f"{project.path}/branches", {"branch": {"archived": True}}),
-        ("PATCH", endpoint, {"endpoint": {"pooler_enabled": True}}),
+        ("PATCH", endpoint, {"endpoint": {"pooler_mode": "session"}}),
         ("PATCH", endpoint, {"endpoint": {"settings": {"pgbouncer_settings": {"pool_size": "5"}}}}),
     ):
         assert project.refused(*request)[0] == 422, request

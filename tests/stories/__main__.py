@@ -7,6 +7,7 @@ from tests.stories import (
     alerts,
     deploy,
     disks,
+    failover,
     interruptions,
     postgres,
     recover,
@@ -37,6 +38,7 @@ STORIES: dict[str, dict[str, Callable[[], None]]] = {
         alerts,
         runbooks,
         servers,
+        failover,
         deploy,
         interruptions,
     )

@@ -100,7 +100,8 @@ class Cluster:
 
     def make_hosts(self, *names: str, suite: str = "bookworm", also: str = "") -> None:
         """Their apt offers what every cluster needs, and ``also`` these packages."""
-        packages = f"postgresql-{RELEASES[suite][0]},wireguard-tools,wireguard-go,{also}".rstrip(",")
+        pooler = "" if suite == "bookworm" else "pgbouncer,"
+        packages = f"postgresql-{RELEASES[suite][0]},{pooler}wireguard-tools,wireguard-go,{also}".rstrip(",")
         self.lab("up", "--suppress-sync", *names, "--suite", suite, "--mirror", packages)
 
     def play(self, playbook: str, *options: str, fails_with: str = "") -> str:
@@ -222,11 +223,11 @@ class Log:
         if missing:
             raise Failed(f"missing: {sorted(missing)[:20]}")
 
-    def longest_pause_s(self) -> float:
+    def longest_pause_s(self, first_line: int = 0) -> float:
         """The longest that a session waited for a commit, connecting and trying again included."""
         last: dict[int, float] = {}
         longest = 0.0
-        for line in self.read():
+        for line in self.read()[first_line:]:
             if "commit" in line and "lsn" not in line:
                 longest = max(longest, line["at"] - last.get(line["session"], line["at"]))
                 last[line["session"]] = line["at"]

@@ -86,7 +86,7 @@ routes:
         role_name: string
         branch_id?: string Defaults to the default branch.
         endpoint_id?: string Overrides branch_id.
-        pooled?: boolean Use the host name with the suffix -pooler, which also connects directly.
+        pooled?: boolean Use the host name with the suffix -pooler, which leads to PgBouncer.
       returns: {uri: string}
       errors: [412]
     GET PROJECT/operations:
@@ -454,7 +454,8 @@ schemas:
     name?: string
     type?: string read_write, the default, or read_only for a read replica. It cannot be changed.
     disabled?: boolean Stop the endpoint and refuse connections.
-    pooler_enabled?: boolean Must be false.
+    standby?: boolean Keep a standby on another compute host while the endpoint runs. Neon has no such field.
+    pooler_enabled?: boolean Whether the -pooler name leads to PgBouncer. True for a new endpoint.
     pooler_mode?: string Must be transaction.
     <<: *defaults
 
@@ -505,8 +506,12 @@ schemas:
     settings: EndpointSettings
     created_at, updated_at: time
     started_at?, last_active?: time
-    pooler_enabled, passwordless_access: boolean A placeholder.
-    region_id, provisioner, creation_source, pooler_mode: *placeholder
+    standby, pooler_enabled: boolean
+    standby_state?: string With standby, active, idle, or unplaced when there is no other compute host.
+    pooler_notice?: string Why the -pooler name connects directly although the pooler is enabled.
+    passwordless_access: boolean A placeholder.
+    region_id, provisioner, creation_source: *placeholder
+    pooler_mode: string Always transaction.
   Role:
     branch_id, name: string
     password?: string Only when it is new.

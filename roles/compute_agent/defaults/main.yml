@@ -1,13 +1,16 @@
 compute_agent_id: "{{ inventory_hostname }}"
 compute_agent_address: "{{ cluster_address }}"
 compute_agent_http_port: 3079
-# Each endpoint takes three ports from here on: Postgres, and two of compute_ctl.
+compute_agent_availability_zone: default
+# Each endpoint takes three ports from here on: Postgres, compute_ctl and PgBouncer.
 compute_agent_first_port: 55500
 # Endpoints that run at once; 0 means one for each 256 MiB of memory.
 compute_agent_max_running: 0
 # Sum of the minimums of running endpoints; 0 means one for each CPU with 4 GiB of memory.
 compute_agent_compute_units: 0
 compute_agent_warm_wake: true
+# Debian 12's PgBouncer is too old for prepared statements, and would not be used.
+compute_agent_install_pooler: "{{ ansible_facts['distribution_release'] != 'bookworm' }}"
 # Of each endpoint; 0 means as much as the disk can spare.
 compute_agent_cache_limit_mb: 0
 compute_agent_data_dir: /var/lib/neon-endpoints

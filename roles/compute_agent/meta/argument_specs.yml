@@ -13,8 +13,12 @@ argument_specs:
         description: Port of the agent's HTTP API and metrics.
         type: int
         default: 3079
+      compute_agent_availability_zone:
+        description: Availability zone. The control plane puts an endpoint's standby in another one if it can.
+        type: str
+        default: default
       compute_agent_first_port:
-        description: Start of the port range for endpoints. Each takes three ports, one for Postgres and two for compute_ctl.
+        description: Start of the port range for endpoints. Each takes three ports, for Postgres, compute_ctl and PgBouncer.
         type: int
         default: 55500
       compute_agent_max_running:
@@ -31,6 +35,9 @@ argument_specs:
         description: Keep the cache of suspended endpoints on the disk, and prewarm endpoints that start without one.
         type: bool
         default: true
+      compute_agent_install_pooler:
+        description: Install PgBouncer, for the -pooler names. Defaults to true, except on Debian 12, whose version is too old.
+        type: bool
       compute_agent_cache_limit_mb:
         description: Disk space for the cache of each endpoint, from its next start. 0 means as much as the disk can spare.
         type: int

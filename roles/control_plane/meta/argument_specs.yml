@@ -26,9 +26,14 @@ argument_specs:
         description: Port in connection strings. Defaults to proxy_pg_port of the first proxy.
         type: int
       control_plane_max_offline_interval_s:
-        description: Seconds without a response after which a pageserver's tenants fail over to other pageservers.
-        type: int
-        default: 10
+        description: >-
+          Seconds without a response after which a pageserver or compute host fails over. By default 2.5 to 10, depending on the
+          failure.
+        type: float
+      control_plane_secondaries:
+        description: Keep copies of the hot layers of running projects on a second pageserver, for a faster failover.
+        type: bool
+        default: true
       control_plane_projects_limit:
         description: Maximum number of projects.
         type: int

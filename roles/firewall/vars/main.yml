@@ -6,7 +6,7 @@ __firewall_endpoint_ports: "{{ __firewall_ports | select('search', '-') }}"
 # From where computes connect: ports that are not those of endpoints.
 __firewall_source_ports: >-
   {{ '10000-17999' if 23768 <= (__firewall_endpoint_ports | join).split('-')[0] | int < 50000 else '32768-49999' }}
-# Ports of this machine that are not its proxy's. Those of endpoints are left out: only proxies connect there.
+# Ports of this machine that are not its proxy's. Those of endpoints are left out: only proxies and control planes connect there.
 __firewall_other_services: "{{ __firewall_ports | reject('in', __firewall_endpoint_ports + __firewall_proxy_ports | map('string')) }}"
 __firewall_proxies: "{{ cluster_topology.proxies | selectattr('name', 'in', cluster_machine.instances) }}"
 __firewall_proxy_ports: >-

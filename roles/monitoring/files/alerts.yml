@@ -106,6 +106,19 @@ groups:
         annotations:
           summary: "Endpoint {{ $labels.endpoint_id }} on {{ $labels.instance }} lacks {{ $value }} of its compute units"
           runbook_url: "{{ $externalURL }}/consoles/index.html#EndpointBelowMinimum"
+      - alert: StandbyMissing
+        expr: min(control_plane_missing_standbys) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} endpoints lack the standby that they have asked for"
+          runbook_url: "{{ $externalURL }}/consoles/index.html#StandbyMissing"
+      - alert: FrequentFailovers
+        expr: max(changes(control_plane_failovers_total[1h])) > 5
+        labels: {severity: warning}
+        annotations:
+          summary: "Endpoints or tenants have failed over {{ $value }} times within an hour"
+          runbook_url: "{{ $externalURL }}/consoles/index.html#FrequentFailovers"
       - alert: ReplicaBehind
         expr: compute_agent_endpoint_replica_lag_seconds > 60
         for: 5m

@@ -36,6 +36,8 @@
     min_compute_units: "{{ item.1.endpoint.min_compute_units | default(omit) }}"
     suspend_after_s: "{{ item.1.endpoint.suspend_after_s | default(omit) }}"
     pg_settings: "{{ item.1.endpoint.pg_settings | default(omit) }}"
+    standby: "{{ item.1.endpoint.standby | default(omit) }}"
+    pooler_enabled: "{{ item.1.endpoint.pooler_enabled | default(omit) }}"
     read_write: "{{ item.1.endpoint is defined }}"
     replicas: "{{ item.1.replicas | default(omit) }}"
   loop: "{{ __projects_branches }}"

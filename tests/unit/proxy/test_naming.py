@@ -7,8 +7,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from neon_services.ground.errors import ProtocolViolation
+from neon_services.protocols import pgwire
 from neon_services.protocols.pgwire import startup_message
-from neon_services.proxy.naming import Target, endpoint_of_host, read_options, read_startup, split_password, target_of
+from neon_services.proxy.naming import (
+    Target,
+    endpoint_of_host,
+    pooled_if_possible,
+    read_options,
+    read_startup,
+    split_password,
+    target_of,
+)
 from neon_services.proxy.refusals import Refusal
 
 
@@ -88,3 +97,21 @@ def test_an_endpoint_in_front_of_the_password() -> None:
     for wrong in ("secret", "endpoint=;x", "endpoint=ep x;x"):
         with pytest.raises(Refusal, match="Endpoint ID is not specified"):
             split_password(wrong)
+
+
+@pytest.mark.parametrize(
+    ("host", "parameters", "pooled"),
+    [
+        ("ep-x-pooler.db.test", {"application_name": "a", "TimeZone": "UTC", "extra_float_digits": "3"}, True),
+        ("ep-x.db.test", {}, False),
+        ("ep-x.db-pooler.test", {}, False),
+        (None, {"options": "endpoint=ep-x-pooler"}, True),
+        ("ep-x-pooler.db.test", {"options": "-c work_mem=1GB"}, False),
+        ("ep-x-pooler.db.test", {"search_path": "app"}, False),
+        ("ep-x-pooler.db.test", {"replication": "database"}, False),
+        ("ep-x-pooler.db.test", {"extra_float_digits": "0"}, False),
+    ],
+)
+def test_a_session_is_pooled_only_if_pgbouncer_keeps_its_parameters(host, parameters, pooled):
+    startup = read_startup(pgwire.startup_message({"user": "u", **parameters}))
+    assert pooled_if_possible(Target("ep-x"), host, startup) == Target("ep-x", pooled=pooled)
