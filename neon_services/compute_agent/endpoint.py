@@ -27,7 +27,6 @@ from neon_services.compute_agent.schema import dump_schema
 from neon_services.compute_agent.sizing import outgrows
 from neon_services.compute_agent.template import Start
 from neon_services.compute_agent.wanted import (
-    POOLER_OFFSET,
     PORTS_PER_ENDPOINT,
     TLS_FILE,
     EndpointFile,
@@ -38,6 +37,7 @@ from neon_services.compute_agent.wanted import (
 )
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.http import ApiError
+from neon_services.ground.pgbouncer import POOLER_OFFSET
 from neon_services.ground.supervision import supervise
 
 log = logging.getLogger(__name__)

@@ -21,7 +21,6 @@ from neon_services.ground.validation import convert
 DEFAULT_SUSPEND_TIMEOUT_S = 300
 NEVER = -1
 PORTS_PER_ENDPOINT = 3
-POOLER_OFFSET = 2  # from the port of Postgres; roles/firewall has it, too
 PORT_RANGE = 9000
 TLS_FILE = "tls.pem"  # key and certificate in the directory of a compute: Postgres wants a key that belongs to its user
 ENDPOINT_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,39}")

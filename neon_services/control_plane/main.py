@@ -161,11 +161,12 @@ async def _run(arguments: argparse.Namespace) -> int:
     control_log = ControlLog(storage, writer=f"{socket.gethostname()}:{port}")
     await control_log.read()
     extensions = arguments.allowed_extensions
-    computes = Computes(control_log, nodes, {} if extensions is None else {"neon.allowed_extensions": ",".join(extensions)})
-    timelines = TimelineKeeper(nodes, computes)
     offline_s = arguments.max_offline_interval
-    watch = NodeWatch(nodes, patience_s=_HANG_S if offline_s is None else offline_s)
     probes = Probes(nodes, Patience() if offline_s is None else Patience(*[max(offline_s, _OFFLINE_MIN_S)] * 2))
+    settings = {} if extensions is None else {"neon.allowed_extensions": ",".join(extensions)}
+    computes = Computes(control_log, nodes, settings, probes)
+    timelines = TimelineKeeper(nodes, computes)
+    watch = NodeWatch(nodes, patience_s=_HANG_S if offline_s is None else offline_s)
     memberships = Memberships(control_log, nodes, computes)
     reconciler = Reconciler(control_log, Attachments(nodes), timelines, computes, memberships, watch)
     REGISTRY.register(BranchCollector(control_log))

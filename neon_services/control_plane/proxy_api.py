@@ -8,7 +8,7 @@ from aiohttp import web
 from neon_services.control_plane.api.past import Past
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.nodes.client import NodeError
-from neon_services.control_plane.nodes.computes import CANNOT_START, HOST_IS_FULL, Computes
+from neon_services.control_plane.nodes.computes import CANNOT_START, HOST_IS_FULL, AgentAway, Computes
 from neon_services.control_plane.state.model import Endpoint, Missing, Project, Refused, State
 from neon_services.ground.http import ApiError, json_response
 from neon_services.ground.net import Endpoint as Address
@@ -60,6 +60,7 @@ class ProxyApi:
         words = dict(word.partition(":")[::2] for word in request.query.get("options", "").split())
         lsn, moment = words.get("neon_lsn"), words.get("neon_timestamp")
         pooler_port = None
+        is_pooled = endpoint is not None and endpoint.pooler_enabled and request.query["endpointish"].endswith(_POOLER_SUFFIX)
         try:
             if self._past is not None and (lsn is not None or moment is not None):
                 answer = await self._past.wake(project_id, branch_id, lsn, moment)
@@ -67,8 +68,11 @@ class ProxyApi:
                 raise ApiError(422, f"{endpoint_id} is a branch: name an endpoint, or a moment by neon_timestamp or neon_lsn")
             else:
                 answer = await self._computes.wake(project_id, endpoint_id, state)
-                if endpoint.pooler_enabled and request.query["endpointish"].endswith(_POOLER_SUFFIX):
+                if is_pooled:
                     pooler_port = await self._start_pooler(project_id, endpoint_id, answer["moves"])
+        except AgentAway as away:
+            answer = {"host": away.survivor.host, "port": away.survivor.port, "moves": away.moves}
+            pooler_port = away.survivor.pooler_port if is_pooled else None
         except Refused as error:
             raise ApiError(error.status, str(error)) from error
         except NodeError as error:

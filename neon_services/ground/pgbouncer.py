@@ -8,6 +8,7 @@ from pathlib import Path
 
 from neon_services.ground.errors import NeonError
 
+POOLER_OFFSET = 2  #: its port, from that of its endpoint's Postgres; roles/firewall has it, too
 OLDEST = (1, 21)  #: the first that keeps prepared statements in transaction mode
 
 

@@ -121,6 +121,13 @@ def test_benchmarks_print_their_figures(in_clone):
     assert "read-write pgbench -N -c 64" in in_clone.run(short, timeout=1800)
 
 
+def test_benchmarks_of_failover_and_pooling_print_their_figures(in_clone):
+    failover = documented("python -m tests.benchmarks.bench_failover", {"3": 1})
+    assert "pageserver lost: next uncached read" in in_clone.run(failover, timeout=1800)
+    pooler = documented("python -m tests.suites.other_release tests.benchmarks.bench_pooler", {"5000": 100, "10": 2})
+    assert "100 pooled clients" in in_clone.run(pooler, timeout=1800)
+
+
 def test_benchmarks_against_a_baseline_print_their_figures(in_clone):
     zones = documented("python -m tests.benchmarks.bench_zones", {"3": 1, "64": 1})
     assert "round trips" in in_clone.run(zones, timeout=1800)

@@ -43,7 +43,7 @@ def run() -> None:
             first = primary(cluster)
             let_probes_run(cluster, 4)
             cluster.lab("exec", first, "--", "systemctl", "stop", "compute_agent")
-            let_probes_run(cluster, 10)  # longer than a host may be silent
+            let_probes_run(cluster, 25)  # longer than a host may be silent, and than a proxy keeps an address
             if modes(cluster)[first] != "Primary" or log.errors():
                 raise Failed(f"a stopped agent has disturbed its endpoint: {log.errors()}")
             cluster.lab("exec", first, "--", "systemctl", "start", "compute_agent")

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.metrics import FAILOVERS
+from neon_services.control_plane.nodes.probes import Probes, Survivor
 from neon_services.control_plane.nodes.specs import DEFAULT_SUSPEND_TIMEOUT_S as DEFAULT_SUSPEND_TIMEOUT_S
 from neon_services.control_plane.nodes.specs import make_request, make_spec
 from neon_services.control_plane.state.catalog_changes import settle
@@ -49,13 +50,24 @@ def _must_not_be_read(branch: Branch) -> bool:
     return branch.takeover is not None or any(not change.tentative for change in branch.catalog_changes.values())
 
 
+class AgentAway(NodeError):
+    """The endpoint serves, but cannot be given orders now."""
+
+    def __init__(self, message: str, survivor: Survivor, moves: int) -> None:
+        super().__init__(message, 503)
+        self.survivor, self.moves = survivor, moves
+
+
 class Computes:
     """Gives orders to the agents."""
 
-    def __init__(self, control_log: ControlLog, nodes: NodeClient, cluster_settings: Mapping[str, str] = {}) -> None:
+    def __init__(
+        self, control_log: ControlLog, nodes: NodeClient, cluster_settings: Mapping[str, str] = {}, probes: Probes | None = None
+    ) -> None:
         """``cluster_settings``: the operator's settings of Postgres, for all endpoints."""
         self._log = control_log
         self._nodes = nodes
+        self._probes = probes
         self._cluster_settings = cluster_settings
         self._look_again_at = 0.0  # else each client would wait for a silent bucket
 
@@ -108,6 +120,7 @@ class Computes:
             if error.status == _NEEDS_PRIMARY:
                 answer = await self._start(await self._run_primary(project_id, endpoint.branch), project_id, endpoint_id)
             elif error.status in (None, HOST_IS_FULL):
+                await self._refuse_to_move_survivor(project_id, endpoint_id, endpoint.moves, error)
                 answer = await self._start_elsewhere(project_id, endpoint_id, endpoint.compute_host, error)
             else:
                 newest = await self.newest_state()
@@ -120,6 +133,19 @@ class Computes:
         elif "catalog_changes" not in answer and project.branch(endpoint.branch).takeover is not None:
             raise NodeError(f"compute host {endpoint.compute_host} cannot replace passwords yet: upgrade it", 503)
         return answer
+
+    async def _refuse_to_move_survivor(self, project_id: str, endpoint_id: str, moves: int, error: NodeError) -> None:
+        """Raises AgentAway for an endpoint that runs as it should: a move would end its sessions."""
+        state = self._log.state
+        project = state.project(project_id)
+        endpoint = project.endpoint(endpoint_id)
+        is_current = (
+            endpoint.moves == moves and not endpoint.must_stop and not _must_not_be_read(project.branch(endpoint.branch))
+        )
+        if self._probes is None or error.status is not None or not is_current:
+            return
+        if survivor := await self._probes.find_without_agent(state, endpoint.compute_host, endpoint_id):
+            raise AgentAway(f"the agent of compute host {endpoint.compute_host} does not answer: {error}", survivor, moves)
 
     async def _run_primary(self, project_id: str, branch_id: str) -> State:
         """Let the branch's primary, or an internal one, start once; the state after that. Raises NodeError, Refused."""

@@ -17,12 +17,14 @@ from neon_services.control_plane.nodes.attachments import pageserver_url
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.metrics import PROBE_ROUNDS
 from neon_services.control_plane.state.model import ComputeHost, Pageserver, State
+from neon_services.ground.pgbouncer import POOLER_OFFSET
 from neon_services.protocols import pgwire
 
 log = logging.getLogger(__name__)
 
 PERIOD_S = 0.5
 _ENDPOINTS_ASKED = 3  # of a host whose agent does not answer
+_AGENT_AWAY_S = 60.0  # then a new client moves its endpoint: without an agent it takes no new configuration
 _SSL_REQUEST = struct.pack("!ii", 8, pgwire.SSL_REQUEST)
 
 
@@ -40,6 +42,7 @@ class Probed:
 
     down_s: float = 0  #: since it last showed that it works
     silent_s: float = 0  #: since its machine last reacted, if only by refusing a connection
+    agent_down_s: float = 0
     ports: dict[str, int] = field(default_factory=dict)  #: of the endpoints that ran at the last answer
     standbys: frozenset[str] = frozenset()
 
@@ -47,6 +50,15 @@ class Probed:
     def answers(self) -> bool:
         """Whether work may go there."""
         return self.down_s <= 2 * PERIOD_S
+
+
+@dataclass(frozen=True, slots=True)
+class Survivor:
+    """An endpoint that runs without its agent."""
+
+    host: str
+    port: int
+    pooler_port: int | None
 
 
 class Probes:
@@ -81,6 +93,21 @@ class Probes:
         for node in (*self.hosts.values(), *self.pageservers.values()):
             node.down_s += PERIOD_S
             node.silent_s += PERIOD_S
+            node.agent_down_s += PERIOD_S
+
+    async def find_without_agent(self, state: State, name: str, endpoint_id: str) -> Survivor | None:
+        """Where an endpoint serves although its agent has not answered, as during a restart of that."""
+        host = self.hosts.get(name)
+        if (
+            host is None
+            or endpoint_id not in host.ports
+            or host.down_s >= self.patience.short_s
+            or host.agent_down_s > _AGENT_AWAY_S
+        ):
+            return None
+        address, port = urlsplit(state.compute_hosts[name].url).hostname or "", host.ports[endpoint_id]
+        serves, pools = await asyncio.gather(*(self._knock(address, port + n, _SSL_REQUEST) for n in (0, POOLER_OFFSET)))
+        return Survivor(address, port, port + POOLER_OFFSET if pools else None) if serves else None
 
     async def close(self) -> None:
         """End open connections."""
@@ -92,7 +119,7 @@ class Probes:
         _note(node, works=outcome is True, reacts=outcome is not None)
 
     async def _probe_host(self, name: str, host: ComputeHost, node: Probed) -> None:
-        asked = [] if node.answers else list(node.ports.values())[:_ENDPOINTS_ASKED]
+        asked = list(node.ports.values())[:_ENDPOINTS_ASKED] if node.agent_down_s > PERIOD_S else []
         address = urlsplit(host.url).hostname or ""
         refusals: list[bool] = []
 
@@ -113,7 +140,7 @@ class Probes:
             refused(is_refused)
             _note(node, works=error.status is not None, reacts=is_refused)  # an agent of an earlier release says 404
         else:
-            node.ports, node.standbys = answer["ports"], frozenset(answer["standbys"])
+            node.ports, node.standbys, node.agent_down_s = answer["ports"], frozenset(answer["standbys"]), 0
             _note(node, works=True, reacts=True)
 
     async def _knock(self, host: str, port: int, question: bytes) -> bool | None:

@@ -162,7 +162,9 @@ def test_the_control_plane_hears_of_all_nodes(topology: ModuleType, controlled: 
     assert found["pageservers"] == [
         {"id": 1, "host": "10.0.0.5", "port": 6400, "http_host": "10.0.0.5", "http_port": 9898, "zone": "default"}
     ]
-    assert found["compute_hosts"] == [{"id": "compute3", "url": "http://10.0.0.10:3079", "pg_versions": [17]}]
+    assert found["compute_hosts"] == [
+        {"id": "compute3", "url": "http://10.0.0.10:3079", "pg_versions": [17], "zone": "default"}
+    ]
     fixed = [compute["name"] for compute in topology.topology(controlled.groups, controlled.hostvars)["computes"]]
     assert fixed == ["compute1", "compute2"]
 
@@ -209,7 +211,7 @@ def test_endpoints_are_reached_through_proxies(topology: ModuleType, controlled:
     assert open_to(topology, controlled, "compute3") == {
         3080: set(),
         3079: {ip["broker1"]},
-        "55500-64500": {ip["proxy1"]},
+        "55500-64500": {ip["proxy1"], ip["broker1"]},
     }
     assert open_to(topology, controlled, "broker1")[1234] == {ip["ps1"], ip["proxy1"]}
     assert ip["broker1"] in open_to(topology, controlled, "ps1")[9898]

@@ -29,7 +29,7 @@ async def test_a_failure_does_not_end_the_watch_of_the_disk(tmp_path: Path, monk
         stopped.set()
 
     monkeypatch.setattr(compute_node, "has_filled_disk", look)
-    options: Any = SimpleNamespace(pgbin=tmp_path, pgdata=tmp_path)
+    options: Any = SimpleNamespace(pgbin=tmp_path, pgdata=tmp_path, pooler_port=None)
     node = compute_node.ComputeNode(options, options)
     monkeypatch.setattr(node._postgres, "stop", stop)
     node.watch_disk()

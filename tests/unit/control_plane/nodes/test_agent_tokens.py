@@ -42,7 +42,7 @@ async def test_only_the_host_that_the_token_names_takes_it(tmp_path: Path, key: 
     api = HttpApi(_Agent(), "one", tmp_path)  # type: ignore[arg-type]
     async with TestServer(api.application(KeyRing(tmp_path / "keys.pem", "keys"))) as server:
         url = str(server.make_url("/v1/endpoint"))
-        assert await nodes.call_agent("one", "GET", url) == {"endpoints": []}
+        assert (await nodes.call_agent("one", "GET", url))["endpoints"] == []
         with pytest.raises(NodeError, match="403 the token is for another compute host"):
             await nodes.call_agent("two", "GET", url)
         for scope in Scope:  # one of a tenant that names none is no token

@@ -84,7 +84,7 @@ async def probed(url):
         return probes.hosts["it"]
 
     try:
-        yield rounds, nodes
+        yield rounds, nodes, lambda: probes.find_without_agent(state, "it", "e")
     finally:
         await probes.close()
         await nodes.close()
@@ -109,13 +109,15 @@ async def test_a_host_is_lost_only_when_its_endpoints_are_silent_too():
 
     port = free_port()
     endpoint, agent = await asyncio.start_server(postgres, "127.0.0.1", port), await agent_with(running)
-    async with probed(str(agent.make_url("")).rstrip("/")) as (rounds, _):
+    async with probed(str(agent.make_url("")).rstrip("/")) as (rounds, _, find):
         host = await rounds(1)
         assert (host.ports, host.standbys) == ({"e": port}, {"s"})
         await agent.close()
-        assert max([(await rounds(1)).down_s for _ in range(10)]) <= 3 * PERIOD_S
+        for _ in range(10):
+            assert (await rounds(1)).down_s <= 2 * PERIOD_S
+            assert (await find()).port == port
         endpoint.close()
-        assert (await rounds(10)).down_s >= 10 * PERIOD_S
+        assert (await rounds(10)).down_s >= 10 * PERIOD_S and await find() is None
 
 
 async def test_no_call_waits_for_a_silent_host_and_all_work_when_it_is_back():
@@ -127,7 +129,7 @@ async def test_no_call_waits_for_a_silent_host_and_all_work_when_it_is_back():
 
     agent = await agent_with(hang)
     url = str(agent.make_url("")).rstrip("/")
-    async with probed(url) as (rounds, nodes):
+    async with probed(url) as (rounds, nodes, _):
         waiting = asyncio.create_task(nodes.call_agent("it", "GET", f"{url}/v1/status", timeout_s=3600))
         await rounds(3)
         with pytest.raises(NodeError):
