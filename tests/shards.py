@@ -72,7 +72,7 @@ SHARDS = {
     "single-host": Shard(scenarios="single_node compute_agent"),
     "operations": Shard(scenarios="operations"),
     "cluster": Shard(command="CLUSTER_SEQUENCE='[destroy, create, check, converge, side_effect, destroy]' make hosts-cluster"),
-    "failover": Shard(_integration("failover")),
+    "failover": Shard(_integration("failover"), command="python -m tests.differential --standbys --shrink 0"),
     **_stories("recover safekeepers upgrade postgres disks alerts servers failover"),
     **_stories("from-0.1.0 from-0.2.0 typed three-servers runbooks-hosts runbooks-first-cluster"),
     **_stories("secrets-s3 secrets-tokens secrets-certificate"),

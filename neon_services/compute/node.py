@@ -129,7 +129,7 @@ class ComputeNode:
         #: Done when Postgres and walproposer have ended.
         self.finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._proposer = ProposerChild(self._committed)
-        self._postgres = PostgresProcess(options.pgbin, options.pgdata)
+        self._postgres = PostgresProcess(options.pgbin, options.pgdata, self.pooler.note_stale_plan)
         self._handover: asyncio.Task[None] | None = None  # the last change of the walproposer
         self._terms: set[int] = set()  # in which our walproposers were elected
         self._attached = False  # commits can be acknowledged from here on
@@ -165,7 +165,8 @@ class ComputeNode:
         if self.status.current is not Status.RUNNING:
             return {}
         cache = self.cache_state()
-        return {"cache_bytes": cache.cached_bytes, "fetched_pages": cache.fetched_pages, "evicted_pages": cache.evicted_pages}
+        pages = {"cache_bytes": cache.cached_bytes, "fetched_pages": cache.fetched_pages, "evicted_pages": cache.evicted_pages}
+        return {**pages, "pooler_failed": int(self.pooler.has_failed)}
 
     def outcomes(self) -> dict[int, Outcome]:
         """How the catalog changes of the specification have ended, as far as they have."""
@@ -191,6 +192,7 @@ class ComputeNode:
                 await self._change_safekeepers(spec)
             self._write_file("postgresql.conf", settings.text)
             self._postgres.reload()
+            await self.pooler.release_backends(self.server)  # idle ones would be in the way of changes to their database
             if not spec.skip_pg_catalog_updates:
                 await self._apply_spec(spec)
             problem = await self._changes.apply(spec.catalog_changes) if self._changes and spec.catalog_changes else None
@@ -523,7 +525,7 @@ class ComputeNode:
             left_out = ", ".join(sorted(self._system_settings.keys() - kept.keys()))
             log.error("%s. Trying without what ALTER SYSTEM has set: %s", error, left_out or ", ".join(sorted(kept)))
             whole, self._system_settings = self._system_settings, kept if left_out else {}
-            self._postgres = PostgresProcess(self.options.pgbin, self.options.pgdata)
+            self._postgres = PostgresProcess(self.options.pgbin, self.options.pgdata, self.pooler.note_stale_plan)
             await self._postgres.start(self._environment(), self._write_settings().fixed)
             await self._postgres.wait_ready()
             # ALTER SYSTEM rewrites this file, so taking the bad setting back would lose the others

@@ -4,16 +4,20 @@ import contextlib
 import os
 import sys
 import threading
+from collections.abc import Callable
 
 from neon_services.ground.postgres_messages import complaints
 
 _TAIL_BYTES = 16 << 10
+_STALE_PLAN = b"cached plan must not change result type"
 
 
 class PostgresLog:
     """A pipe for the server's standard error. A thread empties it, so that a busy event loop never holds up a backend."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_stale_plan: Callable[[], object] = lambda: None) -> None:
+        """``on_stale_plan`` is called in the thread when a prepared statement has failed because its table has changed."""
+        self._on_stale_plan = on_stale_plan
         self._reader, self.writer = os.pipe()
         self._tail = b""
         self._thread = threading.Thread(target=self._pass_on, name="postgres log", daemon=True)
@@ -21,6 +25,8 @@ class PostgresLog:
 
     def _pass_on(self) -> None:
         while content := os.read(self._reader, 1 << 16):
+            if _STALE_PLAN in self._tail[1 - len(_STALE_PLAN) :] + content:
+                self._on_stale_plan()
             self._tail = (self._tail + content)[-_TAIL_BYTES:]
             with contextlib.suppress(OSError):  # a full disk must not stop the server, and there is nowhere to report it
                 while content:

@@ -7,6 +7,7 @@ import os
 import re
 import resource
 import signal
+from collections.abc import Callable
 from pathlib import Path
 
 from neon_services.compute.postgres_log import PostgresLog
@@ -35,7 +36,8 @@ def server_version(binary: str) -> int:
 class PostgresProcess:
     """One run of the server."""
 
-    def __init__(self, binary: str, pgdata: Path) -> None:
+    def __init__(self, binary: str, pgdata: Path, on_stale_plan: Callable[[], object] = lambda: None) -> None:
+        self._on_stale_plan = on_stale_plan
         self._binary = binary
         self._pgdata = pgdata
         self._process: asyncio.subprocess.Process | None = None
@@ -55,7 +57,7 @@ class PostgresProcess:
                 wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(DESCRIPTORS, hard)
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
-        self._log = PostgresLog()
+        self._log = PostgresLog(self._on_stale_plan)
         try:
             self._process = await asyncio.create_subprocess_exec(
                 self._binary,

@@ -32,6 +32,13 @@ class _AnyText(Loader):
         return bytes(data).decode(errors="replace")
 
 
+def with_any_text(session: Session) -> Session:
+    """Let it read names that are no valid UTF-8."""
+    for kind in ("name", "text"):
+        session.adapters.register_loader(kind, _AnyText)
+    return session
+
+
 @dataclass(frozen=True, slots=True)
 class Server:
     """Where the compute's Postgres listens."""
@@ -53,9 +60,7 @@ class Server:
             options=session_options(self.major),
             autocommit=True,
         )
-        for kind in ("name", "text"):
-            session.adapters.register_loader(kind, _AnyText)
-        return session
+        return with_any_text(session)
 
     @contextlib.asynccontextmanager
     async def inside(self, session: Session, database: str) -> AsyncIterator[Session]:

@@ -9,7 +9,7 @@ from pathlib import Path
 from neon_services.ground.errors import NeonError
 
 POOLER_OFFSET = 2  #: its port, from that of its endpoint's Postgres; roles/firewall has it, too
-OLDEST = (1, 21)  #: the first that keeps prepared statements in transaction mode
+OLDEST = (1, 24)  #: 1.21 brought prepared statements, and this one KILL_CLIENT
 
 
 class NoPooler(NeonError):
@@ -19,7 +19,7 @@ class NoPooler(NeonError):
 def find_pgbouncer() -> str:
     """The path of a PgBouncer that is new enough. Raises NoPooler."""
     path = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
-    needed = f"pooling needs PgBouncer {OLDEST[0]}.{OLDEST[1]} or later for prepared statements, as in Debian 13"
+    needed = f"pooling needs PgBouncer {OLDEST[0]}.{OLDEST[1]} or later, as in Debian 13"
     if path is None:
         raise NoPooler(f"the compute host has no PgBouncer; {needed}")
     try:

@@ -85,6 +85,11 @@ class Verifier:
         """One that no password fits."""
         return cls(4096, salt, os.urandom(32), os.urandom(32))
 
+    def keys_of(self, password: str) -> Keys | None:
+        """None for a wrong password. Takes milliseconds of processor time."""
+        keys = Keys.of(password, self.salt, min(max(self.iterations, 1), _MAX_ITERATIONS))
+        return keys if hmac.compare_digest(hashlib.sha256(keys.client).digest(), self.stored_key) else None
+
     def __str__(self) -> str:
         return f"{MECHANISM}${self.iterations}:{_encode(self.salt)}${_encode(self.stored_key)}:{_encode(self.server_key)}"
 

@@ -16,6 +16,7 @@ from typing import TypeVar
 from neon_services.ground import backoff
 from neon_services.ground.net import keep_alive
 from neon_services.protocols import pgwire
+from neon_services.protocols.scram import Verifier
 from neon_services.proxy import refusals
 from neon_services.proxy.control_plane import Compute, ControlPlane, NotNow
 from neon_services.proxy.limits import Places, Rate, RateLimit, address_group
@@ -114,13 +115,21 @@ class Computes:
             raise refusals.too_many_for_endpoint()
         return leave
 
-    async def verifier(self, endpoint: str, role: str) -> str:
-        """For a client of an endpoint's pooler; "" for an MD5 password. Raises Refusal."""
+    async def reach_again(self, target: Target, address: str, connect: Callable[[Compute], Awaitable[T]]) -> T:
+        """The same for a client that has its place already. Raises Refusal."""
+        return await self._reach(target, address, connect)
+
+    async def verifier(self, compute: Compute, role: str) -> Verifier | None:
+        """For a client of a pooler; None for a role with an MD5 password. Raises Refusal, OSError.
+
+        The question also makes the pooler notice changed roles before this client logs in.
+        """
         try:
-            return await self._control_plane.verifier(endpoint, role)
+            return Verifier.parse(await self._control_plane.verifier(compute.endpoint, role))
         except Unanswered as error:
-            log.warning("no pooled login at endpoint %s: %s", endpoint, error)
-            raise refusals.from_control_plane(503, "") from error
+            raise ConnectionError(f"no verifier: {error}") from error
+        except ValueError:
+            return None
 
     async def cancel(self, endpoint: str, address: str, packet: bytes, *, pooled: bool = False) -> None:
         """Give a CancelRequest to the compute of an endpoint that the client has named. Raises Refusal."""
@@ -168,8 +177,11 @@ async def connect_in_clear(compute: Compute) -> Opening:
 
 
 async def open_link(compute: Compute) -> Link:
-    """Connect and ask for TLS. Raises OSError."""
+    """Connect and ask for TLS; of a pooler, only see that it is there. Raises OSError."""
     connection = await connect_in_clear(compute)
+    if compute.direct_port is not None:
+        connection.abort()
+        return Link(compute, connection, tls=False)
     try:
         connection.transport.write(_SSL_REQUEST)
         async with asyncio.timeout(CONNECT_TIMEOUT_S):

@@ -14,3 +14,4 @@ COMPUTE_SECONDS = Histogram(
 )
 POOLED_SESSIONS = Gauge("proxy_http_pool_opened_connections", "Sessions for SQL over HTTP, in use or waiting for it")
 FAILED_OVER_SESSIONS = Counter("proxy_failed_over_sessions", "Connections closed because their endpoint moved to another host")
+PGBOUNCER_SESSIONS = Gauge("proxy_pgbouncer_sessions", "Open sessions of Postgres clients at the poolers of endpoints")

@@ -21,6 +21,7 @@ _OURS = re.compile(rb"(endpoint|project)=(.*)", re.DOTALL)
 _FOR_CONTROL_PLANE = re.compile(rb"neon_[a-z_]+:.*", re.DOTALL)
 _PASSWORD = re.compile(r"(?:endpoint|project)=([^;$]+)[;$](.*)", re.DOTALL)
 _PROTOCOL_3_0 = struct.pack("!hh", 3, 0)
+_RESERVED_NAMES, _NAME_BYTES_MAX = (b"", b"*", b"pgbouncer"), 63  # Postgres truncates a longer one
 #: What PgBouncer sets again for each transaction of a client.
 _POOLED_PARAMETERS = {
     b"user",
@@ -91,6 +92,11 @@ class Startup:
     parameters: dict[bytes, bytes]
     options: Options
 
+    @property
+    def role(self) -> str:
+        """Who wants to log in."""
+        return self.parameters.get(b"user", b"").decode("utf-8", "replace")
+
 
 def read_startup(packet: bytes) -> Startup:
     """Take our words out of a StartupMessage; everything else stays as it is. Raises ProtocolViolation."""
@@ -128,7 +134,9 @@ def pooled_if_possible(target: Target, host: str | None, startup: Startup) -> Ta
     unknown = {name.lower() for name in startup.parameters} - _POOLED_PARAMETERS
     # PgBouncer drops this one, and all values above 0 mean the same
     digits = {value for name, value in startup.parameters.items() if name.lower() == b"extra_float_digits"} - {b"1", b"2", b"3"}
-    fits = not (unknown or digits or target.options) and startup.packet[4:8] == _PROTOCOL_3_0
+    names = [startup.parameters.get(b"user", b""), startup.parameters.get(b"database") or startup.parameters.get(b"user", b"")]
+    is_odd = any(name in _RESERVED_NAMES or len(name) > _NAME_BYTES_MAX for name in names)
+    fits = not (unknown or digits or is_odd or target.options) and startup.packet[4:8] == _PROTOCOL_3_0
     return replace(target, pooled=fits and (asks_for_pooler(host) or asks_for_pooler(startup.options.endpoint)))
 
 

@@ -38,6 +38,11 @@ def from_control_plane(status: int, message: str) -> Refusal:
     return Refusal(f"Control plane request failed: {text}", "no_endpoint" if status in known else "control_plane")
 
 
+def wrong_password(role: str) -> Refusal:
+    """In Postgres's words."""
+    return Refusal(f'password authentication failed for user "{role}"', "user", "28P01")
+
+
 def no_compute() -> Refusal:
     """It should be running, and cannot be reached."""
     return Refusal("Couldn't connect to compute node", "compute")

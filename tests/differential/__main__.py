@@ -32,6 +32,7 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--steps", type=int, help=f"steps for each seed (default {_STEPS})")
     parser.add_argument("--seconds", type=float, help="begin further seeds until this time has passed")
     parser.add_argument("--shrink", type=int, default=100, metavar="RUNS", help="runs to spend on shrinking (default 100)")
+    parser.add_argument("--standbys", action="store_true", help="give each endpoint a standby, which `kill compute` promotes")
     options = parser.parse_args(arguments)
     if options.scripts and (options.seed, options.steps, options.seconds) != (None, None, None):
         parser.error("saved scripts take no --seed, --steps or --seconds")
@@ -84,7 +85,7 @@ def main(arguments: list[str]) -> int:
     """The exit status."""
     options = parse_arguments(arguments)
     for batch in batches(options):
-        with running_bench() as bench:
+        with running_bench(standbys=options.standbys) as bench:
             for name, script in batch.items():
                 say(f"Postgres {installed_major()}, {name}, {len(script.steps)} steps, {script.start or 'new project'}")
                 begun = time.monotonic()

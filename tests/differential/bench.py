@@ -14,6 +14,7 @@ from tests.differential.script import Script
 from tests.differential.shrink import Failure
 from tests.differential.stock import StockServers
 from tests.support.control_plane_support import Whole, running_whole
+from tests.support.failover_support import running_redundant
 
 _LOG_LINES = 8
 CACHE_LIMIT_MB = 20  # little more than what cannot be evicted: first pages and maps take up to 3 MB in each of six databases
@@ -58,14 +59,15 @@ class Bench:
 
     def _logs(self) -> str:
         """The ends of the logs that say why something failed: the pageserver's, and that of the compute that wrote last."""
-        computes = sorted((self._whole.base / "compute_agent").rglob("ep-*.log"), key=lambda path: path.stat().st_mtime)
+        computes = sorted(self._whole.base.glob("**/compute_agent/ep-*.log"), key=lambda path: path.stat().st_mtime)
         paths = [self._whole.pageserver.log, *computes[-1:]]
         ends = {path.name: path.read_text(errors="replace").splitlines()[-_LOG_LINES:] for path in paths}
         return "\n".join(f"--- {name}\n" + "\n".join(lines) for name, lines in ends.items())
 
 
 @contextlib.contextmanager
-def running_bench() -> Iterator[Bench]:
-    """Start the whole system, and remove it at the end."""
-    with running_whole("differential", agent_options=("--cache-limit-mb", str(CACHE_LIMIT_MB))) as whole:
+def running_bench(*, standbys: bool = False) -> Iterator[Bench]:
+    """Start the whole system, and remove it at the end. With ``standbys`` a killed compute fails over to one."""
+    running = running_redundant if standbys else running_whole
+    with running("differential", agent_options=("--cache-limit-mb", str(CACHE_LIMIT_MB))) as whole:
         yield Bench(whole)

@@ -1,13 +1,17 @@
 """The product's side: a project and its endpoints, by the public API and through the proxy."""
 
+import time
 from pathlib import Path
 from typing import Any
 
+from neon_services.control_plane.state.endpoints import move_endpoint
+from neon_services.control_plane.state.model import State
 from neon_services.local import services
-from neon_services.local.processes import descendants, kill
+from neon_services.local.processes import Process, descendants, kill
 from tests.differential.server import TEST_SETTINGS, Server
 from tests.differential.sessions import DEADLINE_S, ROLE
 from tests.support.control_plane_support import Whole, import_project
+from tests.support.failover_support import Redundant
 from tests.waiting import is_running, wait_until
 
 _NEVER = -1
@@ -96,6 +100,8 @@ class Endpoint(Server):
             found = self._project.call("GET", f"/branches/{self.branch_id}/endpoints")["endpoints"]
             wish = {"endpoint": {"branch_id": self.branch_id, "type": "read_write"}}
             self._described = found[0] if found else self._project.call("POST", "/endpoints", wish)["endpoint"]
+            if isinstance(self._project.whole, Redundant):
+                self._call("PATCH", body={"endpoint": {"standby": True}})
         return self._described
 
     def _call(self, method: str, path: str = "", body: Any = None) -> Any:
@@ -118,22 +124,36 @@ class Endpoint(Server):
         self._call("POST", "/suspend")
         self._stops += 1
         if self._stops % 2:
-            for note in self._project.whole.base.glob(f"compute_agent/_parked.{self._endpoint['id']}/note"):
-                note.unlink()
+            for directory in self._agents():
+                (directory / f"_parked.{self._endpoint['id']}/note").unlink(missing_ok=True)
         self.sessions.close()
+
+    def _agents(self) -> dict[Path, Process]:
+        whole = self._project.whole
+        agents = [host.process for host in whole.hosts.values()] if isinstance(whole, Redundant) else [whole.control.agent]
+        return {agent.directory: agent for agent in agents}
 
     def crash(self, victim: str) -> None:
         """SIGKILL for one backend, or for compute_ctl with Postgres and the walproposer."""
-        agent = self._project.whole.control.agent.popen
-        assert agent is not None
+        whole = self._project.whole
+        fails_over = isinstance(whole, Redundant) and victim == "compute"
+        if fails_over:
+            wait_until(lambda: self._call("GET")["endpoint"]["standby_state"] == "active", "the standby", DEADLINE_S)
+        ours = [pid for agent in self._agents().values() if agent.popen for pid in descendants(agent.popen.pid)]
         backend = self.sessions.value("select pg_backend_pid()")
         compute_ctl = _parent(_parent(backend))
-        assert compute_ctl in descendants(agent.pid), f"process {compute_ctl} is no compute of this test"
+        assert compute_ctl in ours, f"process {compute_ctl} is no compute of this test"
         processes = [compute_ctl, *descendants(compute_ctl)]
         kill([backend] if victim == "backend" else processes)
         wait_until(lambda: not any(map(is_running, processes)), "the compute's processes to end", DEADLINE_S)
         wait_until(lambda: self._call("GET")["endpoint"]["current_state"] == "idle", "the endpoint to be idle", DEADLINE_S)
         self.sessions.close()
+        if fails_over:  # as the control plane would if the host were lost, which other branches' endpoints must not be
+            whole.decide(self._move_to_standby)
+
+    def _move_to_standby(self, state: State) -> None:
+        _, project = state.project_of_endpoint(self._endpoint["id"])
+        move_endpoint(project, self._endpoint["id"], project.endpoints[self._endpoint["id"]].standby_host, time.time())
 
     def children(self) -> list[str]:
         """The names of the branches whose parent this is."""

@@ -5,7 +5,9 @@ Debian 12's PgBouncer is too old, so there only the fallback is tested; ``make t
 
 import contextlib
 import os
+import select
 import signal
+import socket
 import threading
 import urllib.error
 from pathlib import Path
@@ -14,7 +16,7 @@ import psycopg
 import pytest
 
 from neon_services.ground.auth import Scope
-from neon_services.ground.pgbouncer import NoPooler, find_pgbouncer
+from neon_services.ground.pgbouncer import POOLER_OFFSET, NoPooler, find_pgbouncer
 from neon_services.local import services
 from tests.support.cluster import wait_until
 from tests.support.control_plane_support import Project, running_whole
@@ -166,6 +168,71 @@ def test_idle_clients_do_not_keep_an_endpoint_awake_and_the_pooler_comes_back(wh
             idle.execute("select 1")
     assert second != first and not Path(f"/proc/{second}").exists()
     assert project.is_pooled()
+
+
+@needs_pooler
+def test_clients_connect_directly_when_pgbouncer_does_not_start(whole, project):
+    (port,) = project.query("select current_setting('port')::int")[0]
+    with socket.create_server(("127.0.0.1", port + POOLER_OFFSET)):
+        assert not project.is_pooled()
+        assert services.http("GET", f"http://127.0.0.1:{port + 1}/status")["figures"]["pooler_failed"] == 1
+    wait_until(project.is_pooled, "the proxy to ask again", 30)
+
+
+@needs_pooler
+def test_a_new_client_gets_what_a_direct_one_would_after_a_change(project):
+    def answer(sql, **login):
+        with project.connect(**login) as session:
+            return session.execute(sql).fetchone()
+
+    settings = "select current_setting('timezone'), current_setting('work_mem')"
+    assert answer(settings) == ("UTC", "4MB")
+    project.query("alter database neondb set timezone = 'Asia/Tokyo'; alter role neondb_owner set work_mem = '5MB'")
+    assert answer(settings) == ("Asia/Tokyo", "5MB")
+    project.query("create role app login password 'a'")
+    assert answer("select current_user", user="app", password="a") == ("app",)
+    project.query("alter role app rename to former; create role app login password 'b'")
+    assert answer("select current_user", user="app", password="b") == ("app",)
+    project.query("revoke connect on database neondb from public")
+    with pytest.raises(psycopg.OperationalError, match="permission denied for database"):
+        answer("select 1", user="app", password="b")
+
+
+@needs_pooler
+def test_the_clients_of_a_changed_login_are_closed_and_no_others(project):
+    project.query("create role app login password 'leaked'")
+    with project.connect(user="app", password="leaked") as thief, project.connect() as bystander:
+        project.query("alter role app password 'new'")
+        assert project.is_pooled(user="app", password="new")  # now the pool has backends that the old client could use
+        with pytest.raises(psycopg.OperationalError):
+            thief.execute("select 1")
+        assert bystander.execute("select 1").fetchone() == (1,)
+    with project.connect(user="app", password="new") as dropped:
+        project.query("drop role app")
+        wait_until(lambda: select.select([dropped.fileno()], [], [], 0)[0], "its end, without another login")
+
+
+@needs_pooler
+def test_a_prepared_statement_works_again_after_its_table_has_changed(project):
+    def columns():
+        with project.connect() as session, contextlib.suppress(psycopg.errors.FeatureNotSupported):
+            return len(session.execute("select * from t", prepare=True).description)
+
+    project.query("create table t (a int)")
+    assert columns() == 1
+    project.query("alter table t add b int")
+    wait_until(lambda: columns() == 2, "new backends")  # these attempts keep the old one from being idle
+
+
+@needs_pooler
+def test_idle_backends_are_not_in_the_way_of_their_database(project):
+    databases = f"{project.path}/branches/{project.main}/databases"
+    project.query("create database one")
+    assert project.is_pooled(dbname="one")
+    project.api("PATCH", f"{databases}/one", {"database": {"name": "two"}})
+    assert project.is_pooled(dbname="two")
+    wait_until(lambda: not project.query("select 1 from pg_stat_activity where datname = 'two'"), "the idle backend's end")
+    project.query("drop database two")
 
 
 def _set_timeout(state, endpoint_id, seconds):

@@ -54,7 +54,7 @@ def run() -> None:
                 cluster.lab(lose, lost)
                 log.goes_on()
                 say(f"after `lab {lose} {lost}`, clients paused for at most {log.longest_pause_s(since - 50):.1f} s")
-                cluster.lab(bring_back, *([lost] if lose == "off" else []))
+                cluster.lab(bring_back, lost)
                 wait_until(lambda lost=lost: modes(cluster)[lost] == "Replica", f"a standby on {lost}", 180)
         log.judge(cluster)
 

@@ -58,12 +58,12 @@ class Machine:
 class ComputeHost(Machine):
     """Its endpoints have an address of their own, and the control plane reaches it only through ``link``."""
 
-    def __init__(self, whole, number):
+    def __init__(self, whole, number, options):
         self.name, self.address, port = f"host{number}", f"127.0.0.{number + 1}", free_port()
         make_directory(whole.base / self.name)
         tls = ("--tls-certificate", str(whole.base / "tls/server.crt"), "--tls-key", str(whole.base / "tls/server.key"))
         own = ("--id", self.name, "--advertise-host", self.address, "--http-auth-public-key-path", str(whole.tokens.keys))
-        process = services.compute_agent(whole.base / self.name, port, first_agent_port(), *tls, *own)
+        process = services.compute_agent(whole.base / self.name, port, first_agent_port(), *tls, *own, *options)
         super().__init__(process, f"http://127.0.0.1:{port}/v1/status")
         self.directory = whole.base / self.name / "compute_agent"
         self.link = LinkProxy(port)
@@ -76,9 +76,9 @@ class ComputeHost(Machine):
 class Redundant(Whole):
     """The usual compute host is not registered; ``hosts`` are, each in its own zone."""
 
-    def __init__(self, base: Path):
+    def __init__(self, base: Path, agent_options=()):
         super().__init__(base)
-        self.hosts = {host.name: host for host in (ComputeHost(self, 1), ComputeHost(self, 2))}
+        self.hosts = {host.name: host for host in (ComputeHost(self, number, agent_options) for number in (1, 2))}
         self.pageservers = {1: Machine(self.pageserver, f"{self.pageserver_api}/v1/status")}
 
     def start(self):
@@ -165,9 +165,9 @@ def metric(url, name):
 
 
 @contextlib.contextmanager
-def running_redundant(name):
+def running_redundant(name, **options):
     base = Path(f"/tmp/neon-{name}-{os.getpid()}")
-    whole = Redundant(base)
+    whole = Redundant(base, **options)
     try:
         whole.start()
         yield whole

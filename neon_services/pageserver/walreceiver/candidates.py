@@ -11,6 +11,7 @@ from neon_services.ground import backoff
 from neon_services.ground.lsn import Lsn
 
 _BACKOFF_FIRST_S, _BACKOFF_FACTOR, _BACKOFF_MAX_S = 0.1, 1.5, 15.0
+_SILENT_S = 2.0  # a safekeeper with new WAL tells the broker every second
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +117,8 @@ class Candidates:
         """A reason to give up the present connection; None to keep it."""
         if now - current.heard_at > rules.connect_timeout_s:
             return f"nothing heard for {rules.connect_timeout_s:g} s"
+        if self._is_left_behind(current, now):
+            return "silent, also at the broker, while another has more WAL"
         best = self.choose(now, rules)
         if best is None or best.safekeeper_id == current.safekeeper_id:
             return None
@@ -127,6 +130,13 @@ class Candidates:
         if best.commit_lsn > last_record_lsn and now - current.wal_at > rules.lagging_wal_timeout_s:
             return f"no WAL for {rules.lagging_wal_timeout_s:g} s while safekeeper {best.safekeeper_id} has more"
         return None
+
+    def _is_left_behind(self, current: ConnectionView, now: float) -> bool:
+        """Whether the safekeeper seems lost. Often a compute was lost with it, and its successor waits for the last WAL."""
+        own = self._known.get(current.safekeeper_id)
+        silent_since = max(current.heard_at, 0 if own is None else own.seen_at)
+        others = (candidate for candidate in self._known.values() if candidate.commit_lsn > current.commit_lsn)
+        return now - silent_since > _SILENT_S and any(other.seen_at > silent_since + _SILENT_S for other in others)
 
 
 _IDLE = _Failures()

@@ -1,5 +1,6 @@
 """Logging a client in with the password that it shows to us: when the compute cannot ask it itself."""
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
@@ -7,7 +8,7 @@ from neon_services.ground.errors import NeonError, ProtocolViolation
 from neon_services.protocols import pgwire
 from neon_services.protocols.scram import Keys
 from neon_services.proxy import refusals
-from neon_services.proxy.computes import Computes
+from neon_services.proxy.computes import Computes, connect_in_clear
 from neon_services.proxy.control_plane import Compute
 from neon_services.proxy.https.sql_session import SqlSession, log_in
 from neon_services.proxy.naming import Startup, Target
@@ -39,7 +40,16 @@ async def begin_session(
     """A session as the client has asked for it, and the function that gives its place back. Raises Refusal."""
 
     async def connect(compute: Compute) -> SqlSession:
-        return await log_in_as_asked(compute, startup, password)
+        if compute.direct_port is None:
+            return await log_in_as_asked(compute, startup, password)
+        (await connect_in_clear(compute)).abort()  # a sleeping endpoint has no verifier, and is woken when this fails
+        verifier = await computes.verifier(compute, startup.role)
+        if verifier is None:
+            return await log_in_as_asked(compute.direct, startup, password)
+        keys = await asyncio.to_thread(verifier.keys_of, password)
+        if keys is None:
+            raise refusals.wrong_password(startup.role)
+        return await log_in_as_asked(compute, startup, keys)
 
     session, leave = await computes.reach(target, address, connect)
     forget = computes.moves.watch(session.compute, session.abort)

@@ -13,6 +13,7 @@ import logging
 import socket
 import struct
 from contextlib import ExitStack
+from functools import partial
 from typing import Literal
 
 from neon_services.ground.errors import ProtocolViolation
@@ -20,14 +21,13 @@ from neon_services.ground.net import keep_alive
 from neon_services.ground.supervision import report_failure, supervise
 from neon_services.ground.tls import HANDSHAKE_TIMEOUT_S, ClientTls, ServerTls
 from neon_services.protocols import pgwire
-from neon_services.protocols.scram import Verifier
 from neon_services.proxy import refusals
 from neon_services.proxy.accepting import clients
 from neon_services.proxy.computes import Computes, Link, connect_in_clear, open_link
 from neon_services.proxy.control_plane import Compute
 from neon_services.proxy.https.cleartext import begin_session, greeting, log_in_as_asked, read_password
 from neon_services.proxy.https.sql_session import SqlSession
-from neon_services.proxy.metrics import CONNECTIONS, FAILURES, OPEN_CONNECTIONS
+from neon_services.proxy.metrics import CONNECTIONS, FAILURES, OPEN_CONNECTIONS, PGBOUNCER_SESSIONS
 from neon_services.proxy.naming import (
     BRANCH_PREFIX,
     Startup,
@@ -157,7 +157,7 @@ class PostgresFront:
                     link = await self._link(Target(endpoint, pooled=asks_for_pooler(host)), address, held)
             except Refusal as error:
                 refusal = error
-        if link is not None and link.tls and link.compute.direct_port is None:
+        if link is not None and link.tls:
             compute = take_from_loop(link.connection)
             end = self._copying.begin(socket.socket(fileno=client.detach()), compute, held.close)
             held.callback(end)
@@ -235,7 +235,8 @@ class PostgresFront:
                 target = pooled_if_possible(target, host, startup)
                 link = link or await self._link(target, address, held)
                 binding = channel_binding(certificate) if secure else None
-                session = await self._log_in_pooled(opening, link, startup, binding, held) if target.pooled else None
+                is_pooled = target.pooled and link.compute.direct_port is not None
+                session = await self._log_in_pooled(opening, target, address, startup, binding, held) if is_pooled else None
             if session is not None:
                 assert session.transport is not None
                 opening.transport.write(greeting(session))
@@ -258,33 +259,24 @@ class PostgresFront:
         held.callback(self._computes.moves.watch(compute, session.end))
 
     async def _log_in_pooled(
-        self, opening: Opening, link: Link, startup: Startup, binding: bytes | None, held: ExitStack
+        self, opening: Opening, target: Target, address: str, startup: Startup, binding: bytes | None, held: ExitStack
     ) -> SqlSession | None:
-        """A session at the pooler; None when the endpoint has none, or the role's password is not SCRAM's."""
-        if link.compute.direct_port is None:
-            return None
-        link.connection.abort()  # it has shown that the pooler runs
-        role = startup.parameters.get(b"user", b"").decode("utf-8", "replace")
-        try:
-            verifier = Verifier.parse(await self._computes.verifier(link.compute.endpoint, role))
-        except ValueError:
+        """A session at the pooler; None for a role with an MD5 password. Each step waits for a failover to end."""
+        computes = self._computes
+        verifier = await computes.reach_again(target, address, partial(computes.verifier, role=startup.role))
+        if verifier is None:
             return None
         async with asyncio.timeout(self._timeout_s):
-            keys = await authenticate(opening, role, verifier, binding)
-        try:
-            async with self._computes.moves.unless_stale(link.compute):
-                session = await log_in_as_asked(link.compute, startup, keys)
-        except OSError as error:
-            raise refusals.no_compute() from error
+            keys = await authenticate(opening, startup.role, verifier, binding)
+        session = await computes.reach_again(target, address, partial(log_in_as_asked, startup=startup, password=keys))
         held.callback(session.abort)
+        held.callback(self._cancelling.session(address, session.compute))
+        held.enter_context(PGBOUNCER_SESSIONS.track_inprogress())
         return session
 
     async def _past_pooler(self, link: Link, address: str, held: ExitStack) -> Link:
         """A link to Postgres itself."""
-        if link.compute.direct_port is None:
-            return link
-        link.connection.abort()
-        return await self._link(Target(link.compute.endpoint), address, held)
+        return link if link.compute.direct_port is None else await self._link(Target(link.compute.endpoint), address, held)
 
     async def _behind(self, link: Link, held: ExitStack, *, secure: bool) -> Opening:
         """TLS of our own with a compute; none if its certificate is another than the client has seen.

@@ -16,7 +16,7 @@ from neon_services.ground.errors import ProtocolViolation
 from neon_services.protocols import pgwire
 from neon_services.protocols.scram import Keys, ScramServer, Verifier
 from neon_services.proxy.https.cleartext import read_response
-from neon_services.proxy.refusals import Refusal
+from neon_services.proxy.refusals import Refusal, wrong_password
 from neon_services.proxy.relay import Opening
 
 _SASL, _SASL_CONTINUE, _SASL_FINAL = 10, 11, 12
@@ -49,6 +49,6 @@ async def authenticate(client: Opening, role: str, verifier: Verifier, binding: 
     except ProtocolViolation as error:
         raise Refusal(str(error), "client", "08P01") from error
     if proven is None:
-        raise Refusal(f'password authentication failed for user "{role}"', "user", "28P01")
+        raise wrong_password(role)
     say(_SASL_FINAL, proven[1])
     return proven[0]

@@ -119,6 +119,13 @@ groups:
         annotations:
           summary: "Endpoints or tenants have failed over {{ $value }} times within an hour"
           runbook_url: "{{ $externalURL }}/consoles/index.html#FrequentFailovers"
+      - alert: PoolerFailed
+        expr: compute_agent_endpoint_pooler_failed > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "PgBouncer of endpoint {{ $labels.endpoint_id }} on {{ $labels.instance }} does not start"
+          runbook_url: "{{ $externalURL }}/consoles/index.html#PoolerFailed"
       - alert: ReplicaBehind
         expr: compute_agent_endpoint_replica_lag_seconds > 60
         for: 5m

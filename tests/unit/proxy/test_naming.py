@@ -107,6 +107,8 @@ def test_an_endpoint_in_front_of_the_password() -> None:
         ("ep-x.db-pooler.test", {}, False),
         (None, {"options": "endpoint=ep-x-pooler"}, True),
         ("ep-x-pooler.db.test", {"options": "-c work_mem=1GB"}, False),
+        ("ep-x-pooler.db.test", {"database": "pgbouncer"}, False),
+        ("ep-x-pooler.db.test", {"database": "d" * 64}, False),
         ("ep-x-pooler.db.test", {"search_path": "app"}, False),
         ("ep-x-pooler.db.test", {"replication": "database"}, False),
         ("ep-x-pooler.db.test", {"extra_float_digits": "0"}, False),

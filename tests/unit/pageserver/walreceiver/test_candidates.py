@@ -89,6 +89,15 @@ def view(**changes: object) -> ConnectionView:
 )
 def test_when_to_change(info: Info, current: ConnectionView, last_record: int, now: float, reason: str | None) -> None:
     candidates = Candidates()
+    candidates.update(Info(1, 500), now)
     candidates.update(info, now)
     found = candidates.why_switch(current, last_record, now, RULES)
     assert (found is None) == (reason is None) and (reason or "") in (found or "")
+
+
+@pytest.mark.parametrize(("own_at", "other_lsn", "leaves"), [(100, 501, True), (102.5, 501, False), (100, 500, False)])
+def test_a_safekeeper_that_is_silent_everywhere_is_left_soon(own_at: float, other_lsn: int, leaves: bool) -> None:
+    candidates = Candidates()
+    candidates.update(Info(1, 500), own_at)
+    candidates.update(Info(2, other_lsn), 103)
+    assert (candidates.why_switch(view(), 500, 103, RULES) is not None) == leaves
