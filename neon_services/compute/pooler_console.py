@@ -3,6 +3,7 @@
 from collections.abc import Set
 
 import psycopg
+from psycopg.conninfo import make_conninfo
 
 from neon_services.compute.sessions import with_any_text
 
@@ -12,9 +13,9 @@ async def renew(socket_directory: str, port: int, revoked: Set[str] = frozenset(
 
     That also makes PgBouncer forget the time zone and similar settings that it tells new clients.
     """
-    login = {"host": socket_directory, "port": port, "user": "pgbouncer", "dbname": "pgbouncer", "client_encoding": "utf8"}
+    conninfo = make_conninfo(host=socket_directory, port=port, user="pgbouncer", dbname="pgbouncer", client_encoding="utf8")
     connecting = psycopg.AsyncConnection.connect(
-        psycopg.conninfo.make_conninfo(**login, connect_timeout=5), autocommit=True, cursor_factory=psycopg.AsyncClientCursor
+        conninfo, connect_timeout=5, autocommit=True, cursor_factory=psycopg.AsyncClientCursor
     )
     async with with_any_text(await connecting) as console:
         if revoked:
