@@ -102,13 +102,14 @@ class ParkedFiles:
     def __init__(self, place: Path, lsn: Lsn, cache: LocalForks) -> None:
         self._place, self._cache = place, cache
         self.lsn = lsn
-        self.is_adopted = False
+        self.is_untouched, self.is_adopted = True, False
 
     def adopt(self, pgdata: Path, sizes: np.ndarray) -> LocalForks:
         """Move the files into a new data directory at their LSN, and give them these sizes. Raises OSError.
 
         Files that the storage does not know are deleted: unlogged tables, and what was dropped or never committed.
         """
+        self.is_untouched = False
         for name in (BASE_DIRECTORY, "global"):
             (self._place / name).rename(pgdata / name)
         old = self._cache.sizes

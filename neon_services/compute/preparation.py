@@ -40,7 +40,10 @@ class Preparation:
             directory = None if parked is not None and parked.lsn > lsn else await guess
         finally:
             guess.cancel()
-        return directory if directory is not None and directory.base_lsn == lsn else await self.at(lsn)
+        if directory is not None and directory.base_lsn == lsn:
+            return directory
+        # the guess has no patience with a pageserver that has only just got the tenant
+        return await self.at(lsn, parked=parked if parked is not None and parked.lsn == lsn and parked.is_untouched else None)
 
     async def _guess(self, parked: ParkedFiles | None) -> DataDirectory | None:
         try:

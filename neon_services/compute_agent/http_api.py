@@ -1,5 +1,6 @@
 """The agent's HTTP API, for the control plane."""
 
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application, read_json_object
 from neon_services.ground.pgbouncer import NoPooler, find_pgbouncer
 
+_LATE_S = 2.0  # less than a control plane waits before a failover
 _OPEN_PATHS = frozenset({"/metrics", "/v1/status"})
 
 
@@ -82,7 +84,7 @@ class HttpApi:
         return json_response({"id": self._id, "version": __version__, "pg_versions": majors} | self._agent.room())
 
     async def _running(self, _: web.Request) -> web.Response:
-        return json_response(self._agent.running())
+        return json_response(self._agent.running() | {"clock": time.monotonic()})
 
     async def _list(self, _: web.Request) -> web.Response:
         return json_response({"endpoints": await self._agent.describe_all(), "pooler_problem": _pooler_problem()})
@@ -100,7 +102,11 @@ class HttpApi:
         return json_response(await self._agent.describe(request.match_info["endpoint_id"]))
 
     async def _wake(self, request: web.Request) -> web.Response:
-        wanted = parse_wanted(await read_json_object(request))
+        body = await read_json_object(request)
+        wanted, sent_at = parse_wanted(body), body.get("sent_at")
+        # The endpoint may have failed over meanwhile, and a start here would fence its new primary.
+        if isinstance(sent_at, float) and time.monotonic() > sent_at + _LATE_S:
+            raise ApiError(408, f"the request took more than {_LATE_S:g} s to arrive: send it again")
         return json_response(await self._agent.wake(request.match_info["endpoint_id"], wanted))
 
     async def _suspend(self, request: web.Request) -> web.Response:

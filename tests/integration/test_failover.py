@@ -101,6 +101,41 @@ def test_after_a_false_alarm_the_old_primary_commits_nothing(whole):
         project.add_replica(standby=True)
 
 
+def test_a_start_that_arrives_after_the_partition_does_not_fence_the_new_primary(whole):
+    project = Served(whole, "late", standby=True)
+    project.wait_until_watched()
+    hidden = project.host
+    hidden.hide()
+    project.api("POST", f"{project.path}/endpoints/{project.endpoint_id}/start")  # it ends on the other host
+    assert project.host is not hidden
+    wait_until(lambda: "the compute was stopped" in hidden.process.tail(50), "the old primary's end", 60)
+    with psycopg.connect(project.address, autocommit=True) as session:
+        hidden.link.heal()
+        project.wait_until_watched()
+        session.execute("create table t ()")
+
+
+def test_a_control_plane_that_starts_after_the_loss_promotes_the_standby(whole):
+    project = Served(whole, "restart", standby=True)
+    project.wait_until_watched()
+    lost = project.host
+    whole.control.process.kill()
+    lost.freeze()
+    whole.control.process.start()
+    wait_until(lambda: project.host is not lost, "the failover", 50)
+
+
+def test_a_host_and_a_pageserver_are_lost_together_while_a_client_connects(whole):
+    project = Served(whole, "both", standby=True)
+    project.query("create table t as select 7 as v")
+    whole.add_pageserver()
+    project.wait_until_watched()
+    whole.pageservers[1].kill()
+    project.host.kill()
+    assert project.query("table t", uri=project.address) == [(7,)]
+    assert "running on parked files" in project.log()
+
+
 def test_a_secondary_takes_over_with_the_layers_that_it_has_kept(whole):
     project = Served(whole, "pages", standby=False)
     project.query(_TABLES)

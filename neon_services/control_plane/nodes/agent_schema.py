@@ -39,6 +39,7 @@ class _Endpoint(Struct):
 class _Running(Struct):
     ports: dict[str, Annotated[int, Meta(gt=0, lt=1 << 16)]]
     standbys: list[str]
+    clock: float
 
 
 class _Endpoints(Struct):

@@ -7,9 +7,10 @@ newer one only.
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import time
-from collections.abc import Collection, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
 from typing import Any
 from urllib.parse import quote
 
@@ -18,7 +19,7 @@ from msgspec.structs import replace
 
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.metrics import FAILOVERS
-from neon_services.control_plane.nodes.probes import Probes, Survivor
+from neon_services.control_plane.nodes.probes import PERIOD_S, Probes, Survivor
 from neon_services.control_plane.nodes.specs import DEFAULT_SUSPEND_TIMEOUT_S as DEFAULT_SUSPEND_TIMEOUT_S
 from neon_services.control_plane.nodes.specs import make_request, make_spec
 from neon_services.control_plane.state.catalog_changes import settle
@@ -40,7 +41,8 @@ _LOOK_TIMEOUT_S = 2.0
 _READ_PATIENCE_S, _SILENT_S = 10.0, 10.0
 HOST_IS_FULL = 507  # the status that says that no more endpoints may run there
 CANNOT_START = 422  # and that Postgres itself refuses to start, so that trying again does not help
-_NEEDS_PRIMARY = 424
+_NEEDS_PRIMARY, _CAME_LATE = 424, 408
+_LATE_ATTEMPTS = 5
 STANDBY_LIFE_S = 60  #: a standby that is not asked for again stops after this time
 _NO_TIMELINE = "0" * 32  # in the token of a compute that may write to none
 
@@ -198,9 +200,23 @@ class Computes:
         token = self._nodes.tokens.for_compute(project.tenant, _NO_TIMELINE if endpoint.read_only else timeline)
         spec = make_spec(state, project_id, endpoint_id, token, self._cluster_settings)
         body = make_request(project, endpoint, spec) | {"overcommit": overcommit}
-        with self._until_moved(project_id, endpoint_id, endpoint.moves) as moved:
-            answer = await self._unless_silent(state, endpoint, self._agent(state, "PUT", endpoint_id, endpoint, body), moved)
+
+        def has_moved(now: Project) -> bool:
+            return endpoint_id in now.endpoints and now.endpoints[endpoint_id].moves > endpoint.moves
+
+        with self._until(project_id, has_moved) as moved:
+            answer = await self._unless_silent(state, endpoint, self._put(state, endpoint_id, endpoint, body), moved)
         return answer | {"moves": endpoint.moves}
+
+    async def _put(self, state: State, endpoint_id: str, endpoint: Endpoint, body: dict[str, Any]) -> Any:
+        for attempt in itertools.count(1):
+            stamp = {} if self._probes is None else self._probes.stamp(endpoint.compute_host)
+            try:
+                return await self._agent(state, "PUT", endpoint_id, endpoint, body | stamp)
+            except NodeError as error:
+                if error.status != _CAME_LATE or not stamp or attempt == _LATE_ATTEMPTS:
+                    raise
+            await asyncio.sleep(PERIOD_S)  # for a probe to read the agent's clock again, and for the news of a move
 
     async def keep_standby(self, state: State, project_id: str, endpoint_id: str) -> None:
         """Have an endpoint's standby run with its present configuration, for ``STANDBY_LIFE_S``. Raises NodeError."""
@@ -210,23 +226,23 @@ class Computes:
         spec = make_spec(state, project_id, endpoint_id, token, self._cluster_settings)
         there = replace(endpoint, compute_host=endpoint.standby_host, suspend_timeout_s=STANDBY_LIFE_S)
         body = make_request(project, there, spec | {"mode": "Replica", "standby": True, "catalog_changes": []})
-        await self._unless_silent(state, there, self._agent(state, "PUT", endpoint_id, there, body))
+        stamp = {} if self._probes is None else self._probes.stamp(there.compute_host)
+        await self._unless_silent(state, there, self._agent(state, "PUT", endpoint_id, there, body | stamp))
 
     @contextlib.contextmanager
-    def _until_moved(self, project_id: str, endpoint_id: str, moves: int) -> Iterator[asyncio.Future[None]]:
-        """A future that is done when the log has put the endpoint on another host."""
-        moved: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    def _until(self, project_id: str, holds: Callable[[Project], bool]) -> Iterator[asyncio.Future[None]]:
+        """A future that is done when the log says that of the project."""
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def look() -> None:
             project = self._log.state.projects.get(project_id)
-            endpoint = None if project is None else project.endpoints.get(endpoint_id)
-            if endpoint is not None and endpoint.moves > moves and not moved.done():
-                moved.set_result(None)
+            if project is not None and holds(project) and not done.done():
+                done.set_result(None)
 
         self._log.listeners.add(look)
         try:
             look()
-            yield moved
+            yield done
         finally:
             self._log.listeners.discard(look)
 
@@ -260,6 +276,11 @@ class Computes:
 
     async def _start_elsewhere(self, project_id: str, endpoint_id: str, left: str, error: NodeError) -> dict[str, Any]:
         await self.move_away(project_id, endpoint_id, left, error)
+        pageserver = self._log.state.project(project_id).pageserver
+        if self._probes is not None and await self._probes.is_in_doubt(self._log.state, pageserver):
+            # it may be lost with the same machine, and a start would wait for it long after its tenants have moved
+            with self._until(project_id, lambda project: project.pageserver != pageserver) as replaced:
+                await asyncio.wait([replaced], timeout=self._probes.patience.short_s + 2 * PERIOD_S)
         return await self._start(self._log.state, project_id, endpoint_id, overcommit=True)  # another may have been faster
 
     async def move_away(self, project_id: str, endpoint_id: str, left: str, error: NodeError) -> None:

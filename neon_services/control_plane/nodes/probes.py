@@ -7,6 +7,7 @@ A kind of node is probed only if there are several: one alone has nowhere to fai
 import asyncio
 import logging
 import struct
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit
@@ -45,6 +46,7 @@ class Probed:
     agent_down_s: float = 0
     ports: dict[str, int] = field(default_factory=dict)  #: of the endpoints that ran at the last answer
     standbys: frozenset[str] = frozenset()
+    clock_ahead_s: float | None = None  #: the agent's monotonic clock is at most so far ahead of ours
 
     @property
     def answers(self) -> bool:
@@ -95,6 +97,18 @@ class Probes:
             node.silent_s += PERIOD_S
             node.agent_down_s += PERIOD_S
 
+    def stamp(self, name: str) -> dict[str, float]:
+        """For a request to start an endpoint, so that the agent can tell when a partition has delayed it."""
+        ahead_s = self.hosts[name].clock_ahead_s if name in self.hosts else None
+        return {} if ahead_s is None else {"sent_at": time.monotonic() + ahead_s}
+
+    async def is_in_doubt(self, state: State, node_id: int) -> bool:
+        """Whether a pageserver may be about to lose its tenants, as of this moment."""
+        if node_id not in self.pageservers:
+            return False
+        server = state.pageservers[node_id]
+        return not await self._knock(server.http_host, server.http_port, b"", PERIOD_S)
+
     async def find_without_agent(self, state: State, name: str, endpoint_id: str) -> Survivor | None:
         """Where an endpoint serves although its agent has not answered, as during a restart of that."""
         host = self.hosts.get(name)
@@ -131,6 +145,7 @@ class Probes:
         await asyncio.gather(self._ask_agent(name, host, node, refusals.append), *map(ask_endpoint, asked))
 
     async def _ask_agent(self, name: str, host: ComputeHost, node: Probed, refused: Callable[[bool], None]) -> None:
+        sent_at = time.monotonic()
         try:
             answer = await self._nodes.call_agent(name, "GET", f"{host.url}/v1/running", timeout_s=self.patience.short_s)
         except NodeError as error:
@@ -141,12 +156,13 @@ class Probes:
             _note(node, works=error.status is not None, reacts=is_refused)  # an agent of an earlier release says 404
         else:
             node.ports, node.standbys, node.agent_down_s = answer["ports"], frozenset(answer["standbys"]), 0
+            node.clock_ahead_s = answer["clock"] - sent_at
             _note(node, works=True, reacts=True)
 
-    async def _knock(self, host: str, port: int, question: bytes) -> bool | None:
+    async def _knock(self, host: str, port: int, question: bytes, timeout_s: float = 0) -> bool | None:
         """True when it connects and answers the question, if any; False when it refuses; None when nothing comes."""
         try:
-            async with asyncio.timeout(self.patience.short_s):
+            async with asyncio.timeout(timeout_s or self.patience.short_s):
                 reader, writer = await asyncio.open_connection(host, port)
                 try:
                     writer.write(question)

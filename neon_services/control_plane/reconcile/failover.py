@@ -1,8 +1,8 @@
 """Moves work from unreachable nodes without waiting for a client, and keeps the standbys that make that fast.
 
 Invariants: safety never depends on a verdict here, because terms fence computes and generations fence pageservers. Work goes
-only to a node that answers. A control plane moves only endpoints that it has seen running, so two that reach different hosts
-do not pass an endpoint back and forth.
+only to a node that answers. A control plane moves only endpoints that it has seen running, or whose standby it sees, so two
+that reach different hosts do not pass an endpoint back and forth.
 """
 
 import asyncio
@@ -66,15 +66,18 @@ class Failover:
 
     def _leave_hosts(self, state: State, jobs: Jobs) -> None:
         hosts, patience = self._probes.hosts, self._probes.patience
-        lost = {name: host for name, host in hosts.items() if host.down_s >= patience.short_s and host.ports}
-        if not lost or not any(host.answers for host in hosts.values()):
+        lost = {name: host for name, host in hosts.items() if host.down_s >= patience.short_s}
+        may_run = any(host.ports for host in lost.values()) or any(host.standbys for host in hosts.values())
+        if not lost or not may_run or not any(host.answers for host in hosts.values()):
             return
         for project_id, project, endpoint_id, endpoint in _endpoints(state):
             host = lost.get(endpoint.compute_host)
-            if host is None or endpoint_id not in host.ports or endpoint.disabled:
+            if host is None or endpoint.disabled:
                 continue
             standby, pageserver = hosts.get(endpoint.standby_host), self._probes.pageservers.get(project.pageserver)
             is_ready = standby is not None and standby.answers and endpoint_id in standby.standbys
+            if endpoint_id not in host.ports and not is_ready:
+                continue
             # a start would wait for a pageserver that is about to be replaced
             if (is_ready and (pageserver is None or pageserver.answers)) or host.down_s >= patience.long_s:
                 move = partial(self._fail_over, project_id, endpoint_id, endpoint.compute_host, host)

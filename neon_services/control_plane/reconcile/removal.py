@@ -6,10 +6,16 @@ import time
 from neon_services.control_plane.nodes.attachments import move_project
 from neon_services.control_plane.state.catalog_changes import abandon_changes
 from neon_services.control_plane.state.endpoints import ensure_endpoint as ensure_endpoint
+from neon_services.control_plane.state.endpoints import move_endpoint
 from neon_services.control_plane.state.endpoints import remove_endpoint as remove_endpoint
 from neon_services.control_plane.state.history import former_timelines, heirs_of
 from neon_services.control_plane.state.model import RECOVERY_WINDOW_S, Branch, Project, Refused, State
-from neon_services.control_plane.state.placement import choose_compute_host, choose_pageserver, units_by_compute_host
+from neon_services.control_plane.state.placement import (
+    choose_compute_host,
+    choose_pageserver,
+    units_by_compute_host,
+    usable_compute_hosts,
+)
 
 
 def carry_changes_on(state: State, project: Project, now: float, fallback: str = "") -> None:
@@ -152,9 +158,11 @@ def forget_compute_host(state: State, host: str) -> None:
     del state.compute_hosts[host]
     load = units_by_compute_host(state)
     for project in state.projects.values():
-        for endpoint in project.endpoints.values():
+        for endpoint_id, endpoint in project.endpoints.items():
             if endpoint.compute_host == host:
-                endpoint.compute_host = choose_compute_host(state, project.pg_version, load)
+                has_standby = endpoint.standby_host in usable_compute_hosts(state, project.pg_version)
+                target = endpoint.standby_host if has_standby else choose_compute_host(state, project.pg_version, load)
+                move_endpoint(project, endpoint_id, target, time.time())
                 load[endpoint.compute_host] += endpoint.compute_units  # type: ignore[assignment]
             if endpoint.standby_host in (host, endpoint.compute_host):
                 endpoint.standby_host = ""

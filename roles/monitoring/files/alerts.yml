@@ -131,7 +131,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Read replica {{ $labels.endpoint_id }} lags by {{ $value | humanizeDuration }}"
+          summary: "The replica or standby {{ $labels.endpoint_id }} lags by {{ $value | humanizeDuration }}"
           runbook_url: "{{ $externalURL }}/consoles/index.html#ReplicaBehind"
       - alert: DiskFills
         expr: |

@@ -105,7 +105,7 @@ async def test_a_host_is_lost_only_when_its_endpoints_are_silent_too():
         writer.close()
 
     async def running(_):
-        return web.json_response({"ports": {"e": port}, "standbys": ["s"]})
+        return web.json_response({"ports": {"e": port}, "standbys": ["s"], "clock": 0})
 
     port = free_port()
     endpoint, agent = await asyncio.start_server(postgres, "127.0.0.1", port), await agent_with(running)
@@ -125,7 +125,7 @@ async def test_no_call_waits_for_a_silent_host_and_all_work_when_it_is_back():
 
     async def hang(_):
         await back.wait()
-        return web.json_response({"id": "it", "ports": {}, "standbys": []})
+        return web.json_response({"id": "it", "ports": {}, "standbys": [], "clock": 0})
 
     agent = await agent_with(hang)
     url = str(agent.make_url("")).rstrip("/")
