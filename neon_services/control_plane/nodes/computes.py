@@ -7,10 +7,9 @@ newer one only.
 
 import asyncio
 import contextlib
-import itertools
 import logging
 import time
-from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from typing import Any
 from urllib.parse import quote
 
@@ -18,15 +17,16 @@ import msgspec
 from msgspec.structs import replace
 
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
-from neon_services.control_plane.nodes.metrics import FAILOVERS
 from neon_services.control_plane.nodes.probes import PERIOD_S, Probes, Survivor
+from neon_services.control_plane.nodes.relocation import HOST_IS_FULL as HOST_IS_FULL
+from neon_services.control_plane.nodes.relocation import Relocation
 from neon_services.control_plane.nodes.specs import DEFAULT_SUSPEND_TIMEOUT_S as DEFAULT_SUSPEND_TIMEOUT_S
 from neon_services.control_plane.nodes.specs import make_request, make_spec
 from neon_services.control_plane.state.catalog_changes import settle
-from neon_services.control_plane.state.endpoints import ensure_endpoint, move_endpoint, remove_endpoint
+from neon_services.control_plane.state.endpoints import ensure_endpoint, remove_endpoint
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Branch, Endpoint, Project, State
-from neon_services.control_plane.state.placement import NoRoom, choose_compute_host, usable_compute_hosts
+from neon_services.control_plane.state.placement import usable_compute_hosts
 from neon_services.ground.auth import Scope
 from neon_services.ground.errors import NeonError
 from neon_services.ground.remote_storage import RemoteStorageError
@@ -36,13 +36,10 @@ log = logging.getLogger(__name__)
 
 _START_TIMEOUT_S = 120.0
 _SILENCE_S = 5.0
-_LOOK_TIMEOUT_S = 2.0
 #: A bucket that is only slow must be waited for: others may have decided meanwhile.
 _READ_PATIENCE_S, _SILENT_S = 10.0, 10.0
-HOST_IS_FULL = 507  # the status that says that no more endpoints may run there
-CANNOT_START = 422  # and that Postgres itself refuses to start, so that trying again does not help
+CANNOT_START = 422  # the status that says that Postgres itself refuses to start, so that trying again does not help
 _NEEDS_PRIMARY, _CAME_LATE = 424, 408
-_LATE_ATTEMPTS = 5
 STANDBY_LIFE_S = 60  #: a standby that is not asked for again stops after this time
 _NO_TIMELINE = "0" * 32  # in the token of a compute that may write to none
 
@@ -70,6 +67,7 @@ class Computes:
         self._log = control_log
         self._nodes = nodes
         self._probes = probes
+        self.relocation = Relocation(control_log, nodes)
         self._cluster_settings = cluster_settings
         self._look_again_at = 0.0  # else each client would wait for a silent bucket
 
@@ -208,15 +206,15 @@ class Computes:
             answer = await self._unless_silent(state, endpoint, self._put(state, endpoint_id, endpoint, body), moved)
         return answer | {"moves": endpoint.moves}
 
-    async def _put(self, state: State, endpoint_id: str, endpoint: Endpoint, body: dict[str, Any]) -> Any:
-        for attempt in itertools.count(1):
-            stamp = {} if self._probes is None else self._probes.stamp(endpoint.compute_host)
-            try:
-                return await self._agent(state, "PUT", endpoint_id, endpoint, body | stamp)
-            except NodeError as error:
-                if error.status != _CAME_LATE or not stamp or attempt == _LATE_ATTEMPTS:
-                    raise
-            await asyncio.sleep(PERIOD_S)  # for a probe to read the agent's clock again, and for the news of a move
+    async def _put(self, state: State, endpoint_id: str, endpoint: Endpoint, body: dict[str, Any], attempts: int = 5) -> Any:
+        stamp = {} if self._probes is None else self._probes.stamp(endpoint.compute_host)
+        try:
+            return await self._agent(state, "PUT", endpoint_id, endpoint, body | stamp)
+        except NodeError as error:
+            if error.status != _CAME_LATE or not stamp or attempts == 1:
+                raise
+        await asyncio.sleep(PERIOD_S)  # for a probe to read the agent's clock again, and for the news of a move
+        return await self._put(state, endpoint_id, endpoint, body, attempts - 1)
 
     async def keep_standby(self, state: State, project_id: str, endpoint_id: str) -> None:
         """Have an endpoint's standby run with its present configuration, for ``STANDBY_LIFE_S``. Raises NodeError."""
@@ -226,8 +224,7 @@ class Computes:
         spec = make_spec(state, project_id, endpoint_id, token, self._cluster_settings)
         there = replace(endpoint, compute_host=endpoint.standby_host, suspend_timeout_s=STANDBY_LIFE_S)
         body = make_request(project, there, spec | {"mode": "Replica", "standby": True, "catalog_changes": []})
-        stamp = {} if self._probes is None else self._probes.stamp(there.compute_host)
-        await self._unless_silent(state, there, self._agent(state, "PUT", endpoint_id, there, body | stamp))
+        await self._unless_silent(state, there, self._put(state, endpoint_id, there, body, attempts=1))
 
     @contextlib.contextmanager
     def _until(self, project_id: str, holds: Callable[[Project], bool]) -> Iterator[asyncio.Future[None]]:
@@ -261,65 +258,14 @@ class Computes:
         finally:
             work.cancel()
 
-    async def _status_of(self, state: State, names: Collection[str]) -> dict[str, dict[str, Any]]:
-        """Of those of these compute hosts that answer."""
-
-        async def ask(name: str) -> dict[str, Any] | None:
-            try:
-                url = f"{state.compute_hosts[name].url}/v1/status"
-                return dict(await self._nodes.call_agent(name, "GET", url, timeout_s=_LOOK_TIMEOUT_S))
-            except NodeError:
-                return None
-
-        answers = await asyncio.gather(*map(ask, names))
-        return {name: answer for name, answer in zip(names, answers, strict=True) if answer is not None}
-
     async def _start_elsewhere(self, project_id: str, endpoint_id: str, left: str, error: NodeError) -> dict[str, Any]:
-        await self.move_away(project_id, endpoint_id, left, error)
+        await self.relocation.move_away(project_id, endpoint_id, left, error)
         pageserver = self._log.state.project(project_id).pageserver
         if self._probes is not None and await self._probes.is_in_doubt(self._log.state, pageserver):
             # it may be lost with the same machine, and a start would wait for it long after its tenants have moved
             with self._until(project_id, lambda project: project.pageserver != pageserver) as replaced:
                 await asyncio.wait([replaced], timeout=self._probes.patience.short_s + 2 * PERIOD_S)
         return await self._start(self._log.state, project_id, endpoint_id, overcommit=True)  # another may have been faster
-
-    async def move_away(self, project_id: str, endpoint_id: str, left: str, error: NodeError) -> None:
-        """Move an endpoint from a host that is full or does not answer. Raises ``error`` when it has nowhere to go.
-
-        It goes to its standby, or to a host with room for its minimum. If there is none it is to start without, which is
-        better than not at all.
-        """
-        known, is_full = self._log.state, error.status == HOST_IS_FULL
-        project = known.project(project_id)
-        endpoint = project.endpoint(endpoint_id)
-        if endpoint.compute_host != left:
-            return
-        usable = [name for name in usable_compute_hosts(known, project.pg_version) if name != left]
-        has_standby = endpoint.standby_host in usable and not is_full
-        targets = set(await self._status_of(known, [endpoint.standby_host])) if has_standby else set()
-        if not targets:
-            answers = await self._status_of(known, [*usable, left] if is_full else usable)
-            # an agent of an earlier release does not say what it runs
-            roomy = {name for name, found in answers.items() if found.get("running", 0) < found.get("max_running", 1)}
-            fitting = {name for name in roomy - {left} if answers[name].get("free_units", 0) >= endpoint.reserved_units}
-            if endpoint.reserved_units and not fitting and left in roomy:
-                return
-            targets = fitting or roomy - {left}
-
-        def move(state: State) -> bool:
-            project = state.project(project_id)
-            if (now := project.endpoint(endpoint_id)).compute_host != left or now.moves != endpoint.moves:
-                return False
-            host = choose_compute_host(state, project.pg_version, but=frozenset(state.compute_hosts.keys() - targets))
-            move_endpoint(project, endpoint_id, host, time.time())
-            return True
-
-        try:
-            if await self._log.decide(f"move endpoint {endpoint_id} away from {left}, which is full or does not answer", move):
-                log.warning("endpoint %s leaves compute host %s: %s", endpoint_id, left, error)
-                FAILOVERS.labels("endpoint").inc(not is_full)
-        except NoRoom:
-            raise error from None
 
     async def _settle(self, project_id: str, branch_id: str, timeline_id: str, outcomes: dict[int, Outcome]) -> None:
         def take_out(state: State) -> None:

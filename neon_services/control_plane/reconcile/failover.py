@@ -84,7 +84,9 @@ class Failover:
                 jobs.begin(f"failover of endpoint {endpoint_id}", move)
 
     async def _fail_over(self, project_id: str, endpoint_id: str, left: str, host: Probed) -> None:
-        await self._computes.move_away(project_id, endpoint_id, left, NodeError(f"unreachable for {host.down_s:g} s"))
+        await self._computes.relocation.move_away(
+            project_id, endpoint_id, left, NodeError(f"unreachable for {host.down_s:g} s")
+        )
         host.ports.pop(endpoint_id, None)
         await self._computes.wake(project_id, endpoint_id, self._log.state, overcommit=True)
 

@@ -1,0 +1,77 @@
+"""Chooses another compute host for an endpoint, by what the hosts say now, and writes that to the log."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Collection
+from typing import Any
+
+from neon_services.control_plane.nodes.client import NodeClient, NodeError
+from neon_services.control_plane.nodes.metrics import FAILOVERS
+from neon_services.control_plane.state.endpoints import move_endpoint
+from neon_services.control_plane.state.log import ControlLog
+from neon_services.control_plane.state.model import State
+from neon_services.control_plane.state.placement import NoRoom, choose_compute_host, usable_compute_hosts
+
+log = logging.getLogger(__name__)
+
+HOST_IS_FULL = 507  # the status that says that no more endpoints may run there
+_LOOK_TIMEOUT_S = 2.0
+
+
+class Relocation:
+    """Starts nothing: the caller does."""
+
+    def __init__(self, control_log: ControlLog, nodes: NodeClient) -> None:
+        self._log, self._nodes = control_log, nodes
+
+    async def move_away(self, project_id: str, endpoint_id: str, left: str, error: NodeError) -> None:
+        """Move an endpoint from a host that is full or does not answer. Raises ``error`` when it has nowhere to go.
+
+        It goes to its standby, or to a host with room for its minimum. If there is none it is to start without, which is
+        better than not at all.
+        """
+        known, is_full = self._log.state, error.status == HOST_IS_FULL
+        project = known.project(project_id)
+        endpoint = project.endpoint(endpoint_id)
+        if endpoint.compute_host != left:
+            return
+        usable = [name for name in usable_compute_hosts(known, project.pg_version) if name != left]
+        has_standby = endpoint.standby_host in usable and not is_full
+        targets = set(await self._status_of(known, [endpoint.standby_host])) if has_standby else set()
+        if not targets:
+            answers = await self._status_of(known, [*usable, left] if is_full else usable)
+            # an agent of an earlier release does not say what it runs
+            roomy = {name for name, found in answers.items() if found.get("running", 0) < found.get("max_running", 1)}
+            fitting = {name for name in roomy - {left} if answers[name].get("free_units", 0) >= endpoint.reserved_units}
+            if endpoint.reserved_units and not fitting and left in roomy:
+                return
+            targets = fitting or roomy - {left}
+
+        def move(state: State) -> bool:
+            project = state.project(project_id)
+            if (now := project.endpoint(endpoint_id)).compute_host != left or now.moves != endpoint.moves:
+                return False
+            host = choose_compute_host(state, project.pg_version, but=frozenset(state.compute_hosts.keys() - targets))
+            move_endpoint(project, endpoint_id, host, time.time())
+            return True
+
+        try:
+            if await self._log.decide(f"move endpoint {endpoint_id} away from {left}, which is full or does not answer", move):
+                log.warning("endpoint %s leaves compute host %s: %s", endpoint_id, left, error)
+                FAILOVERS.labels("endpoint").inc(not is_full)
+        except NoRoom:
+            raise error from None
+
+    async def _status_of(self, state: State, names: Collection[str]) -> dict[str, dict[str, Any]]:
+        """Of those of these compute hosts that answer."""
+
+        async def ask(name: str) -> dict[str, Any] | None:
+            try:
+                url = f"{state.compute_hosts[name].url}/v1/status"
+                return dict(await self._nodes.call_agent(name, "GET", url, timeout_s=_LOOK_TIMEOUT_S))
+            except NodeError:
+                return None
+
+        answers = await asyncio.gather(*map(ask, names))
+        return {name: answer for name, answer in zip(names, answers, strict=True) if answer is not None}
