@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 CATCH_UP_S = 3.0  #: for a standby that lags more, a cold start is the faster way
 _FLUSH_FILE = "neon.flush"  # postgres_ext/neon/standby.c deletes it when it has written all buffers
-_FLUSH_S = 10.0
+_ELECTION_S, _FLUSH_S = 6.0, 10.0
 _SOURCE_PATIENCE_S, _POLL_S = 0.1, 0.005
 
 
@@ -68,12 +68,13 @@ class StandbyNode(ReadOnlyNode):
         self._stream_from(self._source)  # replay may need pages, and the pageserver may be another one by now
         proposer = ProposerChild(self._committed)
         try:
-            async with asyncio.timeout(CATCH_UP_S), await self.server.connect() as session:
+            async with asyncio.timeout(_ELECTION_S):
                 await proposer.start(self.options.proposer, self._write_proposer_config(primary), self._environment())
                 end = await proposer.ready()
+            async with asyncio.timeout(CATCH_UP_S), await self.server.connect() as session:
                 replayed = await self._replay_to(session, end)
         except (TimeoutError, psycopg.Error) as error:
-            raise NeonError(f"the standby has not caught up: {str(error) or f'not in {CATCH_UP_S:g} s'}") from error
+            raise NeonError(f"the standby has not caught up: {str(error) or 'timeout'}") from error
         finally:
             await proposer.kill()
         if skip_page_header(replayed) != skip_page_header(end):

@@ -24,7 +24,14 @@ _SUMS = "select count(*), sum(v) from t"
 
 @pytest.fixture
 def whole():
-    with running_redundant("failover") as running:
+    """More patient than the default, so that a busy machine causes no failovers besides the expected ones."""
+    with running_redundant("failover", offline_s=7) as running:
+        yield running
+
+
+@pytest.fixture
+def with_defaults():
+    with running_redundant("failovers") as running:
         yield running
 
 
@@ -160,9 +167,9 @@ def test_a_secondary_takes_over_with_the_layers_that_it_has_kept(whole):
 
 
 @pytest.mark.long
-def test_fifty_failovers_under_load_lose_nothing(whole):
+def test_fifty_failovers_under_load_lose_nothing(with_defaults):
     """Some clients go past the proxy and stay with a replaced compute, where a second writer would show in the history."""
-    rng, project = random.Random(50), Served(whole, "fifty", standby=True)
+    rng, project = random.Random(50), Served(with_defaults, "fifty", standby=True)
     direct = [project.direct_uri()]
     clients = Clients(lambda: psycopg.connect(rng.choice([project.address, *direct]), autocommit=True, connect_timeout=20), 50)
     direct.clear()

@@ -76,8 +76,10 @@ class ComputeHost(Machine):
 class Redundant(Whole):
     """The usual compute host is not registered; ``hosts`` are, each in its own zone."""
 
-    def __init__(self, base: Path, agent_options=()):
+    def __init__(self, base: Path, agent_options=(), offline_s=None):
         super().__init__(base)
+        if offline_s is not None:
+            self.control.process.argv += ["--max-offline-interval", str(offline_s)]
         self.hosts = {host.name: host for host in (ComputeHost(self, number, agent_options) for number in (1, 2))}
         self.pageservers = {1: Machine(self.pageserver, f"{self.pageserver_api}/v1/status")}
 
