@@ -60,7 +60,7 @@ class ProxyApi:
         words = dict(word.partition(":")[::2] for word in request.query.get("options", "").split())
         lsn, moment = words.get("neon_lsn"), words.get("neon_timestamp")
         pooler_port = None
-        is_pooled = endpoint is not None and endpoint.pooler_enabled and request.query["endpointish"].endswith(_POOLER_SUFFIX)
+        is_pooled = endpoint is not None and endpoint.pooler_enabled and request.query.get("pooled") == "true"
         try:
             if self._past is not None and (lsn is not None or moment is not None):
                 answer = await self._past.wake(project_id, branch_id, lsn, moment)

@@ -22,7 +22,7 @@ from neon_services.ground.net import parse_host_port
 from neon_services.proxy import refusals
 from neon_services.proxy.limits import is_allowed
 from neon_services.proxy.metrics import CONTROL_PLANE_SECONDS
-from neon_services.proxy.naming import POOLER_SUFFIX, Target
+from neon_services.proxy.naming import Target
 from neon_services.proxy.shared_answers import SharedAnswers, Unanswered
 
 log = logging.getLogger(__name__)
@@ -166,10 +166,12 @@ class ControlPlane:
 
     async def _wake(self, target: Target) -> Compute:
         query = {
-            "endpointish": target.endpoint + POOLER_SUFFIX * target.pooled,
+            "endpointish": target.endpoint,
             "session_id": str(uuid.uuid4()),
             "application_name": "proxy",
         }
+        if target.pooled:  # not by the suffix, under which an --auth-endpoint may not know the endpoint
+            query["pooled"] = "true"
         answer = await self._ask("wake_compute", query | ({"options": target.options} if target.options else {}))
         aux = answer["aux"] if isinstance(answer.get("aux"), dict) else {}
         try:

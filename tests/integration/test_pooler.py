@@ -1,10 +1,12 @@
 """Pooled names through the real proxy, control plane and PgBouncer.
 
-Debian 12's PgBouncer is too old, so there only the fallback is tested; ``make test-other-major`` runs the rest on Debian 13.
+Debian 12's PgBouncer is too old, so there the same tests see direct sessions. ``make test-other-major`` runs the other release.
 """
 
 import contextlib
 import os
+import platform
+import re
 import select
 import signal
 import socket
@@ -16,18 +18,12 @@ import psycopg
 import pytest
 
 from neon_services.ground.auth import Scope
-from neon_services.ground.pgbouncer import POOLER_OFFSET, NoPooler, find_pgbouncer
+from neon_services.ground.pgbouncer import POOLER_OFFSET
 from neon_services.local import services
 from tests.support.cluster import wait_until
 from tests.support.control_plane_support import Project, running_whole
 
-try:
-    find_pgbouncer()
-    HAS_POOLER = True
-except NoPooler:
-    HAS_POOLER = False
-
-needs_pooler = pytest.mark.skipif(not HAS_POOLER, reason="runs on Debian 13: make test-other-major")
+HAS_POOLER = platform.freedesktop_os_release()["VERSION_CODENAME"] != "bookworm"
 _IS_POOLED = "select inet_client_addr() is null"  # PgBouncer comes by the Unix socket
 
 
@@ -50,6 +46,9 @@ class Pooled(Project):
         with self.connect(**parameters) as session:
             return session.execute(_IS_POOLED).fetchone()[0]
 
+    def connects_as_expected(self, **parameters):
+        return self.is_pooled(**parameters) == HAS_POOLER
+
     def pooler_pid(self):
         return int((self.whole.base / "compute_agent" / self.id / "pgdata/pgbouncer.pid").read_text())
 
@@ -70,15 +69,13 @@ def test_the_api_says_when_the_name_connects_directly(project):
         project.api("PATCH", f"{project.path}/endpoints/{project.id}", {"endpoint": {"pooler_mode": "session"}})
 
 
-@needs_pooler
 def test_an_endpoint_of_an_earlier_release_stays_direct_until_it_is_enabled(whole, project):
     whole.decide(lambda state: setattr(state.project_of_endpoint(project.id)[1].endpoint(project.id), "pooler_enabled", False))
     assert not project.is_pooled() and not project.endpoint()["pooler_enabled"]
     project.api("PATCH", f"{project.path}/endpoints/{project.id}", {"endpoint": {"pooler_enabled": True}})
-    wait_until(project.is_pooled, "the proxy to ask again", 30)
+    wait_until(project.connects_as_expected, "the proxy to ask again", 30)
 
 
-@needs_pooler
 def test_idle_clients_cost_no_backend_and_keep_their_prepared_statements(project):
     backends = "select count(*) from pg_stat_activity where usename = current_user"
     with contextlib.ExitStack() as stack:
@@ -89,7 +86,7 @@ def test_idle_clients_cost_no_backend_and_keep_their_prepared_statements(project
                     f"select {number} + %s, current_setting('application_name')", [1], prepare=True
                 ).fetchone()
                 assert row == (number + 1, f"app{number}")
-        assert sessions[0].execute(backends).fetchone()[0] <= 2
+        assert sessions[0].execute(backends).fetchone()[0] in ((1, 2) if HAS_POOLER else (60,))
         with sessions[0].transaction():  # it holds the backend on which the others have prepared
             sessions[0].execute("select 1")
             assert (
@@ -97,7 +94,6 @@ def test_idle_clients_cost_no_backend_and_keep_their_prepared_statements(project
             )
 
 
-@needs_pooler
 def test_logins_follow_the_roles_at_once(project):
     def refusal(user, password):
         with pytest.raises(psycopg.OperationalError) as caught:
@@ -105,25 +101,27 @@ def test_logins_follow_the_roles_at_once(project):
         return str(caught.value).replace(user, "ROLE")
 
     project.query("""create role "o'd d" login password 'first'""")
-    assert project.is_pooled(user="o'd d", password="first")
+    assert project.connects_as_expected(user="o'd d", password="first")
     project.query("""alter role "o'd d" password 'second'""")
-    assert project.is_pooled(user="o'd d", password="second")
+    assert project.connects_as_expected(user="o'd d", password="second")
     wrong = refusal("o'd d", "first")
     assert 'password authentication failed for user "ROLE"' in wrong
     assert refusal("stranger", "first") == refusal("cloud_admin", "first") == wrong
     for change in ("valid until '2001-01-01'", "valid until 'infinity' nologin"):
         project.query(f"""alter role "o'd d" {change}""")
-        assert "authentication failed" in refusal("o'd d", "second")
+        assert re.search("authentication failed|not permitted to log in", refusal("o'd d", "second"))
     project.query("set password_encryption = md5; create role aged login password 'old'")
     assert not project.is_pooled(user="aged", password="old", channel_binding="prefer")
     with pytest.raises(psycopg.OperationalError, match='database "absent" does not exist'):
         project.connect(dbname="absent")
 
 
-@needs_pooler
 def test_the_pooler_itself_lets_no_client_in_as_the_superuser(whole, project):
-    url = f"{whole.control.url}/proxy/api/v1/wake_compute?endpointish={project.id}-pooler"
-    port = services.http("GET", url, token=whole.token(Scope.PROXY))["aux"]["pooler_port"]
+    url = f"{whole.control.url}/proxy/api/v1/wake_compute?endpointish={project.id}&pooled=true"
+    port = services.http("GET", url, token=whole.token(Scope.PROXY))["aux"].get("pooler_port")
+    if not HAS_POOLER:
+        assert port is None
+        return
     users = (whole.base / "compute_agent" / project.id / "pgdata/pgbouncer.users").read_text()
     for user, database in (("cloud_admin", "postgres"), ("cloud_admin", "pgbouncer"), ("pgbouncer", "pgbouncer")):
         for password in ("", "x", users.split('"')[3]):
@@ -131,15 +129,13 @@ def test_the_pooler_itself_lets_no_client_in_as_the_superuser(whole, project):
                 psycopg.connect(host="127.0.0.1", port=port, user=user, dbname=database, password=password)
 
 
-@needs_pooler
 def test_what_pgbouncer_cannot_keep_goes_direct(project):
     with project.connect(options="-c search_path=elsewhere") as session:
         assert session.execute(f"{_IS_POOLED}, current_setting('search_path')").fetchone() == (False, "elsewhere")
-    assert project.is_pooled(options=f"endpoint={project.id}-pooler", sslsni=0)
-    assert project.is_pooled(channel_binding="disable")
+    assert project.connects_as_expected(options=f"endpoint={project.id}-pooler", sslsni=0)
+    assert project.connects_as_expected(channel_binding="disable")
 
 
-@needs_pooler
 def test_a_cancel_request_reaches_the_pooled_query(project):
     def cancel():
         wait_until(lambda: project.query("select 1 from pg_stat_activity where wait_event = 'PgSleep'"), "the query")
@@ -153,33 +149,31 @@ def test_a_cancel_request_reaches_the_pooled_query(project):
         canceller.join()
 
 
-@needs_pooler
 def test_idle_clients_do_not_keep_an_endpoint_awake_and_the_pooler_comes_back(whole, project):
-    assert project.is_pooled()
-    first = project.pooler_pid()
-    os.kill(first, signal.SIGKILL)
-    wait_until(lambda: not Path(f"/proc/{first}").exists(), "its end")
+    assert project.connects_as_expected()
+    poolers = [project.pooler_pid()] if HAS_POOLER else []
+    for pid in poolers:
+        os.kill(pid, signal.SIGKILL)
+        wait_until(lambda pid=pid: not Path(f"/proc/{pid}").exists(), "its end")
     with project.connect() as idle:
-        idle.execute("select 1")
-        second = project.pooler_pid()
+        assert idle.execute(_IS_POOLED).fetchone() == (HAS_POOLER,)
+        poolers = [project.pooler_pid()] if HAS_POOLER else []
         whole.decide(lambda state: _set_timeout(state, project.id, 3))
         wait_until(lambda: project.endpoint()["current_state"] == "idle", "the suspension", 60)
         with pytest.raises(psycopg.OperationalError):
             idle.execute("select 1")
-    assert second != first and not Path(f"/proc/{second}").exists()
-    assert project.is_pooled()
+    assert not any(Path(f"/proc/{pid}").exists() for pid in poolers)
+    assert project.connects_as_expected()
 
 
-@needs_pooler
 def test_clients_connect_directly_when_pgbouncer_does_not_start(whole, project):
     (port,) = project.query("select current_setting('port')::int")[0]
     with socket.create_server(("127.0.0.1", port + POOLER_OFFSET)):
         assert not project.is_pooled()
-        assert services.http("GET", f"http://127.0.0.1:{port + 1}/status")["figures"]["pooler_failed"] == 1
-    wait_until(project.is_pooled, "the proxy to ask again", 30)
+        assert services.http("GET", f"http://127.0.0.1:{port + 1}/status")["figures"]["pooler_failed"] == HAS_POOLER
+    wait_until(project.connects_as_expected, "the proxy to ask again", 30)
 
 
-@needs_pooler
 def test_a_new_client_gets_what_a_direct_one_would_after_a_change(project):
     def answer(sql, **login):
         with project.connect(**login) as session:
@@ -198,21 +192,22 @@ def test_a_new_client_gets_what_a_direct_one_would_after_a_change(project):
         answer("select 1", user="app", password="b")
 
 
-@needs_pooler
 def test_the_clients_of_a_changed_login_are_closed_and_no_others(project):
     project.query("create role app login password 'leaked'")
     with project.connect(user="app", password="leaked") as thief, project.connect() as bystander:
         project.query("alter role app password 'new'")
-        assert project.is_pooled(user="app", password="new")  # now the pool has backends that the old client could use
+        assert project.connects_as_expected(user="app", password="new")  # backends that the old client could use
+        assert bystander.execute("select 1").fetchone() == (1,)
+        if not HAS_POOLER:
+            assert thief.execute("select 1").fetchone() == (1,)  # as on stock Postgres
+            return
         with pytest.raises(psycopg.OperationalError):
             thief.execute("select 1")
-        assert bystander.execute("select 1").fetchone() == (1,)
     with project.connect(user="app", password="new") as dropped:
         project.query("drop role app")
         wait_until(lambda: select.select([dropped.fileno()], [], [], 0)[0], "its end, without another login")
 
 
-@needs_pooler
 def test_a_prepared_statement_works_again_after_its_table_has_changed(project):
     def columns():
         with project.connect() as session, contextlib.suppress(psycopg.errors.FeatureNotSupported):
@@ -224,13 +219,12 @@ def test_a_prepared_statement_works_again_after_its_table_has_changed(project):
     wait_until(lambda: columns() == 2, "new backends")  # these attempts keep the old one from being idle
 
 
-@needs_pooler
 def test_idle_backends_are_not_in_the_way_of_their_database(project):
     databases = f"{project.path}/branches/{project.main}/databases"
     project.query("create database one")
-    assert project.is_pooled(dbname="one")
+    assert project.connects_as_expected(dbname="one")
     project.api("PATCH", f"{databases}/one", {"database": {"name": "two"}})
-    assert project.is_pooled(dbname="two")
+    assert project.connects_as_expected(dbname="two")
     wait_until(lambda: not project.query("select 1 from pg_stat_activity where datname = 'two'"), "the idle backend's end")
     project.query("drop database two")
 

@@ -110,6 +110,8 @@ class FakeControlPlane:
 
     def answer(self, path: str, query: dict[str, str]) -> tuple[int, dict[str, Any]]:
         request = path.removeprefix("/proxy/api/v1/")
+        if request == "moves":
+            return 404, {"msg": "no such route"}
         self.asked.append((request, query))
         found = self.endpoints.get(query["endpointish"])
         if found is None:
