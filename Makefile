@@ -8,7 +8,7 @@ TORTURE_SECONDS ?= 90
 PARALLEL := -n 2 --dist loadfile --no-loadscope-reorder
 # What runs on the other Postgres major in every CI run: the tests of what differs most between majors.
 OTHER_MAJOR_TESTS := $(addprefix tests/integration/test_,owner.py owner_extensions.py api_catalog.py restarts.py \
-  compute_eviction.py read_only.py pooler.py failover.py)
+  compute_eviction.py read_only.py pooler.py failover.py endpoint_restart.py)
 # The other plugins are older than the checks of style and types.
 TYPED_PLUGINS := $(addprefix action_plugins/neon_,lock.py secrets.py) $(addprefix filter_plugins/neon_,init.py names.py) \
   $(addprefix module_utils/neon_,authority.py formats.py lock_keeper.py vault.py)

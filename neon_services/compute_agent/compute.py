@@ -99,7 +99,8 @@ class Compute:
 
     def environment(self) -> dict[str, str]:
         """Ours, and where compute_ctl says how it is."""
-        return {**os.environ, "HOME": str(self._directory.path), "NOTIFY_SOCKET": str(self._directory.path / "notify")}
+        own = {"HOME": str(self._directory.path), "NOTIFY_SOCKET": str(self._directory.path / "notify")}
+        return {**os.environ, **own, "NEON_BEHIND_PROXY": "1"}  # postgres_ext/neon/tcp_gate.c
 
     def _on_message(self, message: dict[str, str]) -> None:
         self.error = message.get("STATUS") or None

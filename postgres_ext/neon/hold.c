@@ -44,6 +44,12 @@ notice_release(void)
 	}
 }
 
+bool
+neon_is_held(void)
+{
+	return hold_file >= 0;
+}
+
 /*
  * What counts is the state when the backend was forked.  A client can draw out
  * the exchange until after the release, but its password was read before.

@@ -188,6 +188,7 @@ _PG_init(void)
 	neon_hide_secrets();
 	neon_guard_standby();
 	neon_hold_logins();
+	neon_gate_tcp();
 	neon_register_worker();
 	neon_bound_cache();
 }

@@ -436,6 +436,10 @@ extern void neon_flush_standby(void);
 /* ---- hold.c: nothing acts on the data before compute_ctl has run its first SQL */
 extern void neon_hold_logins(void);
 extern void neon_hold_workers(void);
+extern bool neon_is_held(void);
+
+/* ---- tcp_gate.c: behind a proxy, a server that starts or stops closes new connections unanswered */
+extern void neon_gate_tcp(void);
 extern PGDLLEXPORT void neon_held_worker_main(Datum arg);
 
 /* ---- lag.c: sessions that write wait when the storage cannot keep up */

@@ -197,13 +197,13 @@ def test_alter_system_is_followed_by_a_commit_record(compute: Database) -> None:
 LAUNCHERS = {"logical replication launcher", "pg_cron launcher"}
 
 
-def start_held(compute: Database, *options: str) -> Path:
+def start_held(compute: Database, *options: str, **environment: str) -> Path:
     """Start, and wait until both launchers are held; the file that holds them."""
     hold = compute.pgdata / "neon.hold"
     hold.touch()
     (compute.pgdata / "pg_hba.conf").write_text("local all all trust\nhost all all 127.0.0.1/32 md5\n")
     libraries = f"-c shared_preload_libraries={LIBRARIES}/pg{compute.major}/neon.so,pg_cron"
-    compute.start(libraries, "-c listen_addresses=127.0.0.1", "-c log_min_messages=debug1", *options)
+    compute.start(libraries, "-c listen_addresses=127.0.0.1", "-c log_min_messages=debug1", *options, **environment)
     wait_until(lambda: all(f'"{name}" is held' in compute.log_text() for name in LAUNCHERS), "the launchers to be held")
     return hold
 
@@ -249,6 +249,15 @@ def test_a_login_that_began_under_the_hold_is_refused_after_the_release(compute:
         client.sendall(b"p" + struct.pack("!i", 4 + len(proof)) + proof)
         assert answers.read(1) == b"E"
         assert b"C57P03\0" in answers.read()
+
+
+def test_behind_a_proxy_a_held_server_closes_connections_unanswered(compute: Database) -> None:
+    hold = start_held(compute, NEON_BEHIND_PROXY="1")
+    compute.query("create role app login password 'right'")
+    with pytest.raises(psycopg.OperationalError, match=r"server closed the connection|Connection reset"):
+        tcp_login(compute, "right")
+    hold.unlink()
+    tcp_login(compute, "right")
 
 
 def test_held_workers_block_neither_statements_nor_the_shutdown(compute: Database) -> None:

@@ -60,11 +60,12 @@ class Database:
         self.sockets = pgdata.parent
         self.log = pgdata.with_suffix(".log")
 
-    def start(self, *options: str, check: bool = True) -> subprocess.CompletedProcess[str]:
+    def start(self, *options: str, check: bool = True, **environment: str) -> subprocess.CompletedProcess[str]:
         """pg_ctl start; with ``check=False`` the failure is the caller's."""
         self.log.unlink(missing_ok=True)
         arguments = ["-o", " ".join(options)] if options else []
-        done = run(self.bin / "pg_ctl", "-D", self.pgdata, "-l", self.log, "-w", "-t", "60", *arguments, "start", check=False)
+        arguments += ["-D", self.pgdata, "-l", self.log, "-w", "-t", "60", "start"]
+        done = run(self.bin / "pg_ctl", *arguments, check=False, **environment)
         assert not check or done.returncode == 0, f"{self.pgdata} does not start:\n{self.log_text()}"
         return done
 
