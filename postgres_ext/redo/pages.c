@@ -37,6 +37,10 @@ static XLogReaderState *reader;
 static DecodedXLogRecord *decoded;
 static size_t decoded_size;
 
+/* Whether the pool may have blocks of ELSEWHERE_DB; and the one block that is there, if it is known to be unchanged. */
+static bool has_other_blocks;
+static BlockNumber unchanged_block = InvalidBlockNumber;
+
 void
 start_pages(void)
 {
@@ -47,10 +51,18 @@ start_pages(void)
 }
 
 static void
+drop_other_blocks(void)
+{
+	DropDatabaseBuffers(ELSEWHERE_DB);
+	has_other_blocks = false;
+	unchanged_block = InvalidBlockNumber;
+}
+
+static void
 drop_buffers(void)
 {
 	DropDatabaseBuffers(target.rlocator.dbOid);
-	DropDatabaseBuffers(ELSEWHERE_DB);
+	drop_other_blocks();
 }
 
 /* After an error: no page, buffer or memory of the failed work remains. */
@@ -272,16 +284,42 @@ changes_only_blocks(RmgrId rmid, uint8 info)
 	}
 }
 
+/*
+ * The other page of a heap update, if redo will only find it up to date.  A bulk
+ * update names the same one dozens of times in a row, so it stays in the pool.
+ */
+static BlockNumber
+block_left_unchanged(int target_id)
+{
+	const DecodedBkpBlock *other;
+
+	if (decoded->header.xl_rmid != RM_HEAP_ID || (decoded->header.xl_info & XLOG_HEAP_OPMASK) != XLOG_HEAP_UPDATE ||
+		decoded->max_block_id != 1 || target_id < 0 || target.fork != MAIN_FORKNUM)
+		return InvalidBlockNumber;
+	other = &decoded->blocks[1 - target_id];
+	return other->in_use && !(other->flags & BKPBLOCK_WILL_INIT) ? other->blkno : InvalidBlockNumber;
+}
+
 static void
-drop_other_buffers(void)
+redo_record(int target_id)
 {
 	ForkNumber	forks[2] = {MAIN_FORKNUM, FSM_FORKNUM};
 	BlockNumber from[2] = {0, 0};
 
+	if (decoded->max_block_id > 0)
+	{
+		BlockNumber unchanged = block_left_unchanged(target_id);
+
+		if (has_other_blocks && (unchanged == InvalidBlockNumber || unchanged != unchanged_block))
+			drop_other_blocks();
+		has_other_blocks = true;
+		unchanged_block = unchanged;
+	}
+	offer_other_blocks(decoded, target_id);
+	drop_messages(decoded);
+	RmgrTable[decoded->header.xl_rmid].rm_redo(reader);
 	if (target.fork == VISIBILITYMAP_FORKNUM)
 		DropRelationBuffers(smgropen(target.rlocator, NO_BACKEND), forks, lengthof(forks), from);
-	else if (decoded->max_block_id > 0)
-		DropDatabaseBuffers(ELSEWHERE_DB);
 }
 
 /* The id of the target in the record, -1 when it is implied. */
@@ -302,12 +340,7 @@ apply_record(XLogRecPtr end_lsn)
 	else if (target_id < 0 && target.fork != VISIBILITYMAP_FORKNUM)
 		elog(ERROR, "the record ending at %X/%X does not touch the page", LSN_FORMAT_ARGS(end_lsn));
 	else
-	{
-		offer_other_blocks(decoded, target_id);
-		drop_messages(decoded);
-		RmgrTable[rmid].rm_redo(reader);
-		drop_other_buffers();
-	}
+		redo_record(target_id);
 	return target_id;
 }
 

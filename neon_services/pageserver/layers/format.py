@@ -200,7 +200,8 @@ class LayerWriter:
         starts = ends - lengths
         weights = np.array(lengths, np.int64)
         weights[value[np.asarray(key_hi) >> np.uint64(56) == _SLRU_FIELD1]] //= _SLRU_BLOCK_FACTOR
-        _, first, number = np.unique((np.cumsum(weights) - weights) // self._target, return_index=True, return_inverse=True)
+        begins_block = np.diff((np.cumsum(weights) - weights) // self._target, prepend=-1) != 0
+        first, number = np.flatnonzero(begins_block), np.cumsum(begins_block) - 1
         blocks = pack_blocks(data, np.diff(starts[first], append=len(data)))
         offset = starts - starts[first][number]
         self.add_stored(key_hi, key_lo, lsn, kind, (number[value], offset[value], np.asarray(lengths)[value]), blocks)

@@ -10,6 +10,7 @@ import numpy as np
 
 from neon_services.pageserver.layers.format import LayerWriter
 from neon_services.pageserver.layers.reader import LayerFile
+from neon_services.pageserver.layers.row_order import number_pairs
 from neon_services.pageserver.layers.rows import Rows
 from neon_services.pageserver.layers.values import U8Array
 
@@ -18,6 +19,14 @@ _COPIED_BYTES_MIN = 256 << 10
 _FILLED = 0.9  #: the rest of a copied block is values of other rows
 _BLOCK_SHIFT = np.uint64(32)
 _OFFSET_MASK = np.uint64(0xFFFF_FFFF)
+
+
+def _blocks_of(rows: Rows) -> tuple[np.ndarray, np.ndarray]:
+    """The data blocks that these rows need, ascending, and for every row the place of its block among them."""
+    block = rows.position >> _BLOCK_SHIFT
+    first, number = number_pairs(block, block)
+    needed, place = np.unique(block[first], return_inverse=True)
+    return needed, place[number]
 
 
 class MergedLayers:
@@ -61,7 +70,7 @@ class MergedLayers:
 
     def with_values(self, rows: Rows, limit_bytes: int) -> Iterator[tuple[Rows, list[U8Array]]]:
         """The same rows in parts, each with the buffers that its values are in, which have about ``limit_bytes`` at most."""
-        needed, number = np.unique(rows.position >> _BLOCK_SHIFT, return_inverse=True)
+        needed, number = _blocks_of(rows)
         if len(rows) > 1 and int(self._data_sizes[needed].sum(dtype=np.uint64)) > limit_bytes:
             half = len(rows) // 2
             yield from self.with_values(rows.take(slice(0, half)), limit_bytes)
@@ -95,15 +104,16 @@ class MergedLayers:
         parts, done = [], 0
         for run in np.flatnonzero(np.diff(ends[edges]) >= _COPIED_BYTES_MIN).tolist():
             first, last = edges[run : run + 2].tolist()
-            _, distinct = np.unique(rows.position[first:last], return_index=True)
-            if rows.length[first:last][distinct].sum() >= _FILLED * self._data_sizes[np.unique(block[first:last])].sum():
+            some = rows.take(slice(first, last))
+            distinct, _ = number_pairs(some.position, some.length)
+            if some.length[distinct].sum() >= _FILLED * self._data_sizes[_blocks_of(some)[0]].sum():
                 parts += [(rows.take(slice(done, first)), False), (rows.take(slice(first, last)), True)]
                 done = last
         return [(part, whole) for part, whole in (*parts, (rows.take(slice(done, None)), False)) if len(part)]
 
     def copy(self, rows: Rows, writer: LayerWriter, limit_bytes: int) -> None:
         """Add rows of one layer to a new one, with their blocks as they are stored, about ``limit_bytes`` at a time."""
-        needed, number = np.unique(rows.position >> _BLOCK_SHIFT, return_inverse=True)
+        needed, number = _blocks_of(rows)
         if len(rows) > 1 and int(self._data_sizes[needed].sum(dtype=np.uint64)) > limit_bytes:
             for half in (slice(0, len(rows) // 2), slice(len(rows) // 2, None)):
                 self.copy(rows.take(half), writer, limit_bytes)

@@ -11,7 +11,8 @@ import numpy as np
 
 from neon_services.pageserver.layers.format import LayerWriter
 from neon_services.pageserver.layers.gather import gather
-from neon_services.pageserver.layers.values import IS_BASE, IndexArray, U8Array, U32Array, U64Array, split_key
+from neon_services.pageserver.layers.row_order import number_pairs, order_rows
+from neon_services.pageserver.layers.values import IS_BASE, U8Array, U32Array, U64Array, split_key
 
 _ROWS_PER_PASS = 65536
 _BUFFER_SHIFT = np.uint64(32)
@@ -21,6 +22,7 @@ _OFFSET_MASK = np.uint64(0xFFFF_FFFF)
 RECORDS_PER_IMAGE = 64
 #: So many pages at most get one in one layer: their images are in memory together.
 IMAGES_MAX = 8192
+_BULK_FACTOR = 8
 
 
 @dataclass(slots=True)
@@ -60,7 +62,7 @@ class Rows:
 
     def sorted(self) -> "Rows":
         """In (key, lsn) order; what is equal in both keeps its order."""
-        return self.take(np.lexsort((self.lsn, self.key_lo, self.key_hi)))
+        return self.take(order_rows(self.key_hi, self.key_lo, self.lsn))
 
     @classmethod
     def concatenate(cls, parts: Sequence["Rows"]) -> "Rows":
@@ -70,19 +72,21 @@ class Rows:
     def long_histories(self, at_most: int = IMAGES_MAX) -> "Rows":
         """Of sorted rows the last one of each key that has more than ``RECORDS_PER_IMAGE`` records after its last base.
 
-        Of too many those with the longest histories.
+        Too many of them come from a bulk change, after which compaction writes image layers. Then only the longest count.
         """
         if not len(self):
             return Rows.none()  # and no view of what may be large
-        place = np.arange(len(self))
         first = np.ones(len(self), bool)
         first[1:] = (self.key_hi[1:] != self.key_hi[:-1]) | (self.key_lo[1:] != self.key_lo[:-1])
-        last = np.append(first[1:], True)
-        records = place - np.maximum.accumulate(np.where(first | IS_BASE[self.kind], place, 0))
-        long = np.flatnonzero(last & (records > RECORDS_PER_IMAGE))
+        last = np.flatnonzero(np.append(first[1:], True))
+        starts = np.flatnonzero(first | IS_BASE[self.kind])
+        records = last - starts[np.searchsorted(starts, last, "right") - 1]
+        long = np.flatnonzero(records > RECORDS_PER_IMAGE)
+        if len(long) > at_most:
+            long = np.flatnonzero(records > _BULK_FACTOR * RECORDS_PER_IMAGE)
         if len(long) > at_most:
             long = np.sort(long[np.argpartition(-records[long], at_most)[:at_most]])
-        return self.take(long)
+        return self.take(last[long])
 
 
 def write_rows(writer: LayerWriter, rows: Rows, buffers: Sequence[U8Array]) -> None:
@@ -92,22 +96,7 @@ def write_rows(writer: LayerWriter, rows: Rows, buffers: Sequence[U8Array]) -> N
     """
     for begin in range(0, len(rows), _ROWS_PER_PASS):
         part = rows.take(slice(begin, begin + _ROWS_PER_PASS))
-        first, value = _distinct(part.position, part.length)
-        by_first_use = np.argsort(first)
-        number = np.empty(len(first), np.int64)
-        number[by_first_use] = np.arange(len(first))
-        used = first[by_first_use]
+        used, value = number_pairs(part.position, part.length)
         position, lengths = part.position[used], part.length[used]
         data = gather(buffers, (position >> _BUFFER_SHIFT).astype(np.int64), position & _OFFSET_MASK, lengths)
-        writer.add(part.key_hi, part.key_lo, part.lsn, part.kind, number[value], data.data, lengths)
-
-
-def _distinct(position: U64Array, length: U32Array) -> tuple[IndexArray, IndexArray]:
-    """The first row of each distinct slice, and for every row the number of its slice."""
-    order = np.lexsort((length, position))
-    at, size = position[order], length[order]
-    new = np.ones(len(order), bool)
-    new[1:] = (at[1:] != at[:-1]) | (size[1:] != size[:-1])
-    number = np.empty(len(order), np.int64)
-    number[order] = np.cumsum(new) - 1
-    return order[new], number
+        writer.add(part.key_hi, part.key_lo, part.lsn, part.kind, value, data.data, lengths)
