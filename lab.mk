@@ -8,7 +8,7 @@ INVENTORY ?= inventory/lab
 local: ## Run the whole system as plain processes, without root or hosts, until Ctrl-C (DATA=dir: where it keeps its data)
 	@tools/install-packages venv build server
 	@$(MAKE) --no-print-directory --silent venv ext
-	@python -m neon_services.local $(if $(DATA),--data "$(DATA)")
+	@python -m neon_services.local $(if $(DATA),--data "$(DATA)") $(if $(CACHE_LIMIT_MB),--cache-limit-mb "$(CACHE_LIMIT_MB)")
 
 cluster: lab ## Create a cluster of 7 hosts on this machine, and verify it with SQL
 	@echo "== deploying: ansible-playbook site.yml -i $(INVENTORY)"

@@ -63,6 +63,13 @@ def build_parser() -> argparse.ArgumentParser:
         metavar="DIR",
         help="directory for all data, logs and the password (default: %(default)s)",
     )
+    parser.add_argument(
+        "--cache-limit-mb",
+        type=int,
+        default=0,
+        metavar="MB",
+        help="disk space for the cache of each endpoint (default: as much as the disk can spare)",
+    )
     return parser
 
 
@@ -91,7 +98,7 @@ def prepare_directory(data: Path) -> None:
 class LocalCluster(Cluster):
     """The cluster of one directory: storage, control plane, one compute host and a proxy."""
 
-    def __init__(self, data: Path, majors: list[int]) -> None:
+    def __init__(self, data: Path, majors: list[int], cache_limit_mb: int = 0) -> None:
         """Read the state, or make a new one. Raises ConfigError."""
         self.state = read_state(data / "state.json", majors)
         self.state.ports = choose_ports(self.state.ports)
@@ -108,6 +115,7 @@ class LocalCluster(Cluster):
         )
         mine = (ports[name] for name in ("control plane", "compute agent", "proxy", "proxy http"))
         self.control = ControlPlane(data, tokens, *mine, https_port=ports["proxy https"])
+        self.control.agent.argv += [f"--cache-limit-mb={cache_limit_mb}"]
         self.control_plane_port = self.control.port
         self.started: list[Process] = []
         self.uri = ""
@@ -170,7 +178,7 @@ Data, logs, the bucket (remote, remote-wal) and the CA certificate (tls/ca-local
 Ctrl-C stops everything; the next start continues with the same data."""
 
 
-def run(data: Path) -> None:
+def run(data: Path, cache_limit_mb: int = 0) -> None:
     """Run the cluster until a stop signal. Raises NeonError when something fails or ends by itself."""
     began = time.monotonic()
     if AS_USER:
@@ -189,7 +197,7 @@ def run(data: Path) -> None:
         for number in _STOP_SIGNALS:
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup means to go on
                 signal.signal(number, signal.default_int_handler)
-        cluster = LocalCluster(data, majors)
+        cluster = LocalCluster(data, majors, cache_limit_mb)
         try:
             cluster.start()
             print(f"ready after {time.monotonic() - began:.1f} s\n{cluster.describe()}")
@@ -207,10 +215,13 @@ def run(data: Path) -> None:
 
 def main() -> int:
     """The command."""
-    data = build_parser().parse_args().data.resolve()
+    parser = build_parser()
+    arguments = parser.parse_args()
+    if not 0 <= arguments.cache_limit_mb < 1 << 31:
+        parser.error(f"--cache-limit-mb: {arguments.cache_limit_mb} is not a size; 0 means no limit")
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     try:
-        run(data)
+        run(arguments.data.resolve(), arguments.cache_limit_mb)
     except KeyboardInterrupt:
         return 0
     except (NeonError, OSError, subprocess.TimeoutExpired) as error:

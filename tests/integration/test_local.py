@@ -134,8 +134,9 @@ def test_the_command_is_killed_in_its_first_start(local: Local) -> None:
 
 @pytest.mark.long
 def test_make_local_and_neon_admin(local: Local, tmp_path: Path) -> None:
-    local.argv = ["env", "-C", str(REPOSITORY), f"DATA={local.data}", "MAKEFLAGS=", *documented("make local").split()]
-    assert execute(local.start(patience_s=300), "select 1") == [(1,)]
+    local.argv = ["env", "-C", str(REPOSITORY), f"DATA={local.data}", "CACHE_LIMIT_MB=64", "MAKEFLAGS="]
+    local.argv += documented("make local").split()
+    assert execute(local.start(patience_s=300), "show neon.cache_limit") == [("64MB",)]
     shell, status = Shell(tmp_path), documented("neon-admin --data", {"DIR": local.data})
     assert shell.run(status).endswith("Tenants: 1, timelines: 1. Healthy.\n")
     assert "use pg_dump" in shell.run(f"neon-admin --data {local.data} import local", status=2)
