@@ -70,7 +70,7 @@ class Pooler:
         async with self._lock:
             if self._port is None or self._is_closed:
                 raise NoPooler("the compute is stopping" if self._is_closed else "compute_ctl runs without --pooler-port")
-            if self._process is None or self._process.returncode is not None:
+            if not self._runs:
                 try:
                     await self._launch(server, self._port)
                     self.has_failed = False

@@ -31,6 +31,7 @@ from neon_services.control_plane.reconcile.commit_watermarks import keep_notes
 from neon_services.control_plane.reconcile.failover import Failover
 from neon_services.control_plane.reconcile.metrics import BranchCollector
 from neon_services.control_plane.reconcile.reconciler import Reconciler
+from neon_services.control_plane.reconcile.running_notes import keep_running
 from neon_services.control_plane.reconcile.secondaries import Secondaries
 from neon_services.control_plane.server import make_server
 from neon_services.control_plane.state.log import ControlLog, check_store
@@ -176,6 +177,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     server: web.AppRunner = await serve(make_server(services, keys), host, port)
     work = [supervise("reconciling", reconciler.run), supervise("noting of commits", partial(keep_notes, storage, watch))]
     work.append(supervise("failover", Failover(control_log, probes, computes, reconciler).run))
+    work.append(supervise("noting of running endpoints", partial(keep_running, storage, probes)))
     work.append(supervise("secondaries", Secondaries(control_log, nodes, watch, enabled=not arguments.no_secondaries).run))
     if keys is not None:
         work.append(supervise("reloading of keys", partial(watch_files, [keys], _RELOAD_PERIOD_S)))

@@ -177,7 +177,7 @@ class _Answer(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport) or hasattr(transport, "write")
         self.transport: asyncio.Transport = transport  # type: ignore[assignment]
-        self.transport.write(struct.pack("!ii", 8, pgwire.SSL_REQUEST))
+        self.transport.write(pgwire.SSL_REQUEST_PACKET)
 
     def data_received(self, data: bytes) -> None:
         self.transport.pause_reading()  # what comes next belongs to the TLS handshake

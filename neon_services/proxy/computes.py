@@ -7,7 +7,6 @@ anything woken. So whoever may not connect takes nothing from those who may.
 import asyncio
 import contextlib
 import logging
-import struct
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -31,8 +30,6 @@ log = logging.getLogger(__name__)
 CONNECT_TIMEOUT_S = 3.0
 FIRST_RETRY_S, LONGEST_RETRY_S = 0.1, 2.0
 T = TypeVar("T")
-
-_SSL_REQUEST = struct.pack("!ii", 8, pgwire.SSL_REQUEST)
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +180,7 @@ async def open_link(compute: Compute) -> Link:
         connection.abort()
         return Link(compute, connection, tls=False)
     try:
-        connection.transport.write(_SSL_REQUEST)
+        connection.transport.write(pgwire.SSL_REQUEST_PACKET)
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             answer = await connection.read(1)
         if answer not in (b"S", b"N"):

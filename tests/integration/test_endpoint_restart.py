@@ -3,7 +3,6 @@
 import os
 import signal
 import socket
-import struct
 from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
@@ -24,7 +23,7 @@ def whole():
 def answers_tls_request(port):
     try:
         with socket.create_connection(("127.0.0.1", port), timeout=20) as client:
-            client.sendall(struct.pack("!ii", 8, pgwire.SSL_REQUEST))
+            client.sendall(pgwire.SSL_REQUEST_PACKET)
             return client.recv(1) != b""
     except ConnectionError:
         return False

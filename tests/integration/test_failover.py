@@ -1,13 +1,18 @@
 """Failover of endpoints and pageservers, with real processes. ``bench_failover`` has the times."""
 
+import asyncio
 import json
+import os
 import random
 import re
+import signal
 import urllib.error
 
 import psycopg
 import pytest
 
+from neon_services.control_plane.reconcile.running_notes import read_running
+from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.local import services
 from tests.support.cluster import wait_until
 from tests.support.failover_support import Served, metric, running_redundant
@@ -86,7 +91,7 @@ def test_running_endpoints_leave_a_dead_host_without_a_client(whole):
     running.wait_until_watched()
     lost = running.host
     lost.kill()
-    wait_until(lambda: running.host is not lost and running.endpoint()["current_state"] == "active", "the failover", 60)
+    wait_until(lambda: runs_elsewhere(running, lost), "the failover", 60)
     assert sleeping.host is lost
     assert running.query("table t") == [(7,)] and sleeping.query("select 1") == [(1,)]
     assert metric(f"{whole.control.url}/metrics", 'control_plane_failovers_total{kind="endpoint"}') == 2
@@ -100,7 +105,7 @@ def test_after_a_false_alarm_the_old_primary_commits_nothing(whole):
     with psycopg.connect(project.direct_uri(), autocommit=True) as stale:
         stale.execute("insert into t values (1)")
         hidden.hide()
-        wait_until(lambda: project.host is not hidden and project.endpoint()["current_state"] == "active", "the failover", 60)
+        wait_until(lambda: runs_elsewhere(project, hidden), "the failover", 60)
         with pytest.raises(psycopg.OperationalError):
             stale.execute("insert into t values (2)")
     assert project.query("table t") == [(1,)]
@@ -130,6 +135,41 @@ def test_a_control_plane_that_starts_after_the_loss_promotes_the_standby(whole):
     lost.freeze()
     whole.control.process.start()
     wait_until(lambda: project.host is not lost, "the failover", 50)
+
+
+def runs_elsewhere(project, lost):
+    """By the agent's own list, which wakes nothing."""
+    return project.host is not lost and project.endpoint()["current_state"] == "active"
+
+
+def test_a_control_plane_that_starts_after_the_loss_moves_what_was_noted_as_running(whole):
+    project = Served(whole, "noted", standby=False)
+    lost, bucket = project.host, LocalFsStorage(whole.base / "remote")
+    wait_until(lambda: asyncio.run(read_running(bucket)) == {lost.name: [project.endpoint_id]}, "the note", 60)
+    whole.control.process.kill()
+    lost.kill()
+    whole.control.process.start()
+    wait_until(lambda: project.host is not lost, "the failover", 60)
+    wait_until(lambda: runs_elsewhere(project, lost), "the start", 60)
+
+
+def test_an_endpoint_whose_new_host_is_lost_before_it_runs_moves_again(whole):
+    project = Served(whole, "twice", standby=False)
+    project.wait_until_watched()
+    first, quorum = project.host, [safekeeper.process.popen.pid for safekeeper in whole.safekeepers]
+    (second,) = set(whole.hosts.values()) - {first}
+    first.kill()
+    try:
+        for pid in quorum:
+            os.kill(pid, signal.SIGSTOP)  # no start can end
+        wait_until(lambda: (second.directory / f"{project.endpoint_id}.json").exists(), "the start on the second host", 60)
+        second.kill()
+    finally:
+        for pid in quorum:
+            os.kill(pid, signal.SIGCONT)
+    wait_until(lambda: f"failover of endpoint {project.endpoint_id}" in whole.control.process.tail(200), "its failure", 60)
+    first.start()
+    wait_until(lambda: runs_elsewhere(project, second), "the second failover", 60)
 
 
 def test_a_host_and_a_pageserver_are_lost_together_while_a_client_connects(whole):

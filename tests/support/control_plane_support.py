@@ -143,10 +143,10 @@ class Project:
 
 
 @contextlib.contextmanager
-def running_whole(name: str, next_keys: bytes = b"", **options: Any) -> Iterator[Whole]:
+def running_whole(name: str, next_keys: bytes = b"", kind: type[Whole] = Whole, **options: Any) -> Iterator[Whole]:
     """Everything started, and at the end stopped and removed. ``next_keys``: services accept tokens of these, too."""
     base = Path(f"/tmp/neon-{name}-{os.getpid()}")
-    running = Whole(base, **options)
+    running = kind(base, **options)
     assert running.tokens is not None
     running.tokens.keys.write_bytes(running.tokens.public_pem + next_keys)
     try:

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import os
-import shutil
 import signal
 import urllib.request
 from pathlib import Path
@@ -15,7 +14,7 @@ from neon_services.local import services
 from neon_services.local.processes import give_to_services, kill, make_directory
 from tests.ports import first_agent_port
 from tests.support.cluster import descendants, free_port, wait_until
-from tests.support.control_plane_support import Project, Whole
+from tests.support.control_plane_support import Project, Whole, running_whole
 from tests.support.link_proxy import LinkProxy, Way
 
 
@@ -166,16 +165,5 @@ def metric(url, name):
         return sum(float(line.split()[-1]) for line in answer.read().decode().splitlines() if line.startswith(name))
 
 
-@contextlib.contextmanager
 def running_redundant(name, **options):
-    base = Path(f"/tmp/neon-{name}-{os.getpid()}")
-    whole = Redundant(base, **options)
-    try:
-        whole.start()
-        yield whole
-    except BaseException:
-        print(whole.logs())
-        raise
-    finally:
-        whole.close()
-        shutil.rmtree(base)
+    return running_whole(name, kind=Redundant, **options)

@@ -202,7 +202,8 @@ class Computes:
         def has_moved(now: Project) -> bool:
             return endpoint_id in now.endpoints and now.endpoints[endpoint_id].moves > endpoint.moves
 
-        with self._until(project_id, has_moved) as moved:
+        watched = self._probes.starting(endpoint.compute_host, endpoint_id) if self._probes else contextlib.nullcontext()
+        with watched, self._until(project_id, has_moved) as moved:
             answer = await self._unless_silent(state, endpoint, self._put(state, endpoint_id, endpoint, body), moved)
         return answer | {"moves": endpoint.moves}
 

@@ -5,10 +5,11 @@ A kind of node is probed only if there are several: one alone has nowhere to fai
 """
 
 import asyncio
+import contextlib
 import logging
-import struct
+import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from urllib.parse import urlsplit
 
@@ -26,7 +27,6 @@ log = logging.getLogger(__name__)
 PERIOD_S = 0.5
 _ENDPOINTS_ASKED = 3  # of a host whose agent does not answer
 _AGENT_AWAY_S = 60.0  # then a new client moves its endpoint: without an agent it takes no new configuration
-_SSL_REQUEST = struct.pack("!ii", 8, pgwire.SSL_REQUEST)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,12 +46,19 @@ class Probed:
     agent_down_s: float = 0
     ports: dict[str, int] = field(default_factory=dict)  #: of the endpoints that ran at the last answer
     standbys: frozenset[str] = frozenset()
+    #: Endpoints that should run although no answer has listed them yet; a probe that is sent after the time decides.
+    expected: dict[str, float] = field(default_factory=dict)
     clock_ahead_s: float | None = None  #: the agent's monotonic clock is at most so far ahead of ours
 
     @property
     def answers(self) -> bool:
         """Whether work may go there."""
         return self.down_s <= 2 * PERIOD_S
+
+    @property
+    def has_answered(self) -> bool:
+        """Whether its agent has ever said what it runs."""
+        return self.clock_ahead_s is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +104,23 @@ class Probes:
             node.silent_s += PERIOD_S
             node.agent_down_s += PERIOD_S
 
+    def recall(self, running: Mapping[str, Iterable[str]]) -> None:
+        """Expect these endpoints on those hosts that have not answered yet."""
+        for name, endpoint_ids in running.items():
+            host = self.hosts.setdefault(name, Probed())
+            if not host.has_answered:
+                host.expected = dict.fromkeys(endpoint_ids, -math.inf) | host.expected
+
+    @contextlib.contextmanager
+    def starting(self, name: str, endpoint_id: str) -> Iterator[None]:
+        """Around a start, so that the endpoint fails over even if its host is lost before the next probe."""
+        host = self.hosts.get(name) or Probed()
+        host.expected[endpoint_id] = math.inf
+        try:
+            yield
+        finally:
+            host.expected[endpoint_id] = time.monotonic()
+
     def stamp(self, name: str) -> dict[str, float]:
         """For a request to start an endpoint, so that the agent can tell when a partition has delayed it."""
         ahead_s = self.hosts[name].clock_ahead_s if name in self.hosts else None
@@ -120,7 +144,9 @@ class Probes:
         ):
             return None
         address, port = urlsplit(state.compute_hosts[name].url).hostname or "", host.ports[endpoint_id]
-        serves, pools = await asyncio.gather(*(self._knock(address, port + n, _SSL_REQUEST) for n in (0, POOLER_OFFSET)))
+        serves, pools = await asyncio.gather(
+            *(self._knock(address, port + n, pgwire.SSL_REQUEST_PACKET) for n in (0, POOLER_OFFSET))
+        )
         return Survivor(address, port, port + POOLER_OFFSET if pools else None) if serves else None
 
     async def close(self) -> None:
@@ -138,7 +164,7 @@ class Probes:
         refusals: list[bool] = []
 
         async def ask_endpoint(port: int) -> None:
-            outcome = await self._knock(address, port, _SSL_REQUEST)
+            outcome = await self._knock(address, port, pgwire.SSL_REQUEST_PACKET)
             # endpoints outlive a restart of their agent; if its host is up, a silent port is a firewall's doing
             _note(node, works=outcome is True or (outcome is None and any(refusals)), reacts=outcome is not None)
 
@@ -153,9 +179,12 @@ class Probes:
             cause = error.__cause__
             is_refused = isinstance(cause, aiohttp.ClientConnectorError) and isinstance(cause.os_error, ConnectionRefusedError)
             refused(is_refused)
+            if error.status is not None:
+                node.expected.clear()
             _note(node, works=error.status is not None, reacts=is_refused)  # an agent of an earlier release says 404
         else:
             node.ports, node.standbys, node.agent_down_s = answer["ports"], frozenset(answer["standbys"]), 0
+            node.expected = {i: since for i, since in node.expected.items() if since >= sent_at}
             node.clock_ahead_s = answer["clock"] - sent_at
             _note(node, works=True, reacts=True)
 

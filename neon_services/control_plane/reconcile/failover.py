@@ -1,8 +1,8 @@
 """Moves work from unreachable nodes without waiting for a client, and keeps the standbys that make that fast.
 
 Invariants: safety never depends on a verdict here, because terms fence computes and generations fence pageservers. Work goes
-only to a node that answers. A control plane moves only endpoints that it has seen running, or whose standby it sees, so two
-that reach different hosts do not pass an endpoint back and forth.
+only to a node that answers. A control plane moves only endpoints that it knows to run, or whose standby it sees, so two that
+reach different hosts do not pass an endpoint back and forth.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from neon_services.control_plane.nodes.client import NodeError
-from neon_services.control_plane.nodes.computes import STANDBY_LIFE_S, Computes
+from neon_services.control_plane.nodes.computes import CANNOT_START, STANDBY_LIFE_S, Computes
 from neon_services.control_plane.nodes.metrics import FAILOVERS, MISSING_STANDBYS
 from neon_services.control_plane.nodes.probes import PERIOD_S, Probed, Probes
 from neon_services.control_plane.reconcile.jobs import Jobs
@@ -25,6 +25,7 @@ from neon_services.control_plane.state.model import Endpoint, Project, State
 log = logging.getLogger(__name__)
 
 _RENEW_S = STANDBY_LIFE_S / 6
+_RETRY_START_S = 600.0
 
 
 class Failover:
@@ -34,6 +35,7 @@ class Failover:
         self._log, self._probes, self._computes, self._reconciler = control_log, probes, computes, reconciler
         self._with_standby: tuple[State | None, list[tuple[str, str]]] = None, []
         self._renewed: dict[str, tuple[float, Project]] = {}  # by endpoint: when its standby was last told, and what
+        self._unstarted: dict[tuple[str, str], float] = {}  # by project and endpoint that has moved: until when to try
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -43,6 +45,7 @@ class Failover:
                 self._probes.send(self._log.state, work)
                 self._leave_pageservers(self._log.state, moves)  # first: the endpoints of the same machine need them
                 self._leave_hosts(self._log.state, moves)
+                self._retry_starts(self._log.state, moves)
                 self._keep_standbys(self._log.state, standbys)
                 await asyncio.sleep(PERIOD_S)
                 self._probes.count()
@@ -67,7 +70,7 @@ class Failover:
     def _leave_hosts(self, state: State, jobs: Jobs) -> None:
         hosts, patience = self._probes.hosts, self._probes.patience
         lost = {name: host for name, host in hosts.items() if host.down_s >= patience.short_s}
-        may_run = any(host.ports for host in lost.values()) or any(host.standbys for host in hosts.values())
+        may_run = any(host.ports or host.expected for host in lost.values()) or any(host.standbys for host in hosts.values())
         if not lost or not may_run or not any(host.answers for host in hosts.values()):
             return
         for project_id, project, endpoint_id, endpoint in _endpoints(state):
@@ -76,7 +79,7 @@ class Failover:
                 continue
             standby, pageserver = hosts.get(endpoint.standby_host), self._probes.pageservers.get(project.pageserver)
             is_ready = standby is not None and standby.answers and endpoint_id in standby.standbys
-            if endpoint_id not in host.ports and not is_ready:
+            if endpoint_id not in host.ports and endpoint_id not in host.expected and not is_ready:
                 continue
             # a start would wait for a pageserver that is about to be replaced
             if (is_ready and (pageserver is None or pageserver.answers)) or host.down_s >= patience.long_s:
@@ -88,7 +91,26 @@ class Failover:
             project_id, endpoint_id, left, NodeError(f"unreachable for {host.down_s:g} s")
         )
         host.ports.pop(endpoint_id, None)
-        await self._computes.wake(project_id, endpoint_id, self._log.state, overcommit=True)
+        host.expected.pop(endpoint_id, None)
+        self._unstarted[project_id, endpoint_id] = time.monotonic() + _RETRY_START_S
+        await self._start(project_id, endpoint_id)
+
+    def _retry_starts(self, state: State, jobs: Jobs) -> None:
+        """A start after a move can fail because the storage has lost nodes too."""
+        if self._unstarted:
+            enabled = {(project_id, i) for project_id, _, i, endpoint in _endpoints(state) if not endpoint.disabled}
+            self._unstarted = {key: end for key, end in self._unstarted.items() if key in enabled and time.monotonic() < end}
+        for project_id, endpoint_id in self._unstarted:
+            jobs.begin(f"failover of endpoint {endpoint_id}", partial(self._start, project_id, endpoint_id))
+
+    async def _start(self, project_id: str, endpoint_id: str) -> None:
+        try:
+            await self._computes.wake(project_id, endpoint_id, self._log.state, overcommit=True)
+        except NodeError as error:
+            if error.status == CANNOT_START:
+                self._unstarted.pop((project_id, endpoint_id), None)
+            raise
+        self._unstarted.pop((project_id, endpoint_id), None)
 
     def _keep_standbys(self, state: State, jobs: Jobs) -> None:
         if self._with_standby[0] is not state:

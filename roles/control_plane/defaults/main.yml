@@ -5,7 +5,7 @@ control_plane_port: 1234
 control_plane_remote_storage: "{{ remote_storage_control_plane }}"
 # Where clients reach the proxies: the port in connection strings.
 control_plane_proxy_port: "{{ cluster_topology.proxies | map(attribute='pg_port') | first | default(5432) }}"
-# So long a pageserver may be silent before its tenants go to another one.
+# How long a pageserver or compute host may be unreachable before failover; null: 2.5 to 10 s, by the failure.
 control_plane_max_offline_interval_s: null
 control_plane_secondaries: true
 # How much there may be, over all and of each project; compute units are those of one endpoint.

@@ -84,6 +84,7 @@ async def probed(url):
         return probes.hosts["it"]
 
     try:
+        rounds.probes = probes
         yield rounds, nodes, lambda: probes.find_without_agent(state, "it", "e")
     finally:
         await probes.close()
@@ -138,3 +139,21 @@ async def test_no_call_waits_for_a_silent_host_and_all_work_when_it_is_back():
         await rounds(2)
         assert (await nodes.call_agent("it", "GET", f"{url}/v1/status"))["id"] == "it"
     await agent.close()
+
+
+async def test_a_started_or_noted_endpoint_is_expected_until_a_later_probe_is_answered():
+    async def running(_):
+        return web.json_response({"ports": {}, "standbys": [], "clock": 0})
+
+    agent = await agent_with(running)
+    async with probed(str(agent.make_url("")).rstrip("/")) as (rounds, _, _):
+        probes = rounds.probes
+        probes.recall({"it": ["noted"], "other": ["lost"], "removed": ["x"]})
+        with probes.starting("it", "early"):
+            assert (await rounds(1)).expected.keys() == {"early"}
+        assert not (await rounds(1)).expected
+        probes.recall({"it": ["stale"]})
+        with probes.starting("it", "late"):
+            await agent.close()
+        await rounds(2)
+        assert {name: set(host.expected) for name, host in probes.hosts.items()} == {"it": {"late"}, "other": {"lost"}}
