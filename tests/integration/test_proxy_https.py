@@ -258,6 +258,17 @@ async def test_a_session_in_frames(front: Front, web: aiohttp.ClientSession) -> 
     await until(lambda: front.metric("proxy_open_client_connections") == 0, "the proxy to let go")
 
 
+async def test_the_drivers_address_parameter_names_the_endpoint_when_the_host_does_not(
+    front: Front, web: aiohttp.ClientSession
+) -> None:
+    for host, address in ((f"proxy.elsewhere.{ZONE}", f"{ENDPOINT}.{ZONE}"), (f"{ENDPOINT}.{ZONE}", f"ep-nowhere.{ZONE}")):
+        async with web.ws_connect(f"https://{host}:{front.https_port}/v2?address={address}:5432", ssl=False) as client:
+            await client.send_bytes(early(PASSWORD))
+            assert [pgwire.parse_data_row(body) for tag, body in await messages(client, ANSWERED) if tag == ord("D")] == [
+                ["42"]
+            ]
+
+
 async def test_what_goes_wrong_in_frames(front: Front, web: aiohttp.ClientSession) -> None:
     for endpoint, password, sqlstate, words in (
         (ENDPOINT, "wrong", "28P01", "password authentication failed"),

@@ -77,7 +77,7 @@ class PostgresOverWebSocket:
         early = EarlyBytes(request, self._large)
         with OPEN_CONNECTIONS.labels("ws").track_inprogress():
             try:
-                await self._serve(socket, early, request.url.host, request.remote or "")
+                await self._serve(socket, early, self._host(request), request.remote or "")
             except Refusal as error:
                 FAILURES.labels(error.kind).inc()
                 await socket.send_bytes(pgwire.error_response(str(error), error.sqlstate))
@@ -88,6 +88,12 @@ class PostgresOverWebSocket:
                 early.end()
             await socket.close()
         return socket
+
+    def _host(self, request: web.Request) -> str | None:
+        """With a fixed ``wsProxy``, the serverless driver puts the database's host and port into ``address``."""
+        if endpoint_of_host(request.url.host, self._zone) is not None:
+            return request.url.host
+        return request.query.get("address", "").partition(":")[0] or request.url.host
 
     async def _serve(self, socket: web.WebSocketResponse, early: EarlyBytes, host: str | None, address: str) -> None:
         endpoint, leave = endpoint_of_host(host, self._zone), self._computes.admit_client(address)
