@@ -61,7 +61,7 @@ SHARDS = {
     "api": Shard(_integration("api_* owner* control_plane live_move local neon_clients proxy*")),
     "installed": Shard(_integration("installed")),
     "manual": Shard(_integration("admin* manual")),
-    "differential": Shard("differential/test_*.py"),
+    "differential": Shard("differential/test_*.py", command="python -m tests.differential --readers 12 --shrink 0"),
     "simulation": Shard("simulation/test_*.py", command=_MORE_SCHEDULES),
     "suites": Shard(command="python -m tests.suites"),
     "suites-evicting": Shard(command="python -m tests.suites --evicting"),

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from debian_images.shell import say
 from tests.differential.bench import Bench, running_bench
-from tests.differential.generator import generate
+from tests.differential.generator import generate, with_readers
 from tests.differential.script import Script
 from tests.differential.shrink import Failure, Shrinker
 from tests.support.cluster import installed_major
@@ -33,6 +33,7 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, help="begin further seeds until this time has passed")
     parser.add_argument("--shrink", type=int, default=100, metavar="RUNS", help="runs to spend on shrinking (default 100)")
     parser.add_argument("--standbys", action="store_true", help="give each endpoint a standby, which `kill compute` promotes")
+    parser.add_argument("--readers", type=int, metavar="STEPS", help="add a step `readers` after every so many")
     options = parser.parse_args(arguments)
     if options.scripts and (options.seed, options.steps, options.seconds) != (None, None, None):
         parser.error("saved scripts take no --seed, --steps or --seconds")
@@ -86,7 +87,8 @@ def main(arguments: list[str]) -> int:
     options = parse_arguments(arguments)
     for batch in batches(options):
         with running_bench(standbys=options.standbys) as bench:
-            for name, script in batch.items():
+            for name, plain in batch.items():
+                script = with_readers(plain, options.readers) if options.readers else plain
                 say(f"Postgres {installed_major()}, {name}, {len(script.steps)} steps, {script.start or 'new project'}")
                 begun = time.monotonic()
                 if failure := bench.run(script):

@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.differential.difference import Difference
 from tests.differential.server import Server
-from tests.differential.sessions import DEADLINE_S, ROLE
+from tests.differential.sessions import DEADLINE_S, ROLE, Sessions
 from tests.suites.servers import Server as Programs
 
 _DIFFERENCES = Path(__file__).resolve().parents[2] / "docs/use/differences.md"
@@ -47,6 +47,7 @@ select relname, relkind, relpersistence, oid, relfilenode,
                      and database = (select oid from pg_database where datname = current_database()))
 from pg_class where relnamespace = 'public'::regnamespace
 """
+_ROWS = "select '{0}', count(*), md5(coalesce(string_agg(md5(r::text), '' order by md5(r::text)), '')) from {0} r"
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +81,7 @@ def read_database(server: Server, name: str, *, rows: bool) -> Database:
         if kind == "S":
             reads.append(f"select '{relation}', last_value + is_called::int, null from {relation}")
         elif kind in "rm" and rows and not locked:
-            digest = "md5(coalesce(string_agg(md5(r::text), '' order by md5(r::text)), ''))"
-            reads.append(f"select '{relation}', count(*), {digest} from {relation} r")
+            reads.append(_ROWS.format(relation))
     sequences = {}
     for relation, number, digest in server.sessions.query(" union all ".join(reads), database=name) if reads else []:
         if digest is None:
@@ -89,6 +89,11 @@ def read_database(server: Server, name: str, *, rows: bool) -> Database:
         else:
             relations[relation] += (f"{number} rows", digest)
     return Database(relations, sequences, oids, any_locked)
+
+
+def read_rows(sessions: Sessions, database: str, tables: list[str]) -> list[tuple[Any, ...]]:
+    """The count and a digest of the rows of each of these tables."""
+    return sorted(sessions.query(" union all ".join(map(_ROWS.format, tables)), database=database)) if tables else []
 
 
 def dump_schema(server: Server, programs: Programs, database: str) -> str:

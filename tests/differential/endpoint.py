@@ -92,6 +92,7 @@ class Endpoint(Server):
         self._project, self.branch_id = project, branch_id
         self.own_settings: dict[str, str] = {}
         self._stops = 0
+        self._replica_host = ""
         self._described: dict[str, Any] | None = None
 
     @property
@@ -110,6 +111,21 @@ class Endpoint(Server):
     def conninfo(self, database: str) -> str:
         address = f"host={self._endpoint['host']} hostaddr={services.HOST} port={self._project.whole.control.proxy_port}"
         return f"{address} sslmode=require user={ROLE} password={self._project.password} dbname={database}"
+
+    @property
+    def branch_host(self) -> str:
+        return f"{self.branch_id}.{self._endpoint['host'].partition('.')[2]}"
+
+    @property
+    def pooled_host(self) -> str:
+        return str(self._endpoint["host"]).replace(".", "-pooler.", 1)
+
+    def replica_host(self) -> str:
+        """Of the branch's replica, which is created on first use and follows the branch from then on."""
+        if not self._replica_host:
+            wish = {"endpoint": {"branch_id": self.branch_id, "type": "read_only"}}
+            self._replica_host = self._project.call("POST", "/endpoints", wish)["endpoint"]["host"]
+        return self._replica_host
 
     def configure(self, settings: dict[str, str]) -> None:
         self.own_settings |= settings
@@ -139,17 +155,20 @@ class Endpoint(Server):
         fails_over = isinstance(whole, Redundant) and victim == "compute"
         if fails_over:
             wait_until(lambda: self._call("GET")["endpoint"]["standby_state"] == "active", "the standby", DEADLINE_S)
-        ours = [pid for agent in self._agents().values() if agent.popen for pid in descendants(agent.popen.pid)]
-        backend = self.sessions.value("select pg_backend_pid()")
-        compute_ctl = _parent(_parent(backend))
-        assert compute_ctl in ours, f"process {compute_ctl} is no compute of this test"
-        processes = [compute_ctl, *descendants(compute_ctl)]
-        kill([backend] if victim == "backend" else processes)
-        wait_until(lambda: not any(map(is_running, processes)), "the compute's processes to end", DEADLINE_S)
+        self.kill_compute_of(self.sessions.value("select pg_backend_pid()"), backend_only=victim == "backend")
         wait_until(lambda: self._call("GET")["endpoint"]["current_state"] == "idle", "the endpoint to be idle", DEADLINE_S)
         self.sessions.close()
         if fails_over:  # as the control plane would if the host were lost, which other branches' endpoints must not be
             whole.decide(self._move_to_standby)
+
+    def kill_compute_of(self, backend: int, *, backend_only: bool = False) -> None:
+        """Return when all processes of the compute have ended."""
+        ours = [pid for agent in self._agents().values() if agent.popen for pid in descendants(agent.popen.pid)]
+        compute_ctl = _parent(_parent(backend))
+        assert compute_ctl in ours, f"process {compute_ctl} is no compute of this test"
+        processes = [compute_ctl, *descendants(compute_ctl)]
+        kill([backend] if backend_only else processes)
+        wait_until(lambda: not any(map(is_running, processes)), "the compute's processes to end", DEADLINE_S)
 
     def _move_to_standby(self, state: State) -> None:
         _, project = state.project_of_endpoint(self._endpoint["id"])

@@ -23,6 +23,12 @@ def generate(seed: int, steps: int) -> Script:
     return Script(start, tuple(Step.parse(line) for line in itertools.islice(_lines(World(random)), steps)))
 
 
+def with_readers(script: Script, every: int) -> Script:
+    """The same script, with a step ``readers`` after every so many."""
+    parts = (script.steps[first : first + every] for first in range(0, len(script.steps), every))
+    return Script(script.start, tuple(step for part in parts for step in (*part, Step("readers", ()))))
+
+
 def _start(random: Random) -> Start:
     """Just below the wraparound of all four counters, below their sign bit, or below the end of the first SLRU segments."""
     segments = [per_page * PAGES_PER_SEGMENT for per_page in (XIDS_PER_PAGE, MULTIXACTS_PER_PAGE, MEMBERS_PER_PAGE)]

@@ -9,6 +9,7 @@ from tests.differential.branches import Branches
 from tests.differential.counters import Next
 from tests.differential.difference import Both, on_endpoint
 from tests.differential.publisher import DATABASE, Publisher
+from tests.differential.readers import compare_readers
 from tests.differential.script import Step
 from tests.differential.server import Server
 from tests.differential.sessions import Outcome
@@ -106,6 +107,9 @@ class Runner:
         self._publisher.catch_up(branch.servers)
         branch.advance(None)
         branch.compare()
+
+    def readers(self) -> None:
+        self._tally["tables read in other ways"] += compare_readers(self._branches.current)
 
     # -- restarts
 

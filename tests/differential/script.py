@@ -14,6 +14,7 @@ _ARGUMENTS = {
     "freeze": r"",
     "subscription": r"(create|enable|disable|drop)",
     "publish": r"(\d+)",
+    "readers": r"",
     "configure": r"(\w+) (\w+)",
     "suspend": r"(warm|cold)",
     "kill": r"(compute|backend) (warm|cold)",
