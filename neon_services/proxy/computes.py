@@ -94,6 +94,7 @@ class Computes:
             raise refusals.too_many_for_endpoint()
         with contextlib.ExitStack() as places:
             places.callback(self.take_session(target.endpoint, pooled=target.pooled))
+            began = time.monotonic()
 
             async def connect_within_limits(compute: Compute) -> T:
                 with contextlib.ExitStack() as place:
@@ -101,6 +102,7 @@ class Computes:
                         place.callback(self.take_session(target.endpoint, pooled=False))
                     connection = await connect(compute)
                     places.push(place.pop_all())
+                    COMPUTE_SECONDS.labels(compute.cold_start_info).observe(time.monotonic() - began)
                     return connection
 
             return await self._reach(target, address, connect_within_limits), places.pop_all().close
@@ -152,7 +154,6 @@ class Computes:
                     self._control_plane.unreachable(target, compute)
                     reason, refusal = f"{compute.host}:{compute.port}: {error or type(error).__name__}", refusals.no_compute()
                 else:
-                    COMPUTE_SECONDS.labels(compute.cold_start_info).observe(time.monotonic() - began)
                     return connection
             except (NotNow, Unanswered) as error:
                 reason, refusal = str(error), refusals.from_control_plane(503, "")

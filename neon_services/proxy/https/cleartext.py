@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 
 from neon_services.ground.errors import NeonError, ProtocolViolation
 from neon_services.protocols import pgwire
@@ -39,26 +40,28 @@ async def begin_session(
 ) -> tuple[SqlSession, Callable[[], None]]:
     """A session as the client has asked for it, and the function that gives its place back. Raises Refusal."""
 
+    held = ExitStack()
+
     async def connect(compute: Compute) -> SqlSession:
         if compute.direct_port is None:
             return await log_in_as_asked(compute, startup, password)
         (await connect_in_clear(compute)).abort()  # a sleeping endpoint has no verifier, and is woken when this fails
         verifier = await computes.verifier(compute, startup.role)
         if verifier is None:
-            return await log_in_as_asked(compute.direct, startup, password)
+            with ExitStack() as place:
+                place.callback(computes.take_session(target.endpoint, pooled=False))
+                direct = await log_in_as_asked(compute.direct, startup, password)
+                held.push(place.pop_all())
+                return direct
         keys = await asyncio.to_thread(verifier.keys_of, password)
         if keys is None:
             raise refusals.wrong_password(startup.role)
         return await log_in_as_asked(compute, startup, keys)
 
     session, leave = await computes.reach(target, address, connect)
-    forget = computes.moves.watch(session.compute, session.abort)
-
-    def end() -> None:
-        forget()
-        leave()
-
-    return session, end
+    held.callback(leave)
+    held.callback(computes.moves.watch(session.compute, session.abort))
+    return session, held.close
 
 
 async def log_in_as_asked(compute: Compute, startup: Startup, password: str | Keys) -> SqlSession:
