@@ -172,6 +172,27 @@ def test_an_endpoint_whose_new_host_is_lost_before_it_runs_moves_again(whole):
     wait_until(lambda: runs_elsewhere(project, second), "the second failover", 60)
 
 
+def test_a_failover_starts_no_suspended_endpoint(whole):
+    """One has a standby that is still there. The other is suspended while its start after the move cannot succeed."""
+    projects = [Served(whole, f"p{number}", standby=False) for number in range(3)]
+    early, late = next((a, b) for a in projects for b in projects if a is not b and a.host is b.host)
+    early.change(standby=True)
+    early.wait_until_watched()
+    early.api("POST", f"{early.path}/endpoints/{early.endpoint_id}/suspend")
+    whole.wait_for_probes(14)
+    lost = early.host
+    (other,) = set(whole.hosts.values()) - {lost}
+    blocker = other.directory / f"{late.endpoint_id}.new"
+    blocker.mkdir()  # the agent cannot write the endpoint's file
+    lost.kill()
+    wait_until(lambda: f"failover of endpoint {late.endpoint_id}" in whole.control.process.tail(200), "a failed start", 60)
+    late.api("POST", f"{late.path}/endpoints/{late.endpoint_id}/suspend")
+    whole.wait_for_probes(4)  # for an attempt that was under way
+    blocker.rmdir()
+    whole.wait_for_probes(10)
+    assert (early.host, late.host) == (lost, other) and late.endpoint()["current_state"] == "idle"
+
+
 def test_a_host_and_a_pageserver_are_lost_together_while_a_client_connects(whole):
     project = Served(whole, "both", standby=True)
     project.query("create table t as select 7 as v")

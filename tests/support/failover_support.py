@@ -119,6 +119,11 @@ class Redundant(Whole):
         tails = [f"--- {path}\n" + "\n".join(path.read_text(errors="replace").splitlines()[-30:]) for path in endpoints]
         return "\n".join([super().logs(), *(f"--- {m.process.name}\n{m.process.tail(25)}" for m in machines), *tails])
 
+    def wait_for_probes(self, rounds):
+        url, name = f"{self.control.url}/metrics", "control_plane_probe_rounds_total"
+        begun = metric(url, name)
+        wait_until(lambda: metric(url, name) >= begun + rounds, "some rounds of probes", 60)
+
     def state(self):
         return asyncio.run(ControlLog(LocalFsStorage(self.base / "remote"), writer="tests").read())
 
@@ -152,9 +157,7 @@ class Served(Project):
         """Until the control plane knows that the endpoint runs, and its standby, if it wants one."""
         if self.stored().endpoints[self.endpoint_id].standby:
             wait_until(lambda: self.endpoint()["standby_state"] == "active", "the standby", 60)
-        url, name = f"{self.whole.control.url}/metrics", "control_plane_probe_rounds_total"
-        begun = metric(url, name)
-        wait_until(lambda: metric(url, name) >= begun + 3, "some rounds of probes")
+        self.whole.wait_for_probes(3)
 
     def log(self):
         return (self.host.directory / f"{self.endpoint_id}.log").read_text(errors="replace")

@@ -60,6 +60,10 @@ class Probed:
         """Whether its agent has ever said what it runs."""
         return self.clock_ahead_s is not None
 
+    def may_run(self, endpoint_id: str) -> bool:
+        """As far as this control plane knows."""
+        return endpoint_id in self.ports or endpoint_id in self.expected
+
 
 @dataclass(frozen=True, slots=True)
 class Survivor:

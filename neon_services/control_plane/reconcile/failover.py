@@ -7,6 +7,7 @@ reach different hosts do not pass an endpoint back and forth.
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -26,6 +27,7 @@ log = logging.getLogger(__name__)
 
 _RENEW_S = STANDBY_LIFE_S / 6
 _RETRY_START_S = 600.0
+_SHUTDOWN_S = 5.0
 
 
 class Failover:
@@ -35,7 +37,7 @@ class Failover:
         self._log, self._probes, self._computes, self._reconciler = control_log, probes, computes, reconciler
         self._with_standby: tuple[State | None, list[tuple[str, str]]] = None, []
         self._renewed: dict[str, tuple[float, Project]] = {}  # by endpoint: when its standby was last told, and what
-        self._unstarted: dict[tuple[str, str], float] = {}  # by project and endpoint that has moved: until when to try
+        self._seen_running_at: dict[str, float] = {}  # of endpoints that have a standby
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -79,12 +81,17 @@ class Failover:
                 continue
             standby, pageserver = hosts.get(endpoint.standby_host), self._probes.pageservers.get(project.pageserver)
             is_ready = standby is not None and standby.answers and endpoint_id in standby.standbys
-            if endpoint_id not in host.ports and endpoint_id not in host.expected and not is_ready:
+            if not host.may_run(endpoint_id) and not (is_ready and self._ran_lately(endpoint_id, host)):
                 continue
             # a start would wait for a pageserver that is about to be replaced
             if (is_ready and (pageserver is None or pageserver.answers)) or host.down_s >= patience.long_s:
                 move = partial(self._fail_over, project_id, endpoint_id, endpoint.compute_host, host)
                 jobs.begin(f"failover of endpoint {endpoint_id}", move)
+
+    def _ran_lately(self, endpoint_id: str, host: Probed) -> bool:
+        """A host that shuts down stops its endpoints just before it falls silent. A standby survives a suspension, too."""
+        silent_since = time.monotonic() - host.down_s
+        return not host.has_answered or self._seen_running_at.get(endpoint_id, -math.inf) > silent_since - _SHUTDOWN_S
 
     async def _fail_over(self, project_id: str, endpoint_id: str, left: str, host: Probed) -> None:
         await self._computes.relocation.move_away(
@@ -92,31 +99,38 @@ class Failover:
         )
         host.ports.pop(endpoint_id, None)
         host.expected.pop(endpoint_id, None)
-        self._unstarted[project_id, endpoint_id] = time.monotonic() + _RETRY_START_S
+        self._computes.unstarted[endpoint_id] = time.monotonic() + _RETRY_START_S
         await self._start(project_id, endpoint_id)
 
     def _retry_starts(self, state: State, jobs: Jobs) -> None:
         """A start after a move can fail because the storage has lost nodes too."""
-        if self._unstarted:
-            enabled = {(project_id, i) for project_id, _, i, endpoint in _endpoints(state) if not endpoint.disabled}
-            self._unstarted = {key: end for key, end in self._unstarted.items() if key in enabled and time.monotonic() < end}
-        for project_id, endpoint_id in self._unstarted:
-            jobs.begin(f"failover of endpoint {endpoint_id}", partial(self._start, project_id, endpoint_id))
+        unstarted = self._computes.unstarted
+        if not unstarted:
+            return
+        projects = {i: project_id for project_id, _, i, endpoint in _endpoints(state) if not endpoint.disabled}
+        for endpoint_id, until in list(unstarted.items()):
+            if endpoint_id in projects and time.monotonic() < until:
+                jobs.begin(f"failover of endpoint {endpoint_id}", partial(self._start, projects[endpoint_id], endpoint_id))
+            else:
+                del unstarted[endpoint_id]
 
     async def _start(self, project_id: str, endpoint_id: str) -> None:
+        if endpoint_id not in self._computes.unstarted:  # it was suspended while this job waited for its turn
+            return
         try:
             await self._computes.wake(project_id, endpoint_id, self._log.state, overcommit=True)
         except NodeError as error:
             if error.status == CANNOT_START:
-                self._unstarted.pop((project_id, endpoint_id), None)
+                self._computes.unstarted.pop(endpoint_id, None)
             raise
-        self._unstarted.pop((project_id, endpoint_id), None)
+        self._computes.unstarted.pop(endpoint_id, None)
 
     def _keep_standbys(self, state: State, jobs: Jobs) -> None:
         if self._with_standby[0] is not state:
             wanted = [(project_id, i) for project_id, _, i, endpoint in _endpoints(state) if endpoint.standby]
             self._with_standby = state, wanted
             self._renewed = {i: self._renewed[i] for _, i in wanted if i in self._renewed}
+            self._seen_running_at = {i: self._seen_running_at[i] for _, i in wanted if i in self._seen_running_at}
         hosts, missing, now = self._probes.hosts, 0, time.monotonic()
         answering = {name for name, host in hosts.items() if host.answers}
         gone = {name for name, host in hosts.items() if host.down_s >= self._probes.patience.long_s}
@@ -131,6 +145,8 @@ class Failover:
             own, standby = hosts.get(endpoint.compute_host), hosts.get(endpoint.standby_host)
             is_needed = own is not None and own.answers and endpoint_id in own.ports
             is_there = standby is not None and standby.answers and endpoint_id in standby.standbys
+            if is_needed:
+                self._seen_running_at[endpoint_id] = now
             missing += not endpoint.standby_host or (is_needed and not is_there)
             renewed_at, told = self._renewed.get(endpoint_id, (0, None))
             if choose_standby_host(state, project, endpoint_id, answering, gone) != endpoint.standby_host:

@@ -5,6 +5,7 @@ replace the object. A stale note starts an endpoint that was suspended, or leave
 """
 
 import asyncio
+import itertools
 import logging
 
 import msgspec
@@ -18,29 +19,30 @@ log = logging.getLogger(__name__)
 
 KEY = "control/running.json"
 PERIOD_S = 10.0
+_CHECK_EVERY = 60  # periods, for an object that was lost or corrupted
 
 
-async def read_running(storage: RemoteStorage) -> dict[str, list[str]]:
-    """Endpoints by compute host. Raises RemoteStorageError."""
+async def read_running(storage: RemoteStorage) -> dict[str, list[str]] | None:
+    """Endpoints by compute host; None when the object is corrupt. Raises RemoteStorageError."""
     try:
         return msgspec.convert(decode_object(KEY, await storage.get(KEY)), dict[str, list[str]])
     except ObjectNotFound:
         return {}
     except (CorruptionError, msgspec.ValidationError):
         log.warning("object %s is corrupt, and will be rewritten", KEY)
-        return {}
+        return None
 
 
 async def keep_running(storage: RemoteStorage, probes: Probes) -> None:
-    """Until cancelled. The bucket is asked only when an endpoint has started or stopped. Raises RemoteStorageError."""
-    probes.recall(await read_running(storage))
+    """Until cancelled. Raises RemoteStorageError."""
+    probes.recall(await read_running(storage) or {})
     noted: dict[str, list[str]] = {}
-    while True:
+    for period in itertools.count():
         await asyncio.sleep(PERIOD_S)
         seen = {name: sorted(host.ports) for name, host in probes.hosts.items() if host.has_answered and host.answers}
-        if seen != noted:
+        if seen != noted or (seen and period % _CHECK_EVERY == 0):
             before = await read_running(storage)
-            running = {name: ids for name, ids in (before | seen).items() if ids and name in probes.hosts}
+            running = {name: ids for name, ids in ((before or {}) | seen).items() if ids and name in probes.hosts}
             if running != before:
                 await storage.put(KEY, encode_object(running))
             noted = seen
