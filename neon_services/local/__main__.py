@@ -68,7 +68,7 @@ def build_parser() -> argparse.ArgumentParser:
         type=int,
         default=0,
         metavar="MB",
-        help="disk space for the cache of each endpoint (default: as much as the disk can spare)",
+        help="disk space for the cached pages of each endpoint (default: 0, as much as the disk can spare)",
     )
     return parser
 

@@ -444,6 +444,23 @@ def test_a_compute_that_agrees_to_tls_and_does_not_speak_it(front: Front) -> Non
         served.result()
 
 
+def test_a_compute_that_stops_before_our_tls_handshake_is_asked_for_again(front: Front) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as pool:
+        endpoint = front.plane.endpoints["ep-stopping"] = FakeEndpoint(listener.getsockname()[1])
+
+        def serve() -> None:
+            with listener, listener.accept()[0] as proxy:
+                proxy.recv(8)
+                endpoint.port = front.server.port
+                proxy.sendall(b"S")
+                proxy.recv(1)
+
+        served = pool.submit(serve)
+        with psycopg.connect(front.connstr("ep-stopping", sslnegotiation="direct")) as session:
+            assert session.execute("select 1").fetchone() == (1,)
+        served.result()
+
+
 @pytest.mark.parametrize("options", [{}, {"sslnegotiation": "direct"}], ids=["passed through", "ended here"])
 def test_hosts_that_vanish_are_noticed(front: Front, options: dict[str, str]) -> None:
     """The kernel asks both sides whether they are still there."""

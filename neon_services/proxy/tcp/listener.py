@@ -242,9 +242,9 @@ class PostgresFront:
                 opening.transport.write(greeting(session))
                 compute, there = Opening.of(session.transport), session.compute
             else:
-                assert link is not None
+                assert link is not None and target is not None
                 link = await self._past_pooler(link, address, held)
-                compute, there = await self._behind(link, held, secure=secure) if link.tls else link.connection, link.compute
+                compute, there = await self._behind_or_again(link, target, address, held, secure=secure)
                 compute.transport.write(startup.packet)
         except Refusal as error:
             await _say(opening, _error(error))
@@ -278,6 +278,26 @@ class PostgresFront:
         """A link to Postgres itself."""
         return link if link.compute.direct_port is None else await self._link(Target(link.compute.endpoint), address, held)
 
+    async def _behind_or_again(
+        self, link: Link, target: Target, address: str, held: ExitStack, *, secure: bool
+    ) -> tuple[Opening, Compute]:
+        """The link has waited for the client's handshake, and its compute may have stopped meanwhile."""
+
+        async def use(link: Link) -> tuple[Opening, Compute]:
+            return await self._behind(link, held, secure=secure) if link.tls else link.connection, link.compute
+
+        async def connect(compute: Compute) -> tuple[Opening, Compute]:
+            new = await open_link(compute.direct)
+            held.callback(new.connection.abort)
+            connected = await use(new)
+            held.callback(self._cancelling.session(address, new.compute))
+            return connected
+
+        try:
+            return await use(link)
+        except ConnectionError:
+            return await self._computes.reach_again(target, address, connect)
+
     async def _behind(self, link: Link, held: ExitStack, *, secure: bool) -> Opening:
         """TLS of our own with a compute; none if its certificate is another than the client has seen.
 
@@ -289,6 +309,8 @@ class PostgresFront:
         secured.abort()
         try:
             clear = await connect_in_clear(link.compute)
+        except ConnectionError:
+            raise
         except OSError as error:
             raise refusals.no_compute() from error
         held.callback(clear.abort)
@@ -330,7 +352,7 @@ async def _read_packet(opening: Opening) -> bytes:
 
 
 async def _secured(link: Link) -> Opening:
-    """TLS with a compute that has agreed to it. Raises Refusal."""
+    """TLS with a compute that has agreed to it. Raises Refusal, or ConnectionError when it is gone."""
     secure = Opening()
     try:
         transport = await asyncio.get_running_loop().start_tls(
@@ -340,6 +362,8 @@ async def _secured(link: Link) -> Opening:
             server_hostname=link.compute.host,
             ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
         )
+    except ConnectionResetError:
+        raise
     except OSError as error:
         log.warning("no TLS with %s:%d: %s", link.compute.host, link.compute.port, error or type(error).__name__)
         raise refusals.no_compute() from error
