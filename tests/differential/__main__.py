@@ -40,12 +40,19 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     return options
 
 
+def fixed_run() -> Batch:
+    """Its shortest script also has readers."""
+    scripts = {f"seed-{seed}": generate(seed, steps) for seed, steps in FIXED_RUN.items()}
+    shortest = min(scripts, key=lambda name: len(scripts[name].steps))
+    return scripts | {shortest: with_readers(scripts[shortest], 25)}
+
+
 def batches(options: argparse.Namespace) -> Iterator[Batch]:
     """Scripts by name. Each batch gets a system of its own, so that a long run does not fill the disk."""
     if options.scripts:
         yield {path.stem: Script.parse(path.read_text()) for path in options.scripts}
     elif (options.seed, options.steps, options.seconds) == (None, None, None):
-        yield {f"seed-{seed}": generate(seed, steps) for seed, steps in FIXED_RUN.items()}
+        yield fixed_run()
     else:
         deadline = time.monotonic() + (options.seconds or 0)
         for seed in itertools.count(random.randrange(1 << 32) if options.seed is None else options.seed):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.differential.__main__ import FIXED_RUN
+from tests.differential.__main__ import fixed_run
 from tests.differential.counters import distance
 from tests.differential.difference import Both, Difference
 from tests.differential.generator import generate
@@ -57,7 +57,7 @@ def test_marks_are_set_before_they_are_used() -> None:
 
 
 def test_the_fixed_run_does_everything() -> None:
-    scripts = [generate(seed, steps) for seed, steps in FIXED_RUN.items()]
+    scripts = fixed_run().values()
     assert {step.action for script in scripts for step in script.steps} == ACTIONS
     assert any(script.start is None for script in scripts)
     assert any(script.start and script.start.xid > 2**32 - 4000 for script in scripts)
