@@ -10,6 +10,7 @@ The cost is some ten microseconds per look and thread, and none while nobody pro
 
 import asyncio
 import contextlib
+import gc
 import logging
 import signal
 import sys
@@ -118,6 +119,17 @@ class CpuProfiler:
             profiler._looking = False
 
     def _look(self, main_frame: FrameType | None) -> None:
+        # Python 3.11 may collect garbage while it makes the object of another thread's frame. If a finalizer lets that thread
+        # go on, the frame is freed meanwhile, and the process crashes.
+        collects = gc.isenabled()
+        gc.disable()
+        try:
+            self._sample(main_frame)
+        finally:
+            if collects:
+                gc.enable()
+
+    def _sample(self, main_frame: FrameType | None) -> None:
         stacks = sys._current_frames()
         for thread in threading.enumerate():
             is_main = thread is threading.main_thread()

@@ -3,6 +3,7 @@
 import asyncio
 import gzip
 import hashlib
+import subprocess
 import sys
 import tempfile
 import threading
@@ -103,6 +104,42 @@ async def test_processor_time_is_given_to_who_used_it() -> None:
     assert burning > 0.5 * used
     assert sum(by_thread.values()) < 1.2 * used
     assert 0.6e9 < profile.duration_nanos < 3e9
+
+
+_FINALIZER_ENDS_A_THREAD = """
+import gc, threading
+from neon_services.ground.profiling import CpuProfiler
+
+def recurse(depth, deep, over):
+    return recurse(depth - 1, deep, over) if depth else (deep.set(), over.wait())
+
+class Pool:
+    def __init__(self):
+        self.cycle, deep, self.over = self, threading.Event(), threading.Event()
+        self.thread = threading.Thread(target=recurse, args=(500, deep, self.over), daemon=True)
+        self.thread.start()
+        deep.wait()
+
+    def __del__(self):
+        self.over.set()
+        self.thread.join()
+
+for allocations in range(20, 60):
+    pool, profiler = Pool(), CpuProfiler(1, 100)
+    gc.collect()
+    young = [pool]
+    young.append(young)
+    pool.cycle = None
+    del pool, young
+    gc.set_threshold(allocations)
+    profiler._look(None)
+    gc.set_threshold(100000)
+assert gc.isenabled()
+"""
+
+
+def test_a_finalizer_that_ends_a_thread_does_not_crash_the_profiler() -> None:
+    assert subprocess.run([sys.executable, "-c", _FINALIZER_ENDS_A_THREAD], timeout=120).returncode == 0
 
 
 async def test_the_event_loop_is_seen_where_it_works() -> None:
