@@ -172,6 +172,23 @@ def test_an_endpoint_whose_new_host_is_lost_before_it_runs_moves_again(whole):
     wait_until(lambda: runs_elsewhere(project, second), "the second failover", 60)
 
 
+def test_a_control_plane_that_restarts_between_the_move_and_the_start_starts_the_endpoint(whole):
+    project = Served(whole, "between", standby=False)
+    project.wait_until_watched()
+    lost = project.host
+    (other,) = set(whole.hosts.values()) - {lost}
+    blocker = other.directory / f"{project.endpoint_id}.new"
+    blocker.mkdir()  # the agent cannot write the endpoint's file
+    lost.kill()
+    wait_until(lambda: f"failover of endpoint {project.endpoint_id}" in whole.control.process.tail(200), "a failed start", 60)
+    whole.control.process.kill()
+    blocker.rmdir()
+    whole.control.process.start()
+    wait_until(lambda: metric(f"{whole.control.url}/metrics", "control_plane_probe_rounds_total"), "the control plane", 60)
+    wait_until(lambda: runs_elsewhere(project, lost), "the start", 30)
+    wait_until(lambda: not project.stored().endpoints[project.endpoint_id].start_until, "the end of the retries", 30)
+
+
 def test_a_failover_starts_no_suspended_endpoint(whole):
     """One has a standby that is still there. The other is suspended while its start after the move cannot succeed."""
     projects = [Served(whole, f"p{number}", standby=False) for number in range(3)]

@@ -68,8 +68,6 @@ class Computes:
         self._nodes = nodes
         self._probes = probes
         self.relocation = Relocation(control_log, nodes)
-        #: Endpoints that have failed over and do not run yet, each with the time until which their start is retried.
-        self.unstarted: dict[str, float] = {}
         self._cluster_settings = cluster_settings
         self._look_again_at = 0.0  # else each client would wait for a silent bucket
 
@@ -309,7 +307,8 @@ class Computes:
         self, state: State, endpoint_id: str, endpoint: Endpoint, *, keep_cache: bool = True
     ) -> dict[str, Any] | None:
         """Stop an endpoint in order; None when its host does not know it. Raises NodeError."""
-        self.unstarted.pop(endpoint_id, None)
+        if endpoint.start_until > time.time():
+            await self.relocation.end_retries(endpoint_id, endpoint.moves)
         path = f"{endpoint_id}/suspend{'' if keep_cache else '?drop_cache'}"
         try:
             answer: dict[str, Any] = await self._agent(state, "POST", path, endpoint)

@@ -17,6 +17,7 @@ log = logging.getLogger(__name__)
 
 HOST_IS_FULL = 507  # the status that says that no more endpoints may run there
 _LOOK_TIMEOUT_S = 2.0
+_RETRY_START_S = 600.0
 
 
 class Relocation:
@@ -54,6 +55,8 @@ class Relocation:
                 return False
             host = choose_compute_host(state, project.pg_version, but=frozenset(state.compute_hosts.keys() - targets))
             move_endpoint(project, endpoint_id, host, time.time())
+            if not is_full:
+                now.start_until = time.time() + _RETRY_START_S
             return True
 
         try:
@@ -62,6 +65,16 @@ class Relocation:
                 FAILOVERS.labels("endpoint").inc(not is_full)
         except NoRoom:
             raise error from None
+
+    async def end_retries(self, endpoint_id: str, moves: int) -> None:
+        """Control planes need not start the endpoint any more, unless it has moved again. Raises RemoteStorageError."""
+
+        def end(state: State) -> None:
+            endpoint = state.project_of_endpoint(endpoint_id)[1].endpoint(endpoint_id)
+            if endpoint.moves == moves:
+                endpoint.start_until = 0
+
+        await self._log.decide(f"the failover of endpoint {endpoint_id} has ended", end)
 
     async def _status_of(self, state: State, names: Collection[str]) -> dict[str, dict[str, Any]]:
         """Of those of these compute hosts that answer."""

@@ -26,7 +26,6 @@ from neon_services.control_plane.state.model import Endpoint, Project, State
 log = logging.getLogger(__name__)
 
 _RENEW_S = STANDBY_LIFE_S / 6
-_RETRY_START_S = 600.0
 _SHUTDOWN_S = 5.0
 
 
@@ -35,7 +34,9 @@ class Failover:
 
     def __init__(self, control_log: ControlLog, probes: Probes, computes: Computes, reconciler: Reconciler) -> None:
         self._log, self._probes, self._computes, self._reconciler = control_log, probes, computes, reconciler
-        self._with_standby: tuple[State | None, list[tuple[str, str]]] = None, []
+        self._listed: State | None = None
+        self._with_standby: list[tuple[str, str]] = []  # of that state: project and endpoint
+        self._unstarted: list[tuple[str, str]] = []
         self._renewed: dict[str, tuple[float, Project]] = {}  # by endpoint: when its standby was last told, and what
         self._seen_running_at: dict[str, float] = {}  # of endpoints that have a standby
 
@@ -45,6 +46,7 @@ class Failover:
             moves, standbys = Jobs(work, at_once=16, retry_s=1), Jobs(work, at_once=4, retry_s=5)
             while True:
                 self._probes.send(self._log.state, work)
+                self._list_endpoints(self._log.state)
                 self._leave_pageservers(self._log.state, moves)  # first: the endpoints of the same machine need them
                 self._leave_hosts(self._log.state, moves)
                 self._retry_starts(self._log.state, moves)
@@ -73,7 +75,7 @@ class Failover:
         hosts, patience = self._probes.hosts, self._probes.patience
         lost = {name: host for name, host in hosts.items() if host.down_s >= patience.short_s}
         may_run = any(host.ports or host.expected for host in lost.values()) or any(host.standbys for host in hosts.values())
-        if not lost or not may_run or not any(host.answers for host in hosts.values()):
+        if not lost or not (may_run or self._unstarted) or not any(host.answers for host in hosts.values()):
             return
         for project_id, project, endpoint_id, endpoint in _endpoints(state):
             host = lost.get(endpoint.compute_host)
@@ -81,7 +83,8 @@ class Failover:
                 continue
             standby, pageserver = hosts.get(endpoint.standby_host), self._probes.pageservers.get(project.pageserver)
             is_ready = standby is not None and standby.answers and endpoint_id in standby.standbys
-            if not host.may_run(endpoint_id) and not (is_ready and self._ran_lately(endpoint_id, host)):
+            should_run = host.may_run(endpoint_id) or endpoint.start_until > time.time()
+            if not should_run and not (is_ready and self._ran_lately(endpoint_id, host)):
                 continue
             # a start would wait for a pageserver that is about to be replaced
             if (is_ready and (pageserver is None or pageserver.answers)) or host.down_s >= patience.long_s:
@@ -94,43 +97,44 @@ class Failover:
         return not host.has_answered or self._seen_running_at.get(endpoint_id, -math.inf) > silent_since - _SHUTDOWN_S
 
     async def _fail_over(self, project_id: str, endpoint_id: str, left: str, host: Probed) -> None:
-        await self._computes.relocation.move_away(
-            project_id, endpoint_id, left, NodeError(f"unreachable for {host.down_s:g} s")
-        )
+        error = NodeError(f"unreachable for {host.down_s:g} s")
+        await self._computes.relocation.move_away(project_id, endpoint_id, left, error)
         host.ports.pop(endpoint_id, None)
         host.expected.pop(endpoint_id, None)
-        self._computes.unstarted[endpoint_id] = time.monotonic() + _RETRY_START_S
         await self._start(project_id, endpoint_id)
 
     def _retry_starts(self, state: State, jobs: Jobs) -> None:
-        """A start after a move can fail because the storage has lost nodes too."""
-        unstarted = self._computes.unstarted
-        if not unstarted:
-            return
-        projects = {i: project_id for project_id, _, i, endpoint in _endpoints(state) if not endpoint.disabled}
-        for endpoint_id, until in list(unstarted.items()):
-            if endpoint_id in projects and time.monotonic() < until:
-                jobs.begin(f"failover of endpoint {endpoint_id}", partial(self._start, projects[endpoint_id], endpoint_id))
-            else:
-                del unstarted[endpoint_id]
+        """A start after a move can fail because the storage has lost nodes too, or end with its control plane."""
+        for project_id, endpoint_id in self._unstarted:
+            endpoint = state.projects[project_id].endpoints[endpoint_id]
+            host = self._probes.hosts.get(endpoint.compute_host)
+            if endpoint.start_until > time.time() and (host is None or host.answers):
+                jobs.begin(f"failover of endpoint {endpoint_id}", partial(self._start, project_id, endpoint_id))
 
     async def _start(self, project_id: str, endpoint_id: str) -> None:
-        if endpoint_id not in self._computes.unstarted:  # it was suspended while this job waited for its turn
+        state = await self._computes.state_soon()  # a client may have suspended it, also through another control plane
+        endpoint = state.project(project_id).endpoint(endpoint_id)
+        if not endpoint.start_until or endpoint.disabled:
             return
         try:
-            await self._computes.wake(project_id, endpoint_id, self._log.state, overcommit=True)
+            await self._computes.wake(project_id, endpoint_id, state, overcommit=True)
         except NodeError as error:
-            if error.status == CANNOT_START:
-                self._computes.unstarted.pop(endpoint_id, None)
-            raise
-        self._computes.unstarted.pop(endpoint_id, None)
+            if error.status != CANNOT_START:
+                raise
+            log.error("endpoint %s does not start after its failover: %s", endpoint_id, error)
+        await self._computes.relocation.end_retries(endpoint_id, endpoint.moves)
+
+    def _list_endpoints(self, state: State) -> None:
+        """Only once for each state: there may be many."""
+        if self._listed is state:
+            return
+        self._listed, now = state, time.time()
+        self._unstarted = [(project_id, i) for project_id, _, i, e in _endpoints(state) if e.start_until > now]
+        self._with_standby = [(project_id, i) for project_id, _, i, e in _endpoints(state) if e.standby]
+        self._renewed = {i: self._renewed[i] for _, i in self._with_standby if i in self._renewed}
+        self._seen_running_at = {i: self._seen_running_at[i] for _, i in self._with_standby if i in self._seen_running_at}
 
     def _keep_standbys(self, state: State, jobs: Jobs) -> None:
-        if self._with_standby[0] is not state:
-            wanted = [(project_id, i) for project_id, _, i, endpoint in _endpoints(state) if endpoint.standby]
-            self._with_standby = state, wanted
-            self._renewed = {i: self._renewed[i] for _, i in wanted if i in self._renewed}
-            self._seen_running_at = {i: self._seen_running_at[i] for _, i in wanted if i in self._seen_running_at}
         hosts, missing, now = self._probes.hosts, 0, time.monotonic()
         answering = {name for name, host in hosts.items() if host.answers}
         gone = {name for name, host in hosts.items() if host.down_s >= self._probes.patience.long_s}
@@ -139,7 +143,7 @@ class Failover:
             project = draft.project(project_id)
             project.endpoint(endpoint_id).standby_host = choose_standby_host(draft, project, endpoint_id, answering, gone)
 
-        for project_id, endpoint_id in self._with_standby[1]:
+        for project_id, endpoint_id in self._with_standby:
             project, what = state.projects[project_id], f"standby of endpoint {endpoint_id}"
             endpoint = project.endpoints[endpoint_id]
             own, standby = hosts.get(endpoint.compute_host), hosts.get(endpoint.standby_host)

@@ -234,6 +234,7 @@ class Endpoint(_Part):
     #: Counts its changes of host. Proxies and agents tell a stale compute or request by it.
     moves: int = 0
     moved_at: float = 0
+    start_until: float = 0  # not 0: it has failed over and does not run yet; control planes retry its start until then
 
     @property
     def reserved_units(self) -> float:

@@ -10,14 +10,16 @@ from neon_services.control_plane.reconcile import running_notes
 from neon_services.control_plane.reconcile.running_notes import KEY, keep_running, read_running
 from neon_services.control_plane.state.log import encode_object
 from neon_services.ground.remote_storage import LocalFsStorage
+from tests.waiting import eventually
 
 
 @pytest.mark.parametrize("ports", [{}, {"e": 1}])
 async def test_a_corrupt_note_is_repaired_and_a_silent_host_keeps_its_part(tmp_path, monkeypatch, ports):
     async def becomes(expected):
-        async with asyncio.timeout(30):
-            while await read_running(storage) != expected:  # noqa: ASYNC110 - the bucket sends no event
-                await asyncio.sleep(0.01)
+        async def is_noted():
+            return await read_running(storage) == expected
+
+        await eventually(is_noted, f"the note {expected}", 30)
 
     monkeypatch.setattr(running_notes, "PERIOD_S", 0.001)
     storage, recalled = LocalFsStorage(tmp_path), []
