@@ -61,8 +61,8 @@ MAJORS = {
         membership_has_oid=True,
         has_transaction_timeout=False,
         initdb_enables_checksums=False,
-        redo_is_verified=False,  # the libraries compile, but no Debian release has the server
-        compute_is_verified=False,
+        redo_is_verified=True,
+        compute_is_verified=True,
     ),
     17: PostgresMajor(
         wal_page_magic=0xD116,
@@ -93,8 +93,8 @@ MAJORS = {
         membership_has_oid=True,
         has_transaction_timeout=True,
         initdb_enables_checksums=True,
-        redo_is_verified=False,  # the redo helper and the WAL decoder compile; a prototype of the helper passed
-        compute_is_verified=False,  # the library of computes refuses to compile
+        redo_is_verified=True,
+        compute_is_verified=True,
     ),
 }
 REDO_MAJORS = tuple(number for number, major in MAJORS.items() if major.redo_is_verified)

@@ -175,7 +175,7 @@ neon_entry_ensure_files(NeonMapEntry *entry, bool missing_ok)
 
 	if (entry == NULL || likely(__atomic_load_n(&entry->state, __ATOMIC_ACQUIRE) != NEON_ENTRY_NO_FILE))
 		return true;
-	path = GetRelationPath(entry->db, entry->spc, entry->rel, NEON_NO_BACKEND, (ForkNumber) entry->fork);
+	path = NeonRelationPath(entry->db, entry->spc, entry->rel, NEON_NO_BACKEND, (ForkNumber) entry->fork);
 	lock = neon_entry_lock(entry, 0);
 	LWLockAcquire(lock, LW_EXCLUSIVE);
 	if (entry->state == NEON_ENTRY_NO_FILE)

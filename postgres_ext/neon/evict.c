@@ -213,7 +213,7 @@ last_write(NeonChunk *state)
 static int
 evict_chunk(const Candidate *chunk, uint32 stored_round)
 {
-	char	   *path = GetRelationPath(NeonDbOid(chunk->file), NeonSpcOid(chunk->file), NeonRelNumber(chunk->file),
+	char	   *path = NeonRelationPath(NeonDbOid(chunk->file), NeonSpcOid(chunk->file), NeonRelNumber(chunk->file),
 									   NEON_NO_BACKEND, MAIN_FORKNUM);
 	BlockNumber segment = chunk->first / RELSEG_SIZE;
 	NeonChunk  *state = neon_chunk(&chunk->file, chunk->first);

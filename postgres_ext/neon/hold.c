@@ -106,13 +106,13 @@ neon_held_worker_main(Datum arg)
 void
 neon_hold_workers(void)
 {
-	slist_iter	iterator;
+	NeonWorkerIterator	iterator;
 
 	if (hold_file < 0)
 		return;
-	slist_foreach(iterator, &BackgroundWorkerList)
+	neon_foreach_worker(iterator, &BackgroundWorkerList)
 	{
-		BackgroundWorker *worker = &slist_container(RegisteredBgWorker, rw_lnode, iterator.cur)->rw_worker;
+		BackgroundWorker *worker = &neon_worker_container(RegisteredBgWorker, rw_lnode, iterator.cur)->rw_worker;
 		BackgroundWorker *original;
 
 		if (!(worker->bgw_flags & BGWORKER_BACKEND_DATABASE_CONNECTION))

@@ -162,7 +162,7 @@ neon_extend(SMgrRelation reln, ForkNumber fork, BlockNumber block, NeonWriteBuff
 	NeonMapEntry *entry;
 
 	COUNT_CALL(NEON_EXTEND);
-	neon_wait_for_storage();
+	NEON_INTERRUPTIBLE(neon_wait_for_storage());
 	neon_need_room(reln, 1, !RecoveryInProgress());
 	entry_with_files(reln, fork);
 	entry = begin_write(reln, fork, block);
@@ -176,7 +176,7 @@ static void
 neon_zeroextend(SMgrRelation reln, ForkNumber fork, BlockNumber block, int nblocks, bool skip_fsync)
 {
 	COUNT_CALL(NEON_ZEROEXTEND);
-	neon_wait_for_storage();
+	NEON_INTERRUPTIBLE(neon_wait_for_storage());
 	neon_need_room(reln, nblocks, !RecoveryInProgress());
 	entry_with_files(reln, fork);
 	for (int count; nblocks > 0; block += count, nblocks -= count)
@@ -209,7 +209,7 @@ md_read(SMgrRelation reln, ForkNumber fork, BlockNumber block, void **buffers, i
 static bool
 write_run(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count)
 {
-	char	   *path = GetRelationPath(entry->db, entry->spc, entry->rel, NEON_NO_BACKEND, (ForkNumber) entry->fork);
+	char	   *path = NeonRelationPath(entry->db, entry->spc, entry->rel, NEON_NO_BACKEND, (ForkNumber) entry->fork);
 	char		name[MAXPGPATH];
 	uint32		segment = block / RELSEG_SIZE;
 	size_t		size = (size_t) count * BLCKSZ;
@@ -280,10 +280,12 @@ read_absent(NeonMapEntry *entry, BlockNumber block, void *buffer)
 {
 	char	   *pages;
 	uint32		stamp;
-	uint32		count = neon_fetch_run(entry, block, &pages, &stamp);
+	uint32		count;
 	uint32		installed = 0;
-	bool		absent = neon_block_absent(entry, block);
+	bool		absent;
 
+	NEON_INTERRUPTIBLE(count = neon_fetch_run(entry, block, &pages, &stamp));
+	absent = neon_block_absent(entry, block);
 	if (count > 1)
 		installed = neon_install(entry, block, pages, count, stamp, &absent);
 	if (absent)
@@ -421,6 +423,17 @@ neon_prefetch(SMgrRelation reln, ForkNumber fork, BlockNumber block)
 }
 #endif
 
+#if NEON_AIO
+static void
+neon_startreadv(PgAioHandle *handle, SMgrRelation reln, ForkNumber fork, BlockNumber block, void **buffers, BlockNumber nblocks)
+{
+	COUNT_CALL(NEON_STARTREAD);
+	for (BlockNumber i = 0; i < nblocks;)
+		i += read_some(reln, fork, block + i, buffers + i, nblocks - i);
+	neon_finish_read(handle, reln, fork, block, nblocks);
+}
+#endif
+
 #define OVERRIDE(function, wrapper, kind) {(void *) (function), (void *) (wrapper), #function, kind}
 
 const NeonOverride neon_overrides[] = {
@@ -435,6 +448,9 @@ const NeonOverride neon_overrides[] = {
 #else
 	OVERRIDE(mdread, neon_read, NEON_READ),
 	OVERRIDE(mdwrite, neon_write, NEON_WRITE),
+#endif
+#if NEON_AIO
+	OVERRIDE(mdstartreadv, neon_startreadv, NEON_STARTREAD),
 #endif
 	OVERRIDE(mdnblocks, neon_nblocks, NEON_NBLOCKS),
 	OVERRIDE(mdtruncate, neon_truncate, NEON_TRUNCATE),

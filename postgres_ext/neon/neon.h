@@ -297,7 +297,7 @@ neon_entry_limit(NeonMapEntry *entry, BlockNumber nblocks)
 typedef enum NeonWrapper
 {
 	NEON_CREATE, NEON_EXISTS, NEON_UNLINK, NEON_EXTEND, NEON_PREFETCH, NEON_READ,
-	NEON_WRITE, NEON_NBLOCKS, NEON_TRUNCATE, NEON_ZEROEXTEND, NEON_WRAPPERS
+	NEON_WRITE, NEON_NBLOCKS, NEON_TRUNCATE, NEON_ZEROEXTEND, NEON_STARTREAD, NEON_WRAPPERS
 } NeonWrapper;
 
 extern bool neon_disk_is_full;	/* pages that this process fetched last could not be kept */
@@ -314,6 +314,12 @@ typedef struct NeonOverride
 
 extern const NeonOverride neon_overrides[];
 extern const int neon_overrides_count;
+
+/* ---- aio.c: reads that the server starts as asynchronous I/O */
+#if NEON_AIO
+extern void neon_set_up_aio(void);
+extern void neon_finish_read(PgAioHandle *handle, SMgrRelation reln, ForkNumber fork, BlockNumber block, BlockNumber nblocks);
+#endif
 
 /* ---- cache.c, evict.c, horizon.c, map_growth.c, command_ids.c, prewarm.c: the cache is bounded */
 extern void neon_bound_cache(void);

@@ -21,7 +21,7 @@
 #include "storage/latch.h"
 #include "storage/smgr.h"
 
-#if PG_VERSION_NUM < 150000 || PG_VERSION_NUM >= 180000
+#if PG_VERSION_NUM < 150000 || PG_VERSION_NUM >= 190000
 #error "the storage manager table of this Postgres major version has not been verified"
 #endif
 
@@ -56,6 +56,32 @@ typedef char *NeonReadBuffer;
 #else
 #define NEON_NO_BACKEND			InvalidBackendId
 #define neon_create_wait_set(n) CreateWaitEventSet(TopMemoryContext, (n))
+#endif
+
+/* 18 reads into buffers through asynchronous I/O */
+#define NEON_AIO		(PG_VERSION_NUM >= 180000)
+
+/*
+ * From 18 on smgr.c holds interrupts, because one may close the files that md.c is using.
+ * A wrapper gives that hold up for a wait outside md.c; those of its callers stay.
+ */
+#if PG_VERSION_NUM >= 180000
+#define NEON_INTERRUPTIBLE(wait) do { RESUME_INTERRUPTS(); wait; HOLD_INTERRUPTS(); } while (0)
+#else
+#define NEON_INTERRUPTIBLE(wait) do { wait; } while (0)
+#endif
+
+#if PG_VERSION_NUM >= 180000
+#define NeonRelationPath(...)	pstrdup(GetRelationPath(__VA_ARGS__).str)
+#define HandleStartupProcInterrupts ProcessStartupProcInterrupts
+#define NeonWorkerIterator		dlist_iter
+#define neon_foreach_worker		dlist_foreach
+#define neon_worker_container	dlist_container
+#else
+#define NeonWorkerIterator		slist_iter
+#define neon_foreach_worker		slist_foreach
+#define neon_worker_container	slist_container
+#define NeonRelationPath		GetRelationPath
 #endif
 
 #endif							/* NEON_PGCOMPAT_H */

@@ -33,7 +33,12 @@ static void *const smgr_table[] = {
 	(void *) mdzeroextend,
 #endif
 	(void *) mdprefetch,
-#if NEON_VECTORED
+#if NEON_AIO
+	(void *) mdmaxcombine,
+	(void *) mdreadv,
+	(void *) mdstartreadv,
+	(void *) mdwritev,
+#elif NEON_VECTORED
 	(void *) mdreadv,
 	(void *) mdwritev,
 #else
@@ -46,6 +51,9 @@ static void *const smgr_table[] = {
 	(void *) mdimmedsync,
 #if PG_VERSION_NUM >= 170000
 	(void *) mdregistersync,
+#endif
+#if NEON_AIO
+	(void *) mdfd,
 #endif
 };
 
@@ -227,4 +235,7 @@ neon_install_overrides(void)
 				 errmsg("this build of the server has a storage manager hook, which is not supported yet"),
 				 errhint("Use the distribution's unmodified server package.")));
 	install_in_table();
+#if NEON_AIO
+	neon_set_up_aio();
+#endif
 }

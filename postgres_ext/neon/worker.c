@@ -22,6 +22,9 @@
 #include "miscadmin.h"
 #include "postmaster/bgworker.h"
 #include "postmaster/interrupt.h"
+#if NEON_AIO
+#include "storage/aio.h"
+#endif
 #include "storage/bufpage.h"
 #include "storage/ipc.h"
 #include "storage/latch.h"
@@ -58,6 +61,23 @@ scratch_read(SMgrRelation reln, BlockNumber block, char *buffer)
 #endif
 }
 
+#if NEON_AIO
+/* Whether one block is reported as read. */
+static bool
+scratch_start_read(SMgrRelation reln, BlockNumber block, void *buffer)
+{
+	PgAioReturn outcome;
+	PgAioWaitRef reference;
+	PgAioHandle *handle = pgaio_io_acquire(NULL, &outcome);
+
+	pgaio_io_get_wref(handle, &reference);
+	pgaio_io_set_flag(handle, PGAIO_HF_REFERENCES_LOCAL);
+	smgrstartreadv(handle, reln, MAIN_FORKNUM, block, &buffer, 1);
+	pgaio_wref_wait(&reference);
+	return outcome.result.status == PGAIO_RS_OK && outcome.result.result == 1;
+}
+#endif
+
 static void
 scratch_write(SMgrRelation reln, BlockNumber block, char *buffer)
 {
@@ -77,6 +97,8 @@ scratch_truncate(SMgrRelation reln, BlockNumber old_blocks, BlockNumber nblocks)
 
 #if PG_VERSION_NUM < 180000
 	smgrtruncate2(reln, &fork, 1, &old_blocks, &nblocks);
+#else
+	smgrtruncate(reln, &fork, 1, &old_blocks, &nblocks);
 #endif
 }
 
@@ -120,6 +142,11 @@ self_test(void)
 	scratch_read(reln, 0, read.data);
 	if (memcmp(read.data, written.data, BLCKSZ) != 0)
 		stop_server("a block read back differs from what was written");
+#if NEON_AIO
+	memset(read.data, 0, BLCKSZ);
+	if (!scratch_start_read(reln, 0, read.data) || memcmp(read.data, written.data, BLCKSZ) != 0)
+		stop_server("mdstartreadv() was called without the library, or its completion was");
+#endif
 	if (smgrnblocks(reln, MAIN_FORKNUM) != 2)
 		stop_server("the scratch relation has a wrong size");
 	scratch_truncate(reln, 2, 1);

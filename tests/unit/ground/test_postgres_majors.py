@@ -36,5 +36,5 @@ def test_what_is_not_supported_is_refused_with_what_is() -> None:
     with pytest.raises(ConfigError, match="Postgres 14 is not supported for WAL: only 15, 16, 17 and 18 are"):
         postgres_major(14)
     with pytest.raises(ConfigError, match="Postgres 16 is not supported for computes: only 15 and 17 are"):
-        postgres_major(16, "computes", COMPUTE_MAJORS)
+        postgres_major(16, "computes", (15, 17))
     assert postgres_major(17, "computes", COMPUTE_MAJORS) is MAJORS[17]
