@@ -68,6 +68,7 @@ SHARDS = {
     "suites-other-major": Shard(command="python -m tests.suites --other-release"),
     "history": Shard(command="python -m tests.history"),
     "history-other-major": Shard(command="python -m tests.history --other-release"),
+    "major-upgrade": Shard(command="python -m tests.majors 15,17,18 pytest -q tests/major_upgrade"),
     "roles": Shard(scenarios="object_store postgres storage_broker safekeeper firewall"),
     "single-host": Shard(scenarios="single_node compute_agent"),
     "operations": Shard(scenarios="operations"),

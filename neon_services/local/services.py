@@ -5,6 +5,7 @@ Everything listens on 127.0.0.1 only. A service's files are in ``<base>/<name>``
 
 import hashlib
 import json
+import os
 import secrets
 import time
 import urllib.error
@@ -23,7 +24,7 @@ from neon_services.local.tokens import Tokens
 
 HOST = "127.0.0.1"
 SUPERUSER = "cloud_admin"
-POSTGRES = Path("/usr/lib/postgresql")
+POSTGRES = Path(os.environ.get("NEON_PG_DISTRIB_DIR") or "/usr/lib/postgresql").absolute()
 
 
 def installed_majors() -> list[int]:

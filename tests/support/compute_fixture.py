@@ -16,6 +16,7 @@ from typing import Any
 import psycopg
 
 from neon_services.ground.lsn import Lsn, format_lsn
+from neon_services.local.services import POSTGRES
 from tests.support.cluster import (
     LIBRARIES,
     REPOSITORY,
@@ -54,7 +55,7 @@ class Database:
 
     def __init__(self, pgdata: Path, *, port: int | None = None) -> None:
         self.major = installed_major()
-        self.bin = Path(f"/usr/lib/postgresql/{self.major}/bin")
+        self.bin = POSTGRES / str(self.major) / "bin"
         self.pgdata = pgdata
         self.port = port or free_port()
         self.sockets = pgdata.parent

@@ -6,8 +6,10 @@ import shutil
 import subprocess
 from pathlib import Path
 
-PG_BIN = Path("/usr/lib/postgresql/15/bin")
-PG_MAJOR = 15
+from neon_services.local.services import POSTGRES, installed_majors
+
+PG_MAJOR = max(installed_majors())
+PG_BIN = POSTGRES / str(PG_MAJOR) / "bin"
 SUPERUSER = "cloud_admin"
 
 

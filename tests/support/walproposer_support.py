@@ -16,6 +16,7 @@ from neon_services.consensus.acceptor import Acceptor, AcceptorState, ProposerCo
 from neon_services.ground.errors import NeonError, ProtocolViolation, StaleGeneration
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
+from neon_services.local.services import POSTGRES
 from neon_services.protocols import pgwire
 from neon_services.protocols.feedback import PageserverFeedback
 from neon_services.protocols.pgserver import EndConnection, PgServer, ServerConnection
@@ -143,7 +144,7 @@ class PlainPostgres:
     """A stock server whose commits wait for the walproposer."""
 
     def __init__(self, base: Path, major: int) -> None:
-        self.bin = Path(f"/usr/lib/postgresql/{major}/bin")
+        self.bin = POSTGRES / str(major) / "bin"
         self.base = base
         self.data = base / "pgdata"
         self.port = free_port()

@@ -1,0 +1,72 @@
+"""Run a module with a choice of Postgres majors: ``python -m tests.majors 15,17,18 MODULE [ARGS...]``.
+
+The major of this machine's Debian release is its package. The others are conda-forge's builds, installed with micromamba below
+build/majors. The module gets NEON_PG_DISTRIB_DIR and NEON_LIB_DIR with exactly the chosen majors; tests of one major take
+the newest.
+"""
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+from debian_images.shell import UserError, locked, say, sh
+from neon_services.ground.postgres_majors import MAJORS
+
+REPOSITORY = Path(__file__).resolve().parents[1]
+STORE = REPOSITORY / "build" / "majors"
+DEBIAN = Path("/usr/lib/postgresql")
+_EXTENSIONS = ("pgvector",)
+
+
+def install(major: int) -> tuple[Path, Path]:
+    """The directory of a major's server, and the one for our libraries. Raises UserError."""
+    if (DEBIAN / str(major) / "bin/postgres").exists():
+        return DEBIAN / str(major), REPOSITORY / f"build/lib/pg{major}"
+    prefix, packages = STORE / f"conda-{major}", [f"postgresql={major}", *_EXTENSIONS]
+    complete = prefix / f"has-{'-'.join(packages)}"  # an environment contains its own path, so it cannot be renamed into place
+    if not complete.exists():
+        if shutil.which("micromamba") is None:
+            raise UserError(f"Postgres {major} comes from conda-forge: install micromamba")
+        say(f"installing Postgres {major} from conda-forge")
+        if prefix.exists():
+            shutil.rmtree(prefix)
+        sh("micromamba", "create", "--yes", "--prefix", prefix, "--override-channels", "--channel", "conda-forge", *packages)
+        # the builds are configured with a glibc that still had this header
+        (prefix / "include/server/xlocale.h").write_text("#include <locale.h>\n")
+        complete.touch()
+    return prefix, prefix / "neon"
+
+
+def prepare(majors: list[int]) -> dict[str, str]:
+    """Install and compile what is missing or stale; the environment variables that select these majors."""
+    choice = STORE / "-".join(map(str, majors))
+    for major in majors:
+        with locked(STORE / f"{major}.lock"):
+            server, libraries = install(major)
+            variables = [f"PG_CONFIG={server}/bin/pg_config", f"OUT={libraries}"]
+            sys.stderr.write(sh("make", "-s", f"-j{os.cpu_count()}", "-C", REPOSITORY / "postgres_ext", *variables).stdout)
+            for link, target in ((choice / f"postgres/{major}", server), (choice / f"lib/pg{major}", libraries)):
+                if link.resolve() != target.resolve():
+                    link.parent.mkdir(parents=True, exist_ok=True)
+                    link.unlink(missing_ok=True)
+                    link.symlink_to(target)
+    return {"NEON_PG_DISTRIB_DIR": str(choice / "postgres"), "NEON_LIB_DIR": str(choice / "lib")}
+
+
+def main(arguments: list[str]) -> int:
+    """Becomes the module; returns 2 when that cannot be run."""
+    if len(arguments) < 2 or not set(arguments[0].split(",")) <= set(map(str, MAJORS)):
+        say(f"usage: python -m tests.majors MAJOR[,MAJOR...] MODULE [ARGS...], with majors {min(MAJORS)} to {max(MAJORS)}")
+        return 2
+    os.umask(0o022)  # the servers run as the user postgres
+    try:
+        variables = prepare(sorted(set(map(int, arguments[0].split(",")))))
+    except UserError as error:
+        say(f"error: {error}")
+        return 2
+    os.execve(sys.executable, [sys.executable, "-m", *arguments[1:]], os.environ | variables)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
