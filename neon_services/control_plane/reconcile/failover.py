@@ -109,7 +109,12 @@ class Failover:
             endpoint = state.projects[project_id].endpoints[endpoint_id]
             host = self._probes.hosts.get(endpoint.compute_host)
             if endpoint.start_until > time.time() and (host is None or host.answers):
-                jobs.begin(f"failover of endpoint {endpoint_id}", partial(self._start, project_id, endpoint_id))
+                jobs.begin(f"failover of endpoint {endpoint_id}", partial(self._retry, project_id, endpoint_id))
+
+    async def _retry(self, project_id: str, endpoint_id: str) -> None:
+        """A promotion on a pageserver that is about to be replaced would lose the standby's cache."""
+        if not await self._probes.is_in_doubt(self._log.state, self._log.state.project(project_id).pageserver):
+            await self._start(project_id, endpoint_id)
 
     async def _start(self, project_id: str, endpoint_id: str) -> None:
         state = await self._computes.state_soon()  # a client may have suspended it, also through another control plane
