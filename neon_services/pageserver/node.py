@@ -45,6 +45,7 @@ from neon_services.pageserver.page_service.server import PageService
 from neon_services.pageserver.settings import Settings
 from neon_services.pageserver.tenants.bootstrap import bootstrap_timeline
 from neon_services.pageserver.tenants.import_cluster import import_basebackup
+from neon_services.pageserver.tenants.major_upgrade import import_upgrade
 from neon_services.pageserver.tenants.manager import TenantManager
 from neon_services.pageserver.tenants.timelines import NodeResources, TimelineFactory
 from neon_services.pageserver.tenants.upcalls import ControlPlane, UpcallError
@@ -115,7 +116,9 @@ class PageserverNode:
         self.tenants.starting = True
         self.tenants.downloads.has_room = self._has_room_for_copy
         self._receivers: dict[Timeline, WalReceiver] = {}
-        self._page_service = PageService(self.find_timeline, settings.pg_keys, wait_lsn_timeout_s=settings.wait_lsn_timeout_s)
+        self._page_service = PageService(
+            self.find_timeline, settings.pg_keys, wait_lsn_timeout_s=settings.wait_lsn_timeout_s, upgrade=self._upgrade
+        )
         self._http: web.AppRunner | None = None
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -254,6 +257,17 @@ class PageserverNode:
         """Let Postgres recover a backup, and import what it has then."""
         work_dir = self.settings.workdir / "initdb"
         return await import_basebackup(content, pg_bin_dir=self._pg_bin_dir, work_dir=work_dir, make=make)
+
+    async def _upgrade(
+        self, timeline_id: TimelineId, ancestor: Timeline, lsn: Lsn, major: int, messages: AsyncIterator[bytes]
+    ) -> Timeline:
+        if major <= ancestor.pg_version:
+            raise ApiError(400, f"timeline {ancestor} has Postgres {ancestor.pg_version}, and {major} is not newer")
+        if major not in REDO_MAJORS or not (self._pg_bin_dir(major) / "postgres").exists():
+            raise ApiError(400, f"pageserver {self.settings.node_id} has no Postgres {major}: install it there")
+        tenant = await self.tenants.active_tenant(ancestor.tenant_shard_id)
+        fill = partial(import_upgrade, messages, self.settings.workdir / "initdb", ancestor, lsn, major)
+        return await tenant.upgrade_timeline(timeline_id, ancestor, lsn, fill)
 
     def activated(self, timeline: Timeline) -> None:
         """Start receiving WAL."""

@@ -45,6 +45,9 @@ typedef struct History
 	uint32_t	capacity;
 	uint64_t	bytes;
 	uint64_t	newest_lsn;		/* of the first row */
+	uint64_t	era;			/* of the oldest WAL record: see layers/eras.py */
+	uint64_t	era_last_lsn;	/* up to where that era was searched */
+	uint32_t	later_rows;		/* those of later eras */
 } History;
 
 static inline Key

@@ -44,17 +44,28 @@ reader_keeps(Reader *reader, uint64_t lsn)
 	return keeps;
 }
 
-/* Cache the value of a finished read.  It has not changed since "first_lsn". */
-void
-timeline_remember(const Timeline *timeline, const Read *read, uint64_t first_lsn)
+/* A copy of what a read has so far, which is its value between these LSNs; or NULL. */
+static CacheEntry *
+copy_value(const Timeline *timeline, const Read *read, uint64_t first_lsn, uint64_t last_lsn)
 {
 	CacheEntry *entry = cache_entry_new(timeline->number, key_of(read), length_of(read));
 
 	if (entry == NULL)
-		return;
+		return NULL;
 	entry->first_lsn = first_lsn;
-	entry->last_lsn = read->lsn;
+	entry->last_lsn = last_lsn;
 	memcpy(entry->data, read->out, entry->size);
+	return entry;
+}
+
+/* Cache the value of a finished read.  It has not changed since "first_lsn". */
+void
+timeline_remember(const Timeline *timeline, const Read *read, uint64_t first_lsn)
+{
+	CacheEntry *entry = copy_value(timeline, read, first_lsn, read->lsn);
+
+	if (entry == NULL)
+		return;
 	cache_put(timeline->values, entry);
 	cache_release(entry);
 }
@@ -85,7 +96,13 @@ frame_room(Reader *reader, size_t bytes)
 	return reader->frame + reader->frame_bytes;
 }
 
-/* Add the history to the frame.  "base" is the page that its oldest row changes, unless that row is a base itself. */
+static RedoPool *
+redo_of(const Reader *reader)
+{
+	return reader->era < reader->timeline->era ? reader->timeline->older_redo[reader->era] : reader->timeline->redo;
+}
+
+/* Add the history's oldest era to the frame.  "base" is the page that its oldest row changes, unless that row is a base itself. */
 static void
 request_redo(Reader *reader, Read *read, const CacheEntry *base)
 {
@@ -96,16 +113,25 @@ request_redo(Reader *reader, Read *read, const CacheEntry *base)
 	RedoRequest request = {
 		.spc = (uint16_t) (read->key_hi >> 40),.db = (uint32_t) (read->key_hi >> 8),.rel = (uint32_t) (key_of(read) >> 40),
 		.block = (uint32_t) read->key_lo,.fork = (uint8_t) (read->key_lo >> 32),.has_base = base || from_image,
-		.records = history->count - from_image,.record_bytes = (uint32_t) history->bytes - (from_image ? PAGE_BYTES : 0)
+		.records = history->count - history->later_rows - from_image,.record_bytes = (uint32_t) history->bytes - (from_image ? PAGE_BYTES : 0)
 	};
 	uint8_t    *at;
 
-	if (length_of(read) != PAGE_BYTES || (from_image && oldest->length != PAGE_BYTES) || request.record_bytes % 8 != 0 ||
-		reader->timeline->redo == NULL)
+	if (history->era < reader->oldest_era)
+		reader->oldest_era = history->era;
+	if (history->era != reader->era)
 		return;
-	if (reader->waiting == 0 && !redo_pool_has_helper(reader->timeline->redo))
+	for (uint32_t i = 0; i < history->later_rows; i++)
 	{
-		reader->needs_helper = true;
+		bytes -= history->rows[i].length;
+		request.record_bytes -= history->rows[i].length;
+	}
+	if (length_of(read) != PAGE_BYTES || (from_image && oldest->length != PAGE_BYTES) || request.record_bytes % 8 != 0 ||
+		redo_of(reader) == NULL)
+		return;
+	if (reader->waiting == 0 && !redo_pool_has_helper(redo_of(reader)))
+	{
+		reader->needs_helper = redo_of(reader);
 		return;
 	}
 	if ((at = frame_room(reader, bytes)) == NULL)
@@ -113,11 +139,12 @@ request_redo(Reader *reader, Read *read, const CacheEntry *base)
 	at = mempcpy(at, &request, sizeof(request));
 	if (base != NULL)
 		at = mempcpy(at, base->data, PAGE_BYTES);
-	for (uint32_t i = history->count; i-- > 0; at += history->rows[i].length)
+	for (uint32_t i = history->count; i-- > history->later_rows; at += history->rows[i].length)
 		if (!copy_row(reader, &history->rows[i], at))
 			return;
 	reader->frame_bytes += bytes;
-	reader->first_lsns[reader->waiting] = history->newest_lsn;
+	reader->unfinished[reader->waiting] = history->later_rows > 0;
+	reader->first_lsns[reader->waiting] = history->later_rows > 0 ? history->era_last_lsn : history->newest_lsn;
 	reader->reads[reader->waiting++] = read;
 }
 
@@ -159,10 +186,17 @@ finish_redo(Reader *reader)
 
 	for (uint32_t i = 0; i < reader->waiting; i++)
 		pages[i] = reader->reads[i]->out;
-	if (!redo_pool_apply(reader->timeline->redo, reader->frame, reader->frame_bytes, reader->waiting, pages, done))
+	if (!redo_pool_apply(redo_of(reader), reader->frame, reader->frame_bytes, reader->waiting, pages, done))
 		return;
 	for (uint32_t i = 0; i < reader->waiting; i++)
-		if (done[i])
+		if (done[i] && reader->unfinished[i])
+		{
+			CacheEntry **base = &reader->bases[reader->reads[i] - reader->first];
+
+			cache_release(*base);
+			*base = copy_value(reader->timeline, reader->reads[i], reader->first_lsns[i], reader->first_lsns[i]);
+		}
+		else if (done[i])
 		{
 			reader->reads[i]->status = READ_DONE;
 			if (reader->remembers)
@@ -188,6 +222,11 @@ begin_reads(Reader *reader, Read *reads, size_t count)
 		if (read->status != READ_LEFT || read->key_hi >> 56 != 0 || read->lsn > reader->snapshot.last_record_lsn ||
 			!snapshot_keeps(&reader->snapshot, read->lsn))
 			continue;
+		if (reader->bases != NULL && reader->bases[read - reader->first] != NULL)
+		{
+			begin_read(reader, read, reader->bases[read - reader->first]);
+			continue;
+		}
 		cached = cache_get(reader->timeline->values, reader->timeline->number, key_of(read));
 		begin_read(reader, read, cached && cached->first_lsn <= read->lsn ? cached : NULL);
 		cache_release(cached);
@@ -195,10 +234,11 @@ begin_reads(Reader *reader, Read *reads, size_t count)
 	return i;
 }
 
-/* Carry out the reads whose status is READ_LEFT.  "out" of one that keeps this status holds garbage. */
-void
-reader_read(Reader *reader, Read *reads, size_t count)
+/* One pass over the reads, with the redo helpers of one era. */
+static void
+read_era(Reader *reader, Read *reads, size_t count, uint64_t era)
 {
+	reader->era = era;
 	for (size_t begun = 0; begun < count;)
 	{
 		reader->waiting = 0;
@@ -212,6 +252,25 @@ reader_read(Reader *reader, Read *reads, size_t count)
 		epoch_leave(&reader->epoch);
 		if (reader->waiting > 0)
 			finish_redo(reader);
+	}
+}
+
+/* Carry out the reads whose status is READ_LEFT.  "out" of one that keeps this status holds garbage. */
+void
+reader_read(Reader *reader, Read *reads, size_t count)
+{
+	uint64_t	own = reader->oldest_era = reader->timeline->era;
+
+	read_era(reader, reads, count, own);
+	if (reader->oldest_era < own && (reader->bases = calloc(count, sizeof(CacheEntry *))) != NULL)
+	{
+		reader->first = reads;
+		for (uint64_t era = reader->oldest_era; era <= own; era++)
+			read_era(reader, reads, count, era);
+		for (size_t i = 0; i < count; i++)
+			cache_release(reader->bases[i]);
+		free(reader->bases);
+		reader->bases = NULL;
 	}
 	if (reader->frame_capacity > 2 * FRAME_BYTES)
 	{
@@ -272,6 +331,6 @@ timeline_read_values(const Timeline *timeline, ValueRead *reads, size_t count, u
 				used += read_value(&reader, &reads[i], lsn, out, used, room);
 			}
 	epoch_leave(&reader.epoch);
-	*obstacles = (Obstacles) {reader.snapshot.closed, false};
+	*obstacles = (Obstacles) {reader.snapshot.closed, NULL};
 	reader_end(&reader);
 }

@@ -41,7 +41,7 @@ typedef struct ValueRead
 typedef struct Obstacles
 {
 	const LayerSlot *closed;	/* open this layer */
-	uint64_t	no_helper;		/* start a redo helper */
+	const RedoPool *no_helper;	/* start a redo helper there */
 } Obstacles;
 
 /* One thread's buffers. */
@@ -49,7 +49,11 @@ typedef struct Reader
 {
 	const Timeline *timeline;
 	bool		remembers;		/* reconstructed pages go into the cache */
-	bool		needs_helper;
+	const RedoPool *needs_helper;
+	uint64_t	era;			/* whose records this pass applies */
+	uint64_t	oldest_era;		/* that a read has needed */
+	const Read *first;
+	CacheEntry **bases;			/* for each read from "first" on, its page at the end of an earlier era; or NULL */
 	EpochMember epoch;
 	Snapshot	snapshot;
 	FileReader	files;
@@ -60,6 +64,7 @@ typedef struct Reader
 	uint32_t	waiting;		/* reads that have a request in the frame */
 	Read	   *reads[REDO_FRAME_PAGES];
 	uint64_t	first_lsns[REDO_FRAME_PAGES];
+	bool		unfinished[REDO_FRAME_PAGES];	/* a later era has records, too */
 } Reader;
 
 extern void reader_begin(Reader *reader, const Timeline *timeline, bool remembers);

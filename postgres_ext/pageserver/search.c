@@ -131,9 +131,13 @@ snapshot_search(Snapshot *snapshot, FileReader *files, Key key, uint64_t floor, 
 
 	history->count = 0;
 	history->bytes = 0;
+	history->era = snapshot->views[0]->era;
+	history->later_rows = 0;
 	for (uint32_t level = 0; level < snapshot->levels && found == FOUND_NO_BASE && ceiling > floor; level++)
 	{
 		const View *view = snapshot->views[level];
+		uint32_t	before = history->count;
+		uint64_t	last_lsn = ceiling - 1;
 
 		for (uint64_t i = 0; i < view->memory_count && found == FOUND_NO_BASE; i++)
 			if (memory_index_start(view->memory[i]) < ceiling)
@@ -143,6 +147,12 @@ snapshot_search(Snapshot *snapshot, FileReader *files, Key key, uint64_t floor, 
 			}
 		if (found == FOUND_NO_BASE)
 			found = search_files(snapshot, files, view, key, floor, &ceiling, history);
+		if (view->era != history->era && history->count > before && history->rows[before].kind != KIND_IMAGE)
+		{
+			history->era = view->era;
+			history->era_last_lsn = last_lsn;
+			history->later_rows = before;
+		}
 		ceiling = MIN(ceiling, view->ancestor_lsn + 1);
 	}
 	return found;

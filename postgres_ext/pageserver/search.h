@@ -40,6 +40,7 @@ typedef struct View
 	const uint8_t *edges;		/* they cut the key space into intervals */
 	const uint64_t *starts;		/* in "entries", of interval i: [2i] of its deltas, [2i + 1] of its images; both oldest first */
 	const LayerEntry *entries;
+	uint64_t	era;			/* how many major upgrades came before its own WAL */
 } View;
 
 typedef struct Timeline
@@ -50,6 +51,8 @@ typedef struct Timeline
 	Cache	   *blocks;
 	Cache	   *values;
 	struct RedoPool *redo;		/* NULL: no helpers */
+	uint64_t	era;
+	struct RedoPool *const *older_redo; /* for each era before */
 } Timeline;
 
 /* The views of a timeline and its ancestors as they all were at one moment. */

@@ -6,7 +6,7 @@ pages hold, so every offset in them is checked.
 
 import asyncio
 import struct
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import NamedTuple
 
 from neon_services.ground.errors import CorruptionError, NeonError
@@ -42,18 +42,29 @@ async def committed_rows(timeline: Timeline, tag: RelTag, lsn: Lsn) -> list[Row]
     if size is None or size > _PAGES_MAX:
         raise NeonError(f"catalog {tag} is missing, or has more than {_PAGES_MAX} pages: run VACUUM FULL on it")
     transactions, rows = _Transactions(timeline, lsn), []
+    async for content in _scan(timeline, tag, size, lsn):
+        xmin, xmax, infomask, header_size = _TUPLE_HEADER.unpack_from(content)
+        if await transactions.is_visible(xmin, xmax, infomask):
+            bitmap = int.from_bytes(content[_TUPLE_HEADER.size : header_size], "little")
+            rows.append(Row(content[header_size:], bitmap if infomask & _HAS_NULLS else -1))
+    return rows
+
+
+async def all_rows(timeline: Timeline, tag: RelTag, lsn: Lsn) -> AsyncIterator[bytes]:
+    """The attributes of live and dead tuples alike; none of a table that is missing. Raises CorruptionError."""
+    async for content in _scan(timeline, tag, await timeline.relations.size(tag, lsn) or 0, lsn):
+        yield content[_TUPLE_HEADER.unpack_from(content)[-1] :]
+
+
+async def _scan(timeline: Timeline, tag: RelTag, size: int, lsn: Lsn) -> AsyncIterator[bytes]:
     for first in range(0, size, _PAGES_AT_ONCE):
         halves = [keys.relation_block(tag, block) for block in range(first, min(first + _PAGES_AT_ONCE, size))]
         for page in await timeline.get_many([hi for hi, _ in halves], [lo for _, lo in halves], lsn):
             if isinstance(page, Exception):
                 raise page
             for content in _tuples(page, tag):
-                xmin, xmax, infomask, header_size = _TUPLE_HEADER.unpack_from(content)
-                if await transactions.is_visible(xmin, xmax, infomask):
-                    bitmap = int.from_bytes(content[_TUPLE_HEADER.size : header_size], "little")
-                    rows.append(Row(content[header_size:], bitmap if infomask & _HAS_NULLS else -1))
+                yield content
         await asyncio.sleep(0)
-    return rows
 
 
 def _tuples(page: bytes, tag: RelTag) -> Iterator[bytes]:

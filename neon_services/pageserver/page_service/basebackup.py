@@ -38,6 +38,7 @@ from neon_services.ground.lsn import (
 from neon_services.ground.postgres_majors import postgres_major
 from neon_services.pageserver import keys
 from neon_services.pageserver.catalogs.catalog_pages import catalog_pages
+from neon_services.pageserver.catalogs.dumped_files import dumped_files
 from neon_services.pageserver.ingest.tip import decode_prepared, replication_origins
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag
 from neon_services.pageserver.page_service.gzip_stream import ZEROS, compressed
@@ -89,10 +90,13 @@ class BasebackupOptions:
     previous_lsn: Lsn | None = None  #: fullbackup: what the caller says that the record before was
     lazy_xact: bool = False  #: see slru_pages.LAZY_XACT
     catalog_pages: bool = True  #: of a skeleton; a compute that adopts its earlier files has them
+    catalogs_only: bool = False  #: of a full one: see protocols/major_upgrade.py
 
 
 async def basebackup(timeline: Timeline, lsn: Lsn, options: BasebackupOptions) -> AsyncIterator[bytes]:
     """The tar in chunks. ``lsn`` has been waited for. Raises BasebackupRefused below the GC cutoff."""
+    if timeline.eras and lsn <= timeline.eras[-1].last_lsn:
+        raise BasebackupRefused(f"{format_lsn(lsn)} is before the upgrade to Postgres {timeline.pg_version}: use the ancestor")
     retention = timeline.retention_at(lsn)
     if not retention.keeps(lsn):
         raise BasebackupRefused(
@@ -248,6 +252,11 @@ class _Basebackup:
                 if has_map:
                     yield self._file(f"{directory}/PG_VERSION", version)
                     yield self._file(f"{directory}/pg_filenode.map", await self._map(spc, db))
+                if self._options.catalogs_only:
+                    dumped = await dumped_files(self._timeline, spc, db, self._lsn) if has_map else set()
+                    for rel in sorted({tag.rel for tag in tags} - dumped):
+                        yield self._file(f"{directory}/{rel}", b"")
+                    tags = [tag for tag in tags if tag.rel in dumped]
             async for part in self._relation_files(directory, tags, sizes):
                 yield part
 

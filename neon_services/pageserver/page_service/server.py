@@ -2,7 +2,7 @@
 
 Commands: ``pagestream_v2|v3 TENANT TIMELINE``, ``basebackup TENANT TIMELINE [LSN] [--gzip] [--replica] [--skeleton]``,
 ``fullbackup TENANT TIMELINE [LSN] [PREV_LSN]``, ``lease lsn TENANT TIMELINE LSN``, ``set ...``. A connection is bound to the
-first tenant that it names; a token of a tenant is for that tenant's connections only.
+first tenant that it names; a token of a tenant is for that tenant's connections only. protocols/major_upgrade.py has two more.
 
 Invariant: responses of a pagestream are in the order of its requests. While a batch is being answered the next requests pile up
 and become the next batch, so batches are as large as the client's pipelining and there are no timers.
@@ -11,7 +11,7 @@ and become the next batch, so batches are as large as the client's pipelining an
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 
 from prometheus_client import Histogram
@@ -19,7 +19,7 @@ from prometheus_client import Histogram
 from neon_services.ground.auth import Claims, KeyRing, Scope
 from neon_services.ground.errors import Cancelled, NeonError
 from neon_services.ground.http import ApiError
-from neon_services.ground.ids import TenantId, TimelineId
+from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.ground.turns import Turns
 from neon_services.pageserver.page_service.basebackup import BasebackupOptions, basebackup
@@ -43,6 +43,8 @@ _BASEBACKUPS = Histogram("pageserver_basebackup_query_seconds", "Time of a baseb
 
 #: Finds an active timeline of a tenant. Raises ApiError 404 when it is not here, 503 when it is not active in time.
 FindTimeline = Callable[[TenantId, TimelineId], Awaitable[Timeline]]
+#: Makes a timeline with this id over an ancestor at an LSN, of this major and of these messages.
+Upgrade = Callable[[TimelineId, Timeline, Lsn, int, AsyncIterator[bytes]], Awaitable[Timeline]]
 
 
 class PageService:
@@ -54,9 +56,11 @@ class PageService:
         keys: KeyRing | None = None,
         *,
         wait_lsn_timeout_s: float = DEFAULT_WAIT_LSN_TIMEOUT_S,
+        upgrade: Upgrade | None = None,
     ) -> None:
         """Without ``keys`` nobody is asked for a token."""
         self.find_timeline = find_timeline
+        self.upgrade = upgrade
         self.access = pg_access.PgAccess(keys, Scope.PAGESERVER_API)
         self.wait_lsn_timeout_s = wait_lsn_timeout_s
         self.threads = PageThreads()
@@ -106,6 +110,8 @@ class _Session:
             await self._fullbackup(connection, words[1:], sql)
         elif verb == "lease":
             await self._lease(connection, words[1:], sql)
+        elif verb == "upgrade" and self._service.upgrade is not None:
+            await self._upgrade(connection, self._service.upgrade, words[1:], sql)
         elif verb == "set":
             connection.send_command_complete("SELECT 1")
         else:
@@ -157,8 +163,30 @@ class _Session:
 
     async def _fullbackup(self, connection: ServerConnection, words: list[str], sql: str) -> None:
         timeline = await self._timeline(words[:2], sql)
-        options = BasebackupOptions(full=True, previous_lsn=_lsn(words[3:4]))
-        await self._send_basebackup(connection, timeline, _lsn(words[2:3]), options)
+        plain = [word for word in words if word != "--catalogs"]
+        options = BasebackupOptions(full=True, previous_lsn=_lsn(plain[3:4]), catalogs_only=plain != words)
+        await self._send_basebackup(connection, timeline, _lsn(plain[2:3]), options)
+
+    async def _upgrade(self, connection: ServerConnection, upgrade: Upgrade, words: list[str], sql: str) -> None:
+        try:
+            tenant, new, old, at, major = words
+            timeline_id, lsn, pg_version = TimelineId.parse(new), parse_lsn(at), int(major)
+        except ValueError:
+            raise ServerError("XX000", f"expected upgrade TENANT NEW_TIMELINE TIMELINE LSN MAJOR: {sql[:200]!r}") from None
+        ancestor = await self._timeline([tenant, old], sql)
+        pg_access.check_write(self._claims, TenantTimelineId(ancestor.tenant_id, timeline_id))
+
+        async def messages() -> AsyncIterator[bytes]:
+            connection.begin_copy_both()  # only now, so that a refusal is the answer to the command
+            while (message := await connection.next_copy_data()) is not None:
+                yield message
+
+        try:
+            timeline = await upgrade(timeline_id, ancestor, lsn, pg_version, messages())
+        except (ApiError, OSError) as error:
+            raise ServerError("XX000", str(error)) from error
+        connection.send_copy_data(format_lsn(timeline.last_record_lsn).encode())
+        connection.end_copy_out()
 
     async def _send_basebackup(
         self, connection: ServerConnection, timeline: Timeline, lsn: Lsn | None, options: BasebackupOptions

@@ -43,6 +43,7 @@ class Tenant(TenantTimelines):
         self._creation = TimelineCreation(self)
         self.create_timeline = self._creation.create
         self.import_timeline = self._creation.import_timeline
+        self.upgrade_timeline = self._creation.upgrade
         self._deleting: dict[TimelineId, asyncio.Task[None]] = {}
         self._load_task: asyncio.Task[None] | None = None
 

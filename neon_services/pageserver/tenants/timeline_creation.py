@@ -68,6 +68,22 @@ class TimelineCreation:
             raise ApiError(409, f"timeline {timeline_id} already exists: import into a new one")
         return await self._begin(timeline_id, None, lambda: self._fill(timeline_id, 0, fill))
 
+    async def upgrade(self, timeline_id: TimelineId, ancestor: Timeline, lsn: Lsn, fill: Fill) -> Timeline:
+        """The same over what it inherits from an ancestor of an older major. Raises GarbageCollected, too."""
+        if timeline_id in self._tenant.timelines:
+            raise ApiError(409, f"timeline {timeline_id} already exists: upgrade into a new one")
+        if not ancestor.ancestor_lsn <= lsn <= ancestor.last_record_lsn:
+            raise ApiError(406, f"{format_lsn(lsn)} is not in the history of timeline {ancestor.timeline_id}")
+
+        async def make() -> Timeline:
+            self._tenant.refuse_if_superseded(ancestor)
+            if ancestor.uploads.remote_consistent_lsn < lsn:
+                ancestor.freeze()  # as for a branch
+            with ancestor.retention.reading(lsn):
+                return await self._fill(timeline_id, 0, fill, ancestor, lsn)
+
+        return await self._begin(timeline_id, ancestor.timeline_id, make)
+
     async def _begin(
         self, timeline_id: TimelineId, ancestor: TimelineId | None, make: Callable[[], Awaitable[Timeline]]
     ) -> Timeline:
@@ -122,16 +138,23 @@ class TimelineCreation:
 
         return await self._fill(timeline_id, pg_version, fill)
 
-    async def _fill(self, timeline_id: TimelineId, default_pg_version: int, fill: Fill) -> Timeline:
-        """A timeline from nothing."""
+    async def _fill(
+        self,
+        timeline_id: TimelineId,
+        default_pg_version: int,
+        fill: Fill,
+        ancestor: Timeline | None = None,
+        ancestor_lsn: Lsn = INVALID_LSN,
+    ) -> Timeline:
+        """A timeline that exists only when it is filled."""
         made: list[Timeline] = []
 
         def make(initdb_lsn: Lsn, *, first_lsn: Lsn | None = None, pg_version: int | None = None) -> Timeline:
             nothing_yet = IndexPart(
-                disk_consistent_lsn=INVALID_LSN,
+                disk_consistent_lsn=ancestor_lsn,
                 prev_record_lsn=None,
-                ancestor_timeline=None,
-                ancestor_lsn=INVALID_LSN,
+                ancestor_timeline=None if ancestor is None else ancestor.timeline_id,
+                ancestor_lsn=ancestor_lsn,
                 latest_gc_cutoff_lsn=initdb_lsn,
                 initdb_lsn=first_lsn or initdb_lsn,
                 pg_version=pg_version or default_pg_version,
@@ -153,9 +176,13 @@ class TimelineCreation:
             timeline.uploads.upload(timeline.layer_map.layers)
             timeline.uploads.delete_objects([mark])
             await timeline.uploads.wait()
+            if ancestor is not None:
+                await self._check_ancestor_is_ours(timeline, ancestor)
         except BaseException:
             for unfinished in made:
                 await unfinished.shutdown(flush=False)
+                if ancestor is not None:
+                    ancestor.branches.discard(unfinished)
             node.environment.disk.remove_tree(self._tenant.timeline_directory(timeline_id), ignore_errors=True)
             with contextlib.suppress(RemoteStorageError):  # then it stays, which harms nobody
                 await node.environment.writes.carry_out(mark, node.remote.delete([mark]))

@@ -19,7 +19,7 @@ from neon_services.pageserver.timeline.retention import Retention
 
 class _View(ctypes.Structure):
     _fields_ = fields(
-        "ancestor ancestor_lsn cutoff_lsn leased_count leased_lsns memory_count memory edge_count edges starts entries"
+        "ancestor ancestor_lsn cutoff_lsn leased_count leased_lsns memory_count memory edge_count edges starts entries era"
     )
 
 
@@ -49,6 +49,7 @@ class PublishedView:
         retention: Retention,
         ancestor: ctypes.Structure | None,
         ancestor_lsn: Lsn,
+        era: int = 0,
     ) -> None:
         """``in_memory`` is newest first; ``ancestor`` is the ``Timeline`` of search.h."""
         self.table = table
@@ -67,6 +68,7 @@ class PublishedView:
             memory.ctypes.data,
             len(table.edges),
             *(array.ctypes.data for array in (table.edges, table.starts, table.entries)),
+            era,
         )
         self._kept = (leased_lsns, memory, tuple(in_memory))
         self.address = ctypes.addressof(self._structure)

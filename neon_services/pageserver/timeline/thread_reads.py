@@ -21,6 +21,7 @@ from neon_services.ground.libraries import bind_waldec
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver import keys
 from neon_services.pageserver.keys import PAGE_SIZE, SIZE_BLOCK, RelTag
+from neon_services.pageserver.layers.eras import Era
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.layer import Layer
 from neon_services.pageserver.layers.layer_map import LayerMap
@@ -41,7 +42,7 @@ _numbers = itertools.count()
 
 
 class _Timeline(ctypes.Structure):
-    _fields_ = fields("number view last_record_lsn blocks values redo")
+    _fields_ = fields("number view last_record_lsn blocks values redo era older_redo")
 
 
 class _Obstacles(ctypes.Structure):
@@ -65,6 +66,7 @@ class Source(Protocol):
     tenant_id: TenantId
     pg_version: int
     ancestor_lsn: Lsn
+    eras: tuple[Era, ...]
     layer_map: LayerMap
     retention: Retention
     thread_reads: "ThreadReads | None"
@@ -85,7 +87,11 @@ class ThreadReads:
         self._timeline = timeline
         self._resources = resources
         self._redo = resources.redo.of(timeline.tenant_id, timeline.pg_version)
-        self._structure = _Timeline(next(_numbers), 0, 0, resources.blocks, resources.values, self._redo.address)
+        older = [resources.redo.of(timeline.tenant_id, era.pg_version) for era in timeline.eras]
+        self._pools = {pool.address: pool for pool in (*older, self._redo)}
+        self._older_redo = np.array([pool.address for pool in older], np.uint64)
+        redo = (self._redo.address, len(older), self._older_redo.ctypes.data)
+        self._structure = _Timeline(next(_numbers), 0, 0, resources.blocks, resources.values, *redo)
         self.address = ctypes.addressof(self._structure)
         self._view = Published(self._structure, "view")
         self._tip = Published(self._structure, "last_record_lsn")
@@ -113,6 +119,7 @@ class ThreadReads:
             timeline.retention,
             None if ancestor is None else ancestor._structure,
             timeline.ancestor_lsn,
+            len(timeline.eras),
         )
         self._view.set(view.address, (view, ancestor))
         self._published = self._layers()
@@ -160,9 +167,9 @@ class ThreadReads:
         while True:
             async with self._threads:
                 obstacles = await asyncio.get_running_loop().run_in_executor(self._resources.threads, read, *arguments)
-            if obstacles.no_helper and 0 not in tried:
-                tried.add(0)
-                await self._redo.ensure_helper()
+            if obstacles.no_helper and obstacles.no_helper not in tried:
+                tried.add(obstacles.no_helper)
+                await self._pools[obstacles.no_helper].ensure_helper()
             elif obstacles.closed and obstacles.closed not in tried and await self._open(obstacles.closed):
                 tried.add(obstacles.closed)
             else:

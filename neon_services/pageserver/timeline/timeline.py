@@ -26,6 +26,7 @@ from neon_services.ground.errors import Cancelled, NeonError
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.pageserver.layers import fast_read
+from neon_services.pageserver.layers.eras import Era, reconstruct_across
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment
 from neon_services.pageserver.layers.layer_map import LayerMap
@@ -97,8 +98,11 @@ class Timeline:
         self.ancestor = ancestor
         self.ancestor_lsn = index.ancestor_lsn
         self.branches: set[Timeline] = set()  #: timelines that began in this one: it keeps what they inherit
+        self.eras: tuple[Era, ...] = () if ancestor is None else ancestor.eras
         if ancestor is not None:
             ancestor.branches.add(self)
+            if ancestor.pg_version != self.pg_version:
+                self.eras += (Era(ancestor.pg_version, self.ancestor_lsn, ancestor._reconstructor),)
         self.prev_record_lsn = index.prev_record_lsn or INVALID_LSN  #: the start of the last ingested record, if known
         self.conf = resources.conf  #: the tenant's effective settings; its tenant replaces them when they change
         self.state = "Loading"  #: "Loading", "Active" or "Stopping"
@@ -114,7 +118,8 @@ class Timeline:
         self.wal_source: WalSource | None = None
         #: Called when somebody begins to wait for WAL while there is no source.
         self.on_wal_wanted: Callable[[], None] = lambda: None
-        self._reconstructor = resources.reconstructor
+        self._reconstructor: Reconstructor = resources.reconstructor
+        self._reconstruct = partial(reconstruct_across, self.eras, self._reconstructor)
         self._index = index
         self._last_record = LsnWaiters(index.disk_consistent_lsn, self._lsn_is_awaited)
         #: All WAL up to here was taken in; last_record_lsn may be lower, in front of an incomplete record.
@@ -382,7 +387,7 @@ class Timeline:
 
     async def _values_in_python(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> list[Any]:
         search = await search_timeline(self, key_hi, key_lo, lsn)
-        return await self._reconstructor.reconstruct(key_hi.tolist(), key_lo.tolist(), await search.histories(), lsn)
+        return await self._reconstruct(key_hi.tolist(), key_lo.tolist(), await search.histories(), lsn)
 
     async def read_pages(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn, pages: U8Array) -> dict[int, NeonError]:
         """Pages by the Python route alone, to the rows of ``pages``; the errors of those that cannot be had, by number."""
@@ -395,7 +400,7 @@ class Timeline:
                 return {}
             found = await search.histories()
             histories = [found[number] for number in left.tolist()]
-            values = await self._reconstructor.reconstruct(key_hi[left].tolist(), key_lo[left].tolist(), histories, lsn)
+            values = await self._reconstruct(key_hi[left].tolist(), key_lo[left].tolist(), histories, lsn)
         errors: dict[int, NeonError] = {}
         for number, value in zip(left.tolist(), values, strict=True):
             if isinstance(value, bytes):

@@ -24,7 +24,7 @@ from neon_services.pageserver.layers.values import IMAGE, NATIVE, TOMBSTONE, WAL
 from neon_services.pageserver.maintenance.scheduler import Housekeeper
 from neon_services.pageserver.timeline.retention import GarbageCollected
 from tests import seeds
-from tests.unit.pageserver.page_service.fake_helper import DIE, HANG, LIE, REFUSE
+from tests.unit.pageserver.page_service.fake_helper import DIE, HANG, LIE, REFUSE, redo
 from tests.unit.pageserver.page_service.thread_fixtures import (
     BLOCKS,
     FORGETFUL,
@@ -101,7 +101,8 @@ async def test_both_routes_agree_on_random_histories(tmp_path: Path, monkeypatch
             timeline = rng.choice(list(gone))
             change(timeline, rng, gone[timeline])
             match rng.choices(
-                ("", "freeze", "flush", "compact", "image", "forget", "branch", "detach"), (20, 3, 8, 6, 1, 1, 1, 1)
+                ("", "freeze", "flush", "compact", "image", "forget", "branch", "detach", "upgrade"),
+                (20, 3, 8, 6, 1, 1, 1, 1, 1),
             ):
                 case ["freeze"]:
                     timeline.freeze()
@@ -119,6 +120,8 @@ async def test_both_routes_agree_on_random_histories(tmp_path: Path, monkeypatch
                     ancestor = timeline.timeline_id
                     branch = await engine.last_tenant.create_timeline(TimelineId.generate(), pg_version=15, ancestor=ancestor)
                     gone[branch] = set(gone[timeline])
+                case ["upgrade"]:
+                    gone[await engine.upgrade(timeline)] = set(gone[timeline])
                 case ["detach"]:
                     await detach_from_ancestor(timeline)
             timeline = rng.choice(list(gone))
@@ -200,6 +203,24 @@ async def test_a_helper_that_fails_is_replaced(tmp_path: Path, fault: bytes):
         assert [page is None for page in await by_threads(timeline, [0, 1, 2], lsn)] == [False, True, True]
         assert await timeline.get(hi, lo + 1, lsn) == (await by_python(timeline, [2], lsn))[0]
         assert [helper.poll() is None for helper in engine.helpers] == [False, True]
+
+
+@pytest.mark.parametrize("cache_bytes", [0, 8 << 20])
+async def test_each_record_is_applied_by_the_major_that_wrote_it(tmp_path: Path, cache_bytes: int):
+    """The bits of a block's number say under which of three majors it changes."""
+    rng, blocks = random.Random(seeds.current()), range(8)
+    async with thread_engine(tmp_path, cache_bytes=cache_bytes) as engine:
+        timeline = await engine.make_timeline(rng)
+        expected = await by_python(timeline, blocks, timeline.last_record_lsn)
+        for era in range(3):
+            for block in [block for block in blocks if block >> era & 1] * 2:
+                write(timeline, [change := row(rng, TAG, block, WAL)])
+                expected[block] = redo((*TAG, block), expected[block], change[-1], 1, 15 + era)
+            timeline = await engine.upgrade(timeline) if era < 2 else timeline
+        for step in (detach_from_ancestor, create_image_layers, maintain):
+            for route in (by_python, by_threads, by_threads):
+                assert await route(timeline, blocks, timeline.last_record_lsn) == expected
+            await step(timeline)
 
 
 async def test_tenants_share_no_helper_and_idle_helpers_end(tmp_path: Path):

@@ -5,18 +5,21 @@ import random
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Sequence
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 
 from neon_services.ground.ids import TimelineId
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag, relation_block, relation_size
+from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.thread_resources import ThreadResources
 from neon_services.pageserver.layers.values import IMAGE, TOMBSTONE, ValueBatch
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.wal.redo import RedoHelper, RedoRequest, RedoResult, RedoStatus
 from neon_services.wal.redo_for_threads import ThreadRedoPools
-from tests.unit.pageserver.engine_fixtures import Engine, new_shard
+from tests.unit.pageserver.engine_fixtures import Engine, concatenate, new_shard
 from tests.unit.pageserver.page_service import fake_helper
 
 TAG = RelTag(1663, 5, 0x0100_4000, 0)  # its number reaches into both halves of a key
@@ -30,15 +33,17 @@ class ThreadEngine(Engine):
         self.pools = ThreadRedoPools(self._start_helper, timeout_s)
         self.resources = ThreadResources(cache_bytes, self.pools)
         super().__init__(base, node_conf=conf, threads=self.resources)
-        self.redo.apply = self._apply
+        self.node.reconstructor = lambda _, major: Reconstructor(
+            SimpleNamespace(apply=partial(self._apply, major)), concatenate
+        )
 
-    async def _start_helper(self, _major: int) -> RedoHelper:
-        pipe, command = subprocess.PIPE, [sys.executable, "-IS", fake_helper.__file__]
+    async def _start_helper(self, major: int) -> RedoHelper:
+        pipe, command = subprocess.PIPE, [sys.executable, "-IS", fake_helper.__file__, str(major)]
         self.helpers.append(subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, bufsize=0))  # noqa: ASYNC220
         return RedoHelper(self.helpers[-1], 60)
 
-    async def _apply(self, requests: Sequence[RedoRequest]) -> list[RedoResult]:
-        pages = [fake_helper.redo((r.spc, r.db, r.rel, r.fork, r.blk), r.base, r.entries, r.nrecords) for r in requests]
+    async def _apply(self, major: int, requests: Sequence[RedoRequest]) -> list[RedoResult]:
+        pages = [fake_helper.redo((r.spc, r.db, r.rel, r.fork, r.blk), r.base, r.entries, r.nrecords, major) for r in requests]
         return [RedoResult(RedoStatus.OK if page else RedoStatus.ERROR, page, "" if page else "refused") for page in pages]
 
     async def make_timeline(self, rng: random.Random) -> Timeline:
@@ -47,6 +52,16 @@ class ThreadEngine(Engine):
         timeline = await self.last_tenant.create_timeline(TimelineId.generate(), pg_version=15)
         write(timeline, [size_row(TAG, BLOCKS), *(row(rng, TAG, block, IMAGE) for block in range(BLOCKS))])
         return timeline
+
+    async def upgrade(self, ancestor: Timeline) -> Timeline:
+        """A child of the next major that inherits everything."""
+
+        async def fill(make):
+            timeline = make(ancestor.last_record_lsn + 8, pg_version=ancestor.pg_version + 1)
+            write(timeline, [size_row(TAG, BLOCKS)])
+            return timeline
+
+        return await self.last_tenant.upgrade_timeline(TimelineId.generate(), ancestor, ancestor.last_record_lsn, fill)
 
 
 @contextlib.asynccontextmanager

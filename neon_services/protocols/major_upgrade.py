@@ -1,0 +1,44 @@
+"""The two commands of the page service by which a compute host upgrades a timeline to a newer major.
+
+``fullbackup TENANT TIMELINE LSN --catalogs`` gives a data directory with catalogs and sequences, and an empty file for each
+other relation. ``upgrade TENANT NEW_TIMELINE TIMELINE LSN MAJOR`` takes what pg_upgrade has made of that, in COPY BOTH mode:
+each message is a path, a zero byte and the next piece of that file. ``INHERITED`` comes last, and the answer, the new
+timeline's last LSN, says that it is in the bucket.
+"""
+
+import re
+
+import msgspec
+
+TIMEOUT_S = 1800.0  #: of one run
+OUTCOME_FILE = "upgrade.json"  #: compute_ctl leaves it for the compute agent
+#: The paths of the relations that pg_upgrade has transferred, one on each line.
+INHERITED = "neon.inherited"
+#: What the pageserver stores of the new data directory.
+STORED_FILE = re.compile(
+    r"global/pg_control|(global|base/[0-9]{1,10})/(pg_filenode\.map|[0-9]{1,10}(_init|_fsm|_vm)?(\.[0-9]{1,4})?)"
+    r"|(pg_xact|pg_multixact/members|pg_multixact/offsets)/[0-9A-F]{1,5}"
+)
+
+
+class Target(msgspec.Struct, frozen=True):
+    """``spec.upgrade``."""
+
+    timeline_id: str
+    in_place: bool = False  #: it will replace the old timeline, so nothing that this one does may be lost silently
+
+
+class Outcome(msgspec.Struct, frozen=True):
+    """How a run has ended."""
+
+    problem: str = ""
+    is_objection: bool = False  #: another attempt would fail, too
+
+    def encode(self) -> bytes:
+        """The content of ``OUTCOME_FILE``."""
+        return msgspec.json.encode(self)
+
+    @classmethod
+    def decode(cls, content: bytes) -> "Outcome":
+        """Raises ValueError."""
+        return msgspec.json.decode(content, type=cls)
