@@ -23,6 +23,7 @@ from neon_services.compute.spec import read_config
 from neon_services.compute.standby_node import StandbyNode
 from neon_services.compute.status import Status
 from neon_services.compute.tokens import TokenVerifier
+from neon_services.compute.upgrade_job import UpgradeJob
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import serve, serve_unix
 from neon_services.ground.process import PidFile, configure_logging, run_service, wait_for_stop_signal
@@ -80,6 +81,9 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--pooler-port", type=int, help="port of PgBouncer, which POST /pooler starts; it replaces an internal API on that port"
     )
+    parser.add_argument(
+        "--upgrade-pgbin", type=Path, help="do not serve: upgrade to the major of this postgres program; for the compute agent"
+    )
     parser.add_argument("--dev", action="store_true", help="accepted for compatibility")
     for option in ("--remote-ext-base-url", "--installed-extensions-collection-interval", "--pg-init-timeout"):
         parser.add_argument(option, help=argparse.SUPPRESS)
@@ -131,6 +135,10 @@ async def run(arguments: argparse.Namespace, proposer: ProposerProgram) -> int:
     """Run the compute and its HTTP servers."""
     options = _options(arguments, proposer)
     config = read_config(arguments.config)
+    if arguments.upgrade_pgbin is not None:
+        proposer.discard()
+        job = UpgradeJob(config.spec, options.pgdata.with_name("up"), Path(options.pgbin), arguments.upgrade_pgbin)
+        return await _until_signal(asyncio.create_task(job.run(options.privileged_role)))
     external = arguments.external_http_port if arguments.http_port is None else arguments.http_port
     internal = arguments.internal_http_port if arguments.http_port is None else arguments.http_port + 1
     verifier = TokenVerifier(config.jwks, options.compute_id) if config.jwks else None
@@ -156,6 +164,15 @@ async def run(arguments: argparse.Namespace, proposer: ProposerProgram) -> int:
         for server in servers:
             await server.cleanup()
         del lock
+
+
+async def _until_signal(work: "asyncio.Task[int]") -> int:
+    stop = asyncio.create_task(wait_for_stop_signal())
+    await asyncio.wait([work, stop], return_when=asyncio.FIRST_COMPLETED)
+    for task in (work, stop):
+        task.cancel()
+    await asyncio.wait([work, stop])
+    return 1 if work.cancelled() else work.result()
 
 
 async def _linger(node: ComputeNode, signalled: asyncio.Event) -> None:

@@ -25,7 +25,8 @@ FIRST_PAUSE_S = 0.5
 PAUSE_FACTOR = 1.5
 
 
-async def _connect(address: PageserverAddress, ttid: TenantTimelineId, token: str | None) -> pgclient.PgClient:
+async def connect(address: PageserverAddress, ttid: TenantTimelineId, token: str | None) -> pgclient.PgClient:
+    """To the page service. Raises OSError, NeonError."""
     options = f"-c neon.compute_mode=primary -c tenant_id={ttid.tenant_id} -c timeline_id={ttid.timeline_id}"
     parameters = {"application_name": "compute_ctl", "options": options, LAZY_XACT: "on"}
     return await pgclient.connect(address.host, address.port, parameters=parameters, password=token, timeout=CONNECT_TIMEOUT_S)
@@ -71,7 +72,7 @@ async def _fetch_once(
     tar: io.BytesIO,
     options: Sequence[str],
 ) -> bytes:
-    client = await _connect(address, ttid, token)
+    client = await connect(address, ttid, token)
     try:
         at = "--ingested" if lsn is None else format_lsn(lsn)
         command = " ".join((f"basebackup {ttid.tenant_id} {ttid.timeline_id} {at} --gzip --skeleton", *options))
@@ -93,7 +94,7 @@ async def lease_lsn(address: PageserverAddress, ttid: TenantTimelineId, lsn: Lsn
 
     Raises OSError, TimeoutError or NeonError when there is no answer.
     """
-    client = await _connect(address, ttid, token)
+    client = await connect(address, ttid, token)
     try:
         async with asyncio.timeout(10):
             rows = await client.query(f"lease lsn {ttid.tenant_id} {ttid.timeline_id} {format_lsn(lsn)} ")

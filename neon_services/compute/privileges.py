@@ -65,6 +65,22 @@ async def _upgrade_owners(session: Session, privileged_role: str) -> None:
             await session.execute(sql.SQL("GRANT {} TO {}").format(sql.Identifier(LOGICAL_ROLE), sql.Identifier(name)))
 
 
+async def keep_managing_roles(session: Session, privileged_role: str, old_major: int) -> None:
+    """After pg_upgrade. From Postgres 16 on, CREATEROLE needs ADMIN OPTION on a role, and owners have no superuser to ask."""
+    if old_major * 10000 >= _ALWAYS_HAD_CREATEROLE:
+        return
+    query = (
+        "SELECT r.rolname FROM pg_catalog.pg_roles r, pg_catalog.pg_roles privileged WHERE privileged.rolname = %s"
+        " AND r.oid >= 16384 AND r.rolname <> %s AND NOT pg_catalog.pg_has_role(r.oid, privileged.oid, 'MEMBER')"
+        " AND NOT pg_catalog.pg_has_role(privileged.oid, r.oid, 'MEMBER')"
+        " AND (NOT r.rolreplication OR pg_catalog.pg_has_role(r.oid, pg_catalog.to_regrole(%s), 'MEMBER'))"
+    )
+    for (name,) in await (await session.execute(query, (privileged_role, LOGICAL_ROLE, LOGICAL_ROLE))).fetchall():
+        if not await reaches_host(session, str(name)):
+            grant = sql.SQL("GRANT {} TO {} WITH ADMIN TRUE, INHERIT FALSE, SET FALSE")
+            await session.execute(grant.format(sql.Identifier(str(name)), sql.Identifier(privileged_role)))
+
+
 async def create_role(
     session: Session,
     name: str,

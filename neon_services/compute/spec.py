@@ -20,6 +20,7 @@ from neon_services.ground.lsn import Lsn, branch_lsn, parse_lsn
 from neon_services.ground.net import parse_host_port
 from neon_services.ground.validation import convert, read_json
 from neon_services.protocols.catalogs import Change
+from neon_services.protocols.major_upgrade import Target
 
 PAGESERVER_PORT = 6400
 
@@ -65,6 +66,7 @@ class ComputeSpec:
     is_standby: bool = False  #: ours; a replica that serves no client, and waits to hand its cache to a primary
     static_lsn: Lsn | None = None  #: it shows the timeline as of this LSN
     verifiers: dict[str, str] | None = None  #: ours; with ``static_lsn``, those that count instead of the stored ones
+    upgrade: Target | None = None  #: ours; for ``--upgrade-pgbin``
 
     @property
     def is_read_only(self) -> bool:
@@ -141,6 +143,7 @@ def _interpret(given: schema.Spec, changes: tuple[Change, ...]) -> ComputeSpec:
         is_standby=given.mode == "Replica" and given.standby,
         static_lsn=static_lsn,
         verifiers=given.verifiers if static_lsn else None,
+        upgrade=given.upgrade,
     )
 
 

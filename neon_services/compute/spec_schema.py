@@ -6,6 +6,7 @@ from typing import Annotated, Any, Self
 from msgspec import Meta, Struct, field
 
 from neon_services.ground.validation import Count, Name
+from neon_services.protocols.major_upgrade import Target
 
 _ACTIONS = ("delete_db", "rename_db", "delete_role", "rename_role")
 
@@ -94,6 +95,7 @@ class Spec(Struct):
     cluster: Cluster = field(default_factory=Cluster)
     delta_operations: tuple[DeltaOperation, ...] = ()
     verifiers: dict[str, str] | None = None
+    upgrade: Target | None = None
     standby: bool = False
 
 

@@ -17,6 +17,7 @@ from neon_services.compute_agent.installation import Installation
 from neon_services.compute_agent.launcher import Launcher
 from neon_services.compute_agent.parking import Parking
 from neon_services.compute_agent.resting_ports import RestingPorts
+from neon_services.compute_agent.upgrade import Upgrade
 from neon_services.compute_agent.wanted import ENDPOINT_ID, HostSettings, Wanted
 from neon_services.ground.http import ApiError
 from neon_services.ground.postgres_messages import CANNOT_START, NEEDS_PRIMARY
@@ -98,13 +99,13 @@ class Agent:
         await asyncio.gather(*(endpoint.close(stop=stop) for endpoint in self._endpoints.values()))
 
     @contextlib.contextmanager
-    def _use(self, endpoint_id: str) -> Iterator[Endpoint]:
+    def _use(self, endpoint_id: str, kind: type[Endpoint] = Endpoint) -> Iterator[Endpoint]:
         """The endpoint, made if need be; forgotten afterwards when nothing has come of it."""
         if not ENDPOINT_ID.fullmatch(endpoint_id):
             raise ApiError(400, f"{endpoint_id!r} is not the id of an endpoint: it may have a-z, 0-9 and -, at most 40 of them")
         endpoint = self._endpoints.get(endpoint_id)
         if endpoint is None:
-            endpoint = self._endpoints[endpoint_id] = Endpoint(endpoint_id, self._directory / endpoint_id, self._place)
+            endpoint = self._endpoints[endpoint_id] = kind(endpoint_id, self._directory / endpoint_id, self._place)
         endpoint.users += 1
         try:
             yield endpoint
@@ -156,6 +157,18 @@ class Agent:
         """Stop it in order."""
         await self._known(endpoint_id).suspend(keep_cache=keep_cache)
         return self._known(endpoint_id).describe()  # unless somebody has deleted it meanwhile
+
+    async def fence(self, endpoint_id: str, version: int) -> None:
+        """See ``Endpoint.fence``. Its first start may still be on its way."""
+        with self._use(endpoint_id) as endpoint:
+            await endpoint.fence(version)
+
+    async def upgrade(self, job_id: str, wanted: Wanted, pg_version: int) -> None:
+        """See ``Upgrade.run``."""
+        with self._use(job_id, Upgrade) as job:
+            if not isinstance(job, Upgrade) or wanted.past_of is None:
+                raise ApiError(400, "an upgrade needs a fixed LSN, and an id that no endpoint has")
+            await job.run(wanted, pg_version)
 
     async def schema(self, endpoint_id: str, database: str) -> str:
         """The schema of a database of a running endpoint."""

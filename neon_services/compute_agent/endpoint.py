@@ -35,6 +35,7 @@ from neon_services.compute_agent.wanted import (
     port_candidates,
     seconds_until_idle,
 )
+from neon_services.ground.durable import replace_durably
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.http import ApiError
 from neon_services.ground.pgbouncer import POOLER_OFFSET
@@ -90,6 +91,7 @@ class Endpoint:
         self.file: EndpointFile | None = None
         self._directory = Directory(directory)
         self._file_path = directory.with_suffix(".json")
+        self._fence = directory.with_suffix(".fence")
         self._place = place
         self._lock = asyncio.Lock()
         self._dumping = asyncio.Lock()  # a dump takes the agent's memory
@@ -135,6 +137,8 @@ class Endpoint:
         asked_at = self._used_at = time.time()
         async with self._lock:
             cold = False
+            if self._fence.exists() and wanted.configuration_version < int(self._fence.read_text()):
+                raise ApiError(423, f"the branch of endpoint {self.id} was to be upgraded since this request was made")
             if self._compute is not None and self._compute.serves and self.file is not None:
                 if wanted.reverts_failover(self.file.wanted):
                     raise ApiError(409, f"endpoint {self.id} has failed over since this request was made")
@@ -171,6 +175,13 @@ class Endpoint:
             await self._stop()
             if not keep_cache:
                 self._drop_cache()
+
+    async def fence(self, version: int) -> None:
+        """Stop it in order, and never start it with an earlier configuration: a control plane may act on a stale state."""
+        async with self._lock:
+            version = max(version, int(self._fence.read_text()) if self._fence.exists() else 0)
+            await asyncio.to_thread(replace_durably, self._fence, str(version).encode())
+            await self._stop()
 
     async def start_pooler(self) -> int:
         """The port of its PgBouncer. Raises ApiError, ComputeFailed."""
@@ -282,7 +293,7 @@ class Endpoint:
         self._drop_cache()
         self._leave_port()
         self.file = None
-        for suffix in (".log", ".log.old", ".new", ".json"):
+        for suffix in (".log", ".log.old", ".new", ".fence", ".json"):
             self._file_path.with_suffix(suffix).unlink(missing_ok=True)
 
     def _drop_cache(self) -> None:
@@ -322,7 +333,7 @@ class Endpoint:
             log.info("%s: starting", self.id)
             await self._prepare(wanted, reserved)
             compute = Compute(self._directory, place.launcher)
-            postgres = place.settings.pg_distrib_dir / str(wanted.pg_version) / "bin" / "postgres"
+            postgres = self._postgres(wanted.pg_version)
             start = Start(str(self._directory.path), str(postgres), self._arguments(postgres), compute.environment())
             compute.watch(await place.launcher.launch(start))
             place.launcher.limit(self.id, wanted.compute_units, reserved)
@@ -378,6 +389,9 @@ class Endpoint:
         staged.write_text(file.text(self._place.settings, self._directory.path))
         staged.rename(self._file_path)
         self.file = file
+
+    def _postgres(self, major: int) -> Path:
+        return self._place.settings.pg_distrib_dir / str(major) / "bin" / "postgres"
 
     def _arguments(self, postgres: Path) -> list[str]:
         assert self.file is not None

@@ -13,7 +13,7 @@ from neon_services.compute_agent.agent import Agent
 from neon_services.compute_agent.installation import SettingsToCheck
 from neon_services.compute_agent.wanted import parse_wanted
 from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
-from neon_services.ground.http import ApiError, json_response, make_application, read_json_object
+from neon_services.ground.http import ApiError, json_response, make_application, read_json_object, require_field
 from neon_services.ground.pgbouncer import NoPooler, find_pgbouncer
 
 _LATE_S = 2.0  # less than a control plane waits before a failover
@@ -72,6 +72,8 @@ class HttpApi:
         router.add_put("/v1/endpoint/{endpoint_id}", self._wake)
         router.add_delete("/v1/endpoint/{endpoint_id}", self._delete)
         router.add_post("/v1/endpoint/{endpoint_id}/suspend", self._suspend)
+        router.add_post("/v1/endpoint/{endpoint_id}/fence", self._fence)
+        router.add_post("/v1/endpoint/{endpoint_id}/upgrade", self._upgrade)
         router.add_get("/v1/endpoint/{endpoint_id}/schema", self._schema)
         router.add_post("/v1/endpoint/{endpoint_id}/pooler", self._start_pooler)
         router.add_get("/v1/endpoint/{endpoint_id}/verifier", self._verifier)
@@ -112,6 +114,16 @@ class HttpApi:
     async def _suspend(self, request: web.Request) -> web.Response:
         keep_cache = "drop_cache" not in request.query
         return json_response(await self._agent.suspend(request.match_info["endpoint_id"], keep_cache=keep_cache))
+
+    async def _fence(self, request: web.Request) -> web.Response:
+        version = require_field(await read_json_object(request), "configuration_version", int)
+        await self._agent.fence(request.match_info["endpoint_id"], version)
+        return json_response(None)
+
+    async def _upgrade(self, request: web.Request) -> web.Response:
+        body = await read_json_object(request)
+        await self._agent.upgrade(request.match_info["endpoint_id"], parse_wanted(body), require_field(body, "upgrade_to", int))
+        return json_response(None)
 
     async def _schema(self, request: web.Request) -> web.Response:
         database = request.query.get("database", "")

@@ -56,8 +56,11 @@ def _ignore_linger() -> None:
         raise OSError(-error, f"seccomp: {os.strerror(-error)}")
 
 
-def enter(directory: Path, cgroup: Path) -> None:
-    """Become the owner of an endpoint's directory, and see nothing of the others. Raises OSError: then the process must end."""
+def enter(directory: Path, cgroup: Path, *, names_user: bool = False) -> None:
+    """Become the owner of an endpoint's directory, and see nothing of the others. Raises OSError: then the process must end.
+
+    With ``names_user`` the user has an account in there, without which initdb and pg_upgrade do not run.
+    """
     (cgroup / "cgroup.procs").write_text("0")
     _call("unshare", _CLONE_NEWNS | _CLONE_NEWIPC)
     _mount("none", "/", _MS_REC | _MS_SLAVE)
@@ -68,6 +71,11 @@ def enter(directory: Path, cgroup: Path) -> None:
     temporary = os.open("tmp", os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=own)
     _mount("tmpfs", directory.parent, _MS_NOSUID | _MS_NODEV, "mode=755")
     directory.mkdir()
+    if names_user:
+        accounts = directory.with_name("_passwd")
+        accounts.write_text(f"endpoint:x:{uid}:{uid}::{directory}:/usr/sbin/nologin\n")
+        accounts.chmod(0o644)
+        _mount(str(accounts), "/etc/passwd", _MS_BIND)
     for descriptor, place in ((own, str(directory)), (temporary, "/tmp"), (temporary, "/var/tmp")):
         _mount(f"/proc/self/fd/{descriptor}", place, _MS_BIND)
     os.chdir(directory)

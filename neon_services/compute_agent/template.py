@@ -44,6 +44,7 @@ class Start:
     #: The control group in which it runs, in a sandbox and with its output in the journal. Without one the output is in
     #: DIRECTORY.log, and the kernel asks it to stop when the agent dies.
     cgroup: str | None = None
+    names_user: bool = False  #: see sandbox.enter
 
 
 class Template:
@@ -130,7 +131,7 @@ def _run(start: Start, parent: int, log: int, main: Callable[[], int]) -> None:
     if start.cgroup is None:
         die_with_parent(parent, "TERM")()
     else:
-        sandbox.enter(Path(start.directory), Path(start.cgroup))
+        sandbox.enter(Path(start.directory), Path(start.cgroup), names_user=start.names_user)
     name_process("compute_ctl")
     become("compute_ctl", main, start.arguments, start.environment)
 

@@ -82,6 +82,11 @@ class Wanted:
         """Whether the compute has other safekeepers or settings by now, which this control plane has not read yet."""
         return any(self._number(name) < running._number(name) for name in ("safekeepers_generation", "configuration_version"))
 
+    @property
+    def configuration_version(self) -> int:
+        """It only grows."""
+        return self._number("configuration_version")
+
     def _number(self, name: str) -> int:
         return int(self.config["spec"].get(name) or 0)
 

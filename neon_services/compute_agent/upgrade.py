@@ -1,0 +1,64 @@
+"""A major upgrade on this host: compute_ctl's job, with the user, the sandbox and the limits of an endpoint of its own."""
+
+import asyncio
+
+from neon_services.compute_agent.compute import Compute
+from neon_services.compute_agent.endpoint import Endpoint
+from neon_services.compute_agent.template import Start
+from neon_services.compute_agent.wanted import Wanted
+from neon_services.ground.http import ApiError
+from neon_services.protocols.major_upgrade import OUTCOME_FILE, TIMEOUT_S, Outcome
+
+_OUTCOME_BYTES = 1 << 16
+
+
+class Upgrade(Endpoint):
+    """It serves no client, and leaves nothing behind."""
+
+    _job: Compute | None = None
+
+    async def run(self, wanted: Wanted, pg_version: int) -> None:
+        """Return when the new timeline is stored. Raises ApiError, ComputeFailed, OSError."""
+        old, new = self._postgres(wanted.pg_version), self._postgres(pg_version)
+        launcher = self._place.launcher
+        async with self._lock:
+            try:
+                await self._prepare(wanted, 0)
+                self._job = job = Compute(self._directory, launcher)
+                arguments = [*self._arguments(old), "--upgrade-pgbin", str(new)]
+                start = Start(str(self._directory.path), str(old), arguments, job.environment(), names_user=True)
+                job.watch(await launcher.launch(start))
+                launcher.limit(self.id, wanted.compute_units)
+                if not await job.wait_end(TIMEOUT_S):
+                    raise ApiError(422, f"pg_upgrade took more than {TIMEOUT_S:g} s: use a larger endpoint")
+                outcome = self._outcome(job)
+            finally:
+                await asyncio.shield(self._end())
+        if outcome.problem:
+            raise ApiError(422 if outcome.is_objection else 503, outcome.problem)
+
+    def _outcome(self, job: Compute) -> Outcome:
+        try:
+            with self._directory.open(OUTCOME_FILE) as file:
+                return Outcome.decode(file.read(_OUTCOME_BYTES))
+        except (OSError, ValueError):
+            return Outcome(f"the upgrade was interrupted: {job.error or 'it was asked to stop'}")
+
+    async def _end(self) -> None:
+        if self._job is not None:
+            await self._job.stop()
+        await self._ended(crashed=True)
+
+    def _interrupt(self) -> None:
+        if self._job is not None:
+            self._job.ask_to_stop()
+
+    async def delete(self) -> None:
+        """Without waiting for the job's end."""
+        self._interrupt()
+        await super().delete()
+
+    async def close(self, *, stop: bool) -> None:
+        """The next agent could report its outcome to no control plane."""
+        self._interrupt()
+        await super().close(stop=stop)
