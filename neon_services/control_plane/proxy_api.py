@@ -59,6 +59,8 @@ class ProxyApi:
             raise ApiError(406, f"endpoint {endpoint_id} is disabled")
         words = dict(word.partition(":")[::2] for word in request.query.get("options", "").split())
         lsn, moment = words.get("neon_lsn"), words.get("neon_timestamp")
+        if endpoint is not None and project.is_paused(endpoint) and lsn is None and moment is None:
+            raise ApiError(423, f"the branch of endpoint {endpoint_id} is being upgraded")  # the proxy holds the client
         pooler_port = None
         is_pooled = endpoint is not None and endpoint.pooler_enabled and request.query.get("pooled") == "true"
         try:

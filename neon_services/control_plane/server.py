@@ -18,6 +18,7 @@ from neon_services.control_plane.api.restore import RestoreHandlers
 from neon_services.control_plane.api.schema import SchemaHandlers
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.api.snapshots import SnapshotHandlers
+from neon_services.control_plane.api.upgrade import UpgradeHandlers
 from neon_services.control_plane.node_api import NodeApi
 from neon_services.control_plane.proxy_api import ProxyApi
 from neon_services.control_plane.reconcile.recovery import Recovery
@@ -49,6 +50,7 @@ def public_application(services: Services) -> web.Application:
         *handlers,
         RestoreHandlers(services, branches),
         SnapshotHandlers(services, branches, endpoints),
+        UpgradeHandlers(services, branches, endpoints),
         AccountHandlers(services),
     ):
         application.add_routes(group.routes())

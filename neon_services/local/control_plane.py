@@ -109,7 +109,7 @@ class ControlPlane:
             body = {"host": services.HOST, "port": member.pg_port, "http_port": member.http_port}
             zone = {"availability_zone_id": f"az{member.id}"}
             self.operate("POST", f"/safekeeper/{member.id}", body | zone)
-        body = {"url": self._agent_url, "pg_versions": [cluster.major]}
+        body = {"url": self._agent_url, "pg_versions": sorted(services.installed_majors())}
         self.operate("POST", "/compute_host/compute1", body)
 
     def call(self, method: str, path: str, body: Any = None) -> Any:

@@ -121,7 +121,14 @@ class ComputeHost(Node):
             case "POST", ["endpoint", endpoint, "suspend"] if endpoint in self.endpoints:
                 self.running.discard(endpoint)
                 return self._describe(endpoint)
+            case "POST", ["endpoint", _, "upgrade"]:
+                return self._upgrade(body["config"]["spec"])
         raise Refusal(404, "not found")
+
+    def _upgrade(self, spec: Any) -> None:
+        pageserver = self.world.nodes[spec["pageserver_connstring"].partition("@")[2].split(":")[0]]
+        body = {"new_timeline_id": spec["upgrade"]["timeline_id"], "ancestor_timeline_id": spec["timeline_id"]}
+        pageserver.handle("POST", ["tenant", spec["tenant_id"], "timeline"], body)
 
     def _describe(self, endpoint: str) -> dict[str, Any]:
         state = "active" if endpoint in self.running else "idle"

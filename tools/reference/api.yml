@@ -183,6 +183,18 @@ routes:
           children.
       returns: BranchResult
       errors: [409, 423]
+    POST BRANCH/upgrade:
+      summary: Upgrade to a newer Postgres major, as a new branch or in place
+      body:
+        pg_version: integer The new major.
+        finalize?: boolean Upgrade the branch itself. Otherwise the result is a new branch with an endpoint.
+        name?: string Of the new branch, without finalize. Defaults to NAME_pgMAJOR.
+        preserve_under_name?: string Of the branch that keeps the old data, with finalize. Defaults to NAME_pgMAJOR.
+      returns:
+        branch?: Branch Absent while the operation is running.
+        endpoints?: Endpoint[]
+        operations: Operation[]
+      errors: [409, 423]
     GET BRANCH/schema:
       summary: Dump the schema of a database
       query:
@@ -476,6 +488,7 @@ schemas:
   Branch:
     id, project_id, name: string
     current_state: init|ready
+    pg_version: integer Its Postgres major.
     default, protected: boolean
     primary: boolean Former name of default.
     parent_id?, parent_lsn?: string

@@ -93,6 +93,7 @@ def branch_off(state: State, project: Project, source: Branch, point: Point) -> 
     project.timelines[timeline_id] = Timeline(
         safekeepers=choose_safekeepers(state), ancestor=point.timeline, ancestor_lsn=point.lsn, created_at=time.time()
     )
+    project.timelines[timeline_id].pg_version = project.timelines[point.timeline].pg_version
     return timeline_id
 
 

@@ -73,7 +73,7 @@ def add_endpoint(state: State, project: Project, endpoint_id: str, branch_id: st
     read_only = wish.type == "read_only"
     _check_room(project, branch_id, read_only=read_only)
     now = time.time()
-    host = choose_compute_host(state, project.pg_version)
+    host = choose_compute_host(state, project.major_of(branch_id))
     endpoint = Endpoint(
         branch=branch_id, compute_host=host, created_at=now, updated_at=now, compute_units_min=UNITS_MIN, read_only=read_only
     )

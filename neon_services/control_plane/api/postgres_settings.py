@@ -13,7 +13,7 @@ from neon_services.control_plane.state.model import Endpoint, Project, Refused, 
 
 T = TypeVar("T")
 
-_Configuration = tuple[dict[str, str], float]  # settings and compute units
+_Configuration = tuple[dict[str, str], float, int]  # settings, compute units and major
 _DEFAULTS = ""  # in the place of an endpoint's id
 _PLAIN = {PRELOAD: ",".join(DEFAULT_LIBRARIES)}
 #: A compute passes these to our library, which a plain Postgres does not have.
@@ -37,14 +37,14 @@ async def configure(services: Services, project_id: str, what: str, change: Call
         else:
             is_known = wanted == old or wanted[0] == old[0] == _PLAIN
         if not is_known and wanted not in checked:
-            need_restart |= await _check(services, project.pg_version, wanted, old[0] if old else {})
+            need_restart |= await _check(services, wanted, old[0] if old else {})
             checked.append(wanted)
 
     def with_versions(draft: State) -> T:
         running = _configurations(services.log.state.projects.get(project_id))
         result = change(draft)
         changed = draft.projects[project_id]
-        for endpoint_id, (settings, _) in _configurations(changed).items():
+        for endpoint_id, (settings, *_) in _configurations(changed).items():
             if endpoint_id != _DEFAULTS and endpoint_id in running and settings != (old := running[endpoint_id][0]):
                 endpoint = changed.endpoints[endpoint_id]
                 endpoint.version += 1
@@ -55,18 +55,26 @@ async def configure(services: Services, project_id: str, what: str, change: Call
     return await services.change(project_id, what, with_versions)
 
 
+async def check_for_major(services: Services, project: Project, branch_id: str, pg_version: int) -> None:
+    """Check that a branch's endpoints, and new ones, would start with another major. Raises Refused, NodeError."""
+    found = _configurations(project)
+    for settings, compute_units, _ in (found[i] for i in (_DEFAULTS, *project.endpoints_of(branch_id))):
+        if settings != _PLAIN:
+            await _check(services, (settings, compute_units, pg_version), settings)
+
+
 def _configurations(project: Project | None) -> dict[str, _Configuration]:
     if project is None:
         return {}
     defaults = Endpoint(branch="", compute_host="", created_at=0, updated_at=0)
     apply_settings(defaults, defaults_of(project))
     endpoints = {_DEFAULTS: defaults} | project.endpoints
-    return {i: (settings_of(project, endpoint), endpoint.compute_units) for i, endpoint in endpoints.items()}
+    return {i: (settings_of(project, e), e.compute_units, project.major_of(e.branch)) for i, e in endpoints.items()}
 
 
-async def _check(services: Services, pg_version: int, wanted: _Configuration, old: dict[str, str]) -> set[str]:
+async def _check(services: Services, wanted: _Configuration, old: dict[str, str]) -> set[str]:
     """The settings that take a restart. Raises Refused with Postgres's reason."""
-    settings, compute_units = wanted
+    settings, compute_units, pg_version = wanted
     allowed = {*services.preload_libraries, *DEFAULT_LIBRARIES, *old.get(PRELOAD, "").split(","), ""}
     if refused := next((name for name in settings[PRELOAD].split(",") if name not in allowed), None):
         choice = ", ".join(sorted({*services.preload_libraries, *DEFAULT_LIBRARIES}))

@@ -65,8 +65,8 @@ class ProjectBody(msgspec.Struct):
 def apply_wish(project: Project, wish: ProjectWish) -> None:
     """Change a project in a draft. Raises Refused."""
     project.updated_at = time.time()
-    if wish.pg_version not in (None, 0, project.pg_version):
-        raise Refused(422, f"the project has Postgres {project.pg_version}: for another major, dump it into a new project")
+    if wish.pg_version not in (None, 0, project.major_of()):
+        raise Refused(422, f"the project has Postgres {project.major_of()}: for a newer major, POST .../branches/ID/upgrade")
     if wish.store_passwords is False:
         raise Refused(422, "passwords are always stored, encrypted: leave store_passwords out, and set passwords by SQL")
     if wish.name is not None:
@@ -277,7 +277,7 @@ class ProjectHandlers:
 
     async def available_libraries(self, request: web.Request) -> web.Response:
         """What the operator allows in ``preload_libraries``, and a compute host has."""
-        major = request[STATE].project(request.match_info["project"]).pg_version
+        major = request[STATE].project(request.match_info["project"]).major_of()
         installed = (await self._services.computes.ask_any_host(request[STATE], major, "GET", "libraries"))["libraries"]
         names = sorted({*self._services.preload_libraries, *DEFAULT_LIBRARIES} & installed.keys())
         libraries = [

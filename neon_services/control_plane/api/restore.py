@@ -51,14 +51,12 @@ class RestoreHandlers:
             copy.check(project)
             timeline = branch_off(state, project, source, point)
             abandon_changes(project, branch, f"branch {branch.name} was restored first")
-            before = msgspec.convert(msgspec.to_builtins(branch), Branch)
-            before.former_timelines = former_timelines(project, branch)
-            before.inherited_settings = inheritable_settings(project, branch_id)
+            before = present_state(project, branch_id)
             copy.apply(project, branch)
             branch.restores_other |= bool(branch.restores) and source_id not in (branch_id, branch.restores)
             replace_timeline(project, branch, timeline, now)
             if wish.preserve_under_name:
-                _keep(project, kept_id, replace(before, name=check_free(project, wish.preserve_under_name)), kept_copy, now)
+                keep(project, kept_id, replace(before, name=check_free(project, wish.preserve_under_name)), kept_copy, now)
                 for child in project.children_of(branch_id):
                     project.branches[child].parent = kept_id
                 branch.parent = kept_id
@@ -83,7 +81,17 @@ def _check(project: Project, branch_id: str, wish: RestoreBody) -> Branch:
     return branch
 
 
-def _keep(project: Project, kept_id: str, kept: Branch, copy: Copy | None, now: float) -> None:
+def present_state(project: Project, branch_id: str) -> Branch:
+    """A copy of a branch that is about to get another timeline."""
+    branch = project.branch(branch_id)
+    before = msgspec.convert(msgspec.to_builtins(branch), Branch)
+    before.former_timelines = former_timelines(project, branch)
+    before.inherited_settings = inheritable_settings(project, branch_id)
+    return before
+
+
+def keep(project: Project, kept_id: str, kept: Branch, copy: Copy | None, now: float) -> None:
+    """Add such a copy to a draft. That of a protected branch needs the passwords of ``copy``. Raises Refused."""
     if kept.protected and copy is None:
         raise Refused(423, "the branch became protected meanwhile: try again")
     kept.default = kept.protected = False

@@ -56,6 +56,8 @@ _ANSWERS = {
     "schema": _with_field("sql", str),
     "libraries": _with_field("libraries", dict[str, str]),
     "check_settings": _with_field("need_restart", list[str]),
+    "fence": None,
+    "upgrade": None,
     "pooler": _with_field("port", int),
     "verifier": _with_field("verifier", str),
 }

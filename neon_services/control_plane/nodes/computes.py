@@ -21,7 +21,7 @@ from neon_services.control_plane.nodes.probes import PERIOD_S, Probes, Survivor
 from neon_services.control_plane.nodes.relocation import HOST_IS_FULL as HOST_IS_FULL
 from neon_services.control_plane.nodes.relocation import Relocation
 from neon_services.control_plane.nodes.specs import DEFAULT_SUSPEND_TIMEOUT_S as DEFAULT_SUSPEND_TIMEOUT_S
-from neon_services.control_plane.nodes.specs import make_request, make_spec
+from neon_services.control_plane.nodes.specs import make_request, make_spec, with_endpoint
 from neon_services.control_plane.state.catalog_changes import settle
 from neon_services.control_plane.state.endpoints import ensure_endpoint, remove_endpoint
 from neon_services.control_plane.state.log import ControlLog
@@ -113,12 +113,12 @@ class Computes:
         project = state.project(project_id)
         endpoint = project.endpoint(endpoint_id)
         if endpoint.read_only and _must_not_be_read(project.branch(endpoint.branch)):
-            state = await self._run_primary(project_id, endpoint.branch)
+            state = await self.run_primary(project_id, endpoint.branch)
         try:
             answer = await self._start(state, project_id, endpoint_id, overcommit=overcommit)
         except NodeError as error:
             if error.status == _NEEDS_PRIMARY:
-                answer = await self._start(await self._run_primary(project_id, endpoint.branch), project_id, endpoint_id)
+                answer = await self._start(await self.run_primary(project_id, endpoint.branch), project_id, endpoint_id)
             elif error.status in (None, HOST_IS_FULL):
                 await self._refuse_to_move_survivor(project_id, endpoint_id, endpoint.moves, error)
                 answer = await self._start_elsewhere(project_id, endpoint_id, endpoint.compute_host, error)
@@ -147,7 +147,7 @@ class Computes:
         if survivor := await self._probes.find_without_agent(state, endpoint.compute_host, endpoint_id):
             raise AgentAway(f"the agent of compute host {endpoint.compute_host} does not answer: {error}", survivor, moves)
 
-    async def _run_primary(self, project_id: str, branch_id: str) -> State:
+    async def run_primary(self, project_id: str, branch_id: str) -> State:
         """Let the branch's primary, or an internal one, start once; the state after that. Raises NodeError, Refused."""
 
         def primary(state: State) -> str:
@@ -160,7 +160,7 @@ class Computes:
             if endpoint_id in project.endpoints and not project.branch(branch_id).awaited():
                 remove_endpoint(project, endpoint_id)
 
-        endpoint_id = await self._log.decide(f"a primary for the replicas of {branch_id}", primary)
+        endpoint_id = await self._log.decide(f"a primary for {branch_id}", primary)
         await self.wake(project_id, endpoint_id)
         endpoint = self._log.state.project(project_id).endpoints.get(endpoint_id)
         if endpoint is not None and endpoint.disabled:
@@ -174,11 +174,11 @@ class Computes:
     async def start_past(self, state: State, project_id: str, like: Endpoint, past: dict[str, Any]) -> dict[str, Any]:
         """Have a compute run with these fields in the specification of an endpoint like this one. Raises NodeError."""
         project = state.project(project_id)
-        trial = replace(state, projects={project_id: replace(project, endpoints={past["endpoint_id"]: like})})
+        trial, major = with_endpoint(state, project_id, past["endpoint_id"], like), project.timeline_major(past["timeline_id"])
         token = self._nodes.tokens.for_compute(project.tenant, _NO_TIMELINE)
         spec = make_spec(trial, project_id, past["endpoint_id"], token, self._cluster_settings) | past
-        problem = NodeError(f"no compute host accepts endpoints of Postgres {project.pg_version}", HOST_IS_FULL)
-        for host in sorted(usable_compute_hosts(state, project.pg_version), key=lambda name: (name != like.compute_host, name)):
+        problem = NodeError(f"no compute host accepts endpoints of Postgres {major}", HOST_IS_FULL)
+        for host in sorted(usable_compute_hosts(state, major), key=lambda name: (name != like.compute_host, name)):
             there = replace(like, compute_host=host)
             start = self._agent(state, "PUT", past["endpoint_id"], there, make_request(project, there, spec))
             try:
@@ -195,6 +195,10 @@ class Computes:
         timeline = project.branch(endpoint.branch).timeline
         if not project.timelines[timeline].ready:
             raise NodeError(f"branch {endpoint.branch} is still being created: try again", 423)
+        if project.is_paused(endpoint):
+            raise NodeError(f"branch {endpoint.branch} is being upgraded: try again", 423)
+        if (major := project.timeline_major(timeline)) not in state.compute_hosts[endpoint.compute_host].pg_versions:
+            raise NodeError(f"compute host {endpoint.compute_host} has no Postgres {major}", HOST_IS_FULL)
         token = self._nodes.tokens.for_compute(project.tenant, _NO_TIMELINE if endpoint.read_only else timeline)
         spec = make_spec(state, project_id, endpoint_id, token, self._cluster_settings)
         body = make_request(project, endpoint, spec) | {"overcommit": overcommit}

@@ -37,11 +37,13 @@ class Relocation:
         endpoint = project.endpoint(endpoint_id)
         if endpoint.compute_host != left:
             return
-        usable = [name for name in usable_compute_hosts(known, project.pg_version) if name != left]
+        major = project.major_of(endpoint.branch)
+        usable = [name for name in usable_compute_hosts(known, major) if name != left]
+        may_stay = is_full and major in known.compute_hosts[left].pg_versions
         has_standby = endpoint.standby_host in usable and not is_full
         targets = set(await self._status_of(known, [endpoint.standby_host])) if has_standby else set()
         if not targets:
-            answers = await self._status_of(known, [*usable, left] if is_full else usable)
+            answers = await self._status_of(known, [*usable, left] if may_stay else usable)
             # an agent of an earlier release does not say what it runs
             roomy = {name for name, found in answers.items() if found.get("running", 0) < found.get("max_running", 1)}
             fitting = {name for name in roomy - {left} if answers[name].get("free_units", 0) >= endpoint.reserved_units}
@@ -53,7 +55,7 @@ class Relocation:
             project = state.project(project_id)
             if (now := project.endpoint(endpoint_id)).compute_host != left or now.moves != endpoint.moves:
                 return False
-            host = choose_compute_host(state, project.pg_version, but=frozenset(state.compute_hosts.keys() - targets))
+            host = choose_compute_host(state, major, but=frozenset(state.compute_hosts.keys() - targets))
             move_endpoint(project, endpoint_id, host, time.time())
             if not is_full:
                 now.start_until = time.time() + _RETRY_START_S

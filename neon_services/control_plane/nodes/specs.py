@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from neon_services.control_plane.nodes.attachments import pageserver_connstring
 from neon_services.control_plane.state.catalog_changes import due_changes
@@ -12,6 +13,7 @@ from neon_services.control_plane.state.model import Endpoint, Project, State
 from neon_services.ground.net import Endpoint as Address
 
 DEFAULT_SUSPEND_TIMEOUT_S = 300
+_UPGRADE_UNITS_MIN = 2.0  # writes may wait for it
 
 
 def make_spec(
@@ -52,8 +54,27 @@ def make_request(project: Project, endpoint: Endpoint, spec: dict[str, Any]) -> 
     """The body that has an agent run an endpoint with this specification."""
     return {
         "config": {"spec": spec, "compute_ctl_config": {"jwks": {"keys": []}}},
-        "pg_version": project.pg_version,
+        "pg_version": project.timeline_major(spec["timeline_id"]),
         "compute_units": endpoint.compute_units,
         "min_compute_units": endpoint.reserved_units,
         "suspend_timeout_seconds": endpoint.suspend_timeout_s or DEFAULT_SUSPEND_TIMEOUT_S,
     }
+
+
+def make_upgrade_request(state: State, project_id: str, storage_token: str | None) -> dict[str, Any]:
+    """The body that has an agent run pg_upgrade for the project's upgrade."""
+    project = state.projects[project_id]
+    upgrade = project.upgrade
+    assert upgrade is not None
+    units = max([_UPGRADE_UNITS_MIN, *(endpoint.compute_units for endpoint in project.endpoints_of(upgrade.branch).values())])
+    like = Endpoint(upgrade.branch, "", 0, 0, compute_units=units, read_only=True)
+    spec = make_spec(with_endpoint(state, project_id, upgrade.job_id, like), project_id, upgrade.job_id, storage_token) | {
+        "mode": {"Static": project.timelines[upgrade.timeline].ancestor_lsn},
+        "upgrade": {"timeline_id": upgrade.timeline, "in_place": upgrade.finalize},
+    }
+    return make_request(project, like, spec) | {"upgrade_to": upgrade.pg_version}
+
+
+def with_endpoint(state: State, project_id: str, endpoint_id: str, endpoint: Endpoint) -> State:
+    """For the specification of a compute that is not in the log."""
+    return replace(state, projects={project_id: replace(state.projects[project_id], endpoints={endpoint_id: endpoint})})

@@ -91,7 +91,7 @@ class TimelineKeeper:
             "tenant_id": project.tenant,
             "timeline_id": timeline_id,
             "mconf": membership_of(state, timeline),
-            "pg_version": project.pg_version * 10000,
+            "pg_version": project.timeline_major(timeline_id) * 10000,
             "start_lsn": start,
             "commit_lsn": start,
         }
@@ -169,6 +169,14 @@ class TimelineKeeper:
 
     # -- positions
 
+    async def last_commit(self, state: State, project: Project, timeline_id: str, *, may_wake: bool) -> str:
+        """Up to where a timeline is committed, with all that clients were told before. Raises NodeError."""
+        if may_wake:
+            return await self._committed(state, project, timeline_id)
+        if (committed := await self._confirmed(state, project, timeline_id, _CONFIRMED_WITHIN_S)) is None:
+            raise Unconfirmed(f"the compute of timeline {timeline_id} did not stop cleanly: try again", 423)
+        return committed
+
     async def _committed(self, state: State, project: Project, timeline_id: str) -> str:
         """Up to where a timeline is committed, with all that clients were told before. Raises NodeError.
 
@@ -239,6 +247,9 @@ class TimelineKeeper:
                 if parse_lsn(lsn) > parse_lsn(end):
                     raise Refused(422, f"{lsn} is not written yet: the branch ends at {end}")
                 begin = (await self._pageserver("GET", url))["ancestor_lsn"]
+                ancestor = project.timelines[timeline_id].ancestor
+                if ancestor and project.timeline_major(ancestor) != project.timeline_major(timeline_id):
+                    begin = first
                 if parse_lsn(lsn) < parse_lsn(begin or "0/0"):
                     raise BeforeBranchPoint(422, f"the branch begins at {begin}: choose a later LSN, or its parent")
                 if parse_lsn(lsn) < parse_lsn(first):

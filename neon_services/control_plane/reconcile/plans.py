@@ -116,6 +116,8 @@ def plan(project: Project) -> list[Step]:
     if project.attached_generation != project.generation:
         steps.append(Attach(project.generation))
     unwanted = project.unwanted_timelines()
+    if project.upgrade is not None:  # pg_upgrade makes that one
+        unwanted.append(project.upgrade.timeline)
     # in the order of their creation: ancestors first
     steps += [CreateTimeline(i) for i, timeline in project.timelines.items() if not timeline.ready and i not in unwanted]
     return steps + [ConfigureEndpoint(i, e.version) for i, e in project.endpoints.items() if e.version != e.told_version]
@@ -185,6 +187,8 @@ def _put_right(state: State, project_id: str, seen: Seen) -> Iterator[Step]:
     attached = project.attached_generation == project.generation and not project.deleting
     for host, endpoint_id, found in seen.of_project.get(project_id, ()):
         endpoint = project.endpoints.get(endpoint_id)
+        if project.upgrade is not None and endpoint_id == project.upgrade.job_id:
+            continue
         if endpoint_id.startswith(PAST_PREFIX):
             if not _is_past_of_use(state, project, found):
                 yield RemoveEndpoint(endpoint_id, host)
@@ -269,4 +273,4 @@ def unfinished(project: Project, impossible: Set[str] = frozenset()) -> list[str
         i for i, operation in project.operations.items() if not operation.finished_at and operation.branch not in waiting
     ]
     awaited = {i for branch in project.branches.values() for i in branch.awaited()} if running else set()
-    return [i for i in running if i not in awaited]
+    return [i for i in running if i not in awaited and not (project.upgrade and i == project.upgrade.operation)]

@@ -40,9 +40,13 @@ def any_expired(state: State, now: float) -> bool:
 
 
 def _any_expired(project: Project, now: float) -> bool:
-    if 0 < project.recoverable_until <= now or _spent_endpoints(project, now):
+    if 0 < project.recoverable_until <= now or _spent_endpoints(project, now) or _has_abandoned_upgrade(project, now):
         return True
     return any(0 < branch.expires_at <= now for branch in (*project.branches.values(), *project.snapshots.values()))
+
+
+def _has_abandoned_upgrade(project: Project, now: float) -> bool:
+    return project.upgrade is not None and project.upgrade.until <= now
 
 
 def _spent_endpoints(project: Project, now: float) -> list[str]:
@@ -56,6 +60,8 @@ def expire_branches(state: State, now: float) -> None:
     for project in [state.projects[i] for i, project in state.peek() if _any_expired(project, now)]:
         if 0 < project.recoverable_until <= now:
             purge_project(project)
+        if _has_abandoned_upgrade(project, now):
+            project.end_upgrade("the control plane that ran the upgrade was interrupted: try again", 503)
         for endpoint_id in _spent_endpoints(project, now):
             remove_endpoint(project, endpoint_id)
         for snapshot_id in [i for i, snapshot in project.snapshots.items() if 0 < snapshot.expires_at <= now]:
@@ -115,7 +121,8 @@ def recover_project(state: State, project: Project) -> None:
     """Take the deletion of a project of a draft back, with its endpoints under their old names. Raises NoRoom."""
     for endpoint_id, endpoint in project.deleted_endpoints.items():
         if endpoint.branch in project.branches:  # else it has expired meanwhile
-            endpoint.compute_host = project.departed.pop(endpoint_id, "") or choose_compute_host(state, project.pg_version)
+            major = project.major_of(endpoint.branch)
+            endpoint.compute_host = project.departed.pop(endpoint_id, "") or choose_compute_host(state, major)
             project.endpoints[endpoint_id] = endpoint
     project.deleted_endpoints, project.recoverable_until = {}, 0
     carry_changes_on(state, project, time.time())
@@ -160,8 +167,9 @@ def forget_compute_host(state: State, host: str) -> None:
     for project in state.projects.values():
         for endpoint_id, endpoint in project.endpoints.items():
             if endpoint.compute_host == host:
-                has_standby = endpoint.standby_host in usable_compute_hosts(state, project.pg_version)
-                target = endpoint.standby_host if has_standby else choose_compute_host(state, project.pg_version, load)
+                major = project.major_of(endpoint.branch)
+                has_standby = endpoint.standby_host in usable_compute_hosts(state, major)
+                target = endpoint.standby_host if has_standby else choose_compute_host(state, major, load)
                 move_endpoint(project, endpoint_id, target, time.time())
                 load[endpoint.compute_host] += endpoint.compute_units  # type: ignore[assignment]
             if endpoint.standby_host in (host, endpoint.compute_host):

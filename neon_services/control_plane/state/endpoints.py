@@ -20,7 +20,7 @@ def ensure_endpoint(state: State, project: Project, branch_id: str, now: float, 
     if existing := project.primary_of(branch_id):
         return existing
     try:
-        host = choose_compute_host(state, project.pg_version)
+        host = choose_compute_host(state, project.major_of(branch_id))
     except NoRoom:
         if not fallback:
             raise
@@ -48,7 +48,8 @@ def choose_standby_host(state: State, project: Project, endpoint_id: str, answer
     if own is None or not endpoint.standby:
         return ""
     # a host that it has left is about to delete it
-    usable = set(usable_compute_hosts(state, project.pg_version)) - {endpoint.compute_host, project.departed.get(endpoint_id)}
+    usable = set(usable_compute_hosts(state, project.major_of(endpoint.branch)))
+    usable -= {endpoint.compute_host, project.departed.get(endpoint_id)}
     present = usable & {endpoint.standby_host}
     candidates = (usable & answering) | (present - gone) or present
     abroad = {name for name in candidates if state.compute_hosts[name].zone != own.zone} or candidates

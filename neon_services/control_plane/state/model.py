@@ -100,7 +100,8 @@ class Timeline(_Part):
     deleted_at: float = 0  # everywhere; it is deleted once more when nothing can be under way that would bring it back
     lost_at: float = 0  # when safekeepers had lost it last
     kept_lsn: str = ""  # up to where it was there again then
-    first_lsn: str = ""  # before it, the project's first role and database were still being created
+    first_lsn: str = ""  # before it, the project's first role and database were still being created, or pg_upgrade ran
+    pg_version: int = 0  # 0: the one that the project was created with
 
 
 class Role(_Part):
@@ -254,12 +255,30 @@ class Operation(_Part):
     error_status: int = 0
 
 
+class Upgrade(_Part):
+    """A major upgrade that one control plane is carrying out (nodes/upgrades.py)."""
+
+    operation: str
+    branch: str
+    source: str  # the branch's timeline
+    pg_version: int
+    until: float  # the end of that control plane's lease
+    finalize: bool = False
+    paused: bool = False  # no primary may start on the source
+    timeline: str = ""  # the new one
+
+    @property
+    def job_id(self) -> str:
+        """The id of its pg_upgrade on a compute host."""
+        return f"upgrade-{self.timeline[:16]}"
+
+
 class Project(_Part):
     """A tenant with its branches."""
 
     name: str
     tenant: str
-    pg_version: int
+    pg_version: int  # at its creation: see major_of
     created_at: float
     updated_at: float
     pageserver: int
@@ -287,6 +306,30 @@ class Project(_Part):
     deleted_endpoints: dict[str, Endpoint] = {}
     deleting: bool = False  # it is being purged
     deleted_at: float = 0  # as that of a timeline
+    upgrade: Upgrade | None = None
+
+    def timeline_major(self, timeline_id: str) -> int:
+        """The Postgres major of a timeline."""
+        return (timeline_id in self.timelines and self.timelines[timeline_id].pg_version) or self.pg_version
+
+    def major_of(self, branch_id: str = "") -> int:
+        """The Postgres major of a branch, or of the default branch."""
+        branch = self.branches.get(branch_id) or next((branch for branch in self.branches.values() if branch.default), None)
+        return self.pg_version if branch is None else self.timeline_major(branch.timeline)
+
+    def is_paused(self, endpoint: Endpoint) -> bool:
+        """Whether an upgrade keeps the endpoint from starting."""
+        upgrade = self.upgrade
+        if upgrade is None or not upgrade.paused or endpoint.read_only:
+            return False
+        return self.branch(endpoint.branch).timeline == upgrade.source
+
+    def end_upgrade(self, error: str = "", status: int = 0) -> None:
+        """End the upgrade in a draft. After a success, the reconciler ends its operation."""
+        assert self.upgrade is not None
+        if error:
+            self.finish(self.upgrade.operation, f"the branch is unchanged: {error}", status)
+        self.upgrade = None
 
     def branch(self, branch_id: str) -> Branch:
         """Raises Missing."""
@@ -331,7 +374,7 @@ class Project(_Part):
     def unwanted_timelines(self) -> list[str]:
         """Timelines that no branch points to and in which no other begins."""
         named = [*self.branches.values(), *self.snapshots.values()] if not self.deleting else []
-        needed = {branch.timeline for branch in named}
+        needed = {branch.timeline for branch in named} | ({self.upgrade.timeline} if self.upgrade else set())
         needed |= {timeline.ancestor for timeline in self.timelines.values() if not timeline.deleted_at}
         return [timeline_id for timeline_id in self.timelines if timeline_id not in needed]
 

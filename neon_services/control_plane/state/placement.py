@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Set
 from itertools import chain
 
-from neon_services.control_plane.state.model import State
+from neon_services.control_plane.state.model import Project, Refused, State, Upgrade
 from neon_services.ground.errors import NeonError
 
 SAFEKEEPERS_PER_TIMELINE = 3
@@ -82,6 +82,16 @@ def usable_compute_hosts(state: State, pg_version: int) -> list[str]:
     """Those that accept endpoints of this major."""
     hosts = state.compute_hosts.items()
     return [name for name, host in hosts if host.scheduling == "active" and pg_version in host.pg_versions]
+
+
+def upgrade_hosts(state: State, project: Project, upgrade: Upgrade) -> list[str]:
+    """Those that can run pg_upgrade, the host of the branch's primary first. Raises Refused when there is none."""
+    old, new = project.timeline_major(upgrade.source), upgrade.pg_version
+    both = set(usable_compute_hosts(state, old)) & set(usable_compute_hosts(state, new))
+    if not both:
+        raise Refused(422, f"pg_version: no compute host has both Postgres {old} and {new}: install them on one")
+    primary = project.endpoints.get(project.primary_of(upgrade.branch) or "")
+    return sorted(both, key=lambda name: (primary is None or name != primary.compute_host, name))
 
 
 def choose_compute_host(

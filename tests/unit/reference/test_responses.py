@@ -125,6 +125,17 @@ async def use_branches(call, project, main_id):
     await call(f"GET {branch}", error=404)
 
 
+async def use_upgrade(call, project):
+    for name in ("ch1", "ch2"):
+        body = {"url": f"http://{name}:3079", "pg_versions": [15, 17]}
+        assert (await call.world.ask("POST", f"/control/v1/compute_host/{name}", body))[0] == 200
+    branch_id = (await call(f"POST {project}/branches"))["branch"]["id"]
+    upgrade = f"POST {project}/branches/{branch_id}/upgrade"
+    assert (await call(upgrade, {"pg_version": 17, "name": "rehearsal"}))["branch"]["parent_id"] == branch_id
+    assert (await call(upgrade, {"pg_version": 17, "finalize": True}))["branch"]["pg_version"] == 17
+    await call(upgrade, {"pg_version": 17}, error=422)
+
+
 async def use_everything(call, monkeypatch):
     fields = {
         "settings": {"allowed_ips": {"ips": ["192.0.2.0/24"]}},
@@ -146,6 +157,7 @@ async def use_everything(call, monkeypatch):
     await use_catalog(call, f"{project}/branches/{main_id}")
     await use_branches(call, project, main_id)
     await use_snapshots(call, project, f"{project}/branches/{main_id}")
+    await use_upgrade(call, project)
     await call(f"DELETE {project}")
     await call("GET /projects?recoverable=true")
     await call(f"POST {project}/recover")

@@ -1,0 +1,42 @@
+"""Projects that are upgraded through the API."""
+
+import subprocess
+
+from neon_services.local.services import POSTGRES
+from tests.support.api_support import ApiProject
+from tests.waiting import wait_until
+
+
+class UpgradeFailed(Exception):
+    pass
+
+
+class Upgradable(ApiProject):
+    def __init__(self, whole, pg_version=15, **wish):
+        super().__init__(whole, pg_version=pg_version, **wish)
+
+    def upgrade(self, pg_version, branch=None, **wish):
+        """The ID of the upgraded branch. A failure looks the same whether or not it comes before the answer."""
+        try:
+            answer = self.api("POST", f"{self.of(branch)}/upgrade", {"pg_version": pg_version, **wish})
+        except OSError as error:
+            raise UpgradeFailed(str(error)) from None
+        path = f"{self.path}/operations/{answer['operations'][0]['id']}"
+        wait_until(lambda: self.api("GET", path)["operation"]["status"] != "running", "the upgrade", 300)
+        operation = self.api("GET", path)["operation"]
+        if operation["status"] != "finished":
+            raise UpgradeFailed(operation["error"])
+        return operation["branch_id"]
+
+    def major(self, branch=None, uri=None):
+        return int(self.query("show server_version_num", branch, uri)[0][0]) // 10000
+
+    def at_pageserver(self, method, rest="", branch=None, body=None):
+        tenant, timeline = self.whole.branch_of(self.path, branch or self.main)
+        return self.whole.ask_pageserver(method, f"/v1/tenant/{tenant}/timeline/{timeline}{rest}", body)
+
+
+def run_client(major, program, *arguments, **options):
+    done = subprocess.run([POSTGRES / f"{major}/bin/{program}", *arguments], capture_output=True, text=True, **options)
+    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    return done.stdout
