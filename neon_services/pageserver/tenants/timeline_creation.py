@@ -75,12 +75,18 @@ class TimelineCreation:
         if not ancestor.ancestor_lsn <= lsn <= ancestor.last_record_lsn:
             raise ApiError(406, f"{format_lsn(lsn)} is not in the history of timeline {ancestor.timeline_id}")
 
+        async def fill_and_upload(factory: TimelineFactory) -> Timeline:
+            """It may replace a production branch, so the bucket must have what it inherits before it has its index."""
+            ancestor.freeze()
+            timeline = await fill(factory)
+            await ancestor.freeze_and_flush()
+            await ancestor.uploads.wait()
+            return timeline
+
         async def make() -> Timeline:
             self._tenant.refuse_if_superseded(ancestor)
-            if ancestor.uploads.remote_consistent_lsn < lsn:
-                ancestor.freeze()  # as for a branch
             with ancestor.retention.reading(lsn):
-                return await self._fill(timeline_id, 0, fill, ancestor, lsn)
+                return await self._fill(timeline_id, 0, fill_and_upload, ancestor, lsn)
 
         return await self._begin(timeline_id, ancestor.timeline_id, make)
 

@@ -61,7 +61,9 @@ class ThreadEngine(Engine):
             write(timeline, [size_row(TAG, BLOCKS)])
             return timeline
 
-        return await self.last_tenant.upgrade_timeline(TimelineId.generate(), ancestor, ancestor.last_record_lsn, fill)
+        made = await self.last_tenant.upgrade_timeline(TimelineId.generate(), ancestor, ancestor.last_record_lsn, fill)
+        assert ancestor.uploads.remote_consistent_lsn >= made.ancestor_lsn
+        return made
 
 
 @contextlib.asynccontextmanager
