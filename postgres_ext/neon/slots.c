@@ -183,11 +183,14 @@ slot_goes(const char *slot, const char *path)
 		untold_lsn = log_state(slot, NULL, NULL);
 }
 
-/* Nothing may follow the checkpoint of a shutdown, and slots do not change while the server starts. */
+/*
+ * Nothing may follow the checkpoint of a shutdown, and slots do not change while the server starts.
+ * Postgres 18 keeps the request for that checkpoint private, but sets ExitOnAnyError before it.
+ */
 static bool
 may_log(void)
 {
-	return XLogInsertAllowed() && !(AmCheckpointerProcess() && ShutdownRequestPending);
+	return XLogInsertAllowed() && !(AmCheckpointerProcess() && (ShutdownRequestPending || ExitOnAnyError));
 }
 
 /* What is named like a walproposer's slot is forgotten with the compute, so nobody else may make one. */
