@@ -24,7 +24,7 @@ DEFAULT_PORT = 5432
 _UNCHANGEABLE = {"synchronous_standby_names": "walproposer", "restart_after_crash": "off"}
 
 _BUILT_IN = {"max_prepared_transactions": "0", "max_locks_per_transaction": "64", "max_connections": "100"}
-_BUILT_IN |= {"max_worker_processes": "8", "max_wal_senders": "10"}
+_BUILT_IN |= {"max_worker_processes": "8", "max_wal_senders": "10", "max_active_replication_origins": "10"}
 _DEFAULTS = {
     # as initdb writes them for the locale C.UTF-8
     "default_text_search_config": "pg_catalog.english",
@@ -124,6 +124,7 @@ def read_system_settings(content: bytes) -> dict[str, str]:
         if (
             (name in _OURS and name.startswith("neon."))
             or name == "unix_socket_permissions"  # our way in
+            or (name == "io_method" and value.lower() == "io_uring")  # the units deny its system calls
             or (name == "wal_level" and value.lower() == "minimal")
             or (name in ("max_wal_senders", "max_replication_slots") and not value.strip(" 0xX"))
         ):

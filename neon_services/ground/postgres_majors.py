@@ -26,6 +26,7 @@ class PostgresMajor:
     has_wal_summaries: bool  #: the server expects a directory pg_wal/summaries
     membership_has_oid: bool  #: rows of pg_auth_members begin with an oid of their own
     has_transaction_timeout: bool  #: the settings transaction_timeout and event_triggers exist
+    origins_setting: str  #: the setting that limits replication origins
     initdb_enables_checksums: bool  #: unless told not to; pages made by WAL redo have none
     redo_is_verified: bool  #: every page after every record was as the server itself has it
     compute_is_verified: bool  #: Postgres's own regression tests pass on a compute
@@ -44,6 +45,7 @@ MAJORS = {
         has_wal_summaries=False,
         membership_has_oid=False,
         has_transaction_timeout=False,
+        origins_setting="max_replication_slots",
         initdb_enables_checksums=False,
         redo_is_verified=True,
         compute_is_verified=True,
@@ -60,6 +62,7 @@ MAJORS = {
         has_wal_summaries=False,
         membership_has_oid=True,
         has_transaction_timeout=False,
+        origins_setting="max_replication_slots",
         initdb_enables_checksums=False,
         redo_is_verified=True,
         compute_is_verified=True,
@@ -76,6 +79,7 @@ MAJORS = {
         has_wal_summaries=True,
         membership_has_oid=True,
         has_transaction_timeout=True,
+        origins_setting="max_replication_slots",
         initdb_enables_checksums=False,
         redo_is_verified=True,
         compute_is_verified=True,
@@ -92,6 +96,7 @@ MAJORS = {
         has_wal_summaries=True,
         membership_has_oid=True,
         has_transaction_timeout=True,
+        origins_setting="max_active_replication_origins",
         initdb_enables_checksums=True,
         redo_is_verified=True,
         compute_is_verified=True,

@@ -22,11 +22,12 @@
 
 static post_parse_analyze_hook_type previous_post_parse = NULL;
 
-/* The keyword or the option of that name, or a URI. */
+/* The keyword or the option of that name, a URI, or one of the credentials that libpq 18 has added. */
 static bool
 may_hold_password(const char *text)
 {
-	return strcasestr(text, "password") != NULL || strstr(text, "://") != NULL;
+	return strcasestr(text, "password") != NULL || strstr(text, "://") != NULL ||
+		strcasestr(text, "scram_client_key") != NULL || strcasestr(text, "oauth_client_secret") != NULL;
 }
 
 /* pg_stat_statements, whose hook calls this one first, ignores a statement without an identifier. */

@@ -270,6 +270,7 @@ def test_what_alter_system_has_set() -> None:
         "max_wal_senders = '0x0'",
         "neon.tenant_id = ''",
         "unix_socket_permissions = '0'",
+        "io_method = 'IO_uring'",
         "no line",
     ]
     kept = read_system_settings("\n".join([*lines, *refused, ""]).encode())
