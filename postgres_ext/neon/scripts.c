@@ -209,7 +209,14 @@ check_function_lookup(Oid function)
 static void
 check_statement(ParseState *state, Query *query, JumbleState *jumble)
 {
-	if (in_script() && query->stmt_location > 0 && error_context_stack != script_context)
+	ErrorContextCallback *context = error_context_stack;
+
+#if PG_VERSION_NUM >= 180000
+	context = context ? context->previous : NULL;	/* the script has one of its own */
+#endif
+	/* from 18 on a statement begins at its first token, so the first one need not be at 0 */
+	if (in_script() && query->stmt_location > 0 && context != script_context &&
+		(state->p_sourcetext == NULL || strcspn(state->p_sourcetext, ";") < (size_t) query->stmt_location))
 		neon_refuse_in_script("dynamic SQL with several statements", "A name or a setting may have been pasted into the SQL.");
 	if (previous_post_parse)
 		previous_post_parse(state, query, jumble);
