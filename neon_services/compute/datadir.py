@@ -25,6 +25,7 @@ from neon_services.compute.slru_spool import SLRU_SEGMENT
 from neon_services.ground.errors import NeonError, ProtocolViolation
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import XLOG_BLCKSZ, Lsn, skip_page_header
+from neon_services.ground.postgres_majors import postgres_major
 from neon_services.ground.postgres_messages import NEEDS_PRIMARY
 from neon_services.protocols.aux_files import ALTER_SYSTEM, BRANCHED, is_aux_file
 from neon_services.protocols.replication_slots import Slot, slots_of, snapshots_of
@@ -156,7 +157,7 @@ def build_data_directory(
         system_settings=members.system_settings,
         is_branch=members.is_branch,
         needed_settings={
-            **_needed_settings(members.files, start.control),
+            **_needed_settings(members.files, start.control, major),
             **(standby_settings(start.control) if standby else {}),
         },
     )
@@ -179,7 +180,7 @@ def _record_before(members: _Members) -> Lsn:
     return parse_previous_lsn(members.signal)
 
 
-def _needed_settings(files: dict[str, bytes], control: ControlFile) -> dict[str, int | str]:
+def _needed_settings(files: dict[str, bytes], control: ControlFile, major: int) -> dict[str, int | str]:
     needed: dict[str, int | str] = {}
     if prepared := sum(name.startswith("pg_twophase/") for name in files):
         needed["max_prepared_transactions"] = max(prepared, control.max_prepared_xacts)
@@ -188,7 +189,9 @@ def _needed_settings(files: dict[str, bytes], control: ControlFile) -> dict[str,
     slots = slots_of(files)
     origins = len(files.get(_ORIGINS_FILE, b"")) // _ORIGIN_SIZE
     if slots or origins:
-        needed["max_replication_slots"] = max(len(slots) + _PROPOSER_SLOTS, origins)
+        needed["max_replication_slots"] = len(slots) + _PROPOSER_SLOTS
+        setting = postgres_major(major).origins_setting
+        needed[setting] = max(int(needed.get(setting, 0)), origins)
     if any(slot.is_logical for slot in slots):
         needed["wal_level"] = "logical"
     return needed

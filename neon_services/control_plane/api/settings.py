@@ -29,7 +29,7 @@ min_wal_size parallel_* password_encryption pg_stat_statements.* plan_cache_mode
 recursive_worktable_factor row_security search_path seq_page_cost shared_buffers standard_conforming_strings statement_timeout
 stats_fetch_consistency synchronize_seqscans synchronous_commit tcp_* temp_buffers temp_file_limit timezone track_*
 transaction_timeout transform_null_equals vacuum_* wal_buffers wal_compression wal_keep_size wal_level wal_sender_timeout
-wal_skip_threshold wal_writer_* work_mem xmlbinary xmloption
+wal_skip_threshold wal_writer_* work_mem xmlbinary xmloption io_combine_limit max_active_replication_origins
 """
 _NEVER, _DEFAULT, _SUSPEND_MIN_S, _SUSPEND_MAX_S = -1, 0, 60, 604800
 UNITS_MIN, _UNITS_MAX = 0.25, 56

@@ -11,6 +11,7 @@ _INHERITED = frozenset(
         "max_locks_per_transaction",
         "max_pred_locks_per_transaction",
         "max_replication_slots",
+        "max_active_replication_origins",
         "track_commit_timestamp",
         "wal_level",
         "cron.database_name",
