@@ -9,6 +9,8 @@ PARALLEL := -n 2 --dist loadfile --no-loadscope-reorder
 # What runs on the other Postgres major in every CI run: the tests of what differs most between majors.
 OTHER_MAJOR_TESTS := $(addprefix tests/integration/test_,owner.py owner_extensions.py api_catalog.py restarts.py \
   compute_eviction.py read_only.py pooler.py failover.py endpoint_restart.py)
+# With a major from conda-forge, also the tests of where the library reaches into the server.
+MAJOR_TESTS := $(OTHER_MAJOR_TESTS) $(addprefix tests/integration/test_,neon_library.py lag.py slots.py compute_writeback.py)
 # The other plugins are older than the checks of style and types.
 TYPED_PLUGINS := $(addprefix action_plugins/neon_,lock.py secrets.py) $(addprefix filter_plugins/neon_,init.py names.py) \
   $(addprefix module_utils/neon_,authority.py formats.py lock_keeper.py vault.py)
@@ -96,6 +98,9 @@ test-other-major: lab-check packages venv ## Owner, API, restart and differentia
 	@tools/part "other major: real processes" python -m tests.suites.other_release pytest -q $(PARALLEL) -m "not long" $(OTHER_MAJOR_TESTS)
 	@tools/part "other major: differential" $(MAKE) --no-print-directory differential OTHER_RELEASE=yes SEED=$(or $(NEON_SEED),3) STEPS=60 SHRINK=0
 
+test-major: venv ## Owner, API, restart and library tests on any Postgres major: MAJOR=18 (needs micromamba)
+	python -m tests.majors $(MAJOR) pytest -q $(PARALLEL) -m "not long" $(MAJOR_TESTS)
+
 # Without shrinking, which takes longer than CI may.
 test-differential:
 	@tools/part "differential" $(MAKE) --no-print-directory differential SEED=$(NEON_SEED) SHRINK=0
@@ -147,4 +152,4 @@ reference: venv ## Regenerate the tables and the OpenAPI document in docs/refere
 
 -include lab.mk
 .PHONY: help venv packages ext lint lint-python lint-playbooks check check-parts test test-playbooks test-processes
-.PHONY: test-other-major test-differential shard shards long-tests test-all suites history stories bench simulate soak mutations reference
+.PHONY: test-major test-other-major test-differential shard shards long-tests test-all suites history stories bench simulate soak mutations reference

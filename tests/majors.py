@@ -12,11 +12,12 @@ from pathlib import Path
 
 from debian_images.shell import UserError, locked, say, sh
 from neon_services.ground.postgres_majors import MAJORS
+from tests.support.debian_sources import download_source
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 STORE = REPOSITORY / "build" / "majors"
 DEBIAN = Path("/usr/lib/postgresql")
-_EXTENSIONS = ("pgvector",)
+_EXTENSIONS = ("pgvector", "postgis")
 
 
 def install(major: int) -> tuple[Path, Path]:
@@ -35,7 +36,20 @@ def install(major: int) -> tuple[Path, Path]:
         # the builds are configured with a glibc that still had this header
         (prefix / "include/server/xlocale.h").write_text("#include <locale.h>\n")
         complete.touch()
+    if not (prefix / "has-cron").exists():
+        _build_cron(prefix, major)
+        (prefix / "has-cron").touch()
     return prefix, prefix / "neon"
+
+
+def _build_cron(prefix: Path, major: int) -> None:
+    """conda-forge has no pg_cron, which every test of an owner preloads."""
+    with download_source("pg-cron", "trixie") as archive:
+        sh("tar", "-xf", archive, "-C", archive.parent, "--strip-components=1")
+        if major >= 18:  # this release of pg_cron passes an argument that PortalRun() has lost
+            sh("sed", "-i", "/PortalRun(/s/isTopLevel, true,/isTopLevel,/", archive.parent / "src/pg_cron.c")
+        variables = [f"PG_CONFIG={prefix}/bin/pg_config", "CC=cc", "CFLAGS=-fPIC", "with_llvm=no"]
+        sh("make", "-C", archive.parent, "install", *variables)
 
 
 def prepare(majors: list[int]) -> dict[str, str]:
@@ -65,7 +79,7 @@ def main(arguments: list[str]) -> int:
     except UserError as error:
         say(f"error: {error}")
         return 2
-    os.execve(sys.executable, [sys.executable, "-m", *arguments[1:]], os.environ | variables)
+    return os.execve(sys.executable, [sys.executable, "-m", *arguments[1:]], os.environ | variables)
 
 
 if __name__ == "__main__":

@@ -46,6 +46,17 @@ def _stories(names: str) -> dict[str, Shard]:
     return {f"story-{name}": Shard(stories=name) for name in names.split()}
 
 
+def _of_major(major: int) -> dict[str, Shard]:
+    """For a major that no Debian release has."""
+    run = f"python -m tests.majors {major}"
+    return {
+        f"suites-{major}": Shard(command=f"{run} tests.suites"),
+        f"history-{major}": Shard(command=f"{run} tests.history"),
+        f"differential-{major}": Shard(command=f"{run} tests.differential --shrink 0"),
+        f"processes-{major}": Shard(command=f"make --no-print-directory test-major MAJOR={major}"),
+    }
+
+
 _MORE_SCHEDULES = "NEON_SIM_FIRST=$((${NEON_SEED:-0} + 1000)) NEON_SIM_SEEDS=2000 pytest -q " + " ".join(
     f"tests/simulation/test_{world}.py::test_schedules" for world in ("consensus", "page_store", "control_plane")
 )
@@ -68,6 +79,9 @@ SHARDS = {
     "suites-other-major": Shard(command="python -m tests.suites --other-release"),
     "history": Shard(command="python -m tests.history"),
     "history-other-major": Shard(command="python -m tests.history --other-release"),
+    **_of_major(16),
+    **_of_major(18),
+    "features-18": Shard(command="python -m tests.majors 18 pytest -q tests/postgres_18"),
     "major-upgrade": Shard(command="python -m tests.majors 15,17,18 pytest -q tests/major_upgrade"),
     "roles": Shard(scenarios="object_store postgres storage_broker safekeeper firewall"),
     "single-host": Shard(scenarios="single_node compute_agent"),

@@ -40,6 +40,7 @@ def test_the_documented_settings_are_the_only_ones_that_differ_from_initdb(new_p
     found = dict(new_project().sql("set lock_timeout = 0", "select name, setting from pg_settings", role="root"))
     table = DIFFERENCES.read_text().partition("## Settings")[2].partition("\n## ")[0]
     documented = {name for row in re.findall(r"^\| (`.*?) \|", table, re.M) for name in re.findall(r"`(.*?)`", row)}
+    documented -= {"data_checksums"} if expected["data_checksums"] == "off" else set()  # initdb enables them from 18 on
     assert {name for name in expected if found[name] != expected[name]} == documented & expected.keys()
     assert {name.partition(".")[0] + ".*" for name in found.keys() - expected.keys()} == {n for n in documented if "*" in n}
 

@@ -16,6 +16,7 @@ from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import parse_lsn
 from tests.integration.test_safekeeper_disk_full import mount
 from tests.support.cluster import LIBRARIES, REPOSITORY, client_environment, make_directory, temporary_cluster, wait_until
+from tests.support.io_methods import each_io_method
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
@@ -77,8 +78,9 @@ def amcheck(compute):
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
 
 
-def test_a_database_of_five_times_the_cache(make):
-    compute = make(**{"shared_buffers": "4MB"})
+@each_io_method
+def test_a_database_of_five_times_the_cache(make, io_settings):
+    compute = make(shared_buffers="4MB", **io_settings)
     sizes, loaded = [], threading.Event()
 
     def watch():
@@ -205,8 +207,9 @@ def built_with(cluster, changes):
 
 
 @pytest.mark.long
-def test_a_read_that_eviction_overtakes_is_repeated(make, cluster):
-    read_while_it_is_evicted(partial(make, libraries=built_with(cluster, [SLOW_READ])))
+@each_io_method
+def test_a_read_that_eviction_overtakes_is_repeated(make, cluster, io_settings):
+    read_while_it_is_evicted(partial(make, libraries=built_with(cluster, [SLOW_READ]), **io_settings))
 
 
 @pytest.mark.long

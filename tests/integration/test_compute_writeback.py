@@ -18,6 +18,7 @@ from neon_services.local.processes import USER, make_directory
 from tests.integration.test_compute_agent import Agent, query
 from tests.integration.test_compute_agent import cluster as cluster
 from tests.support.cluster import wait_until
+from tests.support.io_methods import each_io_method
 from tests.waiting import is_running
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
@@ -86,8 +87,14 @@ def file_of(compute, table):
 
 
 @pytest.fixture
-def fixed(cluster, request):
-    compute = cluster.make_compute(request.node.name[:30], shared_buffers="1MB", autovacuum="off")
+def io_settings():
+    return {}
+
+
+@pytest.fixture
+def fixed(cluster, request, io_settings):
+    name = "-".join([request.node.name[:30], *io_settings.values()])
+    compute = cluster.make_compute(name, shared_buffers="1MB", autovacuum="off", **io_settings)
     with failing_disk(compute.process.directory) as disk:
         try:
             compute.start()
@@ -96,9 +103,10 @@ def fixed(cluster, request):
             compute.kill_everything()
 
 
+@each_io_method
 def test_a_lost_page_is_never_read(fixed):
     compute, disk = fixed
-    compute.query("create table t (n int)")
+    compute.query("drop table if exists t; create table t (n int)")
     path = file_of(compute, "t")
     with compute.connect() as session, paused(compute.process.popen.pid):
         disk.lose(path, lambda: session.execute("insert into t select generate_series(1, 200000)"))  # 7 times shared_buffers

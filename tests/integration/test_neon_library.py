@@ -21,6 +21,7 @@ from tests import seeds
 from tests.support import compute_fixture
 from tests.support.cluster import LIBRARIES, REPOSITORY, make_directory, wait_until
 from tests.support.compute_fixture import Database, SourceServer, build_compute, make_source, run, running_source
+from tests.support.io_methods import each_io_method
 from tests.unit.compute.source_server import REFUSE_FILE, Source
 
 pytestmark = pytest.mark.postgres
@@ -271,9 +272,12 @@ def test_held_workers_block_neither_statements_nor_the_shutdown(compute: Databas
 # -- the pageserver is away
 
 
-def test_pageserver_away_cancel_timeout_error_and_recovery(ground: Ground, compute: Database) -> None:
+@each_io_method
+def test_pageserver_away_cancel_timeout_error_and_recovery(
+    ground: Ground, compute: Database, io_settings: dict[str, str]
+) -> None:
     _, _, server = ground
-    compute.start()
+    compute.start(*(f"-c {name}={value}" for name, value in io_settings.items()))
     assert compute.query("select count(*) from small") == [(1000,)]
     server.stop()
     assert compute.query("select count(*) from small") == [(1000,)], "local pages need no pageserver"
@@ -447,14 +451,15 @@ def test_the_self_test_finds_a_bypassed_function(ground: Ground, compute: Databa
     """A build with one function that is not overridden must stop the server."""
     base, _, _ = ground
     out = base / "faulty"
+    function = "mdstartreadv" if compute.major >= 18 else "mdprefetch"
     subprocess.run(["install", "-d", "-m", "755", str(out)], check=True)
     subprocess.run(
         ["make", "-s", "-C", str(REPOSITORY / "postgres_ext/neon"), f"OUT={out}",
-         f"PG_CONFIG={compute.bin}/pg_config", 'NEON_EXTRA_CFLAGS=-DNEON_TEST_SKIP_OVERRIDE=\\"mdprefetch\\"'],
+         f"PG_CONFIG={compute.bin}/pg_config", f'NEON_EXTRA_CFLAGS=-O0 -DNEON_TEST_SKIP_OVERRIDE=\\"{function}\\"'],
         check=True, capture_output=True,
     )  # fmt: skip
     compute.start(f"-c shared_preload_libraries={out}/neon.so", check=False)
-    wait_until(lambda: "mdprefetch() was called without the library" in compute.log_text(), "the self-test to fail", 20)
+    wait_until(lambda: f"{function}() was called without the library" in compute.log_text(), "the self-test to fail", 20)
     wait_until(lambda: compute.postmaster_pid is None, "the server to stop", 20)
 
 
@@ -560,6 +565,12 @@ def test_sequential_reads_are_batched(compute: Database) -> None:
     assert used["installed"] >= blocks > 300
     assert used["fetched"] <= blocks + 200, used
     assert used["waited"] < blocks / 2 and used["installs"] < blocks / 2, used
+
+
+def test_reads_are_announced_by_default(compute: Database) -> None:
+    """With Postgres 18's own default, read streams would not prefetch from the pageserver."""
+    compute.start()
+    assert compute.query("select current_setting('io_method', true)") == [("sync" if compute.major >= 18 else None,)]
 
 
 def test_what_was_read_ahead_is_not_fetched_again(compute: Database) -> None:

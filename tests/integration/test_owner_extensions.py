@@ -133,7 +133,8 @@ def test_an_update_creates_no_function_from_the_owners_text(owner: Session) -> N
 
 
 def test_the_owner_installs_and_updates_the_postgis_family(project: Project, owner: Session) -> None:
-    for name in ("postgis_raster", "postgis_sfcgal", "postgis_topology", "postgis_tiger_geocoder"):
+    sfcgal = () if "conda" in owner.value("select version()") else ("postgis_sfcgal",)  # conda-forge builds without it
+    for name in ("postgis_raster", *sfcgal, "postgis_topology", "postgis_tiger_geocoder"):
         owner.run(f"create extension {name} cascade")
     owner.run("create extension address_standardizer; create extension address_standardizer_data_us")
     owner.run("select topology.createtopology('roads', 4326)")
@@ -143,7 +144,7 @@ def test_the_owner_installs_and_updates_the_postgis_family(project: Project, own
     for setting in ("postgis.enable_outdb_rasters = on", "postgis.gdal_enabled_drivers = 'ENABLE_ALL'"):
         denied(owner, f"set {setting}")
     assert owner.value("show postgis.enable_outdb_rasters") == "off"
-    for name in ("postgis", "postgis_raster", "postgis_sfcgal", "postgis_topology"):
+    for name in ("postgis", "postgis_raster", *sfcgal, "postgis_topology"):
         update_in_place(owner, name)
 
 
@@ -288,6 +289,8 @@ def test_a_superusers_passwords_are_in_no_statistics(project: Project) -> None:
             "select 1; alter role secretive password 'hunter2'",
             "do $$ begin alter role secretive password 'hunter2'; end $$",
             "create user mapping for secretive server nowhere options (password 'hunter2')",
+            "alter user mapping for secretive server nowhere options (scram_client_key 'hunter2')",
+            "alter user mapping for secretive server nowhere options (oauth_client_secret 'hunter2')",
             f"create subscription never connection 'postgresql://x:hunter2@127.0.0.1:{project.compute.port}/app'"
             " publication p with (connect = false, slot_name = none)",
         ):

@@ -4,6 +4,7 @@ And so do commit timestamps.
 """
 
 import os
+import signal
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ import psycopg
 import pytest
 
 from neon_services.ground.ids import TimelineId
+from neon_services.local.processes import descendants
 from tests.support.cluster import Cluster, Compute, running_cluster, wait_until
 from tests.support.compute_fixture import running_stock
 
@@ -95,6 +97,31 @@ def test_slots_are_there_again(compute: Compute) -> None:
     compute.query("select pg_drop_replication_slot('logical')")
     lose(compute)
     assert [row[0] for row in compute.query(query)] == ["physical"]
+
+
+def test_a_slot_that_the_shutdown_checkpoint_saves_writes_no_wal(compute: Compute) -> None:
+    """A reader can move its slot after our worker has saved all slots and ended."""
+    compute.query("select pg_create_physical_replication_slot('late', true)")
+    children = ",".join(map(str, descendants(int((compute.pgdata / "postmaster.pid").read_text().split()[0]))))
+    titles = subprocess.check_output(["ps", "-o", "pid=,args=", "-p", children], text=True).splitlines()
+    (worker,) = (int(title.split()[0]) for title in titles if "neon filler" in title)
+    os.kill(worker, signal.SIGTERM)
+    wait_until(lambda: not Path(f"/proc/{worker}").exists(), "the worker to end")
+    compute.query("create table t ()")
+    compute.query("select pg_replication_slot_advance('late', pg_current_wal_flush_lsn())")
+    status = compute.process.stop(timeout=60)
+    assert status == 0 and "PANIC" not in compute.process.log.read_text(), compute.process.tail()
+
+
+def test_more_origins_than_the_settings_allow(compute: Compute) -> None:
+    setting = "max_active_replication_origins" if compute.cluster.major >= 18 else "max_replication_slots"
+    compute.query(f"alter system set {setting} = 20")
+    restart(compute)
+    compute.query("select pg_replication_origin_create('o' || g) from generate_series(1, 15) g")
+    compute.query("select pg_replication_origin_advance(roname, '0/500') from pg_replication_origin")
+    compute.query("alter system reset all")
+    lose(compute)
+    assert compute.query("select count(*) from pg_replication_origin_status where remote_lsn = '0/500'") == [(15,)]
 
 
 def test_names_of_our_own_slots_are_reserved(compute: Compute) -> None:

@@ -3,18 +3,22 @@
 Invariant: a directory of tests is named by the version of the package that it comes from, and is complete or absent.
 """
 
-import platform
 import shutil
 import tarfile
 import tempfile
 from pathlib import Path
 
 from debian_images.shell import UserError, built_once, say, sh
+from neon_services.local.services import POSTGRES
+from tests.majors import DEBIAN
+from tests.support.debian_sources import download_source, source_lists
 
 STORE = Path(__file__).resolve().parents[2] / "build" / "suites"
 _PARTS = ("src/test/regress/", "src/test/isolation/")
 #: C functions that the regression tests load: the server's package has them, all but the first.
 _LIBRARIES = ("regress.so", "refint.so", "autoinc.so")
+#: For a server that is not Debian's: the release and the major of the tests. No release has 16.
+_BORROWED = {15: ("bookworm", 15), 16: ("bookworm", 15), 17: ("trixie", 17), 18: ("sid", 18)}
 
 
 def fetch_tests(major: int) -> Path:
@@ -23,12 +27,14 @@ def fetch_tests(major: int) -> Path:
     Some mirrors keep a source package for a shorter time than the binary packages; then it is the newest older version.
     Raises UserError when there is none.
     """
+    if not (POSTGRES / str(major)).resolve().is_relative_to(DEBIAN):
+        return _borrow_tests(major)
     package = f"postgresql-{major}"
     installed = sh("dpkg-query", "-W", "-f", "${Version}", package).stdout
     if (STORE / f"{package}-{installed}").exists():
         return STORE / f"{package}-{installed}"
     with tempfile.TemporaryDirectory(prefix="sources-") as directory:
-        apt = _source_lists(Path(directory))
+        apt = source_lists(Path(directory))
         fetch = ["env", "-C", directory, "apt-get", *apt, "source", "--download-only"]
         for version in _versions(apt, package, installed):
             target = STORE / f"{package}-{version}"
@@ -46,22 +52,18 @@ def fetch_tests(major: int) -> Path:
     raise UserError(f"no source package of {package} up to version {installed} can be fetched, and the tests are in it")
 
 
-def _source_lists(directory: Path) -> list[str]:
-    """Options that make apt know the source packages beside the binary ones of this release; the machine's own lists stay."""
-    release = platform.freedesktop_os_release()["VERSION_CODENAME"]
-    targets = sh("apt-get", "indextargets", "--format", "$(REPO_URI) $(RELEASE) $(COMPONENT)", "Created-By: Packages").stdout
-    # updates for security first: a mirror of the main archive may lag behind
-    lines = {line for line in targets.splitlines() if release in line}
-    keys = "/usr/share/keyrings/debian-archive-keyring.gpg"
-    (directory / "sources.list").write_text(
-        "".join(f"deb-src [signed-by={keys}] {line}\n" for line in sorted(lines, key=lambda line: "security" not in line))
-    )
-    (directory / "lists/partial").mkdir(parents=True)
-    options = {"Dir::Etc::SourceList": directory / "sources.list", "Dir::Etc::SourceParts": "/dev/null",
-               "Dir::State::Lists": directory / "lists", "APT::Sandbox::User": "root"}  # fmt: skip
-    apt = ["-q", *(f"-o{name}={value}" for name, value in options.items())]
-    sh("apt-get", *apt, "update")
-    return apt
+def _borrow_tests(major: int) -> Path:
+    """Tests of another version will do: where the expected output does not fit, the stock server's output counts."""
+    release, source_major = _BORROWED[major]
+    programs = (POSTGRES / str(major) / "bin").resolve()
+    target = STORE / f"{release}-for-{sh(programs / 'pg_config', '--version').stdout.split()[1]}"
+    with built_once(target) as scratch:
+        if scratch:
+            with download_source(f"postgresql-{source_major}", release) as archive:
+                _unpack(archive, scratch)
+            _compile(major, scratch / "regress")
+            (scratch / "psql").symlink_to(programs / "psql")
+    return target
 
 
 def _versions(apt: list[str], package: str, installed: str) -> list[str]:
@@ -84,10 +86,11 @@ def _unpack(archive: Path, target: Path) -> None:
 
 def _compile(major: int, regress: Path) -> None:
     """Put the libraries that the regression tests load into their directory."""
-    config = f"/usr/lib/postgresql/{major}/bin/pg_config"
+    config = POSTGRES / str(major) / "bin/pg_config"
     include, libraries = (sh(config, option).stdout.strip() for option in ("--includedir-server", "--pkglibdir"))
     first, *others = _LIBRARIES
-    sh("cc", "-O2", "-fPIC", "-shared", "-D_GNU_SOURCE", "-I", include, "-o", regress / first, regress / "regress.c")
+    options = ["-O2", "-fPIC", "-shared", "-D_GNU_SOURCE", "-I", include, "-I", Path(include).parent]
+    sh("cc", *options, "-o", regress / first, regress / "regress.c")
     for name in others:
         shutil.copy2(Path(libraries, name), regress / name)
 

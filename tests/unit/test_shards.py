@@ -17,6 +17,8 @@ _ALWAYS_RUN = {"unit", "simulation", "integration", "fuzz"}
 
 def test_every_long_test_is_in_one_shard() -> None:
     homes = Counter(path for shard in SHARDS.values() for path in shard.files())
+    folders = [found for shard in SHARDS.values() for found in re.findall(r"(?m)pytest -q tests/(\w+)$", shard.command)]
+    homes.update(path for folder in folders for path in (TESTS / folder).glob("test_*.py"))
     marked = [path for path in TESTS.rglob("*.py") if re.search(r"\bmark\.long\b", path.read_text())]
     assert len(marked) > 30
     assert {path: homes[path] for path in marked if homes[path] != 1} == {}, "list each once in tests/shards.py"

@@ -1,0 +1,46 @@
+"""Source packages of any Debian release, from the mirrors that this machine's apt uses."""
+
+import platform
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from debian_images.shell import UserError, say, sh
+
+
+def source_lists(directory: Path, release: str | None = None) -> list[str]:
+    """Options that make apt know the source packages of a release, by default this machine's, whose own lists stay."""
+    own = platform.freedesktop_os_release()["VERSION_CODENAME"]
+    targets = sh("apt-get", "indextargets", "--format", "$(REPO_URI) $(RELEASE) $(COMPONENT)", "Created-By: Packages").stdout
+    # updates for security first: a mirror of the main archive may lag behind
+    lines = {
+        f"{uri} {suite.replace(own, release or own)} {component}"
+        for uri, suite, component in (line.split() for line in targets.splitlines() if f" {own}" in line)
+        if release != "sid" or suite == own  # sid has no suites of updates
+    }
+    keys = "/usr/share/keyrings/debian-archive-keyring.gpg"
+    (directory / "sources.list").write_text(
+        "".join(f"deb-src [signed-by={keys}] {line}\n" for line in sorted(lines, key=lambda line: "security" not in line))
+    )
+    (directory / "lists/partial").mkdir(parents=True)
+    options = {"Dir::Etc::SourceList": directory / "sources.list", "Dir::Etc::SourceParts": "/dev/null",
+               "Dir::State::Lists": directory / "lists", "APT::Sandbox::User": "root"}  # fmt: skip
+    apt = ["-q", *(f"-o{name}={value}" for name, value in options.items())]
+    sh("apt-get", *apt, "update")
+    return apt
+
+
+@contextmanager
+def download_source(package: str, release: str) -> Iterator[Path]:
+    """The upstream archive of the first listed version that the mirror has, in a temporary directory. Raises UserError."""
+    with tempfile.TemporaryDirectory(prefix="sources-") as directory:
+        apt = source_lists(Path(directory), release)
+        shown = sh("apt-cache", *apt, "showsrc", "--only-source", package).stdout
+        for version in (line.split()[1] for line in shown.splitlines() if line.startswith("Version:")):
+            fetch = ["env", "-C", directory, "apt-get", *apt, "source", "--download-only", f"{package}={version}"]
+            if sh(*fetch, check=False).returncode == 0:
+                yield min(Path(directory).glob(f"*_{version.partition('-')[0]}.orig.tar.*"))  # before its signature
+                return
+            say(f"the mirror has no source of {package} {version}")
+    raise UserError(f"no source package of {package} can be fetched from Debian {release}")
