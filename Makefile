@@ -11,6 +11,8 @@ OTHER_MAJOR_TESTS := $(addprefix tests/integration/test_,owner.py owner_extensio
   compute_eviction.py read_only.py pooler.py failover.py endpoint_restart.py)
 # With a major from conda-forge, also the tests of where the library reaches into the server.
 MAJOR_TESTS := $(OTHER_MAJOR_TESTS) $(addprefix tests/integration/test_,neon_library.py lag.py slots.py compute_writeback.py)
+# tests/majors.py has no PostGIS for 16.
+NO_POSTGIS := -k "not (postgis or does_not_execute_the_search_path or from_the_owners_text)"
 # The other plugins are older than the checks of style and types.
 TYPED_PLUGINS := $(addprefix action_plugins/neon_,lock.py secrets.py) $(addprefix filter_plugins/neon_,init.py names.py) \
   $(addprefix module_utils/neon_,authority.py formats.py lock_keeper.py vault.py)
@@ -99,7 +101,7 @@ test-other-major: lab-check packages venv ## Owner, API, restart and differentia
 	@tools/part "other major: differential" $(MAKE) --no-print-directory differential OTHER_RELEASE=yes SEED=$(or $(NEON_SEED),3) STEPS=60 SHRINK=0
 
 test-major: venv ## Owner, API, restart and library tests on any Postgres major: MAJOR=18 (needs micromamba)
-	python -m tests.majors $(MAJOR) pytest -q $(PARALLEL) -m "not long" $(MAJOR_TESTS)
+	python -m tests.majors $(MAJOR) pytest -q $(PARALLEL) -m "not long" $(MAJOR_TESTS) $(if $(filter 16,$(MAJOR)),$(NO_POSTGIS))
 
 # Without shrinking, which takes longer than CI may.
 test-differential:

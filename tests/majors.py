@@ -17,14 +17,17 @@ from tests.support.debian_sources import download_source
 REPOSITORY = Path(__file__).resolve().parents[1]
 STORE = REPOSITORY / "build" / "majors"
 DEBIAN = Path("/usr/lib/postgresql")
-_EXTENSIONS = ("pgvector", "postgis")
+#: The solver may otherwise take an old sqlite, whose library replaces the one that PostGIS needs.
+_POSTGIS = ("postgis", "sqlite>=3.40")
 
 
 def install(major: int) -> tuple[Path, Path]:
     """The directory of a major's server, and the one for our libraries. Raises UserError."""
     if (DEBIAN / str(major) / "bin/postgres").exists():
         return DEBIAN / str(major), REPOSITORY / f"build/lib/pg{major}"
-    prefix, packages = STORE / f"conda-{major}", [f"postgresql={major}", *_EXTENSIONS]
+    prefix, packages = STORE / f"conda-{major}", [f"postgresql={major}", "pgvector"]
+    if major != 16:  # its PostGIS needs a minor release that is too old for the regression tests
+        packages += _POSTGIS
     complete = prefix / f"has-{'-'.join(packages)}"  # an environment contains its own path, so it cannot be renamed into place
     if not complete.exists():
         if shutil.which("micromamba") is None:

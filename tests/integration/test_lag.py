@@ -100,9 +100,8 @@ def test_what_pageservers_have_in_memory_only_is_bounded() -> None:
         compute.query("create table t (id int, filler text)")
         compute.query("create sequence numbers")
         compute.query("select lo_create(17)")
-        compute.query(
-            "create function mine(boolean, text, text) returns pg_lsn language internal as 'pg_logical_emit_message_text'"
-        )
+        arguments = "boolean, text, text, flush boolean = false"  # the last one is read from Postgres 17 on
+        compute.query(f"create function mine({arguments}) returns pg_lsn language internal as 'pg_logical_emit_message_text'")
         compute.query("alter system set neon.max_replication_flush_lag = '1MB'")
         for name, statement in WRITERS.items():
             lsn = parse_lsn(compute.query("select pg_current_wal_insert_lsn()::text")[0][0])

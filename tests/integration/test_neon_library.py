@@ -278,7 +278,8 @@ def test_pageserver_away_cancel_timeout_error_and_recovery(
 ) -> None:
     _, _, server = ground
     compute.start(*(f"-c {name}={value}" for name, value in io_settings.items()))
-    assert compute.query("select count(*) from small") == [(1000,)]
+    for _ in range(2):  # the first login has no relation cache file, and reads other catalog pages than later ones
+        assert compute.query("select count(*) from small") == [(1000,)]
     server.stop()
     assert compute.query("select count(*) from small") == [(1000,)], "local pages need no pageserver"
 

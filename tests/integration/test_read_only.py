@@ -15,6 +15,7 @@ from neon_services.compute.block_map import MAP_FILE, read_cache_state
 from neon_services.compute_agent.agent import PAST_MAX
 from neon_services.local.processes import descendants, kill
 from tests.support.control_plane_support import Project, running_whole
+from tests.support.io_methods import each_io_method
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -113,9 +114,15 @@ def test_transactions_that_are_open_at_the_start_of_a_replica(project):
             assert old.execute("table t").fetchall() == [("before",)]
 
 
-def test_a_replica_with_a_small_cache_replays_a_large_load(whole, project):
+@each_io_method
+def test_a_replica_with_a_small_cache_replays_a_large_load(whole, project, io_settings):
+    root = project.api("POST", f"{project.path}/branches/{project.main}/roles", {"role": {"name": "root", "superuser": True}})
+    as_root = psycopg.conninfo.make_conninfo(project.uri(), user="root", password=root["role"]["password"])
+    for name, value in io_settings.items():
+        project.query(f"alter system set {name} = {value}", uri=as_root)
     project.query(f"create table t as {ROWS.format(20_000)}; create index on t (id)")
     replica = Replica(project, settings={"pg_settings": {"shared_buffers": "1MB"}})
+    assert {name: replica.query(f"show {name}")[0][0] for name in io_settings} == io_settings
     assert replica.query("select count(*) from t") == [(20_000,)]
     project.query(f"insert into t {ROWS.format(50_000)}")
     project.query("update t set n = 1 where id % 100 = 0; delete from t where id > 40000")

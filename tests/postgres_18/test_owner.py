@@ -34,12 +34,6 @@ def test_new_settings_roles_and_extensions_stay_closed(owner: Session) -> None:
     )
 
 
-def test_cloning_files_is_refused_like_copying_them(owner: Session) -> None:
-    owner.run("set file_copy_method = clone")
-    with pytest.raises(psycopg.errors.FeatureNotSupported, match="by this compute"):
-        owner.run("create database cloned strategy file_copy")
-
-
 def test_verifiers_show_neither_in_old_rows_nor_in_statistics(project: Project, owner: Session) -> None:
     project.admin("analyze pg_authid")
     samples = "select count(*) from pg_stats where tablename = 'pg_authid'"

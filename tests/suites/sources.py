@@ -90,6 +90,7 @@ def _compile(major: int, regress: Path) -> None:
     include, libraries = (sh(config, option).stdout.strip() for option in ("--includedir-server", "--pkglibdir"))
     first, *others = _LIBRARIES
     options = ["-O2", "-fPIC", "-shared", "-D_GNU_SOURCE", "-I", include, "-I", Path(include).parent]
+    options += ["-include", "postgres.h", "-include", "utils/array.h"]  # the file of 15 with the headers of 16
     sh("cc", *options, "-o", regress / first, regress / "regress.c")
     for name in others:
         shutil.copy2(Path(libraries, name), regress / name)

@@ -12,6 +12,7 @@ import re
 import struct
 import tarfile
 import zlib
+from dataclasses import replace
 from pathlib import Path
 
 import crc32c
@@ -27,6 +28,7 @@ from neon_services.ground.lsn import (
 )
 from neon_services.protocols import pgwire
 from neon_services.protocols.pgserver import PgServer, ServerConnection
+from neon_services.wal.control_data import ControlFile
 
 BLOCK = 8192
 SEGMENT_BLOCKS = 131072
@@ -152,11 +154,9 @@ class Source:
                 put(f"base/{db}/{rel}", content)
 
     def _control_at(self, lsn: Lsn) -> bytes:
-        control = bytearray(self.control)
-        struct.pack_into("<Q", control, 32, 0)
-        struct.pack_into("<Q", control, 40, skip_page_header(lsn))
-        struct.pack_into("<I", control, 288, crc32c.crc32c(bytes(control[:288])))
-        return bytes(control)
+        control = ControlFile.parse(self.control)
+        checkpoint = replace(control.checkpoint, redo=skip_page_header(lsn))
+        return replace(control, checkpoint_lsn=Lsn(0), checkpoint=checkpoint).to_bytes()
 
     def _catalog_pages(self) -> bytes:
         """The first pages of the mapped catalogs, which every connection reads."""
