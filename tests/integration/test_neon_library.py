@@ -280,6 +280,7 @@ def test_pageserver_away_cancel_timeout_error_and_recovery(
     compute.start(*(f"-c {name}={value}" for name, value in io_settings.items()))
     for _ in range(2):  # the first login has no relation cache file, and reads other catalog pages than later ones
         assert compute.query("select count(*) from small") == [(1000,)]
+    compute.query("explain select count(*) from big")  # so that the scan waits, and not the planner
     server.stop()
     assert compute.query("select count(*) from small") == [(1000,)], "local pages need no pageserver"
 
