@@ -52,6 +52,7 @@ def compare(suite: str, tests: Path, results: Path, stock: Server, compute: Serv
         outcomes = server.run_suite(suite, tests, results / f"{suite}-{name}")
         passed, seconds = sum(outcome.passed for outcome in outcomes.values()), time.monotonic() - begun
         say(f"Postgres {stock.major}, {suite} on {name}: {passed} of {len(outcomes)} pass, {seconds:.0f} s")
+        assert passed > len(outcomes) / 2, "two servers that fail everything alike prove nothing"
         return outcomes
 
     with ThreadPoolExecutor() as threads:

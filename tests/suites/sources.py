@@ -62,6 +62,7 @@ def _borrow_tests(major: int) -> Path:
             with download_source(f"postgresql-{source_major}", release) as archive:
                 _unpack(archive, scratch)
             _compile(major, scratch / "regress")
+            sh("sed", "-i", "/^ignore:/d", scratch / "regress/parallel_schedule")  # a syntax error from 16 on
             (scratch / "psql").symlink_to(programs / "psql")
     return target
 
