@@ -62,7 +62,10 @@ def _borrow_tests(major: int) -> Path:
             with download_source(f"postgresql-{source_major}", release) as archive:
                 _unpack(archive, scratch)
             _compile(major, scratch / "regress")
-            sh("sed", "-i", "/^ignore:/d", scratch / "regress/parallel_schedule")  # a syntax error from 16 on
+            if source_major != major:
+                sh("sed", "-i", "/^ignore:/d", scratch / "regress/parallel_schedule")  # a syntax error in 16
+                # 16 turns no table into a view, so this would print an OID and an xid, which no two servers share
+                sh("sed", "-i", "s/reltoastrelid, relkind, relfrozenxid/relkind/", scratch / "regress/sql/rules.sql")
             (scratch / "psql").symlink_to(programs / "psql")
     return target
 
