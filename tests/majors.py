@@ -12,18 +12,22 @@ from pathlib import Path
 
 from debian_images.shell import UserError, locked, say, sh
 from neon_services.ground.postgres_majors import MAJORS
+from tests.support.debian_sources import download_source
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 STORE = REPOSITORY / "build" / "majors"
 DEBIAN = Path("/usr/lib/postgresql")
-_EXTENSIONS = ("pgvector",)
+#: The solver may otherwise take an old sqlite, whose library replaces the one that PostGIS needs.
+_POSTGIS = ("postgis", "sqlite>=3.40")
 
 
 def install(major: int) -> tuple[Path, Path]:
     """The directory of a major's server, and the one for our libraries. Raises UserError."""
     if (DEBIAN / str(major) / "bin/postgres").exists():
         return DEBIAN / str(major), REPOSITORY / f"build/lib/pg{major}"
-    prefix, packages = STORE / f"conda-{major}", [f"postgresql={major}", *_EXTENSIONS]
+    prefix, packages = STORE / f"conda-{major}", [f"postgresql={major}", "pgvector"]
+    if major != 16:  # its PostGIS needs a minor release that is too old for the regression tests
+        packages += _POSTGIS
     complete = prefix / f"has-{'-'.join(packages)}"  # an environment contains its own path, so it cannot be renamed into place
     if not complete.exists():
         if shutil.which("micromamba") is None:
@@ -35,7 +39,20 @@ def install(major: int) -> tuple[Path, Path]:
         # the builds are configured with a glibc that still had this header
         (prefix / "include/server/xlocale.h").write_text("#include <locale.h>\n")
         complete.touch()
+    if not (prefix / "has-cron").exists():
+        _build_cron(prefix, major)
+        (prefix / "has-cron").touch()
     return prefix, prefix / "neon"
+
+
+def _build_cron(prefix: Path, major: int) -> None:
+    """conda-forge has no pg_cron, which every test of an owner preloads."""
+    with download_source("pg-cron", "trixie") as archive:
+        sh("tar", "-xf", archive, "-C", archive.parent, "--strip-components=1")
+        if major >= 18:  # this release of pg_cron passes an argument that PortalRun() has lost
+            sh("sed", "-i", "/PortalRun(/s/isTopLevel, true,/isTopLevel,/", archive.parent / "src/pg_cron.c")
+        variables = [f"PG_CONFIG={prefix}/bin/pg_config", "CC=cc", "CFLAGS=-fPIC", "with_llvm=no"]
+        sh("make", "-C", archive.parent, "install", *variables)
 
 
 def prepare(majors: list[int]) -> dict[str, str]:
@@ -65,7 +82,7 @@ def main(arguments: list[str]) -> int:
     except UserError as error:
         say(f"error: {error}")
         return 2
-    os.execve(sys.executable, [sys.executable, "-m", *arguments[1:]], os.environ | variables)
+    return os.execve(sys.executable, [sys.executable, "-m", *arguments[1:]], os.environ | variables)
 
 
 if __name__ == "__main__":
