@@ -19,7 +19,7 @@ from ansible.module_utils.neon_topology import GROUPS, Groups, HostVars  # noqa:
 
 _ROLES = Path(__file__).resolve().parents[1] / "roles"
 _PROJECT_KEYS = (
-    *("name", "state", "pg_version", "database", "history_retention_s", "allowed_ips", "branches"),
+    *("name", "state", "pg_version", "upgrade", "database", "history_retention_s", "allowed_ips", "branches"),
     *(
         "parent",
         "as_of",

@@ -10,7 +10,7 @@ from typing import Any
 from ansible.module_utils.basic import AnsibleModule
 
 from ..module_utils.neon_http import ApiError
-from ..module_utils.neon_public_api import ACCESS, NotFound, PublicApi, differences, one
+from ..module_utils.neon_public_api import ACCESS, NotFound, PublicApi, differences, in_place_upgrade, one
 
 DOCUMENTATION = r"""
 module: neon_branch
@@ -51,6 +51,13 @@ options:
   protected:
     description: Whether the branch is protected against deletion.
     type: bool
+  pg_version:
+    description: Postgres major. A new branch with a newer major than its parent is an upgraded copy, and gets an endpoint.
+    type: int
+  upgrade:
+    description: Upgrade an existing branch in place if its major is older than O(pg_version). Otherwise that is an error.
+    type: bool
+    default: false
 """
 
 EXAMPLES = r"""
@@ -85,6 +92,8 @@ ARGUMENTS = ACCESS | {
     "parent": {"type": "str"},
     "as_of": {"type": "str"},
     "protected": {"type": "bool"},
+    "pg_version": {"type": "int"},
+    "upgrade": {"type": "bool", "default": False},
 }
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
@@ -120,6 +129,24 @@ def plan(
     return "POST", None, new
 
 
+def plan_upgrade(branches: list[dict[str, Any]], params: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]] | None:
+    """The source branch and the body of the major upgrade that is due, or None. Raises ApiError."""
+    major = params["pg_version"]
+    if major is None or params["state"] == "absent":
+        return None
+    if current := one(branches, params["name"], "branch"):
+        body = in_place_upgrade(current, params)
+        return (current, body) if body else None
+    parent = one(branches, params["parent"] or next(branch["id"] for branch in branches if branch["default"]), "branch")
+    if parent is None or parent["pg_version"] == major:  # ``plan`` reports a missing parent
+        return None
+    if params["as_of"] is not None:
+        raise ApiError("as_of needs the parent's pg_version: create a branch with as_of alone, and upgrade that")
+    if major < parent["pg_version"]:
+        raise ApiError(f"its parent has Postgres {parent['pg_version']}: set pg_version to that or a newer major")
+    return parent, {"pg_version": major, "name": params["name"]}
+
+
 def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
     p = module.params
@@ -130,7 +157,11 @@ def main() -> None:
             module.exit_json(changed=p["state"] == "present")
         if project is None:
             raise NotFound(f"project {p['project']} does not exist")
-        due = plan(api.branches(project), p, datetime.now(UTC))
+        branches = api.branches(project)
+        if upgrade := plan_upgrade(branches, p):
+            api.upgrade(*upgrade)
+            branches = api.branches(project)
+        due = plan(branches, p, datetime.now(UTC))
         if due is not None:
             method, current, body = due
             path = f"/projects/{project['id']}/branches" + (f"/{current['id']}" if current else "")
@@ -138,7 +169,9 @@ def main() -> None:
     except (ApiError, NotFound, OSError) as error:
         module.fail_json(msg=f"branch {p['name']} of project {p['project']}: {error}")
     before, after = ({}, {}) if due is None else (due[1] or {}, due[2])
-    module.exit_json(changed=due is not None, diff={"before": before, "after": before | after if after else {}})
+    if upgrade:
+        before, after = before | {"pg_version": upgrade[0]["pg_version"]}, after | {"pg_version": p["pg_version"]}
+    module.exit_json(changed=bool(due or upgrade), diff={"before": before, "after": before | after if after else {}})
 
 
 if __name__ == "__main__":

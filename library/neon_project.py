@@ -8,7 +8,7 @@ from typing import Any
 from ansible.module_utils.basic import AnsibleModule
 
 from ..module_utils.neon_http import ApiError
-from ..module_utils.neon_public_api import ACCESS, PublicApi, differences
+from ..module_utils.neon_public_api import ACCESS, PublicApi, differences, in_place_upgrade
 
 DOCUMENTATION = r"""
 module: neon_project
@@ -35,8 +35,12 @@ options:
     type: str
     required: true
   pg_version:
-    description: Postgres major of a new project. By default the newest that compute hosts have.
+    description: Postgres major of the default branch. For a new project, by default the newest that compute hosts have.
     type: int
+  upgrade:
+    description: Upgrade the default branch in place if its major is older than O(pg_version). Otherwise that is an error.
+    type: bool
+    default: false
   branch:
     description: Name of the first branch of a new project.
     type: str
@@ -79,6 +83,7 @@ diff:
 ARGUMENTS = ACCESS | {
     "name": {"type": "str", "required": True},
     "pg_version": {"type": "int"},
+    "upgrade": {"type": "bool", "default": False},
     "branch": {"type": "str", "default": "main"},
     "database": {"type": "str", "default": "neondb"},
     "history_retention_s": {"type": "int"},
@@ -87,7 +92,7 @@ ARGUMENTS = ACCESS | {
 
 
 def plan(current: dict[str, Any] | None, params: dict[str, Any]) -> tuple[str, dict[str, Any]] | None:
-    """Method and body of the request that is due, or None. Raises ApiError for what cannot be changed."""
+    """Method and body of the request that is due, or None."""
     if params["state"] == "absent":
         return None if current is None else ("DELETE", {})
     major, allowed = params["pg_version"], params["allowed_ips"]
@@ -96,10 +101,6 @@ def plan(current: dict[str, Any] | None, params: dict[str, Any]) -> tuple[str, d
         new = {"name": params["name"], "branch": {"name": params["branch"], "database_name": params["database"]}}
         new |= differences({}, wish | {"pg_version": major})
         return "POST", new | ({"settings": {"allowed_ips": {"ips": allowed}}} if allowed else {})
-    if major not in (None, current["pg_version"]):
-        raise ApiError(
-            f"it has Postgres {current['pg_version']}, not {major}: move its data to a new project (docs/use/import-export.md)"
-        )
     change = differences(current, wish)
     if allowed is not None and allowed != current["settings"].get("allowed_ips", {}).get("ips", []):
         change["settings"] = {"allowed_ips": {"ips": allowed}}
@@ -114,14 +115,18 @@ def main() -> None:
         current = api.project(name)
         due = plan(current, module.params)
         answer = None
+        upgrade = in_place_upgrade(current, module.params) if current and module.params["state"] == "present" else None
+        if upgrade:
+            api.upgrade(next(branch for branch in api.branches(current) if branch["default"]), upgrade)
         if due is not None:
             path = "/projects" if current is None else f"/projects/{current['id']}"
             answer = api.change(due[0], path, {"project": due[1]} if due[1] else None)
     except (ApiError, OSError) as error:
         module.fail_json(msg=f"project {name}: {error}")
     after = {} if module.params["state"] == "absent" else (current or {}) | (due[1] if due else {})
+    after |= {"pg_version": upgrade["pg_version"]} if upgrade else {}
     project_id = (answer["project"] if answer else current or {}).get("id")
-    module.exit_json(changed=due is not None, id=project_id, diff={"before": current or {}, "after": after})
+    module.exit_json(changed=bool(due or upgrade), id=project_id, diff={"before": current or {}, "after": after})
 
 
 if __name__ == "__main__":

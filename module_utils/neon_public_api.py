@@ -3,6 +3,7 @@
 Invariant: a name means one object. When several have it, nothing is changed and the error says how to name one of them.
 """
 
+import time
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ ACCESS = {
 }
 _PAGE = 400
 _PATIENCE_S = 120
+_UPGRADE_S = 7200
 
 
 class NotFound(Exception):
@@ -53,6 +55,31 @@ class PublicApi:
     def change(self, method: str, path: str, body: Any = None) -> Any:
         """Carry out a change, unless this is check mode; the answer."""
         return None if self._check_mode else self._api.call_patiently(method, path, body, patience_s=_PATIENCE_S)
+
+    def upgrade(self, branch: dict[str, Any], body: dict[str, Any]) -> None:
+        """Carry out a major upgrade and wait for its end, unless this is check mode. Raises ApiError."""
+        project, deadline = f"/projects/{branch['project_id']}", time.monotonic() + _UPGRADE_S
+        answer = self.change("POST", f"{project}/branches/{branch['id']}/upgrade", body)
+        for operation in answer["operations"] if answer else ():
+            path = f"{project}/operations/{operation['id']}"
+            while (found := self.get(path)["operation"])["status"] == "running":
+                if time.monotonic() > deadline:
+                    raise ApiError(f"the upgrade is still running after {_UPGRADE_S} s: GET {path} shows its outcome")
+                time.sleep(1)
+            if found["status"] != "finished":
+                raise ApiError(f"the upgrade has failed: {found.get('error')}")
+
+
+def in_place_upgrade(current: dict[str, Any], params: dict[str, Any]) -> dict[str, Any] | None:
+    """The body of the upgrade that a project or branch needs, or None. Raises ApiError unless it was asked for."""
+    wanted = params["pg_version"]
+    if wanted is None or wanted == (major := current["pg_version"]):
+        return None
+    if wanted < major:
+        raise ApiError(f"it has Postgres {major}, not {wanted}, and cannot be downgraded: set pg_version: {major}")
+    if not params["upgrade"]:
+        raise ApiError(f"it has Postgres {major}, not {wanted}: to upgrade it in place, add upgrade: true")
+    return {"pg_version": wanted, "finalize": True}
 
 
 def one(objects: list[dict[str, Any]], name: str, kind: str) -> dict[str, Any] | None:

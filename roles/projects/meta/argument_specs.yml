@@ -18,8 +18,12 @@ argument_specs:
             choices: [present, absent]
             default: present
           pg_version:
-            description: Postgres major version of a new project. Defaults to the newest on the compute hosts.
+            description: Postgres major version of its default branch. A new project defaults to the newest on the compute hosts.
             type: int
+          upgrade:
+            description: Upgrade the default branch in place if its major is older than pg_version.
+            type: bool
+            default: false
           database:
             description: Name of its first database.
             type: str
@@ -51,6 +55,13 @@ argument_specs:
               as_of:
                 description: Branch point, as an age (1h), a timestamp or an LSN. Defaults to now. Used only at creation.
                 type: str
+              pg_version:
+                description: Postgres major version. A new branch with a newer one than its parent is an upgraded copy.
+                type: int
+              upgrade:
+                description: Upgrade the branch in place if its major is older than pg_version.
+                type: bool
+                default: false
               protected:
                 description: Protect the branch from deletion and reset.
                 type: bool

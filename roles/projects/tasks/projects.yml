@@ -5,6 +5,7 @@
     name: "{{ item.name }}"
     state: "{{ item.state | default(omit) }}"
     pg_version: "{{ item.pg_version | default(omit) }}"
+    upgrade: "{{ item.upgrade | default(omit) }}"
     database: "{{ item.database | default(omit) }}"
     history_retention_s: "{{ item.history_retention_s | default(omit) }}"
     allowed_ips: "{{ item.allowed_ips | default(omit) }}"
@@ -21,6 +22,8 @@
     state: "{{ item.1.state | default(omit) }}"
     parent: "{{ item.1.parent | default(omit) }}"
     as_of: "{{ item.1.as_of | default(omit) }}"
+    pg_version: "{{ item.1.pg_version | default(omit) }}"
+    upgrade: "{{ item.1.upgrade | default(omit) }}"
     protected: "{{ item.1.protected | default(omit) }}"
   loop: "{{ __projects_branches }}"
   loop_control:

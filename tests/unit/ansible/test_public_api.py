@@ -46,7 +46,7 @@ def test_a_project_is_made_changed_and_deleted(project: ModuleType) -> None:
 def test_another_postgres_is_refused(project: ModuleType, load: Callable[[str], ModuleType]) -> None:
     error = load("module_utils/neon_http.py").ApiError
     with pytest.raises(error, match="it has Postgres 15, not 17"):
-        project.plan({"pg_version": 15, "settings": {}}, arguments(project, name="shop", pg_version=17))
+        project.in_place_upgrade({"pg_version": 15, "settings": {}}, arguments(project, name="shop", pg_version=17))
 
 
 @pytest.mark.parametrize(
