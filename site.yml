@@ -154,6 +154,13 @@
     endpoint_certificate_user: postgres
     compute_agent_tls_certificate: "{{ endpoint_certificate_installed }}"
     compute_agent_tls_key: "{{ endpoint_certificate_installed_key }}"
+  pre_tasks:
+    - name: Check that a compute starts on each Postgres build
+      ansible.builtin.import_role:
+        name: postgres
+        tasks_from: probe
+      when: inventory_hostname in cluster_topology.compute_agents | map(attribute='name')
+      tags: [compute_agent]
   roles:
     - role: cluster
     - role: endpoint_certificate

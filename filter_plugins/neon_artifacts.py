@@ -1,7 +1,7 @@
 """Which artifacts a set of hosts needs, and which of them is a given host's.
 
 Invariant: hosts of one platform share one artifact; a host without Postgres needs no libraries of an exact server build, so it
-takes those of the newest build among its platform's hosts, if any (the WAL scanner in them depends on the major only).
+takes one build of each major among its platform's hosts, if any (the WAL scanner in them depends on the major only).
 """
 
 from collections.abc import Iterable, Mapping
@@ -22,15 +22,14 @@ def _platform(facts: Mapping[str, Any]) -> Artifact:
 def wanted(hosts: Iterable[str], hostvars: HostVars) -> list[Artifact]:
     """Every artifact that these hosts need, once each, as the ``wanted`` list of the neon_artifact module.
 
-    Reads ``ansible_facts`` and, for hosts with Postgres, ``postgres_installed`` (``{major, version}``).
+    Reads ``ansible_facts`` and, for hosts with Postgres, ``postgres_builds`` (each ``{major, version}``).
     """
     found: list[Artifact] = []
     for host in hosts:
         variables = hostvars[host]
         platform = _platform(variables["ansible_facts"])
         needs: list[Artifact] = [{"kind": "dependencies", **platform}, {"kind": "release", **platform}]
-        installed = variables.get("postgres_installed")
-        if installed:
+        for installed in variables.get("postgres_builds", ()):
             needs.append(
                 {
                     "kind": "libraries",
@@ -47,17 +46,18 @@ def mine(artifacts: Iterable[Artifact], variables: Mapping[str, Any]) -> list[Ar
     """Those artifacts that belong on the host with these variables."""
     platform = _platform(variables["ansible_facts"])
     here = [artifact for artifact in artifacts if all(artifact[key] == value for key, value in platform.items())]
-    installed = variables.get("postgres_installed")
+    installed = [str(build["version"]) for build in variables.get("postgres_builds", ())]
     libraries = [artifact for artifact in here if artifact["kind"] == "libraries"]
     if installed:
-        libraries = [artifact for artifact in libraries if artifact["postgres_version"] == str(installed["version"])]
-    return [artifact for artifact in here if artifact["kind"] != "libraries"] + libraries[-1:]
+        libraries = [artifact for artifact in libraries if artifact["postgres_version"] in installed]
+    by_major = {artifact["postgres_major"]: artifact for artifact in libraries}
+    return [artifact for artifact in here if artifact["kind"] != "libraries"] + list(by_major.values())
 
 
 def to_compile(artifacts: Iterable[Artifact], host: str, hosts: Iterable[str], hostvars: HostVars) -> list[Artifact]:
     """The missing libraries that this host has to compile: it is the first of ``hosts`` that needs them."""
     missing = [artifact for artifact in artifacts if artifact["kind"] == "libraries" and artifact["missing"]]
-    needed = {name: mine(missing, hostvars[name]) for name in hosts if hostvars[name].get("postgres_installed")}
+    needed = {name: mine(missing, hostvars[name]) for name in hosts if hostvars[name].get("postgres_builds")}
     return [artifact for artifact in missing if next((name for name in needed if artifact in needed[name]), None) == host]
 
 

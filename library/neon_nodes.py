@@ -38,6 +38,10 @@ options:
     type: list
     elements: dict
     default: []
+  pageserver_pg_versions:
+    description: The majors that every pageserver is known to have. If given, no other major is added to a cluster's offer.
+    type: list
+    elements: int
   end_draining:
     description: Also return nodes to service that an operator has drained through the control plane.
     type: bool
@@ -75,6 +79,7 @@ RESUME: dict[str, tuple[str, str, dict[str, str]]] = {
 }
 ARGUMENTS = {
     "control_plane": {"type": "str", "required": True},
+    "pageserver_pg_versions": {"type": "list", "elements": "int"},
     "end_draining": {"type": "bool", "default": False},
     "tokens": {"type": "dict", "default": {}, "no_log": True},
     **{kind: {"type": "list", "elements": "dict", "default": []} for kind in PATHS},
@@ -86,6 +91,14 @@ def plan(known: list[dict[str, Any]], desired: list[dict[str, Any]]) -> list[dic
     """The nodes to register: new ones, and those of which something is different."""
     by_id = {node["id"]: node for node in known}
     return [node for node in desired if any(by_id.get(node["id"], {}).get(name) != value for name, value in node.items())]
+
+
+def premature(known: list[dict[str, Any]], desired: list[dict[str, Any]], on_pageservers: list[int] | None) -> set[int]:
+    """The majors that are new to a cluster with compute hosts, and that a pageserver may lack."""
+    if on_pageservers is None or not known:
+        return set()
+    offered, wanted = ({major for host in hosts for major in host["pg_versions"]} for hosts in (known, desired))
+    return wanted - offered - {*on_pageservers}
 
 
 def request(kind: str, node: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
@@ -143,6 +156,12 @@ def main() -> None:
                     f"The cluster still depends on {kind[:-1]} {node_id}, which is not in the inventory and is unreachable. "
                     "Add it back to the inventory and run playbooks/remove_host.yml, so that other nodes replace it"
                 )
+            if kind == "compute_hosts" and (withheld := premature(before[kind], p[kind], p["pageserver_pg_versions"])):
+                module.warn(
+                    f"Postgres {', '.join(map(str, sorted(withheld)))} is not offered yet, because this run has not found it "
+                    "on every pageserver. Run site.yml without --limit while all pageservers are reachable"
+                )
+                p[kind] = [host | {"pg_versions": sorted({*host["pg_versions"]} - withheld)} for host in p[kind]]
             missing = plan(before[kind], p[kind])
             steps += [("POST", *request(kind, node)) for node in missing]
             nodes = {node["id"]: node for node in (*before[kind], *missing)}

@@ -18,6 +18,7 @@ from ansible.module_utils.basic import AnsibleModule
 
 from ..module_utils.neon_disks import absent, repair
 from ..module_utils.neon_http import Api, ApiError, listens, node_address
+from ..module_utils.neon_majors import OF_RELEASE, removed
 from ..module_utils.neon_s3 import STORE, Fault, examine, fetch, other_cluster, read_cluster, sealed_otherwise
 from ..module_utils.neon_topology import first_process, surplus_processes
 from ..module_utils.neon_turns import begun
@@ -49,6 +50,11 @@ options:
     description: For each inventory host on this machine that is a pageserver, the node IDs of its processes.
     type: list
     elements: list
+    default: []
+  pg_versions:
+    description: The Postgres majors that the host is to have. By default that of its Debian release.
+    type: list
+    elements: str
     default: []
   partial:
     description: Whether the run is limited to some hosts or tags.
@@ -186,6 +192,18 @@ chains:
   returned: always
   type: list
   elements: str
+pg_versions:
+  description: O(pg_versions) as numbers, or its default.
+  returned: always
+  type: list
+pg_removed:
+  description: The other majors that the host was deployed with.
+  returned: always
+  type: list
+pg_uses:
+  description: Each C(project) with each C(major) of its timelines, and the C(compute_hosts) that run it. Null if unknown.
+  returned: always
+  type: list
 has_user:
   description: Whether O(user) exists.
   returned: always
@@ -202,6 +220,7 @@ ARGUMENTS = {
     "releases": {"type": "list", "elements": "str", "required": True},
     "ports": {"type": "dict", "required": True},
     "pageservers": {"type": "list", "elements": "list", "default": []},
+    "pg_versions": {"type": "list", "elements": "str", "default": []},
     "partial": {"type": "bool", "default": False},
     "addresses": {"type": "list", "elements": "str", "default": []},
     "peers": {"type": "list", "elements": "str", "default": []},
@@ -374,6 +393,28 @@ def forgotten(url: str, token: str, nodes: Mapping[str, Mapping[str, str]]) -> I
             )
 
 
+def major_uses(control_plane: Mapping[str, str]) -> list[dict[str, object]] | None:
+    """Which projects use which majors. None, which forbids removing one, if the control plane is down or too old to say."""
+    try:
+        projects = Api(control_plane["url"], timeout_s=10, token=control_plane["token"]).call("GET", "/control/v1/project")
+    except ApiError:
+        return None
+    if any("pg_versions" not in project for project in projects):
+        return None
+    return [
+        {"project": project["name"], "major": int(major), "compute_hosts": hosts}
+        for project in projects
+        for major, hosts in project["pg_versions"].items()
+    ]
+
+
+def majors(wanted: list[str], os_release: str) -> dict[str, list[int]]:
+    """The control node compares them across hosts, and reports invalid ones."""
+    default = [major for codename, major in OF_RELEASE.items() if codename in os_release]
+    numbers = [int(major) for major in wanted if major.isdecimal()] or default
+    return {"pg_versions": numbers, "pg_removed": removed(numbers)}
+
+
 def other_processes(pageservers: list[list[int]], units: list[str], *, partial: bool) -> Iterator[Fault]:
     """A changed ``pageserver_processes`` that would leave a process without firewall rules, on this host or on others."""
     for ids in pageservers:
@@ -471,6 +512,8 @@ def main() -> None:
     chains = [path.read_text() for path in sorted(Path(p["config_dir"]).glob("endpoints-*.crt"))]
     found = {"faults": faults, "stores": stores, "busy": busy, "token_keys": keys, "chains": chains}
     found |= {"runs": any(map(OURS.fullmatch, units)), "resolved": resolve(p["peers"])}
+    found |= majors(p["pg_versions"], Path("/etc/os-release").read_text())
+    found["pg_uses"] = p["control_plane"] and major_uses(p["control_plane"])
     module.exit_json(ahead_s=ahead_s, asked_at=p["asked_at"], has_user=has_user(p["user"]), **found)
 
 

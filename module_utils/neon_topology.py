@@ -192,7 +192,7 @@ def compute_agents(groups: Groups, hostvars: HostVars) -> list[str]:
 
 
 def nodes(groups: Groups, hostvars: HostVars) -> dict[str, list[dict[str, Any]]]:
-    """What the control plane is to know, as the module ``neon_nodes`` takes it. ``postgres_installed`` is a fact of hosts."""
+    """What the control plane is to know, as the module ``neon_nodes`` takes it. ``postgres_offered`` is a fact of hosts."""
     known = topology(groups, hostvars)
     return {
         "pageservers": [
@@ -220,11 +220,11 @@ def nodes(groups: Groups, hostvars: HostVars) -> dict[str, list[dict[str, Any]]]
             {
                 "id": node["name"],
                 "url": node["url"],
-                "pg_versions": [int(installed["major"])],
+                "pg_versions": list(offered),
                 "zone": str(hostvars[node["name"]].get("compute_agent_availability_zone", "default")),
             }
             for node in known["compute_agents"]
-            if (installed := hostvars[node["name"]].get("postgres_installed"))
+            if (offered := hostvars[node["name"]].get("postgres_offered"))
         ],
     }
 

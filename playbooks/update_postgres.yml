@@ -1,9 +1,9 @@
-# Rolling upgrade to another build of the same Postgres major version, such as a security update, one host at a time:
+# Rolling upgrade to another build of each Postgres major version, such as a security update, one host at a time:
 #
 #   ansible-playbook playbooks/update_postgres.yml -i inventory/mine
 #
 # It installs the newest build that apt offers; -e postgres_update_to=15.20-0+deb12u1 selects a build, which may also be an older one.
-# With --check it only reports the old and the new build.
+# Other majors then keep their builds. With --check it only reports the old and the new build.
 #
 # Libraries for the new build are built and installed first, alongside the old ones. Then each host gets the package, and its computes
 # restart. If that fails on a host, the host is rolled back to the old build and the other hosts are not touched. Run it again to finish
@@ -63,14 +63,21 @@
   serial: 1
   tasks:
     - name: Switch to the new build, and roll back on failure
-      when: not ansible_check_mode
+      when: not ansible_check_mode and postgres_wanted | length > 0
       block:
         - name: Install the new build
           ansible.builtin.include_role:
             name: postgres
             tasks_from: switch
-          vars:
-            postgres_build: "{{ postgres_wanted }}"
+          loop: "{{ postgres_wanted }}"
+          loop_control:
+            loop_var: postgres_build
+
+        - name: Check that a compute starts on the new build, before endpoints are suspended
+          ansible.builtin.include_role:
+            name: postgres
+            tasks_from: probe
+          when: inventory_hostname in (groups | neon_topology(hostvars)).compute_agents | map(attribute='name')
 
         - name: Start the compute on the new build
           ansible.builtin.include_role:
@@ -102,8 +109,9 @@
           ansible.builtin.include_role:
             name: postgres
             tasks_from: switch
-          vars:
-            postgres_build: "{{ postgres_before }}"
+          loop: "{{ postgres_before }}"
+          loop_control:
+            loop_var: postgres_build
 
         - name: Start the compute on the old build
           ansible.builtin.include_role:
@@ -119,5 +127,5 @@
         - name: Report the rollback
           ansible.builtin.fail:
             msg: >-
-              Postgres {{ postgres_wanted }} does not work on {{ inventory_hostname }}, for the reason above. The host was rolled back to
-              {{ postgres_before }}, and the remaining hosts were not touched.
+              Postgres {{ postgres_wanted | join(' or ') }} does not work on {{ inventory_hostname }}, for the reason above. The host was rolled back to
+              {{ postgres_before | join(' and ') }}, and the remaining hosts were not touched.

@@ -1,4 +1,4 @@
-# A cluster on your own servers: Debian 12 or 13, reached by ssh as root or as a user with sudo.
+# A cluster on your own servers: Debian 13 (or 12), reached by ssh as root or as a user with sudo.
 # Copy this directory, put your hosts in, and run: ansible-playbook site.yml -i inventory/mine
 #
 # A host may be in several groups. Adding a host to a group and running site.yml again is how the cluster grows.

@@ -8,6 +8,7 @@
     releases: "{{ __cluster_questions.releases }}"
     ports: "{{ groups | neon_machine_ports(hostvars, inventory_hostname) }}"
     pageservers: "{{ __cluster_questions.pageservers }}"
+    pg_versions: "{{ postgres_versions | default(postgres_version) | default([]) | neon_majors }}"
     partial: "{{ ansible_limit is defined or ansible_run_tags | list != ['all'] }}"
     addresses: "{{ __cluster_questions.addresses }}"
     peers: "{{ groups | neon_peers(hostvars, inventory_hostname) if __cluster_questions.firewall else [] }}"
@@ -62,7 +63,7 @@
   vars:
     __cluster_faults: >-
       {{ groups | neon_misspelled(hostvars) + groups | neon_problems(hostvars, __cluster_runs, __cluster_keys | length == 0)
-         + groups | neon_certificate_problems(hostvars) + __cluster_secrets.faults
+         + groups | neon_certificate_problems(hostvars) + groups | neon_postgres_problems(hostvars, __cluster_answers) + __cluster_secrets.faults
          + __cluster_answers | dict2items | rejectattr('value.skipped', 'defined') | items2dict | neon_faults(ansible_version.full, now().timestamp()) }}
     __cluster_away: >-
       {{ ansible_play_hosts_all | difference(ansible_play_hosts)

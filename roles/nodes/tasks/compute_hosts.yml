@@ -2,5 +2,6 @@
   neon_nodes:
     control_plane: "{{ nodes_control_plane }}"
     compute_hosts: "{{ __nodes_known.compute_hosts }}"
+    pageserver_pg_versions: "{{ groups | neon_pageserver_majors(hostvars) }}"
     tokens: "{{ cluster_operator_tokens }}"
   tags: [compute_agent]

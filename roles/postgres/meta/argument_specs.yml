@@ -6,6 +6,30 @@ argument_specs:
         description: >-
           Postgres major version to install. Defaults to that of the Debian release (15 on Debian 12, 17 on Debian 13).
         type: int
+      postgres_versions:
+        description: >-
+          All Postgres majors to install, from 15 to 18. Defaults to postgres_version alone. Every pageserver needs every major of
+          the compute hosts.
+        type: list
+        elements: int
+      postgres_repository_url:
+        description: URL of PGDG's apt repository, or of a mirror. Empty uses only the host's own apt sources.
+        type: str
+        default: ""
+      postgres_repository_key:
+        description: Signing key of that repository, as ASCII-armored text.
+        type: str
+        default: ""
+      postgres_extensions:
+        description: Extensions to install for each major. C(pgvector) stands for the packages C(postgresql-MAJOR-pgvector).
+        type: list
+        elements: str
+        default: []
+      postgres_locales:
+        description: Locales to generate on compute hosts and pageservers, such as C(en_US.UTF-8).
+        type: list
+        elements: str
+        default: []
       postgres_kept_builds:
         description: Internal. Builds whose packages stay on the host for a rollback.
         type: list

@@ -1,15 +1,11 @@
-- name: Query the installed Postgres build
-  ansible.builtin.command:
-    argv: [dpkg-query, --show, "--showformat=${db:Status-Status} ${Version}", "postgresql-{{ postgres_version }}"]
-  register: __postgres_build
-  changed_when: false
-  failed_when: __postgres_build.rc not in [0, 1]
-  check_mode: false
+- name: Query the installed Postgres builds
+  neon_postgres_info:
+    majors: "{{ __postgres_majors }}"
+  register: __postgres_host
 
-# The control node compiles the libraries of exactly this build.
-- name: Record the installed Postgres build
+# The control node compiles the libraries of exactly these builds. postgres_installed is the one that static computes run by default.
+- name: Record the installed Postgres builds
   ansible.builtin.set_fact:
-    postgres_installed:
-      major: "{{ postgres_version }}"
-      version: "{{ __postgres_build.stdout.split()[1] }}"
-  when: __postgres_build.stdout is match('installed ')
+    postgres_builds: "{{ __postgres_host.builds }}"
+    postgres_installed: "{{ (__postgres_host.builds | selectattr('major', 'eq', postgres_version | int) | list + __postgres_host.builds) | first }}"
+  when: __postgres_host.builds | length > 0

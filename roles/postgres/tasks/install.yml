@@ -5,6 +5,18 @@
         content: "{{ lookup('ansible.builtin.file', 'postgresql-common/createcluster.d/neon.conf', rstrip=false) }}"
       - path: "{{ __postgres_packages }}"
 
+- name: Add the Postgres apt repository
+  neon_files:
+    files: [{path: "{{ __postgres_sources }}", content: "{{ lookup('ansible.builtin.template', 'neon-postgres.sources.j2') }}"}]
+  register: __postgres_repository
+  when: postgres_repository_url is truthy
+
+- name: Remove the Postgres apt repository
+  ansible.builtin.file:
+    path: "{{ __postgres_sources }}"
+    state: absent
+  when: postgres_repository_url is falsy
+
 - name: Update the apt cache, which check mode needs
   ansible.builtin.apt:
     update_cache: true
@@ -16,8 +28,23 @@
 
 - name: Install the Postgres server
   ansible.builtin.apt:
-    name: "{{ ['postgresql-' ~ postgres_version] + postgres_extra_packages | neon_list }}"
+    name: "{{ __postgres_needed + postgres_extra_packages | neon_list }}"
     install_recommends: false
     update_cache: true
-    cache_valid_time: 3600
+    cache_valid_time: "{{ 0 if postgres_repository_url else 3600 }}" # a recent cache may be older than the repository
     lock_timeout: 300
+  register: __postgres_apt
+  failed_when: __postgres_apt is failed and __postgres_apt.msg is not match('No package matching')
+  when: not (ansible_check_mode and __postgres_repository is changed)
+
+- name: Report a package that apt does not offer
+  ansible.builtin.fail:
+    msg: >-
+      {{ __postgres_apt.msg }}. Check postgres_versions, postgres_extensions and postgres_extra_packages. Debian ships one major:
+      for others, this host must reach postgres_repository_url (docs/operate/postgres-versions.md)
+  when: __postgres_apt.msg | default('') is match('No package matching')
+
+- name: Generate the locales
+  neon_locales:
+    names: "{{ postgres_locales | neon_list }}"
+  when: postgres_locales is truthy

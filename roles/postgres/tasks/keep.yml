@@ -1,19 +1,21 @@
 # Computes start only with libraries for exactly this build, so a new one comes by playbooks/update_postgres.yml and not by itself.
 - name: Hold the Postgres package against system upgrades
   ansible.builtin.dpkg_selections:
-    name: postgresql-{{ postgres_version }}
+    name: postgresql-{{ item.major }}
     selection: hold
+  loop: "{{ postgres_builds | default([]) }}"
+  when: ('postgresql-' ~ item.major) not in __postgres_host.held
 
 # Now, because archives drop a build when they have a newer one. When this one is gone already, the cluster works all the same, and
 # the playbook that needs the package says so. A new release of this project is compiled against the same build's headers.
 - name: Save the Postgres package for rollback, with its headers
   ansible.builtin.shell: # noqa: command-instead-of-module
     cmd: |
-      apt-get --quiet download postgresql-{{ postgres_version }}={{ item }} &&
-      apt-get --quiet download postgresql-server-dev-{{ postgres_version }}={{ item }}
+      apt-get --quiet download postgresql-{{ item | neon_major_of }}={{ item }} &&
+      apt-get --quiet download postgresql-server-dev-{{ item | neon_major_of }}={{ item }}
     chdir: "{{ __postgres_packages }}"
-    creates: "{{ __postgres_packages }}/postgresql-server-dev-{{ postgres_version }}_{{ item | replace(':', '%3a') }}_*.deb"
-  loop: "{{ postgres_kept_builds | neon_list }}"
+  loop: "{{ postgres_kept_builds | neon_list | unique }}"
+  when: item not in __postgres_host.kept
   register: __postgres_kept
   changed_when: __postgres_kept is changed and __postgres_kept.rc == 0
   failed_when: false

@@ -10,3 +10,7 @@
   ansible.builtin.import_tasks: keep.yml
   when: postgres_installed is defined # not in check mode on a bare host
   tags: [postgres, postgres_keep]
+
+- name: Retire the majors that the inventory no longer lists
+  ansible.builtin.import_tasks: retire.yml
+  tags: [postgres]

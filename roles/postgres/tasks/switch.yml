@@ -2,7 +2,7 @@
 - name: Find the package
   ansible.builtin.find:
     paths: "{{ __postgres_packages }}"
-    patterns: postgresql-{{ postgres_version }}_{{ postgres_build | replace(':', '%3a') }}_*.deb
+    patterns: postgresql-{{ postgres_build | neon_major_of }}_{{ postgres_build | replace(':', '%3a') }}_*.deb
   register: __postgres_package
   failed_when: __postgres_package.matched != 1
 
@@ -16,7 +16,7 @@
 
 - name: Hold the Postgres package
   ansible.builtin.dpkg_selections:
-    name: postgresql-{{ postgres_version }}
+    name: postgresql-{{ postgres_build | neon_major_of }}
     selection: hold
 
 - name: Detect the exact Postgres build
@@ -26,7 +26,7 @@
   ansible.builtin.command:
     argv:
       - /usr/bin/env
-      - LD_PRELOAD={{ neon_services_release_dir }}/postgres/pg{{ postgres_version }}-{{ postgres_build }}/neon_redo.so
-      - /usr/lib/postgresql/{{ postgres_version }}/bin/postgres
+      - LD_PRELOAD={{ neon_services_release_dir }}/postgres/pg{{ postgres_build | neon_major_of }}-{{ postgres_build }}/neon_redo.so
+      - /usr/lib/postgresql/{{ postgres_build | neon_major_of }}/bin/postgres
     stdin: ""
   changed_when: false

@@ -82,8 +82,8 @@ def test_hosts_of_one_platform_share_and_get_their_own(load: Callable[[str], Mod
     artifacts = load("filter_plugins/neon_artifacts.py")
     hostvars = {
         "a": {"ansible_facts": facts("bookworm", "3.11.2")},
-        "b": {"ansible_facts": facts("bookworm", "3.11.2"), "postgres_installed": {"major": 15, "version": "15.20-0"}},
-        "c": {"ansible_facts": facts("trixie", "3.13.5"), "postgres_installed": {"major": 17, "version": "17.6-0"}},
+        "b": {"ansible_facts": facts("bookworm", "3.11.2"), "postgres_builds": [{"major": 15, "version": "15.20-0"}]},
+        "c": {"ansible_facts": facts("trixie", "3.13.5"), "postgres_builds": [{"major": 17, "version": "17.6-0"}]},
     }
     wanted = artifacts.wanted(["a", "b", "c"], hostvars)
     assert [(item["kind"], item["suite"]) for item in wanted] == [
@@ -149,9 +149,9 @@ def test_one_host_compiles_what_the_control_node_cannot(load: Callable[[str], Mo
     old, new = {"major": 17, "version": "17.6-0"}, {"major": 17, "version": "17.7-0"}
     hostvars = {
         "broker": {"ansible_facts": facts("trixie", "3.13.5")},
-        "a": {"ansible_facts": facts("trixie", "3.13.5"), "postgres_installed": old},
-        "b": {"ansible_facts": facts("trixie", "3.13.5"), "postgres_installed": new},
-        "c": {"ansible_facts": facts("trixie", "3.13.5"), "postgres_installed": new},
+        "a": {"ansible_facts": facts("trixie", "3.13.5"), "postgres_builds": [old]},
+        "b": {"ansible_facts": facts("trixie", "3.13.5"), "postgres_builds": [new]},
+        "c": {"ansible_facts": facts("trixie", "3.13.5"), "postgres_builds": [new]},
     }
     built = [{**item, "missing": item["kind"] == "libraries"} for item in artifacts.wanted(hostvars, hostvars)]
     compiled = {

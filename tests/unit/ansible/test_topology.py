@@ -156,7 +156,7 @@ def test_what_a_control_plane_needs(problems: Any, controlled: Inventory, spoil:
 
 def test_the_control_plane_hears_of_all_nodes(topology: ModuleType, controlled: Inventory) -> None:
     controlled.hostvars["sk2"]["safekeeper_availability_zone"] = "b"
-    controlled.hostvars["compute3"]["postgres_installed"] = {"major": "17", "version": "17.5-1"}
+    controlled.hostvars["compute3"]["postgres_offered"] = [17]
     found = topology.nodes(controlled.groups, controlled.hostvars)
     assert found["safekeepers"][1] == {"id": 2, "host": "10.0.0.3", "port": 5454, "http_port": 7676, "zone": "b"}
     assert found["pageservers"] == [

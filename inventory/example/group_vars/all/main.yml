@@ -21,6 +21,14 @@ neon_zone: db.example.org
 # the services' authentication tokens are derived from it, too.
 control_plane_password_key: "{{ vault_password_key }}"
 
+# --- Postgres ------------------------------------------------------------------------------------------------------------------
+# Debian 13 ships Postgres 17. Other majors come from PGDG's apt repository (docs/operate/postgres-versions.md).
+# postgres_versions: [17, 18]
+# postgres_repository_url: https://apt.postgresql.org/pub/repos/apt
+# postgres_repository_key: "{{ lookup('ansible.builtin.file', inventory_dir ~ '/.pgdg.asc') }}"
+# postgres_extensions: [pgvector]
+# postgres_locales: [en_US.UTF-8]
+
 # --- Projects and their branches -----------------------------------------------------------------------------------------------
 # site.yml creates or updates what is listed here, and leaves the rest alone. To delete something, add state: absent.
 neon_projects:
@@ -46,7 +54,7 @@ neon_projects:
 #     timelines:
 #       - id: "de200bd42b49cc1814412c7e592dd6e9"
 #         # The major that the Debian release of the computes ships: 15 on Debian 12, 17 on Debian 13.
-#         pg_version: 15
+#         pg_version: 17
 #       # A copy-on-write branch of its ancestor.
 #       - id: "5e7f3c1d2b4a49608172635445362718"
 #         ancestor_timeline_id: "de200bd42b49cc1814412c7e592dd6e9"

@@ -1,0 +1,110 @@
+"""The rules for a cluster's Postgres majors.
+
+Invariant: every pageserver has every major that a compute host offers or a project uses, so it can take any project.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import ansible.module_utils
+
+# Ansible itself looks there for modules only.
+ansible.module_utils.__path__.append(str(Path(__file__).resolve().parents[1] / "module_utils"))
+
+from ansible.module_utils.neon_majors import SUPPORTED, listed  # noqa: E402
+from ansible.module_utils.neon_topology import Groups, HostVars, compute_agents, machine, machine_of  # noqa: E402
+
+Answers = Mapping[str, Mapping[str, Any]]  #: of the module neon_preflight, by host
+
+
+def major_of(build: str) -> str:
+    """The major of a package version such as 17.6-1.pgdg13+1; empty for other text."""
+    found = re.match(r"(?:\d+:)?(\d+)", str(build))
+    return found[1] if found else ""
+
+
+def on_all_pageservers(groups: Groups, hostvars: HostVars) -> list[int]:
+    """The majors that this run has found on the machine of every pageserver."""
+    common = {*map(int, SUPPORTED)}
+    for host in groups["pageservers"]:
+        instances = machine_of(groups, hostvars, host)["instances"]
+        common &= {build["major"] for name in instances for build in hostvars[name].get("postgres_builds", ())}
+    return sorted(common)
+
+
+def _setting_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
+    for host in (*groups.get("pageservers", []), *groups.get("computes", [])):
+        variables, instances = hostvars[host], machine_of(groups, hostvars, host)["instances"]
+        majors = variables.get("postgres_versions", SUPPORTED)
+        if not majors or not {*listed(majors)} <= {*SUPPORTED}:
+            yield f"postgres_versions is {majors!r}: use a list of majors from {SUPPORTED[0]} to {SUPPORTED[-1]}"
+        if len({tuple(listed(hostvars[name].get("postgres_versions"))) for name in instances}) > 1:
+            yield f"postgres_versions differs between {', '.join(instances)}, which share a machine: give them the same list"
+        has_key = "BEGIN PGP PUBLIC KEY BLOCK" in str(variables.get("postgres_repository_key"))
+        if variables.get("postgres_repository_url") and not has_key:
+            yield "postgres_repository_url needs postgres_repository_key: set it to the text of the repository's key (.asc)"
+
+
+def _uses(groups: Groups, hostvars: HostVars, answers: Answers, host: str) -> list[Mapping[str, Any]] | None:
+    """``pg_uses`` as far as they concern a host; None when no control plane has answered."""
+    if groups.get("control_plane"):
+        return next((answer["pg_uses"] for answer in answers.values() if answer.get("pg_uses") is not None), None)
+    return [
+        {"project": tenant.get("id"), "major": int(timeline["pg_version"]), "compute_hosts": [host]}
+        for tenant in hostvars[host].get("neon_tenants", ())
+        if tenant.get("pageserver") == host or tenant.get("id") == hostvars[host].get("compute_tenant_id")
+        for timeline in tenant.get("timelines", ())
+        if str(timeline.get("pg_version")) in SUPPORTED
+    ]
+
+
+def _host_problems(groups: Groups, hostvars: HostVars, answers: Answers) -> Iterator[str]:
+    machines = {machine(hostvars, host): answer for host, answer in answers.items() if answer.get("pg_versions")}
+    pageservers, agents = groups.get("pageservers", []), compute_agents(groups, hostvars)
+    hosts = (*pageservers, *groups.get("computes", []))
+    seen = {host: machines[name] for host in hosts if (name := machine(hostvars, host)) in machines}
+    offered = {
+        int(major): host
+        for host in agents
+        for major in (seen[host]["pg_versions"] if host in seen else listed(hostvars[host].get("postgres_versions", [])))
+    }
+    for host, answer in seen.items():
+        lacking = offered.keys() - {*answer["pg_versions"]} if host in pageservers else set()
+        for major in sorted(lacking):
+            yield (
+                f"{host}: it lacks Postgres {major}, which the compute host {offered[major]} offers. "
+                f"Add {major} to postgres_versions of every pageserver"
+            )
+        for major in sorted({*answer["pg_removed"]} - lacking):
+            if (uses := _uses(groups, hostvars, answers, host)) is None:
+                yield (
+                    f"{host}: no control plane has confirmed that Postgres {major} is unused. "
+                    f"Keep {major} in postgres_versions, or include a running control plane in this run"
+                )
+                continue
+            is_needed = host in pageservers or major not in offered
+            users = [use["project"] for use in uses if use["major"] == major and (is_needed or host in use["compute_hosts"])]
+            if users:
+                yield (
+                    f"{host}: Postgres {major} is in use by {', '.join(users[:5])}{' and others' if users[5:] else ''}. "
+                    f"Keep {major} in postgres_versions (docs/operate/postgres-versions.md)"
+                )
+
+
+def problems(groups: Groups, hostvars: HostVars, answers: Answers) -> list[str]:
+    """What is wrong with the majors of the hosts that have answered, each with its fix."""
+    return list(dict.fromkeys(_setting_problems(groups, hostvars))) or list(_host_problems(groups, hostvars, answers))
+
+
+class FilterModule:
+    """Gives Ansible the filters by name."""
+
+    def filters(self) -> dict[str, Any]:
+        return {
+            "neon_majors": listed,
+            "neon_major_of": major_of,
+            "neon_pageserver_majors": on_all_pageservers,
+            "neon_postgres_problems": problems,
+        }
