@@ -272,6 +272,7 @@ class NodeApi:
                     "attached": project.attached_generation == project.generation,
                     "purging": project.deleting,
                     "placement": _placement(project),
+                    "pg_versions": _majors(project),
                 }
                 for project_id, project in projects.items()
             ]
@@ -328,6 +329,15 @@ class NodeApi:
         except Refused as error:
             raise ApiError(error.status, str(error)) from error
         return json_response({"branches": [asdict(branch) for branch in kept]})
+
+
+def _majors(project: Project) -> dict[str, list[str]]:
+    """The majors of its timelines, each with the compute hosts of its endpoints and their standbys."""
+    living = [timeline_id for timeline_id, timeline in project.timelines.items() if not timeline.deleted_at]
+    hosts: dict[int, set[str]] = {project.timeline_major(timeline_id): set() for timeline_id in living}
+    for endpoint in project.endpoints.values():
+        hosts.setdefault(project.major_of(endpoint.branch), set()).update((endpoint.compute_host, endpoint.standby_host))
+    return {str(major): sorted(names - {""}) for major, names in hosts.items()}
 
 
 def _placement(project: Project) -> list[dict[str, Any]]:
