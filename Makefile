@@ -10,8 +10,8 @@ PARALLEL := -n 2 --dist loadfile --no-loadscope-reorder
 OTHER_MAJOR_TESTS := $(addprefix tests/integration/test_,owner.py owner_extensions.py api_catalog.py restarts.py \
   compute_eviction.py read_only.py pooler.py failover.py endpoint_restart.py)
 # The other plugins are older than the checks of style and types.
-TYPED_PLUGINS := $(addprefix action_plugins/neon_,lock.py secrets.py) $(addprefix filter_plugins/neon_,init.py names.py) \
-  $(addprefix module_utils/neon_,authority.py formats.py lock_keeper.py vault.py)
+TYPED_PLUGINS := $(addprefix action_plugins/neon_,lock.py secrets.py) $(addprefix filter_plugins/neon_,init.py names.py postgres.py) \
+  $(addprefix module_utils/neon_,authority.py formats.py lock_keeper.py majors.py vault.py)
 PYTHON_PLACES := neon_services simulation tests lab debian_images library module_utils tools $(TYPED_PLUGINS)
 PG_MAJORS ?= $(notdir $(wildcard /usr/lib/postgresql/*))
 export PATH := $(CURDIR)/$(VENV)/bin:$(PATH)
