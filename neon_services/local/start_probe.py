@@ -56,7 +56,7 @@ def main(major: int) -> None:
         except (NeonError, OSError, psycopg.Error) as error:
             sys.exit(
                 f"No compute starts on this build of Postgres {major}: {error}\n"
-                f"Install another build with playbooks/update_postgres.yml, or remove {major} from postgres_versions"
+                f"Install another build (docs/operate/update-postgres.md), or remove {major} from postgres_versions"
             )
         finally:
             kill_descendants()

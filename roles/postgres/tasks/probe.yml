@@ -16,14 +16,14 @@
           {{ ['systemd-run', '--quiet', '--wait', '--pipe', '--collect']
              + __postgres_probe_unit.splitlines() | select | map('regex_replace', '^', '--property=') | list
              + [neon_services_release_dir ~ '/bin/python3', '-m', 'neon_services.local.start_probe', item.major | string] }}
-      loop: "{{ __postgres_found.builds }}"
+      loop: "{{ __postgres_found.builds | default([]) }}"
       when: __postgres_mark not in __postgres_found.probed
       changed_when: false
 
     - name: Mark these builds as probed
       neon_files:
         files: [{path: "{{ __postgres_mark }}", content: ""}]
-      loop: "{{ __postgres_found.builds }}"
+      loop: "{{ __postgres_found.builds | default([]) }}"
       when: __postgres_mark not in __postgres_found.probed
 
     - name: Record the majors that this host can offer

@@ -1,0 +1,113 @@
+"""A signed apt repository with PGDG's layout and package names, served on a lab host's loopback interface.
+
+Its server is conda-forge's Postgres 17, which runs on Debian 12. Its extension ``sample`` is empty.
+"""
+
+import email.utils
+import hashlib
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from debian_images.shell import built_once, sh
+from tests.stories.cluster import REPOSITORY, Cluster, Failed
+
+_PORT = "8017"
+URL = f"http://127.0.0.1:{_PORT}"
+_PREFIX = "usr/lib/postgresql/17"
+_SUITE = "bookworm-pgdg"
+_SERVED = "/srv/pgdg"
+
+
+def _server() -> Path:
+    target = REPOSITORY / ".cache/pgdg/17"
+    with built_once(target) as scratch:
+        if scratch:
+            if shutil.which("micromamba") is None:
+                raise Failed("Postgres 17 for Debian 12 comes from conda-forge: install micromamba")
+            places = ["--prefix", scratch, "--relocate-prefix", f"/{_PREFIX}"]
+            sh("micromamba", "create", "--yes", *places, "--override-channels", "--channel", "conda-forge", "postgresql=17")
+            # The build was configured with a glibc that still had this header.
+            (scratch / "include/server/xlocale.h").write_text("#include <locale.h>\n")
+    return target
+
+
+class AptRepository:
+    """It offers one build at a time, and signs each with the same key."""
+
+    def __init__(self, cluster: Cluster, host: str) -> None:
+        self._cluster, self._host = cluster, host
+        self._root = cluster.home / "pgdg"
+        self._keys = cluster.home / "gpg"
+        self._architecture = sh("dpkg", "--print-architecture").stdout.strip()
+
+    def _gpg(self, *arguments: object) -> str:
+        try:
+            return sh("gpg", "--homedir", self._keys, "--batch", "--quiet", "--yes", "--passphrase=", *arguments).stdout
+        finally:
+            sh("gpgconf", "--homedir", self._keys, "--kill", "gpg-agent")
+
+    def serve(self) -> str:
+        """Start the web server; the public key."""
+        self._keys.mkdir(mode=0o700)
+        self._gpg("--quick-generate-key", "Lab repository", "ed25519", "sign")
+        server = ["python3", "-m", "http.server", "--bind", "127.0.0.1", "--directory", _SERVED, _PORT]
+        listens = f"ExecStartPost=/bin/sh -c 'until ss -Hltn sport = {_PORT} | grep -q .; do sleep 0.1; done'"
+        self._cluster.lab("exec", self._host, "--", "systemd-run", "--quiet", "--property", listens, *server)
+        return self._gpg("--armor", "--export")
+
+    @contextmanager
+    def _package(self, name: str, version: str, depends: str) -> Iterator[Path]:
+        """Pack what the block puts into the directory."""
+        with tempfile.TemporaryDirectory(dir=self._cluster.home) as scratch:
+            tree = Path(scratch, "tree")
+            (tree / "DEBIAN").mkdir(parents=True)
+            (tree / "DEBIAN/control").write_text(
+                f"Package: {name}\nVersion: {version}\nArchitecture: {self._architecture}\nDepends: {depends}\n"
+                "Maintainer: Lab <lab@db.test>\nDescription: stand-in for a package of PGDG\n"
+            )
+            yield tree
+            sh("dpkg-deb", "--root-owner-group", "-Znone", "--build", tree, self._root / "pool")
+
+    def publish(self, revision: int, without: tuple[str, ...] = ()) -> str:
+        """Offer a build, which lacks the files of these names; its version."""
+        server = _server()
+        version = f"{sh(server / 'bin/postgres', '--version').stdout.split()[-1]}-{revision}.pgdg12+1"
+        (self._root / "pool").mkdir(parents=True)
+        with self._package("postgresql-17", version, "postgresql-common") as tree:
+            unneeded = shutil.ignore_patterns("include", "terminfo", "man", "doc", "conda-meta", "*.a", *without)
+            shutil.copytree(server, tree / _PREFIX, symlinks=True, ignore=unneeded)
+        with self._package("postgresql-server-dev-17", version, "postgresql-17") as tree:
+            shutil.copytree(server / "include", tree / _PREFIX / "include", symlinks=True)
+        for major, share in ((15, "usr/share/postgresql/15"), (17, f"{_PREFIX}/share")):
+            with self._package(f"postgresql-{major}-sample", "1", f"postgresql-{major}") as tree:
+                (tree / share / "extension").mkdir(parents=True)
+                (tree / share / "extension/sample.control").write_text("default_version = '1'\n")
+        self._write_index()
+        archive = Path(shutil.make_archive(str(self._root), "tar", self._root))
+        with archive.open("rb") as content:
+            self._cluster.lab("exec", self._host, "--", "sh", "-ec", f"mkdir -p {_SERVED}; tar -xC {_SERVED}", stdin=content)
+        archive.unlink()
+        shutil.rmtree(self._root)
+        return version
+
+    def _write_index(self) -> None:
+        suite = self._root / "dists" / _SUITE
+        index = suite / f"main/binary-{self._architecture}/Packages"
+        index.parent.mkdir(parents=True)
+        with index.open("w") as entries:
+            for package in sorted(self._root.glob("pool/*.deb")):
+                entries.write(sh("dpkg-deb", "--field", package).stdout)
+                entries.write(f"Filename: pool/{package.name}\nSize: {package.stat().st_size}\nSHA256: {_sha256(package)}\n\n")
+        (suite / "Release").write_text(
+            f"Suite: {_SUITE}\nCodename: {_SUITE}\nComponents: main\nArchitectures: {self._architecture}\n"
+            f"Date: {email.utils.formatdate(usegmt=True)}\n"
+            f"SHA256:\n {_sha256(index)} {index.stat().st_size} {index.relative_to(suite)}\n"
+        )
+        self._gpg("--output", suite / "InRelease", "--clearsign", suite / "Release")
+
+
+def _sha256(path: Path) -> str:
+    return hashlib.sha256(path.read_bytes()).hexdigest()
