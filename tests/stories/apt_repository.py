@@ -1,6 +1,7 @@
 """A signed apt repository with PGDG's layout and package names, served on a lab host's loopback interface.
 
-Its server is conda-forge's Postgres 17, which runs on Debian 12. Its extension ``sample`` is empty.
+Its servers are conda-forge's builds, which run on Debian 12. Postgres 15 is among them, because pg_upgrade may refuse a target
+from an earlier round of minor releases than Debian's. The extension ``sample`` is empty.
 """
 
 import email.utils
@@ -16,30 +17,31 @@ from tests.stories.cluster import REPOSITORY, Cluster, Failed
 
 _PORT = "8017"
 URL = f"http://127.0.0.1:{_PORT}"
-_PREFIX = "usr/lib/postgresql/17"
+_PREFIX = "usr/lib/postgresql"
 _SUITE = "bookworm-pgdg"
 _SERVED = "/srv/pgdg"
 
 
-def _server() -> Path:
-    target = REPOSITORY / ".cache/pgdg/17"
+def _server(major: int) -> Path:
+    target = REPOSITORY / f".cache/pgdg/{major}"
     with built_once(target) as scratch:
         if scratch:
             if shutil.which("micromamba") is None:
-                raise Failed("Postgres 17 for Debian 12 comes from conda-forge: install micromamba")
-            places = ["--prefix", scratch, "--relocate-prefix", f"/{_PREFIX}"]
-            sh("micromamba", "create", "--yes", *places, "--override-channels", "--channel", "conda-forge", "postgresql=17")
+                raise Failed(f"Postgres {major} comes from conda-forge: install micromamba")
+            places = ["--prefix", scratch, "--relocate-prefix", f"/{_PREFIX}/{major}", "--override-channels"]
+            sh("micromamba", "create", "--yes", *places, "--channel", "conda-forge", f"postgresql={major}")
             # The build was configured with a glibc that still had this header.
             (scratch / "include/server/xlocale.h").write_text("#include <locale.h>\n")
     return target
 
 
 class AptRepository:
-    """It offers one build at a time, and signs each with the same key."""
+    """It offers one build of each major at a time, which the host prefers to Debian's."""
 
     def __init__(self, cluster: Cluster, host: str) -> None:
         self._cluster, self._host = cluster, host
         self._root = cluster.home / "pgdg"
+        self._entries: dict[str, str] = {}
         self._keys = cluster.home / "gpg"
         self._architecture = sh("dpkg", "--print-architecture").stdout.strip()
 
@@ -56,6 +58,8 @@ class AptRepository:
         server = ["python3", "-m", "http.server", "--bind", "127.0.0.1", "--directory", _SERVED, _PORT]
         listens = f"ExecStartPost=/bin/sh -c 'until ss -Hltn sport = {_PORT} | grep -q .; do sleep 0.1; done'"
         self._cluster.lab("exec", self._host, "--", "systemd-run", "--quiet", "--property", listens, *server)
+        pin = "Package: *\nPin: origin 127.0.0.1\nPin-Priority: 600"
+        self._cluster.lab("exec", self._host, "--", "sh", "-c", f"echo '{pin}' > /etc/apt/preferences.d/pgdg")
         return self._gpg("--armor", "--export")
 
     @contextmanager
@@ -71,20 +75,19 @@ class AptRepository:
             yield tree
             sh("dpkg-deb", "--root-owner-group", "-Znone", "--build", tree, self._root / "pool")
 
-    def publish(self, revision: int, without: tuple[str, ...] = ()) -> str:
+    def publish(self, major: int, revision: int, without: tuple[str, ...] = ()) -> str:
         """Offer a build, which lacks the files of these names; its version."""
-        server = _server()
+        server, name, prefix = _server(major), f"postgresql-{major}", f"{_PREFIX}/{major}"
         version = f"{sh(server / 'bin/postgres', '--version').stdout.split()[-1]}-{revision}.pgdg12+1"
         (self._root / "pool").mkdir(parents=True)
-        with self._package("postgresql-17", version, "postgresql-common") as tree:
+        with self._package(name, version, "postgresql-common") as tree:
             unneeded = shutil.ignore_patterns("include", "terminfo", "man", "doc", "conda-meta", "*.a", *without)
-            shutil.copytree(server, tree / _PREFIX, symlinks=True, ignore=unneeded)
-        with self._package("postgresql-server-dev-17", version, "postgresql-17") as tree:
-            shutil.copytree(server / "include", tree / _PREFIX / "include", symlinks=True)
-        for major, share in ((15, "usr/share/postgresql/15"), (17, f"{_PREFIX}/share")):
-            with self._package(f"postgresql-{major}-sample", "1", f"postgresql-{major}") as tree:
-                (tree / share / "extension").mkdir(parents=True)
-                (tree / share / "extension/sample.control").write_text("default_version = '1'\n")
+            shutil.copytree(server, tree / prefix, symlinks=True, ignore=unneeded)
+        with self._package(f"postgresql-server-dev-{major}", version, name) as tree:
+            shutil.copytree(server / "include", tree / prefix / "include", symlinks=True)
+        with self._package(f"{name}-sample", version, name) as tree:
+            (tree / prefix / "share/extension").mkdir(parents=True)
+            (tree / prefix / "share/extension/sample.control").write_text("default_version = '1'\n")
         self._write_index()
         archive = Path(shutil.make_archive(str(self._root), "tar", self._root))
         with archive.open("rb") as content:
@@ -97,10 +100,10 @@ class AptRepository:
         suite = self._root / "dists" / _SUITE
         index = suite / f"main/binary-{self._architecture}/Packages"
         index.parent.mkdir(parents=True)
-        with index.open("w") as entries:
-            for package in sorted(self._root.glob("pool/*.deb")):
-                entries.write(sh("dpkg-deb", "--field", package).stdout)
-                entries.write(f"Filename: pool/{package.name}\nSize: {package.stat().st_size}\nSHA256: {_sha256(package)}\n\n")
+        for package in sorted(self._root.glob("pool/*.deb")):
+            place = f"Filename: pool/{package.name}\nSize: {package.stat().st_size}\nSHA256: {_sha256(package)}\n"
+            self._entries[package.name.partition("_")[0]] = sh("dpkg-deb", "--field", package).stdout + place
+        index.write_text("\n".join(self._entries.values()))
         (suite / "Release").write_text(
             f"Suite: {_SUITE}\nCodename: {_SUITE}\nComponents: main\nArchitectures: {self._architecture}\n"
             f"Date: {email.utils.formatdate(usegmt=True)}\n"

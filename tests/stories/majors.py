@@ -1,4 +1,4 @@
-"""A server with Postgres 15 gets 17 from an apt repository, its project is upgraded, and a broken build of 17 is refused."""
+"""A server gets Postgres 15 and 17 from an apt repository, a project is upgraded, and a broken build of 17 is refused."""
 
 import json
 import re
@@ -19,10 +19,8 @@ def run() -> None:
     with Cluster(NAME, {}) as cluster:
         cluster.make_hosts("one", also="locales")
         write_inventory(cluster)
-        deploy(cluster)
         repository = apt_repository.AptRepository(cluster, "one")
-        add_major(cluster, repository)
-        rehearse(cluster)
+        deploy(cluster, repository)
         upgrade(cluster)
         update(cluster, repository)
         keep_majors(cluster)
@@ -41,30 +39,21 @@ def write_inventory(cluster: Cluster) -> None:
         "mesh_network": "",
         "remote_storage_local_path": "/var/lib/neon/objects",
         "postgres_locales": ["en_US.UTF-8"],
-        "neon_projects": [{"name": "shop", "pg_version": 15}],
+        "neon_projects": [{"name": "shop", "pg_version": 15, "branches": [{"name": "rehearsal", "pg_version": 17}]}],
     }
 
 
-def deploy(cluster: Cluster) -> None:
-    cluster.play_once("site.yml")
-    cluster.ask("CREATE TABLE orders (id serial PRIMARY KEY); INSERT INTO orders SELECT FROM generate_series(1, 100)")
-
-
-def add_major(cluster: Cluster, repository: apt_repository.AptRepository) -> None:
+def deploy(cluster: Cluster, repository: apt_repository.AptRepository) -> None:
     cluster.variables |= {
         "postgres_versions": [15, 17],
         "postgres_extensions": ["sample"],
         "postgres_repository_url": apt_repository.URL,
         "postgres_repository_key": repository.serve(),
     }
-    repository.publish(1)
-
-
-def rehearse(cluster: Cluster) -> None:
-    cluster.variables["neon_projects"].append({"name": "blog", "pg_version": 17})
-    cluster.variables["neon_projects"][0]["branches"] = [{"name": "rehearsal", "pg_version": 17}]
+    repository.publish(15, 1)
+    repository.publish(17, 1)
     cluster.play_once("site.yml")
-    expect(cluster, 15)
+    cluster.ask("CREATE TABLE orders (id serial PRIMARY KEY); INSERT INTO orders SELECT FROM generate_series(1, 100)")
 
 
 def upgrade(cluster: Cluster) -> None:
@@ -81,11 +70,11 @@ def upgrade(cluster: Cluster) -> None:
 
 
 def update(cluster: Cluster, repository: apt_repository.AptRepository) -> None:
-    broken = repository.publish(2, without=("plpgsql.so",))
+    broken = repository.publish(17, 2, without=("plpgsql.so",))
     said = cluster.play_once(_UPDATE, "-e", f"postgres_update_to={broken}", fails_with="The host was rolled back to 17.")
     if "No compute starts on this build of Postgres 17" not in said:
         raise Failed("the start probe has not refused the broken build")
-    good = repository.publish(3)
+    good = repository.publish(17, 3)
     cluster.play_once(_UPDATE)
     if good not in cluster.lab("exec", "one", "--", "dpkg-query", "--show", "postgresql-17"):
         raise Failed(f"{good} is not installed")
