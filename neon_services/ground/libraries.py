@@ -62,6 +62,8 @@ def require_a_server(pg_distrib_dir: Path) -> None:
         if (lib_dir() / name).is_dir() or (lib_dir() / f"{name}-{_build(server)}").is_dir():
             return
         if any(lib_dir().glob(f"{name}-*")):
+            if _build(server) is None:  # it names no package, so only the libraries can tell whether they fit
+                return
             strange.append(f"{server} is now of build {_build(server)}")
     if strange:
         raise ConfigError(f"{', '.join(strange)}, for which there are no libraries: run site.yml, which makes them")
