@@ -13,6 +13,7 @@ import dataclasses
 import logging
 import os
 import pwd
+import re
 import shutil
 import subprocess
 import tempfile
@@ -33,6 +34,7 @@ _LSNS = 1 << 20  # in front of the checkpoint: one for each piece of data, so th
 _MAKE_SUPERUSER = f"""\
 do $$begin if not exists (select from pg_roles where rolname = '{SUPERUSER}') then \
 create role {SUPERUSER} login superuser createdb createrole replication bypassrls; end if; end$$
+select 'has postgres' as found from pg_database where datname = 'postgres'
 """
 
 
@@ -96,6 +98,8 @@ def _major(data: Path) -> int:
         raise ImportRefused(
             "the backup is not a data directory: send the output of pg_basebackup --format=tar --wal-method=fetch --pgdata=-"
         ) from None
+    if not (data / "global/pg_control").is_file():
+        raise ImportRefused("the backup is incomplete, it has no global/pg_control: see the errors of pg_basebackup")
     if any((data / "pg_tblspc").iterdir()):
         raise ImportRefused(
             "the backup has tablespaces, and only pg_default can be stored: move their contents to pg_default first"
@@ -104,7 +108,7 @@ def _major(data: Path) -> int:
 
 
 def _recover(program: Path, data: Path, user: pwd.struct_passwd | None) -> None:
-    """Let Postgres replay the WAL, add the role that computes connect with, and shut down."""
+    """Let Postgres replay the WAL, add the role and the database that computes connect with, and shut down."""
     control = ControlFile.parse((data / "global/pg_control").read_bytes())
     for name in ("postgresql.auto.conf", "postmaster.pid", "standby.signal", "recovery.signal"):
         (data / name).unlink(missing_ok=True)
@@ -113,13 +117,23 @@ def _recover(program: Path, data: Path, user: pwd.struct_passwd | None) -> None:
     (data / "postgresql.conf").write_text("")
     settings = {
         "max_prepared_transactions": control.max_prepared_xacts,
+        "max_locks_per_transaction": control.max_locks_per_xact,
+        "max_connections": control.max_connections,  # these three size the lock table, which prepared transactions fill
+        "min_wal_size": 2 * control.xlog_seg_size >> 20,
+        "max_wal_size": max(1024, 2 * control.xlog_seg_size >> 20),
         "track_commit_timestamp": control.track_commit_timestamp,
         "fsync": False,  # what this leaves behind is read once
     }
     options = [f"-c{name}={str(value).lower()}" for name, value in settings.items()]
+    command = [str(program), "--single", "-D", str(data), *options, "template1"]
+    if 'found = "has postgres"' not in _run_single_user(command, _MAKE_SUPERUSER, user):
+        _run_single_user(command, "create database postgres\n", user)
+
+
+def _run_single_user(command: list[str], statements: str, user: pwd.struct_passwd | None) -> str:
     done = subprocess.run(
-        [str(program), "--single", "-D", str(data), *options, "template1"],
-        input=_MAKE_SUPERUSER.encode(),
+        command,
+        input=statements.encode(),
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         cwd="/",
@@ -131,7 +145,16 @@ def _recover(program: Path, data: Path, user: pwd.struct_passwd | None) -> None:
     )
     text = done.stdout.decode("utf-8", "replace").strip()
     if done.returncode or "ERROR:" in text:
-        raise ImportRefused(f"Postgres cannot recover the backup (was its WAL fetched, too?): {text[-1000:]}")
+        raise ImportRefused(_why_not_recovered(text))
+    return text
+
+
+def _why_not_recovered(output: str) -> str:
+    if locale := re.search(r'initialized with LC_\w+ "(.*?)"', output):
+        return f"the pageserver's host lacks the backup's locale {locale[1]}: add it to postgres_locales and run site.yml"
+    cause = " ".join(re.findall(r"(?:ERROR|FATAL|PANIC|DETAIL): +(.*)", output)) or output
+    hint = " (was its WAL fetched, too?)" if "checkpoint record" in cause or "WAL ends" in cause else ""
+    return f"Postgres cannot recover the backup{hint}: {cause[-1000:]}"
 
 
 def _own_checkpoint(control: ControlFile) -> tuple[ControlFile, bytes]:
