@@ -18,6 +18,7 @@ from neon_services.control_plane.api.restore import RestoreHandlers
 from neon_services.control_plane.api.schema import SchemaHandlers
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.api.snapshots import SnapshotHandlers
+from neon_services.control_plane.import_api import ImportApi
 from neon_services.control_plane.node_api import NodeApi
 from neon_services.control_plane.proxy_api import ProxyApi
 from neon_services.control_plane.reconcile.recovery import Recovery
@@ -72,6 +73,7 @@ def make_server(services: Services, keys: KeyRing | None) -> web.Application:
             Recovery(services.log, services.nodes, services.timelines, services.reconciler),
         ).routes()
     )
+    application.add_routes(ImportApi(services).routes())
 
     async def status(_: web.Request) -> web.Response:
         return json_response({"decisions": services.log.number})
