@@ -3,12 +3,13 @@
 Invariant: a token goes only to the address that was asked. No proxy of the environment is used, and no redirect is followed.
 """
 
+import contextlib
 import http.client
 import json
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -87,7 +88,13 @@ class Client:
             return None
 
     def send(
-        self, scope: Scope | None, method: str, at: Endpoint, path: str, body: bytes | BinaryIO | None, timeout_s: float | None
+        self,
+        scope: Scope | None,
+        method: str,
+        at: Endpoint,
+        path: str,
+        body: bytes | Iterable[bytes] | None,
+        timeout_s: float | None,
     ) -> bytes:
         """The body of the answer. Raises RequestFailed."""
         token = None if scope is None else self.token(scope)
@@ -97,7 +104,8 @@ class Client:
         try:
             connection.connect()
             connection.sock.settimeout(timeout_s)
-            connection.request(method, path, body, headers)
+            with contextlib.suppress(ConnectionError):  # a service that refuses a long body says why before it hangs up
+                connection.request(method, path, body, headers)
             answer = connection.getresponse()
             content = answer.read(_ANSWER_MAX_BYTES)
         except (OSError, http.client.HTTPException) as error:

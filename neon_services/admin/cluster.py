@@ -139,7 +139,8 @@ class Cluster:
             if name == timeline.id
             or name in (f"{tenant.id}/{timeline.id}", *(f"{p}/{timeline.branch}" for p in (tenant.name, tenant.project_id)))
         ]
-        return self._only(found, "timeline", name)
+        # a deleted project keeps its name, which a repeated import takes again
+        return self._only([pair for pair in found if not pair[0].deleted] or found, "timeline", name)
 
     def _only(self, found: list[T], kind: str, name: str) -> T:
         if len(found) > 1:

@@ -4,7 +4,9 @@ site.yml installs this command on the hosts of control planes and pageservers, w
 """
 
 import argparse
+import getpass
 import json
+import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -97,7 +99,8 @@ def make_parser() -> argparse.ArgumentParser:
 
     command("status", "check the health of the cluster", lambda c, _: reports.status(c))
     command("nodes", "list the nodes with their tenants, timelines or running endpoints", lambda c, _: reports.nodes(c))
-    command("timelines", "list the timelines with their branches and nodes", lambda c, _: reports.timelines(c))
+    sub = command("timelines", "list the timelines with their branches and nodes", lambda c, a: reports.timelines(c, a.only))
+    sub.add_argument("only", nargs="?", metavar="TIMELINE", help="list only this one")
     command("timeline", "show the state of a timeline on each safekeeper", lambda c, a: repair.show(c, a.timeline), "timeline")
 
     drain = command("drain", "move all work off a node", lambda c, a: placement.drain(c, a.kind, a.id, a.timeout))
@@ -154,12 +157,17 @@ def make_parser() -> argparse.ArgumentParser:
     )
 
     command("import", "create a timeline from the base backup on standard input", _import, "tenant")
-    sub = command(
-        "export",
-        "write a data directory for stock Postgres to standard output, as tar",
-        lambda c, a: transfer.export(c, a.timeline, a.lsn, sys.stdout.buffer),
-        "timeline",
-    )
+    sub = command("import-project", "copy a running Postgres into a new project", _import_project)
+    sub.add_argument("name", metavar="NAME", help="name of the new project")
+    sub.add_argument("--host", required=True, help="host name, address or socket directory of the source")
+    sub.add_argument("--port", type=_number, help="port of the source (default: 5432)")
+    sub.add_argument("--user", default="postgres", help="a role with REPLICATION on the source (default: %(default)s)")
+    sub.add_argument("--dbname", help="database to log in to, and of the printed connection string; all are imported")
+    sub.add_argument("--sslmode", help="libpq's sslmode (default: prefer)")
+    sub.add_argument("--password-stdin", action="store_true", help="read the role's password from standard input")
+    sub = command("export", "write a data directory for stock Postgres", _export, "timeline")
+    sub.add_argument("--directory", type=Path, metavar="DIR", help="a new directory (default: tar on standard output)")
+    sub.add_argument("--owner", metavar="USER", help="system user who gets the directory (default: you, or postgres for root)")
     sub.add_argument("--lsn", type=_lsn, help="LSN to export at (default: the end of the timeline)")
     sub = command("token", "print an authentication token for direct API requests", _token)
     sub.add_argument("scope", choices=[scope.value for scope in _SCOPES], help="scope of the token")
@@ -177,6 +185,26 @@ def _import(cluster: Cluster, arguments: argparse.Namespace) -> Result:
     if arguments.local or arguments.data:
         raise ConfigError("only site.yml can put an imported timeline into service: with neon-local, use pg_dump and psql")
     return transfer.import_backup(cluster, arguments.tenant, sys.stdin.buffer)
+
+
+def _import_project(cluster: Cluster, arguments: argparse.Namespace) -> Result:
+    if "://" in arguments.host or "=" in arguments.host:
+        raise ConfigError("--host takes no connection string: use --port, --user, --dbname and --password-stdin")
+    login = {name: getattr(arguments, name) for name in ("host", "port", "user", "dbname", "sslmode")}
+    if arguments.password_stdin:
+        login["password"] = getpass.getpass() if sys.stdin.isatty() else sys.stdin.read().removesuffix("\n")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up
+    return transfer.import_project(cluster, arguments.name, {k: str(v) for k, v in login.items() if v not in (None, "")})
+
+
+def _export(cluster: Cluster, arguments: argparse.Namespace) -> Result | None:
+    if arguments.directory is not None:
+        signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up
+        return transfer.export_directory(cluster, arguments.timeline, arguments.lsn, arguments.directory, arguments.owner)
+    if arguments.owner is not None:
+        raise ConfigError("--owner needs --directory")
+    transfer.export(cluster, arguments.timeline, arguments.lsn, sys.stdout.buffer)
+    return None
 
 
 def _token(cluster: Cluster, arguments: argparse.Namespace) -> Result:

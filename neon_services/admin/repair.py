@@ -91,6 +91,16 @@ def end_lsn(cluster: Cluster, name: str) -> Lsn:
     return max([members.pageserver_lsn(), *(copy.flush_lsn for copy in members.copies.values())])
 
 
+def wait_for_commits(cluster: Cluster, name: str) -> None:
+    """Until the pageserver has all that the safekeepers which answer know to be committed. Raises RequestFailed."""
+    members = _Members(cluster, name)
+    committed = max((copy.commit_lsn for copy in members.copies.values()), default=Lsn(0))
+    pageserver = cluster.node(PAGESERVER, members.tenant.pageserver)
+    if members.pageserver_lsn() < committed:
+        path = f"{members.path}/catalog?committed_lsn={format_lsn(committed)}"  # the cheapest read that waits for WAL
+        cluster.client.call(Scope.PAGESERVER_API, "GET", pageserver.http, path, timeout_s=600)
+
+
 def show(cluster: Cluster, name: str) -> Result:
     members = _Members(cluster, name)
     rows = []

@@ -99,7 +99,8 @@ def nodes(cluster: Cluster) -> Result:
     return Result(rows, problems=problems)
 
 
-def timelines(cluster: Cluster) -> Result:
+def timelines(cluster: Cluster, name: str | None = None) -> Result:
+    only = None if name is None else cluster.timeline(name)
     rows = [
         {
             "project": tenant.name,
@@ -113,5 +114,6 @@ def timelines(cluster: Cluster) -> Result:
         }
         for tenant in cluster.tenants()
         for timeline in tenant.timelines
+        if only is None or (tenant.id, timeline.id) == (only[0].id, only[1].id)
     ]
     return Result(rows, "" if rows else "There are no timelines.")

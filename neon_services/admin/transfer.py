@@ -1,12 +1,18 @@
-"""The commands that bring a Postgres data directory in and take one out, as a tar stream."""
+"""The commands that bring a Postgres data directory in and take one out."""
 
 import asyncio
 import json
-from typing import BinaryIO
+from collections.abc import Mapping
+from pathlib import Path
+from typing import IO, BinaryIO
 
+from neon_services.admin.client import RequestFailed
 from neon_services.admin.cluster import PAGESERVER, Cluster
+from neon_services.admin.data_directory import unpacking
 from neon_services.admin.output import Result
-from neon_services.admin.repair import end_lsn
+from neon_services.admin.progress import Progress
+from neon_services.admin.repair import end_lsn, wait_for_commits
+from neon_services.admin.source import Source
 from neon_services.ground.auth import Scope
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.ids import TimelineId
@@ -27,12 +33,44 @@ def import_backup(cluster: Cluster, name: str, backup: BinaryIO) -> Result:
     return Result([row], "Add the timeline to its tenant in neon_tenants, and run site.yml.")
 
 
-def export(cluster: Cluster, name: str, lsn: Lsn | None, target: BinaryIO) -> None:
+def import_project(cluster: Cluster, name: str, login: Mapping[str, str]) -> Result:
+    """Copy the running Postgres at ``login`` into a new project."""
+    cluster.require_control_plane()
+    source, progress = Source(login), Progress()
+    begun = cluster.control("POST", "/control/v1/import/begin", {"name": name} | source.describe(), timeout_s=300)
+    try:
+        pageserver = cluster.node(PAGESERVER, begun["pageserver"])
+        path = f"/v1/tenant/{begun['tenant_id']}/timeline/{begun['timeline_id']}/import_basebackup"
+        cluster.client.send(Scope.PAGESERVER_API, "PUT", pageserver.http, path, source.base_backup(progress), timeout_s=None)
+        progress.step("creating the project and starting its endpoint")
+        made = cluster.control("POST", "/control/v1/import/finish", begun, timeout_s=900)
+    except BaseException:
+        try:
+            cluster.control("POST", "/control/v1/import/discard", begun)
+        except RequestFailed as error:
+            progress.step(f"the copy stays until the next import under this name: {error}")
+        raise
+    row = {"project": name, "project_id": made["project_id"], "pg_version": begun["pg_version"]}
+    return Result([row], made["uri"], made["problems"])
+
+
+def export_directory(cluster: Cluster, name: str, lsn: Lsn | None, directory: Path, owner: str | None) -> Result:
+    progress = Progress()
+    with unpacking(directory, owner) as target:
+        export(cluster, name, lsn, target, progress)
+        progress.end()
+    major = int((directory / "PG_VERSION").read_text())
+    return Result(message=f"{directory} is a data directory for Postgres {major}, owned by {directory.owner()}.")
+
+
+def export(cluster: Cluster, name: str, lsn: Lsn | None, target: IO[bytes], progress: Progress | None = None) -> None:
     if target.isatty():
         raise ConfigError("export writes a tar archive to its standard output: redirect that to a file")
     tenant, timeline = cluster.timeline(name)
     if lsn is not None and lsn > (end := end_lsn(cluster, name)):  # the pageserver would wait for it for minutes
         raise ConfigError(f"--lsn {format_lsn(lsn)} is beyond the end of the timeline, {format_lsn(end)}")
+    if lsn is None:
+        wait_for_commits(cluster, name)
     pageserver = cluster.node(PAGESERVER, tenant.pageserver)
 
     async def download() -> None:
@@ -49,6 +87,8 @@ def export(cluster: Cluster, name: str, lsn: Lsn | None, target: BinaryIO) -> No
             position = "latest" if lsn is None else format_lsn(lsn)
             async for chunk in session.copy_out(f"fullbackup {tenant.id} {timeline.id} {position}"):
                 target.write(chunk)
+                if progress is not None:
+                    progress.add(len(chunk))
         finally:
             session.close()
 

@@ -137,12 +137,12 @@ def test_refusals_change_nothing(whole, shell, shop):
 @pytest.mark.long
 def test_export_to_stock_postgres_and_import_from_it(whole, shell, shop):
     tenant, timeline = whole.branch_of(shop.path, shop.main)
-    shell.run(documented("sudo neon-admin export", {"TIMELINE": timeline}))
+    shell.run(documented("sudo neon-admin export TIMELINE >", {"TIMELINE": timeline}))
     shell.run(documented("mkdir -m 700 pgdata"), **AS_USER)
     port = free_port()
     with (shell.directory / "pgdata/postgresql.conf").open("a") as conf:
         conf.write(f"port = {port}\nunix_socket_directories = ''\n")
-    shell.run(documented("/usr/lib/postgresql/15/bin/pg_ctl", {"15": whole.major}), **AS_USER)
+    shell.run(f"{whole.binary('pg_ctl')} -D pgdata -l postgres.log start", **AS_USER)
     try:
         with psycopg.connect(f"host=127.0.0.1 port={port} user=cloud_admin dbname=neondb") as stock:
             assert stock.execute("select count(*) from orders").fetchall() == [(1000,)]

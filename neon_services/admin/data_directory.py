@@ -1,0 +1,90 @@
+"""An export as a data directory for stock Postgres.
+
+Invariant: the directory gets its name only when it is complete and on disk.
+"""
+
+import contextlib
+import os
+import pwd
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import IO
+
+from neon_services.ground.errors import ConfigError, NeonError
+from neon_services.wal.control_data import ControlFile
+
+_HBA = """\
+local all,replication cloud_admin peer map=owner
+local all,replication all md5
+host all,replication all 127.0.0.1/32 md5
+host all,replication all ::1/128 md5
+"""
+
+
+def _user(name: str | None) -> pwd.struct_passwd:
+    if name is None and os.geteuid():
+        return pwd.getpwuid(os.geteuid())
+    try:
+        user = pwd.getpwnam(name := name or "postgres")
+    except KeyError:
+        raise ConfigError(f"this host has no user {name!r}: name another owner for the directory") from None
+    if not user.pw_uid:
+        raise ConfigError("Postgres does not run as root: name another owner for the directory")
+    return user
+
+
+@contextlib.contextmanager
+def unpacking(directory: Path, owner: str | None) -> Iterator[IO[bytes]]:
+    """A stream for the tar of a fullbackup. Raises ConfigError, NeonError, OSError."""
+    user, directory = _user(owner), directory.absolute()
+    if os.path.lexists(directory):
+        raise ConfigError(f"{directory} exists already: name a new directory")
+    if not directory.parent.is_dir():
+        raise ConfigError(f"{directory.parent} is not a directory: create it first")
+    with tempfile.TemporaryDirectory(prefix=f"{directory.name}.partial-", dir=directory.parent) as scratch:
+        data = Path(scratch) / "data"
+        data.mkdir(mode=0o700)
+        with tempfile.TemporaryFile() as errors:
+            tar = subprocess.Popen(["tar", "-x", "--no-same-owner"], cwd=data, stdin=subprocess.PIPE, stderr=errors)
+            assert tar.stdin is not None
+            with contextlib.suppress(BrokenPipeError), tar:  # tar's own message names the cause
+                yield tar.stdin
+            if tar.returncode:
+                errors.seek(0)
+                raise NeonError(f"cannot write {directory}: {errors.readline().decode(errors='replace').strip()}")
+        _configure(data, user.pw_name)
+        for path in (*data.rglob("*"), data):
+            os.chown(path, user.pw_uid, user.pw_gid, follow_symlinks=False)
+            _sync(path)
+        data.rename(directory)
+    _sync(directory.parent)
+
+
+def _configure(data: Path, owner: str) -> None:
+    control = ControlFile.parse((data / "global/pg_control").read_bytes())
+    (data / "postgresql.conf").write_text(
+        f"max_prepared_transactions = {control.max_prepared_xacts}\n"
+        f"max_locks_per_transaction = {control.max_locks_per_xact}\n"
+        f"track_commit_timestamp = {'on' if control.track_commit_timestamp else 'off'}\n"
+        "default_text_search_config = 'pg_catalog.english'\n"
+        "# Subscriptions would take changes away from the exported branch. Remove this line when that is out of use.\n"
+        "max_logical_replication_workers = 0\n"
+    )
+    # The archive's rules trust every user of this host.
+    (data / "pg_hba.conf").write_text(_HBA)
+    (data / "pg_ident.conf").write_text(f'owner "{owner}" cloud_admin\n')
+    # ALTER SYSTEM may name libraries of the compute's host, or the branch's WAL archive.
+    (data / "postgresql.auto.conf").rename(data / "postgresql.auto.conf.exported")
+    for slot in (data / "pg_replslot").iterdir():  # their WAL is not in the export
+        shutil.rmtree(slot)
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
