@@ -1,6 +1,7 @@
 """The commands of the manual that need hosts and that no other story runs, as the manual has them."""
 
 import json
+import re
 import shlex
 import shutil
 import subprocess
@@ -178,10 +179,9 @@ def move_out_and_in(operator: Operator) -> None:
         return operator.on("two", f"cd /home/mover && runuser -u mover -- bash -o pipefail -c {shlex.quote(command)}")
 
     operator.on("two", "useradd -m mover && chmod 700 /home/mover && echo 'mover ALL=NOPASSWD: ALL' > /etc/sudoers.d/mover")
-    as_user(documented("sudo neon-admin export", {"TIMELINE": _TIMELINE}))
+    as_user(documented("sudo neon-admin export TIMELINE >", {"TIMELINE": _TIMELINE}))
     as_user(documented("mkdir -m 700 pgdata"))
-    as_user("echo \"unix_socket_directories = '/tmp'\" >> pgdata/postgresql.conf")
-    as_user(documented("/usr/lib/postgresql/15/bin/pg_ctl"))
+    as_user(documented("/usr/lib/postgresql/15/bin/pg_ctl", {"/srv/shop": "pgdata", "5433": 5432}))
     said = as_user(documented("pg_basebackup -h", {"old-server": "/tmp", "postgres": "cloud_admin", "TENANT": _TENANT}))
     as_user("/usr/lib/postgresql/15/bin/pg_ctl -D pgdata stop")
     imported = next(line.split()[1] for line in said.splitlines() if line.startswith(_TENANT))
@@ -241,6 +241,52 @@ def on_hosts() -> None:
             chapter(operator)
 
 
+def deploy_on_one_host(cluster: Cluster) -> None:
+    cluster.make_hosts("one")
+    groups = ("storage_broker", "control_plane", "proxies", "computes")
+    cluster.groups = {group: {"one": {}} for group in groups} | {"pageservers": {"one": {"pageserver_node_id": 1}}}
+    reach = json.loads(cluster.lab("inventory"))["_meta"]["hostvars"]["one"]
+    cluster.groups["safekeepers"] = {
+        f"sk{n}": reach | {"safekeeper_node_id": n, "safekeeper_pg_port": 5453 + n, "safekeeper_http_port": 7675 + n}
+        for n in (1, 2, 3)
+    }
+    cluster.variables |= {"neon_machine": "one", "remote_storage_local_path": f"{_DISK}/objects", "neon_projects": []}
+    cluster.play("site.yml")
+
+
+def import_and_export(cluster: Cluster) -> None:
+    """Debian's own server becomes a project, and that a directory again."""
+
+    def on(command: str, user: str = "root") -> str:
+        return cluster.lab("exec", "one", "--", "/usr/sbin/runuser", "-l", user, "-c", command, patience_s=600)
+
+    on("localedef -i en_US -f UTF-8 en_US.UTF-8 && pg_createcluster 15 old --locale en_US.UTF-8 --port 5440 --start -- -k")
+    on("createdb -p 5440 shop && psql -p 5440 shop -c \"CREATE TABLE words AS SELECT unnest('{a,B}'::text[]) w\"", "postgres")
+    on(f"psql -p 5440 -c \"ALTER ROLE postgres PASSWORD '{_PASSWORD}'\"", "postgres")
+    move_in = documented("ansible-playbook playbooks/import.yml", {"old-server": "127.0.0.1"})
+    cluster.variables |= {"import_port": 5440, "import_password": "mistyped"}
+    cluster.operate(move_in, fails_with="password authentication failed")
+    cluster.variables["import_password"] = _PASSWORD
+    said = cluster.operate(f"{move_in} -vvv")
+    expect(said, "\ncopied ")
+    if _PASSWORD in said + on("journalctl"):
+        raise Failed("the source's password is in a log")
+    uri = re.findall(r'"(postgresql://[^"]+)"', said)[-1]
+    cluster.connection.write_text(f"{uri}&hostaddr={cluster.address('one')}")
+    cluster.ask("INSERT INTO words VALUES ('c')")
+
+    expect(cluster.operate(documented("ansible-playbook playbooks/export.yml")), "/srv/shop is a data directory")
+    on(documented("/usr/lib/postgresql/15/bin/pg_ctl"), "postgres")
+    expect(on(documented("psql -h /tmp"), "postgres"), "shop", "en_US.UTF-8")
+    expect(on("psql -h /tmp -p 5433 -U cloud_admin shop -Atc 'TABLE words ORDER BY w'", "postgres"), "a\nB\nc")
+
+
+def transfer() -> None:
+    with Cluster("transfer", {}) as cluster:
+        deploy_on_one_host(cluster)
+        import_and_export(cluster)
+
+
 def first_cluster() -> None:
     """The README's cluster, in a copy of the tree and a lab of its own: ``make destroy`` must not take a developer's away."""
     clone = REPOSITORY / "build/stories/first-cluster"
@@ -264,4 +310,5 @@ def first_cluster() -> None:
 PARTS = {
     "runbooks-hosts": on_hosts,
     "runbooks-first-cluster": first_cluster,
+    "runbooks-transfer": transfer,
 }

@@ -1,0 +1,56 @@
+# Import: copy a running Postgres into a new project, and print a connection string.
+#
+#   ansible-playbook playbooks/import.yml -i inventory/mine -e import_project=shop -e import_host=old-server
+#
+# The source's password is import_password, by default PGPASSWORD of the control node.
+# Optional: import_port, import_user, import_dbname, import_sslmode.
+# A control plane's host connects to the source. A failed import leaves no project, and can be repeated.
+#
+# More: docs/use/import-export.md
+
+- name: Validate the request
+  hosts: all
+  gather_facts: false
+  any_errors_fatal: true
+  run_once: true
+  tasks:
+    - name: Require a project name and a source
+      ansible.builtin.assert:
+        that:
+          - import_project is defined and import_host is defined
+          - import_host | string is not search('://|=') # a connection string could bring a password into the logs
+        fail_msg: Add -e import_project=NAME -e import_host=HOST. HOST is a name or an address, not a connection string
+        quiet: true
+
+    - name: Require a control plane
+      ansible.builtin.assert:
+        that: groups.control_plane | default([]) | intersect(ansible_play_hosts_all) | length > 0
+        fail_msg: A project needs a host of the group control_plane. Without one, see "Tar streams" in docs/use/import-export.md
+        quiet: true
+
+- name: Import the server
+  hosts: control_plane
+  gather_facts: false
+  become: true
+  run_once: true
+  tasks:
+    - name: Copy the source into a new project
+      neon_admin:
+        arguments:
+          - import-project
+          - --host={{ import_host }}
+          - --port={{ import_port | default(5432) }}
+          - --user={{ import_user | default('postgres') }}
+          - --dbname={{ import_dbname | default('') }}
+          - --sslmode={{ import_sslmode | default('prefer') }}
+          - --password-stdin
+          - --
+          - "{{ import_project }}"
+        stdin: "{{ import_password | default(lookup('ansible.builtin.env', 'PGPASSWORD')) | string }}"
+      register: __import
+
+    - name: Print the connection string
+      ansible.builtin.debug:
+        msg: "{{ ['Project ' ~ __import.result.rows[0].project_id, __import.result.message] + __import.result.problems }}"
+      failed_when: __import.result.problems | length > 0
+      when: not ansible_check_mode
