@@ -3,7 +3,6 @@
 Invariant: a token goes only to the address that was asked. No proxy of the environment is used, and no redirect is followed.
 """
 
-import contextlib
 import http.client
 import json
 import time
@@ -104,8 +103,10 @@ class Client:
         try:
             connection.connect()
             connection.sock.settimeout(timeout_s)
-            with contextlib.suppress(ConnectionError):  # a service that refuses a long body says why before it hangs up
+            try:
                 connection.request(method, path, body, headers)
+            except ConnectionError:  # a service that refuses a long body says why before it hangs up
+                connection.sock.settimeout(PROBE_TIMEOUT_S)
             answer = connection.getresponse()
             content = answer.read(_ANSWER_MAX_BYTES)
         except (OSError, http.client.HTTPException) as error:

@@ -201,6 +201,12 @@ def test_refusals_name_the_cause(whole, shell, old):
     assert "refused" not in projects(whole)
 
 
+def test_a_refusal_arrives_while_the_backup_is_still_being_sent(shell, shop):
+    (shell.directory / "empty.tar").write_bytes(bytes(1 << 21))
+    slowly = "for second in $(seq 60); do cat empty.tar || break; sleep 1; done"
+    assert "is not a data directory" in shell.run(f"{slowly} | neon-admin import shop", 1)
+
+
 def test_a_missing_locale_is_named(whole, shell, shop):
     with running_stock(whole.base / "foreign") as source:
         source.query("update pg_database set datcollate = 'xx_XX.UTF-8' where datname = 'template1'")

@@ -8,6 +8,7 @@ import psycopg
 import pytest
 
 from neon_services.local.services import SUPERUSER
+from tests.support.compute_fixture import run, running_stock
 from tests.support.owner_support import Project, Session, running_project
 from tests.waiting import wait_until
 
@@ -298,3 +299,26 @@ def test_a_superusers_passwords_are_in_no_statistics(project: Project) -> None:
         texts = [text for (text,) in owner.run("select query from pg_stat_statements")]
         assert "drop subscription never" in texts and not [text for text in texts if "hunter2" in text]
         owner.run("select pg_stat_statements_reset(); drop extension pg_stat_statements")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("extension", ["postgis", "postgis_topology"])
+def test_the_owner_restores_a_dump_with_postgis_columns(project: Project, extension: str) -> None:
+    dump = project.compute.cluster.base / f"{extension}.dump"
+    queries = ["select st_astext(st_transform(at, 3857)), st_astext(near) from places"]
+    with running_stock(dump.with_suffix("")) as old:
+        old.query(f"create extension {extension} cascade")
+        old.query("insert into spatial_ref_sys select 990001, '', 1, srtext, proj4text from spatial_ref_sys where srid = 4326")
+        old.query("create table places (at geometry(point, 990001), near geography(point, 4326))")
+        old.query("insert into places values ('SRID=990001;POINT(1 2)', 'POINT(3 4)'); create index on places using gist (at)")
+        if extension == "postgis_topology":
+            old.query("select topology.createtopology('roads', 4326)")
+            old.query("select topology.topogeo_addpoint('roads', 'SRID=4326;POINT(1 1)')")
+            queries.append("select name, st_astext(geom) from topology.topology, roads.node")
+        expected = [old.query(query) for query in queries]
+        old.program("pg_dump", "--format=custom", f"--file={dump}")
+    with project.session() as session:
+        session.run(f"create database {extension}")
+    run(old.bin / "pg_restore", "--no-owner", "--dbname", project.conninfo("owner", extension), dump)
+    with project.session(database=extension) as session:
+        assert [session.run(query) for query in queries] == expected
