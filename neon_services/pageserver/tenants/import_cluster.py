@@ -56,6 +56,7 @@ async def import_basebackup(
         data.mkdir(mode=0o700)
         user = unprivileged_user(scratch)
         await _unpack(content, data, user)
+        data.chmod(0o700)  # an archive of "." brings its own mode, which Postgres may refuse
         major = _major(data)
         program = pg_bin_dir(major) / "postgres"
         if not program.is_file():
