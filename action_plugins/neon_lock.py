@@ -6,6 +6,7 @@ until the playbook's process is gone. So the lock ends with the run, and expires
 
 import getpass
 import json
+import multiprocessing
 import os
 import shlex
 import socket
@@ -42,7 +43,10 @@ class ActionModule(ActionBase):
     def run(self, tmp: str | None = None, task_vars: dict[str, Any] | None = None) -> dict[str, Any]:
         super().run(tmp, task_vars)
         _, given = self.validate_argument_spec(ARGUMENTS)
-        run, machine = os.getppid(), socket.gethostname()  # this is a worker that the playbook's process has forked
+        # Not getppid(): this worker outlives a killed run, and the lock would then last as long as init.
+        parent = multiprocessing.parent_process()
+        assert parent is not None and parent.pid is not None
+        run, machine = parent.pid, socket.gethostname()
         playbooks = " ".join(context.CLIARGS.get("args", ()))
         now = time.strftime("%F %T UTC", time.gmtime())
         holder = f"{playbooks} of {getpass.getuser()}@{machine}, process {run}, since {now}"

@@ -49,6 +49,20 @@ def test_the_second_run_is_told_who_has_the_lock_and_a_killed_run_frees_it(start
     wait_until(lambda: not is_locked(tmp_path), "the lock to be free")
 
 
+def test_a_worker_that_outlives_its_killed_run_does_not_keep_the_lock(tmp_path):
+    os.mkfifo(gate := tmp_path / "gate")
+    lock = {"neon_lock": {"path": f"{{{{ lookup('pipe', 'cat {gate}') }}}}"}}  # the worker evaluates this
+    (playbook := tmp_path / "play.json").write_text(
+        json.dumps([{"hosts": "localhost", "gather_facts": False, "tasks": [lock]}])
+    )
+    with subprocess.Popen(["ansible-playbook", playbook], cwd=ROOT, stdout=subprocess.DEVNULL) as run, gate.open("w") as path:
+        run.kill()
+        run.wait()
+        path.write(str(tmp_path / "lock"))
+    wait_until((tmp_path / "lock/holder").exists, "the worker to take the lock")
+    wait_until(lambda: not is_locked(tmp_path), "the lock to be free")
+
+
 def test_the_lock_expires_when_the_control_node_is_silent_and_is_taken_again(start, tmp_path):
     with start(stay=True, expires_s=4):
         (shell,) = subprocess.check_output(["pgrep", "--full", f"neon-lock {tmp_path}/lock"], text=True).split()
