@@ -1,8 +1,8 @@
-"""Run a module with a choice of Postgres majors: ``python -m tests.majors 15,17,18 MODULE [ARGS...]``.
+"""Run a module with a choice of Postgres majors: ``python -m tests.majors [--conda] 15,17,18 MODULE [ARGS...]``.
 
 The major of this machine's Debian release is its package. The others are conda-forge's builds, installed with micromamba below
 build/majors. The module gets NEON_PG_DISTRIB_DIR and NEON_LIB_DIR with exactly the chosen majors; tests of one major take
-the newest.
+the newest. With ``--conda`` all are conda-forge's: pg_upgrade needs majors of the same round of minor releases.
 """
 
 import os
@@ -21,12 +21,12 @@ DEBIAN = Path("/usr/lib/postgresql")
 _POSTGIS = ("postgis", "sqlite>=3.40")
 
 
-def install(major: int) -> tuple[Path, Path]:
+def install(major: int, *, conda: bool = False) -> tuple[Path, Path]:
     """The directory of a major's server, and the one for our libraries. Raises UserError."""
-    if (DEBIAN / str(major) / "bin/postgres").exists():
+    if not conda and (DEBIAN / str(major) / "bin/postgres").exists():
         return DEBIAN / str(major), REPOSITORY / f"build/lib/pg{major}"
     prefix, packages = STORE / f"conda-{major}", [f"postgresql={major}", "pgvector"]
-    if major != 16:  # its PostGIS needs a minor release that is too old for the regression tests
+    if major >= 17:  # the PostGIS of older majors needs an outdated minor release
         packages += _POSTGIS
     complete = prefix / f"has-{'-'.join(packages)}"  # an environment contains its own path, so it cannot be renamed into place
     if not complete.exists():
@@ -55,12 +55,12 @@ def _build_cron(prefix: Path, major: int) -> None:
         sh("make", "-C", archive.parent, "install", *variables)
 
 
-def prepare(majors: list[int]) -> dict[str, str]:
+def prepare(majors: list[int], *, conda: bool = False) -> dict[str, str]:
     """Install and compile what is missing or stale; the environment variables that select these majors."""
-    choice = STORE / "-".join(map(str, majors))
+    choice = STORE / ("-".join(map(str, majors)) + ("-conda" if conda else ""))
     for major in majors:
         with locked(STORE / f"{major}.lock"):
-            server, libraries = install(major)
+            server, libraries = install(major, conda=conda)
             variables = [f"PG_CONFIG={server}/bin/pg_config", f"OUT={libraries}"]
             sys.stderr.write(sh("make", "-s", f"-j{os.cpu_count()}", "-C", REPOSITORY / "postgres_ext", *variables).stdout)
             for link, target in ((choice / f"postgres/{major}", server), (choice / f"lib/pg{major}", libraries)):
@@ -73,12 +73,14 @@ def prepare(majors: list[int]) -> dict[str, str]:
 
 def main(arguments: list[str]) -> int:
     """Becomes the module; returns 2 when that cannot be run."""
+    if conda := arguments[:1] == ["--conda"]:
+        arguments = arguments[1:]
     if len(arguments) < 2 or not set(arguments[0].split(",")) <= set(map(str, MAJORS)):
-        say(f"usage: python -m tests.majors MAJOR[,MAJOR...] MODULE [ARGS...], with majors {min(MAJORS)} to {max(MAJORS)}")
+        say(f"usage: python -m tests.majors [--conda] MAJOR[,...] MODULE [ARGS...], with majors {min(MAJORS)} to {max(MAJORS)}")
         return 2
     os.umask(0o022)  # the servers run as the user postgres
     try:
-        variables = prepare(sorted(set(map(int, arguments[0].split(",")))))
+        variables = prepare(sorted(set(map(int, arguments[0].split(",")))), conda=conda)
     except UserError as error:
         say(f"error: {error}")
         return 2

@@ -82,7 +82,7 @@ SHARDS = {
     **_of_major(16),
     **_of_major(18),
     "features-18": Shard(command="python -m tests.majors 18 pytest -q tests/postgres_18"),
-    "major-upgrade": Shard(command="python -m tests.majors 15,17,18 pytest -q tests/major_upgrade"),
+    "major-upgrade": Shard(command="python -m tests.majors --conda 15,17,18 pytest -q tests/major_upgrade"),
     "roles": Shard(scenarios="object_store postgres storage_broker safekeeper firewall"),
     "single-host": Shard(scenarios="single_node compute_agent"),
     "operations": Shard(scenarios="operations"),

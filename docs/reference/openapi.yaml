@@ -696,6 +696,58 @@ paths:
         '422': {$ref: '#/components/responses/422'}
         '423': {$ref: '#/components/responses/423'}
         default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/upgrade:
+    post:
+      tags: [Branches]
+      summary: Upgrade to a newer Postgres major, as a new branch or in place
+      operationId: post_projects_project_id_branches_branch_id_upgrade
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [pg_version]
+              properties:
+                pg_version: {type: integer, description: The new major.}
+                finalize: {type: boolean, description: Upgrade the branch itself. Otherwise the result is a new branch with an endpoint.}
+                name: {type: string, description: 'Of the new branch, without finalize. Defaults to NAME_pgMAJOR.'}
+                preserve_under_name: {type: string, description: 'Of the branch that keeps the old data, with finalize. Defaults to
+                    NAME_pgMAJOR.'}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [operations]
+                properties:
+                  branch: {$ref: '#/components/schemas/Branch', description: Absent while the operation is running.}
+                  endpoints:
+                    type: array
+                    items: {$ref: '#/components/schemas/Endpoint'}
+                  operations:
+                    type: array
+                    items: {$ref: '#/components/schemas/Operation'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '409': {$ref: '#/components/responses/409'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
+        default: {$ref: '#/components/responses/Other'}
   /projects/{project_id}/branches/{branch_id}/schema:
     get:
       tags: [Branches]
@@ -2181,8 +2233,8 @@ components:
         branch_logical_size_limit_bytes: {type: integer, description: Not enforced; always 0.}
     Branch:
       type: object
-      required: [id, project_id, name, current_state, default, protected, primary, created_at, updated_at, state_changed_at, creation_source,
-        init_source, cpu_used_sec, compute_time_seconds, active_time_seconds, written_data_bytes, data_transfer_bytes]
+      required: [id, project_id, name, current_state, pg_version, default, protected, primary, created_at, updated_at, state_changed_at,
+        creation_source, init_source, cpu_used_sec, compute_time_seconds, active_time_seconds, written_data_bytes, data_transfer_bytes]
       properties:
         id: {type: string}
         project_id: {type: string}
@@ -2190,6 +2242,7 @@ components:
         current_state:
           type: string
           enum: [init, ready]
+        pg_version: {type: integer, description: Its Postgres major.}
         default: {type: boolean}
         protected: {type: boolean}
         primary: {type: boolean, description: Former name of default.}

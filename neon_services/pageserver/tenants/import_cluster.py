@@ -30,7 +30,7 @@ from neon_services.wal.control_data import ControlFile, DBState
 
 log = logging.getLogger(__name__)
 
-_LSNS = 1 << 20  # in front of the checkpoint: one for each piece of data, so that layers can end between them
+IMPORT_LSNS = 1 << 20  # in front of the checkpoint: one for each piece of data, so that layers can end between them
 _MAKE_SUPERUSER = f"""\
 do $$begin if not exists (select from pg_roles where rolname = '{SUPERUSER}') then \
 create role {SUPERUSER} login superuser createdb createrole replication bypassrls; end if; end$$
@@ -62,10 +62,10 @@ async def import_basebackup(
         if not program.is_file():
             raise ImportRefused(f"the backup is of Postgres {major}: install that on this pageserver's host ({program})")
         await asyncio.to_thread(_recover, program, data, user)
-        control, record = _own_checkpoint(ControlFile.parse((data / "global/pg_control").read_bytes()))
+        control, record = own_checkpoint(ControlFile.parse((data / "global/pg_control").read_bytes()))
         lsn = control.checkpoint_lsn
-        timeline = make(lsn, first_lsn=Lsn(lsn - _LSNS), pg_version=major)
-        await import_state(timeline, data, control, record, first_lsn=Lsn(lsn - _LSNS))
+        timeline = make(lsn, first_lsn=Lsn(lsn - IMPORT_LSNS), pg_version=major)
+        await import_state(timeline, data, control, record, first_lsn=Lsn(lsn - IMPORT_LSNS))
         log.info("timeline %s: imported a backup of Postgres %d, it begins at %s", timeline, major, format_lsn(lsn))
         return timeline
     finally:
@@ -158,7 +158,7 @@ def _why_not_recovered(output: str) -> str:
     return f"Postgres cannot recover the backup{hint}: {cause[-1000:]}"
 
 
-def _own_checkpoint(control: ControlFile) -> tuple[ControlFile, bytes]:
+def own_checkpoint(control: ControlFile) -> tuple[ControlFile, bytes]:
     """A shutdown checkpoint behind the old server's WAL, and its record."""
     if control.state != DBState.SHUTDOWNED:
         raise ImportRefused(f"Postgres did not shut down cleanly after recovery (pg_control state {control.state})")

@@ -22,7 +22,7 @@ from neon_services.pageserver.ingest.rows import RowBuilder
 from neon_services.pageserver.ingest.tip import replication_origins
 from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.tenants.bootstrap import import_state
-from neon_services.pageserver.tenants.import_cluster import _LSNS, _own_checkpoint
+from neon_services.pageserver.tenants.import_cluster import IMPORT_LSNS, own_checkpoint
 from neon_services.pageserver.tenants.timelines import TimelineFactory
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.protocols.aux_files import CLEAN_STOP, decode_aux_files, encode_aux_file
@@ -43,8 +43,8 @@ async def import_upgrade(
     data = Path(tempfile.mkdtemp(prefix="upgrade-", suffix=".___temp", dir=work_dir))
     try:
         transferred = await _receive(messages, data)
-        control, record = _own_checkpoint(ControlFile.parse((data / "global/pg_control").read_bytes()))
-        first_lsn = Lsn(control.checkpoint_lsn - _LSNS)
+        control, record = own_checkpoint(ControlFile.parse((data / "global/pg_control").read_bytes()))
+        first_lsn = Lsn(control.checkpoint_lsn - IMPORT_LSNS)
         if first_lsn <= lsn or control.pg_control_version != postgres_major(major).control_version:
             raise ProtocolViolation(f"these files are no upgrade to Postgres {major} at {format_lsn(lsn)}")
         # Of unlogged sequences, which pg_upgrade creates again, the import takes only the init fork.
