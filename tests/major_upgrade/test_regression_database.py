@@ -22,9 +22,11 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 
-#: What pg_upgrade refuses: the tests' own libraries are built for the old major, and aclitem has another format from 16 on.
+#: What pg_upgrade refuses: the tests' own libraries are built for the old major. From 16 on, aclitem has another format, and a
+#: child's column is generated only if its parent's is.
 _MAKE_UPGRADABLE = r"""
 alter table tab_core_types drop column aclitem;
+drop table gtest_normal_child, gtest_normal_child2;
 do $$declare found text; begin
     loop
         select oid::regprocedure into found from pg_proc where oid >= 16384 and probin like '/%' limit 1;
@@ -55,7 +57,8 @@ def psql(server, statement):
 @pytest.fixture(scope="module")
 def project():
     with running_whole("upgrade-regression") as whole:
-        made = Upgradable(whole, default_endpoint_settings={"suspend_timeout_seconds": -1})
+        settings = {"compute_query_id": "regress"}  # with pg_stat_statements, EXPLAIN VERBOSE would print the identifiers
+        made = Upgradable(whole, default_endpoint_settings={"suspend_timeout_seconds": -1, "pg_settings": settings})
         server = server_of(made, 15)
         outcomes = server.run_suite("regress", fetch_tests(15), whole.base / "results")
         assert sum(outcome.passed for outcome in outcomes.values()) > 190  # not those that need tablespaces

@@ -127,7 +127,7 @@ def test_an_objection_is_reported_before_a_session_ends(whole, statement, named)
 
 
 def test_bad_requests_are_refused_at_once(whole):
-    project = Upgradable(whole, default_endpoint_settings={"pg_settings": {"old_snapshot_threshold": "-1"}})
+    project = Upgradable(whole, default_endpoint_settings={"pg_settings": {"vacuum_defer_cleanup_age": "1"}})
     path = f"{project.of()}/upgrade"
     for body, status, words in (
         ({"pg_version": 15}, 422, "not newer"),
@@ -135,7 +135,7 @@ def test_bad_requests_are_refused_at_once(whole):
         ({"pg_version": 17, "finalise": True}, 422, "finalise"),
         ({"pg_version": 17, "name": "main"}, 409, "already exists"),
         ({"pg_version": 17, "name": "x", "finalize": True}, 422, "preserve_under_name"),
-        ({"pg_version": 17}, 422, "old_snapshot_threshold"),
+        ({"pg_version": 17}, 422, "vacuum_defer_cleanup_age"),
     ):
         refusal = project.refused("POST", path, body)
         assert refusal[0] == status and words in refusal[1], refusal

@@ -85,7 +85,9 @@ def keep_majors(cluster: Cluster) -> None:
     if changes(cluster.play_once("site.yml")):
         raise Failed("a second run has changed something")
     say("the project's history still needs Postgres 15")
-    cluster.play_once("site.yml", "-e", "postgres_versions=17", fails_with="Postgres 15 is in use by shop.")
+    said = cluster.play_once("site.yml", "-e", "postgres_versions=17", fails_with="Postgres 15 is in use by")
+    if "in use by shop." not in " ".join(said.split()):
+        raise Failed("the refusal does not name the project")
 
 
 def changes(output: str) -> int:
