@@ -8,7 +8,7 @@ TORTURE_SECONDS ?= 90
 PARALLEL := -n 2 --dist loadfile --no-loadscope-reorder
 # What runs on the other Postgres major in every CI run: the tests of what differs most between majors.
 OTHER_MAJOR_TESTS := $(addprefix tests/integration/test_,owner.py owner_extensions.py api_catalog.py restarts.py \
-  compute_eviction.py read_only.py pooler.py failover.py endpoint_restart.py)
+  compute_eviction.py read_only.py pooler.py failover.py endpoint_restart.py collations.py)
 # With a major from conda-forge, also the tests of where the library reaches into the server.
 MAJOR_TESTS := $(OTHER_MAJOR_TESTS) $(addprefix tests/integration/test_,neon_library.py lag.py slots.py compute_writeback.py)
 # tests/majors.py has no PostGIS for 16.

@@ -748,6 +748,89 @@ paths:
         '422': {$ref: '#/components/responses/422'}
         '423': {$ref: '#/components/responses/423'}
         default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/collations:
+    get:
+      tags: [Branches]
+      summary: List the indexes that another collation version has built
+      operationId: get_projects_project_id_branches_branch_id_collations
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [mismatches, unchecked]
+                properties:
+                  mismatches:
+                    type: array
+                    items: {$ref: '#/components/schemas/CollationMismatch'}
+                  unchecked:
+                    type: object
+                    additionalProperties: {type: string}
+                    description: Why a database could not be checked, by its name.
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/collations/refresh:
+    post:
+      tags: [Branches]
+      summary: Record the host's collation versions, after a rebuild
+      operationId: post_projects_project_id_branches_branch_id_collations_refresh
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [database]
+              properties:
+                database: {type: string}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [mismatches, unchecked]
+                properties:
+                  mismatches:
+                    type: array
+                    items: {$ref: '#/components/schemas/CollationMismatch'}
+                  unchecked:
+                    type: object
+                    additionalProperties: {type: string}
+                    description: Why a database could not be checked, by its name.
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
+        default: {$ref: '#/components/responses/Other'}
   /projects/{project_id}/branches/{branch_id}/schema:
     get:
       tags: [Branches]
@@ -2274,6 +2357,20 @@ components:
         value:
           type: object
           additionalProperties: {type: string}
+    CollationMismatch:
+      type: object
+      required: [database, collation, stored_version, host_version, index_count, indexes]
+      properties:
+        database: {type: string}
+        collation: {type: string, description: 'Quoted for SQL, or default for that of the database.'}
+        stored_version: {type: string}
+        host_version:
+          type: [string, 'null']
+        index_count: {type: integer}
+        indexes:
+          type: array
+          items: {type: string}
+          description: Quoted for SQL. A response names at most 10,000.
     Snapshot:
       type: object
       required: [id, name, created_at, manual]

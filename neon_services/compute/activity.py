@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 import psycopg
 
 from neon_services.compute.postgres_conf import SUPERUSER
-from neon_services.compute.sessions import Server
+from neon_services.compute.sessions import Server, Session
 from neon_services.compute.status import ComputeStatus
 
 log = logging.getLogger(__name__)
@@ -42,6 +42,16 @@ class ActivityWatch:
         self._status = status
         self._wanted = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
+        self._own_sessions = 0  # that the statistics have yet to count
+
+    async def connect_unnoticed(self, server: Server, database: str) -> Session:
+        """A session that does not postpone the suspension."""
+        self._own_sessions += 1
+        try:
+            return await server.connect(database)
+        except BaseException:
+            self._own_sessions = max(0, self._own_sessions - 1)
+            raise
 
     async def look_now(self) -> None:
         """Return when ``last_active`` is of this moment."""
@@ -57,14 +67,17 @@ class ActivityWatch:
             try:
                 async with await Server(socket_directory, port, major).connect() as session:
                     await session.execute("SELECT pg_stat_force_next_flush()")  # so the first look counts this session
-                    sessions: object = None
+                    sessions: int | None = None
                     while True:
                         self._wanted.clear()
                         waiting, self._waiting = self._waiting, []
                         row = await (await session.execute(_QUERY)).fetchone()
                         assert row is not None
                         used, now, counted = row
-                        if sessions is not None and counted != sessions:
+                        new = 0 if sessions is None else counted - sessions
+                        own = self._own_sessions if sessions is None or new < 0 else min(new, self._own_sessions)
+                        self._own_sessions -= own
+                        if new and new != own:
                             used = now  # a session that came and went between two looks
                         sessions = counted
                         if isinstance(used, datetime):

@@ -88,6 +88,7 @@ class ExternalApi:
         router.add_post("/promote", self._promote)
         router.add_post("/pooler", self._start_pooler)
         router.add_get("/verifier", self._verifier_of_role)
+        router.add_post("/collations", self._collations)
         router.add_post("/terminate", self._terminate)
         router.add_post("/check_writability", self._check_writability)
         router.add_get("/metrics", self._metrics)
@@ -113,6 +114,8 @@ class ExternalApi:
         described: dict[str, Any] = self._node.status.describe(str(ttid.tenant_id), str(ttid.timeline_id))
         if self._reports_changes and self._node.spec.catalog_changes:
             described["catalog_changes"] = msgspec.to_builtins(self._node.outcomes(), str_keys=True)
+        if self._reports_changes and (indexes := self._node.collations.summary()):
+            described["stale_indexes"] = indexes
         return described | {"figures": self._node.figures()}
 
     async def _status(self, request: web.Request) -> web.Response:
@@ -145,9 +148,15 @@ class ExternalApi:
     async def _verifier_of_role(self, request: web.Request) -> web.Response:
         return _json({"verifier": await self._node.pooler.verifier(self._serving(), request.query.get("role", ""))})
 
-    def _serving(self) -> Server:
+    async def _collations(self, request: web.Request) -> web.Response:
+        server = self._serving("collations")
+        if database := request.query.get("refresh"):
+            await self._node.collations.refresh(server, database)
+        return _json(msgspec.to_builtins(await self._node.collations.check(server)))
+
+    def _serving(self, request_name: str = "pooler") -> Server:
         is_configuring = self._node.status.current in (Status.CONFIGURATION_PENDING, Status.CONFIGURATION)
-        return (self._node if is_configuring else self._running("pooler")).server
+        return (self._node if is_configuring else self._running(request_name)).server
 
     async def _terminate(self, request: web.Request) -> web.Response:
         mode = request.query.get("mode", "fast")

@@ -22,6 +22,7 @@ from neon_services.compute.block_map import MAP_FILE, CacheState, LocalForks, re
 from neon_services.compute.catalog_changes import CatalogChanges
 from neon_services.compute.children import fence_orphan, place_dynamic_shared_memory
 from neon_services.compute.clean_stop import keep_local_state, stopped_cleanly
+from neon_services.compute.collations import Collations
 from neon_services.compute.datadir import DataDirectory
 from neon_services.compute.disk_room import delete_retired, has_filled_disk, make_room
 from neon_services.compute.hot_pages import list_hot_pages
@@ -117,6 +118,7 @@ class ComputeNode:
         self.library = library_path(self.pg_version // 10000, COMPUTE, options.pgbin)
         self.status = ComputeStatus()
         self.activity = ActivityWatch(self.status)
+        self.collations = Collations(self.activity)
         self.pooler = Pooler(options.pgdata, options.pooler_port)
         self.times = StartTimes()
         self.commit_lsn = Lsn(0)
@@ -407,6 +409,7 @@ class ComputeNode:
             "the watch of sessions", lambda: self.activity.run(settings.socket_directory, settings.port, self.server.major)
         )
         self.watch_disk()
+        self._spawn("the check of collations", lambda: self.collations.watch(self.server))
         notify_systemd(f"READY=1\nSTATUS={' '.join((problem or '').split())}")
         log.info(
             "running%s; start took %s", " on parked files" if self.times.adopted else "", json.dumps(self.times.describe())

@@ -22,6 +22,7 @@ from neon_services.compute_agent.wanted import ENDPOINT_ID, HostSettings, Wanted
 from neon_services.ground.http import ApiError
 from neon_services.ground.postgres_messages import CANNOT_START, NEEDS_PRIMARY
 from neon_services.ground.tls import ServerTls
+from neon_services.protocols.collations import CollationReport
 
 log = logging.getLogger(__name__)
 
@@ -173,6 +174,14 @@ class Agent:
     async def schema(self, endpoint_id: str, database: str) -> str:
         """The schema of a database of a running endpoint."""
         return await self._known(endpoint_id).schema(database)
+
+    async def collations(self, endpoint_id: str, refreshed: str) -> CollationReport:
+        """The collation mismatches of a running endpoint."""
+        return await self._known(endpoint_id).collations(refreshed)
+
+    def stale_indexes(self) -> dict[str, str]:
+        """The indexes to rebuild, of the endpoints that have some."""
+        return {i: endpoint.stale_indexes for i, endpoint in self._endpoints.items() if endpoint.stale_indexes}
 
     async def start_pooler(self, endpoint_id: str) -> int:
         """The port of a running endpoint's PgBouncer."""

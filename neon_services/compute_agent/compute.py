@@ -26,8 +26,9 @@ from neon_services.compute_agent.directory import Directory
 from neon_services.compute_agent.launcher import Launcher
 from neon_services.compute_agent.processes import NotifySocket, WatchedProcess, is_locked
 from neon_services.ground.errors import NeonError
-from neon_services.ground.http import read_at_most
+from neon_services.ground.http import ApiError, read_at_most
 from neon_services.protocols.catalogs import Outcome
+from neon_services.protocols.collations import CHECK_TIMEOUT_S, CollationReport
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +39,7 @@ REQUEST_TIMEOUT_S = 60.0
 _FIND_TIMEOUT_S = 10.0  # nothing wakes on this host until the agent has found all that runs
 _PROMOTE_TIMEOUT_S = 10.0
 _ANSWER_BYTES, _ERROR_CHARACTERS = 1 << 16, 2048
+_REPORT_BYTES = 16 << 20
 
 
 class ComputeFailed(NeonError):
@@ -51,6 +53,7 @@ class _Answer:
     last_active: float | None
     outcomes: dict[str, Outcome] | None  #: None: none are due, or it is of a release that does not know them
     figures: dict[str, float]
+    stale_indexes: str = ""
 
     @classmethod
     def parse(cls, content: bytes) -> Self:
@@ -62,7 +65,8 @@ class _Answer:
             outcomes = msgspec.convert(changes, dict[int, Outcome] | None, str_keys=True)
             used_at = None if used is None else _past(datetime.fromisoformat(used).timestamp())
             by_text = None if outcomes is None else {str(number): outcome for number, outcome in outcomes.items()}
-            return cls(str(status), str(error)[:_ERROR_CHARACTERS] if error else None, used_at, by_text, figures)
+            indexes = str(answer.get("stale_indexes", ""))[:_ERROR_CHARACTERS].encode(errors="replace").decode()
+            return cls(str(status), str(error)[:_ERROR_CHARACTERS] if error else None, used_at, by_text, figures, indexes)
         except (AttributeError, TypeError, OverflowError, RecursionError, msgspec.ValidationError) as problem:
             raise ValueError(f"invalid status response: {problem}") from None
 
@@ -96,6 +100,7 @@ class Compute:
         #: Of the catalog changes in its specification, as of its last answer.
         self.outcomes: dict[str, Outcome] | None = None
         self.figures: dict[str, float] = {}  #: of its last answer
+        self.stale_indexes = ""  #: likewise
 
     def environment(self) -> dict[str, str]:
         """Ours, and where compute_ctl says how it is."""
@@ -225,12 +230,29 @@ class Compute:
         except (ValueError, KeyError):
             raise ComputeFailed(f"compute_ctl cannot read the roles now: status {status}") from None
 
+    async def collations(self, refreshed: str) -> CollationReport:
+        """See ``compute/collations.py``. Raises ApiError, ComputeFailed."""
+        path = f"/collations?refresh={quote(refreshed, safe='')}"
+        status, content = await self._exchange("POST", path, None, 2 * CHECK_TIMEOUT_S + REQUEST_TIMEOUT_S, _REPORT_BYTES)
+        if status == 404:
+            raise ApiError(422, "the endpoint was started by an earlier release: restart it")
+        try:
+            if status != 200:
+                raise ApiError(422, str(_Answer.parse(content).error))
+            report = msgspec.json.decode(content, type=CollationReport)
+        except ValueError as error:
+            raise _no_answer(error) from error
+        await self._request("GET", "/status")  # for the alert
+        return report
+
     def reload(self) -> None:
         """Let Postgres read its files again."""
         if self._postmaster is not None:
             self._postmaster.signal(signal.SIGHUP)
 
-    async def _exchange(self, method: str, path: str, body: str | None, timeout_s: float) -> tuple[int, bytes]:
+    async def _exchange(
+        self, method: str, path: str, body: str | None, timeout_s: float, most_bytes: int = _ANSWER_BYTES
+    ) -> tuple[int, bytes]:
         try:
             with self._directory.pinned("api", stat.S_IFSOCK) as api:
                 async with (
@@ -238,7 +260,7 @@ class Compute:
                     aiohttp.ClientSession(connector=aiohttp.UnixConnector(api), auto_decompress=False) as session,
                     session.request(method, f"http://compute_ctl{path}", data=body, allow_redirects=False) as response,
                 ):
-                    return response.status, await read_at_most(response.content, _ANSWER_BYTES)
+                    return response.status, await read_at_most(response.content, most_bytes)
         except (aiohttp.ClientError, HttpProcessingError, OSError, ValueError) as error:  # TimeoutError is an OSError
             raise _no_answer(error) from error
 
@@ -250,7 +272,7 @@ class Compute:
             raise _no_answer(error) from error
         if status != 200:
             raise ComputeFailed(str(answer.error))
-        self.outcomes, self.figures = answer.outcomes, answer.figures
+        self.outcomes, self.figures, self.stale_indexes = answer.outcomes, answer.figures, answer.stale_indexes
         return answer
 
     def abort(self) -> None:

@@ -40,6 +40,7 @@ from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.http import ApiError
 from neon_services.ground.pgbouncer import POOLER_OFFSET
 from neon_services.ground.supervision import supervise
+from neon_services.protocols.collations import CollationReport
 
 log = logging.getLogger(__name__)
 
@@ -193,6 +194,15 @@ class Endpoint:
     async def verifier(self, role: str) -> str:
         """What a proxy checks the password of a pooled client with. Raises ApiError, ComputeFailed."""
         return await self._serving()[0].verifier(role)
+
+    async def collations(self, refreshed: str) -> CollationReport:
+        """The collation mismatches, after a refresh of the named database's versions. Raises ApiError, ComputeFailed."""
+        return await self._serving()[0].collations(refreshed)
+
+    @property
+    def stale_indexes(self) -> str:
+        """For the alert on collation mismatches."""
+        return "" if self._compute is None else self._compute.stale_indexes
 
     def _serving(self) -> tuple[Compute, EndpointFile]:
         if self._compute is None or self.file is None or not self.serves:

@@ -75,6 +75,7 @@ class HttpApi:
         router.add_post("/v1/endpoint/{endpoint_id}/fence", self._fence)
         router.add_post("/v1/endpoint/{endpoint_id}/upgrade", self._upgrade)
         router.add_get("/v1/endpoint/{endpoint_id}/schema", self._schema)
+        router.add_post("/v1/endpoint/{endpoint_id}/collations", self._collations)
         router.add_post("/v1/endpoint/{endpoint_id}/pooler", self._start_pooler)
         router.add_get("/v1/endpoint/{endpoint_id}/verifier", self._verifier)
         router.add_get(r"/v1/postgres/{major:\d{2}}/libraries", self._libraries)
@@ -128,6 +129,10 @@ class HttpApi:
     async def _schema(self, request: web.Request) -> web.Response:
         database = request.query.get("database", "")
         return json_response({"sql": await self._agent.schema(request.match_info["endpoint_id"], database)})
+
+    async def _collations(self, request: web.Request) -> web.Response:
+        report = await self._agent.collations(request.match_info["endpoint_id"], request.query.get("refresh", ""))
+        return json_response(msgspec.to_builtins(report))
 
     async def _delete(self, request: web.Request) -> web.Response:
         await self._agent.delete(request.match_info["endpoint_id"])

@@ -41,3 +41,8 @@ class AgentCollector(Collector):
                 if name in figures:
                     family.add_metric([endpoint_id], figures[name])
             yield family
+        description = "1 when the endpoint has indexes that were built with another collation version than its host's"
+        family = GaugeMetricFamily("compute_agent_endpoint_collation_mismatch", description, labels=["endpoint_id", "indexes"])
+        for labels in self._agent.stale_indexes().items():
+            family.add_metric(labels, 1)
+        yield family

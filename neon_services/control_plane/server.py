@@ -10,6 +10,7 @@ from aiohttp import web
 from neon_services.control_plane.api.account import AccountHandlers
 from neon_services.control_plane.api.branches import BranchHandlers
 from neon_services.control_plane.api.catalog import CatalogHandlers
+from neon_services.control_plane.api.collations import CollationHandlers
 from neon_services.control_plane.api.endpoints import EndpointHandlers
 from neon_services.control_plane.api.middleware import Access
 from neon_services.control_plane.api.past import Past
@@ -49,6 +50,7 @@ def public_application(services: Services) -> web.Application:
     handlers = (ProjectHandlers(services), branches, endpoints, CatalogHandlers(services), SchemaHandlers(services, branches))
     for group in (
         *handlers,
+        CollationHandlers(services),
         RestoreHandlers(services, branches),
         SnapshotHandlers(services, branches, endpoints),
         UpgradeHandlers(services, branches, endpoints),

@@ -197,6 +197,22 @@ def test_last_active(ctl: ComputeCtl) -> None:
         wait_until(lambda: http("GET", f"{ctl.api}/status")["last_active"] > first, "use to go on", 20)
 
 
+def test_a_check_of_collations_is_no_use_but_a_short_session_is(ctl: ComputeCtl) -> None:
+    def last_active():
+        return http("GET", f"{ctl.api}/status?look")["last_active"]
+
+    def goes_unnoticed():
+        before = last_active()
+        assert http("POST", f"{ctl.api}/collations") == {"mismatches": [], "unchecked": {}}
+        return last_active() == before
+
+    ctl.start()
+    wait_until(goes_unnoticed, "a check that is no use", 20)  # sessions of the start, and autovacuum, may count at first
+    before = last_active()
+    ctl.query("select 1")
+    wait_until(lambda: last_active() != before, "use to be noticed", 20)
+
+
 def test_configure(ctl: ComputeCtl) -> None:
     ctl.start()
     ctl.spec["cluster"]["settings"].append({"name": "work_mem", "value": "5MB", "vartype": "string"})

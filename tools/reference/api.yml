@@ -195,6 +195,17 @@ routes:
         endpoints?: Endpoint[]
         operations: Operation[]
       errors: [409, 423]
+    GET BRANCH/collations:
+      summary: List the indexes that another collation version has built
+      returns: &collations
+        mismatches: CollationMismatch[]
+        unchecked: string{} Why a database could not be checked, by its name.
+      errors: [422, 423]
+    POST BRANCH/collations/refresh:
+      summary: Record the host's collation versions, after a rebuild
+      body: {database: string}
+      returns: *collations
+      errors: [423]
     GET BRANCH/schema:
       summary: Dump the schema of a database
       query:
@@ -499,6 +510,13 @@ schemas:
   Annotation:
     object: {type: string, id: string}
     value: string{}
+  CollationMismatch:
+    database: string
+    collation: string Quoted for SQL, or default for that of the database.
+    stored_version: string
+    host_version: string?
+    index_count: integer
+    indexes: string[] Quoted for SQL. A response names at most 10,000.
   Snapshot:
     id, name: string
     source_branch_id?, lsn?: string

@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from neon_services.protocols.catalogs import Outcome
+from neon_services.protocols.collations import CollationReport
 
 _Time = Annotated[int, Meta(ge=0, lt=1 << 33)]
 
@@ -53,6 +54,7 @@ def _with_field(name: str, kind: Any) -> Any:
 
 #: By the last part of the path.
 _ANSWERS = {
+    "collations": CollationReport,
     "schema": _with_field("sql", str),
     "libraries": _with_field("libraries", dict[str, str]),
     "check_settings": _with_field("need_restart", list[str]),

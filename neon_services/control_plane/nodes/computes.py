@@ -330,6 +330,12 @@ class Computes:
         answer = await self._agent(state, "GET", f"{endpoint_id}/schema?database={quote(database, safe='')}", endpoint)
         return str(answer["sql"])
 
+    async def collations(self, project_id: str, endpoint_id: str, refreshed: str) -> Any:
+        """The report of ``protocols/collations.py``; wakes the endpoint. Raises NodeError."""
+        await self.wake(project_id, endpoint_id)
+        state, path = self._log.state, f"{endpoint_id}/collations?refresh={quote(refreshed, safe='')}"
+        return await self._agent(state, "POST", path, state.project(project_id).endpoint(endpoint_id))
+
     async def remove(self, state: State, endpoint_id: str, host: str) -> None:
         """Stop an endpoint on a host, and delete its files there. Raises NodeError."""
         if host in state.compute_hosts:

@@ -119,6 +119,12 @@ groups:
         annotations:
           summary: "Endpoints or tenants have failed over {{ $value }} times within an hour"
           runbook_url: "{{ $externalURL }}/consoles/index.html#FrequentFailovers"
+      - alert: CollationVersionMismatch
+        expr: compute_agent_endpoint_collation_mismatch > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Endpoint {{ $labels.endpoint_id }} on {{ $labels.instance }} needs a REINDEX of {{ $labels.indexes }}"
+          runbook_url: "{{ $externalURL }}/consoles/index.html#CollationVersionMismatch"
       - alert: PoolerFailed
         expr: compute_agent_endpoint_pooler_failed > 0
         for: 5m

@@ -54,6 +54,9 @@ FAULTS = {
     "EndpointBelowMinimum": Fault({'compute_agent_endpoint_missing_units{endpoint_id="e"}': "0 1x20"}, silent=15, fires=17),
     "StandbyMissing": Fault({'control_plane_missing_standbys{instance="1"}': "0 1x20"}, silent=5, fires=7),
     "FrequentFailovers": Fault({'control_plane_failovers_total{kind="endpoint"}': "0+1x20"}, silent=5, fires=7),
+    "CollationVersionMismatch": Fault(
+        {'compute_agent_endpoint_collation_mismatch{endpoint_id="e", indexes="public.i in shop"}': "_ _ 1x9"}, silent=1, fires=2
+    ),
     "PoolerFailed": Fault({'compute_agent_endpoint_pooler_failed{endpoint_id="e"}': "0 1x20"}, silent=5, fires=7),
     "ReplicaBehind": Fault({'compute_agent_endpoint_replica_lag_seconds{endpoint_id="e"}': "0+60x20"}, silent=6, fires=8),
     "SafekeepersDiverged": Fault({'safekeeper_diverged_timelines{instance="1"}': "0 0 1x9"}, silent=1, fires=2),

@@ -6,8 +6,10 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 import jsonschema
+import msgspec
 import yaml
 
+from neon_services.protocols.collations import CollationReport, Mismatch
 from simulation.control_plane import process
 from simulation.control_plane.catalogs import Roles
 from simulation.control_plane.nodes import ComputeHost
@@ -114,6 +116,8 @@ async def use_branches(call, project, main_id):
     await call(f"POST {branch}/restore", {"source_branch_id": main_id})
     for rest in ("", "/buckets", "/functions", "/credentials", "/schema?db_name=neondb", "/compare_schema?db_name=neondb"):
         await call(f"GET {branch}{rest}")
+    await call(f"GET {project}/branches/{main_id}/collations")
+    await call(f"POST {project}/branches/{main_id}/collations/refresh", {"database": "neondb"})
     await call(f"POST {branch}/set_as_primary")
     await call(f"DELETE {branch}", error=422)
     await call(f"POST {project}/branches/{main_id}/set_as_default")
@@ -131,8 +135,12 @@ async def use_upgrade(call, project):
         assert (await call.world.ask("POST", f"/control/v1/compute_host/{name}", body))[0] == 200
     branch_id = (await call(f"POST {project}/branches"))["branch"]["id"]
     upgrade = f"POST {project}/branches/{branch_id}/upgrade"
-    assert (await call(upgrade, {"pg_version": 17, "name": "rehearsal"}))["branch"]["parent_id"] == branch_id
-    assert (await call(upgrade, {"pg_version": 17, "finalize": True}))["branch"]["pg_version"] == 17
+    for wish, relation in (({"name": "rehearsal"}, "parent_id"), ({"finalize": True}, "id")):
+        (operation,) = (await call(upgrade, {"pg_version": 17} | wish))["operations"]
+        while operation["status"] == "running":  # the simulated bucket can be slow
+            operation = (await call(f"GET {project}/operations/{operation['id']}"))["operation"]
+        branch = (await call(f"GET {project}/branches/{operation['branch_id']}"))["branch"]
+        assert (branch[relation], branch["pg_version"]) == (branch_id, 17)
     await call(upgrade, {"pg_version": 17}, error=422)
 
 
@@ -177,6 +185,7 @@ def complete_the_models(monkeypatch):
     """Add what the simulation does not model: schemas, libraries and databases, the same on all branches."""
     modelled, stored = ComputeHost.handle, Roles.stored
     answers = {"schema": {"sql": "CREATE TABLE t ();\n"}, "libraries": {"libraries": {"pg_cron": "1.6"}}}
+    answers["collations"] = msgspec.to_builtins(CollationReport([Mismatch("neondb", "default", "2.36", "2.41", 1, ["i"])]))
     databases = [{"oid": 16384, "name": "neondb", "owner": "neondb_owner"}]
     monkeypatch.setattr(
         ComputeHost, "handle", lambda host, method, path, body: answers.get(path[-1]) or modelled(host, method, path, body)

@@ -1,0 +1,42 @@
+"""The indexes of a branch that need a rebuild on its compute host's glibc or ICU."""
+
+from typing import Annotated
+
+import msgspec
+from aiohttp import web
+
+from neon_services.control_plane.api.middleware import STATE, read_body
+from neon_services.control_plane.api.services import Services
+from neon_services.control_plane.state.model import Refused
+from neon_services.ground.http import json_response
+
+
+class RefreshBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The database whose indexes the client has rebuilt."""
+
+    database: Annotated[str, msgspec.Meta(pattern=r"^[^\x00]+$", max_length=63)]
+
+
+class CollationHandlers:
+    """The routes."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    def routes(self) -> list[web.RouteDef]:
+        """Both."""
+        path = "/projects/{project}/branches/{branch}/collations"
+        return [web.get(path, self.check), web.post(f"{path}/refresh", self.refresh)]
+
+    async def refresh(self, request: web.Request) -> web.Response:
+        """Record the host's versions in a database, and answer with what remains."""
+        return await self.check(request, (await read_body(request, RefreshBody)).database)
+
+    async def check(self, request: web.Request, refreshed: str = "") -> web.Response:
+        """Ask the branch's read-write endpoint, which this wakes."""
+        project_id, branch_id = request.match_info["project"], request.match_info["branch"]
+        project = request[STATE].project(project_id)
+        project.branch(branch_id)
+        if (endpoint_id := project.primary_of(branch_id)) is None:
+            raise Refused(422, f"branch {branch_id} has no read-write endpoint, whose host decides the versions: create one")
+        return json_response(await self._services.computes.collations(project_id, endpoint_id, refreshed))

@@ -1,0 +1,86 @@
+"""Indexes of another collation version, by the API and the metric. The tests change the stored version, not the host's."""
+
+import urllib.request
+
+import psycopg
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.support.control_plane_support import running_whole
+
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+
+SHOP = 'the "shop" & ü'
+SCHEMA = """
+    create type pair as (n int, name text collate "de-x-icu");
+    create domain pairs as pair[];
+    create type span as range (subtype = text, collation = "de-x-icu");
+    create table t (id int primary key, plain text, de text collate "de-x-icu", c text collate "C", j jsonb, p pairs, s span);
+    create index "by ""key"" 100%" on t (plain);
+    create index by_json on t (j);
+    create index by_both on t (id) where (plain, de) > ('a', 'b');
+    create index by_expression on t ((de < 'm'));
+    create index by_nested_type on t (p);
+    create index by_range on t using gist (s);
+    create index sound_included on t (id) include (de);
+    create index sound_c on t (c, de collate "C");
+    create index sound_current on t (c collate "fr-x-icu");
+    create index sound_gin on t using gin (j);
+    create table parts (id int, name text) partition by hash (id);
+    create table part partition of parts for values with (modulus 1, remainder 0);
+    create index on parts (name);
+"""
+
+
+@pytest.fixture(scope="module")
+def whole():
+    with running_whole("collations") as running:
+        yield running
+
+
+def check(project):
+    return project.api("GET", f"{project.of()}/collations")
+
+
+def alerts(project):
+    with urllib.request.urlopen(f"{project.whole.control._agent_url}/metrics") as answer:
+        samples = [sample for family in text_string_to_metric_families(answer.read().decode()) for sample in family.samples]
+    return [sample.labels for sample in samples if sample.name == "compute_agent_endpoint_collation_mismatch"]
+
+
+def test_the_indexes_are_named_until_the_owner_has_rebuilt_them(new_project):
+    project = new_project()
+    project.sql('create database "the ""shop"" & ü" template template0 locale_provider icu icu_locale \'en\'')
+    project.sql(SCHEMA, database=SHOP)
+    assert check(project) == {"mismatches": [], "unchecked": {}}
+    with project.connect("root", database=SHOP) as session:
+        session.execute("update pg_database set datcollversion = '1' where datname = current_database()")
+        session.execute("update pg_collation set collversion = '2' where collversion is not null and collname <> 'fr-x-icu'")
+
+    default, german = check(project)["mismatches"]
+    assert (default["database"], default["collation"], default["stored_version"]) == (SHOP, "default", "1")
+    assert default["indexes"] == [f"public.{name}" for name in ('"by ""key"" 100%"', "by_both", "by_json", "part_name_idx")]
+    assert (german["collation"], german["stored_version"], german["index_count"]) == ('pg_catalog."de-x-icu"', "2", 4)
+    assert german["indexes"] == [f"public.by_{name}" for name in ("both", "expression", "nested_type", "range")]
+    (alert,) = alerts(project)
+    assert alert["endpoint_id"] == project.endpoint()["id"] and f"public.by_range in {SHOP}" in alert["indexes"]
+
+    project.sql(*(f"reindex index concurrently {name}" for name in default["indexes"] + german["indexes"]), database=SHOP)
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        project.sql('alter collation "de-x-icu" refresh version', database=SHOP)
+    assert project.api("POST", f"{project.of()}/collations/refresh", {"database": SHOP})["mismatches"] == []
+    assert alerts(project) == []
+    project.work("suspend")
+    project.sql('create index on t (c collate "sv-x-icu")', database=SHOP)
+    assert check(project)["mismatches"] == []
+
+
+def test_what_cannot_be_checked_or_refreshed_is_named(new_project):
+    project = new_project()
+    project.sql("create database closed allow_connections false")
+    assert check(project)["unchecked"] == {"closed": 'database "closed" is not currently accepting connections'}
+    refresh = f"{project.of()}/collations/refresh"
+    assert project.refused("POST", refresh, {"database": "typo"}) == (422, 'database "typo" does not exist')
+    assert project.refused("POST", refresh, {"database": ""})[0] == 422
+    bare = project.api("POST", f"{project.path}/branches", {})["branch"]["id"]
+    assert "has no read-write endpoint" in project.refused("GET", f"{project.of(bare)}/collations")[1]
