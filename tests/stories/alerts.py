@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 
 from tests.credentials import Authority
 from tests.stories.cluster import REPOSITORY, Cluster, Failed, Log, say
+from tests.stories.failover import primary
 from tests.stories.upgrade import GROUPS
 from tests.waiting import wait_until
 
@@ -18,6 +19,18 @@ NAME = "alerts"
 _DISK = "/var/lib/neon"
 _SCRAPE_S = 3
 _ALERTS = set(re.findall(r"alert: (\w+)", (REPOSITORY / "roles/monitoring/files/alerts.yml").read_text()))
+_OF_ENDPOINTS = {
+    "EndpointBelowMinimum",
+    "StandbyMissing",
+    "FrequentFailovers",
+    "PoolerFailed",
+    "ReplicaBehind",
+    "CollationVersionMismatch",
+}
+_ONE_FAILOVER = "sed -i '/failovers_total/s/> 5/> 0/' /etc/prometheus/neon/alerts.yml"
+_BROKEN_POOLER = r"printf '#!/bin/sh\necho 1.24\n[ $1 = --version ]\n' | install /dev/stdin /usr/sbin/pgbouncer"
+_OLD_INDEX = """CREATE COLLATION old (provider = icu, locale = 'de', version = '1');
+CREATE TABLE names (name text COLLATE old PRIMARY KEY)"""
 _HURRY = r"sed -Ei 's/for: [0-9]+m/for: 6s/; s/offset [0-9]+m/offset 20s/; s/\[1?5m\]/[2m]/' /etc/prometheus/neon/alerts.yml"
 _KNOCK = 'for round in 1 2; do for client in $(seq 8); do timeout 5 psql "$(cat $0)" -c "" 2>/dev/null & done; wait; done'
 _ASK = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:9090/api/v1/alerts').read().decode())"
@@ -60,7 +73,7 @@ class Night:
         self.seen |= {*alerts}
 
 
-def run() -> None:
+def break_storage() -> None:
     with Cluster(NAME, GROUPS | {"monitoring": {"watch": {}}}) as cluster:
         night = Night(cluster)
         cluster.variables["monitoring_scrape_interval_s"] = _SCRAPE_S
@@ -82,8 +95,50 @@ def run() -> None:
             expect_silence(night)
         log.judge(cluster)
         set_a_safekeeper_back(night)
-    if missing := _ALERTS - night.seen:
+    if missing := _ALERTS - _OF_ENDPOINTS - night.seen:
         raise Failed(f"nothing in this story makes {sorted(missing)} fire")
+
+
+def break_endpoints() -> None:
+    groups = GROUPS | {"monitoring": {"watch": {}}}
+    groups["computes"] = {host: {"compute_agent_availability_zone": host} for host in GROUPS["computes"]}
+    with Cluster(NAME, groups) as cluster:
+        night, endpoint = Night(cluster), {"standby": True, "suspend_after_s": -1}
+        cluster.variables["neon_projects"] = [{"name": "shop", "branches": [{"name": "main", "endpoint": endpoint}]}]
+        cluster.variables |= {"monitoring_scrape_interval_s": _SCRAPE_S, "compute_agent_compute_units": 0.5}
+        cluster.make_hosts("watch", "one", "two", "three", also="prometheus,prometheus-node-exporter")
+        night.on("two three", _BROKEN_POOLER)
+        cluster.play_once("site.yml")
+        night.on("watch", f"{_HURRY}; {_ONE_FAILOVER}")
+        cluster.play_once("playbooks/reboot.yml", "--limit", "watch")
+        disturb_endpoint(night, endpoint)
+    if missing := _OF_ENDPOINTS - night.seen:
+        raise Failed(f"nothing in this story makes {sorted(missing)} fire")
+
+
+PARTS = {"alerts-storage": break_storage, "alerts-endpoints": break_endpoints}
+
+
+def disturb_endpoint(night: Night, endpoint: dict) -> None:
+    cluster = night.cluster
+    with night.causing("PoolerFailed"):
+        (pooled := cluster.home / "pooled").write_text(re.sub(r"(@[^.]+)", r"\1-pooler", cluster.connection.read_text()))
+        cluster.ask("SELECT 1", pooled)
+    first = primary(cluster)
+    (second,) = set(cluster.groups["computes"]) - {first}
+    with night.causing("ReplicaBehind"):
+        night.on(second, "pkill -STOP --full '^postgres: .*startup'")
+        cluster.ask("CREATE TABLE unreplayed ()")
+    night.on(second, "pkill -CONT --full '^postgres: .*startup'")
+    with night.causing("FrequentFailovers", "StandbyMissing", "CollationVersionMismatch"):  # the next primary checks itself
+        cluster.ask(_OLD_INDEX)
+        cluster.lab("cut", first)
+    if "REINDEX of public.names_pkey in " not in str(night.firing()):
+        raise Failed("the alert does not name the index")
+    cluster.lab("heal", first)
+    with night.causing("EndpointBelowMinimum"):
+        endpoint["min_compute_units"] = 1
+        cluster.play_once("site.yml", "--tags", "projects")
 
 
 def expect_silence(night: Night) -> None:

@@ -1,0 +1,1 @@
+"""Tests that need pgvector, which Debian 12 lacks."""
