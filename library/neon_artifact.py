@@ -107,7 +107,8 @@ def plan(project: Path, item: dict) -> tuple[str, object]:
     platform = f"{target.machine}-py{target.python_version}"
     if item["kind"] == "libraries":
         major, version = item["postgres_major"], item["postgres_version"]
-        name = f"pg{major}-{target.machine}-{digest(RECIPE, tree_digest(project / 'postgres_ext'), version, target.machine)}"
+        # A server build survives a Debian upgrade, but what is compiled afterwards may need the newer glibc.
+        name = f"pg{major}-{target.machine}-{digest(RECIPE, tree_digest(project / 'postgres_ext'), version, target.suite)}"
         return name, (lambda tree: build_libraries(tree, project, major)) if can_compile(target, major, version) else None
     if item["kind"] == "tool":
         requirements = item["requirements"]

@@ -5,7 +5,7 @@ Invariant: an artifact is a gzipped tar whose name holds the hash of everything 
 
 - *dependencies*: a ``site-packages`` directory made by pip for the target's Python, from the lock file, by hash;
 - *release*: a virtual environment with this project and its commands, which finds the dependencies through a ``.pth`` file;
-- *libraries*: the compiled Postgres libraries, for one exact build of one Postgres major;
+- *libraries*: the compiled Postgres libraries, for one exact build of one Postgres major on one Debian release;
 - *tool*: one program that comes as a wheel (the object store).
 """
 
@@ -15,6 +15,7 @@ import gzip
 import hashlib
 import importlib.util
 import os
+import platform
 import re
 import shutil
 import subprocess
@@ -26,7 +27,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 # Part of every artifact's name: count it up when the way of building changes.
-RECIPE = "2"
+RECIPE = "3"
 PREFIX = "/opt/neon"
 # What compiling for a Postgres server takes, besides its headers: their package asks for a whole LLVM, for JIT only.
 COMPILER = ("gcc", "libc6-dev", "libkrb5-dev", "libpq-dev", "libssl-dev", "make")
@@ -155,7 +156,8 @@ def build_release(tree: Path, project: Path, target: Target, name: str, dependen
     (tree / "bin").mkdir(parents=True)
     shutil.copytree(project / "neon_services", site / "neon_services", ignore=shutil.ignore_patterns("__pycache__"))
     (site / "neon_dependencies.pth").write_text(f"{PREFIX}/{dependencies}/site-packages\n")
-    (tree / "bin/python3").symlink_to("/usr/bin/python3")
+    # A Debian upgrade points /usr/bin/python3 at another version, and leaves this one installed.
+    (tree / "bin/python3").symlink_to(f"/usr/bin/python{target.python_version}")
     (tree / "pyvenv.cfg").write_text(
         f"home = /usr/bin\ninclude-system-site-packages = false\nversion = {target.python_version}\n"
     )
@@ -193,6 +195,7 @@ def can_compile(target: Target, major: int, version: str) -> bool:
     return (
         (here.sysname, here.machine) == ("Linux", target.machine)
         and installed_version(f"postgresql-server-dev-{major}") == version
+        and platform.freedesktop_os_release().get("VERSION_CODENAME") == target.suite
         and bool(shutil.which("make") and shutil.which("gcc"))
     )
 

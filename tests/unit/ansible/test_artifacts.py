@@ -168,10 +168,26 @@ def test_libraries_are_compiled_here_only_with_the_headers_of_that_build(
     packing = load("module_utils/neon_artifacts.py")
     monkeypatch.setattr(packing, "installed_version", {"postgresql-server-dev-15": "15.20-0"}.get)
     monkeypatch.setattr(packing.shutil, "which", lambda program: f"/usr/bin/{program}")
+    monkeypatch.setattr(packing.platform, "freedesktop_os_release", lambda: {"VERSION_CODENAME": "bookworm"})
     here = packing.os.uname().machine
     assert packing.can_compile(packing.Target("bookworm", here, "3.11"), 15, "15.20-0")
     assert not packing.can_compile(packing.Target("bookworm", here, "3.11"), 15, "15.21-0")
     assert not packing.can_compile(packing.Target("bookworm", "other", "3.11"), 15, "15.20-0")
+    assert not packing.can_compile(packing.Target("trixie", here, "3.13"), 15, "15.20-0")
+
+
+def test_debian_releases_do_not_share_the_libraries_of_a_build(load: Callable[[str], ModuleType], tmp_path: Path) -> None:
+    plan = load("library/neon_artifact.py").plan
+    item = {"kind": "libraries", "machine": "other", "python_version": "3", "postgres_major": 15, "postgres_version": "15.20-0"}
+    assert plan(tmp_path, item | {"suite": "bookworm"})[0] != plan(tmp_path, item | {"suite": "trixie"})[0]
+
+
+def test_a_release_keeps_its_python_when_the_default_changes(load: Callable[[str], ModuleType], tmp_path: Path) -> None:
+    packing = load("module_utils/neon_artifacts.py")
+    (tmp_path / "neon_services").mkdir()
+    (tmp_path / "pyproject.toml").write_text("[project]")
+    packing.build_release(tmp_path / "tree", tmp_path, packing.Target("bookworm", "x86_64", "3.11"), "release", "dependencies")
+    assert (tmp_path / "tree/bin/python3").readlink() == Path("/usr/bin/python3.11")
 
 
 def test_packages_that_apt_would_install(load: Callable[[str], ModuleType]) -> None:
