@@ -42,6 +42,10 @@ options:
     type: list
     elements: str
     required: true
+  cached_release:
+    description: The host's Debian codename according to the facts that Ansible already has; empty if it has none.
+    type: str
+    default: ""
   ports:
     description: What is to listen on each port, by the inventory's variable.
     type: dict
@@ -193,7 +197,7 @@ chains:
   type: list
   elements: str
 pg_versions:
-  description: O(pg_versions) as numbers, or its default.
+  description: O(pg_versions) as numbers, or its default. Empty while a step of a Debian upgrade is missing.
   returned: always
   type: list
 pg_removed:
@@ -218,6 +222,7 @@ resolved:
 ARGUMENTS = {
     "asked_at": {"type": "float", "required": True},
     "releases": {"type": "list", "elements": "str", "required": True},
+    "cached_release": {"type": "str", "default": ""},
     "ports": {"type": "dict", "required": True},
     "pageservers": {"type": "list", "elements": "list", "default": []},
     "pg_versions": {"type": "list", "elements": "str", "default": []},
@@ -264,6 +269,23 @@ def release(known: list[str], text: str) -> Iterator[Fault]:
     about = dict(re.findall(r'^(\w+)="?(.*?)"?$', text, re.MULTILINE))
     if about.get("VERSION_CODENAME") not in known:
         yield f"it runs {about.get('PRETTY_NAME', 'an unknown system')}", f"use Debian {' or '.join(known)}"
+
+
+def debian_upgrade(codename: str, cached: str, pg_versions: list[str], root: Path = Path("/")) -> Iterator[Fault]:
+    """Steps of an upgrade in place that were left out."""
+    runbook = "(docs/operate/upgrade-debian.md)"
+    if cached and cached != codename:
+        yield f"it runs Debian {codename}, but Ansible's cached facts say {cached}", "run again with --flush-cache"
+    if codename != "trixie":
+        return
+    if (root / "usr/bin/python3").resolve().name == "python3.11":
+        yield "its upgrade to Debian 13 is incomplete, because python3 is still 3.11", f"finish apt full-upgrade {runbook}"
+    deployed = {link.name for link in root.glob("usr/lib/neon/pg*")}
+    if not pg_versions and deployed == {"pg15"} and (root / "usr/lib/postgresql/15/bin/postgres").exists():
+        yield (
+            "it was deployed with Postgres 15, but the default on Debian 13 is 17",
+            f"set postgres_version: 15 for all hosts {runbook}",
+        )
 
 
 def listeners(ports: Mapping[int, str], proc: Path = Path("/proc")) -> Iterator[tuple[int, str, str]]:
@@ -491,8 +513,12 @@ def main() -> None:
     store = p["store"] or (p["own_store"] if own_store_runs else None)
     unreachable = examine(p["store"]) if p["store"] else None
     units = [path.name for path in Path("/etc/systemd/system").glob("*.service")]
+    os_release = Path("/etc/os-release").read_text()
+    codename = "".join(re.findall(r'(?m)^VERSION_CODENAME="?(\w+)', os_release))
+    left_out = list(debian_upgrade(codename, p["cached_release"], p["pg_versions"]))
     faults = [
-        *release(p["releases"], Path("/etc/os-release").read_text()),
+        *left_out,
+        *release(p["releases"], os_release),
         *taken({int(port): variable for port, variable in p["ports"].items()}),
         *(mesh_port_taken(p["mesh_port"]) if p["mesh_address"] else ()),
         *disks(p["directories"], p["min_free_mib"]),
@@ -512,7 +538,8 @@ def main() -> None:
     chains = [path.read_text() for path in sorted(Path(p["config_dir"]).glob("endpoints-*.crt"))]
     found = {"faults": faults, "stores": stores, "busy": busy, "token_keys": keys, "chains": chains}
     found |= {"runs": any(map(OURS.fullmatch, units)), "resolved": resolve(p["peers"])}
-    found |= majors(p["pg_versions"], Path("/etc/os-release").read_text())
+    # A default that the operator has not chosen would be reported again, as a major that every other host lacks.
+    found |= {"pg_versions": [], "pg_removed": []} if left_out else majors(p["pg_versions"], os_release)
     found["pg_uses"] = p["control_plane"] and major_uses(p["control_plane"])
     module.exit_json(ahead_s=ahead_s, asked_at=p["asked_at"], has_user=has_user(p["user"]), **found)
 

@@ -42,6 +42,24 @@
         - cluster_machine.leader or (cluster_machine.instances | length == 0 and monitoring_enabled | default(true) | bool) # it only watches
         - __reboot_required.stat.exists or not reboot_when_required | default(false) | bool
       block:
+        # Running services survive the removal of their Python, so only the reboot would show it.
+        - name: Find the releases in use whose Python is gone
+          ansible.builtin.shell: |
+            for release in $(grep -ohs '/opt/neon/release-[0-9a-f]*' /etc/systemd/system/multi-user.target.wants/*.service); do
+              "$release/bin/python3" -I -c 'import neon_services' || echo "$release"
+            done
+          register: __reboot_broken
+          changed_when: false
+          check_mode: false
+
+        - name: Refuse to reboot a host whose services would not start
+          ansible.builtin.assert:
+            that: __reboot_broken.stdout_lines | length == 0
+            fail_msg: >-
+              The services of {{ inventory_hostname }} would not start again: {{ __reboot_broken.stdout_lines | unique | join(', ') }} does not run
+              with the host's Python. Run site.yml first (docs/operate/upgrade-debian.md)
+            quiet: true
+
         - &dispensable
           name: Wait until the safekeeper quorum holds without this host
           neon_dispensable:

@@ -6,6 +6,7 @@
   neon_preflight:
     asked_at: "{{ now().timestamp() }}"
     releases: "{{ __cluster_questions.releases }}"
+    cached_release: "{{ ansible_facts['distribution_release'] | default('') }}"
     ports: "{{ groups | neon_machine_ports(hostvars, inventory_hostname) }}"
     pageservers: "{{ __cluster_questions.pageservers }}"
     pg_versions: "{{ postgres_versions | default(postgres_version) | default([]) | neon_majors }}"

@@ -41,6 +41,39 @@ def test_other_releases_are_refused_in_one_line(preflight: ModuleType) -> None:
     assert fault == ("it runs Ubuntu 24.04 LTS", "use Debian bookworm or trixie")
 
 
+@pytest.mark.parametrize(
+    ("codename", "cached", "python", "deployed", "wanted", "fix"),
+    [
+        ("bookworm", "bookworm", "3.11", [15], [], None),
+        ("trixie", "", "3.13", [], [], None),
+        ("trixie", "", "3.13", [15], ["15"], None),
+        ("trixie", "trixie", "3.13", [15, 17], [], None),
+        ("trixie", "", "3.13", [15], [], "postgres_version: 15"),
+        ("trixie", "", "3.11", [15], ["15"], "finish apt full-upgrade"),
+        ("trixie", "bookworm", "3.13", [15], ["15"], "--flush-cache"),
+    ],
+)
+def test_a_forgotten_step_of_a_debian_upgrade_is_one_fault(
+    preflight: ModuleType,
+    tmp_path: Path,
+    codename: str,
+    cached: str,
+    python: str,
+    deployed: list[int],
+    wanted: list[str],
+    fix: str | None,
+) -> None:
+    (tmp_path / "usr/bin").mkdir(parents=True)
+    (tmp_path / "usr/bin/python3").symlink_to(f"python{python}")
+    for major in deployed:
+        (tmp_path / f"usr/lib/neon/pg{major}").mkdir(parents=True)
+        (tmp_path / f"usr/lib/postgresql/{major}/bin").mkdir(parents=True)
+        (tmp_path / f"usr/lib/postgresql/{major}/bin/postgres").touch()
+    repairs = [repair for _, repair in preflight.debian_upgrade(codename, cached, wanted, tmp_path)]
+    assert len(repairs) == bool(fix)
+    assert fix is None or fix in repairs[0]
+
+
 def process(proc: Path, pid: int, name: str, unit: str, inode: int) -> None:
     (proc / f"{pid}/fd").mkdir(parents=True)
     (proc / f"{pid}/fd/3").symlink_to(f"socket:[{inode}]")
