@@ -122,28 +122,54 @@ class Images:
         return target
 
     def _mirror(self, lowers: tuple[Path, ...], lists: Path, packages: list[str]) -> Path:
-        # A server comes with a compiler, and its headers to unpack: hosts compile our libraries if the control node cannot.
-        headers = [
-            re.sub("^postgresql-", "postgresql-server-dev-", name) for name in packages if re.fullmatch(r"postgresql-\d+", name)
-        ]
-        packages = sorted({*packages, *(COMPILER if headers else ())})
+        packages, headers = _with_build_packages(packages)
         target = self._store / f"mirror-{digest(*(path.name for path in lowers), _lists_digest(lists), *packages, *headers)}"
         with built_once(target) as scratch:
             if scratch:
                 say(f"fetching {' '.join(packages)} with their dependencies")
                 scratch.mkdir()
-                fetch = f"{_INSTALL} --download-only -o Dir::Cache::archives=/mnt {' '.join(packages)}"
-                if headers:
-                    fetch += f"; cd /mnt; apt-get -q download {' '.join(headers)}"
+                fetch = _fetch(packages, headers)
                 in_chroot(list(lowers), Path(f"{scratch}.upper"), fetch, {lists: "/var/lib/apt/lists", scratch: "/mnt"})
-                shutil.rmtree(f"{scratch}.upper")
-                shutil.rmtree(scratch / "partial", ignore_errors=True)
-                (scratch / "lock").unlink(missing_ok=True)
-                (scratch / "Packages").write_text("".join(_index_entry(deb) for deb in sorted(scratch.glob("*.deb"))))
+                _finish_mirror(scratch)
+        return target
+
+    def upgrade_mirror(self, old: str, new: str, *, installed: list[str], mirror: list[str]) -> Path:
+        """A repository of suite ``new`` that upgrades a host of suite ``old`` with ``installed``, and offers ``mirror``."""
+        lowers = self.image(old, install=installed, mirror=[]).lowers
+        packages, headers = _with_build_packages(mirror)
+        target = self._store / f"mirror-{digest(lowers[0].name, new, *packages, *headers)}"
+        with built_once(target) as scratch:
+            if scratch:
+                say(f"fetching the upgrade from {old} to {new}")
+                scratch.mkdir()
+                upgrade = f"sed -i s/{old}/{new}/g /etc/apt/sources.list; apt-get -q update; apt-get -qy {_FETCH} full-upgrade"
+                in_chroot(list(lowers), Path(f"{scratch}.upper"), f"{upgrade}; {_fetch(packages, headers)}", {scratch: "/mnt"})
+                _finish_mirror(scratch)
         return target
 
 
 _INSTALL = "apt-get -qy --no-install-recommends install "
+_FETCH = "--download-only -o Dir::Cache::archives=/mnt"
+
+
+def _with_build_packages(packages: list[str]) -> tuple[list[str], list[str]]:
+    """A server comes with a compiler, and its headers to unpack: hosts compile our libraries if the control node cannot."""
+    headers = [name.replace("-", "-server-dev-") for name in packages if re.fullmatch(r"postgresql-\d+", name)]
+    return sorted({*packages, *(COMPILER if headers else ())}), headers
+
+
+def _fetch(packages: list[str], headers: list[str]) -> str:
+    """The script that downloads both to /mnt, the headers without their dependencies."""
+    script = f"{_INSTALL} {_FETCH} {' '.join(packages)}"
+    return f"{script}; cd /mnt; apt-get -q download {' '.join(headers)}" if headers else script
+
+
+def _finish_mirror(scratch: Path) -> None:
+    """Turn apt's download directory into a repository."""
+    shutil.rmtree(f"{scratch}.upper")
+    shutil.rmtree(scratch / "partial", ignore_errors=True)
+    (scratch / "lock").unlink(missing_ok=True)
+    (scratch / "Packages").write_text("".join(_index_entry(deb) for deb in sorted(scratch.glob("*.deb"))))
 
 
 def _index_entry(deb: Path) -> str:
