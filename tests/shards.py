@@ -88,7 +88,7 @@ SHARDS = {
     "operations": Shard(scenarios="operations"),
     "cluster": Shard(command="CLUSTER_SEQUENCE='[destroy, create, check, converge, side_effect, destroy]' make hosts-cluster"),
     "failover": Shard(_integration("failover"), command="python -m tests.differential --standbys --shrink 0"),
-    **_stories("recover safekeepers upgrade postgres disks alerts servers failover majors"),
+    **_stories("recover safekeepers upgrade postgres disks alerts servers failover majors debian"),
     **_stories("from-0.1.0 from-0.2.0 typed three-servers runbooks-hosts runbooks-first-cluster runbooks-transfer"),
     **_stories("secrets-s3 secrets-tokens secrets-certificate"),
     **_stories("deploy-1 deploy-2 deploy-3 deploy-4 growth-1 growth-2 growth-3 growth-4"),

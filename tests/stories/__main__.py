@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from tests.stories import (
     alerts,
+    debian,
     deploy,
     disks,
     failover,
@@ -35,6 +36,7 @@ STORIES: dict[str, dict[str, Callable[[], None]]] = {
         three_servers,
         postgres,
         majors,
+        debian,
         secrets,
         disks,
         alerts,

@@ -1,4 +1,4 @@
-"""What clients do, run on the lab's network: client.py write FILE LOG, or client.py read FILE STATEMENT.
+"""What clients do, run on the lab's network: client.py write FILE LOG PAUSE_S, or client.py read FILE STATEMENT.
 
 The file has the connection string, and is read for each new session. ``write`` keeps some sessions committing, each one number
 after another, until it is killed. The log has a line of JSON for each commit that was acknowledged (``commit``), one for an LSN
@@ -20,10 +20,9 @@ import psycopg
 SESSIONS = 4
 COMMITS_OF_A_SESSION = 25  # then it connects anew: that must work all the time, too
 PAYLOAD = 32768
-PAUSE_S = 0.1  # between commits: the lab's hosts share this machine with the operator
 
 
-def commit(uri: Path, name: int, numbers: "itertools.count[int]", log: TextIO) -> None:
+def commit(uri: Path, name: int, numbers: "itertools.count[int]", log: TextIO, pause_s: float) -> None:
     def tell(**what: object) -> None:
         log.write(json.dumps({"session": name, "at": time.monotonic(), **what}) + "\n")  # one write, so that no line is torn
 
@@ -39,14 +38,14 @@ def commit(uri: Path, name: int, numbers: "itertools.count[int]", log: TextIO) -
                     if (row := session.execute("SELECT pg_current_wal_insert_lsn()::text").fetchone()) is not None:
                         tell(commit=number, lsn=row[0])
                     number = next(numbers)
-                    time.sleep(PAUSE_S)
+                    time.sleep(pause_s)
         except psycopg.Error as error:
             tell(error=" ".join(str(error).split())[:300])
             time.sleep(0.1)
 
 
 def main() -> None:
-    what, file, argument = sys.argv[1:]
+    what, file, argument = sys.argv[1:4]
     uri = Path(file)
     with psycopg.connect(uri.read_text().strip(), autocommit=True, connect_timeout=60) as session:
         if what == "read":
@@ -56,8 +55,11 @@ def main() -> None:
         session.execute("CREATE TABLE IF NOT EXISTS commits (number bigint, payload bytea)")
     former = Path(argument).read_text().splitlines()  # of clients before these: a number twice would hide that one is missing
     numbers = itertools.count(max((json.loads(line).get("commit", 0) for line in former), default=0) + 1)
+    pause_s = float(sys.argv[4])
     with open(argument, "a", buffering=1) as log:
-        threads = [threading.Thread(target=commit, args=(uri, name, numbers, log), daemon=True) for name in range(SESSIONS)]
+        threads = [
+            threading.Thread(target=commit, args=(uri, name, numbers, log, pause_s), daemon=True) for name in range(SESSIONS)
+        ]
         for thread in threads:
             thread.start()
         threading.Event().wait()

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
-from typing import Any, BinaryIO, Self
+from typing import IO, Any, Self
 
 from tests import seeds
 from tests.suites.other_release import RELEASES
@@ -89,7 +89,7 @@ class Cluster:
         """How clients connect to the first project, as the last run of site.yml left it."""
         return self.home / "connection"
 
-    def lab(self, *arguments: str, patience_s: float | None = None, stdin: BinaryIO | None = None) -> str:
+    def lab(self, *arguments: str, patience_s: float | None = None, stdin: IO[bytes] | None = None) -> str:
         argv = [*LAB, *arguments]
         return subprocess.run(
             argv, env=self._environment, text=True, check=True, stdin=stdin, stdout=subprocess.PIPE, timeout=patience_s
@@ -176,11 +176,11 @@ class Cluster:
         return json.loads(self.lab("run", "--", *client, patience_s=patience_s))
 
     @contextmanager
-    def clients(self) -> Iterator["Log"]:
-        """Clients commit until the block ends."""
+    def clients(self, pause_s: float = 0.1) -> Iterator["Log"]:
+        """Clients commit until the block ends. They pause between commits: the hosts share this machine with the operator."""
         path = self.home / "commits.log"
         path.touch()
-        argv = [*LAB, "run", "--", *_CLIENT, "write", str(self.connection), str(path)]
+        argv = [*LAB, "run", "--", *_CLIENT, "write", str(self.connection), str(path), str(pause_s)]
         with subprocess.Popen(argv, env=self._environment) as running:
             try:
                 yield Log(path)

@@ -202,7 +202,7 @@ def uninstall_and_come_back(operator: Operator) -> None:
         raise Failed("the uninstall has killed a service")
     for host in ("one", "two"):
         operator.on(host, "! command -v neon-admin")
-    cluster.operate(documented("ansible-playbook site.yml"))
+    cluster.operate(documented("ansible-playbook site.yml -i inventory/mine"))
     for connection in (operator.listed, cluster.connection):
         if cluster.ask("TABLE unlogged_rows", connection) != [[1]]:
             raise Failed(f"the compute of {connection} was not shut down cleanly")
@@ -227,7 +227,7 @@ def on_hosts() -> None:
         cluster.make_hosts(*_HOSTS.split(","), also="prometheus,prometheus-node-exporter")
         operator = Operator(cluster)
         operator.on("two", f"mount --mkdir -t tmpfs -o size=1500M,mode=755 tmpfs {_DISK}")
-        cluster.operate(documented("ansible-playbook site.yml"))
+        cluster.operate(documented("ansible-playbook site.yml -i inventory/mine"))
         open_the_monitoring_page(cluster)
         for chapter in (
             look_around,

@@ -53,7 +53,7 @@ def run() -> None:
             remove_processes(cluster)
             log.goes_on()
             say(f"the longest pause until now: {log.longest_pause_s():.1f} s")
-            cluster.operate(documented("ansible-playbook playbooks/reboot.yml"))
+            cluster.operate(documented("ansible-playbook playbooks/reboot.yml -i inventory/mine"))
             cluster.play_once("playbooks/verify.yml")
             log.goes_on()
         log.judge(cluster)
