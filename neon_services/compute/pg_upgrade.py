@@ -15,6 +15,7 @@ from pathlib import Path
 from subprocess import DEVNULL
 
 from neon_services.compute.datadir import CONTROL_FILE
+from neon_services.compute.extension_owners import read_owners, restore_owners
 from neon_services.compute.ledger import Ledger, read_ledger, write_ledger
 from neon_services.compute.postgres_conf import make_system_settings, read_system_settings
 from neon_services.compute.postgres_process import server_version
@@ -75,6 +76,7 @@ class PgUpgrade:
         async with self._session(old) as session:
             (install_user,) = await column(session, "SELECT rolname FROM pg_authid WHERE oid = 10")
             ledger = await read_ledger(session)
+            owners = await read_owners(self._server(old), session)
             if in_place:
                 _refuse_replication(slots, await column(session, _SUBSCRIPTIONS))
         await self._initdb(install_user)
@@ -87,6 +89,10 @@ class PgUpgrade:
             if ledger != Ledger():  # it is in no dump
                 await write_ledger(session, ledger)
             await keep_managing_roles(session, privileged_role, old.major)
+            await restore_owners(self._server(new), owners)
+
+    def _server(self, cluster: _Cluster) -> Server:
+        return Server(str(self._work), _PORT, cluster.major)
 
     async def _initdb(self, install_user: str) -> None:
         """pg_upgrade replaces the encoding and the locale by the old cluster's."""
@@ -116,7 +122,7 @@ class PgUpgrade:
             await self._run("pg_ctl", *pg_ctl, "-l", log, "-o", "-b", "start")
         except Objection:
             raise Objection(f"Postgres {cluster.major} does not start: {_end_of(log)}") from None
-        async with await Server(str(self._work), _PORT, cluster.major).connect() as session:
+        async with await self._server(cluster).connect() as session:
             yield session
         await self._run(f"Postgres {cluster.major} does not stop", *pg_ctl, "stop")
 

@@ -79,6 +79,19 @@ async def keep_managing_roles(session: Session, privileged_role: str, old_major:
         if not await reaches_host(session, str(name)):
             grant = sql.SQL("GRANT {} TO {} WITH ADMIN TRUE, INHERIT FALSE, SET FALSE")
             await session.execute(grant.format(sql.Identifier(str(name)), sql.Identifier(privileged_role)))
+    await _take_over_grants(session, privileged_role)
+
+
+async def _take_over_grants(session: Session, privileged_role: str) -> None:
+    """From 16 on only its grantor revokes a membership, and pg_upgrade has made the superuser the grantor of all."""
+    query = """
+        SELECT format('GRANT %%1$s TO %%2$s WITH ADMIN %%3$s, INHERIT %%4$s GRANTED BY %%5$s; REVOKE %%1$s FROM %%2$s',
+            m.roleid::regrole, m.member::regrole, m.admin_option::text, m.inherit_option::text, admin.member::regrole)
+        FROM pg_auth_members m JOIN pg_auth_members admin ON admin.roleid = m.roleid AND admin.admin_option
+        WHERE pg_get_userbyid(admin.member) = %s AND m.member <> admin.member AND m.member >= 16384 AND m.grantor = 10
+    """
+    for (statements,) in await (await session.execute(query, (privileged_role,))).fetchall():
+        await session.execute(str(statements).encode())
 
 
 async def create_role(

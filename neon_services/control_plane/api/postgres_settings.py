@@ -63,6 +63,13 @@ async def check_for_major(services: Services, project: Project, branch_id: str, 
             await _check(services, (settings, compute_units, pg_version), settings)
 
 
+async def check_for_timeline(services: Services, project_id: str, branch_id: str, timeline_id: str) -> None:
+    """The same before a restore, which may cross a major upgrade."""
+    project = services.log.state.project(project_id)
+    if (major := project.timeline_major(timeline_id)) != project.major_of(branch_id):
+        await check_for_major(services, project, branch_id, major)
+
+
 def _configurations(project: Project | None) -> dict[str, _Configuration]:
     if project is None:
         return {}

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from neon_services.control_plane.api.branches import BranchHandlers, RestoreBody, branch_off, check_free
 from neon_services.control_plane.api.copies import Copy, plan_copy
 from neon_services.control_plane.api.middleware import read_body
+from neon_services.control_plane.api.postgres_settings import check_for_timeline
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.reconcile.removal import check_unprotected
 from neon_services.control_plane.state.catalog_changes import abandon_changes
@@ -38,6 +39,7 @@ class RestoreHandlers:
         source_id, services = wish.source_branch_id, self._services
         _check(services.log.state.project(project_id), branch_id, wish)
         point = await self._branches.point(project_id, source_id, wish.source_lsn, wish.source_timestamp)
+        await check_for_timeline(services, project_id, branch_id, point.timeline)
         copy = await plan_copy(services, project_id, source_id, point, onto=branch_id)
         # The kept branch loses the protection, so that it can be deleted, and with it the protected passwords.
         kept_copy = None

@@ -17,6 +17,7 @@ from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.copies import Copy, Point, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers
 from neon_services.control_plane.api.middleware import STATE, format_time, read_body, read_time
+from neon_services.control_plane.api.postgres_settings import check_for_timeline
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.reconcile.removal import check_unprotected
 from neon_services.control_plane.state.catalog_changes import abandon_changes, copy_catalog
@@ -149,6 +150,8 @@ class SnapshotHandlers:
         if not request[STATE].project(project_id).timelines[ready.timeline].ready:
             raise Refused(423, f"snapshot {snapshot_id} is still being made: try again")
         target, point = wish.target_branch_id or ready.parent, Point(ready.timeline, "")
+        if wish.finalize_restore:
+            await check_for_timeline(self._services, project_id, target, ready.timeline)
         copy = await plan_copy(self._services, project_id, snapshot_id, point, onto=target if wish.finalize_restore else "")
 
         def restore(state: State) -> None:
@@ -182,6 +185,7 @@ class SnapshotHandlers:
         project_id, branch_id, operation = request.match_info["project"], request.match_info["branch"], ""
         wish = await read_body(request, FinalizeBody)
         branch = _check_restores(request[STATE].project(project_id), branch_id)
+        await check_for_timeline(self._services, project_id, branch.restores, branch.timeline)
         copy = await plan_copy(self._services, project_id, branch_id, Point(branch.timeline, ""), onto=branch.restores)
 
         def finalize(state: State) -> None:
