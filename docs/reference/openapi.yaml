@@ -2182,7 +2182,7 @@ components:
         application/json:
           schema: {$ref: '#/components/schemas/Error'}
     '501':
-      description: Read-only endpoints and schema-only branches are not supported.
+      description: Schema-only branches are not supported.
       content:
         application/json:
           schema: {$ref: '#/components/schemas/Error'}

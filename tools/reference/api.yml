@@ -25,7 +25,7 @@ errors:
   422: The request is invalid, exceeds a limit, or Postgres has rejected it. The message has the reason.
   423: Another change is in progress. Retry.
   500: Internal error.
-  501: Read-only endpoints and schema-only branches are not supported.
+  501: Schema-only branches are not supported.
   502: The proxy lost the control plane during a change. Check whether the change was made before you retry.
   503: A node or the object store is unavailable, or the cluster has no capacity. Retry.
 
