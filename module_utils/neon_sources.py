@@ -17,6 +17,8 @@ C_SOURCES = {
     f"{PACKAGE}/wal/redo_helper.py": ("redo",),
     f"{PACKAGE}/compute/node.py": ("neon",),
 }
+# The module on the left serves the files of this directory.
+DATA = {f"{PACKAGE}/control_plane/console/files.py": f"{PACKAGE}/control_plane/console/static"}
 
 
 # Any dotted name, also in a string (``python -m``); and what is imported from it, which may be modules, too.
@@ -61,4 +63,5 @@ def program_digest(project: Path, module: str, dependencies: str) -> str:
         dependencies,
         *(digest(file, (project / file).read_text()) for file in files),
         *(tree_digest(project / "postgres_ext" / folder) for folder in libraries),
+        *(tree_digest(project / DATA[file]) for file in files if file in DATA),
     )

@@ -70,6 +70,7 @@ SHARDS = {
         + " history/test_*.py"
     ),
     "api": Shard(_integration("api_* owner* control_plane live_move local neon_clients proxy*")),
+    "console": Shard(command="pytest -q tests/console"),
     "installed": Shard(_integration("installed")),
     "manual": Shard(_integration("admin* manual import_export")),
     "differential": Shard("differential/test_*.py", command="python -m tests.differential --readers 12 --shrink 0"),

@@ -34,6 +34,7 @@ from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.reconcile.running_notes import keep_running
 from neon_services.control_plane.reconcile.secondaries import Secondaries
 from neon_services.control_plane.server import make_server
+from neon_services.control_plane.state.audit_log import AuditLog
 from neon_services.control_plane.state.log import ControlLog, check_store
 from neon_services.control_plane.state.secrets import PasswordSeal, new_api_key
 from neon_services.ground.auth import KeyRing
@@ -174,8 +175,10 @@ async def _run(arguments: argparse.Namespace) -> int:
     front = Front(arguments.zone, arguments.proxy_port)
     limits = Limits(arguments.projects_limit, arguments.branches_limit, arguments.max_autoscaling_limit)
     services = Services(control_log, nodes, timelines, computes, reconciler, seal, front, limits, arguments.preload_libraries)
-    server: web.AppRunner = await serve(make_server(services, keys), host, port)
+    audit_log = AuditLog(storage)
+    server: web.AppRunner = await serve(make_server(services, keys, audit_log), host, port)
     work = [supervise("reconciling", reconciler.run), supervise("noting of commits", partial(keep_notes, storage, watch))]
+    work += [supervise("writing the audit log", audit_log.keep_writing), supervise("audit retention", audit_log.keep_pruning)]
     work.append(supervise("failover", Failover(control_log, probes, computes, reconciler).run))
     work.append(supervise("noting of running endpoints", partial(keep_running, storage, probes)))
     work.append(supervise("secondaries", Secondaries(control_log, nodes, watch, enabled=not arguments.no_secondaries).run))
@@ -192,6 +195,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         await asyncio.gather(*work, return_exceptions=True)
         await memberships.stop()
         await server.cleanup()
+        await audit_log.close()
         await probes.close()
         await nodes.close()
         await storage.close()

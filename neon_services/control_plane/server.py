@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable
 from aiohttp import web
 
 from neon_services.control_plane.api.account import AccountHandlers
+from neon_services.control_plane.api.audit import AuditHandlers
+from neon_services.control_plane.api.auditing import Auditing
 from neon_services.control_plane.api.branches import BranchHandlers
 from neon_services.control_plane.api.catalog import CatalogHandlers
 from neon_services.control_plane.api.collations import CollationHandlers
@@ -18,12 +20,15 @@ from neon_services.control_plane.api.projects import ProjectHandlers
 from neon_services.control_plane.api.restore import RestoreHandlers
 from neon_services.control_plane.api.schema import SchemaHandlers
 from neon_services.control_plane.api.services import Services
+from neon_services.control_plane.api.sessions import SessionHandlers
 from neon_services.control_plane.api.snapshots import SnapshotHandlers
 from neon_services.control_plane.api.upgrade import UpgradeHandlers
+from neon_services.control_plane.console.files import console_routes
 from neon_services.control_plane.import_api import ImportApi
 from neon_services.control_plane.node_api import NodeApi
 from neon_services.control_plane.proxy_api import ProxyApi
 from neon_services.control_plane.reconcile.recovery import Recovery
+from neon_services.control_plane.state.audit_log import AuditLog
 from neon_services.control_plane.state.model import Refused
 from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application
@@ -35,16 +40,17 @@ _SCOPES = {
     "/proxy/": Scope.PROXY,
     "/v1/": Scope.PAGESERVER_API,
 }
-_OPEN = ("/status", "/metrics")
+_OPEN = ("/status", "/metrics", "/console/")
 
 
 async def _unknown(request: web.Request) -> web.StreamResponse:
     raise Refused(404, f"{request.method} {request.path} is not supported: this server has no such feature")
 
 
-def public_application(services: Services) -> web.Application:
+def public_application(services: Services, audit_log: AuditLog | None = None) -> web.Application:
     """``/api/v2``."""
-    application = web.Application(middlewares=[Access(services.computes).middleware])
+    audit_log = audit_log or AuditLog(services.log.storage)
+    application = web.Application(middlewares=[Access(services.computes, Auditing(audit_log)).middleware])
     endpoints = EndpointHandlers(services)
     branches = BranchHandlers(services, endpoints)
     handlers = (ProjectHandlers(services), branches, endpoints, CatalogHandlers(services), SchemaHandlers(services, branches))
@@ -55,17 +61,20 @@ def public_application(services: Services) -> web.Application:
         SnapshotHandlers(services, branches, endpoints),
         UpgradeHandlers(services, branches, endpoints),
         AccountHandlers(services),
+        SessionHandlers(services),
+        AuditHandlers(audit_log),
     ):
         application.add_routes(group.routes())
     application.router.add_route("*", "/{rest:.*}", _unknown)
     return application
 
 
-def make_server(services: Services, keys: KeyRing | None) -> web.Application:
+def make_server(services: Services, keys: KeyRing | None, audit_log: AuditLog | None = None) -> web.Application:
     """Everything on one port. Without keys nobody asks services for tokens."""
     application = make_application()
     application.middlewares.append(_check_tokens(keys))
-    application.add_subapp("/api/v2", public_application(services))
+    application.add_subapp("/api/v2", public_application(services, audit_log))
+    application.add_routes(console_routes())
     proxies, past = web.Application(), Past(services, BranchHandlers(services, EndpointHandlers(services)))
     proxies.add_routes(ProxyApi(services.computes, services.front, past).routes())
     application.add_subapp("/proxy/api/v1", proxies)

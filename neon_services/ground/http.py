@@ -50,8 +50,12 @@ def json_response(value: Any, status: int = 200) -> web.Response:
 
 
 def is_change_by_web_page(request: web.Request) -> bool:
-    """Whether a browser says that a page made this request, and not its user."""
-    return request.method not in ("GET", "HEAD") and request.headers.get("Sec-Fetch-Site", "none") != "none"
+    """Whether a browser says that a page made this request, and not its user.
+
+    The console is the exception: it has the origin of the public API, which authenticates every request.
+    """
+    trusted = ("none", "same-origin") if request.path.startswith("/api/v2/") else ("none",)
+    return request.method not in ("GET", "HEAD") and request.headers.get("Sec-Fetch-Site", "none") not in trusted
 
 
 @web.middleware

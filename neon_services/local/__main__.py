@@ -116,15 +116,17 @@ class LocalCluster(Cluster):
         mine = (ports[name] for name in ("control plane", "compute agent", "proxy", "proxy http"))
         self.control = ControlPlane(data, tokens, *mine, https_port=ports["proxy https"])
         self.control.agent.argv += [f"--cache-limit-mb={cache_limit_mb}"]
+        self.control.proxy.argv += [f"--control-plane={self.control.url}", f"--local-web={services.HOST}:{ports['console']}"]
         self.control_plane_port = self.control.port
         self.started: list[Process] = []
-        self.uri = ""
+        self.uri = self._console_key = ""
 
     def start(self) -> None:
         """Start everything, and return when Postgres serves. Raises ServiceFailed."""
         print("starting the control plane, the storage broker, three safekeepers, the pageserver and the proxy")
         self.control.start(self._start)
         self.control.register(self)
+        self._console_key = self.control.renew_console_key()
         if self.state.created and not self.control.projects():  # by a version without a control plane
             self.control.adopt(self)
         self.start_services(self._start)
@@ -164,6 +166,9 @@ class LocalCluster(Cluster):
         web = f"{services.HOST}:{self.state.ports['proxy https']}"
         return f"""
   psql '{self.uri}'
+
+The console; this link logs you in until the next start:
+  http://{services.HOST}:{self.state.ports["console"]}/#login={self._console_key}
 
 For applications (psql, asyncpg, node-postgres, postgres.js):
   DATABASE_URL='{for_drivers(self.uri)}'

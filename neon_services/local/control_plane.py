@@ -20,6 +20,7 @@ from neon_services.local.tokens import Tokens
 ZONE = "db.localhost"
 _OWNER, _DATABASE = "neondb_owner", "neondb"
 _DAYS = 3650
+_CONSOLE_KEY = "neon-local link"
 
 
 def for_drivers(uri: str) -> str:
@@ -83,6 +84,13 @@ class ControlPlane:
         for process, url in self._urls.items():
             services.wait_ready(process, url)
         self.key = self._read_key()
+        try:
+            self.call("GET", "/auth")
+        except urllib.error.HTTPError as error:
+            if error.code != 401:
+                raise
+            (self.base / "api-key").unlink()  # a user has revoked it
+            self.key = self._read_key()
 
     def _read_key(self) -> str:
         path = self.base / "api-key"
@@ -115,6 +123,14 @@ class ControlPlane:
     def call(self, method: str, path: str, body: Any = None) -> Any:
         """A request to ``/api/v2``."""
         return services.http(method, f"{self.url}/api/v2{path}", body, token=self.key)
+
+    def renew_console_key(self) -> str:
+        """A key for the printed login link. Terminals and browsers remember links, so those of earlier starts are revoked."""
+        earlier = [key["id"] for key in self.call("GET", "/api_keys") if key["name"] == _CONSOLE_KEY]
+        made = self.call("POST", "/api_keys", {"key_name": _CONSOLE_KEY})
+        for key_id in earlier:
+            self.call("DELETE", f"/api_keys/{key_id}")
+        return str(made["key"])
 
     def projects(self) -> list[dict[str, Any]]:
         """All projects, newest first."""

@@ -26,6 +26,7 @@ PORTS = {
     "proxy": 5432,
     "proxy http": 7001,
     "proxy https": 4443,
+    "console": 4480,
 }
 
 

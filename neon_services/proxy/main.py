@@ -41,7 +41,10 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--wss",
         metavar="HOST:PORT",
-        help="listen address for SQL over HTTPS, WebSocket and /api/v2; clients expect port 443",
+        help="listen address for SQL over HTTPS, WebSocket, /api/v2 and the console; clients expect port 443",
+    )
+    parser.add_argument(
+        "--local-web", metavar="HOST:PORT", help="serve the same as --wss without TLS; only on 127.0.0.1 or ::1"
     )
     parser.add_argument("--http", default="127.0.0.1:7001", metavar="HOST:PORT", help="listen address for /metrics and /status")
     parser.add_argument(
@@ -140,11 +143,15 @@ def read_config(arguments: argparse.Namespace) -> ProxyConfig:
     postgres = parse_host_port(arguments.proxy, what="--proxy")
     if arguments.allow_cleartext and postgres[0] not in ("127.0.0.1", "::1"):
         raise ConfigError(f"--allow-cleartext would send passwords over the network: use --proxy 127.0.0.1:{postgres[1]}")
+    local_web = None if arguments.local_web is None else parse_host_port(arguments.local_web, what="--local-web")
+    if local_web is not None and local_web[0] not in ("127.0.0.1", "::1"):
+        raise ConfigError(f"--local-web would send passwords over the network: use 127.0.0.1:{local_web[1]}, or --wss")
     token = TokenSource(arguments.control_plane_token_file, TOKEN_VARIABLE)
     token.read()  # one that is missing is found now, not by the first client
     return ProxyConfig(
         zone=zone,
         postgres=postgres,
+        local_web=local_web,
         allow_cleartext=arguments.allow_cleartext,
         https=None if arguments.wss is None else parse_host_port(arguments.wss, what="--wss"),
         http=parse_host_port(arguments.http, what="--http"),

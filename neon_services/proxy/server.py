@@ -56,6 +56,7 @@ class ProxyConfig:
     handshake_timeout_s: float
     wake_timeout_s: float
     allow_cleartext: bool = False
+    local_web: tuple[str, int] | None = None
 
 
 def most_connections() -> int:
@@ -80,7 +81,7 @@ class ProxyServer:
         self._https_tls = ServerTls(config.tls_key, config.tls_cert, alpn=("http/1.1",))
         self._tasks: list[asyncio.Task[None]] = []
         self._listener: socket.socket | None = None
-        self._https_listener: socket.socket | None = None
+        self._web_listeners: list[socket.socket] = []
 
     async def start(self) -> None:
         """Listen. Raises ConfigError when an address cannot be bound."""
@@ -105,16 +106,18 @@ class ProxyServer:
         try:
             self._runners.append(await _listening("--http", config.http, partial(serve, application)))
             self._listener = await _listening("--proxy", config.postgres, _listen)
-            if config.https is not None:
+            for option, address, tls in (("--wss", config.https, self._https_tls), ("--local-web", config.local_web, None)):
+                if address is None:
+                    continue
                 websocket = PostgresOverWebSocket(config.zone, computes, config.handshake_timeout_s)
                 runner = make_runner(SqlOverHttp(config.zone, self._pool), websocket, self._api)
                 self._runners.append(runner)
                 await runner.setup()
-                listener = await _listening("--wss", config.https, _listen)
+                listener = await _listening(option, address, _listen)
                 assert runner.server is not None
-                serving = partial(accept, listener, runner.server, self._https_tls, computes, most_connections() // 4)
+                serving = partial(accept, listener, runner.server, tls, computes, most_connections() // 4)
                 self._tasks.append(supervise("accepting HTTPS clients", serving))
-                self._https_listener = listener
+                self._web_listeners.append(listener)
         except ConfigError:
             await self.stop()
             raise
@@ -136,7 +139,7 @@ class ProxyServer:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        for listener in (self._listener, self._https_listener):
+        for listener in (self._listener, *self._web_listeners):
             if listener is not None:
                 listener.close()
         await self._front.stop()

@@ -76,7 +76,7 @@ class FakeControlPlane:
 
             def do_GET(self) -> None:
                 body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
-                if self.path.startswith("/api/v2"):
+                if self.path.startswith(("/api/v2", "/console/")):
                     plane.api_requests.append((self.command, self.path, dict(self.headers.items()), body))
                     self.answer(*plane.api_answer)
                     return

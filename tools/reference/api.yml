@@ -402,6 +402,35 @@ routes:
         <<: *key
         created_by: &creator object A placeholder.
         revoked: boolean
+    GET /audit:
+      summary: List which key did what, newest first
+      query:
+        project_id?: string Only the events of this project.
+        cursor?: *cursor
+        limit?: integer Page size, from 1 to 200. Defaults to 50.
+      returns:
+        events: AuditEvent[]
+        pagination?: Cursor
+      errors: [422]
+
+  Sessions:
+    POST /session:
+      summary: Exchange an API key for a session cookie
+      returns:
+        <<: &session
+          key_id: integer
+          key_name: string
+          project_id: string?
+          read_only: boolean
+          pg_versions: integer[] The Postgres majors of the compute hosts.
+          now_ms: integer The control plane's clock, in milliseconds since 1970.
+        csrf_token: string Send it in the header X-CSRF-Token with the cookie.
+    GET /session:
+      summary: Get the caller's key and scope
+      returns: *session
+    DELETE /session:
+      summary: Log out
+      returns: *empty
 
   Compatibility:
     GET /users/me:
@@ -572,6 +601,15 @@ schemas:
   ApiKey:
     <<: *key
     created_by: *creator
+  AuditEvent:
+    id, key_name, method, path: string
+    time: time
+    key_id: integer
+    via: api|console
+    project_id: string?
+    subject: string The name that the object had then.
+    fields: string[] The fields that the request set, with the values of booleans.
+    status: integer? Null while the request runs, and when the control plane failed before it answered.
   Region:
     region_id, name, geo_lat, geo_long: *placeholder
     default: boolean

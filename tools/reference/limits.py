@@ -6,9 +6,18 @@ from neon_services.compute import clean_stop
 from neon_services.compute_agent import agent, cgroups, wanted
 from neon_services.compute_agent import main as agent_main
 from neon_services.compute_agent import schema as agent_schema
-from neon_services.control_plane.api import catalog, endpoints, postgres_settings, projects, schema, services, settings
+from neon_services.control_plane.api import (
+    catalog,
+    endpoints,
+    postgres_settings,
+    projects,
+    schema,
+    services,
+    sessions,
+    settings,
+)
 from neon_services.control_plane.api.limits import Limits
-from neon_services.control_plane.state import model, placement
+from neon_services.control_plane.state import audit_log, model, placement
 from neon_services.ground import http
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE
 from neon_services.proxy import main as proxy_main
@@ -62,6 +71,10 @@ def _requests() -> Rows:
     yield "Wait for operations", _time(services.SETTLE_S), "The response lists them as `running`.", _FIXED
     yield "Proxy's wait for a read", _time(api_forward.READ_TIMEOUT_S), "It tries the next control plane, then 503.", _FIXED
     yield "Proxy's wait for a change", _time(api_forward.CHANGE_TIMEOUT_S), "502; the change may have been made.", _FIXED
+    yield "Console session", f"{sessions.LIFETIME_S // 3600} hours", "401; log in again.", _FIXED
+    yield "Console sessions per API key", str(sessions.SESSIONS_MAX), "The oldest ends.", _FIXED
+    yield "Audit log retention", _time(audit_log.RETENTION_S), "Events are deleted.", _FIXED
+    yield "Audit events waiting for the bucket", f"{audit_log.PENDING_MAX:,}", "They go to the service's log instead.", _FIXED
     yield "Time to dump a schema", _time(agent_schema._TIMEOUT_S), "The request fails.", _FIXED
     yield "Time to compare two schemas", _time(schema._DIFF_TIMEOUT_S), "422", _FIXED
 
@@ -84,6 +97,7 @@ def _connections() -> Rows:
 def _sql() -> Rows:
     yield "`/sql` request body", _size(sql_http.MAX_REQUEST_BYTES), "413", _FIXED
     yield "`/sql` result, all statements together", _size(sql_session.MAX_ANSWER_BYTES), "507", _FIXED
+    yield "`/sql` streamed result, one row", _size(sql_session.MAX_ANSWER_BYTES), "The stream ends with an error.", _FIXED
     yield "Time to send the request body", _time(sql_http.BODY_TIMEOUT_S), "400", _FIXED
     yield "Parameters per statement", f"{SQL_PARAMETERS:,}", "400", _FIXED
     yield "Idle pooled sessions per endpoint", str(sql_pool.MAX_IDLE_PER_ENDPOINT), "Others close after their request.", _FIXED

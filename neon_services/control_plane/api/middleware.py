@@ -16,12 +16,14 @@ from typing import Any, TypeVar
 import msgspec
 from aiohttp import web
 
+from neon_services.control_plane.api.auditing import BODY, Auditing
+from neon_services.control_plane.api.authentication import authenticate, check_scope
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.state.audit_log import Event
 from neon_services.control_plane.state.log import Undecided
 from neon_services.control_plane.state.model import ApiKey, Missing, Refused, State
 from neon_services.control_plane.state.placement import NoRoom
-from neon_services.control_plane.state.secrets import api_key_hash
 from neon_services.ground.http import json_response
 from neon_services.ground.remote_storage import RemoteStorageError
 
@@ -32,21 +34,39 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 STATE: web.RequestKey[State] = web.RequestKey("state", State)
 API_KEY: web.RequestKey[ApiKey] = web.RequestKey("api_key", ApiKey)
+_EVENT: web.RequestKey[Event] = web.RequestKey("audit_event", Event)
 _REQUEST_ID = re.compile(r"[\w.-]{1,100}")
 
 
 class Access:
     """The middleware: who asks, and how errors look."""
 
-    def __init__(self, computes: Computes) -> None:
+    def __init__(self, computes: Computes, auditing: Auditing | None = None) -> None:
         self._computes = computes
+        self._auditing = auditing
 
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Check the key, give the handler the newest state, and turn every error into Neon's shape."""
+        response = await self._answer(request, handler)
+        if self._auditing and _EVENT in request:
+            self._auditing.end(request[_EVENT], request, response, in_scope=API_KEY in request)
+        response.headers.update({"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"})
+        return response
+
+    def _admit(self, request: web.Request, state: State) -> ApiKey:
+        key_id = authenticate(request, state)
+        if self._auditing and (event := self._auditing.event(request, state, key_id)):
+            request[_EVENT] = event
+        check_scope(request, state.api_keys[key_id])
+        if self._auditing and _EVENT in request:
+            self._auditing.begin(request[_EVENT], request)
+        return state.api_keys[key_id]
+
+    async def _answer(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
             request[STATE] = await self._computes.newest_state()
-            request[API_KEY] = _check_key(request, request[STATE])
+            request[API_KEY] = self._admit(request, request[STATE])
             return await handler(request)
         except Refused as error:
             return _error(request, error.status, str(error), error.code)
@@ -71,29 +91,11 @@ def _error(request: web.Request, status: int, message: str, code: str = "") -> w
     return json_response({"request_id": request_id, "code": code, "message": message}, status)
 
 
-def _check_key(request: web.Request, state: State) -> ApiKey:
-    kind, _, key = request.headers.get("Authorization", "").partition(" ")
-    digest = api_key_hash(key.strip())
-    found = next((known for known in state.api_keys.values() if known.sha256 == digest), None)
-    if kind.lower() != "bearer" or found is None:
-        raise Refused(
-            401,
-            "authentication failed, unknown API key: send `Authorization: Bearer KEY`, with a key from `neon-api-key`",
-        )
-    if found.read_only and request.method not in ("GET", "HEAD"):
-        raise Refused(403, f"the API key {found.name!r} may only read")
-    if found.project:
-        project = request.match_info.get("project")  # as the handler will see it, however it was written
-        harmless = request.method == "GET" and project is None and not request.path.endswith("/api_keys")
-        if not harmless and project != found.project:
-            raise Refused(403, f"the API key {found.name!r} is for project {found.project} only")
-    return found
-
-
 async def read_body(request: web.Request, kind: type[B]) -> B:
     """The request's body; an absent one is an empty object. Raises Refused that names the field."""
     try:
-        return msgspec.json.decode(await request.read() or b"{}", type=kind)
+        body = request[BODY] = msgspec.json.decode(await request.read() or b"{}", type=kind)
+        return body
     except msgspec.ValidationError as error:
         raise Refused(422, f"the body: {error}") from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

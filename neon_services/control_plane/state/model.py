@@ -387,6 +387,7 @@ class ApiKey(_Part):
     created_at: float
     project: str = ""  # "": all projects
     read_only: bool = False
+    sessions: dict[str, float] = {}  # of the console: the expiry, by hash
 
 
 class State(_Part):

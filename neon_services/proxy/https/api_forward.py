@@ -1,12 +1,13 @@
-"""``/api/v2``: requests for the control plane, passed on to one that answers.
+"""``/api/v2`` and the console's files: requests for the control plane, passed on to one that answers.
 
 Invariants: a request that may have been carried out is not sent again, unless it only reads. No other path of the control plane
-can be reached: what is not below /api/v2 there may trust whoever comes from our hosts.
+can be reached: what is not below /api/v2 or /console there may trust whoever comes from our hosts.
 """
 
 import asyncio
 import json
 import logging
+import re
 import uuid
 from collections.abc import Sequence
 
@@ -38,6 +39,7 @@ _NOT_PASSED = frozenset(
         "upgrade",
     }
 )
+CONSOLE_FILE = re.compile(r"/|(/[a-z_]+)+\.(js|css|svg)")
 _DEFAULTS = ("User-Agent", "Accept", "Accept-Encoding", "Content-Type")  # those that a client would add
 
 
@@ -49,15 +51,19 @@ class ApiPassing:
         # a connection of its own for each request: one that had been idle might end just as a change is sent
         connector = aiohttp.TCPConnector(limit=0, force_close=True)
         self._session = aiohttp.ClientSession(
-            trust_env=False, connector=connector, auto_decompress=False, skip_auto_headers=_DEFAULTS
+            trust_env=False,
+            connector=connector,
+            auto_decompress=False,
+            skip_auto_headers=_DEFAULTS,
+            cookie_jar=aiohttp.DummyCookieJar(),  # a real one would send one client's session cookie for all others
         )
 
     async def close(self) -> None:
         """End what is under way."""
         await self._session.close()
 
-    async def pass_on(self, request: web.Request) -> web.Response:
-        """Any request below /api/v2."""
+    async def pass_on(self, request: web.Request, prefix: str = "") -> web.Response:
+        """Any request below /api/v2, or with a prefix one for a file of the console."""
         asked = request.rel_url  # without the host, which a client may write in front of the path
         if not {".", ".."}.isdisjoint(asked.path.split("/")):  # "/api/v2/../..": somebody on the way would resolve it
             return _failure(400, f"{asked.path}: a path may not contain '.' or '..' segments", "client")
@@ -69,7 +75,7 @@ class ApiPassing:
             try:
                 async with self._session.request(
                     request.method,
-                    URL(url + asked.raw_path_qs, encoded=True),
+                    URL(url + prefix + asked.raw_path_qs, encoded=True),
                     data=body or None,
                     headers=_passed(request.headers),
                     timeout=timeout,

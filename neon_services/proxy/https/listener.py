@@ -1,4 +1,4 @@
-"""Port 443: ``/sql``, the Postgres protocol over WebSocket, and ``/api/v2``, all under the names of the zone.
+"""Port 443: ``/sql``, the Postgres protocol over WebSocket, ``/api/v2`` and the console, all under the names of the zone.
 
 Invariant: a connection has a place among those of its client from its first byte on, however slowly the next ones come. So no
 client takes the descriptors that others need.
@@ -16,7 +16,7 @@ from neon_services.ground.http import KEEPALIVE_TIMEOUT_S, json_response
 from neon_services.ground.tls import HANDSHAKE_TIMEOUT_S, ServerTls
 from neon_services.proxy.accepting import clients
 from neon_services.proxy.computes import Computes
-from neon_services.proxy.https.api_forward import ApiPassing
+from neon_services.proxy.https.api_forward import CONSOLE_FILE, ApiPassing
 from neon_services.proxy.https.sql_http import MAX_REQUEST_BYTES, SqlOverHttp
 from neon_services.proxy.https.websocket import PostgresOverWebSocket
 from neon_services.proxy.metrics import CONNECTIONS, FAILURES
@@ -30,6 +30,9 @@ def make_runner(sql: SqlOverHttp, websocket: PostgresOverWebSocket, api: ApiPass
     async def other(request: web.Request) -> web.StreamResponse:
         if request.headers.get("Upgrade", "").lower() == "websocket":
             return await websocket.serve(request)
+        is_console = request.host.lower().startswith("console.") or not request.secure
+        if api is not None and is_console and CONSOLE_FILE.fullmatch(request.rel_url.raw_path):
+            return await api.pass_on(request, "/console")
         message = f"{request.path}: not found; {'the API is below /api/v2' if api else 'this proxy does not forward the API'}"
         return json_response({"request_id": str(uuid.uuid4()), "code": "", "message": message}, 404)
 
@@ -77,7 +80,7 @@ class _Counted(asyncio.Protocol):
         self._http.connection_lost(error)
 
 
-async def accept(listener: socket.socket, server: web.Server, tls: ServerTls, computes: Computes, most: int) -> None:
+async def accept(listener: socket.socket, server: web.Server, tls: ServerTls | None, computes: Computes, most: int) -> None:
     """Serve the clients of a listening socket until cancelled, so many at once."""
     loop = asyncio.get_running_loop()
     connections: set[ExitStack] = set()
@@ -86,7 +89,10 @@ async def accept(listener: socket.socket, server: web.Server, tls: ServerTls, co
     async def begin(client: socket.socket, held: ExitStack) -> None:
         try:
             await loop.connect_accepted_socket(
-                lambda: _Counted(server(), held.close), client, ssl=tls.current, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S
+                lambda: _Counted(server(), held.close),
+                client,
+                ssl=tls.current if tls else None,
+                ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S if tls else None,
             )
         except OSError:  # it has left, or speaks something else
             held.close()

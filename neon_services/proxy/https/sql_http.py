@@ -31,6 +31,7 @@ _UNPROVEN_BYTES = 64 * 1024
 BODY_TIMEOUT_S = 60.0
 #: Larger answers are put into JSON on another thread, so that others need not wait for it.
 _INLINE_BYTES = 64 * 1024
+STREAM_TYPE = "application/x-postgres-messages"
 
 _CONNECTION, _RAW, _ARRAYS = "Neon-Connection-String", "Neon-Raw-Text-Output", "Neon-Array-Mode"
 _ISOLATION, _READ_ONLY, _DEFERRABLE = "Neon-Batch-Isolation-Level", "Neon-Batch-Read-Only", "Neon-Batch-Deferrable"
@@ -180,7 +181,7 @@ class SqlOverHttp:
         """OPTIONS /sql: any web page may ask."""
         return web.Response(status=204, headers=_PREFLIGHT)
 
-    async def sql(self, request: web.Request) -> web.Response:
+    async def sql(self, request: web.Request) -> web.StreamResponse:
         """POST /sql."""
         try:
             return await self._answer(request)
@@ -205,7 +206,7 @@ class SqlOverHttp:
         FAILURES.labels(kind).inc()
         return _failure(status, fields)
 
-    async def _answer(self, request: web.Request) -> web.Response:
+    async def _answer(self, request: web.Request) -> web.StreamResponse:
         headers = request.headers
         if "Authorization" in headers:
             raise BadRequest("JSON web tokens are not accepted here: put role and password into the connection string")
@@ -224,7 +225,12 @@ class SqlOverHttp:
         queries = batch if isinstance(batch, list) else [body]
         statements = [read_statement(query) for query in queries]
         opening = begin(headers) if isinstance(batch, list) else None
+        streams = headers.get("Accept") == STREAM_TYPE
+        if streams and (opening is not None or statements[0][1]):
+            raise BadRequest(f"{STREAM_TYPE} takes one 'query' without 'params'; separate its statements by semicolons")
         async with self._pool.session(login, request.remote or "") as session:
+            if streams:
+                return await _stream(request, session, statements[0][0])
             results = await (session.execute(statements) if opening is None else _transaction(session, opening, statements))
         modes = [_array_mode(query, headers) for query in queries]
         raw = headers.get(_RAW) == "true"
@@ -240,6 +246,19 @@ class SqlOverHttp:
             raise BadRequest(f"the answer cannot be put into JSON (ask for {_RAW}): {error}") from None
         echoed = {} if opening is None else {name: headers[name] for name in _BATCH_HEADERS if name in headers}
         return web.Response(text=answer, content_type="application/json", headers=_FROM_ANYWHERE | echoed)
+
+
+async def _stream(request: web.Request, session: SqlSession, script: str) -> web.StreamResponse:
+    """The headers go first, because a browser repeats a request whose connection ends without any answer."""
+    response = web.StreamResponse(headers=_FROM_ANYWHERE | {"Content-Type": STREAM_TYPE, "X-Content-Type-Options": "nosniff"})
+    await response.prepare(request)
+    try:
+        await session.stream(script, lambda chunk: asyncio.wait_for(response.write(chunk), BODY_TIMEOUT_S))
+    except OSError as error:  # the client notices that ReadyForQuery is missing
+        log.info("streaming SQL to %s: %s", request.remote, str(error) or type(error).__name__)
+        if isinstance(error, TimeoutError) and request.transport is not None:
+            request.transport.abort()
+    return response
 
 
 async def _transaction(session: SqlSession, opening: str, statements: list[Statement]) -> list[Result]:

@@ -7,7 +7,7 @@ closed, never used again.
 import asyncio
 import logging
 import struct
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 from neon_services.ground.errors import NeonError, ProtocolViolation
@@ -30,6 +30,8 @@ _TEXT_RESULT = struct.pack("!hh", 1, 0)
 _BIND_WITHOUT_NAMES = b"\0\0" + struct.pack("!h", 0)  # portal, statement, parameters all in text
 _CANNOT_CONNECT_NOW = "57P03"
 _SYNC = message(b"S")
+_COPY_FAIL = message(b"f", b"COPY FROM STDIN is not possible here\0")
+_CHUNK, _LAST_CHUNK = 0, 1  # tags in the queue that no message of Postgres has
 
 
 class AnswerTooLarge(NeonError):
@@ -84,6 +86,7 @@ class SqlSession(pgclient.PgClient):
         self._max_message_bytes = MAX_ANSWER_BYTES
         self.compute = compute
         self._answer: _Answer | None = None
+        self._chunk: bytearray | None = None  # while it streams: the messages of one read
         self._key = b""
         #: ParameterStatus and BackendKeyData messages, for a client that takes the session over.
         self.greeting = b""
@@ -94,6 +97,16 @@ class SqlSession(pgclient.PgClient):
     # -- receiving
 
     def on_message(self, tag: int, body: memoryview) -> None:
+        if self._chunk is not None:
+            self._chunk += struct.pack("!Bi", tag, len(body) + 4)
+            self._chunk += body
+            if tag == _COPY_IN:
+                self.write(_COPY_FAIL)
+            elif tag == _READY:
+                self.in_transaction = bytes(body) != b"I"
+                self.enqueue(_LAST_CHUNK, memoryview(self._chunk))
+                self._chunk = None
+            return
         answer = self._answer
         if answer is None:
             if tag in (_STATUS, _KEY):
@@ -116,14 +129,22 @@ class SqlSession(pgclient.PgClient):
         elif tag == _ERROR and answer.error is None:
             answer.error = _error_fields(bytes(body))
         elif tag == _COPY_IN:  # there is nothing to copy; the Sync that was sent has been swallowed
-            self.write(message(b"f", b"COPY FROM STDIN is not possible here\0") + _SYNC)
+            self.write(_COPY_FAIL + _SYNC)
         elif tag == _READY:
             self.in_transaction = bytes(body) != b"I"
             if not answer.done.done():
                 answer.done.set_result(None)
 
+    def on_batch_end(self) -> None:
+        if self._chunk:
+            self.enqueue(_CHUNK, memoryview(self._chunk))
+            self._chunk = bytearray()
+
     def on_violation(self, error: ProtocolViolation) -> None:
         """A message, or all of them together, are larger than an answer may be."""
+        if self._chunk is not None:
+            self._chunk += pgwire.error_response(f"a row is too large (max is {MAX_ANSWER_BYTES} bytes)", "54000", "FATAL")
+            self.on_batch_end()
         if self._answer is not None and not self._answer.done.done():
             self._answer.done.set_exception(AnswerTooLarge(f"response is too large (max is {MAX_ANSWER_BYTES} bytes)"))
         self.abort()
@@ -146,6 +167,29 @@ class SqlSession(pgclient.PgClient):
         """Run a command of ours. Raises StatementFailed or ConnectionError."""
         await self._run(pgwire.query(sql))
 
+    async def stream(self, sql: str, send: Callable[[bytes], Awaitable[None]]) -> None:
+        """Run a script as one simple query, and pass on Postgres's messages no faster than ``send`` takes them.
+
+        Raises ConnectionError when the session ends before ReadyForQuery. Any failure cancels the script.
+        """
+        self._chunk = bytearray()
+        self.write(pgwire.query(sql))
+        try:
+            while (queued := await self.next_message()) is not None:
+                if queued[0] in (_CHUNK, _LAST_CHUNK):
+                    await send(queued[1])
+                if queued[0] == _LAST_CHUNK:
+                    return
+            raise ConnectionResetError("the compute ended the session")
+        except BaseException:
+            self._give_up()
+            raise
+
+    def _give_up(self) -> None:
+        self.abort()
+        # a task of its own: whoever was cancelled once may be cancelled again, and this must not be
+        self.cancelling = asyncio.get_running_loop().create_task(self._cancel())
+
     async def _run(self, request: bytes) -> list[Result]:
         if self.closed:
             raise ConnectionResetError("the compute ended the session")
@@ -155,9 +199,7 @@ class SqlSession(pgclient.PgClient):
         try:
             await answer.done
         except asyncio.CancelledError:
-            self.abort()
-            # a task of its own: whoever was cancelled once may be cancelled again, and this must not be
-            self.cancelling = asyncio.get_running_loop().create_task(self._cancel())
+            self._give_up()
             raise
         finally:
             self._answer = None

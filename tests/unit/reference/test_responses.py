@@ -172,6 +172,8 @@ async def use_everything(call, monkeypatch):
 
     for path in ("/users/me", "/users/me/organizations", "/auth", "/regions", "/projects/shared", "/api_keys"):
         await call(f"GET {path}")
+    for method in ("POST", "GET", "DELETE"):
+        await call(f"{method} /session")
     key = await call("POST /api_keys", {"key_name": "reader", "read_only": True})
     with monkeypatch.context() as patch:
         patch.setattr(process, "API_KEY", key["key"])

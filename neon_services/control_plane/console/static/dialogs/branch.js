@@ -1,0 +1,90 @@
+// Changes to the branch of a page.
+
+import { change, now, session } from "../lib/api.js";
+import { h } from "../lib/dom.js";
+import { bytes, dateTime, stamp } from "../lib/format.js";
+import { ask, checkbox, confirmLoss, field, input, select } from "../lib/forms.js";
+import { warning } from "../lib/ui.js";
+
+/** @typedef {import("../lib/context.js").Context} Context */
+
+/** @param {Context} context @param {object} branch @param {string} message */
+export const update = (context, branch, message) =>
+  change("PATCH", context.branchPath, { branch }).then(() => context.done(message));
+
+/** @param {Context} context */
+export function rename(context) {
+  const control = field("Name", input("name", { required: true, value: context.branch.name }));
+  ask(`Rename ${context.branch.name}`, control, "Rename", ({ name }) =>
+    update(context, { name: name.trim() }, `Renamed to ${name}`),
+  );
+}
+
+/** @param {Context} context */
+export function unprotect(context) {
+  const { name } = context.branch;
+  const losses = [`${name} can then be reset or deleted, and new branches of it get its passwords.`];
+  confirmLoss({ title: `Unprotect ${name}`, losses, label: "Unprotect" }, () =>
+    update(context, { protected: false }, `${name} is no longer protected`),
+  );
+}
+
+/** @param {Context} context */
+export function reset(context) {
+  const { branch, branches } = context;
+  const sources = branches.filter((other) => other !== branch).map(({ id, name }) => [id, name]);
+  const kept = `${branch.name.slice(0, 200)}_old_${stamp(now())}`;
+  const losses = [
+    `All data in ${branch.name} is replaced. Its own changes since ${dateTime(branch.last_reset_at ?? branch.created_at)} are lost unless you keep them.`,
+    "Its connections are closed.",
+  ];
+  const hasChildren = branches.some((other) => other.parent_id === branch.id);
+  const more = [
+    field("Copy the current data of", select("source", sources, branch.parent_id)),
+    checkbox("keep", `Keep the present state as ${kept}`, hasChildren || branch.default),
+  ];
+  confirmLoss({ title: `Reset ${branch.name}`, losses, more, label: "Reset branch" }, async ({ source, keep }) => {
+    if (hasChildren && !keep) throw new Error(`${branch.name} has child branches, so its present state must be kept.`);
+    await change("POST", `${context.branchPath}/restore`, { source_branch_id: source, preserve_under_name: keep && kept });
+    await context.done(`Reset ${branch.name}`);
+  });
+}
+
+/** @param {Context} context */
+export function upgrade(context) {
+  const { name, pg_version: major } = context.branch;
+  const effects = warning(
+    `Connections close and writes pause briefly. Statistics are lost. The Postgres ${major} data stays as another branch.`,
+  );
+  effects.hidden = true;
+  const modes = [
+    ["", "Rehearse on a new branch"],
+    ["finalize", `Upgrade ${name} itself`],
+  ];
+  const fields = h(
+    ".fields",
+    field("Postgres version", select("target", session.pg_versions.filter((other) => other > major).reverse())),
+    field("Mode", select("finalize", modes, "", { onchange: (event) => (effects.hidden = !event.target.value) })),
+  );
+  ask(`Upgrade ${name} from Postgres ${major}`, [fields, effects], "Upgrade", async ({ target, finalize }) => {
+    const mode = finalize ? { finalize: true } : { name: `${name.slice(0, 200)}_pg${target}_${stamp(now())}` };
+    const answer = await change("POST", `${context.branchPath}/upgrade`, { pg_version: Number(target), ...mode });
+    await context.done(
+      finalize ? `Upgraded ${name}` : `Created ${mode.name}`,
+      answer.branch ? context.link("branch", { branch: answer.branch.id }) : context.link("branches"),
+    );
+  });
+}
+
+/** @param {Context} context */
+export function remove(context) {
+  const { name, logical_size: size } = context.branch;
+  const losses = [
+    `All databases of ${name}${size ? ` (${bytes(size)})` : ""} and their history are deleted. This cannot be undone.`,
+    ...context.branchEndpoints.map((endpoint) => `Connection strings for ${endpoint.id} stop working.`),
+  ];
+  confirmLoss({ title: `Delete ${name}`, losses, typed: name, label: "Delete branch" }, async () => {
+    await change("DELETE", context.branchPath);
+    await context.done(`Deleted ${name}`, context.link("branches", { branch: null }));
+  });
+}

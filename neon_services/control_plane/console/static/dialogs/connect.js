@@ -1,0 +1,65 @@
+import { get } from "../lib/api.js";
+import { Connection } from "../lib/connection.js";
+import { h } from "../lib/dom.js";
+import { checkbox, field, inform, select } from "../lib/forms.js";
+import { code, copyButton, show } from "../lib/ui.js";
+
+const js = JSON.stringify;
+const shell = (text) => `'${text.replaceAll("'", "'\\''")}'`;
+
+function jdbc(uri) {
+  const [, user, password, rest] = uri.match(/\/\/(.*?):(.*?)@(.*)/);
+  return `jdbc:postgresql://${rest}&user=${user}&password=${password}`;
+}
+
+const DRIVERS = {
+  "Connection string": (uri) => uri,
+  psql: (uri) => `psql ${shell(uri)}`,
+  ".env (Prisma, Drizzle, Rails, Django)": (uri) => `DATABASE_URL=${shell(uri)}`,
+  "Node.js (pg)": (uri) => `import pg from "pg";\n\nconst pool = new pg.Pool({ connectionString: ${js(uri)} });`,
+  "Python (psycopg)": (uri) => `import psycopg\n\nconnection = psycopg.connect(${js(uri)})`,
+  "Python (SQLAlchemy)": (uri) =>
+    `from sqlalchemy import create_engine\n\nengine = create_engine(${js(uri.replace(":", "+psycopg:"))}, pool_pre_ping=True)`,
+  "Go (pgx)": (uri) => `pool, err := pgxpool.New(ctx, ${js(uri)})`,
+  "Java (JDBC)": jdbc,
+};
+
+/** neon-local has no DNS, and drivers do not trust its CA; it prints its DATABASE_URL in this form too. */
+const forLoopback = (uri) =>
+  uri.replace(/@([^.]+)\.db\.localhost([:/].*)\?.*/, "@127.0.0.1$2?sslmode=disable&options=endpoint%3D$1");
+
+/** @param {import("../lib/context.js").Context} context */
+export async function connect(context) {
+  if (!context.branchEndpoints.length)
+    throw new Error(`The branch ${context.branch.name} has no endpoint. Add one in its overview.`);
+  const connection = await Connection.open(context);
+  const [driver, pooled, reveal] = [
+    select("", Object.keys(DRIVERS)),
+    checkbox("", "Connection pooling"),
+    checkbox("", "Show password"),
+  ];
+  const place = h("div");
+  let [text, turns] = ["", 0];
+  const copy = copyButton(() => text);
+  async function snippet() {
+    const turn = ++turns;
+    copy.disabled = true;
+    const { endpoint, database, role } = connection;
+    const query = {
+      endpoint_id: endpoint.value,
+      database_name: database.value,
+      role_name: role.value,
+      pooled: pooled.control.checked,
+    };
+    const uri = forLoopback((await get(`${context.projectPath}/connection_uri`, query)).uri);
+    if (turn === turns) [text, copy.disabled] = [DRIVERS[driver.value](uri), false];
+    return code(reveal.control.checked ? text : DRIVERS[driver.value](uri.replace(/:[^:@]*@/, ":••••••••@")));
+  }
+  const choices = [h(".fields", connection.fields), field("Driver", driver), h(".fields", pooled, reveal)];
+  await show(place, snippet);
+  inform(
+    `Connect to ${context.branch.name}`,
+    h(".stack", { onchange: () => show(place, snippet, null) }, choices, place),
+    copy,
+  );
+}

@@ -1,0 +1,107 @@
+// Changes to an endpoint.
+
+import { change } from "../lib/api.js";
+import { h } from "../lib/dom.js";
+import { ask, checkbox, confirmLoss, field, input } from "../lib/forms.js";
+
+/** @typedef {import("../lib/context.js").Context} Context */
+
+const pathOf = (context, endpoint) => `${context.projectPath}/endpoints/${endpoint.id}`;
+const CLOSES = "Its connections are closed, and their open transactions are rolled back.";
+
+function parseSettings(text) {
+  const lines = text
+    .split("\n")
+    .map((line) => line.trim())
+    .filter((line) => line && !line.startsWith("#"));
+  const pairs = lines.map((line) => {
+    const found = line.match(/^([\w.]+)\s*=\s*(?:'(.*)'|(.*))$/);
+    if (!found) throw new Error(`Write each Postgres setting as name = value, not: ${line}`);
+    return [found[1], found[2]?.replaceAll("''", "'") ?? found[3]];
+  });
+  return Object.fromEntries(pairs);
+}
+
+/** @param {Context} context @param {object} endpoint */
+export function edit(context, endpoint) {
+  const numeric = (name, attributes) => input(name, { type: "number", required: true, value: endpoint[name], ...attributes });
+  const settings = Object.entries(endpoint.settings.pg_settings)
+    .map(([name, value]) => `${name} = '${value.replaceAll("'", "''")}'`)
+    .join("\n");
+  const fields = [
+    h(
+      ".fields",
+      field(
+        "Minimum compute units",
+        numeric("autoscaling_limit_min_cu", { min: 0.25, step: "any" }),
+        "Reserved on the host once you set it.",
+      ),
+      field(
+        "Maximum compute units",
+        numeric("autoscaling_limit_max_cu", { min: 0.25, step: "any" }),
+        "A unit is 1 CPU and 4 GiB.",
+      ),
+    ),
+    field(
+      "Suspend after idle seconds",
+      numeric("suspend_timeout_seconds", { min: -1 }),
+      "0 is the default of 5 minutes, and -1 is never.",
+    ),
+    field(
+      "Postgres settings",
+      h("textarea", { name: "settings", rows: 4, placeholder: "work_mem = 16MB" }, settings),
+      "Some settings restart the endpoint.",
+    ),
+    checkbox("pooler_enabled", "Connection pooling", endpoint.pooler_enabled),
+    endpoint.type === "read_write" && checkbox("standby", "Standby on another host, for faster failover", endpoint.standby),
+    checkbox("disabled", "Disabled: close and refuse all connections", endpoint.disabled),
+  ];
+  ask(`Edit ${endpoint.id}`, fields, "Save", async (values) => {
+    const entered = [
+      ...["autoscaling_limit_min_cu", "autoscaling_limit_max_cu", "suspend_timeout_seconds"].map((name) => [
+        name,
+        Number(values[name]),
+      ]),
+      ...["pooler_enabled", "standby", "disabled"].map((name) => [name, name in values]),
+    ];
+    const changed = Object.fromEntries(entered.filter(([name, value]) => value !== endpoint[name]));
+    if (values.settings !== settings) changed.settings = { pg_settings: parseSettings(values.settings) };
+    await change("PATCH", pathOf(context, endpoint), { endpoint: changed });
+    await context.done("Saved the endpoint");
+  });
+}
+
+/** @param {Context} context @param {"read_write" | "read_only"} type */
+export async function add(context, type) {
+  const { endpoint } = await change("POST", `${context.projectPath}/endpoints`, {
+    endpoint: { branch_id: context.branch.id, type },
+  });
+  await context.done(`Added ${endpoint.id}`);
+}
+
+/** @param {Context} context @param {object} endpoint */
+export const start = (context, endpoint) =>
+  change("POST", `${pathOf(context, endpoint)}/start`).then(() => context.done("Started the endpoint"));
+
+/** @param {Context} context @param {object} endpoint */
+export function suspend(context, endpoint) {
+  confirmLoss(
+    { title: `Suspend ${endpoint.id}`, losses: [CLOSES, "The next connection starts it again."], label: "Suspend" },
+    async () => {
+      await change("POST", `${pathOf(context, endpoint)}/suspend`);
+      await context.done("Suspended the endpoint");
+    },
+  );
+}
+
+/** @param {Context} context @param {object} endpoint */
+export function remove(context, endpoint) {
+  const losses = [`Connection strings for ${endpoint.host} stop working, and its settings and log are lost.`, CLOSES];
+  confirmLoss(
+    { title: `Delete ${endpoint.id}`, losses, more: h("p", "The branch keeps its data."), label: "Delete endpoint" },
+    async () => {
+      await change("DELETE", pathOf(context, endpoint));
+      await context.done("Deleted the endpoint");
+    },
+  );
+}

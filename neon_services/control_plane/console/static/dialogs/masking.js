@@ -1,0 +1,74 @@
+// A masking rule for each column of a branch. No column is kept unless the user says so.
+
+import { now } from "../lib/api.js";
+import { Connection } from "../lib/connection.js";
+import { h } from "../lib/dom.js";
+import { input, select } from "../lib/forms.js";
+import { identifier, lookUp } from "../lib/sql.js";
+import { actions, button, deferred, table } from "../lib/ui.js";
+
+const COLUMNS = `SELECT current_database() AS database_name, n.nspname AS schema_name, c.relname AS table_name,
+  a.attname AS column_name, format_type(a.atttypid, a.atttypmod) AS type
+FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_attribute a ON a.attrelid = c.oid
+WHERE c.relkind IN ('r', 'p') AND NOT c.relispartition AND n.nspname !~ '^pg_|^information_schema$'
+  AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
+  AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
+ORDER BY 2, 3, a.attnum`;
+const MASKS = {
+  Hash: (column) => `anon.hash(${column})`,
+  "Fake email": (column) => `anon.pseudo_email(${column})`,
+  "Hide the middle": (column) => `anon.partial(${column}, 2, '***', 2)`,
+  "Set to NULL": () => "NULL",
+  Expression: () => "",
+};
+
+function ruleRow({ type, ...column }) {
+  const name = `${column.table_name}.${column.column_name}`;
+  const expression = input("", { "aria-label": `Expression for ${name}`, hidden: true });
+  function onchange() {
+    expression.required = choice.value in MASKS;
+    expression.hidden = !expression.required;
+    expression.value = MASKS[choice.value]?.(identifier(column.column_name)) ?? "";
+  }
+  const choice = select("", [["", "Choose…"], "Keep", ...Object.keys(MASKS)], "", {
+    "aria-label": `Rule for ${name}`,
+    required: true,
+    onchange,
+  });
+  const rule = () => ({ ...column, ...(choice.value === "Keep" ? { keep: true } : { masking_function: expression.value }) });
+  return {
+    title: [name, h("small.muted", `${column.database_name} · ${column.schema_name} · ${type}`)],
+    choice,
+    expression,
+    rule,
+  };
+}
+
+/** @param {import("../lib/context.js").Context} context of the parent */
+export function maskingRules(context) {
+  let rows;
+  const element = deferred(async () => {
+    // A compute of the past reads the columns, so the parent needs no endpoint and is not woken.
+    const [connection, columns, time] = [await Connection.open(context), [], now()];
+    for (const { value } of connection.database.options) {
+      connection.database.value = value;
+      columns.push(...(await connection.use((uri) => lookUp(uri, COLUMNS), time)));
+    }
+    rows = columns.map(ruleRow);
+    if (!rows.length) return h("p.muted", "The parent has no tables, so there is nothing to mask.");
+    const keepRest = button(
+      "Keep all other columns unmasked",
+      () => rows.forEach(({ choice }) => (choice.value ||= "Keep")),
+      "small",
+    );
+    return [
+      table(rows, { Column: (row) => row.title, Rule: (row) => row.choice, "SQL expression": (row) => row.expression }),
+      actions(keepRest),
+    ];
+  });
+  function rules() {
+    if (!rows) throw new Error("The parent's columns have not been loaded yet.");
+    return rows.map((row) => row.rule());
+  }
+  return { element, rules };
+}

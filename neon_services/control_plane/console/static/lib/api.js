@@ -1,0 +1,113 @@
+// The client of /api/v2. The API key is sent once and never stored.
+
+const CSRF = "csrf";
+const POLL_MS = 1000;
+
+/** The answer of GET /session; empty when nobody is logged in. */
+export const session = {};
+let clockOffset = 0;
+
+/** The cluster's time: a browser whose clock is wrong must not choose a wrong restore point. */
+export const now = () => Date.now() + clockOffset;
+
+/** @param {number} milliseconds */
+export const delay = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));
+
+/** A query string without the empty values. @param {object} values */
+export const search = (values) => new URLSearchParams(Object.entries(values).filter(([, value]) => value));
+
+/** A name as one part of a path. @param {string} name */
+export function segment(name) {
+  // The browser would resolve these, and the request would reach the parent object instead.
+  if (name === "." || name === "..") throw new Error(`The name "${name}" cannot be part of a URL. Rename the object with SQL.`);
+  return encodeURIComponent(name);
+}
+
+/** fetch(), which throws an Error with the server's fields unless it succeeds. @param {string} url @param {RequestInit} options */
+export async function send(url, options) {
+  const response = await fetch(url, options).catch((cause) => {
+    options.signal?.throwIfAborted();
+    const advice = options.method === "GET" ? "Check your connection." : "Check whether the change was made before you retry.";
+    throw new Error(`The server did not answer. ${advice}`, { cause });
+  });
+  if (response.ok) return response;
+  const isJson = response.headers.get("Content-Type")?.includes("json");
+  const body = isJson ? await response.json() : { message: await response.text() };
+  throw Object.assign(new Error(body.msg), body, { status: response.status });
+}
+
+async function request(method, path, body, headers = { "X-CSRF-Token": localStorage.getItem(CSRF) }) {
+  try {
+    const response = await send(`/api/v2${path}`, { method, headers, body: body && JSON.stringify(body) });
+    return response.status === 204 ? {} : await response.json();
+  } catch (error) {
+    if (error.status === 401 && session.key_id) endSession("Your session has expired, or its API key was revoked.");
+    throw error;
+  }
+}
+
+/** @param {string} path */
+export const get = (path, query = {}) => request("GET", `${path}?${search(query)}`);
+
+/** All pages of a list. @param {string} path @param {string} field @param {{limit: number}} query */
+export async function getAll(path, field, query) {
+  const found = [];
+  for (;;) {
+    const page = (await get(path, { ...query, cursor: found.at(-1)?.id }))[field];
+    found.push(...page);
+    if (page.length < query.limit) return found;
+  }
+}
+
+/** Makes a change, and waits for its operations. @param {string} method @param {string} path @param {object} [body] */
+export async function change(method, path, body) {
+  const answer = await request(method, path, body);
+  for (let operation of answer.operations ?? []) {
+    while (operation.status === "running") {
+      await delay(POLL_MS);
+      ({ operation } = await get(`/projects/${operation.project_id}/operations/${operation.id}`));
+    }
+    if (operation.status === "failed") throw new Error(operation.error);
+  }
+  return answer;
+}
+
+/** Whether this browser has a session. */
+export async function resumeSession() {
+  if (!localStorage.getItem(CSRF)) return false;
+  try {
+    Object.assign(session, await get("/session"));
+  } catch (error) {
+    if (error.status === 401) return false;
+    throw error;
+  }
+  clockOffset = session.now_ms - Date.now();
+  return true;
+}
+
+/** @param {string} key */
+export async function logIn(key) {
+  const unknown = new Error("This API key is unknown or was revoked. Check that you copied all of it.");
+  if (!/^[!-~]+$/.test(key)) throw unknown;
+  const answer = await request("POST", "/session", null, { Authorization: `Bearer ${key}` }).catch((error) => {
+    throw error.status === 401 ? unknown : error;
+  });
+  localStorage.setItem(CSRF, answer.csrf_token);
+  if (!(await resumeSession())) throw new Error("The browser did not keep the session cookie. Allow cookies for this site.");
+}
+
+export async function logOut() {
+  await request("DELETE", "/session");
+  for (const name of Object.keys(localStorage)) if (name !== "theme") localStorage.removeItem(name);
+  sessionStorage.clear();
+  history.replaceState(null, "", "#");
+  endSession("");
+}
+
+function endSession(reason) {
+  for (const name of Object.keys(session)) delete session[name];
+  dispatchEvent(new CustomEvent("sessionend", { detail: reason }));
+}
+
+// Another tab has logged in or out.
+addEventListener("storage", (event) => event.key === CSRF && location.reload());

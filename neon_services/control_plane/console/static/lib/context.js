@@ -1,0 +1,92 @@
+// What a page knows: the project and branch of its address. Loading it starts no endpoint.
+
+import { get, getAll, search, segment } from "./api.js";
+import { fill, h } from "./dom.js";
+import { status, toast } from "./ui.js";
+
+const STATES = {
+  active: ["Active", "good"],
+  idle: ["Suspended", ""],
+  disabled: ["Disabled", "warn"],
+  unknown: ["Unknown", "warn"],
+};
+
+export class Context {
+  /** @param {string} hash @param {AbortSignal} signal aborts when the page is left @param {() => Promise<void>} render */
+  constructor(hash, signal, render) {
+    const [path, query] = hash.split("?");
+    const [, first, projectId, page] = path.split("/");
+    this.projectId = first === "projects" && projectId;
+    this.page = this.projectId ? page || "branches" : first || "projects";
+    Object.assign(this, { query: new URLSearchParams(query), signal, render });
+  }
+
+  async load() {
+    if (!this.projectId) return;
+    this.projectPath = `/projects/${segment(this.projectId)}`;
+    [{ project: this.project }, this.branches, { endpoints: this.endpoints }] = await Promise.all([
+      get(this.projectPath),
+      getAll(`${this.projectPath}/branches`, "branches", { limit: 10000, sort_order: "asc" }),
+      get(`${this.projectPath}/endpoints`),
+    ]);
+    const wanted = this.query.get("branch");
+    this.branch = this.branches.find((branch) => (wanted ? branch.id === wanted : branch.default));
+    // Falling back to the default branch would run a user's SQL on production.
+    if (!this.branch)
+      throw Object.assign(new Error(`The branch ${wanted} does not exist. It may have been deleted.`), { status: 404 });
+  }
+
+  get branchPath() {
+    return `${this.projectPath}/branches/${this.branch.id}`;
+  }
+
+  /** The same context for another branch. @param {string} id */
+  ofBranch(id) {
+    return Object.assign(Object.create(this), { branch: this.branches.find((branch) => branch.id === id) });
+  }
+
+  /** The branch's endpoints, the read-write one first. */
+  get branchEndpoints() {
+    return this.endpoints.filter((endpoint) => endpoint.branch_id === this.branch.id);
+  }
+
+  /** @param {string} page */
+  link(page, query = {}) {
+    return `#${this.projectPath}/${page}?${search({ branch: this.branch?.id, ...query })}`;
+  }
+
+  /** Reports a change and shows its result, unless the user has gone elsewhere. @param {string} message @param {string} [link] */
+  async done(message, link) {
+    toast(message);
+    if (this.signal.aborted) return;
+    if (link) history.pushState(null, "", link);
+    await this.render();
+  }
+
+  /** Updates every endpointState() on the page. */
+  async refreshStates() {
+    const endpoints = await get(`${this.projectPath}/endpoints`).then(
+      (answer) => answer.endpoints,
+      () => this.endpoints.map((endpoint) => ({ ...endpoint, current_state: "unknown" })),
+    );
+    const byId = new Map(endpoints.map((endpoint) => [endpoint.id, endpoint]));
+    this.endpoints = endpoints;
+    for (const element of document.querySelectorAll("[data-endpoint]")) {
+      if (byId.has(element.dataset.endpoint)) showState(element, byId.get(element.dataset.endpoint));
+    }
+  }
+}
+
+function showState(element, endpoint) {
+  const state = endpoint.disabled ? "disabled" : endpoint.current_state;
+  if (element.dataset.state !== state) fill(element, status(...(STATES[state] ?? STATES.unknown))).dataset.state = state;
+  return element;
+}
+
+/** @param {object} [endpoint] */
+export const endpointState = (endpoint) =>
+  endpoint ? showState(h("span", { "data-endpoint": endpoint.id }), endpoint) : h("span.muted", "No endpoint");
+
+/** @param {object} endpoint */
+export const endpointName = (endpoint) =>
+  endpoint.name || (endpoint.type === "read_write" ? "Primary" : `Replica ${endpoint.id}`);

@@ -1,0 +1,44 @@
+// Numbers and times as people read them. An unknown figure is a dash, never 0.
+
+const UNKNOWN = "–";
+const numbers = new Intl.NumberFormat("en", { maximumFractionDigits: 2 });
+const short = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 });
+const dates = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium", timeStyle: "medium" });
+
+/** @param {?number} value */
+export const number = (value) => (value == null ? UNKNOWN : numbers.format(value));
+/** @param {?number} ratio */
+export const percent = (ratio) => (ratio == null ? UNKNOWN : `${short.format(ratio * 100)}%`);
+/** @param {number} value @param {string} noun */
+export const count = (value, noun, plural = `${noun}s`) => `${number(value)} ${value === 1 ? noun : plural}`;
+/** @param {string | number | undefined} time */
+export const dateTime = (time) => (time ? dates.format(new Date(time)) : UNKNOWN);
+/** For the names of branches and snapshots. @param {number} time */
+export const stamp = (time) => new Date(time).toISOString().slice(0, 19).replace("T", "_").replaceAll(":", "");
+
+function scaled(value, units) {
+  if (value == null) return UNKNOWN;
+  const [name, size] = Object.entries(units).findLast(([, size], index) => !index || value >= size);
+  return `${short.format(value / size)} ${name}`;
+}
+
+/** @param {?number} value */
+export const bytes = (value) => scaled(value, { B: 1, KiB: 2 ** 10, MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40 });
+/** @param {?number} seconds */
+export const duration = (seconds) => (seconds === 0 ? "0 s" : scaled(seconds, { ms: 1e-3, s: 1, min: 60, h: 3600, d: 86400 }));
+
+const STEPS_S = [5, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 10800, 21600, 43200, 86400, 172800, 604800];
+
+/** Round local times for an axis. @param {number} from @param {number} to @param {number} most */
+export function ticks(from, to, most) {
+  const wanted = (to - from) / most / 1000;
+  const seconds = STEPS_S.find((step) => step >= wanted) ?? Math.ceil(wanted / 604800) * 604800;
+  const [step, offset] = [seconds * 1000, new Date(to).getTimezoneOffset() * 60_000];
+  const found = [];
+  for (let time = Math.ceil((from - offset) / step) * step + offset; time <= to; time += step) {
+    const isDay = (time - offset) % 86_400_000 === 0;
+    const style = isDay ? { day: "numeric", month: "short" } : { timeStyle: seconds < 60 ? "medium" : "short" };
+    found.push({ time, label: new Date(time).toLocaleString("en-GB", style) });
+  }
+  return found;
+}

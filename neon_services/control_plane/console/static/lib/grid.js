@@ -1,0 +1,91 @@
+// A result as a grid. Only the visible rows are elements, so its cost does not depend on the number of rows.
+
+import { fill, h } from "./dom.js";
+import { showText } from "./forms.js";
+import { isNumeric } from "./sql.js";
+
+const ROW_PX = 30;
+const VISIBLE_ROWS = 16;
+const SPARE_ROWS = 8;
+const CELL_CHARACTERS = 200;
+let grids = 0;
+
+function columnWidths({ fields, rows }) {
+  const sample = [...rows.slice(0, 100), ...rows.slice(-20)];
+  const widest = fields.length === 1 ? CELL_CHARACTERS : 48;
+  return fields.map(({ name }, column) =>
+    Math.min(widest, Math.max(name.length + 2, ...sample.map((row) => row[column]?.length ?? 4))),
+  );
+}
+
+/** @param {import("./sql.js").Result} result @param {{first?: number, title?: (name: string) => Node}} options */
+export function grid(result, { first = 1, title = (name) => name } = {}) {
+  const { fields, rows } = result;
+  const activeId = `grid-${++grids}`;
+  let [activeRow, activeColumn] = [0, 0];
+  const aligned = fields.map((field) => (isNumeric(field) ? "numeric" : ""));
+  const body = h(".rows", { role: "rowgroup", style: { height: `${rows.length * ROW_PX}px` } });
+  const open = () => showText(fields[activeColumn].name, rows[activeRow][activeColumn] ?? "NULL");
+
+  function cell(text, row, column) {
+    function onclick() {
+      [activeRow, activeColumn] = [row, column];
+      body.querySelector("[id]")?.removeAttribute("id");
+      this.id = activeId;
+    }
+    const id = row === activeRow && column === activeColumn && activeId;
+    const shown = text?.length > CELL_CHARACTERS ? `${text.slice(0, CELL_CHARACTERS)}…` : text;
+    return h(
+      `.${aligned[column]}`,
+      { role: "gridcell", id, onclick, ondblclick: open },
+      shown?.replaceAll("\n", "↵") ?? h("i.muted", "NULL"),
+    );
+  }
+
+  function draw() {
+    const top = Math.max(0, Math.floor(element.scrollTop / ROW_PX) - SPARE_ROWS);
+    body.style.paddingTop = `${top * ROW_PX}px`;
+    const line = (values, row) =>
+      h(
+        ".row",
+        { role: "row", "aria-rowindex": row + 2 },
+        h(".numeric.muted", { role: "rowheader" }, row + first),
+        values.map((text, column) => cell(text, row, column)),
+      );
+    fill(
+      body,
+      rows.slice(top, top + VISIBLE_ROWS + 2 * SPARE_ROWS).map((values, index) => line(values, top + index)),
+    );
+  }
+
+  function onkeydown(event) {
+    const down = { ArrowUp: -1, ArrowDown: 1, PageUp: -VISIBLE_ROWS, PageDown: VISIBLE_ROWS, Home: -Infinity, End: Infinity }[
+      event.key
+    ];
+    const right = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
+    if (event.target !== element || !rows.length || !(down || right || event.key === "Enter")) return;
+    event.preventDefault();
+    if (event.key === "Enter") return open();
+    activeRow = Math.max(0, Math.min(rows.length - 1, activeRow + (down ?? 0)));
+    activeColumn = Math.max(0, Math.min(fields.length - 1, activeColumn + (right ?? 0)));
+    element.scrollTop = Math.min(
+      activeRow * ROW_PX,
+      Math.max(element.scrollTop, (activeRow + 2) * ROW_PX - element.clientHeight),
+    );
+    draw();
+    body.querySelector("[id]").scrollIntoView({ block: "nearest", inline: "nearest" });
+  }
+
+  const widths = [String(first + rows.length).length, ...columnWidths(result)];
+  const style = {
+    "--columns": widths.map((width) => `calc(${width}ch + 28px)`).join(" "),
+    "--row": `${ROW_PX}px`,
+    "max-height": `${(VISIBLE_ROWS + 1) * ROW_PX}px`,
+  };
+  const titles = fields.map(({ name }, column) => h(`.${aligned[column]}`, { role: "columnheader" }, title(name)));
+  const aria = { role: "grid", "aria-label": "Rows", "aria-rowcount": rows.length + 1, "aria-activedescendant": activeId };
+  const head = h(".row.head", { role: "row" }, h(".numeric.muted", { role: "columnheader" }, "#"), titles);
+  const element = h(".grid", { ...aria, tabindex: 0, style, onkeydown, onscroll: draw }, head, body);
+  draw();
+  return element;
+}

@@ -1,0 +1,37 @@
+// The editor's history and draft. They stay in this browser until logout, and skip text that may hold a password.
+
+import { now, session } from "./api.js";
+
+const ENTRIES_MAX = 50;
+const TEXT_MAX = 20_000;
+const isStorable = (text) => text.length <= TEXT_MAX && !/password|:\/\/\S*@/i.test(text);
+
+export class History {
+  /** @param {string} projectId */
+  constructor(projectId) {
+    this.name = `sql ${session.key_name} ${projectId}`;
+  }
+
+  /** @returns {{text: string, branch: string, time: number}[]} */
+  get entries() {
+    return JSON.parse(localStorage.getItem(this.name) ?? "[]");
+  }
+
+  /** @param {string} text @param {string} branch */
+  add(text, branch) {
+    const entries = [{ text, branch, time: now() }, ...this.entries.filter((entry) => entry.text !== text)];
+    if (isStorable(text)) localStorage.setItem(this.name, JSON.stringify(entries.slice(0, ENTRIES_MAX)));
+  }
+
+  clear() {
+    localStorage.removeItem(this.name);
+  }
+
+  get draft() {
+    return sessionStorage.getItem(this.name);
+  }
+
+  set draft(text) {
+    sessionStorage.setItem(this.name, isStorable(text) ? text : "");
+  }
+}

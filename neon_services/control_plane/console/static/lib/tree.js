@@ -1,0 +1,77 @@
+// The branch tree on a time axis: a branch's line leaves its parent's at the time that it copied.
+
+import { now } from "./api.js";
+import { endpointState } from "./context.js";
+import { h } from "./dom.js";
+import { bytes, dateTime, ticks } from "./format.js";
+import { badge, status } from "./ui.js";
+
+const INDENT_MAX = 4;
+
+/** @param {object} branch */
+export const branchBadges = (branch) => [
+  branch.default && badge("default", "good"),
+  branch.protected && badge("protected"),
+  branch.masked ? badge("masked") : branch.init_source === "schema-only" && badge("schema only"),
+  branch.expires_at && badge("expires", "warn"),
+];
+
+/** The rows that match, with their ancestors. Later forks come first among siblings, so that no two lines cross. */
+function arrange(branches, matches) {
+  const ids = new Set(branches.map((branch) => branch.id));
+  const childrenOf = Map.groupBy(branches, (branch) => (ids.has(branch.parent_id) ? branch.parent_id : null));
+  function node(branch) {
+    const children = (childrenOf.get(branch.id) ?? []).map(node).sort((a, b) => b.start - a.start);
+    // A restore puts a branch below its newly preserved state, whose history is therefore older than its creation.
+    const created = Math.min(Date.parse(branch.created_at), ...children.map((child) => child.created));
+    const fork = ids.has(branch.parent_id) && (branch.parent_timestamp ?? branch.last_reset_at);
+    const start = Math.min(fork ? Date.parse(fork) : created, ...children.map((child) => child.start));
+    return { branch, children, created, start, isShown: matches(branch) || children.some((child) => child.isShown) };
+  }
+  const rows = [];
+  function add({ branch, children, start, isShown }, depth, parentRow) {
+    if (!isShown) return;
+    const row = rows.length;
+    rows.push({ branch, start, depth, rise: row - parentRow });
+    for (const child of children) add(child, depth + 1, row);
+  }
+  for (const root of childrenOf
+    .get(null)
+    .map(node)
+    .sort((a, b) => a.start - b.start))
+    add(root, 0, rows.length);
+  return rows;
+}
+
+/** Null when no branch matches. @param {import("./context.js").Context} context @param {string} text @param {number} hours 0 shows all time */
+export function tree(context, text, hours) {
+  const rows = arrange(context.branches, ({ id, name }) => name.toLowerCase().includes(text.toLowerCase()) || id === text);
+  if (!rows.length) return null;
+  const to = now();
+  const from = hours ? to - hours * 3_600_000 : Math.min(to - 10_000, ...rows.map((row) => row.start));
+  const x = (time) => `${Math.max(0, Math.min(1, (time - from) / (to - from))) * 95}%`;
+  const marks = ticks(from, to, 6);
+  const endpoints = Map.groupBy(context.endpoints, (endpoint) => endpoint.branch_id);
+  function line({ branch, start, depth, rise }) {
+    const style = { "--start": x(start), "--rise": start < from ? 0 : rise, "--depth": Math.min(depth, INDENT_MAX) };
+    return h(
+      "a",
+      { href: context.link("branch", { branch: branch.id }), title: `${branch.name}, from ${dateTime(start)}`, style },
+      h(".name", h("span", branch.name), branchBadges(branch)),
+      h(".lane", h(start < from ? "i.earlier" : "i")),
+      h(".numeric", bytes(branch.logical_size)),
+      branch.current_state === "ready" ? endpointState(endpoints.get(branch.id)?.[0]) : status("Creating", "warn"),
+    );
+  }
+  const rules = marks.map(({ time }) => `linear-gradient(var(--raised) 0 0) ${x(time)} / 1px no-repeat`).join();
+  const axis = h(
+    ".axis",
+    marks.map(({ time, label }) => h("span", { style: { left: x(time) } }, label)),
+  );
+  return h(
+    ".tree",
+    { style: { "--rules": rules } },
+    h("div", h("span", "Branch"), axis, h(".numeric.wide", "Size"), h(".wide", "Endpoint")),
+    rows.map(line),
+  );
+}

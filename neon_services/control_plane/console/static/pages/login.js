@@ -1,0 +1,19 @@
+import { logIn } from "../lib/api.js";
+import { h } from "../lib/dom.js";
+import { field, form, input } from "../lib/forms.js";
+import { warning } from "../lib/ui.js";
+
+/** @param {string} reason why the last session ended @param {() => Promise<void>} proceed */
+export default function login(reason, proceed) {
+  const control = input("key", { type: "password", required: true, placeholder: "napi_…", autocomplete: "current-password" });
+  const key = field("API key", control, ["An operator creates one with ", h("code", "neon-api-key"), "."]);
+  const title = h("div", h("h1", "Postgres console"), h("p.muted", "Log in to manage your projects and branches."));
+  const submit = (values) => logIn(values.key.trim()).then(proceed);
+  return h(
+    "main.login.card.stack",
+    h("img", { src: "logo.svg", alt: "" }),
+    title,
+    reason && warning(reason),
+    form(key, "Log in", submit),
+  );
+}

@@ -1,0 +1,203 @@
+import { change, delay, get, now } from "../lib/api.js";
+import { lastTimeThat } from "../lib/bisect.js";
+import { Connection } from "../lib/connection.js";
+import { fill, h } from "../lib/dom.js";
+import { editor } from "../lib/editor.js";
+import { dateTime, duration, stamp } from "../lib/format.js";
+import { confirmLoss, field, input } from "../lib/forms.js";
+import { outcomeView } from "../lib/results.js";
+import { lookUp, runScript } from "../lib/sql.js";
+import { actions, button, card, code, empty, heading, loading, show, warning } from "../lib/ui.js";
+
+const EXAMPLE = "SELECT schemaname, relname FROM pg_stat_user_tables ORDER BY 1, 2;";
+const SHORTCUTS = { "1 min ago": 60, "15 min ago": 900, "1 hour ago": 3600, "1 day ago": 86400 };
+/** The SQLSTATEs of a missing table, column, function, type, schema and database. */
+const MISSING = new Set(["42P01", "42703", "42883", "42704", "3F000", "3D000"]);
+const BUSY_RETRIES = 10;
+const DIFF_LINES_MAX = 5000;
+
+/** The time is kept as a number, because a local time is ambiguous when daylight saving time ends. */
+function timePicker(earliest, changed) {
+  const exact = input("time", { type: "datetime-local", step: 0.001, oninput: () => set(Date.parse(exact.value), false) });
+  const slider = input("", {
+    type: "range",
+    step: "any",
+    min: earliest,
+    max: now(),
+    "aria-label": "History",
+    oninput: () => set(Math.floor(slider.value)),
+  });
+  const utc = h("span");
+  let time;
+  function set(chosen, rewrite = true) {
+    slider.value = time = chosen;
+    slider.ariaValueText = dateTime(time);
+    if (rewrite) exact.value = new Date(time - new Date(time).getTimezoneOffset() * 60_000).toISOString().slice(0, -1);
+    fill(utc, time ? `${new Date(time).toISOString()} in UTC` : "Enter a date and a time.");
+    changed();
+  }
+  function chosen() {
+    if (!time || time > now()) throw new Error("Choose a date and time in the past.");
+    return time;
+  }
+  const shortcuts = Object.entries(SHORTCUTS).map(([label, seconds]) =>
+    button(label, () => set(now() - seconds * 1000), "small", { disabled: now() - seconds * 1000 < earliest }),
+  );
+  set(Math.max(earliest, now() - 300_000));
+  const history = h(
+    ".field",
+    slider,
+    h("small.ends.muted", h("span", dateTime(earliest)), h("span", dateTime(now()))),
+    actions(shortcuts),
+  );
+  return {
+    set,
+    chosen,
+    element: h(".aside-left.padded", field(`Time (${Intl.DateTimeFormat().resolvedOptions().timeZone})`, exact, utc), history),
+  };
+}
+
+/** A project reads only a few moments at once, and the oldest gives way after some idle seconds. */
+async function inThePast(connection, time, work) {
+  for (let attempt = 0; ; attempt++) {
+    try {
+      return await connection.use(work, time);
+    } catch (error) {
+      if (attempt === BUSY_RETRIES || !error.message.includes("moments of this project are being read")) throw error;
+      await delay(1000);
+    }
+  }
+}
+
+async function schemaDiff(context, database, time) {
+  const { diff } = await get(`${context.branchPath}/compare_schema`, {
+    base_branch_id: context.branch.id,
+    db_name: database,
+    timestamp: new Date(time).toISOString(),
+  });
+  if (!diff) return empty("tables", "The schema is the same", `A restore changes only the rows of ${database}.`);
+  const lines = diff
+    .split("\n")
+    .slice(2)
+    .filter((line) => !/^.?(--( Name: .*)?)?$/.test(line));
+  const shown = lines
+    .slice(0, DIFF_LINES_MAX)
+    .map((line) => h(`div.${{ "+": "good", "-": "bad" }[line[0]] ?? ""}`, line[0] === "@" ? "⋯" : line));
+  return [
+    code(shown),
+    lines.length > shown.length && warning("The diff is cut off. neonctl branches schema-diff prints all of it."),
+  ];
+}
+
+function confirmRestore(context, time) {
+  const { id, name } = context.branch;
+  const losses = [
+    `Every database of ${name} loses what was committed after ${dateTime(time)}: the last ${duration((now() - time) / 1000)}.`,
+    "Connections are closed and unlogged tables are emptied. Replication slots are dropped; subscriptions and pg_cron jobs are disabled.",
+  ];
+  const kept = input("kept", { required: true, value: `${name.slice(0, 200)}_old_${stamp(now())}` });
+  const more = field("Keep the present state as", kept, "To undo the restore, reset from this branch.");
+  confirmLoss({ title: `Restore ${name}`, losses, more, label: "Restore branch" }, async () => {
+    await change("POST", `${context.branchPath}/restore`, {
+      source_branch_id: id,
+      source_timestamp: new Date(time),
+      preserve_under_name: kept.value.trim(),
+    });
+    await context.done(`Restored ${name} to ${dateTime(time)}`, context.link("branches"));
+  });
+}
+
+/** @param {import("../lib/context.js").Context} context */
+export default async function restorePage(context) {
+  const connection = await Connection.open(context);
+  // Any name, because the mistake may be DROP DATABASE.
+  const known = h(
+    "datalist",
+    { id: "databases" },
+    [...connection.database.options].map(({ value }) => h("option", { value })),
+  );
+  connection.database = input("database", { value: connection.database.value, list: "databases", oninput: forget });
+  const earliest = Math.min(
+    now(),
+    Math.max(Date.parse(context.branch.created_at) + 1000, now() - context.project.history_retention_seconds * 1000),
+  );
+  const [rows, diff] = [h("div"), h("div")];
+  let reading;
+
+  /** What is shown must belong to the chosen time. */
+  function forget() {
+    reading?.abort();
+    reading = new AbortController();
+    show(rows, () => null, null);
+    show(diff, () => h("p.padded.muted", "Preview to see which definitions a restore brings back (+) and removes (-)."), null);
+    return AbortSignal.any([reading.signal, context.signal]);
+  }
+
+  function preview() {
+    const [time, signal] = [picker.chosen(), forget()];
+    show(
+      rows,
+      async () => outcomeView(await inThePast(connection, time, (uri) => runScript(uri, sql.area.value, signal))),
+      loading("Reading the past…"),
+    );
+    show(diff, () => schemaDiff(context, connection.database.value, time), loading("Comparing the schemas…"));
+  }
+
+  function find() {
+    const [guess, signal, progress] = [picker.chosen(), forget(), h("span")];
+    const query = `SELECT FROM (${sql.area.value.replace(/;\s*$/, "")}\n) found LIMIT 1`;
+    async function hasRows(time) {
+      fill(progress, `Trying ${dateTime(time)}…`);
+      const found = inThePast(connection, time, (uri) => lookUp(uri, query, { signal }));
+      return (await found.catch((error) => (MISSING.has(error.code) ? [] : Promise.reject(error)))).length > 0;
+    }
+    async function search() {
+      const latest = now();
+      if (await hasRows(latest))
+        return warning("This query still returns rows. Write one for what is gone, such as SELECT * FROM orders WHERE id = 7.");
+      const time = await lastTimeThat(hasRows, { earliest, latest, guess });
+      if (!time)
+        return warning(
+          "The query returned no rows at any time that was tried. Check its names, or choose a time at which the rows existed and search again.",
+        );
+      picker.set(time);
+      preview();
+    }
+    show(rows, search, [loading(progress), h(".toolbar", button("Cancel", forget, "small"))]);
+  }
+
+  const picker = timePicker(earliest, forget);
+  const previewButton = button("Preview", preview, "primary");
+  const sql = editor(EXAMPLE, { rows: 3, run: () => previewButton.click() });
+  const tools = h(
+    ".toolbar",
+    previewButton,
+    button("Find the moment", find),
+    h("span.muted", "Finds the last time at which this query returned rows."),
+  );
+  const restore = button("Restore…", () => confirmRestore(context, picker.chosen()), "danger");
+  return [
+    heading("Restore", `Look at ${context.branch.name} as it was, then go back to that time.`),
+    card("1. Choose a time", null, picker.element),
+    card(
+      "2. Query the past",
+      [field("Database", connection.database), known, connection.fields.at(-1)],
+      sql.element,
+      tools,
+      rows,
+    ),
+    card("3. Check the schema changes", null, diff),
+    h(
+      ".card.tasks",
+      h(
+        "div",
+        h(
+          "div",
+          h("h2", "4. Restore"),
+          h("p.muted", "Connection strings stay the same, and the present state is kept as another branch."),
+        ),
+        restore,
+      ),
+    ),
+  ];
+}

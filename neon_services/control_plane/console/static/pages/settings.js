@@ -1,0 +1,91 @@
+import { change, session } from "../lib/api.js";
+import { h } from "../lib/dom.js";
+import { count, duration } from "../lib/format.js";
+import { checkbox, confirmLoss, field, form, input } from "../lib/forms.js";
+import { button, card, heading } from "../lib/ui.js";
+
+function remove(context) {
+  const { project, branches, endpoints } = context;
+  const names =
+    branches
+      .slice(0, 5)
+      .map((branch) => branch.name)
+      .join(", ") + (branches.length > 5 ? ", …" : "");
+  const losses = [
+    `This deletes ${count(branches.length, "branch", "branches")} (${names}) with all data, history and snapshots.`,
+    `It stops ${count(endpoints.length, "endpoint")} now.`,
+  ];
+  confirmLoss(
+    {
+      title: `Delete ${project.name}`,
+      losses,
+      more: h("p", "You can recover the project for 7 days."),
+      typed: project.name,
+      label: "Delete project",
+    },
+    async () => {
+      await change("DELETE", context.projectPath);
+      await context.done(`Deleted ${project.name}`, "#/projects");
+    },
+  );
+}
+
+function submit(context, values) {
+  const { settings, history_retention_seconds: retention } = context.project;
+  const [ips, logical] = [values.ips.split(/[\s,]+/).filter(Boolean), "logical" in values];
+  const project = { name: values.name.trim(), history_retention_seconds: Math.round(values.days * 86400), settings: {} };
+  const losses = [];
+  if (project.history_retention_seconds < retention)
+    losses.push(`History older than ${duration(project.history_retention_seconds)} is deleted and cannot be restored.`);
+  if (ips.join() !== settings.allowed_ips.ips.join()) {
+    project.settings.allowed_ips = { ips };
+    losses.push(
+      ips.length
+        ? `Clients outside ${ips.join(", ")} can no longer connect. That includes the SQL editor.`
+        : "Clients can connect from any address.",
+    );
+  }
+  if (logical !== settings.enable_logical_replication) {
+    project.settings.enable_logical_replication = logical;
+    losses.push(`Running endpoints restart and close their connections.${logical ? "" : " Subscribers get no more changes."}`);
+  }
+  const save = () => change("PATCH", context.projectPath, { project }).then(() => context.done("Saved the settings"));
+  return losses.length ? confirmLoss({ title: "Change the settings", losses, label: "Save" }, save) : save();
+}
+
+/** @param {import("../lib/context.js").Context} context */
+export default function settingsPage(context) {
+  const { id, name, settings, history_retention_seconds: retention } = context.project;
+  const fields = [
+    field("Name", input("name", { required: true, value: name })),
+    field(
+      "Days of history",
+      input("days", { type: "number", min: 0, step: "any", required: true, value: retention / 86400 }),
+      "How far back you can restore or branch.",
+    ),
+    field(
+      "Allowed IP addresses",
+      h("textarea", { name: "ips", rows: 3 }, settings.allowed_ips.ips.join("\n")),
+      "One address or network per line. An empty list allows all.",
+    ),
+    checkbox("logical", "Logical replication", settings.enable_logical_replication),
+  ];
+  const deletion = h(
+    "div",
+    h("span.muted", "Deletes all branches. You can recover them for 7 days."),
+    button("Delete project", () => remove(context), "bad"),
+  );
+  return [
+    heading("Settings", ["Project ", h("code", id)]),
+    h(
+      "fieldset.stack",
+      { disabled: session.read_only },
+      card(
+        "General",
+        null,
+        form(fields, "Save", (values) => submit(context, values)),
+      ),
+      card("Delete", null, h(".tasks", deletion)),
+    ),
+  ];
+}

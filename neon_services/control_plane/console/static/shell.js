@@ -1,0 +1,93 @@
+// The frame around every page: navigation, the branch switcher, theme and logout.
+
+import { logOut, session } from "./lib/api.js";
+import { endpointState } from "./lib/context.js";
+import { h } from "./lib/dom.js";
+import { select } from "./lib/forms.js";
+import { icon } from "./lib/icons.js";
+import { actions, badge, button } from "./lib/ui.js";
+
+/** By file name in pages/. A page may need `data` access, an `endpoint`, or a key for the whole `cluster`. */
+export const PAGES = new Map([
+  ["branches", { group: "Project", title: "Branches" }],
+  ["settings", { group: "Project", title: "Settings" }],
+  ["branch", { group: "Branch", title: "Overview" }],
+  ["sql", { group: "Branch", title: "SQL editor", data: true, endpoint: true }],
+  ["tables", { group: "Branch", title: "Tables", data: true, endpoint: true }],
+  ["restore", { group: "Branch", title: "Restore", data: true }],
+  ["snapshots", { group: "Branch", title: "Snapshots" }],
+  ["roles", { group: "Branch", title: "Roles & databases" }],
+  ["monitoring", { group: "Branch", title: "Monitoring", endpoint: true }],
+  ["queries", { group: "Branch", title: "Slow queries", data: true, endpoint: true }],
+  ["logs", { group: "Branch", title: "Logs", data: true, endpoint: true }],
+  ["projects", { group: "Account", title: "Projects" }],
+  ["keys", { group: "Account", title: "API keys", cluster: true }],
+  ["audit", { group: "Account", title: "Audit log" }],
+  ["cluster", { group: "Account", title: "Cluster", cluster: true }],
+]);
+
+const { style } = document.documentElement;
+style.colorScheme = localStorage.getItem("theme");
+
+function switchTheme() {
+  const isDark = style.colorScheme ? style.colorScheme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  localStorage.setItem("theme", (style.colorScheme = isDark ? "light" : "dark"));
+}
+
+function links(context, group) {
+  const pages = [...PAGES].filter(([, page]) => page.group === group && !(page.cluster && session.project_id));
+  return pages.map(([name, { title }]) => {
+    const href = group === "Account" ? `#/${name}` : context.link(name);
+    const onclick = () => href === location.hash && context.render();
+    return h("a", { href, onclick, "aria-current": name === context.page && "page" }, icon(name), title);
+  });
+}
+
+function breadcrumbs(context) {
+  const { project, branch, branches } = context;
+  const options = branches.map(({ id, name }) => [id, name]).sort((a, b) => a[1].localeCompare(b[1]));
+  const onchange = (event) => location.assign(context.link(context.page, { branch: event.target.value }));
+  const switcher = select("", options, branch.id, { id: "switcher", "aria-label": "Branch", onchange });
+  const isOfBranch = PAGES.get(context.page).group === "Branch";
+  return [
+    h("a", { href: context.link("branches") }, project.name),
+    isOfBranch && [h("span.muted", "/"), switcher, h(".wide", endpointState(context.branchEndpoints[0]))],
+  ];
+}
+
+/** @param {import("./lib/context.js").Context} context @param {import("./lib/dom.js").Content} [page] */
+export function shell(context, page) {
+  const main = h("main.stack", { id: "main", tabindex: -1 }, page);
+  const groups = context.branch ? ["Project", "Branch", "Account"] : ["Account"];
+  const key = h("span", h("small.muted", "API key"), session.key_name);
+  const nav = h(
+    "nav",
+    { "aria-label": "Pages" },
+    groups.map((group) => [h("h2", group), links(context, group)]),
+    h("footer", key, button("Log out", logOut, "small")),
+  );
+  const menu = button(icon("menu"), () => (menu.ariaExpanded = nav.classList.toggle("open")), "quiet.narrow", {
+    "aria-label": "Menu",
+    "aria-expanded": "false",
+  });
+  const brand = h(
+    "a.brand",
+    { href: "#/projects", "aria-label": "Home" },
+    h("img", { src: "logo.svg", alt: "" }),
+    h("span.wide", "Postgres console"),
+  );
+  const theme = button(icon("moon"), switchTheme, "quiet", { "aria-label": "Switch theme" });
+  const top = h(
+    "header.top",
+    brand,
+    h(".crumbs", context.branch && breadcrumbs(context)),
+    actions(session.read_only && badge("Read-only", "wide"), theme, menu),
+  );
+  return h(
+    ".shell",
+    button("Skip to content", () => main.focus(), "skip"),
+    top,
+    nav,
+    main,
+  );
+}

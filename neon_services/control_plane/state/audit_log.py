@@ -1,0 +1,123 @@
+"""The audit log: one object per request, at ``control/audit/DAY/PROJECT/ID.json``.
+
+A background task writes the events, so that an outage of the bucket does not stop requests that can do without it.
+"""
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import time
+from pathlib import PurePosixPath
+
+import msgspec
+
+from neon_services.control_plane.state.log import decode_object, encode_object
+from neon_services.ground.remote_storage import RemoteStorage, RemoteStorageError
+
+log = logging.getLogger(__name__)
+
+PREFIX = "control/audit/"
+RETENTION_S = 90 * 86400
+PENDING_MAX = 10_000
+_BATCH = 8  # concurrent requests to the bucket
+_PRUNE_EVERY_S = 86400
+_CLOSE_TIMEOUT_S = 2.0
+
+
+class Event(msgspec.Struct, frozen=True):
+    """One request."""
+
+    id: int  #: when it arrived, in nanoseconds
+    key_id: int
+    key_name: str
+    via: str
+    method: str
+    path: str
+    project_id: str | None
+    subject: str = ""
+    fields: list[str] = []
+    status: int | None = None  #: None while it runs, and when its control plane died first
+
+
+def _day(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d", time.gmtime(seconds))
+
+
+def _id_of(key: str) -> int:
+    return int(PurePosixPath(key).stem)
+
+
+class AuditLog:
+    """One control plane's writer and reader."""
+
+    def __init__(self, storage: RemoteStorage) -> None:
+        self._storage = storage
+        self._pending: dict[str, Event] = {}
+        self._recorded = asyncio.Event()
+
+    def record(self, event: Event) -> None:
+        """Queue an event; it replaces an earlier one with its ID."""
+        key = f"{PREFIX}{_day(event.id / 1e9)}/{event.project_id or '_'}/{event.id}.json"
+        if len(self._pending) >= PENDING_MAX and key not in self._pending:
+            log.error("the audit queue is full, so this event is not stored in the bucket: %r", event)
+            return
+        self._pending[key] = event
+        self._recorded.set()
+
+    async def flush(self) -> None:
+        """Write all queued events. Raises RemoteStorageError; they stay queued then."""
+        while batch := list(itertools.islice(self._pending, _BATCH)):
+            # All writes end before a retry, or a late one could replace a newer version of its event.
+            for outcome in await asyncio.gather(*map(self._write, batch), return_exceptions=True):
+                if outcome is not None:
+                    raise outcome
+
+    async def _write(self, key: str) -> None:
+        event = self._pending[key]
+        await self._storage.put(key, encode_object(msgspec.to_builtins(event)))
+        if self._pending[key] is event:
+            del self._pending[key]
+
+    async def keep_writing(self) -> None:
+        """Until cancelled."""
+        while True:
+            self._recorded.clear()
+            await self.flush()
+            await self._recorded.wait()
+
+    async def close(self) -> None:
+        """Write what is left, or else put it into the service's log."""
+        with contextlib.suppress(TimeoutError, RemoteStorageError):  # reported for each event below
+            await asyncio.wait_for(self.flush(), _CLOSE_TIMEOUT_S)
+        for event in self._pending.values():
+            log.error("the bucket did not accept this audit event before the stop: %r", event)
+
+    async def prune(self) -> None:
+        """Delete the days beyond the retention."""
+        for day in await self._storage.list_directories(PREFIX):
+            if day < _day(time.time() - RETENTION_S):
+                await self._storage.delete(await self._storage.list_keys(f"{PREFIX}{day}/"))
+
+    async def keep_pruning(self) -> None:
+        """Until cancelled."""
+        while True:
+            await self.prune()
+            await asyncio.sleep(_PRUNE_EVERY_S)
+
+    async def read(self, project_id: str | None, before: int, limit: int) -> list[Event]:
+        """The newest events with a lower ID, of one project or of all. Raises RemoteStorageError, CorruptionError."""
+        pending = {key: e for key, e in self._pending.items() if project_id in (None, e.project_id) and e.id < before}
+        first, last = _day(time.time() - RETENTION_S), _day(before / 1e9)
+        stored: set[str] = set()
+        for day in reversed(await self._storage.list_directories(PREFIX)):
+            if first <= day <= last and len(stored) < limit:
+                keys = await self._storage.list_keys(f"{PREFIX}{day}/{project_id}/" if project_id else f"{PREFIX}{day}/")
+                stored.update(key for key in keys if _id_of(key) < before)
+        turn = asyncio.Semaphore(_BATCH)
+
+        async def load(key: str) -> Event:
+            async with turn:
+                return pending.get(key) or msgspec.convert(decode_object(key, await self._storage.get(key)), Event)
+
+        return await asyncio.gather(*map(load, sorted(stored | pending.keys(), key=_id_of, reverse=True)[:limit]))

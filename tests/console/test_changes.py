@@ -1,0 +1,143 @@
+"""Each change that the console offers has its effect."""
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.integration.test_local import execute
+from tests.support.console_support import Project
+
+pytestmark = [pytest.mark.long]
+
+
+def test_a_project_is_created_connected_to_deleted_and_recovered(tab):
+    tab.click("New project")
+    tab.submit("Create project", {"Name": "blog"})
+    tab.click("Connect")
+    expect(tab.dialog.locator("pre")).to_contain_text(":••••••••@")
+    tab.photograph("connect")
+    tab.dialog.get_by_label("Show password").check()
+    expect(tab.dialog.locator("pre")).to_contain_text("npg_")
+    uri = tab.dialog.locator("pre").inner_text()
+    execute(uri, "CREATE TABLE posts AS SELECT 1")
+    tab.page.keyboard.press("Escape")
+    tab.page.get_by_role("link", name="Settings").click()
+    tab.page.get_by_label("Days of history").fill("2")
+    tab.click("Save")
+    expect(tab.dialog).to_contain_text("History older than 2 d is deleted")
+    tab.submit("Save")
+    expect(tab.page.get_by_label("Days of history")).to_have_value("2")
+    tab.click("Delete project")
+    tab.click("Delete project", tab.dialog)
+    expect(tab.dialog.get_by_role("alert")).to_contain_text("Nothing was changed")
+    tab.photograph("delete")
+    tab.submit("Delete project", {"to confirm": "blog"})
+    tab.click("Recover", tab.row("blog"))
+    expect(tab.main.get_by_role("link", name="blog")).to_be_visible()
+    assert execute(uri, "TABLE posts") == [(1,)]
+
+
+def test_a_branch_is_renamed_protected_reset_and_deleted(tab, project):
+    branch = project.add_branch("dev")
+    project.sql("CREATE TABLE own ()", branch)
+    tab.open(f"{project.path}/branch?branch={branch}")
+    tab.click("Rename")
+    tab.submit("Rename", {"Name": "test"})
+    tab.click("Protect")
+    expect(tab.main.get_by_role("button", name="Delete branch")).to_be_disabled()
+    tab.click("Unprotect")
+    tab.submit("Unprotect")
+    tab.click("Reset")
+    tab.submit("Reset branch")
+    assert project.sql("SELECT to_regclass('own')", branch) == [(None,)]
+    tab.click("Delete branch")
+    expect(tab.dialog).to_contain_text("All databases of test")
+    tab.submit("Delete branch", {"to confirm": "test"})
+    assert branch not in {found["id"] for found in project.branches().values()}
+
+
+def test_endpoint_settings_and_replicas(tab, project):
+    tab.open(f"{project.path}/branch")
+    tab.click("Edit")
+    tab.photograph("endpoint")
+    tab.submit("Save", {"Postgres settings": "work_mem = '9MB'\n\n", "Suspend after": "-1"})
+    assert project.sql("SHOW work_mem") == [("9MB",)]
+    expect(tab.row("Primary")).to_contain_text("Never")
+    tab.click("Add read replica")
+    expect(tab.row("Read replica")).to_be_visible()
+    tab.open(f"{project.path}/sql")
+    tab.page.get_by_label("Endpoint").select_option(index=1)
+    tab.run("SELECT pg_is_in_recovery()")
+    expect(tab.cells).to_have_text(["t"])
+    tab.open(f"{project.path}/branch")
+    tab.click("Delete", tab.row("Read replica"))
+    tab.submit("Delete endpoint")
+    tab.click("Suspend")
+    tab.submit("Suspend")
+    assert [found["current_state"] for found in project.api("GET", f"/branches/{project.main}/endpoints")["endpoints"]] == [
+        "idle"
+    ]
+
+
+def test_roles_and_databases(tab, project):
+    tab.open(f"{project.path}/roles")
+    tab.click("New role")
+    tab.submit("Create role", {"Name": "app"})
+    expect(tab.dialog).to_contain_text(project.api("GET", f"/branches/{project.main}/roles/app/reveal_password")["password"])
+    tab.click("Close", tab.dialog)
+    tab.click("New database")
+    tab.submit("Create database", {"Name": "shop", "Owner": "app"})
+    assert project.sql("SELECT datdba::regrole::text FROM pg_database WHERE datname = 'shop'") == [("app",)]
+    tab.click("Delete", tab.row("shop").last)
+    tab.submit("Delete database", {"to confirm": "shop"})
+    tab.click("Delete", tab.row("app"))
+    tab.submit("Delete role")
+    assert project.sql("SELECT to_regrole('app')") == [(None,)]
+
+
+def test_a_role_called_dot_dot_does_not_delete_its_branch(tab, project):
+    branch = project.add_branch("dots")
+    project.sql('CREATE ROLE ".."', branch)
+    tab.open(f"{project.path}/roles?branch={branch}")
+    tab.click("Delete", tab.row(".."))
+    tab.click("Delete role", tab.dialog)
+    expect(tab.dialog.get_by_role("alert")).to_contain_text("Rename the object with SQL")
+
+
+def test_snapshots_and_their_schedule(tab, project):
+    tab.open(f"{project.path}/snapshots")
+    tab.click("Add schedule")
+    tab.submit("Save", {"Frequency": "weekly"})
+    expect(tab.row("Every Monday at 03:00 UTC")).to_contain_text("14 d")
+    tab.click("New snapshot")
+    tab.submit("Create snapshot", {"Name": "a & b"})
+    tab.click("Restore", tab.row("a & b"))
+    tab.submit("Create branch", {"Name": "inspected"})
+    assert "inspected" in project.branches()
+
+
+def test_schema_only_and_masked_branches(tab, site):
+    project = Project(site, "private")
+    project.sql("""CREATE TABLE people AS SELECT 1 AS id, 'marker@example.org' AS "e Mail", 'marker' AS name, 7 AS pin""")
+    tab.open(project.path)
+    tab.click("New branch")
+    tab.submit("Create branch", {"Name": "bare", "Contents": "schema"})
+    assert project.sql("TABLE people", project.branches()["bare"]["id"]) == []
+    tab.open(project.path)
+    tab.click("New branch")
+    tab.dialog.get_by_label("Name").fill("shared")
+    tab.dialog.get_by_label("Contents").select_option("masked")
+    for column, rule in (("e Mail", "Fake email"), ("name", "Hash"), ("pin", "Set to NULL")):
+        tab.dialog.get_by_label(f"Rule for people.{column}").select_option(rule)
+    tab.click("Keep all other columns unmasked", tab.dialog)
+    tab.photograph("masking")
+    tab.submit("Create branch")
+    expect(tab.main.get_by_role("heading", level=1)).to_have_text("sharedmasked")
+    ((number, email, name, pin),) = project.sql("TABLE people", project.branches()["shared"]["id"])
+    assert (number, pin) == (1, None) and "@" in email and "marker" not in email + name
+
+
+def test_the_only_pageserver_cannot_be_drained(tab):
+    tab.open("/cluster")
+    tab.click("Drain", tab.page.get_by_role("region", name="Pageservers"))
+    tab.click("Drain", tab.dialog)
+    expect(tab.dialog.get_by_role("alert")).to_contain_text("pageserver")
