@@ -1339,6 +1339,82 @@ paths:
         '404': {$ref: '#/components/responses/404'}
         '422': {$ref: '#/components/responses/422'}
         default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/endpoints/{endpoint_id}/logs:
+    get:
+      tags: [Endpoints]
+      summary: Read the Postgres log, from its end; not with a read-only key
+      operationId: get_projects_project_id_endpoints_endpoint_id_logs
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: endpoint_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: cursor
+        in: query
+        required: false
+        schema: {type: string, description: The cursor of the previous page.}
+      - name: limit
+        in: query
+        required: false
+        schema: {type: integer, description: 'Page size, from 1 to 1000. Defaults to 200.'}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [lines, pagination]
+                properties:
+                  lines:
+                    type: array
+                    items: {type: string}
+                    description: Oldest first.
+                  pagination:
+                    type: object
+                    properties:
+                      cursor: {type: string, description: Pass it to get older lines. Absent at the beginning of the log.}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '422': {$ref: '#/components/responses/422'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/endpoints/{endpoint_id}/metrics:
+    get:
+      tags: [Endpoints]
+      summary: Get the CPU, memory, connections, cache hit ratio and lag of the last hour
+      operationId: get_projects_project_id_endpoints_endpoint_id_metrics
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: endpoint_id
+        in: path
+        required: true
+        schema: {type: string}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [interval_seconds, samples]
+                properties:
+                  interval_seconds: {type: integer}
+                  samples:
+                    type: array
+                    items: {$ref: '#/components/schemas/Sample'}
+                    description: Oldest first. There are none for suspended time.
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        default: {$ref: '#/components/responses/Other'}
   /projects/{project_id}/endpoints/{endpoint_id}/start:
     post:
       tags: [Endpoints]
@@ -2281,11 +2357,16 @@ components:
         pooler_mode: {type: string, description: Must be transaction.}
     Project:
       type: object
-      required: [id, name, pg_version, history_retention_seconds, proxy_host, settings, default_endpoint_settings, created_at, updated_at,
-        store_passwords, platform_id, region_id, provisioner, creation_source, owner_id, consumption_period_start, consumption_period_end,
-        cpu_used_sec, compute_time_seconds, active_time, active_time_seconds, data_storage_bytes_hour, data_transfer_bytes, written_data_bytes,
+      required: [active_time_seconds, compute_time_seconds, cpu_used_sec, written_data_bytes, data_transfer_bytes, id, name, pg_version,
+        history_retention_seconds, proxy_host, settings, default_endpoint_settings, created_at, updated_at, store_passwords, platform_id,
+        region_id, provisioner, creation_source, owner_id, consumption_period_start, consumption_period_end, active_time, data_storage_bytes_hour,
         branch_logical_size_limit, branch_logical_size_limit_bytes]
       properties:
+        active_time_seconds: {type: integer, description: How long endpoints have run.}
+        compute_time_seconds: {type: integer, description: 'The active time, multiplied by autoscaling_limit_max_cu.'}
+        cpu_used_sec: {type: integer, description: The CPU time of endpoints.}
+        written_data_bytes: {type: integer, description: WAL written.}
+        data_transfer_bytes: {type: integer, description: What Postgres has sent to clients.}
         id: {type: string}
         name: {type: string}
         pg_version: {type: integer}
@@ -2303,22 +2384,27 @@ components:
         provisioner: {type: string, description: A placeholder.}
         creation_source: {type: string, description: A placeholder.}
         owner_id: {type: string, description: A placeholder.}
-        consumption_period_start: {type: string, format: date-time, description: A placeholder.}
-        consumption_period_end: {type: string, format: date-time, description: A placeholder.}
-        cpu_used_sec: {type: integer, description: Not measured; always 0.}
-        compute_time_seconds: {type: integer, description: Not measured; always 0.}
-        active_time: {type: integer, description: Not measured; always 0.}
-        active_time_seconds: {type: integer, description: Not measured; always 0.}
-        data_storage_bytes_hour: {type: integer, description: Not measured; always 0.}
-        data_transfer_bytes: {type: integer, description: Not measured; always 0.}
-        written_data_bytes: {type: integer, description: Not measured; always 0.}
+        consumption_period_start: {type: string, format: date-time, description: The counters run from the project's creation until
+            now.}
+        consumption_period_end: {type: string, format: date-time, description: The counters run from the project's creation until
+            now.}
+        active_time: {type: integer, description: The same as active_time_seconds.}
+        data_storage_bytes_hour: {type: integer, description: 'The stored size, integrated over time.'}
+        logical_size: {type: integer, description: 'The sum over its branches, in bytes.'}
+        stored_size: {type: integer, description: Bytes of all its layer files.}
+        synthetic_storage_size: {type: integer, description: 'An estimate in bytes, of the data once and the retained WAL.'}
         branch_logical_size_limit: {type: integer, description: Not enforced; always 0.}
         branch_logical_size_limit_bytes: {type: integer, description: Not enforced; always 0.}
     Branch:
       type: object
-      required: [id, project_id, name, current_state, pg_version, default, protected, primary, created_at, updated_at, state_changed_at,
-        creation_source, init_source, cpu_used_sec, compute_time_seconds, active_time_seconds, written_data_bytes, data_transfer_bytes]
+      required: [active_time_seconds, compute_time_seconds, cpu_used_sec, written_data_bytes, data_transfer_bytes, id, project_id,
+        name, current_state, pg_version, default, protected, primary, created_at, updated_at, state_changed_at, creation_source, init_source]
       properties:
+        active_time_seconds: {type: integer, description: How long endpoints have run.}
+        compute_time_seconds: {type: integer, description: 'The active time, multiplied by autoscaling_limit_max_cu.'}
+        cpu_used_sec: {type: integer, description: The CPU time of endpoints.}
+        written_data_bytes: {type: integer, description: WAL written.}
+        data_transfer_bytes: {type: integer, description: What Postgres has sent to clients.}
         id: {type: string}
         project_id: {type: string}
         name: {type: string}
@@ -2339,11 +2425,8 @@ components:
         state_changed_at: {type: string, format: date-time}
         creation_source: {type: string, description: A placeholder.}
         init_source: {type: string, description: A placeholder.}
-        cpu_used_sec: {type: integer, description: Not measured; always 0.}
-        compute_time_seconds: {type: integer, description: Not measured; always 0.}
-        active_time_seconds: {type: integer, description: Not measured; always 0.}
-        written_data_bytes: {type: integer, description: Not measured; always 0.}
-        data_transfer_bytes: {type: integer, description: Not measured; always 0.}
+        logical_size: {type: integer, description: Bytes of the tables and indexes of all databases. Absent until it is measured.}
+        stored_size: {type: integer, description: Bytes of its own layer files.}
     Annotation:
       type: object
       required: [object, value]
@@ -2418,6 +2501,24 @@ components:
         provisioner: {type: string, description: A placeholder.}
         creation_source: {type: string, description: A placeholder.}
         pooler_mode: {type: string, description: Always transaction.}
+    Sample:
+      type: object
+      required: [time, cpu_cores, memory_bytes, connections, cache_hit_ratio, lag_bytes]
+      properties:
+        time: {type: string, format: date-time, description: The end of the interval.}
+        cpu_cores:
+          type: [number, 'null']
+          description: The average in the interval. Each figure is null when it is unknown.
+        memory_bytes:
+          type: [integer, 'null']
+        connections:
+          type: [integer, 'null']
+        cache_hit_ratio:
+          type: [number, 'null']
+          description: The share of block accesses that shared buffers served, from 0 to 1.
+        lag_bytes:
+          type: [integer, 'null']
+          description: WAL that the pageserver has not received, or that a replica has not replayed.
     Role:
       type: object
       required: [branch_id, name, authentication_method, protected, created_at, updated_at]

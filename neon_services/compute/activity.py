@@ -29,10 +29,17 @@ SELECT max(CASE
     WHEN backend_type = 'client backend' AND state IS NOT NULL THEN now()
     WHEN backend_type IN ('walsender', 'autovacuum worker', 'pg_cron') THEN now()
     WHEN backend_type LIKE 'logical replication%worker' THEN now()
-  END), now(), (SELECT sum(sessions)::bigint FROM pg_stat_database)
+  END), now(), (SELECT sum(sessions)::bigint FROM pg_stat_database),
+  count(*) FILTER (WHERE backend_type = 'client backend'),
+  -- without the shared catalogs, which this query reads
+  (SELECT sum(pg_stat_get_db_blocks_hit(oid)) FROM pg_database),
+  (SELECT sum(pg_stat_get_db_blocks_fetched(oid) - pg_stat_get_db_blocks_hit(oid)) FROM pg_database),
+  -- the walproposer reports as replayed what the pageserver has received
+  (SELECT max(sent_lsn - replay_lsn) FROM pg_stat_get_wal_senders() WHERE sync_priority > 0)
 FROM pg_stat_activity
 WHERE (usename = '{SUPERUSER}' AND client_port = -1 AND application_name IN ('compute_ctl', 'walproposer')) IS NOT TRUE
 """
+_FIGURES = ("connections", "buffer_hits", "buffer_reads", "pageserver_lag_bytes")
 
 
 class ActivityWatch:
@@ -43,6 +50,7 @@ class ActivityWatch:
         self._wanted = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
         self._own_sessions = 0  # that the statistics have yet to count
+        self.figures: dict[str, int] = {}  #: of the last look
 
     async def connect_unnoticed(self, server: Server, database: str) -> Session:
         """A session that does not postpone the suspension."""
@@ -73,7 +81,8 @@ class ActivityWatch:
                         waiting, self._waiting = self._waiting, []
                         row = await (await session.execute(_QUERY)).fetchone()
                         assert row is not None
-                        used, now, counted = row
+                        used, now, counted, *figures = row
+                        self.figures = {name: int(n) for name, n in zip(_FIGURES, figures, strict=True) if n is not None}
                         new = 0 if sessions is None else counted - sessions
                         own = self._own_sessions if sessions is None or new < 0 else min(new, self._own_sessions)
                         self._own_sessions -= own
@@ -89,5 +98,6 @@ class ActivityWatch:
                             async with asyncio.timeout(POLL_S):
                                 await self._wanted.wait()
             except psycopg.Error as error:
+                self.figures = {}
                 log.debug("activity: %s", error)  # Postgres is stopping, or out of connections for a while
             await asyncio.sleep(POLL_S)

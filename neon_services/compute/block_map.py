@@ -40,7 +40,7 @@ STATE_FILE = 1
 STATE_NO_FILE = 2
 #: Behind the fixed part: the library's counters, then horizon, cached blocks, and the offset of the later entries.
 _CHANGING = struct.Struct("<104x16Q3Q")
-_FETCHED, _EVICTED = 0, 5
+_FETCHED, _EVICTED, _SENT = 0, 5, 6
 _LATER_SLOTS = (1 << 16) + 48000
 
 SIZE_ROW = np.dtype([("spc", "<u4"), ("db", "<u4"), ("rel", "<u4"), ("fork", "<u4"), ("nblocks", "<u4")])
@@ -64,6 +64,7 @@ class CacheState:
     cached_bytes: int
     fetched_pages: int
     evicted_pages: int
+    sent_bytes: int = 0  #: to clients
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,9 +91,8 @@ def read_cache_state(path: Path) -> CacheState:
         header = file.read(_CHANGING.size).ljust(_CHANGING.size, b"\0")
     *counters, horizon, blocks, _ = _CHANGING.unpack(header)
     base_lsn = _FIXED.unpack_from(header, _PREFIX.size)[1]
-    return CacheState(
-        Lsn(horizon or base_lsn), blocks * BLOCK_SIZE if blocks < 1 << 63 else 0, counters[_FETCHED], counters[_EVICTED]
-    )
+    cached_bytes = blocks * BLOCK_SIZE if blocks < 1 << 63 else 0
+    return CacheState(Lsn(horizon or base_lsn), cached_bytes, counters[_FETCHED], counters[_EVICTED], counters[_SENT])
 
 
 def read_sizes(content: bytes) -> np.ndarray:

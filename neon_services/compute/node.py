@@ -168,7 +168,7 @@ class ComputeNode:
             return {}
         cache = self.cache_state()
         pages = {"cache_bytes": cache.cached_bytes, "fetched_pages": cache.fetched_pages, "evicted_pages": cache.evicted_pages}
-        return {**pages, "pooler_failed": int(self.pooler.has_failed)}
+        return {**pages, **self.activity.figures, "sent_bytes": cache.sent_bytes, "pooler_failed": int(self.pooler.has_failed)}
 
     def outcomes(self) -> dict[int, Outcome]:
         """How the catalog changes of the specification have ended, as far as they have."""

@@ -15,6 +15,8 @@ from neon_services.compute_agent.directory import Trash
 from neon_services.compute_agent.endpoint import CONFIG, Endpoint, Place
 from neon_services.compute_agent.installation import Installation
 from neon_services.compute_agent.launcher import Launcher
+from neon_services.compute_agent.log_files import read_page
+from neon_services.compute_agent.metering import INTERVAL_S, Metering
 from neon_services.compute_agent.parking import Parking
 from neon_services.compute_agent.resting_ports import RestingPorts
 from neon_services.compute_agent.upgrade import Upgrade
@@ -23,6 +25,7 @@ from neon_services.ground.http import ApiError
 from neon_services.ground.postgres_messages import CANNOT_START, NEEDS_PRIMARY
 from neon_services.ground.tls import ServerTls
 from neon_services.protocols.collations import CollationReport
+from neon_services.protocols.usage import Disk, HostUsage, LogPage, Samples
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +60,7 @@ class Agent:
         trash = Trash(directory / "_trash")
         left = RestingPorts(directory)
         self._parking = Parking(directory, trash)
+        self._metering = Metering(directory / "_usage")
         self._place = Place(
             settings,
             launcher,
@@ -67,6 +71,7 @@ class Agent:
             most,
             left_ports=left,
             parking=self._parking if settings.warm_wake else None,
+            metering=self._metering,
         )
         self._endpoints: dict[str, Endpoint] = {}
         self._past_starts = asyncio.Lock()
@@ -89,6 +94,30 @@ class Agent:
         await asyncio.gather(*(endpoint.find() for endpoint in endpoints))
         self._endpoints = {endpoint.id: endpoint for endpoint in endpoints if endpoint.file is not None}
 
+    async def keep_measuring(self) -> None:
+        """Until cancelled."""
+        while True:
+            began = time.monotonic()
+            self._metering.prune(self._place.running, time.time())
+            await asyncio.gather(*(endpoint.measure(sample=True) for endpoint in self._endpoints.values() if endpoint.serves))
+            await asyncio.shield(self._metering.save())  # its thread must not overlap with the save in close()
+            await asyncio.sleep(began + INTERVAL_S - time.monotonic())
+
+    def usage(self) -> HostUsage:
+        """Asks no compute."""
+        disk = shutil.disk_usage(self._directory)
+        return HostUsage(self._metering.meters, Disk(disk.free, disk.total))
+
+    def samples(self, endpoint_id: str) -> Samples:
+        """An endpoint's recent metrics; none if it has not run here."""
+        return self._metering.samples(endpoint_id, time.time())
+
+    async def log_page(self, endpoint_id: str, limit: int, cursor: str) -> LogPage:
+        """Part of an endpoint's log; empty if it has not run here."""
+        if endpoint_id not in self._endpoints:
+            return LogPage([])
+        return await asyncio.to_thread(read_page, self._directory / f"{endpoint_id}.log", limit, cursor)
+
     def reload(self) -> None:
         """Give every Postgres the certificate of now."""
         for endpoint in self._endpoints.values():
@@ -98,6 +127,7 @@ class Agent:
         """Stop the computes, or leave them to the next agent."""
         stop = self._place.launcher.computes_end()
         await asyncio.gather(*(endpoint.close(stop=stop) for endpoint in self._endpoints.values()))
+        await self._metering.save()
 
     @contextlib.contextmanager
     def _use(self, endpoint_id: str, kind: type[Endpoint] = Endpoint) -> Iterator[Endpoint]:

@@ -3,7 +3,7 @@
 ::
 
     compute_agent.service     Delegate=yes, so it belongs to the unit's user; KillMode=process, so computes outlive the agent
-    |- _agent                 the agent, the template of computes, and what brings their output to the journal
+    |- _agent                 the agent, the template of computes, and what brings their output to the logs
     `- ep-quiet-lake-1234     compute_ctl, walproposer and Postgres of one endpoint, with its limits
 
 An endpoint needs no unit, which would cost each start a second of imports; ``sandbox.py`` keeps it from the others. A control
@@ -24,6 +24,7 @@ from pathlib import Path
 
 from neon_services.compute_agent import sandbox
 from neon_services.compute_agent.directory import Directory
+from neon_services.compute_agent.resources import Resources, of_cgroup
 from neon_services.compute_agent.sizing import UNIT_MEMORY_BYTES as UNIT_MEMORY_BYTES
 from neon_services.compute_agent.sizing import UNRESERVED_UNITS
 from neon_services.compute_agent.template import Start, Template
@@ -131,6 +132,10 @@ class CgroupLauncher:
                     (self._top / endpoint_id / name).write_text(value)
                 except OSError as error:
                     log.error("%s runs without the limit %s = %s: %s", endpoint_id, name, value, error)
+
+    def resources(self, endpoint_id: str, pid: int) -> Resources:
+        """From the endpoint's group: the unit hides other users' processes."""
+        return of_cgroup(self._top / endpoint_id)
 
     def user(self, port: int) -> int:
         """One for each port."""

@@ -25,10 +25,12 @@ from aiohttp.http import HttpProcessingError
 from neon_services.compute_agent.directory import Directory
 from neon_services.compute_agent.launcher import Launcher
 from neon_services.compute_agent.processes import NotifySocket, WatchedProcess, is_locked
+from neon_services.compute_agent.resources import Resources
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import ApiError, read_at_most
 from neon_services.protocols.catalogs import Outcome
 from neon_services.protocols.collations import CHECK_TIMEOUT_S, CollationReport
+from neon_services.protocols.usage import AMOUNT_MAX
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +40,7 @@ CRASH_GRACE_S = 5.0  # for a compute_ctl that has nothing to save
 REQUEST_TIMEOUT_S = 60.0
 _FIND_TIMEOUT_S = 10.0  # nothing wakes on this host until the agent has found all that runs
 _PROMOTE_TIMEOUT_S = 10.0
+_MEASURE_TIMEOUT_S = 1.0  # a stop waits for it
 _ANSWER_BYTES, _ERROR_CHARACTERS = 1 << 16, 2048
 _REPORT_BYTES = 16 << 20
 
@@ -187,6 +190,11 @@ class Compute:
         return self._postmaster.alive
 
     @property
+    def has_served(self) -> bool:
+        """Whether its Postgres was found. Only then is ``started_at`` the same for every agent."""
+        return self._postmaster is not None
+
+    @property
     def serves(self) -> bool:
         """Whether it accepts connections, as far as anybody can know: Postgres and compute_ctl live at this moment."""
         parts = (self._process, self._postmaster)
@@ -202,6 +210,18 @@ class Compute:
     async def ask_last_active(self, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         """Bring ``last_active`` up to date. Raises ComputeFailed."""
         self.last_active = (await self._request("GET", "/status?look", timeout_s=timeout_s)).last_active or self.last_active
+
+    async def measure(self) -> tuple[Resources, dict[str, int]]:
+        """What the kernel and compute_ctl know of it, as far as they answer. That is no activity for Postgres."""
+        name, resources, figures = self._directory.path.name, Resources(), {}
+        try:
+            if self._process is not None:
+                resources = await asyncio.to_thread(self._launcher.resources, name, self._process.pid)
+            if self.serves:
+                figures = _Answer.parse((await self._exchange("GET", "/status", None, _MEASURE_TIMEOUT_S))[1]).figures
+        except (ComputeFailed, OSError, ValueError) as error:  # it may be ending just now
+            log.info("%s: cannot measure it: %s", name, error)
+        return resources, {figure: int(value) for figure, value in figures.items() if 0 <= value < AMOUNT_MAX}
 
     async def ask_outcomes(self) -> None:
         """Bring ``outcomes`` up to date. Raises ComputeFailed."""

@@ -21,6 +21,7 @@ import msgspec
 from neon_services.compute_agent.compute import STOP_TIMEOUT_S, Compute, ComputeFailed
 from neon_services.compute_agent.directory import Directory, Trash
 from neon_services.compute_agent.launcher import Launcher
+from neon_services.compute_agent.metering import Metering, Reading
 from neon_services.compute_agent.parking import Parking
 from neon_services.compute_agent.resting_ports import RestingPorts
 from neon_services.compute_agent.schema import dump_schema
@@ -70,6 +71,7 @@ class Place:
     left_ports: RestingPorts = field(default_factory=RestingPorts)
     reserved: dict[str, float] = field(default_factory=dict)
     parking: Parking | None = None
+    metering: Metering | None = None
 
     def free_units(self, but: str = "") -> float:
         """What is not reserved by other endpoints than this one."""
@@ -261,6 +263,19 @@ class Endpoint:
             except ComputeFailed as error:  # it may be ending just now
                 log.info("%s: %s", self.id, error)
 
+    async def measure(self, *, sample: bool) -> None:
+        """Count what its compute has used, if it has one."""
+        compute, file, metering = self._compute, self.file, self._place.metering
+        if compute is None or file is None or metering is None or not compute.has_served:
+            return
+        at, measured = time.time(), await compute.measure()
+        if self._compute is compute:  # else the run has had its last reading
+            project, branch = (str(file.wanted.config["spec"].get(name) or "") for name in ("project_id", "branch_id"))
+            reading = Reading(project, branch, file.wanted.compute_units, compute.started_at, at, *measured)
+            metering.count(self.id, reading)
+            if sample and compute.serves and not file.wanted.is_standby:
+                metering.add_sample(self.id, reading)
+
     def describe(self) -> dict[str, Any]:
         """The endpoint as the API shows it."""
         compute = self._compute
@@ -303,7 +318,7 @@ class Endpoint:
         self._drop_cache()
         self._leave_port()
         self.file = None
-        for suffix in (".log", ".log.old", ".new", ".fence", ".json"):
+        for suffix in (".log", ".log.old", ".log.new", ".new", ".fence", ".json"):
             self._file_path.with_suffix(suffix).unlink(missing_ok=True)
 
     def _drop_cache(self) -> None:
@@ -436,6 +451,7 @@ class Endpoint:
         compute = self._compute
         if compute is None:
             return
+        await self.measure(sample=False)
         self._unwatch()
         in_order = compute.serves
         await compute.stop(patience_s)

@@ -13,8 +13,9 @@ from neon_services.compute_agent.agent import Agent
 from neon_services.compute_agent.installation import SettingsToCheck
 from neon_services.compute_agent.wanted import parse_wanted
 from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
-from neon_services.ground.http import ApiError, json_response, make_application, read_json_object, require_field
+from neon_services.ground.http import ApiError, json_response, make_application, query_int, read_json_object, require_field
 from neon_services.ground.pgbouncer import NoPooler, find_pgbouncer
+from neon_services.protocols.usage import LOG_LINES_MAX
 
 _LATE_S = 2.0  # less than a control plane waits before a failover
 _OPEN_PATHS = frozenset({"/metrics", "/v1/status"})
@@ -67,6 +68,9 @@ class HttpApi:
         router = application.router
         router.add_get("/v1/status", self._status)
         router.add_get("/v1/running", self._running)
+        router.add_get("/v1/usage", self._usage)
+        router.add_get("/v1/endpoint/{endpoint_id}/logs", self._logs)
+        router.add_get("/v1/endpoint/{endpoint_id}/metrics", self._samples)
         router.add_get("/v1/endpoint", self._list)
         router.add_get("/v1/endpoint/{endpoint_id}", self._describe)
         router.add_put("/v1/endpoint/{endpoint_id}", self._wake)
@@ -88,6 +92,17 @@ class HttpApi:
 
     async def _running(self, _: web.Request) -> web.Response:
         return json_response(self._agent.running() | {"clock": time.monotonic()})
+
+    async def _usage(self, _: web.Request) -> web.Response:
+        return json_response(msgspec.to_builtins(self._agent.usage()))
+
+    async def _logs(self, request: web.Request) -> web.Response:
+        limit = min(query_int(request, "limit") or LOG_LINES_MAX, LOG_LINES_MAX)
+        page = await self._agent.log_page(request.match_info["endpoint_id"], limit, request.query.get("cursor", ""))
+        return json_response(msgspec.to_builtins(page))
+
+    async def _samples(self, request: web.Request) -> web.Response:
+        return json_response(msgspec.to_builtins(self._agent.samples(request.match_info["endpoint_id"])))
 
     async def _list(self, _: web.Request) -> web.Response:
         return json_response({"endpoints": await self._agent.describe_all(), "pooler_problem": _pooler_problem()})

@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 from typing import Protocol
 
+from neon_services.compute_agent.resources import Resources, of_process_tree
 from neon_services.compute_agent.template import Start, Template
 
 
@@ -21,6 +22,10 @@ class Launcher(Protocol):
 
     def limit(self, endpoint_id: str, compute_units: float, reserved_units: float = 0) -> None:
         """Let the endpoint's processes have so much CPU time and memory at most, and the reserved units at least."""
+        ...
+
+    def resources(self, endpoint_id: str, pid: int) -> Resources:
+        """What the endpoint with this compute_ctl uses. Raises OSError."""
         ...
 
     def user(self, port: int) -> int:
@@ -65,6 +70,10 @@ class ProcessLauncher:
 
     def limit(self, endpoint_id: str, compute_units: float, reserved_units: float = 0) -> None:
         """Nothing: these are for machines that are somebody's own."""
+
+    def resources(self, endpoint_id: str, pid: int) -> Resources:
+        """From /proc."""
+        return of_process_tree(pid)
 
     def user(self, port: int) -> int:
         """The agent's."""

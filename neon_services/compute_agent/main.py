@@ -26,6 +26,7 @@ from neon_services.ground.libraries import require_a_server
 from neon_services.ground.net import parse_host_port
 from neon_services.ground.process import PidFile, configure_logging, notify_systemd, run_service, wait_for_stop_signal
 from neon_services.ground.reload import watch
+from neon_services.ground.supervision import supervise
 from neon_services.ground.units import parse_duration_ms
 
 log = logging.getLogger(__name__)
@@ -144,6 +145,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
     if certificate is not None:
         certificate.on_change = functools.partial(loop.call_soon_threadsafe, agent.reload)
     reloading = loop.create_task(watch([item for item in (keys, certificate) if item is not None], period_s))
+    measuring = supervise("measuring of endpoints", agent.keep_measuring)
     server = await serve(HttpApi(agent, arguments.id, settings.pg_distrib_dir).application(keys), host, port)
     log.info("listening on %s:%d", host, port)
     notify_systemd("READY=1")
@@ -153,6 +155,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
     finally:
         notify_systemd("STOPPING=1")
         reloading.cancel()
+        measuring.cancel()
         await server.cleanup()
         await agent.close()
         launcher.close()

@@ -18,9 +18,10 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 
-from neon_services.compute_agent import sandbox
+from neon_services.compute_agent import log_files, sandbox
 from neon_services.compute_agent.processes import name_process
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.forking import become, close_descriptors
@@ -41,8 +42,8 @@ class Start:
     postgres: str
     arguments: list[str]
     environment: dict[str, str]
-    #: The control group in which it runs, in a sandbox and with its output in the journal. Without one the output is in
-    #: DIRECTORY.log, and the kernel asks it to stop when the agent dies.
+    #: The control group in which it runs, in a sandbox and with its output in the journal as well as in DIRECTORY.log.
+    #: Without one, the kernel asks it to stop when the agent dies.
     cgroup: str | None = None
     names_user: bool = False  #: see sandbox.enter
 
@@ -107,18 +108,22 @@ class Template:
             self._process = None
 
 
-def _open_log(start: Start) -> int:
-    if start.cgroup is None:
-        path = Path(f"{start.directory}.log")
-        if path.exists():
-            path.replace(f"{path}.old")
-        return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-    # By a process of the agent's user: journald keeps files of at least 8 MiB for each user that writes to it.
-    theirs, ours = os.pipe()
-    command = ["systemd-cat", f"--identifier={Path(start.directory).name}"]
-    subprocess.Popen(command, stdin=theirs, start_new_session=True, preexec_fn=sandbox.drop_capabilities)
-    os.close(theirs)
-    return ours
+def _keep_log(start: Start, output: int) -> int:
+    """In a child of its own, which ends with the compute's output, and so survives the agent if the compute does."""
+    os.setsid()
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a compute that gets it too still logs its shutdown
+    os.dup2(output, 0)
+    close_descriptors()
+    name_process("compute_log")
+    journal = None
+    if start.cgroup is not None:
+        sandbox.drop_capabilities()
+        # By a process of the agent's user: journald keeps files of at least 8 MiB for each user that writes to it.
+        theirs, journal = os.pipe()
+        subprocess.Popen(["systemd-cat", f"--identifier={Path(start.directory).name}"], stdin=theirs)
+        os.close(theirs)
+    log_files.relay(0, Path(f"{start.directory}.log"), journal)
+    return 0
 
 
 def _run(start: Start, parent: int, log: int, main: Callable[[], int]) -> None:
@@ -152,7 +157,8 @@ def main() -> int:
         with contextlib.suppress(ConfigError):  # compute_ctl says so itself
             server_version_text(start.postgres)  # asked once for all
         try:
-            log = _open_log(start)
+            log_files.mark(Path(f"{start.directory}.log"))
+            output, log = os.pipe()
         except OSError as error:  # such as a full disk: computes that end with this process must not end for it
             requests.send(f"cannot open the compute's log: {error}".encode())
             continue
@@ -160,6 +166,9 @@ def main() -> int:
         if pid == 0:
             _run(start, own_pid, log, program.main)
         os.close(log)
+        if os.fork() == 0:  # second, so that the start does not wait for it
+            become("compute_log", partial(_keep_log, start, output), [], dict(os.environ))
+        os.close(output)
         requests.send(str(pid).encode())
     return 0
 

@@ -174,11 +174,14 @@ async def _run(arguments: argparse.Namespace) -> int:
     front = Front(arguments.zone, arguments.proxy_port)
     limits = Limits(arguments.projects_limit, arguments.branches_limit, arguments.max_autoscaling_limit)
     services = Services(control_log, nodes, timelines, computes, reconciler, seal, front, limits, arguments.preload_libraries)
+    await services.usage.load(storage)
     server: web.AppRunner = await serve(make_server(services, keys), host, port)
     work = [supervise("reconciling", reconciler.run), supervise("noting of commits", partial(keep_notes, storage, watch))]
     work.append(supervise("failover", Failover(control_log, probes, computes, reconciler).run))
     work.append(supervise("noting of running endpoints", partial(keep_running, storage, probes)))
     work.append(supervise("secondaries", Secondaries(control_log, nodes, watch, enabled=not arguments.no_secondaries).run))
+    work.append(supervise("polling of usage", partial(services.usage.keep_polling, control_log, nodes)))
+    work.append(supervise("saving of usage", partial(services.usage.keep_saving, control_log)))
     if keys is not None:
         work.append(supervise("reloading of keys", partial(watch_files, [keys], _RELOAD_PERIOD_S)))
     log.info("serving on %s, control log at entry %d", arguments.listen, control_log.number)

@@ -13,6 +13,7 @@ from neon_services.control_plane.api.catalog import CatalogHandlers
 from neon_services.control_plane.api.collations import CollationHandlers
 from neon_services.control_plane.api.endpoints import EndpointHandlers
 from neon_services.control_plane.api.middleware import Access
+from neon_services.control_plane.api.monitoring import MonitoringHandlers
 from neon_services.control_plane.api.past import Past
 from neon_services.control_plane.api.projects import ProjectHandlers
 from neon_services.control_plane.api.restore import RestoreHandlers
@@ -51,6 +52,7 @@ def public_application(services: Services) -> web.Application:
     for group in (
         *handlers,
         CollationHandlers(services),
+        MonitoringHandlers(services),
         RestoreHandlers(services, branches),
         SnapshotHandlers(services, branches, endpoints),
         UpgradeHandlers(services, branches, endpoints),

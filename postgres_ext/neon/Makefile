@@ -5,7 +5,7 @@ CC ?= cc
 OBJECTS_DIR := $(OUT)/neon.o.d
 MODULES := neon settings smgr_override block_map hydrate pagestream readahead guard utility worker quorum decoding commit slots sizes lag catalogs hold \
 	essentials roles replication publications extensions scripts cron foreign secrets writeback xact_status \
-	cache evict horizon map_growth command_ids prewarm standby tcp_gate aio
+	cache evict horizon map_growth command_ids prewarm standby tcp_gate aio traffic
 OBJECTS := $(MODULES:%=$(OBJECTS_DIR)/%.o)
 
 # the server's headers are not ours to lint: -isystem keeps -Wextra to this directory

@@ -189,6 +189,7 @@ _PG_init(void)
 	neon_guard_standby();
 	neon_hold_logins();
 	neon_gate_tcp();
+	neon_count_traffic();
 	neon_register_worker();
 	neon_bound_cache();
 }

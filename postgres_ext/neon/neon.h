@@ -108,6 +108,7 @@ typedef enum NeonCounter
 	NEON_READS_WAITED,			/* reads that had to wait for the network */
 	NEON_RECONNECTS,
 	NEON_PAGES_EVICTED,
+	NEON_BYTES_SENT,			/* to clients */
 	NEON_COUNTERS = 16
 } NeonCounter;
 
@@ -447,6 +448,9 @@ extern bool neon_is_held(void);
 /* ---- tcp_gate.c: behind a proxy, a server that starts or stops closes new connections unanswered */
 extern void neon_gate_tcp(void);
 extern PGDLLEXPORT void neon_held_worker_main(Datum arg);
+
+/* ---- traffic.c: the bytes sent to clients */
+extern void neon_count_traffic(void);
 
 /* ---- lag.c: sessions that write wait when the storage cannot keep up */
 extern void neon_limit_lag(void);

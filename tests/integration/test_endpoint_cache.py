@@ -6,6 +6,7 @@ import urllib.request
 import psycopg
 import pytest
 
+from neon_services.compute_agent.log_files import START
 from tests.support.control_plane_support import Project, running_whole
 from tests.waiting import wait_until
 
@@ -145,7 +146,7 @@ def test_a_cold_start_prewarms_what_was_cached(endpoint):
     endpoint.query(f"create table t as {ROWS.format(20_000)}")
     endpoint.call("POST", "/restart")
     log = endpoint.whole.base / "compute_agent" / f"{endpoint.id}.log"
-    wait_until(lambda: "prewarmed the local cache" in log.read_text(), "prewarming")
+    wait_until(lambda: "prewarmed the local cache" in log.read_text().rpartition(START)[2], "prewarming")
     assert endpoint.fetched_by("select count(*) from t", [(20_000,)]) < 100
 
 

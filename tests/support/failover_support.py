@@ -7,6 +7,7 @@ import signal
 import urllib.request
 from pathlib import Path
 
+from neon_services.compute_agent.log_files import START
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.ground.auth import Scope
 from neon_services.ground.remote_storage import LocalFsStorage
@@ -160,7 +161,7 @@ class Served(Project):
         self.whole.wait_for_probes(3)
 
     def log(self):
-        return (self.host.directory / f"{self.endpoint_id}.log").read_text(errors="replace")
+        return (self.host.directory / f"{self.endpoint_id}.log").read_text(errors="replace").rpartition(START)[2]
 
 
 def metric(url, name):

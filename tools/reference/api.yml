@@ -299,6 +299,21 @@ routes:
       summary: Delete an endpoint; the branch keeps its data
       returns: EndpointResult
       errors: [422]
+    GET ENDPOINT/logs:
+      summary: Read the Postgres log, from its end; not with a read-only key
+      query:
+        cursor?: *cursor
+        limit?: integer Page size, from 1 to 1000. Defaults to 200.
+      returns:
+        lines: string[] Oldest first.
+        pagination:
+          cursor?: string Pass it to get older lines. Absent at the beginning of the log.
+      errors: [422]
+    GET ENDPOINT/metrics:
+      summary: Get the CPU, memory, connections, cache hit ratio and lag of the last hour
+      returns:
+        interval_seconds: integer
+        samples: Sample[] Oldest first. There are none for suspended time.
     POST ENDPOINT/start:
       summary: Start an endpoint
       returns: EndpointResult
@@ -492,9 +507,18 @@ schemas:
     deleted_at?, recoverable_until?: time Only for a deleted project.
     store_passwords: boolean Always true.
     platform_id, region_id, provisioner, creation_source, owner_id: *placeholder
-    consumption_period_start, consumption_period_end: time A placeholder.
-    cpu_used_sec, compute_time_seconds, active_time, active_time_seconds: &zero integer Not measured; always 0.
-    data_storage_bytes_hour, data_transfer_bytes, written_data_bytes: *zero
+    consumption_period_start, consumption_period_end: time The counters run from the project's creation until now.
+    <<: &counters
+      active_time_seconds: integer How long endpoints have run.
+      compute_time_seconds: integer The active time, multiplied by autoscaling_limit_max_cu.
+      cpu_used_sec: integer The CPU time of endpoints.
+      written_data_bytes: integer WAL written.
+      data_transfer_bytes: integer What Postgres has sent to clients.
+    active_time: integer The same as active_time_seconds.
+    data_storage_bytes_hour: integer The stored size, integrated over time.
+    logical_size?: integer The sum over its branches, in bytes.
+    stored_size?: integer Bytes of all its layer files.
+    synthetic_storage_size?: integer An estimate in bytes, of the data once and the retained WAL.
     branch_logical_size_limit, branch_logical_size_limit_bytes: integer Not enforced; always 0.
   Branch:
     id, project_id, name: string
@@ -506,7 +530,9 @@ schemas:
     parent_timestamp?, expires_at?, last_reset_at?: time
     created_at, updated_at, state_changed_at: time
     creation_source, init_source: *placeholder
-    cpu_used_sec, compute_time_seconds, active_time_seconds, written_data_bytes, data_transfer_bytes: *zero
+    <<: *counters
+    logical_size?: integer Bytes of the tables and indexes of all databases. Absent until it is measured.
+    stored_size?: integer Bytes of its own layer files.
   Annotation:
     object: {type: string, id: string}
     value: string{}
@@ -543,6 +569,12 @@ schemas:
     passwordless_access: boolean A placeholder.
     region_id, provisioner, creation_source: *placeholder
     pooler_mode: string Always transaction.
+  Sample:
+    time: time The end of the interval.
+    cpu_cores: number? The average in the interval. Each figure is null when it is unknown.
+    memory_bytes, connections: integer?
+    cache_hit_ratio: number? The share of block accesses that shared buffers served, from 0 to 1.
+    lag_bytes: integer? WAL that the pageserver has not received, or that a replica has not replayed.
   Role:
     branch_id, name: string
     password?: string Only when it is new.
@@ -559,7 +591,7 @@ schemas:
     action: string Such as create_branch, start_compute or apply_config.
     status: running|finished|failed
     error?: string Why it failed.
-    failures_count: *zero
+    failures_count: integer Not measured; always 0.
     total_duration_ms: integer
     created_at, updated_at: time
   Connection:

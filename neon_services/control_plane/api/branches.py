@@ -150,14 +150,14 @@ class BranchHandlers:
 
     def describe(self, project_id: str, branch_id: str) -> dict[str, Any]:
         project = self._services.log.state.project(project_id)
-        return responses.branch(project_id, branch_id, project.branch(branch_id), project)
+        return responses.branch(project_id, branch_id, project.branch(branch_id), project, self._services.usage.of(project_id))
 
     async def list_branches(self, request: web.Request) -> web.Response:
         """All, or those with a part of a name."""
         project_id, search = request.match_info["project"], request.query.get("search", "").lower()
         project = request[STATE].project(project_id)
         found = [
-            responses.branch(project_id, branch_id, branch, project)
+            responses.branch(project_id, branch_id, branch, project, self._services.usage.of(project_id))
             for branch_id, branch in project.branches.items()
             if search in f"{branch.name} {branch_id}".lower()
         ]
@@ -296,7 +296,9 @@ class BranchHandlers:
             if branch_id not in project.branches:
                 body = None
                 return
-            body = responses.branch(project_id, branch_id, project.branch(branch_id), project)
+            body = responses.branch(
+                project_id, branch_id, project.branch(branch_id), project, self._services.usage.of(project_id)
+            )
             delete_branch(project, branch_id)
             operation = add_operation(project, "delete_timeline", branch=branch_id)
 

@@ -148,6 +148,9 @@ class ProjectHandlers:
             web.get("/projects/{project}/operations/{operation}", self.operation),
         ]
 
+    def _describe(self, project_id: str, project: Project) -> dict[str, Any]:
+        return responses.project(project_id, project, self._services.front, self._services.usage.of(project_id))
+
     async def list_projects(self, request: web.Request) -> web.Response:
         """Newest first; with ``recoverable``, the deleted ones instead."""
         search, only, known = request.query.get("search", "").lower(), request[API_KEY].project, request[STATE].projects
@@ -159,7 +162,7 @@ class ProjectHandlers:
             if search in f"{project.name} {project_id}".lower() and only in ("", project_id)
         ]
         shown = page_after(found, request.query.get("cursor"), query_number(request, "limit", 10, 400))
-        page = [responses.project(item["id"], known[item["id"]], self._services.front) for item in shown]
+        page = [self._describe(item["id"], known[item["id"]]) for item in shown]
         pagination = {"pagination": {"cursor": page[-1]["id"]}} if page else {}
         return json_response({"projects": page, "applications": {}, "integrations": {}} | pagination)
 
@@ -227,9 +230,7 @@ class ProjectHandlers:
     async def get(self, request: web.Request) -> web.Response:
         """One project."""
         project_id = request.match_info["project"]
-        return json_response(
-            {"project": responses.project(project_id, request[STATE].project(project_id), self._services.front)}
-        )
+        return json_response({"project": self._describe(project_id, request[STATE].project(project_id))})
 
     async def update(self, request: web.Request) -> web.Response:
         """Change name and settings."""
@@ -246,7 +247,7 @@ class ProjectHandlers:
 
         await configure(self._services, project_id, f"change project {project_id}", change)
         project = self._services.log.state.project(project_id)
-        body = {"project": responses.project(project_id, project, self._services.front)}
+        body = {"project": self._describe(project_id, project)}
         return json_response(body | {"operations": self._services.operations(project_id, [operation])})
 
     async def delete(self, request: web.Request) -> web.Response:
@@ -256,7 +257,7 @@ class ProjectHandlers:
         def delete(state: State) -> dict[str, Any]:
             project = state.project(project_id)
             delete_project(project, time.time())
-            return responses.project(project_id, project, self._services.front)
+            return self._describe(project_id, project)
 
         return json_response({"project": await self._services.change(project_id, f"delete project {project_id}", delete)})
 
@@ -272,8 +273,9 @@ class ProjectHandlers:
 
         await self._services.change(project_id, f"recover project {project_id}", recover)
         project = self._services.log.state.project(project_id)
-        branches = [responses.branch(project_id, i, branch, project) for i, branch in project.branches.items()]
-        return json_response({"project": responses.project(project_id, project, self._services.front), "branches": branches})
+        usage = self._services.usage.of(project_id)
+        branches = [responses.branch(project_id, i, branch, project, usage) for i, branch in project.branches.items()]
+        return json_response({"project": self._describe(project_id, project), "branches": branches})
 
     async def available_libraries(self, request: web.Request) -> web.Response:
         """What the operator allows in ``preload_libraries``, and a compute host has."""

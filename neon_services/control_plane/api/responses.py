@@ -1,5 +1,6 @@
-"""The objects of ``/api/v2`` as clients expect them, made of the state. Numbers that nobody measures are 0."""
+"""The objects of ``/api/v2`` as clients expect them, made of the state and the measured usage."""
 
+import time
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote
@@ -15,6 +16,8 @@ from neon_services.control_plane.state.model import (
     Project,
     Role,
 )
+from neon_services.control_plane.state.usage import ProjectUsage
+from neon_services.protocols.usage import Counters
 
 REGION = "self-local"
 PROVISIONER = "k8s-pod"  # the only value that typed clients accept
@@ -56,25 +59,49 @@ def region() -> dict[str, Any]:
     return {"region_id": REGION, "name": "Your own servers", "default": True, "geo_lat": "", "geo_long": ""}
 
 
-def _zeros(text: str) -> dict[str, Any]:
-    return dict.fromkeys(text.split(), 0)
+def _counters(used: Counters) -> dict[str, Any]:
+    return {
+        "active_time_seconds": round(used.active_s),
+        "compute_time_seconds": round(used.unit_s),
+        "cpu_used_sec": round(used.cpu_s),
+        "data_transfer_bytes": round(used.sent_bytes),
+        "written_data_bytes": round(used.written_bytes),
+    }
+
+
+def _project_usage(found: Project, usage: ProjectUsage) -> dict[str, Any]:
+    sizes, now = usage.sizes(found), time.time()
+    logical = sum(sizes[one.timeline].logical_bytes or 0 for one in found.branches.values() if one.timeline in sizes)
+    figures = {
+        "logical_size": logical or None,
+        "stored_size": sum(one.stored_bytes for one in sizes.values()) if sizes else None,
+        "synthetic_storage_size": usage.synthetic_bytes(found),
+        "active_time": round(usage.total.active_s),
+        "data_storage_bytes_hour": round(usage.byte_hours_at(now)),
+        "consumption_period_start": format_time(found.created_at),
+        "consumption_period_end": format_time(now),
+    }
+    return _counters(usage.total) | {name: value for name, value in figures.items() if value is not None}
+
+
+def _branch_usage(branch_id: str, found: Branch, usage: ProjectUsage) -> dict[str, Any]:
+    figures = _counters(usage.branches.get(branch_id, Counters()))
+    if sizes := usage.timelines.get(found.timeline):
+        figures |= {"logical_size": sizes.logical_bytes, "stored_size": sizes.stored_bytes}
+    return {name: value for name, value in figures.items() if value is not None}
 
 
 def _preload(found: Preload) -> dict[str, Any]:
     return {"use_defaults": found.use_defaults, "enabled_libraries": found.libraries}
 
 
-def project(project_id: str, found: Project, front: Front) -> dict[str, Any]:
-    """A Project."""
+def project(project_id: str, found: Project, front: Front, usage: ProjectUsage | None = None) -> dict[str, Any]:
+    """A Project. A new one has no ``usage``."""
     times = {"created_at": format_time(found.created_at), "updated_at": format_time(found.updated_at)}
-    measured = (
-        "cpu_used_sec active_time data_storage_bytes_hour data_transfer_bytes written_data_bytes compute_time_seconds"
-        " active_time_seconds branch_logical_size_limit branch_logical_size_limit_bytes"
-    )
     if found.recoverable_until:
         times["deleted_at"] = format_time(found.recoverable_until - RECOVERY_WINDOW_S)
         times["recoverable_until"] = format_time(found.recoverable_until)
-    return _zeros(measured) | times | {
+    return _project_usage(found, usage or ProjectUsage()) | times | {
         "id": project_id,
         "name": found.name,
         "platform_id": "self",
@@ -86,8 +113,8 @@ def project(project_id: str, found: Project, front: Front) -> dict[str, Any]:
         "creation_source": CREATION_SOURCE,
         "owner_id": "owner",
         "history_retention_seconds": found.history_retention_s,
-        "consumption_period_start": times["created_at"],
-        "consumption_period_end": times["updated_at"],
+        "branch_logical_size_limit": 0,
+        "branch_logical_size_limit_bytes": 0,
         "settings": {
             "allowed_ips": {"ips": found.allowed_ips, "protected_branches_only": False},
             "enable_logical_replication": found.logical_replication,
@@ -97,9 +124,9 @@ def project(project_id: str, found: Project, front: Front) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def branch(project_id: str, branch_id: str, found: Branch, owner: Project) -> dict[str, Any]:
-    """A Branch."""
-    body = _zeros("cpu_used_sec compute_time_seconds active_time_seconds written_data_bytes data_transfer_bytes") | {
+def branch(project_id: str, branch_id: str, found: Branch, owner: Project, usage: ProjectUsage | None = None) -> dict[str, Any]:
+    """A Branch. ``usage`` is that of its project."""
+    body = _branch_usage(branch_id, found, usage or ProjectUsage()) | {
         "id": branch_id,
         "project_id": project_id,
         "name": found.name,

@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 
 from neon_services.protocols.catalogs import Outcome
 from neon_services.protocols.collations import CollationReport
+from neon_services.protocols.usage import HostUsage, LogPage, Samples
 
 _Time = Annotated[int, Meta(ge=0, lt=1 << 33)]
 
@@ -55,6 +56,8 @@ def _with_field(name: str, kind: Any) -> Any:
 #: By the last part of the path.
 _ANSWERS = {
     "collations": CollationReport,
+    "logs": LogPage,
+    "metrics": Samples,
     "schema": _with_field("sql", str),
     "libraries": _with_field("libraries", dict[str, str]),
     "check_settings": _with_field("need_restart", list[str]),
@@ -77,6 +80,8 @@ def check(method: str, url: str, answer: Any) -> None:
             kind: Any = _Status
         case ["endpoint"]:
             kind = _Endpoints
+        case ["usage"]:
+            kind = HostUsage
         case ["running"]:
             kind = _Running
         case [_, _, last] if last in _ANSWERS:

@@ -26,6 +26,7 @@ from neon_services.ground.validation import convert
 from neon_services.pageserver.api.history_api import HistoryApi, parse_time
 from neon_services.pageserver.api.http_access import http_access
 from neon_services.pageserver.api.timeline_info import layer_map_info, tenant_info, timeline_info
+from neon_services.pageserver.api.usage_api import UsageApi
 from neon_services.pageserver.catalogs.timestamps import lsn_at
 from neon_services.pageserver.layers.names import parse_layer_name
 from neon_services.pageserver.layers.shard import TenantShardId
@@ -113,6 +114,7 @@ class ManagementApi:
         ]
         for method, path, handler in routes:
             self.application.router.add_route(method, path, handler)
+        self.application.add_routes(UsageApi(self._tenants).routes())
         HistoryApi(self._tenant, self._timeline).add_routes(self.application.router, timeline)
 
     # -- the request's subject

@@ -50,6 +50,11 @@ class TenantManager:
         self.starting = False  #: True from outside until ``start``: nobody knows yet which tenants are here
         self.stopping = False
 
+    @property
+    def directory(self) -> Path:
+        """Where the tenants' files are."""
+        return self._directory
+
     # -- start and stop
 
     def start(self, assignments: dict[TenantShardId, Assignment] | None = None) -> None:

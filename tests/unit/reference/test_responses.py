@@ -10,6 +10,7 @@ import msgspec
 import yaml
 
 from neon_services.protocols.collations import CollationReport, Mismatch
+from neon_services.protocols.usage import Sample, Samples
 from simulation.control_plane import process
 from simulation.control_plane.catalogs import Roles
 from simulation.control_plane.nodes import ComputeHost
@@ -90,7 +91,13 @@ async def use_endpoints(call, project, branch_id):
     await call(f"PATCH {endpoint}", {"endpoint": {"settings": settings, "autoscaling_limit_max_cu": 2}})
     for action in ("start", "restart", "suspend"):
         await call(f"POST {endpoint}/{action}")
-    for path in (endpoint, f"{project}/endpoints", f"{project}/branches/{branch_id}/endpoints"):
+    for path in (
+        endpoint,
+        f"{endpoint}/logs",
+        f"{endpoint}/metrics",
+        f"{project}/endpoints",
+        f"{project}/branches/{branch_id}/endpoints",
+    ):
         await call(f"GET {path}")
     await call(f"DELETE {endpoint}")
 
@@ -159,7 +166,7 @@ async def use_everything(call, monkeypatch):
         for parameter in item.get("get", {}).get("parameters", ()):
             if parameter["name"] == "limit":
                 most = int(re.search(r"from 1 to (\d+)", parameter["schema"]["description"])[1])
-                url = path.format(project_id=made["project"]["id"])
+                url = path.format(project_id=made["project"]["id"], endpoint_id=made["endpoints"][0]["id"])
                 await call(f"GET {url}?limit={most}")
                 await call(f"GET {url}?limit={most + 1}", error=422)
     await use_catalog(call, f"{project}/branches/{main_id}")
@@ -186,6 +193,8 @@ def complete_the_models(monkeypatch):
     modelled, stored = ComputeHost.handle, Roles.stored
     answers = {"schema": {"sql": "CREATE TABLE t ();\n"}, "libraries": {"libraries": {"pg_cron": "1.6"}}}
     answers["collations"] = msgspec.to_builtins(CollationReport([Mismatch("neondb", "default", "2.36", "2.41", 1, ["i"])]))
+    answers["logs"] = {"lines": ["LOG:  checkpoint starting"], "cursor": "0123abcd-64"}
+    answers["metrics"] = msgspec.to_builtins(Samples(10, [Sample(1, 0.5, 1 << 20, 2, None, 0)]))
     databases = [{"oid": 16384, "name": "neondb", "owner": "neondb_owner"}]
     monkeypatch.setattr(
         ComputeHost, "handle", lambda host, method, path, body: answers.get(path[-1]) or modelled(host, method, path, body)

@@ -1,0 +1,121 @@
+"""Turns readings of running computes into a meter for each branch, and recent samples for each endpoint.
+
+Invariant: the meters are saved together with how much of each run they include. So the next agent counts what a compute has
+used in between, and nothing twice.
+"""
+
+import asyncio
+import logging
+import secrets
+from collections import deque
+from collections.abc import Mapping, Set
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import msgspec
+
+from neon_services.compute_agent.resources import Resources
+from neon_services.ground.durable import replace_durably
+from neon_services.protocols.usage import METER_LIFE_S, Counters, Meter, Sample, Samples
+
+log = logging.getLogger(__name__)
+
+INTERVAL_S = 10
+WINDOW_S = 3600
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """One run of an endpoint at one moment."""
+
+    project: str
+    branch: str
+    units: float
+    started_at: float  #: identifies the run
+    at: float
+    resources: Resources
+    figures: Mapping[str, int]  #: compute_ctl's; none when it has not answered
+
+
+class _Saved(msgspec.Struct):
+    meters: dict[str, Meter] = {}
+    runs: dict[str, tuple[float, Counters]] = {}  # by endpoint: the start, and what is counted
+
+
+def _sample(before: Reading, now: Reading) -> Sample:
+    cores = ratio = None
+    if now.resources.cpu_s is not None and before.resources.cpu_s is not None and now.at > before.at:
+        cores = round(max(0, now.resources.cpu_s - before.resources.cpu_s) / (now.at - before.at), 3)
+    if {"buffer_hits", "buffer_reads"} <= now.figures.keys() & before.figures.keys():
+        hits, reads = (now.figures[name] - before.figures[name] for name in ("buffer_hits", "buffer_reads"))
+        if min(hits, reads) >= 0 and hits + reads:  # statistics can be reset
+            ratio = round(hits / (hits + reads), 4)
+    lag = now.figures.get("replica_lag_bytes", now.figures.get("pageserver_lag_bytes"))
+    return Sample(now.at, cores, now.resources.memory_bytes, now.figures.get("connections"), ratio, lag)
+
+
+class Metering:
+    """That of one host."""
+
+    def __init__(self, path: Path) -> None:
+        """Raises OSError."""
+        self._path = path
+        self._saved = _Saved()
+        try:
+            if path.exists():
+                self._saved = msgspec.json.decode(path.read_bytes(), type=_Saved)
+        except ValueError as error:
+            log.error("%s is corrupt, so usage that no control plane has read is lost: %s", path, error)
+        self._written = msgspec.json.encode(self._saved)
+        self._saving = asyncio.Lock()
+        self._meter_ids = {(meter.project, meter.branch): i for i, meter in self.meters.items()}
+        self._recent: dict[str, tuple[Reading, deque[Sample]]] = {}
+
+    @property
+    def meters(self) -> dict[str, Meter]:
+        """By ID."""
+        return self._saved.meters
+
+    def count(self, endpoint_id: str, reading: Reading) -> None:
+        """Add what the run has used since its last reading."""
+        started_at, counted = self._saved.runs.get(endpoint_id, (0, Counters()))
+        if started_at != reading.started_at:
+            counted = Counters()
+        sent = reading.figures.get("sent_bytes", 0)
+        total = Counters(active_s=reading.at - reading.started_at, cpu_s=reading.resources.cpu_s or 0, sent_bytes=sent)
+        self._saved.runs[endpoint_id] = reading.started_at, total.at_least(counted)
+        used = total.beyond(counted)
+        used = used.plus(Counters(unit_s=used.active_s * reading.units))
+        meter_id = self._meter_ids.setdefault((reading.project, reading.branch), secrets.token_hex(8))
+        before = self.meters[meter_id].counters if meter_id in self.meters else Counters()
+        self.meters[meter_id] = Meter(reading.project, reading.branch, before.plus(used), reading.at)
+
+    def add_sample(self, endpoint_id: str, reading: Reading) -> None:
+        """To be called every ``INTERVAL_S`` while the endpoint runs."""
+        before, samples = self._recent.get(endpoint_id) or (None, deque[Sample](maxlen=WINDOW_S // INTERVAL_S))
+        if before is None or before.started_at != reading.started_at:
+            before = replace(reading, at=reading.started_at, resources=Resources(cpu_s=0), figures={})
+        samples.append(_sample(before, reading))
+        self._recent[endpoint_id] = reading, samples
+
+    def samples(self, endpoint_id: str, now: float) -> Samples:
+        """Those of the last ``WINDOW_S``."""
+        kept = self._recent[endpoint_id][1] if endpoint_id in self._recent else ()
+        return Samples(INTERVAL_S, [sample for sample in kept if sample.time > now - WINDOW_S])
+
+    def prune(self, running: Set[str], now: float) -> None:
+        """Drop ended runs, and old meters and samples."""
+        self._saved.runs = {i: run for i, run in self._saved.runs.items() if i in running}
+        self._saved.meters = {i: meter for i, meter in self.meters.items() if meter.changed_at > now - METER_LIFE_S}
+        self._meter_ids = {branch: i for branch, i in self._meter_ids.items() if i in self.meters}
+        self._recent = {i: recent for i, recent in self._recent.items() if recent[0].at > now - WINDOW_S}
+
+    async def save(self) -> None:
+        """Write the file if it has changed. On a full disk, metering continues in memory."""
+        async with self._saving:
+            if (content := msgspec.json.encode(self._saved)) != self._written:
+                try:
+                    await asyncio.to_thread(replace_durably, self._path, content)
+                    self._written = content
+                except OSError as error:
+                    log.warning("cannot save the usage of endpoints: %s", error)

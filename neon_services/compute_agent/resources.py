@@ -1,0 +1,47 @@
+"""The CPU time and memory of an endpoint's processes, as the kernel counts them.
+
+Memory is private and shared memory. It excludes the page cache, which grows until it reaches the endpoint's limit.
+"""
+
+import contextlib
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True, slots=True)
+class Resources:
+    """None where unknown."""
+
+    cpu_s: float | None = None  #: since the start
+    memory_bytes: int | None = None
+
+
+def _sum_of(path: Path, *names: str) -> int:
+    return sum(int(words[1]) for words in map(str.split, path.read_text().splitlines()) if words[0] in names)
+
+
+def of_cgroup(group: Path) -> Resources:
+    """``cpu.stat`` exists even without the CPU controller. Raises OSError."""
+    memory = group / "memory.stat"
+    cpu_s = _sum_of(group / "cpu.stat", "usage_usec") / 1e6
+    return Resources(cpu_s, _sum_of(memory, "anon", "shmem") if memory.exists() else None)
+
+
+def of_process_tree(root: int) -> Resources:
+    """Of a process and its descendants, including the CPU time of those that have ended. Raises OSError."""
+    children: dict[int, list[int]] = {}
+    ticks: dict[int, int] = {}
+    for pid in (int(path.name) for path in Path("/proc").iterdir() if path.name.isdecimal()):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):  # it has ended, or is not ours
+            fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+            children.setdefault(int(fields[1]), []).append(pid)
+            ticks[pid] = sum(map(int, fields[11:15]))  # utime, stime, cutime, cstime
+    if root not in ticks:
+        return Resources()
+    tree, memory_kb = [root], 0
+    for pid in tree:
+        tree += children.pop(pid, ())
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):  # it has ended
+            memory_kb += _sum_of(Path(f"/proc/{pid}/smaps_rollup"), "Pss_Anon:", "Pss_Shmem:")
+    return Resources(sum(ticks[pid] for pid in tree) / os.sysconf("SC_CLK_TCK"), memory_kb << 10 or None)

@@ -1,0 +1,58 @@
+"""The log and the recent metrics of an endpoint. Its compute agent has both, so Postgres is neither started nor asked."""
+
+import re
+from typing import Any
+
+import msgspec
+from aiohttp import web
+
+from neon_services.control_plane.api.middleware import API_KEY, STATE, format_time, query_number
+from neon_services.control_plane.api.services import Services
+from neon_services.control_plane.nodes.client import NodeError
+from neon_services.control_plane.nodes.usage import TIMEOUT_S
+from neon_services.control_plane.state.model import Refused
+from neon_services.ground.http import json_response
+from neon_services.protocols.usage import LOG_CURSOR, LOG_LINES_MAX, Samples
+
+_DEFAULT_LINES = 200
+
+
+class MonitoringHandlers:
+    """The routes."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    def routes(self) -> list[web.RouteDef]:
+        """Both."""
+        endpoint = "/projects/{project}/endpoints/{endpoint}"
+        return [web.get(f"{endpoint}/logs", self.logs), web.get(f"{endpoint}/metrics", self.metrics)]
+
+    async def logs(self, request: web.Request) -> web.Response:
+        """The newest lines, or those before a cursor."""
+        if request[API_KEY].read_only:
+            raise Refused(403, "logs contain SQL text and data: use an API key that is not read-only")
+        limit, cursor = query_number(request, "limit", _DEFAULT_LINES, LOG_LINES_MAX), request.query.get("cursor", "")
+        if cursor and not re.match(LOG_CURSOR, cursor):
+            raise Refused(422, f"{cursor!r} is not a cursor: use pagination.cursor of the previous page")
+        page = await self._ask(request, f"logs?limit={limit}&cursor={cursor}")
+        return json_response({"lines": page["lines"], "pagination": {"cursor": page["cursor"]} if page.get("cursor") else {}})
+
+    async def metrics(self, request: web.Request) -> web.Response:
+        """Samples, oldest first."""
+        found = msgspec.convert(await self._ask(request, "metrics"), Samples)
+        samples = [msgspec.to_builtins(sample) | {"time": format_time(sample.time)} for sample in found.samples]
+        return json_response({"interval_seconds": found.interval_seconds, "samples": samples})
+
+    async def _ask(self, request: web.Request, path: str) -> Any:
+        state, endpoint_id = request[STATE], request.match_info["endpoint"]
+        host = state.project(request.match_info["project"]).endpoint(endpoint_id).compute_host
+        url = f"{state.compute_hosts[host].url}/v1/endpoint/{endpoint_id}/{path}"
+        try:
+            return await self._services.nodes.call_agent(host, "GET", url, timeout_s=TIMEOUT_S)
+        except NodeError as error:
+            if error.status == 404:
+                raise Refused(503, f"compute host {host} keeps no logs or metrics yet: upgrade it") from error
+            if error.status is None:
+                raise NodeError(f"compute host {host} does not answer: try again when it is back ({error})") from error
+            raise

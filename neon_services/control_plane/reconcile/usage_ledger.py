@@ -1,0 +1,125 @@
+"""Collects usage from the nodes in the background, so that requests read it from memory, and keeps it in the bucket.
+
+No decision rests on it, so it is not in the log, and any control plane may replace the object. Nodes report cumulative
+readings: what one control plane overwrites of another's work is counted again from the next report (state/usage.py).
+"""
+
+import asyncio
+import logging
+import time
+
+import msgspec
+
+from neon_services.control_plane.nodes.client import NodeClient, NodeError
+from neon_services.control_plane.nodes.usage import ask_compute_host, ask_pageserver
+from neon_services.control_plane.state.log import ControlLog, decode_object, encode_object
+from neon_services.control_plane.state.model import State
+from neon_services.control_plane.state.usage import ProjectUsage
+from neon_services.ground.errors import CorruptionError
+from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage
+from neon_services.protocols.usage import Counters, Meter, TimelineUsage
+
+log = logging.getLogger(__name__)
+
+KEY = "control/usage.json"
+POLL_S = 5.0
+SAVE_S = 60.0
+_MEASURED_AT_ONCE = 2000
+
+
+async def _read(storage: RemoteStorage) -> dict[str, ProjectUsage] | None:
+    """None if it is missing or corrupt. Raises RemoteStorageError."""
+    try:
+        return msgspec.convert(decode_object(KEY, await storage.get(KEY)), dict[str, ProjectUsage])
+    except ObjectNotFound:
+        return None
+    except (CorruptionError, msgspec.ValidationError):
+        log.error("object %s is corrupt: it is rewritten from what this control plane and the nodes still know", KEY)
+        return None
+
+
+class UsageLedger:
+    """One control plane's view: the object in the bucket, and what nodes have reported since it was saved."""
+
+    def __init__(self) -> None:
+        self._projects: dict[str, ProjectUsage] = {}
+        self._unsaved: dict[tuple[str, str], Meter] = {}  # by project and meter
+        self._unsaved_sizes: dict[tuple[str, str], TimelineUsage] = {}  # by project and timeline
+
+    def of(self, project_id: str) -> ProjectUsage:
+        """As last known."""
+        return self._projects.setdefault(project_id, ProjectUsage())
+
+    async def load(self, storage: RemoteStorage) -> None:
+        """At the start. Raises RemoteStorageError."""
+        self._projects = await _read(storage) or {}
+
+    async def keep_polling(self, control_log: ControlLog, nodes: NodeClient) -> None:
+        """Until cancelled."""
+        while True:
+            await self.poll(control_log.state, nodes)
+            await asyncio.sleep(POLL_S)
+
+    async def keep_saving(self, control_log: ControlLog) -> None:
+        """Until cancelled. Raises RemoteStorageError."""
+        while True:
+            await asyncio.sleep(SAVE_S)
+            await self.save(control_log)
+
+    async def poll(self, state: State, nodes: NodeClient) -> None:
+        """One request to each compute host and pageserver."""
+        asked = [self._poll_host(state, nodes, name) for name in state.compute_hosts]
+        asked += [self._poll_pageserver(state, nodes, node_id) for node_id in state.pageservers]
+        for error in await asyncio.gather(*asked, return_exceptions=True):
+            if isinstance(error, NodeError):
+                log.debug("keeping the last known usage: %s", error)  # heartbeats and alerts report a node that is down
+            elif error is not None:
+                raise error
+
+    def _add(self, meter_id: str, reading: Meter) -> None:
+        self.of(reading.project).add(meter_id, reading)
+        self._unsaved[reading.project, meter_id] = reading
+
+    async def _poll_host(self, state: State, nodes: NodeClient, name: str) -> None:
+        for meter_id, reading in (await ask_compute_host(nodes, name, state.compute_hosts[name])).meters.items():
+            if reading.project in state.projects:
+                self._add(meter_id, reading)
+
+    async def _poll_pageserver(self, state: State, nodes: NodeClient, node_id: int) -> None:
+        projects = {i: project for i, project in state.peek() if project.pageserver == node_id and not project.deleting}
+        stale = [
+            timeline_id
+            for project_id, project in projects.items()
+            for timeline_id, timeline in project.timelines.items()
+            if timeline.ready and not timeline.deleted_at
+            if (known := self.of(project_id).timelines.get(timeline_id)) is None or known.logical_lsn != known.last_lsn
+        ]
+        report, now = await ask_pageserver(nodes, state.pageservers[node_id], stale[-_MEASURED_AT_ONCE:]), time.time()
+        for project_id, project in projects.items():
+            usage, timelines = self.of(project_id), report.tenants.get(project.tenant, {})
+            for timeline_id, sizes in timelines.items():
+                usage.set_sizes(timeline_id, sizes)
+                self._unsaved_sizes[project_id, timeline_id] = usage.timelines[timeline_id]
+            for branch_id, branch in project.branches.items():
+                if found := timelines.get(branch.timeline):
+                    written = Counters(written_bytes=max(0, found.last_lsn - found.start_lsn))
+                    self._add(branch.timeline, Meter(project_id, branch_id, written, now))
+
+    async def save(self, control_log: ControlLog) -> None:
+        """Merge with the object in the bucket, and write that if it changes. Raises RemoteStorageError."""
+        stored = await _read(control_log.storage)
+        state, now = await control_log.read(), time.time()  # afterwards, so that a new branch is not taken for a deleted one
+        before, readings, sizes = msgspec.to_builtins(stored or {}), dict(self._unsaved), dict(self._unsaved_sizes)
+        if stored is not None:
+            self._projects = stored
+        for (project_id, meter_id), reading in readings.items():
+            self.of(project_id).add(meter_id, reading)
+        for (project_id, timeline_id), found in sizes.items():
+            self.of(project_id).set_sizes(timeline_id, found)
+        self._projects = {i: usage for i, usage in self._projects.items() if i in state.projects}
+        for project_id, usage in self._projects.items():
+            usage.settle(state.projects[project_id], now)
+        if (after := msgspec.to_builtins(self._projects)) != before:
+            await control_log.storage.put(KEY, encode_object(after))
+        self._unsaved = {key: reading for key, reading in self._unsaved.items() if reading is not readings.get(key)}
+        self._unsaved_sizes = {key: found for key, found in self._unsaved_sizes.items() if found is not sizes.get(key)}

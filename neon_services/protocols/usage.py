@@ -1,0 +1,119 @@
+"""What compute agents and pageservers report to control planes about usage and health."""
+
+import operator
+from collections.abc import Callable
+from typing import Annotated
+
+from msgspec import Meta, Struct
+from msgspec.structs import astuple
+
+AMOUNT_MAX = 2.0**63
+METER_LIFE_S = 7 * 86400  #: an agent drops a meter that has not advanced for this long
+LOG_LINES_MAX = 1000
+LOG_CURSOR = r"\A[0-9a-f]{8}-[0-9]{1,15}\Z"
+
+Amount = Annotated[float, Meta(ge=0, le=AMOUNT_MAX)]
+Count = Annotated[int, Meta(ge=0)]
+Time = Annotated[float, Meta(ge=0, lt=1 << 33)]
+_Id = Annotated[str, Meta(max_length=64)]
+
+
+class Counters(Struct, frozen=True, omit_defaults=True):
+    """Quantities that only grow."""
+
+    active_s: Amount = 0
+    unit_s: Amount = 0  #: active time, multiplied by compute units
+    cpu_s: Amount = 0
+    sent_bytes: Amount = 0
+    written_bytes: Amount = 0
+
+    def _combine(self, other: "Counters", how: Callable[[float, float], float]) -> "Counters":
+        return Counters(*(min(max(value, 0), AMOUNT_MAX) for value in map(how, astuple(self), astuple(other))))
+
+    def plus(self, other: "Counters") -> "Counters":
+        """The sums."""
+        return self._combine(other, operator.add)
+
+    def beyond(self, other: "Counters") -> "Counters":
+        """The differences; 0 where the other is ahead."""
+        return self._combine(other, operator.sub)
+
+    def at_least(self, other: "Counters") -> "Counters":
+        """The maxima."""
+        return self._combine(other, max)
+
+
+class Meter(Struct, frozen=True):
+    """All that one source has counted for a branch. A source that starts again from 0 uses a new meter ID."""
+
+    project: _Id
+    branch: _Id
+    counters: Counters
+    changed_at: Time
+
+
+class Disk(Struct):
+    """The file system of a node's data."""
+
+    free_bytes: Count
+    total_bytes: Count
+
+
+class HostUsage(Struct):
+    """``GET /v1/usage`` of a compute agent."""
+
+    meters: dict[Annotated[str, Meta(pattern=r"\A[0-9a-f]{16}\Z")], Meter]  #: by an ID that no timeline can have
+    disk: Disk
+
+
+class Sample(Struct):
+    """An endpoint in the interval that ends at ``time``; None where unknown."""
+
+    time: Time
+    cpu_cores: Amount | None
+    memory_bytes: Count | None
+    connections: Count | None
+    cache_hit_ratio: Annotated[float, Meta(ge=0, le=1)] | None
+    lag_bytes: Count | None
+
+
+class Samples(Struct):
+    """Oldest first."""
+
+    interval_seconds: Count
+    samples: list[Sample]
+
+
+class LogPage(Struct):
+    """Lines of an endpoint's log, oldest first. The cursor leads to older ones."""
+
+    lines: list[str]
+    cursor: Annotated[str, Meta(pattern=LOG_CURSOR)] | None = None
+
+
+class TimelineUsage(Struct, frozen=True):
+    """One timeline on its pageserver."""
+
+    start_lsn: int  #: where its own WAL begins
+    cutoff_lsn: int  #: where its retained WAL begins
+    uploaded_lsn: int
+    last_lsn: int
+    stored_bytes: int
+    logical_bytes: int | None = None
+    logical_lsn: int = 0  #: at which that was measured
+
+
+class DrillResult(Struct):
+    """The outcome of a recovery drill."""
+
+    finished_at: Time
+    passed: bool
+    summary: str
+
+
+class PageserverUsage(Struct):
+    """``POST /v1/usage`` of a pageserver."""
+
+    tenants: dict[str, dict[str, TimelineUsage]]
+    disk: Disk
+    drill: DrillResult | None
