@@ -1003,6 +1003,82 @@ paths:
         '422': {$ref: '#/components/responses/422'}
         '423': {$ref: '#/components/responses/423'}
         default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/backup_schedule:
+    get:
+      tags: [Snapshots]
+      summary: Get the schedule of a branch's snapshots
+      operationId: get_projects_project_id_branches_branch_id_backup_schedule
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [schedule]
+                properties:
+                  schedule:
+                    type: array
+                    items: {$ref: '#/components/schemas/ScheduleItem'}
+                    description: Empty for no scheduled snapshots.
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        default: {$ref: '#/components/responses/Other'}
+    put:
+      tags: [Snapshots]
+      summary: Replace the schedule of a branch's snapshots
+      operationId: put_projects_project_id_branches_branch_id_backup_schedule
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [schedule]
+              properties:
+                schedule:
+                  type: array
+                  items: {$ref: '#/components/schemas/ScheduleItem'}
+                  description: Empty for no scheduled snapshots.
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [schedule]
+                properties:
+                  schedule:
+                    type: array
+                    items: {$ref: '#/components/schemas/ScheduleItem'}
+                    description: Empty for no scheduled snapshots.
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        default: {$ref: '#/components/responses/Other'}
   /projects/{project_id}/snapshots/{snapshot_id}:
     patch:
       tags: [Snapshots]
@@ -1899,6 +1975,100 @@ paths:
         '422': {$ref: '#/components/responses/422'}
         '423': {$ref: '#/components/responses/423'}
         default: {$ref: '#/components/responses/Other'}
+  /cluster:
+    get:
+      tags: [Cluster]
+      summary: Get the nodes and the last recovery drill; not with a project-scoped key
+      operationId: get_cluster
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [nodes, recovery_drill]
+                properties:
+                  nodes:
+                    type: array
+                    items: {$ref: '#/components/schemas/Node'}
+                  recovery_drill:
+                    anyOf:
+                    - {$ref: '#/components/schemas/RecoveryDrill'}
+                    - {type: 'null'}
+                    description: Null when no reachable pageserver has run one.
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        default: {$ref: '#/components/responses/Other'}
+  /cluster/nodes/{kind}/{node_id}/drain:
+    post:
+      tags: [Cluster]
+      summary: Move all work off a node, in the background
+      operationId: post_cluster_nodes_kind_node_id_drain
+      parameters:
+      - name: kind
+        in: path
+        required: true
+        schema: {type: string}
+      - name: node_id
+        in: path
+        required: true
+        schema: {type: string}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [kind, id, scheduling]
+                properties:
+                  kind:
+                    type: string
+                    enum: [pageserver, safekeeper, compute_host]
+                  id: {type: string}
+                  scheduling:
+                    type: string
+                    enum: [active, pause, draining]
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '409': {$ref: '#/components/responses/409'}
+        default: {$ref: '#/components/responses/Other'}
+  /cluster/nodes/{kind}/{node_id}/activate:
+    post:
+      tags: [Cluster]
+      summary: Put a node back into service
+      operationId: post_cluster_nodes_kind_node_id_activate
+      parameters:
+      - name: kind
+        in: path
+        required: true
+        schema: {type: string}
+      - name: node_id
+        in: path
+        required: true
+        schema: {type: string}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [kind, id, scheduling]
+                properties:
+                  kind:
+                    type: string
+                    enum: [pageserver, safekeeper, compute_host]
+                  id: {type: string}
+                  scheduling:
+                    type: string
+                    enum: [active, pause, draining]
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        default: {$ref: '#/components/responses/Other'}
   /api_keys:
     get:
       tags: [API keys]
@@ -2465,7 +2635,48 @@ components:
         timestamp: {type: string, format: date-time}
         expires_at: {type: string, format: date-time}
         created_at: {type: string, format: date-time}
-        manual: {type: boolean, description: Always true.}
+        manual: {type: boolean, description: False if a schedule has taken it.}
+    ScheduleItem:
+      type: object
+      required: [frequency]
+      properties:
+        frequency: {type: string, description: 'hourly, daily, weekly, monthly or yearly.'}
+        hour: {type: integer, description: 'From 0, the default, to 23, in UTC.'}
+        day: {type: integer, description: 'Of the week, from 1 (Monday) to 7, or of the month, from 1 to 31. Defaults to 1.'}
+        month: {type: integer, description: 'From 1, the default, to 12.'}
+        retention_seconds: {type: integer, description: Defaults to 35 days.}
+    Node:
+      type: object
+      required: [kind, id, scheduling, host, zone, reachable, assigned, lag_bytes, backlog_bytes, disk_free_bytes, disk_total_bytes]
+      properties:
+        kind:
+          type: string
+          enum: [pageserver, safekeeper, compute_host]
+        id: {type: string}
+        scheduling:
+          type: string
+          enum: [active, pause, draining]
+        host: {type: string}
+        zone: {type: string}
+        reachable: {type: boolean}
+        assigned: {type: integer, description: 'Its tenants, timelines or endpoints.'}
+        lag_bytes:
+          type: [integer, 'null']
+          description: Committed WAL that it lacks. Each figure is null when it is unknown or does not apply.
+        backlog_bytes:
+          type: [integer, 'null']
+          description: WAL that it has not stored in the bucket yet.
+        disk_free_bytes:
+          type: [integer, 'null']
+        disk_total_bytes:
+          type: [integer, 'null']
+    RecoveryDrill:
+      type: object
+      required: [finished_at, passed, summary]
+      properties:
+        finished_at: {type: string, format: date-time}
+        passed: {type: boolean}
+        summary: {type: string}
     Endpoint:
       type: object
       required: [id, project_id, branch_id, host, proxy_host, type, current_state, disabled, autoscaling_limit_max_cu, autoscaling_limit_min_cu,

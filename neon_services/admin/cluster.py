@@ -49,6 +49,7 @@ class Tenant:
     attached: bool = True
     former_pageservers: list[int] = field(default_factory=list)
     deleted: bool = False
+    compute_hosts: list[str] = field(default_factory=list)  #: of its endpoints
 
     def __str__(self) -> str:
         return self.name or self.id
@@ -171,4 +172,5 @@ def _tenant(found: dict[str, Any]) -> Tenant:
         found["attached"],
         found["former_pageservers"],
         deleted=bool(found["recoverable_until"]),
+        compute_hosts=found.get("compute_hosts", []),
     )

@@ -106,8 +106,8 @@ def make_parser() -> argparse.ArgumentParser:
     drain = command("drain", "move all work off a node", lambda c, a: placement.drain(c, a.kind, a.id, a.timeout))
     activate = command("activate", "put a drained node back into service", lambda c, a: placement.activate(c, a.kind, a.id))
     for sub in (drain, activate):
-        sub.add_argument("kind", choices=(PAGESERVER, SAFEKEEPER), help="type of the node")
-        sub.add_argument("id", type=_number, metavar="ID", help="id of the node")
+        sub.add_argument("kind", choices=list(PATHS), help="type of the node")
+        sub.add_argument("id", metavar="ID", help="id of the node")
     move = commands.add_parser("move", help="move a tenant to another pageserver, or a timeline to other safekeepers")
     moves = move.add_subparsers(required=True, metavar="{tenant,timeline}")
     tenant = command(

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 
-from neon_services.admin.cluster import PAGESERVER, PATHS, SAFEKEEPER, Cluster, Node, Tenant
+from neon_services.admin.cluster import COMPUTE_HOST, PAGESERVER, PATHS, SAFEKEEPER, Cluster, Node, Tenant
 from neon_services.admin.output import Result, listed
 from neon_services.ground.errors import ConfigError, NeonError
 
@@ -32,8 +32,9 @@ def _refuse_fixed(tenants: list[Tenant]) -> None:
 
 
 def _schedule(cluster: Cluster, node: Node, *, draining: bool) -> None:
-    if node.kind == PAGESERVER:
-        cluster.control("PUT", f"/control/v1/node/{node.id}/config", {"scheduling": "Draining" if draining else "Active"})
+    if node.kind != SAFEKEEPER:
+        config = {"scheduling": "Draining" if draining else "Active"}
+        cluster.control("PUT", f"/control/v1/{PATHS[node.kind]}/{node.id}/config", config)
     else:
         policy = {"scheduling_policy": "decomissioned" if draining else "active"}  # Neon's spelling
         cluster.control("POST", f"/control/v1/safekeeper/{node.id}/scheduling_policy", policy)
@@ -41,16 +42,19 @@ def _schedule(cluster: Cluster, node: Node, *, draining: bool) -> None:
 
 def _users(cluster: Cluster, node: Node) -> list[Tenant]:
     """The tenants that depend on a node."""
+    if node.kind == COMPUTE_HOST:
+        return [t for t in cluster.tenants() if node.id in t.compute_hosts]
     if node.kind == PAGESERVER:
         return [t for t in cluster.tenants() if node.id == t.pageserver or (not t.attached and node.id in t.former_pageservers)]
     return [t for t in cluster.tenants() if any(node.id in timeline.safekeepers for timeline in t.timelines)]
 
 
-def drain(cluster: Cluster, kind: str, node_id: int, timeout_s: float) -> Result:
+def drain(cluster: Cluster, kind: str, node_id: int | str, timeout_s: float) -> Result:
     cluster.require_control_plane()
     node = cluster.node(kind, node_id)
     users = _users(cluster, node)
-    _refuse_fixed(users)
+    if kind != COMPUTE_HOST:
+        _refuse_fixed(users)
     others = {other.id for other in cluster.nodes(kind) if other.id != node.id and other.scheduling == "active"}
     sets = [set(t.safekeepers) for tenant in users for t in tenant.timelines if kind == SAFEKEEPER and node.id in t.safekeepers]
     if users and (not others or any(others <= members for members in sets)):
@@ -59,7 +63,7 @@ def drain(cluster: Cluster, kind: str, node_id: int, timeout_s: float) -> Result
     return _wait(lambda: not _users(cluster, node), timeout_s, f"Drained {node}.")
 
 
-def activate(cluster: Cluster, kind: str, node_id: int) -> Result:
+def activate(cluster: Cluster, kind: str, node_id: int | str) -> Result:
     cluster.require_control_plane()
     node = cluster.node(kind, node_id)
     _schedule(cluster, node, draining=False)

@@ -17,6 +17,7 @@ from prometheus_client import REGISTRY
 
 from neon_services import __version__
 from neon_services.control_plane.api.account import add_api_key
+from neon_services.control_plane.api.backup_schedule import keep_schedules
 from neon_services.control_plane.api.limits import Limits
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.api.services import PRELOAD_LIBRARIES, Services
@@ -29,6 +30,7 @@ from neon_services.control_plane.nodes.probes import Patience, Probes
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
 from neon_services.control_plane.reconcile.commit_watermarks import keep_notes
 from neon_services.control_plane.reconcile.failover import Failover
+from neon_services.control_plane.reconcile.host_drain import HostDrain
 from neon_services.control_plane.reconcile.metrics import BranchCollector
 from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.reconcile.running_notes import keep_running
@@ -182,6 +184,8 @@ async def _run(arguments: argparse.Namespace) -> int:
     work.append(supervise("secondaries", Secondaries(control_log, nodes, watch, enabled=not arguments.no_secondaries).run))
     work.append(supervise("polling of usage", partial(services.usage.keep_polling, control_log, nodes)))
     work.append(supervise("saving of usage", partial(services.usage.keep_saving, control_log)))
+    work.append(supervise("draining of compute hosts", HostDrain(control_log, nodes, computes).run))
+    work.append(supervise("scheduled snapshots", partial(keep_schedules, services)))
     if keys is not None:
         work.append(supervise("reloading of keys", partial(watch_files, [keys], _RELOAD_PERIOD_S)))
     log.info("serving on %s, control log at entry %d", arguments.listen, control_log.number)

@@ -22,9 +22,10 @@ from neon_services.control_plane.reconcile.removal import (
     forget_safekeeper,
     purge_project,
 )
+from neon_services.control_plane.state.draining import set_draining
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.log import ControlLog
-from neon_services.control_plane.state.model import ComputeHost, Pageserver, Project, Refused, Safekeeper, State
+from neon_services.control_plane.state.model import ComputeHost, Missing, Pageserver, Project, Refused, Safekeeper, State
 from neon_services.control_plane.state.placement import NoRoom
 from neon_services.ground.auth import Scope
 from neon_services.ground.http import ApiError, json_response, optional_field, read_json_object, require_field
@@ -75,6 +76,7 @@ class NodeApi:
             web.get("/control/v1/compute_host", self.list_compute_hosts),
             web.post("/control/v1/compute_host/{id}", self.register_compute_host),
             web.post("/control/v1/compute_host/{id}/configure", self.configure_endpoints),
+            web.put("/control/v1/compute_host/{id}/config", self.schedule_compute_host),
             web.delete("/control/v1/{kind:node|safekeeper|compute_host}/{id}", self.forget),
             web.get("/control/v1/project", self.list_projects),
             web.post("/control/v1/project", self.adopt),
@@ -246,6 +248,20 @@ class NodeApi:
         await self._log.decide(f"register compute host {node_id}", register)
         return json_response(None)
 
+    async def schedule_compute_host(self, request: web.Request) -> web.Response:
+        """``{"scheduling": "Active" | "Draining"}``: from one that drains, endpoints move away."""
+        host, scheduling = request.match_info["id"], require_field(await read_json_object(request), "scheduling", str)
+        if scheduling not in ("Active", "Draining"):
+            raise ApiError(400, f"scheduling must be Active or Draining, not {scheduling!r}")
+        what, draining = f"compute host {host}: {scheduling}", scheduling == "Draining"
+        try:
+            await self._log.decide(what, lambda state: set_draining(state, "compute_host", host, draining=draining))
+        except Missing as error:
+            raise ApiError(404, str(error)) from error
+        except Refused as error:
+            raise ApiError(error.status, str(error)) from error
+        return json_response(None)
+
     async def configure_endpoints(self, request: web.Request) -> web.Response:
         """Endpoints that run on a compute host take their present configuration, with new tokens. None restarts."""
         state, host = await self._log.read(), request.match_info["id"]
@@ -273,6 +289,7 @@ class NodeApi:
                     "purging": project.deleting,
                     "placement": _placement(project),
                     "pg_versions": _majors(project),
+                    "compute_hosts": sorted({endpoint.compute_host for endpoint in project.endpoints.values()}),
                 }
                 for project_id, project in projects.items()
             ]

@@ -61,6 +61,8 @@ class ProxyApi:
         lsn, moment = words.get("neon_lsn"), words.get("neon_timestamp")
         if endpoint is not None and project.is_paused(endpoint) and lsn is None and moment is None:
             raise ApiError(423, f"the branch of endpoint {endpoint_id} is being upgraded")  # the proxy holds the client
+        if endpoint is not None and endpoint.leaving_until > time.time():
+            raise ApiError(423, f"endpoint {endpoint_id} is moving to another compute host")
         pooler_port = None
         is_pooled = endpoint is not None and endpoint.pooler_enabled and request.query.get("pooled") == "true"
         try:

@@ -8,8 +8,10 @@ from collections.abc import Awaitable, Callable
 from aiohttp import web
 
 from neon_services.control_plane.api.account import AccountHandlers
+from neon_services.control_plane.api.backup_schedule import ScheduleHandlers
 from neon_services.control_plane.api.branches import BranchHandlers
 from neon_services.control_plane.api.catalog import CatalogHandlers
+from neon_services.control_plane.api.cluster import ClusterHandlers
 from neon_services.control_plane.api.collations import CollationHandlers
 from neon_services.control_plane.api.endpoints import EndpointHandlers
 from neon_services.control_plane.api.middleware import Access
@@ -53,6 +55,8 @@ def public_application(services: Services) -> web.Application:
         *handlers,
         CollationHandlers(services),
         MonitoringHandlers(services),
+        ClusterHandlers(services),
+        ScheduleHandlers(services),
         RestoreHandlers(services, branches),
         SnapshotHandlers(services, branches, endpoints),
         UpgradeHandlers(services, branches, endpoints),

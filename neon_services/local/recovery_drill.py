@@ -5,6 +5,7 @@ branch at the same LSN, as whole data directories (``fullbackup``), and those mu
 
 Invariants: the second one is attached in mode AttachedStale, so it writes nothing to the bucket; no broker tells it of
 safekeepers, so what it has is from the bucket. Nothing of it is left afterwards.
+The running pageserver keeps the result, for the API's /cluster.
 """
 
 import argparse
@@ -22,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import tomli_w
 
 from neon_services import __version__
@@ -31,6 +33,7 @@ from neon_services.ground.process import configure_logging, run_service
 from neon_services.local.processes import SCRIPTS, Process
 from neon_services.local.services import HOST, http, wait_ready
 from neon_services.protocols import pgclient
+from neon_services.protocols.usage import DrillResult
 
 log = logging.getLogger(__name__)
 
@@ -131,18 +134,18 @@ def start_second(settings: dict[str, Any], directory: Path, token: str | None) -
     return process, Pageserver(pg, http_address, token)
 
 
-async def drill(living: Pageserver, settings: dict[str, Any], directory: Path) -> None:
-    """Compare one branch. Raises NeonError when it is not the same."""
+async def drill(living: Pageserver, settings: dict[str, Any], directory: Path) -> str | None:
+    """Compare one branch; a summary, or None without a branch. Raises NeonError when it is not the same."""
     while tenants := attached(living):
         tenant, generation = random.choice(tenants)
         try:
-            await compare(living, settings, directory, tenant, generation)
-            return
+            return await compare(living, settings, directory, tenant, generation)
         except (NeonError, OSError) as error:
             if (tenant, generation) in attached(living):
                 raise
             log.info("tenant %s moved during the recovery drill, so the result is inconclusive: %s", tenant, error)
     log.info("this pageserver has no branch: there is nothing to verify")
+    return None
 
 
 def attached(living: Pageserver) -> list[tuple[str, int]]:
@@ -151,8 +154,8 @@ def attached(living: Pageserver) -> list[tuple[str, int]]:
     return [(shard, conf["generation"]) for shard, conf in locations if conf["mode"] == "AttachedSingle"]
 
 
-async def compare(living: Pageserver, settings: dict[str, Any], directory: Path, tenant: str, generation: int) -> None:
-    """One branch of a tenant. Raises NeonError when it is not the same."""
+async def compare(living: Pageserver, settings: dict[str, Any], directory: Path, tenant: str, generation: int) -> str:
+    """One branch of a tenant; a summary. Raises NeonError when it is not the same."""
     work = directory / "second"
     shutil.rmtree(work, ignore_errors=True)  # of a drill that was cut off
     process, second = start_second(settings, work / "pageserver", living.token)
@@ -173,7 +176,16 @@ async def compare(living: Pageserver, settings: dict[str, Any], directory: Path,
             f"timeline {timeline} of tenant {tenant} at {lsn} differs between the bucket and this pageserver: "
             f"{len(differences)} of {len(here)} files differ, such as {differences[0]}"
         )
-    log.info("timeline %s of tenant %s at %s is intact in the bucket: %d files", timeline, tenant, lsn, len(here))
+    summary = f"timeline {timeline} of tenant {tenant} at {lsn} is intact in the bucket: {len(here)} files"
+    log.info("%s", summary)
+    return summary
+
+
+def _record(living: Pageserver, summary: str, *, passed: bool) -> None:
+    try:
+        living.ask("PUT", "recovery_drill", msgspec.to_builtins(DrillResult(time.time(), passed, summary)))
+    except OSError as error:
+        log.warning("the pageserver has not recorded the result, so only the metrics have it: %s", error)
 
 
 def report(directory: Path, name: str, value: float) -> None:
@@ -197,7 +209,13 @@ async def _run(arguments: argparse.Namespace) -> None:
     succeeded = False
     try:
         for living, settings in pageservers:
-            await drill(living, settings, arguments.directory)
+            try:
+                summary = await drill(living, settings, arguments.directory)
+            except Exception as error:
+                _record(living, str(error) or type(error).__name__, passed=False)
+                raise
+            if summary is not None:
+                _record(living, summary, passed=True)
         succeeded = True
     finally:
         report(arguments.directory, "recovery_drill_success", succeeded)

@@ -109,6 +109,7 @@ def test_counters_survive_restarts_and_count_once(whole, new_project):
     assert services.http("GET", f"{whole.control.url}/status")["decisions"] <= entries + 3
 
 
+@pytest.mark.long
 def test_the_log_is_paged_and_shows_a_failed_start(whole, new_project):
     project = new_project()
     path = endpoint_path(project)

@@ -23,6 +23,7 @@ from neon_services.control_plane.server import public_application
 from tests.manual import documented
 from tests.manual.shell import Shell
 from tests.support.control_plane_support import Project, Whole, running_whole
+from tests.waiting import wait_until
 
 pytestmark = [
     pytest.mark.long,
@@ -137,6 +138,8 @@ def test_the_commands_of_the_manual(packages: Path, tmp_path: Path) -> None:
         past = shell.run(documented("neonctl connection-string main@", {"2026-12-01T09:00:00Z": then["2026-12-17T15:00:00Z"]}))
         address = f"hostaddr=127.0.0.1&port={whole.control.proxy_port}"
         assert project.query("select count(*) from t", uri=f"{past.strip()}&{address}") == [(1,)]
+        listing = documented("neonctl branches list --output json")
+        wait_until(lambda: json.loads(shell.run(listing))[0].get("logical_size", 0) > 20 << 20, "the size of main", 60)
         shell.run(documented("neonctl branches add-compute"))
         replica = shell.run("neonctl connection-string main --endpoint-type read_only")
         assert project.query("select pg_is_in_recovery(), count(*) from t", uri=f"{replica.strip()}&{address}") == [(True, 2)]

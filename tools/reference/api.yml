@@ -242,6 +242,14 @@ routes:
         expires_at?: time When to delete the snapshot.
       returns: SnapshotResult
       errors: [422, 423]
+    GET BRANCH/backup_schedule:
+      summary: Get the schedule of a branch's snapshots
+      returns: &schedule
+        schedule: ScheduleItem[] Empty for no scheduled snapshots.
+    PUT BRANCH/backup_schedule:
+      summary: Replace the schedule of a branch's snapshots
+      body: *schedule
+      returns: *schedule
     PATCH SNAPSHOT:
       summary: Rename a snapshot, or set its expiry
       body:
@@ -388,6 +396,23 @@ routes:
       summary: Delete a database, and end its sessions
       returns: DatabaseResult
       errors: [422, 423]
+
+  Cluster:
+    GET /cluster:
+      summary: Get the nodes and the last recovery drill; not with a project-scoped key
+      returns:
+        nodes: Node[]
+        recovery_drill: RecoveryDrill? Null when no reachable pageserver has run one.
+    POST /cluster/nodes/{kind}/{node_id}/drain:
+      summary: Move all work off a node, in the background
+      returns: &scheduled
+        kind: pageserver|safekeeper|compute_host
+        id: string
+        scheduling: active|pause|draining
+      errors: [409]
+    POST /cluster/nodes/{kind}/{node_id}/activate:
+      summary: Put a node back into service
+      returns: *scheduled
 
   API keys:
     GET /api_keys:
@@ -548,7 +573,25 @@ schemas:
     source_branch_id?, lsn?: string
     timestamp?, expires_at?: time
     created_at: time
-    manual: boolean Always true.
+    manual: boolean False if a schedule has taken it.
+  ScheduleItem:
+    frequency: string hourly, daily, weekly, monthly or yearly.
+    hour?: integer From 0, the default, to 23, in UTC.
+    day?: integer Of the week, from 1 (Monday) to 7, or of the month, from 1 to 31. Defaults to 1.
+    month?: integer From 1, the default, to 12.
+    retention_seconds?: integer Defaults to 35 days.
+  Node:
+    <<: *scheduled
+    host, zone: string
+    reachable: boolean
+    assigned: integer Its tenants, timelines or endpoints.
+    lag_bytes: integer? Committed WAL that it lacks. Each figure is null when it is unknown or does not apply.
+    backlog_bytes: integer? WAL that it has not stored in the bucket yet.
+    disk_free_bytes, disk_total_bytes: integer?
+  RecoveryDrill:
+    finished_at: time
+    passed: boolean
+    summary: string
   Endpoint:
     id, project_id, branch_id: string
     name?: string

@@ -3,12 +3,12 @@
 from collections.abc import Iterator
 
 from neon_services.compute import clean_stop
-from neon_services.compute_agent import agent, cgroups, wanted
+from neon_services.compute_agent import agent, cgroups, log_files, wanted
 from neon_services.compute_agent import main as agent_main
 from neon_services.compute_agent import schema as agent_schema
 from neon_services.control_plane.api import catalog, endpoints, postgres_settings, projects, schema, services, settings
 from neon_services.control_plane.api.limits import Limits
-from neon_services.control_plane.state import model, placement
+from neon_services.control_plane.state import backup_schedule, model, placement
 from neon_services.ground import http
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE
 from neon_services.proxy import main as proxy_main
@@ -47,6 +47,9 @@ def _objects() -> Rows:
     retention = f"0 to {_time(projects._RETENTION_MAX_S)}; default {_time(model.DEFAULT_RETENTION_S)}"
     yield "Point-in-time restore window (`history_retention_seconds`)", retention, "422", _FIXED
     yield "Recovery window of a deleted project", _time(model.RECOVERY_WINDOW_S), "Its data is deleted.", _FIXED
+    yield "Entries of a snapshot schedule", str(backup_schedule.ITEMS_MAX), "422", _FIXED
+    kept = f"{_time(backup_schedule.RETENTION_MIN_S)} to {_time(backup_schedule.RETENTION_MAX_S)}"
+    yield "Retention of a scheduled snapshot", f"{kept}; default {_time(backup_schedule.RETENTION_DEFAULT_S)}", "422", _FIXED
     yield "Operations kept per project", str(model.OPERATIONS_KEPT), "The oldest are dropped, and return 404.", _FIXED
     yield "Name of a project, branch, endpoint, snapshot or key", f"{catalog._NAME_MAX} characters", "422", _FIXED
     yield "Name of a role or database", f"{catalog._IDENTIFIER_MAX_BYTES} bytes", "422", _FIXED
@@ -101,6 +104,7 @@ def _computes() -> Rows:
     yield "Free disk space to start an endpoint", _size(agent._START_BYTES), elsewhere, _FIXED
     unit, capped = f"1 CPU and {_size(cgroups.UNIT_MEMORY_BYTES)}", "CPU throttling; the kernel's OOM killer."
     yield "Resources per compute unit", unit, capped, "`autoscaling_limit_max_cu` sets the units"
+    yield "Log of an endpoint", f"2 files of {_size(log_files.FILE_BYTES)}", "The older file is deleted.", _FIXED
     yield "Read replicas per branch", str(endpoints.REPLICAS_MAX), "422", _FIXED
     yield "Moments of the past that a project reads at once", str(agent.PAST_MAX), "The connection is refused.", _FIXED
     empty = "They are empty after the restart."

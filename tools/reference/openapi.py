@@ -28,7 +28,7 @@ def _type(name: str) -> Json:
         return {"type": "object", "additionalProperties": _type(name[:-2])}
     if name.endswith("?"):
         inner = _type(name[:-1])
-        return inner | {"type": [inner["type"], "null"]}
+        return inner | {"type": [inner["type"], "null"]} if "type" in inner else {"anyOf": [inner, {"type": "null"}]}
     if "|" in name:
         return {"type": "string", "enum": name.split("|")}
     if name == "time":

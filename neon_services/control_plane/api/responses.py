@@ -196,7 +196,7 @@ def endpoint(project_id: str, endpoint_id: str, found: Endpoint, front: Front, s
 
 def snapshot(snapshot_id: str, found: Branch) -> dict[str, Any]:
     """A Snapshot."""
-    body = {"id": snapshot_id, "name": found.name, "created_at": format_time(found.created_at), "manual": True}
+    body = {"id": snapshot_id, "name": found.name, "created_at": format_time(found.created_at), "manual": not found.scheduled}
     optional = {
         "lsn": found.parent_lsn,
         "timestamp": found.parent_time,

@@ -98,6 +98,7 @@ def keep(project: Project, kept_id: str, kept: Branch, copy: Copy | None, now: f
         raise Refused(423, "the branch became protected meanwhile: try again")
     kept.default = kept.protected = False
     kept.restores = ""
+    kept.schedule = []
     kept.created_at = kept.updated_at = now
     take_over(kept, copy.passwords if copy else None)  # the restored branch goes on under its name, also towards publishers
     project.branches[kept_id] = kept

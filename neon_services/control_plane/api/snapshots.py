@@ -95,14 +95,9 @@ class SnapshotHandlers:
 
         def create(state: State) -> None:
             nonlocal operation
-            project, now = state.project(project_id), time.time()
-            source = project.branch(branch_id)
-            name = check_name(query.get("name") or f"{source.name} at {format_time(now)}", "snapshot name")
-            snapshot = Branch(name, branch_off(state, project, source, point), now, now, parent=branch_id, parent_lsn=point.lsn)
+            project = state.project(project_id)
+            snapshot = add_snapshot(state, project, snapshot_id, branch_id, point, query.get("name", ""))
             snapshot.parent_time, snapshot.expires_at = query.get("timestamp", ""), expires_at
-            snapshot.inherited_settings = inheritable_settings(project, branch_id)
-            copy_catalog(source, snapshot, of_the_past=bool(point.lsn))
-            project.snapshots[snapshot_id] = snapshot
             operation = add_operation(project, "create_branch", branch=branch_id)
 
         await self._services.change(project_id, f"snapshot of {branch_id}", create)
@@ -199,6 +194,17 @@ class SnapshotHandlers:
         return json_response({"operations": self._services.operations(project_id, [operation])})
 
 
+def add_snapshot(state: State, project: Project, snapshot_id: str, branch_id: str, point: Point, name: str = "") -> Branch:
+    """Add a snapshot of a branch to a draft. Raises Refused, NoRoom."""
+    source, now = project.branch(branch_id), time.time()
+    name = check_name(name, "snapshot name") if name else f"{source.name} at {format_time(now)}"
+    snapshot = Branch(name, branch_off(state, project, source, point), now, now, parent=branch_id, parent_lsn=point.lsn)
+    snapshot.inherited_settings = inheritable_settings(project, branch_id)
+    copy_catalog(source, snapshot, of_the_past=bool(point.lsn))
+    project.snapshots[snapshot_id] = snapshot
+    return snapshot
+
+
 def _find(project: Project, snapshot_id: str) -> Branch:
     if snapshot_id not in project.snapshots:
         raise Missing(f"snapshot {snapshot_id} does not exist")
@@ -231,6 +237,7 @@ def _take_place(project: Project, branch_id: str, old_name: str | None, copy: Co
     old.name = check_free(project, old_name or (f"{dated}_{old_id}" if is_taken else dated))
     branch.name, branch.default, old.default = name, old.default, False
     branch.protected, branch.expires_at = old.protected, old.expires_at  # a look may end soon, but not what takes its place
+    branch.schedule, branch.scheduled_until, old.schedule = old.schedule, old.scheduled_until, []
     branch.former_timelines = former_timelines(project, old) | {old.timeline: time.time()}
     abandon_changes(project, old, f"branch {name} was restored first")
     take_over(branch, copy.passwords)

@@ -197,6 +197,8 @@ class Computes:
             raise NodeError(f"branch {endpoint.branch} is still being created: try again", 423)
         if project.is_paused(endpoint):
             raise NodeError(f"branch {endpoint.branch} is being upgraded: try again", 423)
+        if endpoint.leaving_until > time.time():
+            raise NodeError(f"endpoint {endpoint_id} is moving to another compute host: try again", 423)
         if (major := project.timeline_major(timeline)) not in state.compute_hosts[endpoint.compute_host].pg_versions:
             raise NodeError(f"compute host {endpoint.compute_host} has no Postgres {major}", HOST_IS_FULL)
         token = self._nodes.tokens.for_compute(project.tenant, _NO_TIMELINE if endpoint.read_only else timeline)

@@ -10,7 +10,7 @@ from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.metrics import FAILOVERS
 from neon_services.control_plane.state.endpoints import move_endpoint
 from neon_services.control_plane.state.log import ControlLog
-from neon_services.control_plane.state.model import State
+from neon_services.control_plane.state.model import Endpoint, Project, State
 from neon_services.control_plane.state.placement import NoRoom, choose_compute_host, usable_compute_hosts
 
 log = logging.getLogger(__name__)
@@ -27,46 +27,55 @@ class Relocation:
         self._log, self._nodes = control_log, nodes
 
     async def move_away(self, project_id: str, endpoint_id: str, left: str, error: NodeError) -> None:
-        """Move an endpoint from a host that is full or does not answer. Raises ``error`` when it has nowhere to go.
-
-        It goes to its standby, or to a host with room for its minimum. If there is none it is to start without, which is
-        better than not at all.
-        """
+        """Move an endpoint from a host that is full or does not answer. Raises ``error`` when it has nowhere to go."""
         known, is_full = self._log.state, error.status == HOST_IS_FULL
         project = known.project(project_id)
         endpoint = project.endpoint(endpoint_id)
         if endpoint.compute_host != left:
             return
-        major = project.major_of(endpoint.branch)
-        usable = [name for name in usable_compute_hosts(known, major) if name != left]
-        may_stay = is_full and major in known.compute_hosts[left].pg_versions
-        has_standby = endpoint.standby_host in usable and not is_full
-        targets = set(await self._status_of(known, [endpoint.standby_host])) if has_standby else set()
-        if not targets:
-            answers = await self._status_of(known, [*usable, left] if may_stay else usable)
-            # an agent of an earlier release does not say what it runs
-            roomy = {name for name, found in answers.items() if found.get("running", 0) < found.get("max_running", 1)}
-            fitting = {name for name in roomy - {left} if answers[name].get("free_units", 0) >= endpoint.reserved_units}
-            if endpoint.reserved_units and not fitting and left in roomy:
-                return
-            targets = fitting or roomy - {left}
-
-        def move(state: State) -> bool:
-            project = state.project(project_id)
-            if (now := project.endpoint(endpoint_id)).compute_host != left or now.moves != endpoint.moves:
-                return False
-            host = choose_compute_host(state, major, but=frozenset(state.compute_hosts.keys() - targets))
-            move_endpoint(project, endpoint_id, host, time.time())
-            if not is_full:
-                now.start_until = time.time() + _RETRY_START_S
-            return True
-
+        if (targets := await self.targets(known, project, endpoint, is_full=is_full)) == {left}:
+            return
         try:
-            if await self._log.decide(f"move endpoint {endpoint_id} away from {left}, which is full or does not answer", move):
+            if await self.move(project_id, endpoint_id, endpoint, targets, "is full or does not answer", start=not is_full):
                 log.warning("endpoint %s leaves compute host %s: %s", endpoint_id, left, error)
                 FAILOVERS.labels("endpoint").inc(not is_full)
         except NoRoom:
             raise error from None
+
+    async def targets(self, known: State, project: Project, endpoint: Endpoint, *, is_full: bool) -> set[str]:
+        """The host of its standby, or those with room for its minimum.
+
+        If there are none it is to start without, which is better than not at all; then a full host may keep it.
+        """
+        left, major = endpoint.compute_host, project.major_of(endpoint.branch)
+        usable = [name for name in usable_compute_hosts(known, major) if name != left]
+        may_stay = is_full and major in known.compute_hosts[left].pg_versions
+        if endpoint.standby_host in usable and not is_full and await self._status_of(known, [endpoint.standby_host]):
+            return {endpoint.standby_host}
+        answers = await self._status_of(known, [*usable, left] if may_stay else usable)
+        # an agent of an earlier release does not say what it runs
+        roomy = {name for name, found in answers.items() if found.get("running", 0) < found.get("max_running", 1)}
+        fitting = {name for name in roomy - {left} if answers[name].get("free_units", 0) >= endpoint.reserved_units}
+        if endpoint.reserved_units and not fitting and left in roomy:
+            return {left}
+        return fitting or roomy - {left}
+
+    async def move(
+        self, project_id: str, endpoint_id: str, seen: Endpoint, targets: set[str], why: str, *, start: bool
+    ) -> bool:
+        """False if it has moved since it was ``seen``. With ``start``, control planes start it there. Raises NoRoom."""
+
+        def move(state: State) -> bool:
+            project = state.project(project_id)
+            if (now := project.endpoint(endpoint_id)).compute_host != seen.compute_host or now.moves != seen.moves:
+                return False
+            host = choose_compute_host(state, project.major_of(now.branch), but=frozenset(state.compute_hosts.keys() - targets))
+            move_endpoint(project, endpoint_id, host, time.time())
+            if start:
+                now.start_until = time.time() + _RETRY_START_S
+            return True
+
+        return await self._log.decide(f"move endpoint {endpoint_id} away from {seen.compute_host}, which {why}", move)
 
     async def end_retries(self, endpoint_id: str, moves: int) -> None:
         """Control planes need not start the endpoint any more, unless it has moved again. Raises RemoteStorageError."""

@@ -37,7 +37,7 @@ def move_endpoint(project: Project, endpoint_id: str, host: str, now: float) -> 
         endpoint.standby_host = endpoint.compute_host
     else:
         project.departed[endpoint_id] = endpoint.compute_host
-    endpoint.compute_host, endpoint.must_stop = host, False
+    endpoint.compute_host, endpoint.must_stop, endpoint.leaving_until = host, False, 0
     endpoint.moves, endpoint.moved_at = endpoint.moves + 1, now
 
 

@@ -164,6 +164,16 @@ class Preload(_Part):
     libraries: list[str] = []
 
 
+class ScheduleItem(_Part):
+    """One entry of a schedule of snapshots, as the client gave it (backup_schedule.py)."""
+
+    frequency: str
+    hour: int | None = None
+    day: int | None = None
+    month: int | None = None
+    retention_seconds: int | None = None
+
+
 class Branch(_Part):
     """A name for a timeline, with what a compute has on it."""
 
@@ -190,6 +200,9 @@ class Branch(_Part):
     former_timelines: dict[str, float] = {}  # what it pointed to before restores, and until when (history.py)
     inherited_settings: dict[str, str] = {}  # of its parent's endpoint: those that its data depend on
     annotations: dict[str, str] = {}
+    schedule: list[ScheduleItem] = []  # of its snapshots
+    scheduled_until: float = 0  # the times of the schedule up to then are served
+    scheduled: bool = False  # it is a snapshot that a schedule has taken
 
     def next_number(self) -> int:
         """For a change that comes after all that are due."""
@@ -236,6 +249,7 @@ class Endpoint(_Part):
     moves: int = 0
     moved_at: float = 0
     start_until: float = 0  # not 0: it has failed over and does not run yet; control planes retry its start until then
+    leaving_until: float = 0  # it is being stopped to leave a draining host, and must not start there until then
 
     @property
     def reserved_units(self) -> float:

@@ -43,7 +43,7 @@ from neon_services.safekeeper.copies.pull_timeline import NotMember, PullFailed
 from neon_services.safekeeper.copies.restore import NothingToRestore, RestoreRefused
 from neon_services.safekeeper.copies.snapshot import SnapshotAborted, SnapshotRefused
 from neon_services.safekeeper.log.wal_reader import WalNotHere
-from neon_services.safekeeper.offload.partial_backup import reset_partial_backup
+from neon_services.safekeeper.offload.partial_backup import backlog_bytes, reset_partial_backup
 from neon_services.safekeeper.offload.remote_deletion import RemoteDeletion
 from neon_services.safekeeper.timeline import Timeline
 from neon_services.safekeeper.timelines import TimelineAwaited, TimelineBroken, TimelineDeleted, TimelineNotFound, Timelines
@@ -192,13 +192,15 @@ class HttpApi:
         self._timelines.create(ttid, state)
         return json_response(None)
 
-    async def list_timelines(self, _: web.Request) -> web.Response:
-        """GET /v1/tenant/timeline; Neon's has no ``commit_lsn``."""
-        found = sorted((timeline.ttid, timeline.acceptor.commit_lsn) for timeline in self._timelines.all())
+    async def list_timelines(self, request: web.Request) -> web.Response:
+        """GET /v1/tenant/timeline; Neon's has no ``commit_lsn`` and no ``backlog``."""
+        with_backlog = flag_parameter(request.query, "backlog")
         return json_response(
             [
-                {"tenant_id": str(t.tenant_id), "timeline_id": str(t.timeline_id), "commit_lsn": format_lsn(at)}
-                for t, at in found
+                {"tenant_id": str(t.ttid.tenant_id), "timeline_id": str(t.ttid.timeline_id)}
+                | {"commit_lsn": format_lsn(t.acceptor.commit_lsn)}
+                | ({"backlog_bytes": backlog_bytes(t)} if with_backlog else {})
+                for t in sorted(self._timelines.all(), key=lambda timeline: timeline.ttid)
             ]
         )
 

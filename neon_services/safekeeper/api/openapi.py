@@ -194,7 +194,8 @@ def _paths() -> dict[str, dict[str, Any]]:
         "get",
         "/v1/tenant/timeline",
         "List all timelines",
-        _list(_object({"tenant_id": ID, "timeline_id": ID, "commit_lsn": LSN})),
+        _list(_object({"tenant_id": ID, "timeline_id": ID, "commit_lsn": LSN}, {"backlog_bytes": U64})),
+        query=(_parameter("backlog", "query", _FLAG),),
     )
     local = (_parameter("only_local", "query", _FLAG),)
     removed = {"type": "object", "additionalProperties": _ref("Deleted")}

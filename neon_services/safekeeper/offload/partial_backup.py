@@ -64,6 +64,15 @@ def uploaded(segments: Segments) -> PartialSegment | None:
     return next((part for part in reversed(segments) if part.status == UPLOADED), None)
 
 
+def backlog_bytes(timeline: Timeline) -> int:
+    """Committed WAL that this safekeeper does not know to be in the bucket."""
+    acceptor, last = timeline.acceptor, uploaded(timeline.control.partial_backup)
+    start, partial = max(acceptor.backup_lsn, acceptor.state.timeline_start_lsn), 0
+    if last is not None:  # full segments before it may still be missing
+        partial = max(0, last.commit_lsn - max(start, last.flush_lsn - last.flush_lsn % timeline.segment_size))
+    return max(0, acceptor.commit_lsn - start - partial)
+
+
 def is_covered(segments: Segments, wanted: PartialSegment) -> bool:
     """Whether the bucket has this log, in one object or in pieces."""
     last = uploaded(segments)

@@ -108,8 +108,13 @@ async def use_snapshots(call, project, branch):
     snapshot = f"{project}/snapshots/{made['snapshot']['id']}"
     await call(f"GET {project}/snapshots")
     await call(f"PATCH {snapshot}", {"snapshot": {"name": "kept", "expires_at": None}})
+    schedule = {"schedule": [{"frequency": "yearly", "month": 2, "day": 3, "hour": 0, "retention_seconds": 86400}]}
+    await call(f"PUT {branch}/backup_schedule", schedule)
+    assert await call(f"GET {branch}/backup_schedule") == schedule
     restored = await call(f"POST {snapshot}/restore", {"name": "restored"})
     await call(f"POST {project}/branches/{restored['branch']['id']}/finalize_restore", {"name": "old"})
+    assert await call(f"GET {project}/branches/{restored['branch']['id']}/backup_schedule") == schedule
+    assert await call(f"GET {branch}/backup_schedule") == {"schedule": []}
     await call(f"DELETE {snapshot}")
 
 
@@ -173,6 +178,9 @@ async def use_everything(call, monkeypatch):
     await use_branches(call, project, main_id)
     await use_snapshots(call, project, f"{project}/branches/{main_id}")
     await use_upgrade(call, project)
+    assert all(node["reachable"] for node in (await call("GET /cluster"))["nodes"]), "although the models report no usage"
+    for action in ("drain", "activate"):
+        await call(f"POST /cluster/nodes/compute_host/ch1/{action}")
     await call(f"DELETE {project}")
     await call("GET /projects?recoverable=true")
     await call(f"POST {project}/recover")
