@@ -17,6 +17,7 @@ from prometheus_client import REGISTRY
 
 from neon_services import __version__
 from neon_services.control_plane.api.account import add_api_key
+from neon_services.control_plane.api.backup_schedule import keep_schedules
 from neon_services.control_plane.api.limits import Limits
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.api.services import PRELOAD_LIBRARIES, Services
@@ -29,6 +30,7 @@ from neon_services.control_plane.nodes.probes import Patience, Probes
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
 from neon_services.control_plane.reconcile.commit_watermarks import keep_notes
 from neon_services.control_plane.reconcile.failover import Failover
+from neon_services.control_plane.reconcile.host_drain import HostDrain
 from neon_services.control_plane.reconcile.metrics import BranchCollector
 from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.reconcile.running_notes import keep_running
@@ -175,6 +177,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     front = Front(arguments.zone, arguments.proxy_port)
     limits = Limits(arguments.projects_limit, arguments.branches_limit, arguments.max_autoscaling_limit)
     services = Services(control_log, nodes, timelines, computes, reconciler, seal, front, limits, arguments.preload_libraries)
+    await services.usage.load(storage)
     audit_log = AuditLog(storage)
     server: web.AppRunner = await serve(make_server(services, keys, audit_log), host, port)
     work = [supervise("reconciling", reconciler.run), supervise("noting of commits", partial(keep_notes, storage, watch))]
@@ -182,6 +185,10 @@ async def _run(arguments: argparse.Namespace) -> int:
     work.append(supervise("failover", Failover(control_log, probes, computes, reconciler).run))
     work.append(supervise("noting of running endpoints", partial(keep_running, storage, probes)))
     work.append(supervise("secondaries", Secondaries(control_log, nodes, watch, enabled=not arguments.no_secondaries).run))
+    work.append(supervise("polling of usage", partial(services.usage.keep_polling, control_log, nodes)))
+    work.append(supervise("saving of usage", partial(services.usage.keep_saving, control_log)))
+    work.append(supervise("draining of compute hosts", HostDrain(control_log, nodes, computes).run))
+    work.append(supervise("scheduled snapshots", partial(keep_schedules, services)))
     if keys is not None:
         work.append(supervise("reloading of keys", partial(watch_files, [keys], _RELOAD_PERIOD_S)))
     log.info("serving on %s, control log at entry %d", arguments.listen, control_log.number)

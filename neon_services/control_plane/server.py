@@ -10,11 +10,14 @@ from aiohttp import web
 from neon_services.control_plane.api.account import AccountHandlers
 from neon_services.control_plane.api.audit import AuditHandlers
 from neon_services.control_plane.api.auditing import Auditing
+from neon_services.control_plane.api.backup_schedule import ScheduleHandlers
 from neon_services.control_plane.api.branches import BranchHandlers
 from neon_services.control_plane.api.catalog import CatalogHandlers
+from neon_services.control_plane.api.cluster import ClusterHandlers
 from neon_services.control_plane.api.collations import CollationHandlers
 from neon_services.control_plane.api.endpoints import EndpointHandlers
 from neon_services.control_plane.api.middleware import Access
+from neon_services.control_plane.api.monitoring import MonitoringHandlers
 from neon_services.control_plane.api.past import Past
 from neon_services.control_plane.api.projects import ProjectHandlers
 from neon_services.control_plane.api.restore import RestoreHandlers
@@ -57,6 +60,9 @@ def public_application(services: Services, audit_log: AuditLog | None = None) ->
     for group in (
         *handlers,
         CollationHandlers(services),
+        MonitoringHandlers(services),
+        ClusterHandlers(services),
+        ScheduleHandlers(services),
         RestoreHandlers(services, branches),
         SnapshotHandlers(services, branches, endpoints),
         UpgradeHandlers(services, branches, endpoints),

@@ -242,6 +242,14 @@ routes:
         expires_at?: time When to delete the snapshot.
       returns: SnapshotResult
       errors: [422, 423]
+    GET BRANCH/backup_schedule:
+      summary: Get the schedule of a branch's snapshots
+      returns: &schedule
+        schedule: ScheduleItem[] Empty for no scheduled snapshots.
+    PUT BRANCH/backup_schedule:
+      summary: Replace the schedule of a branch's snapshots
+      body: *schedule
+      returns: *schedule
     PATCH SNAPSHOT:
       summary: Rename a snapshot, or set its expiry
       body:
@@ -299,6 +307,21 @@ routes:
       summary: Delete an endpoint; the branch keeps its data
       returns: EndpointResult
       errors: [422]
+    GET ENDPOINT/logs:
+      summary: Read the Postgres log, from its end; not with a read-only key
+      query:
+        cursor?: *cursor
+        limit?: integer Page size, from 1 to 1000. Defaults to 200.
+      returns:
+        lines: string[] Oldest first.
+        pagination:
+          cursor?: string Pass it to get older lines. Absent at the beginning of the log.
+      errors: [422]
+    GET ENDPOINT/metrics:
+      summary: Get the CPU, memory, connections, cache hit ratio and lag of the last hour
+      returns:
+        interval_seconds: integer
+        samples: Sample[] Oldest first. There are none for suspended time.
     POST ENDPOINT/start:
       summary: Start an endpoint
       returns: EndpointResult
@@ -373,6 +396,23 @@ routes:
       summary: Delete a database, and end its sessions
       returns: DatabaseResult
       errors: [422, 423]
+
+  Cluster:
+    GET /cluster:
+      summary: Get the nodes and the last recovery drill; not with a project-scoped key
+      returns:
+        nodes: Node[]
+        recovery_drill: RecoveryDrill? Null when no reachable pageserver has run one.
+    POST /cluster/nodes/{kind}/{node_id}/drain:
+      summary: Move all work off a node, in the background
+      returns: &scheduled
+        kind: pageserver|safekeeper|compute_host
+        id: string
+        scheduling: active|pause|draining
+      errors: [409]
+    POST /cluster/nodes/{kind}/{node_id}/activate:
+      summary: Put a node back into service
+      returns: *scheduled
 
   API keys:
     GET /api_keys:
@@ -521,9 +561,18 @@ schemas:
     deleted_at?, recoverable_until?: time Only for a deleted project.
     store_passwords: boolean Always true.
     platform_id, region_id, provisioner, creation_source, owner_id: *placeholder
-    consumption_period_start, consumption_period_end: time A placeholder.
-    cpu_used_sec, compute_time_seconds, active_time, active_time_seconds: &zero integer Not measured; always 0.
-    data_storage_bytes_hour, data_transfer_bytes, written_data_bytes: *zero
+    consumption_period_start, consumption_period_end: time The counters run from the project's creation until now.
+    <<: &counters
+      active_time_seconds: integer How long endpoints have run.
+      compute_time_seconds: integer The active time, multiplied by autoscaling_limit_max_cu.
+      cpu_used_sec: integer The CPU time of endpoints.
+      written_data_bytes: integer WAL written.
+      data_transfer_bytes: integer What Postgres has sent to clients.
+    active_time: integer The same as active_time_seconds.
+    data_storage_bytes_hour: integer The stored size, integrated over time.
+    logical_size?: integer The sum over its branches, in bytes.
+    stored_size?: integer Bytes of all its layer files.
+    synthetic_storage_size?: integer An estimate in bytes, of the data once and the retained WAL.
     branch_logical_size_limit, branch_logical_size_limit_bytes: integer Not enforced; always 0.
   Branch:
     id, project_id, name: string
@@ -535,7 +584,9 @@ schemas:
     parent_timestamp?, expires_at?, last_reset_at?: time
     created_at, updated_at, state_changed_at: time
     creation_source, init_source: *placeholder
-    cpu_used_sec, compute_time_seconds, active_time_seconds, written_data_bytes, data_transfer_bytes: *zero
+    <<: *counters
+    logical_size?: integer Bytes of the tables and indexes of all databases. Absent until it is measured.
+    stored_size?: integer Bytes of its own layer files.
   Annotation:
     object: {type: string, id: string}
     value: string{}
@@ -551,7 +602,25 @@ schemas:
     source_branch_id?, lsn?: string
     timestamp?, expires_at?: time
     created_at: time
-    manual: boolean Always true.
+    manual: boolean False if a schedule has taken it.
+  ScheduleItem:
+    frequency: string hourly, daily, weekly, monthly or yearly.
+    hour?: integer From 0, the default, to 23, in UTC.
+    day?: integer Of the week, from 1 (Monday) to 7, or of the month, from 1 to 31. Defaults to 1.
+    month?: integer From 1, the default, to 12.
+    retention_seconds?: integer Defaults to 35 days.
+  Node:
+    <<: *scheduled
+    host, zone: string
+    reachable: boolean
+    assigned: integer Its tenants, timelines or endpoints.
+    lag_bytes: integer? Committed WAL that it lacks. Each figure is null when it is unknown or does not apply.
+    backlog_bytes: integer? WAL that it has not stored in the bucket yet.
+    disk_free_bytes, disk_total_bytes: integer?
+  RecoveryDrill:
+    finished_at: time
+    passed: boolean
+    summary: string
   Endpoint:
     id, project_id, branch_id: string
     name?: string
@@ -572,6 +641,12 @@ schemas:
     passwordless_access: boolean A placeholder.
     region_id, provisioner, creation_source: *placeholder
     pooler_mode: string Always transaction.
+  Sample:
+    time: time The end of the interval.
+    cpu_cores: number? The average in the interval. Each figure is null when it is unknown.
+    memory_bytes, connections: integer?
+    cache_hit_ratio: number? The share of block accesses that shared buffers served, from 0 to 1.
+    lag_bytes: integer? WAL that the pageserver has not received, or that a replica has not replayed.
   Role:
     branch_id, name: string
     password?: string Only when it is new.
@@ -588,7 +663,7 @@ schemas:
     action: string Such as create_branch, start_compute or apply_config.
     status: running|finished|failed
     error?: string Why it failed.
-    failures_count: *zero
+    failures_count: integer Not measured; always 0.
     total_duration_ms: integer
     created_at, updated_at: time
   Connection:

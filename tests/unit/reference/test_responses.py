@@ -10,6 +10,7 @@ import msgspec
 import yaml
 
 from neon_services.protocols.collations import CollationReport, Mismatch
+from neon_services.protocols.usage import Sample, Samples
 from simulation.control_plane import process
 from simulation.control_plane.catalogs import Roles
 from simulation.control_plane.nodes import ComputeHost
@@ -90,7 +91,13 @@ async def use_endpoints(call, project, branch_id):
     await call(f"PATCH {endpoint}", {"endpoint": {"settings": settings, "autoscaling_limit_max_cu": 2}})
     for action in ("start", "restart", "suspend"):
         await call(f"POST {endpoint}/{action}")
-    for path in (endpoint, f"{project}/endpoints", f"{project}/branches/{branch_id}/endpoints"):
+    for path in (
+        endpoint,
+        f"{endpoint}/logs",
+        f"{endpoint}/metrics",
+        f"{project}/endpoints",
+        f"{project}/branches/{branch_id}/endpoints",
+    ):
         await call(f"GET {path}")
     await call(f"DELETE {endpoint}")
 
@@ -101,8 +108,13 @@ async def use_snapshots(call, project, branch):
     snapshot = f"{project}/snapshots/{made['snapshot']['id']}"
     await call(f"GET {project}/snapshots")
     await call(f"PATCH {snapshot}", {"snapshot": {"name": "kept", "expires_at": None}})
+    schedule = {"schedule": [{"frequency": "yearly", "month": 2, "day": 3, "hour": 0, "retention_seconds": 86400}]}
+    await call(f"PUT {branch}/backup_schedule", schedule)
+    assert await call(f"GET {branch}/backup_schedule") == schedule
     restored = await call(f"POST {snapshot}/restore", {"name": "restored"})
     await call(f"POST {project}/branches/{restored['branch']['id']}/finalize_restore", {"name": "old"})
+    assert await call(f"GET {project}/branches/{restored['branch']['id']}/backup_schedule") == schedule
+    assert await call(f"GET {branch}/backup_schedule") == {"schedule": []}
     await call(f"DELETE {snapshot}")
 
 
@@ -159,13 +171,16 @@ async def use_everything(call, monkeypatch):
         for parameter in item.get("get", {}).get("parameters", ()):
             if parameter["name"] == "limit":
                 most = int(re.search(r"from 1 to (\d+)", parameter["schema"]["description"])[1])
-                url = path.format(project_id=made["project"]["id"])
+                url = path.format(project_id=made["project"]["id"], endpoint_id=made["endpoints"][0]["id"])
                 await call(f"GET {url}?limit={most}")
                 await call(f"GET {url}?limit={most + 1}", error=422)
     await use_catalog(call, f"{project}/branches/{main_id}")
     await use_branches(call, project, main_id)
     await use_snapshots(call, project, f"{project}/branches/{main_id}")
     await use_upgrade(call, project)
+    assert all(node["reachable"] for node in (await call("GET /cluster"))["nodes"]), "although the models report no usage"
+    for action in ("drain", "activate"):
+        await call(f"POST /cluster/nodes/compute_host/ch1/{action}")
     await call(f"DELETE {project}")
     await call("GET /projects?recoverable=true")
     await call(f"POST {project}/recover")
@@ -188,6 +203,8 @@ def complete_the_models(monkeypatch):
     modelled, stored = ComputeHost.handle, Roles.stored
     answers = {"schema": {"sql": "CREATE TABLE t ();\n"}, "libraries": {"libraries": {"pg_cron": "1.6"}}}
     answers["collations"] = msgspec.to_builtins(CollationReport([Mismatch("neondb", "default", "2.36", "2.41", 1, ["i"])]))
+    answers["logs"] = {"lines": ["LOG:  checkpoint starting"], "cursor": "0123abcd-64"}
+    answers["metrics"] = msgspec.to_builtins(Samples(10, [Sample(1, 0.5, 1 << 20, 2, None, 0)]))
     databases = [{"oid": 16384, "name": "neondb", "owner": "neondb_owner"}]
     monkeypatch.setattr(
         ComputeHost, "handle", lambda host, method, path, body: answers.get(path[-1]) or modelled(host, method, path, body)
