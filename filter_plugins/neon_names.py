@@ -23,6 +23,8 @@ _PROJECT_KEYS = (
     *(
         "parent",
         "as_of",
+        "schema_only",
+        "masking_rules",
         "protected",
         "endpoint",
         "replicas",

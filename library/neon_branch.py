@@ -48,6 +48,17 @@ options:
       - The point in time in the parent's history to branch from; by default now.
       - How long ago (C(90s), C(15m), C(1h), C(2d)), a time (C(2026-12-17T15:00:00Z)) or an LSN (C(0/1A2B3C8)).
     type: str
+  schema_only:
+    description: Create the branch with its parent's schema and no rows. An existing branch of another kind is an error.
+    type: bool
+    default: false
+  masking_rules:
+    description:
+      - Create the branch with masked rows. An existing branch that was not made with these rules is an error.
+      - Each has C(database_name), C(schema_name), C(table_name) and C(column_name), and one of C(masking_function),
+        C(masking_value) and C(keep).
+    type: list
+    elements: dict
   protected:
     description: Whether the branch is protected against deletion.
     type: bool
@@ -91,6 +102,8 @@ ARGUMENTS = ACCESS | {
     "name": {"type": "str", "required": True},
     "parent": {"type": "str"},
     "as_of": {"type": "str"},
+    "schema_only": {"type": "bool", "default": False},
+    "masking_rules": {"type": "list", "elements": "dict"},
     "protected": {"type": "bool"},
     "pg_version": {"type": "int"},
     "upgrade": {"type": "bool", "default": False},
@@ -147,6 +160,43 @@ def plan_upgrade(branches: list[dict[str, Any]], params: dict[str, Any]) -> tupl
     return parent, {"pg_version": major, "name": params["name"]}
 
 
+def is_copy(params: dict[str, Any]) -> bool:
+    """Whether the branch is to be schema-only or masked."""
+    return params["state"] == "present" and (params["schema_only"] or params["masking_rules"] is not None)
+
+
+def check_copy(api: PublicApi, branches: list[dict[str, Any]], params: dict[str, Any]) -> None:
+    """Raises ApiError when the branch has, or would get, data that it was meant not to have."""
+    current, rules = one(branches, params["name"], "branch"), params["masking_rules"]
+    if params["schema_only"] and rules is not None:
+        raise ApiError("a schema-only branch has no rows to mask: remove schema_only or masking_rules")
+    if current is None:
+        if plan_upgrade(branches, params):
+            raise ApiError("a schema-only or masked branch begins with its parent's pg_version: create it, then upgrade it")
+        return
+    path = f"/projects/{current['project_id']}/branches/{current['id']}/masking_rules"
+    used = api.get(path)["masking_rules"] if current.get("masked") else None
+    if current["init_source"] != "schema-only" or _comparable(used) != _comparable(rules):
+        raise ApiError("it exists with other data than schema_only or masking_rules ask for: delete it, or use another name")
+
+
+def _comparable(rules: list[dict[str, Any]] | None) -> list[list[tuple[str, str]]] | None:
+    if rules is None:
+        return None
+    return sorted(sorted((name, str(value)) for name, value in rule.items() if value not in (None, False)) for rule in rules)
+
+
+def create_copy(api: PublicApi, project: str, branch: dict[str, Any], rules: list[dict[str, Any]] | None) -> None:
+    """Create a schema-only or masked branch below the path ``project``, and wait until it is complete. Raises ApiError."""
+    if rules is None:
+        answer = api.change("POST", f"{project}/branches", {"branch": branch | {"init_source": "schema-only"}})
+    else:
+        answer = api.change(
+            "POST", f"{project}/branch_anonymized", {"branch_create": {"branch": branch}, "masking_rules": rules}
+        )
+    api.wait("copy", project, answer)
+
+
 def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
     p = module.params
@@ -158,11 +208,15 @@ def main() -> None:
         if project is None:
             raise NotFound(f"project {p['project']} does not exist")
         branches = api.branches(project)
+        if is_copy(p):
+            check_copy(api, branches, p)
         if upgrade := plan_upgrade(branches, p):
             api.upgrade(*upgrade)
             branches = api.branches(project)
         due = plan(branches, p, datetime.now(UTC))
-        if due is not None:
+        if due is not None and due[0] == "POST" and is_copy(p):
+            create_copy(api, f"/projects/{project['id']}", due[2], p["masking_rules"])
+        elif due is not None:
             method, current, body = due
             path = f"/projects/{project['id']}/branches" + (f"/{current['id']}" if current else "")
             api.change(method, path, {"branch": body} if body else None)

@@ -17,7 +17,7 @@ ACCESS = {
 }
 _PAGE = 400
 _PATIENCE_S = 120
-_UPGRADE_S = 7200
+_OPERATION_S = 7200
 
 
 class NotFound(Exception):
@@ -58,16 +58,20 @@ class PublicApi:
 
     def upgrade(self, branch: dict[str, Any], body: dict[str, Any]) -> None:
         """Carry out a major upgrade and wait for its end, unless this is check mode. Raises ApiError."""
-        project, deadline = f"/projects/{branch['project_id']}", time.monotonic() + _UPGRADE_S
-        answer = self.change("POST", f"{project}/branches/{branch['id']}/upgrade", body)
+        project = f"/projects/{branch['project_id']}"
+        self.wait("upgrade", project, self.change("POST", f"{project}/branches/{branch['id']}/upgrade", body))
+
+    def wait(self, what: str, project: str, answer: dict[str, Any] | None) -> None:
+        """Wait for the operations of a change below the path ``project``. Raises ApiError."""
+        deadline = time.monotonic() + _OPERATION_S
         for operation in answer["operations"] if answer else ():
             path = f"{project}/operations/{operation['id']}"
             while (found := self.get(path)["operation"])["status"] == "running":
                 if time.monotonic() > deadline:
-                    raise ApiError(f"the upgrade is still running after {_UPGRADE_S} s: GET {path} shows its outcome")
+                    raise ApiError(f"the {what} is still running after {_OPERATION_S} s: GET {path} shows its outcome")
                 time.sleep(1)
             if found["status"] != "finished":
-                raise ApiError(f"the upgrade has failed: {found.get('error')}")
+                raise ApiError(f"the {what} has failed: {found.get('error')}")
 
 
 def in_place_upgrade(current: dict[str, Any], params: dict[str, Any]) -> dict[str, Any] | None:

@@ -432,7 +432,10 @@ paths:
                         LSN. Without either, the latest state is used.'}
                     protected: {type: boolean}
                     expires_at: {type: string, format: date-time, description: When to delete the branch. Not for a protected branch.}
-                    init_source: {type: string, description: Must be parent-data.}
+                    init_source:
+                      type: string
+                      enum: [parent-data, schema-only]
+                      description: With schema-only, a root branch with the parent's schema and no rows.
                     archived: {type: boolean, description: Must be false.}
                 endpoints:
                   type: array
@@ -476,6 +479,159 @@ paths:
         '422': {$ref: '#/components/responses/422'}
         '423': {$ref: '#/components/responses/423'}
         '501': {$ref: '#/components/responses/501'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branch_anonymized:
+    post:
+      tags: [Branches]
+      summary: Create a root branch with the parent's schema and masked rows
+      operationId: post_projects_project_id_branch_anonymized
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: false
+        content:
+          application/json:
+            schema:
+              type: object
+              properties:
+                branch_create:
+                  type: object
+                  properties:
+                    branch:
+                      type: object
+                      properties:
+                        name: {type: string, description: Defaults to the ID.}
+                        parent_id: {type: string, description: Defaults to the default branch.}
+                        parent_lsn: {type: string, description: 'An LSN in the retained history, such as 0/1A2B3C8.'}
+                        parent_timestamp: {type: string, format: date-time, description: 'A time in the retained history, instead
+                            of an LSN. Without either, the latest state is used.'}
+                        protected: {type: boolean}
+                        expires_at: {type: string, format: date-time, description: When to delete the branch. Not for a protected
+                            branch.}
+                        init_source:
+                          type: string
+                          enum: [parent-data, schema-only]
+                          description: With schema-only, a root branch with the parent's schema and no rows.
+                        archived: {type: boolean, description: Must be false.}
+                    endpoints:
+                      type: array
+                      items: {$ref: '#/components/schemas/EndpointInput'}
+                      description: At most one.
+                    annotation_value:
+                      type: object
+                      additionalProperties: {type: string}
+                masking_rules:
+                  type: array
+                  items: {$ref: '#/components/schemas/MaskingRule'}
+                  description: They must cover every column.
+                start_anonymization: {type: boolean, description: 'Must be true, the default.'}
+                annotation_value:
+                  type: object
+                  additionalProperties: {type: string}
+      responses:
+        '201':
+          description: Created
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [branch, endpoints, roles, databases, operations]
+                properties:
+                  branch: {$ref: '#/components/schemas/Branch'}
+                  endpoints:
+                    type: array
+                    items: {$ref: '#/components/schemas/Endpoint'}
+                  roles:
+                    type: array
+                    items: {$ref: '#/components/schemas/Role'}
+                  databases:
+                    type: array
+                    items: {$ref: '#/components/schemas/Database'}
+                  connection_uris:
+                    type: array
+                    items: {$ref: '#/components/schemas/Connection'}
+                    description: With an endpoint, one for each database whose owner's password the key may see.
+                  operations:
+                    type: array
+                    items: {$ref: '#/components/schemas/Operation'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '409': {$ref: '#/components/responses/409'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
+        '501': {$ref: '#/components/responses/501'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/anonymized_status:
+    get:
+      tags: [Branches]
+      summary: Get the progress of a masked branch, or why its copy has failed
+      operationId: get_projects_project_id_branches_branch_id_anonymized_status
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [project_id, branch_id, state, created_at, updated_at]
+                properties:
+                  project_id: {type: string}
+                  branch_id: {type: string}
+                  state:
+                    type: string
+                    enum: [anonymizing, anonymized, error]
+                  created_at: {type: string, format: date-time}
+                  updated_at: {type: string, format: date-time}
+                  status_message: {type: string, description: The reason of an error.}
+                  failed_at: {type: string, format: date-time}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/masking_rules:
+    get:
+      tags: [Branches]
+      summary: Get the rules that a masked branch was made with
+      operationId: get_projects_project_id_branches_branch_id_masking_rules
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [masking_rules]
+                properties:
+                  masking_rules:
+                    type: array
+                    items: {$ref: '#/components/schemas/MaskingRule'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
         default: {$ref: '#/components/responses/Other'}
   /projects/{project_id}/branches/count:
     get:
@@ -2182,7 +2338,7 @@ components:
         application/json:
           schema: {$ref: '#/components/schemas/Error'}
     '501':
-      description: Schema-only branches are not supported.
+      description: A node runs an earlier release that lacks this feature. Run site.yml.
       content:
         application/json:
           schema: {$ref: '#/components/schemas/Error'}
@@ -2317,7 +2473,7 @@ components:
     Branch:
       type: object
       required: [id, project_id, name, current_state, pg_version, default, protected, primary, created_at, updated_at, state_changed_at,
-        creation_source, init_source, cpu_used_sec, compute_time_seconds, active_time_seconds, written_data_bytes, data_transfer_bytes]
+        init_source, creation_source, cpu_used_sec, compute_time_seconds, active_time_seconds, written_data_bytes, data_transfer_bytes]
       properties:
         id: {type: string}
         project_id: {type: string}
@@ -2337,13 +2493,29 @@ components:
         created_at: {type: string, format: date-time}
         updated_at: {type: string, format: date-time}
         state_changed_at: {type: string, format: date-time}
+        init_source:
+          type: string
+          enum: [parent-data, schema-only]
+          description: The latter for schema-only and masked branches, and for their descendants.
+        masked: {type: boolean, description: True for a masked branch and its descendants.}
         creation_source: {type: string, description: A placeholder.}
-        init_source: {type: string, description: A placeholder.}
         cpu_used_sec: {type: integer, description: Not measured; always 0.}
         compute_time_seconds: {type: integer, description: Not measured; always 0.}
         active_time_seconds: {type: integer, description: Not measured; always 0.}
         written_data_bytes: {type: integer, description: Not measured; always 0.}
         data_transfer_bytes: {type: integer, description: Not measured; always 0.}
+    MaskingRule:
+      type: object
+      required: [database_name, schema_name, table_name, column_name]
+      properties:
+        database_name: {type: string, description: 'With keep, * matches any name.'}
+        schema_name: {type: string, description: 'With keep, * matches any name.'}
+        table_name: {type: string, description: 'With keep, * matches any name.'}
+        column_name: {type: string, description: 'With keep, * matches any name.'}
+        masking_function: {type: string, description: 'An SQL expression over the original row. A rule has this, masking_value or
+            keep.'}
+        masking_value: {type: string, description: A constant.}
+        keep: {type: boolean, description: Copy the original value.}
     Annotation:
       type: object
       required: [object, value]

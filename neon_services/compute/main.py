@@ -15,6 +15,7 @@ from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict
 
 from neon_services import __version__
+from neon_services.compute.copy_job import run_copy
 from neon_services.compute.http_api import ExternalApi, internal_application
 from neon_services.compute.node import ComputeNode, ComputeOptions
 from neon_services.compute.proposer_child import ProposerProgram
@@ -139,6 +140,8 @@ async def run(arguments: argparse.Namespace, proposer: ProposerProgram) -> int:
         proposer.discard()
         job = UpgradeJob(config.spec, options.pgdata.with_name("up"), Path(options.pgbin), arguments.upgrade_pgbin)
         return await _until_signal(asyncio.create_task(job.run(options.privileged_role)))
+    if config.spec.copy is not None:
+        return await _until_signal(asyncio.create_task(run_copy(options, config.spec, config.spec.copy)))
     external = arguments.external_http_port if arguments.http_port is None else arguments.http_port
     internal = arguments.internal_http_port if arguments.http_port is None else arguments.http_port + 1
     verifier = TokenVerifier(config.jwks, options.compute_id) if config.jwks else None

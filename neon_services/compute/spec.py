@@ -19,6 +19,7 @@ from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import Lsn, branch_lsn, parse_lsn
 from neon_services.ground.net import parse_host_port
 from neon_services.ground.validation import convert, read_json
+from neon_services.protocols.branch_copy import CopyOrder
 from neon_services.protocols.catalogs import Change
 from neon_services.protocols.major_upgrade import Target
 
@@ -67,6 +68,7 @@ class ComputeSpec:
     static_lsn: Lsn | None = None  #: it shows the timeline as of this LSN
     verifiers: dict[str, str] | None = None  #: ours; with ``static_lsn``, those that count instead of the stored ones
     upgrade: Target | None = None  #: ours; for ``--upgrade-pgbin``
+    copy: CopyOrder | None = None  #: ours; do not serve, but fill the timeline
 
     @property
     def is_read_only(self) -> bool:
@@ -144,6 +146,7 @@ def _interpret(given: schema.Spec, changes: tuple[Change, ...]) -> ComputeSpec:
         static_lsn=static_lsn,
         verifiers=given.verifiers if static_lsn else None,
         upgrade=given.upgrade,
+        copy=given.copy,
     )
 
 

@@ -6,6 +6,7 @@ from typing import Annotated, Any, Self
 from msgspec import Meta, Struct, field
 
 from neon_services.ground.validation import Count, Name
+from neon_services.protocols.branch_copy import CopyOrder
 from neon_services.protocols.major_upgrade import Target
 
 _ACTIONS = ("delete_db", "rename_db", "delete_role", "rename_role")
@@ -97,6 +98,7 @@ class Spec(Struct):
     verifiers: dict[str, str] | None = None
     upgrade: Target | None = None
     standby: bool = False
+    copy: CopyOrder | None = None
 
 
 class Jwks(Struct):

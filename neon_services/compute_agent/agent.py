@@ -171,6 +171,13 @@ class Agent:
                 raise ApiError(400, "an upgrade needs a fixed LSN, and an id that no endpoint has")
             await job.run(wanted, pg_version)
 
+    async def copy(self, job_id: str, wanted: Wanted) -> None:
+        """See ``Upgrade.copy``."""
+        with self._use(job_id, Upgrade) as job:
+            if not isinstance(job, Upgrade) or not wanted.is_copy:
+                raise ApiError(400, "a copy needs spec.copy, and an id that no endpoint has")
+            await job.copy(wanted)
+
     async def schema(self, endpoint_id: str, database: str) -> str:
         """The schema of a database of a running endpoint."""
         return await self._known(endpoint_id).schema(database)

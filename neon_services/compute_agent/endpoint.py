@@ -448,7 +448,8 @@ class Endpoint:
         self._place.reserved.pop(self.id, None)
         try:
             await self._clear(crashed=crashed)
-            if self.file is not None and self.file.wanted.past_of is not None:  # no control plane will ask for its deletion
+            # no control plane will ask for the deletion of these
+            if self.file is not None and (self.file.wanted.past_of is not None or self.file.wanted.is_copy):
                 self._place.trash.take(self._directory.path)
                 self._forget()
         except OSError as error:

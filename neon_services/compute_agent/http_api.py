@@ -74,6 +74,7 @@ class HttpApi:
         router.add_post("/v1/endpoint/{endpoint_id}/suspend", self._suspend)
         router.add_post("/v1/endpoint/{endpoint_id}/fence", self._fence)
         router.add_post("/v1/endpoint/{endpoint_id}/upgrade", self._upgrade)
+        router.add_post("/v1/endpoint/{endpoint_id}/copy", self._copy)
         router.add_get("/v1/endpoint/{endpoint_id}/schema", self._schema)
         router.add_post("/v1/endpoint/{endpoint_id}/collations", self._collations)
         router.add_post("/v1/endpoint/{endpoint_id}/pooler", self._start_pooler)
@@ -124,6 +125,10 @@ class HttpApi:
     async def _upgrade(self, request: web.Request) -> web.Response:
         body = await read_json_object(request)
         await self._agent.upgrade(request.match_info["endpoint_id"], parse_wanted(body), require_field(body, "upgrade_to", int))
+        return json_response(None)
+
+    async def _copy(self, request: web.Request) -> web.Response:
+        await self._agent.copy(request.match_info["endpoint_id"], parse_wanted(await read_json_object(request)))
         return json_response(None)
 
     async def _schema(self, request: web.Request) -> web.Response:

@@ -1,4 +1,4 @@
-"""A major upgrade on this host: compute_ctl's job, with the user, the sandbox and the limits of an endpoint of its own."""
+"""compute_ctl's jobs, a major upgrade and a branch copy, each with the user, sandbox and limits of an endpoint of its own."""
 
 import asyncio
 
@@ -7,6 +7,7 @@ from neon_services.compute_agent.endpoint import Endpoint
 from neon_services.compute_agent.template import Start
 from neon_services.compute_agent.wanted import Wanted
 from neon_services.ground.http import ApiError
+from neon_services.protocols import branch_copy
 from neon_services.protocols.major_upgrade import OUTCOME_FILE, TIMEOUT_S, Outcome
 
 _OUTCOME_BYTES = 1 << 16
@@ -19,30 +20,36 @@ class Upgrade(Endpoint):
 
     async def run(self, wanted: Wanted, pg_version: int) -> None:
         """Return when the new timeline is stored. Raises ApiError, ComputeFailed, OSError."""
-        old, new = self._postgres(wanted.pg_version), self._postgres(pg_version)
-        launcher = self._place.launcher
+        await self._run("upgrade", wanted, TIMEOUT_S, "--upgrade-pgbin", str(self._postgres(pg_version)))
+
+    async def copy(self, wanted: Wanted) -> None:
+        """The same for the timeline of a schema-only or masked branch."""
+        await self._run("copy", wanted, branch_copy.TIMEOUT_S)
+
+    async def _run(self, what: str, wanted: Wanted, timeout_s: float, *options: str) -> None:
+        postgres, launcher = self._postgres(wanted.pg_version), self._place.launcher
         async with self._lock:
             try:
                 await self._prepare(wanted, 0)
                 self._job = job = Compute(self._directory, launcher)
-                arguments = [*self._arguments(old), "--upgrade-pgbin", str(new)]
-                start = Start(str(self._directory.path), str(old), arguments, job.environment(), names_user=True)
+                arguments = [*self._arguments(postgres), *options]
+                start = Start(str(self._directory.path), str(postgres), arguments, job.environment(), names_user=True)
                 job.watch(await launcher.launch(start))
                 launcher.limit(self.id, wanted.compute_units)
-                if not await job.wait_end(TIMEOUT_S):
-                    raise ApiError(422, f"pg_upgrade took more than {TIMEOUT_S:g} s: use a larger endpoint")
-                outcome = self._outcome(job)
+                if not await job.wait_end(timeout_s):
+                    raise ApiError(422, f"the {what} took more than {timeout_s:g} s: use a larger endpoint")
+                outcome = self._outcome(what, job)
             finally:
                 await asyncio.shield(self._end())
         if outcome.problem:
             raise ApiError(422 if outcome.is_objection else 503, outcome.problem)
 
-    def _outcome(self, job: Compute) -> Outcome:
+    def _outcome(self, what: str, job: Compute) -> Outcome:
         try:
             with self._directory.open(OUTCOME_FILE) as file:
                 return Outcome.decode(file.read(_OUTCOME_BYTES))
         except (OSError, ValueError):
-            return Outcome(f"the upgrade was interrupted: {job.error or 'it was asked to stop'}")
+            return Outcome(f"the {what} was interrupted: {job.error or 'it was asked to stop'}")
 
     async def _end(self) -> None:
         if self._job is not None:

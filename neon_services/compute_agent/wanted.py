@@ -48,6 +48,11 @@ class Wanted:
         return str(spec.get("tenant_id")) if isinstance(spec.get("mode"), dict) else None
 
     @property
+    def is_copy(self) -> bool:
+        """Whether it is the job that fills a schema-only or masked branch."""
+        return bool(self.config["spec"].get("copy"))
+
+    @property
     def timeline(self) -> str:
         """What its cache files belong to."""
         mode = "Primary" if self.is_standby else self.config["spec"].get("mode")

@@ -12,6 +12,7 @@ from neon_services.control_plane.api.branches import BranchHandlers
 from neon_services.control_plane.api.catalog import CatalogHandlers
 from neon_services.control_plane.api.collations import CollationHandlers
 from neon_services.control_plane.api.endpoints import EndpointHandlers
+from neon_services.control_plane.api.masking import MaskingHandlers
 from neon_services.control_plane.api.middleware import Access
 from neon_services.control_plane.api.past import Past
 from neon_services.control_plane.api.projects import ProjectHandlers
@@ -52,6 +53,7 @@ def public_application(services: Services) -> web.Application:
         *handlers,
         CollationHandlers(services),
         RestoreHandlers(services, branches),
+        MaskingHandlers(branches),
         SnapshotHandlers(services, branches, endpoints),
         UpgradeHandlers(services, branches, endpoints),
         AccountHandlers(services),

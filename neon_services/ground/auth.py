@@ -1,7 +1,7 @@
 """JSON web tokens: whether a token is genuine, and what it claims. What a claim allows is for each service to decide.
 
 A token of the storage services is an Ed25519-signed JWT (``alg`` EdDSA) with Neon's claims ``{"scope": ..., "tenant_id"?: hex,
-"exp"?: seconds}``, and two of ours (``Claims``). Keys are PEM public keys in one file or in a directory. While there is a file
+"exp"?: seconds}``, and some of ours (``Claims``). Keys are PEM public keys in one file or in a directory. While there is a file
 ``PATH.open`` beside them, nobody is asked for a token: so a cluster that runs gets tokens first, and is closed when everybody
 has one.
 
@@ -64,8 +64,9 @@ class PermissionDenied(NeonError):
 class Scope(StrEnum):
     """What a token is for, with Neon's names.
 
-    Two are ours. ``proxy`` opens what proxies ask the control plane, and nothing else. ``compute_agent`` opens the agent of the
+    Three are ours. ``proxy`` opens only what proxies ask the control plane. ``compute_agent`` opens the agent of the
     compute host that the token names: whoever has a shell there can take the agent's port and be shown that token.
+    ``timeline`` opens one timeline's pages and WAL. It is a scope because an earlier release would ignore a mere claim.
     """
 
     TENANT = "tenant"
@@ -79,6 +80,7 @@ class Scope(StrEnum):
     CONTROLLER_PEER = "controller_peer"
     PROXY = "proxy"
     COMPUTE_AGENT = "compute_agent"
+    TIMELINE = "timeline"
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +91,7 @@ class Claims:
     tenant_id: TenantId | None = None
     compute_host: str | None = None
     timeline_id: TimelineId | None = None  #: the only one whose WAL the owner may write; None: of all that the scope opens
+    reads: TimelineId | None = None  #: with the scope ``timeline``, the only one that the owner may read
 
     @classmethod
     def from_json(cls, value: dict[str, Any]) -> "Claims":
@@ -102,7 +105,10 @@ class Claims:
         tenant_id, timeline_id = _id(value, "tenant_id", TenantId), _id(value, "timeline_id", TimelineId)
         if tenant_id is None and scope is Scope.TENANT:
             raise InvalidToken("the token has the scope tenant and names no tenant_id")
-        return cls(scope, tenant_id, host, timeline_id)
+        reads = _id(value, "reads", TimelineId)
+        if scope is Scope.TIMELINE and None in (tenant_id, timeline_id, reads):
+            raise InvalidToken("a token of the scope timeline must name tenant_id, timeline_id and reads")
+        return cls(scope, tenant_id, host, timeline_id, reads)
 
 
 def _id(claims: dict[str, Any], name: str, kind: type[_Id]) -> _Id | None:

@@ -1,7 +1,7 @@
 """Tokens at a service with the Postgres wire protocol: the token is the password, in clear text, as in Neon.
 
 Invariant: with keys, a connection without accepted claims carries out no command, and claims of a tenant reach that tenant
-only: ``check`` is asked with the tenant of every command, not with what the startup packet seemed to be about.
+only: ``check_read`` is asked with the timeline of every command, not with what the startup packet seemed to be about.
 """
 
 import logging
@@ -21,7 +21,7 @@ class PgAccess:
 
     def __init__(self, keys: KeyRing | None = None, scope: Scope | None = None) -> None:
         self._keys = keys
-        self._allowed = {Scope.TENANT, scope}
+        self._allowed = {Scope.TENANT, Scope.TIMELINE, scope}
 
     async def admit(self, connection: ServerConnection) -> Claims | None:
         """Ask a new connection for its token; what it may do, None for everything. Raises ServerError."""
@@ -43,8 +43,15 @@ class PgAccess:
 
 def check(claims: Claims | None, tenant_id: TenantId) -> None:
     """Whether commands about this tenant are allowed. Raises ServerError."""
-    if claims is not None and claims.scope is Scope.TENANT and claims.tenant_id != tenant_id:
+    if claims is not None and claims.scope in (Scope.TENANT, Scope.TIMELINE) and claims.tenant_id != tenant_id:
         raise ServerError(SQLSTATE, "permission denied: the token is for another tenant")
+
+
+def check_read(claims: Claims | None, ttid: TenantTimelineId) -> None:
+    """Whether commands about this timeline are allowed. Raises ServerError."""
+    check(claims, ttid.tenant_id)
+    if claims is not None and claims.scope is Scope.TIMELINE and claims.reads != ttid.timeline_id:
+        raise ServerError(SQLSTATE, "permission denied: the token is confined to another timeline")
 
 
 def check_write(claims: Claims | None, ttid: TenantTimelineId) -> None:

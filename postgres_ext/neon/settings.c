@@ -38,6 +38,7 @@ char	   *neon_positions_file = NULL;
 bool		neon_regress_test_mode = false;
 char	   *neon_privileged_role = NULL;
 char	   *neon_allowed_extensions = NULL;
+bool		neon_forbid_nested_ddl = false;
 
 static bool
 check_list(char **newval, void **extra, GucSource source)
@@ -224,6 +225,8 @@ neon_define_settings(void)
 							&neon_cache_limit, 0, 0, INT_MAX, PGC_SIGHUP, GUC_UNIT_MB, NULL, NULL, NULL);
 	DefineCustomStringVariable("neon.positions_file", "File where the walproposer writes the pageservers' LSNs.", NULL,
 							   &neon_positions_file, "", PGC_POSTMASTER, GUC_SUPERUSER_ONLY, NULL, NULL, NULL);
+	DefineCustomBoolVariable("neon.forbid_nested_ddl", "Refuses DDL inside functions, for the sessions that copy a branch.",
+							 NULL, &neon_forbid_nested_ddl, false, PGC_BACKEND, 0, NULL, NULL, NULL);
 	DefineCustomBoolVariable("neon.regress_test_mode",
 							 "Allow what the regression tests need and the storage does not keep, such as tablespaces.", NULL,
 							 &neon_regress_test_mode, false, PGC_SUSET, 0, NULL, NULL, NULL);

@@ -10,6 +10,7 @@
 #include "access/xloginsert.h"
 #include "commands/dbcommands.h"
 #include "commands/defrem.h"
+#include "commands/extension.h"
 #include "fmgr.h"
 #include "nodes/parsenodes.h"
 #include "replication/message.h"
@@ -140,6 +141,20 @@ is_always_durable(Node *statement)
 	return IsA(statement, TruncateStmt) || GetCommandLogLevel(statement) == LOGSTMT_DDL;
 }
 
+/*
+ * During the copy of a branch, one role owns the objects of all roles and runs
+ * their functions.  These must not alter what a superuser will own afterwards.
+ */
+static void
+check_nesting(Node *statement, ProcessUtilityContext context)
+{
+	if (neon_forbid_nested_ddl && context != PROCESS_UTILITY_TOPLEVEL && context != PROCESS_UTILITY_SUBCOMMAND &&
+		!creating_extension && GetCommandLogLevel(statement) == LOGSTMT_DDL)
+		ereport(ERROR,
+				(errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				 errmsg("a function cannot run DDL while \"neon.forbid_nested_ddl\" is on")));
+}
+
 /* Let the server run the statement of the call, or another one in its place. */
 void
 neon_run_utility(const NeonUtility *call, Node *statement)
@@ -165,6 +180,7 @@ neon_process_utility(PlannedStmt *pstmt, const char *query, bool read_only_tree,
 
 	if (synchronous_commit == SYNCHRONOUS_COMMIT_OFF && is_always_durable(statement))
 		set_config_option("synchronous_commit", "on", PGC_USERSET, PGC_S_SESSION, GUC_ACTION_LOCAL, true, 0, false);
+	check_nesting(statement, context);
 	neon_keep_essentials(statement);
 	neon_check_schema_name(statement);
 	neon_check_foreign_options(statement);

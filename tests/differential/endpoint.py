@@ -91,6 +91,7 @@ class Endpoint(Server):
         super().__init__()
         self._project, self.branch_id = project, branch_id
         self.own_settings: dict[str, str] = {}
+        self.own_password = ""
         self._stops = 0
         self._replica_host = ""
         self._described: dict[str, Any] | None = None
@@ -110,7 +111,7 @@ class Endpoint(Server):
 
     def conninfo(self, database: str) -> str:
         address = f"host={self._endpoint['host']} hostaddr={services.HOST} port={self._project.whole.control.proxy_port}"
-        return f"{address} sslmode=require user={ROLE} password={self._project.password} dbname={database}"
+        return f"{address} sslmode=require user={ROLE} password={self.own_password or self._project.password} dbname={database}"
 
     @property
     def branch_host(self) -> str:

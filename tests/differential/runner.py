@@ -6,6 +6,7 @@ from collections.abc import Callable
 from tests.differential import publisher
 from tests.differential.branch import Branch, start
 from tests.differential.branches import Branches
+from tests.differential.copies import compare_copy
 from tests.differential.counters import Next
 from tests.differential.difference import Both, on_endpoint
 from tests.differential.publisher import DATABASE, Publisher
@@ -110,6 +111,9 @@ class Runner:
 
     def readers(self) -> None:
         self._tally["tables read in other ways"] += compare_readers(self._branches.current)
+
+    def copy(self) -> None:
+        self._tally["databases copied"] += compare_copy(self._branches.project, self._branches.current)
 
     # -- restarts
 

@@ -15,6 +15,7 @@ _ARGUMENTS = {
     "subscription": r"(create|enable|disable|drop)",
     "publish": r"(\d+)",
     "readers": r"",
+    "copy": r"",
     "configure": r"(\w+) (\w+)",
     "suspend": r"(warm|cold)",
     "kill": r"(compute|backend) (warm|cold)",

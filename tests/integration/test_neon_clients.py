@@ -23,6 +23,7 @@ from neon_services.control_plane.server import public_application
 from tests.manual import documented
 from tests.manual.shell import Shell
 from tests.support.control_plane_support import Project, Whole, running_whole
+from tests.waiting import wait_until
 
 pytestmark = [
     pytest.mark.long,
@@ -145,6 +146,8 @@ def test_the_commands_of_the_manual(packages: Path, tmp_path: Path) -> None:
         shell.run(documented("neonctl branches create --name dev"))
         shell.run(documented("neonctl branches create --name before", then))
         assert (count("dev"), count("before")) == (2, 1)
+        shell.run(documented("neonctl branches create --name empty"))
+        assert wait_until(lambda: project.query("select count(*) from t", branch("empty")), "the copy") == [(0,)]
         project.query("insert into t values (3)")
         shell.run(documented("neonctl branches reset"))
         assert count("dev") == 3

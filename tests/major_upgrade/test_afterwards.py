@@ -2,7 +2,9 @@
 
 import pytest
 
+from neon_services.protocols.pgwire import ServerError
 from tests.support.control_plane_support import running_whole
+from tests.support.masking_support import ask_storage, copy, rule, specs_on_host
 from tests.support.upgrade_support import Upgradable
 
 pytestmark = pytest.mark.long
@@ -21,6 +23,18 @@ def project():
 def test_the_owner_revokes_earlier_memberships(project):
     project.sql("revoke staff, pg_read_all_data from app")
     assert project.sql("select roleid::regrole::text from pg_auth_members where member = 'app'::regrole") == []
+
+
+def test_an_upgraded_masked_branch_stays_confined(project):
+    rules = [rule("t.secret", masking_value="masked")]
+    old = Upgradable(project.whole)
+    old.sql("create table t as select 'MARKER' as secret")
+    upgraded = old.upgrade(17, copy(old, rules))
+    assert old.sql("table t", branch=upgraded) == [("masked",)]
+    token = specs_on_host(old.whole)[old.endpoint(upgraded)["id"]]["storage_auth_token"]
+    with pytest.raises(ServerError, match="confined"):
+        ask_storage(old.whole.ps_pg_port, token, old.whole.branch_of(old.path, old.main), "basebackup {} {}")
+    assert old.major(copy(old, parent_id=upgraded)) == 17
 
 
 def test_the_owner_keeps_its_extensions(project):

@@ -25,7 +25,7 @@ errors:
   422: The request is invalid, exceeds a limit, or Postgres has rejected it. The message has the reason.
   423: Another change is in progress. Retry.
   500: Internal error.
-  501: Schema-only branches are not supported.
+  501: A node runs an earlier release that lacks this feature. Run site.yml.
   502: The proxy lost the control plane during a change. Check whether the change was made before you retry.
   503: A node or the object store is unavailable, or the cluster has no capacity. Retry.
 
@@ -121,7 +121,7 @@ routes:
       errors: [422]
     POST PROJECT/branches:
       summary: Create a branch from the present or the past of its parent
-      body:
+      body: &new_branch
         branch?:
           name?: string Defaults to the ID.
           parent_id?: string Defaults to the default branch.
@@ -129,12 +129,12 @@ routes:
           parent_timestamp?: &moment time A time in the retained history, instead of an LSN. Without either, the latest state is used.
           protected?: boolean
           expires_at?: time When to delete the branch. Not for a protected branch.
-          init_source?: string Must be parent-data.
+          init_source?: parent-data|schema-only With schema-only, a root branch with the parent's schema and no rows.
           archived?: boolean Must be false.
         endpoints?: EndpointInput[] At most one.
         annotation_value?: string{}
       status: 201
-      returns:
+      returns: &created_branch
         branch: Branch
         endpoints: Endpoint[]
         roles: Role[]
@@ -142,6 +142,28 @@ routes:
         connection_uris?: Connection[] With an endpoint, one for each database whose owner's password the key may see.
         operations: Operation[]
       errors: [409, 423, 501]
+    POST PROJECT/branch_anonymized:
+      summary: Create a root branch with the parent's schema and masked rows
+      body:
+        branch_create?: *new_branch
+        masking_rules?: MaskingRule[] They must cover every column.
+        start_anonymization?: boolean Must be true, the default.
+        annotation_value?: string{}
+      status: 201
+      returns: *created_branch
+      errors: [409, 423, 501]
+    GET BRANCH/anonymized_status:
+      summary: Get the progress of a masked branch, or why its copy has failed
+      returns:
+        project_id, branch_id: string
+        state: anonymizing|anonymized|error
+        created_at, updated_at: time
+        status_message?: string The reason of an error.
+        failed_at?: time
+    GET BRANCH/masking_rules:
+      summary: Get the rules that a masked branch was made with
+      returns:
+        masking_rules: MaskingRule[]
     GET PROJECT/branches/count:
       summary: Count branches
       query:
@@ -505,8 +527,15 @@ schemas:
     parent_id?, parent_lsn?: string
     parent_timestamp?, expires_at?, last_reset_at?: time
     created_at, updated_at, state_changed_at: time
-    creation_source, init_source: *placeholder
+    init_source: parent-data|schema-only The latter for schema-only and masked branches, and for their descendants.
+    masked?: boolean True for a masked branch and its descendants.
+    creation_source: *placeholder
     cpu_used_sec, compute_time_seconds, active_time_seconds, written_data_bytes, data_transfer_bytes: *zero
+  MaskingRule:
+    database_name, schema_name, table_name, column_name: string With keep, * matches any name.
+    masking_function?: string An SQL expression over the original row. A rule has this, masking_value or keep.
+    masking_value?: string A constant.
+    keep?: boolean Copy the original value.
   Annotation:
     object: {type: string, id: string}
     value: string{}

@@ -24,7 +24,13 @@ _TENANT_SETTINGS = {
     "pitr_interval": "History kept for point-in-time restore. For a project, `history_retention_seconds` overrides it.",
     "walreceiver_connect_timeout": "Timeout for connecting to a safekeeper.",
 }
-_CONTEXTS = {"POSTMASTER": "restart", "SIGHUP": "reload", "SUSET": "session (superuser)", "USERSET": "session"}
+_CONTEXTS = {
+    "BACKEND": "a new connection",
+    "POSTMASTER": "restart",
+    "SIGHUP": "reload",
+    "SUSET": "session (superuser)",
+    "USERSET": "session",
+}
 _UNITS = {"MS": "ms", "S": "s", "KB": "kB", "MB": "MB", "BLOCKS": " blocks"}
 _DEFINITION = re.compile(
     r'DefineCustom\w+Variable\("([\w.]+)",\s*"([^"]*)",\s*NULL,\s*&\w+,\s*([^,]+),[^;]*?PGC_(\w+),\s*(?:GUC_UNIT_(\w+))?'

@@ -24,6 +24,7 @@ from neon_services.control_plane.api.middleware import (
     read_time,
 )
 from neon_services.control_plane.api.postgres_settings import configure
+from neon_services.control_plane.api.root_copies import RootCopy
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.api.settings import check_annotations
 from neon_services.control_plane.nodes.timelines import BeforeBranchPoint
@@ -36,6 +37,7 @@ from neon_services.control_plane.state.passwords import known_password
 from neon_services.control_plane.state.placement import choose_safekeepers
 from neon_services.ground.http import json_response
 from neon_services.ground.ids import TimelineId
+from neon_services.protocols.branch_copy import Rule
 
 _LIMIT = 10000
 _LSN = re.compile(r"[0-9A-Fa-f]{1,8}/[0-9A-Fa-f]{1,8}")
@@ -187,8 +189,12 @@ class BranchHandlers:
 
     async def create(self, request: web.Request) -> web.Response:
         """Everything that the parent has now, or had at an LSN or a time."""
-        project_id, body = request.match_info["project"], await read_body(request, NewBranchBody)
-        branch_id, endpoint_ids, operations, catalog = await self._make(project_id, body)
+        return await self.answer_creation(request, await read_body(request, NewBranchBody))
+
+    async def answer_creation(self, request: web.Request, body: NewBranchBody, rules: list[Rule] | None = None) -> web.Response:
+        """Make a branch; with ``rules`` a masked one."""
+        project_id = request.match_info["project"]
+        branch_id, endpoint_ids, operations, catalog = await self._make(project_id, body, rules)
         answer = {
             "branch": self.describe(project_id, branch_id),
             "endpoints": await self._endpoints.describe(project_id, endpoint_ids),
@@ -204,21 +210,24 @@ class BranchHandlers:
         """Make a branch; its id, those of its endpoints, and those of the operations. Raises Refused."""
         return (await self._make(project_id, body))[:3]
 
-    async def _make(self, project_id: str, body: NewBranchBody) -> tuple[str, list[str], list[str], Catalog]:
+    async def _make(
+        self, project_id: str, body: NewBranchBody, rules: list[Rule] | None = None
+    ) -> tuple[str, list[str], list[str], Catalog]:
         wish, branch_id = body.branch, new_id("br-")
         parent_id = wish.parent_id or self._services.log.state.project(project_id).default_branch()
         point = await self.point(project_id, parent_id, wish.parent_lsn, wish.parent_timestamp)
         expires_at = read_time(wish.expires_at, "expires_at", future=True) if wish.expires_at else 0
         if expires_at and wish.protected:
             raise Refused(422, "a protected branch cannot expire")
-        if wish.init_source == "schema-only":
-            raise Refused(501, "schema-only branches are not supported yet: copy the schema to a new project with pg_dump -s")
-        if wish.init_source != "parent-data":
+        if wish.init_source not in ("parent-data", "schema-only"):
             raise Refused(422, f"init_source must be parent-data or schema-only, not {wish.init_source!r}")
         if wish.archived:
             raise Refused(422, "archiving branches is not supported, since an unused branch costs nothing: omit archived")
         annotations = check_annotations(body.annotation_value)
         copy = await plan_copy(self._services, project_id, parent_id, point)
+        is_root = wish.init_source == "schema-only" or rules is not None
+        root = RootCopy(self._services, project_id, branch_id, rules) if is_root else None
+        catalog = await root.choose_passwords(copy.catalog) if root else copy.catalog
         endpoint_ids = [new_id("ep-") for _ in body.endpoints]
         operations: list[str] = []
 
@@ -240,14 +249,16 @@ class BranchHandlers:
             )
             copy.check(project)
             copy.apply(project, branch)
-            project.branches[branch_id] = branch
+            project.branches[branch_id] = root.replace_child(state, project, branch) if root else branch
             operations.append(add_operation(project, "create_branch", branch=branch_id))
             for endpoint_id, endpoint in zip(endpoint_ids, body.endpoints, strict=True):
                 add_endpoint(state, project, endpoint_id, branch_id, endpoint)
                 operations.append(add_operation(project, "start_compute", branch=branch_id, endpoint=endpoint_id))
 
         await configure(self._services, project_id, f"create branch {wish.name or branch_id}", create)
-        return branch_id, endpoint_ids, operations, copy.catalog
+        if root:
+            await root.fill(operations[0])
+        return branch_id, endpoint_ids, operations, catalog
 
     def _uris(self, endpoint_id: str, catalog: Catalog, key: ApiKey) -> list[dict[str, Any]]:
         owners = {database.owner for database in catalog.databases.values()}
@@ -311,6 +322,8 @@ class BranchHandlers:
 
         def choose(state: State) -> None:
             project = state.project(project_id)
+            if project.branch(branch_id).filling:
+                raise Refused(423, f"branch {branch_id} is still being created: try again")
             if project.branch(branch_id).expires_at:
                 raise Refused(422, "a branch that expires cannot be the default one: clear its expires_at first")
             for other_id, other in project.branches.items():

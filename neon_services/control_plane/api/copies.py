@@ -55,6 +55,11 @@ async def plan_copy(services: Services, project_id: str, source_id: str, point: 
     """Read the catalogs for a copy of a branch or snapshot, which is new or replaces the data of ``onto``. Raises NodeError."""
     state = services.log.state
     project = state.project(project_id)
+    if onto and project.copied_root(project.branch(onto).timeline) is not project.copied_root(point.timeline):
+        raise Refused(
+            422,
+            "a restore cannot move data into or out of a schema-only or masked branch and its children: create a new branch",
+        )
     snapshot = project.snapshots.get(source_id)
     source = snapshot or project.branch(source_id)
     living_id = snapshot.parent if snapshot else source_id  # whose passwords count today

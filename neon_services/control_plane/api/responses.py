@@ -99,6 +99,7 @@ def project(project_id: str, found: Project, front: Front) -> dict[str, Any]:
 
 def branch(project_id: str, branch_id: str, found: Branch, owner: Project) -> dict[str, Any]:
     """A Branch."""
+    root = owner.copied_root(found.timeline)
     body = _zeros("cpu_used_sec compute_time_seconds active_time_seconds written_data_bytes data_transfer_bytes") | {
         "id": branch_id,
         "project_id": project_id,
@@ -110,11 +111,12 @@ def branch(project_id: str, branch_id: str, found: Branch, owner: Project) -> di
         "primary": found.default,
         "protected": found.protected,
         "pg_version": owner.timeline_major(found.timeline),
-        "init_source": "parent-data",
+        "init_source": "parent-data" if root is None else "schema-only",
         "created_at": format_time(found.created_at),
         "updated_at": format_time(found.updated_at),
     }
     optional = {
+        "masked": root is not None and root.masking_rules is not None,
         "parent_id": found.parent,
         "parent_lsn": found.parent_lsn,
         "parent_timestamp": found.parent_time,

@@ -59,6 +59,7 @@ _ANSWERS = {
     "libraries": _with_field("libraries", dict[str, str]),
     "check_settings": _with_field("need_restart", list[str]),
     "fence": None,
+    "copy": None,
     "upgrade": None,
     "pooler": _with_field("port", int),
     "verifier": _with_field("verifier", str),

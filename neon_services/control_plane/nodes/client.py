@@ -17,6 +17,7 @@ from aiohttp import AddrInfoType
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from neon_services.control_plane.nodes import agent_schema
+from neon_services.control_plane.state.model import Project
 from neon_services.ground.auth import Scope, sign_token
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import read_at_most
@@ -55,6 +56,16 @@ class Tokens:
     def for_compute(self, tenant: str, timeline: str) -> str | None:
         """What a compute shows to storage: its tenant's, for the WAL of its own branch. It is valid as long as the key."""
         return self._sign({"scope": Scope.TENANT.value, "tenant_id": tenant, "timeline_id": timeline})
+
+    def for_timeline(self, tenant: str, reads: str, writes: str) -> str | None:
+        """The same for a compute that may read only one timeline."""
+        return self._sign({"scope": Scope.TIMELINE.value, "tenant_id": tenant, "timeline_id": writes, "reads": reads})
+
+    def for_branch(self, project: Project, reads: str, writes: str) -> str | None:
+        """For a compute on the timeline ``reads``; confined to it if that descends from a schema-only or masked copy."""
+        if project.copied_root(reads) is None:
+            return self.for_compute(project.tenant, writes)
+        return self.for_timeline(project.tenant, reads, writes)
 
     def _sign(self, claims: dict[str, Any]) -> str | None:
         return None if self._key is None else sign_token(self._key, claims)

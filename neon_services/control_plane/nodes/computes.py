@@ -68,7 +68,7 @@ class Computes:
         self._nodes = nodes
         self._probes = probes
         self.relocation = Relocation(control_log, nodes)
-        self._cluster_settings = cluster_settings
+        self.cluster_settings = cluster_settings
         self._look_again_at = 0.0  # else each client would wait for a silent bucket
 
     @property
@@ -175,8 +175,8 @@ class Computes:
         """Have a compute run with these fields in the specification of an endpoint like this one. Raises NodeError."""
         project = state.project(project_id)
         trial, major = with_endpoint(state, project_id, past["endpoint_id"], like), project.timeline_major(past["timeline_id"])
-        token = self._nodes.tokens.for_compute(project.tenant, _NO_TIMELINE)
-        spec = make_spec(trial, project_id, past["endpoint_id"], token, self._cluster_settings) | past
+        token = self._nodes.tokens.for_branch(project, past["timeline_id"], _NO_TIMELINE)
+        spec = make_spec(trial, project_id, past["endpoint_id"], token, self.cluster_settings) | past
         problem = NodeError(f"no compute host accepts endpoints of Postgres {major}", HOST_IS_FULL)
         for host in sorted(usable_compute_hosts(state, major), key=lambda name: (name != like.compute_host, name)):
             there = replace(like, compute_host=host)
@@ -199,8 +199,8 @@ class Computes:
             raise NodeError(f"branch {endpoint.branch} is being upgraded: try again", 423)
         if (major := project.timeline_major(timeline)) not in state.compute_hosts[endpoint.compute_host].pg_versions:
             raise NodeError(f"compute host {endpoint.compute_host} has no Postgres {major}", HOST_IS_FULL)
-        token = self._nodes.tokens.for_compute(project.tenant, _NO_TIMELINE if endpoint.read_only else timeline)
-        spec = make_spec(state, project_id, endpoint_id, token, self._cluster_settings)
+        token = self._nodes.tokens.for_branch(project, timeline, _NO_TIMELINE if endpoint.read_only else timeline)
+        spec = make_spec(state, project_id, endpoint_id, token, self.cluster_settings)
         body = make_request(project, endpoint, spec) | {"overcommit": overcommit}
 
         def has_moved(now: Project) -> bool:
@@ -225,8 +225,8 @@ class Computes:
         """Have an endpoint's standby run with its present configuration, for ``STANDBY_LIFE_S``. Raises NodeError."""
         project = state.project(project_id)
         endpoint = project.endpoint(endpoint_id)
-        token = self._nodes.tokens.for_compute(project.tenant, _NO_TIMELINE)
-        spec = make_spec(state, project_id, endpoint_id, token, self._cluster_settings)
+        token = self._nodes.tokens.for_branch(project, project.branch(endpoint.branch).timeline, _NO_TIMELINE)
+        spec = make_spec(state, project_id, endpoint_id, token, self.cluster_settings)
         there = replace(endpoint, compute_host=endpoint.standby_host, suspend_timeout_s=STANDBY_LIFE_S)
         body = make_request(project, there, spec | {"mode": "Replica", "standby": True, "catalog_changes": []})
         await self._unless_silent(state, there, self._put(state, endpoint_id, there, body, attempts=1))

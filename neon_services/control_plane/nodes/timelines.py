@@ -73,7 +73,7 @@ class TimelineKeeper:
         url = f"{self.tenant_url(state, project)}/timeline"
         info = await self._nodes.find(Scope.PAGESERVER_API, f"{url}/{timeline_id}")
         if info is None:
-            body: dict[str, Any] = {"new_timeline_id": timeline_id, "pg_version": project.pg_version}
+            body: dict[str, Any] = {"new_timeline_id": timeline_id, "pg_version": project.timeline_major(timeline_id)}
             if timeline.ancestor:
                 body = {"new_timeline_id": timeline_id, "ancestor_timeline_id": timeline.ancestor}
                 if timeline.ancestor_lsn:
@@ -253,7 +253,7 @@ class TimelineKeeper:
                 if parse_lsn(lsn) < parse_lsn(begin or "0/0"):
                     raise BeforeBranchPoint(422, f"the branch begins at {begin}: choose a later LSN, or its parent")
                 if parse_lsn(lsn) < parse_lsn(first):
-                    raise Refused(422, f"the project was still being created at {lsn}: choose {first} or a later LSN")
+                    raise Refused(422, f"the branch was still being created at {lsn}: choose {first} or a later LSN")
                 # the branch will begin at the next possible start of a record
                 await self._pageserver("POST", f"{url}/lsn_lease", {"lsn": format_lsn(branch_lsn(parse_lsn(lsn)))})
                 return lsn

@@ -105,7 +105,9 @@ class UpgradeWork:
         project, upgrade = self.find(state)
         url = f"{self._timelines.tenant_url(state, project)}/timeline"
         await self._nodes.call(Scope.PAGESERVER_API, "POST", f"{url}/{upgrade.source}/lsn_lease", {"lsn": lsn})
-        body = make_upgrade_request(state, self._project_id, self._nodes.tokens.for_compute(project.tenant, timeline_id))
+        body = make_upgrade_request(
+            state, self._project_id, self._nodes.tokens.for_branch(project, upgrade.source, timeline_id)
+        )
         await self._agent(upgrade_hosts(state, project, upgrade)[0], f"{upgrade.job_id}/upgrade", body, TIMEOUT_S + 60)
         start = (await self._nodes.call(Scope.PAGESERVER_API, "GET", f"{url}/{timeline_id}"))["last_record_lsn"]
         missing = await self._timelines.register(state, project, timeline_id, start)

@@ -118,6 +118,8 @@ def plan(project: Project) -> list[Step]:
     unwanted = project.unwanted_timelines()
     if project.upgrade is not None:  # pg_upgrade makes that one
         unwanted.append(project.upgrade.timeline)
+    for branch_id, filling in project.fillings().items():  # the copy makes these
+        unwanted += [project.branches[branch_id].timeline, filling.source]
     # in the order of their creation: ancestors first
     steps += [CreateTimeline(i) for i, timeline in project.timelines.items() if not timeline.ready and i not in unwanted]
     return steps + [ConfigureEndpoint(i, e.version) for i, e in project.endpoints.items() if e.version != e.told_version]
@@ -188,6 +190,8 @@ def _put_right(state: State, project_id: str, seen: Seen) -> Iterator[Step]:
     for host, endpoint_id, found in seen.of_project.get(project_id, ()):
         endpoint = project.endpoints.get(endpoint_id)
         if project.upgrade is not None and endpoint_id == project.upgrade.job_id:
+            continue
+        if endpoint is None and any(endpoint_id == filling.job_id for filling in project.fillings().values()):
             continue
         if endpoint_id.startswith(PAST_PREFIX):
             if not _is_past_of_use(state, project, found):
@@ -267,7 +271,7 @@ def mark(state: State, project_id: str, done: list[Step], missing: dict[str, lis
 
 def unfinished(project: Project, impossible: Set[str] = frozenset()) -> list[str]:
     """Operations that end when the plan is done: not those of impossible timelines, nor those that a compute ends."""
-    waiting = {branch_id for branch_id, branch in project.branches.items() if branch.timeline in impossible}
+    waiting = {branch_id for branch_id, branch in project.branches.items() if branch.timeline in impossible or branch.filling}
     waiting |= {snapshot.parent for snapshot in project.snapshots.values() if snapshot.timeline in impossible}
     running = [
         i for i, operation in project.operations.items() if not operation.finished_at and operation.branch not in waiting

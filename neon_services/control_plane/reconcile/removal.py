@@ -42,6 +42,8 @@ def any_expired(state: State, now: float) -> bool:
 def _any_expired(project: Project, now: float) -> bool:
     if 0 < project.recoverable_until <= now or _spent_endpoints(project, now) or _has_abandoned_upgrade(project, now):
         return True
+    if any(filling.until <= now for filling in project.fillings().values()):
+        return True
     return any(0 < branch.expires_at <= now for branch in (*project.branches.values(), *project.snapshots.values()))
 
 
@@ -62,6 +64,8 @@ def expire_branches(state: State, now: float) -> None:
             purge_project(project)
         if _has_abandoned_upgrade(project, now):
             project.end_upgrade("the control plane that ran the upgrade was interrupted: try again", 503)
+        for branch_id in [i for i, filling in project.fillings().items() if filling.until <= now]:
+            abandon_filling(project, branch_id, "the control plane that ran the copy was interrupted: try again", 503)
         for endpoint_id in _spent_endpoints(project, now):
             remove_endpoint(project, endpoint_id)
         for snapshot_id in [i for i, snapshot in project.snapshots.items() if 0 < snapshot.expires_at <= now]:
@@ -69,6 +73,14 @@ def expire_branches(state: State, now: float) -> None:
         for branch_id in [i for i, branch in project.branches.items() if 0 < branch.expires_at <= now]:
             with contextlib.suppress(Refused):
                 delete_branch(project, branch_id)
+
+
+def abandon_filling(project: Project, branch_id: str, reason: str, status: int) -> None:
+    """Delete a branch whose copy has failed from a draft, unless the copy has ended otherwise."""
+    if branch_id in project.fillings():
+        project.end_filling(branch_id, f"the branch was not created: {reason}", status)
+        project.branches[branch_id].protected = False
+        delete_branch(project, branch_id)
 
 
 def delete_branch(project: Project, branch_id: str) -> None:
@@ -91,6 +103,8 @@ def delete_branch(project: Project, branch_id: str) -> None:
     for endpoint_id in project.endpoints_of(branch_id):
         remove_endpoint(project, endpoint_id)
     abandon_changes(project, branch, f"branch {branch.name} was deleted first")
+    if branch.filling:
+        project.end_filling(branch_id, f"branch {branch.name} was deleted before its copy was complete", 409)
     del project.branches[branch_id]
 
 

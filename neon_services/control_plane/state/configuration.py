@@ -4,6 +4,9 @@ from neon_services.control_plane.state.model import Endpoint, Preload, Project
 
 PRELOAD = "shared_preload_libraries"
 DEFAULT_LIBRARIES = ("pg_stat_statements",)
+#: Among the inherited settings of schema-only and masked branches. A control plane of an earlier release, which would not confine
+#: the token, passes it on, and compute_ctl refuses the name.
+RELEASE_GUARD = "this branch needs a newer control plane"
 #: Without these a copy of the data does not start, loses commit timestamps, or has its jobs in another database.
 _INHERITED = frozenset(
     {
@@ -34,6 +37,7 @@ def settings_of(project: Project, endpoint: Endpoint) -> dict[str, str]:
         if "pg_cron" in libraries and branch.databases:
             settings["cron.database_name"] = min(branch.databases, key=lambda name: branch.databases[name].id)
         settings |= branch.inherited_settings
+        settings.pop(RELEASE_GUARD, None)
     settings |= {name.lower(): value for name, value in endpoint.pg_settings.items()}
     return settings | ({"wal_level": "logical"} if project.logical_replication else {})
 

@@ -18,6 +18,7 @@ from typing import Any, Literal, TypeVar
 import msgspec
 
 from neon_services.ground.errors import NeonError
+from neon_services.protocols.branch_copy import Rule
 
 T = TypeVar("T")
 
@@ -102,6 +103,8 @@ class Timeline(_Part):
     kept_lsn: str = ""  # up to where it was there again then
     first_lsn: str = ""  # before it, the project's first role and database were still being created, or pg_upgrade ran
     pg_version: int = 0  # 0: the one that the project was created with
+    is_copy: bool = False  # the root of a schema-only or masked branch
+    masking_rules: list[Rule] | None = None  # of such a root; None: schema-only
 
 
 class Role(_Part):
@@ -164,6 +167,18 @@ class Preload(_Part):
     libraries: list[str] = []
 
 
+class Filling(_Part):
+    """The copy into a schema-only or masked branch, which one control plane is carrying out (nodes/filling.py)."""
+
+    source: str  # a disposable timeline that begins in the parent's
+    until: float  # the end of that control plane's lease
+
+    @property
+    def job_id(self) -> str:
+        """Its id on a compute host."""
+        return f"copy-{self.source[:16]}"
+
+
 class Branch(_Part):
     """A name for a timeline, with what a compute has on it."""
 
@@ -190,6 +205,7 @@ class Branch(_Part):
     former_timelines: dict[str, float] = {}  # what it pointed to before restores, and until when (history.py)
     inherited_settings: dict[str, str] = {}  # of its parent's endpoint: those that its data depend on
     annotations: dict[str, str] = {}
+    filling: Filling | None = None
 
     def next_number(self) -> int:
         """For a change that comes after all that are due."""
@@ -317,6 +333,24 @@ class Project(_Part):
         branch = self.branches.get(branch_id) or next((branch for branch in self.branches.values() if branch.default), None)
         return self.pg_version if branch is None else self.timeline_major(branch.timeline)
 
+    def copied_root(self, timeline_id: str) -> Timeline | None:
+        """The schema-only or masked copy that a timeline is or descends from."""
+        timeline = self.timelines[timeline_id]
+        while timeline.ancestor in self.timelines:
+            timeline = self.timelines[timeline.ancestor]
+        return timeline if timeline.is_copy else None
+
+    def fillings(self) -> dict[str, Filling]:
+        """The copies that are under way, by branch."""
+        return {branch_id: branch.filling for branch_id, branch in self.branches.items() if branch.filling}
+
+    def end_filling(self, branch_id: str, error: str = "", status: int = 0) -> None:
+        """End a copy in a draft, with the operations that wait for it."""
+        self.branches[branch_id].filling = None
+        for operation_id, operation in self.operations.items():
+            if operation.branch == branch_id:
+                self.finish(operation_id, error, status)
+
     def is_paused(self, endpoint: Endpoint) -> bool:
         """Whether an upgrade keeps the endpoint from starting."""
         upgrade = self.upgrade
@@ -375,6 +409,7 @@ class Project(_Part):
         """Timelines that no branch points to and in which no other begins."""
         named = [*self.branches.values(), *self.snapshots.values()] if not self.deleting else []
         needed = {branch.timeline for branch in named} | ({self.upgrade.timeline} if self.upgrade else set())
+        needed |= {branch.filling.source for branch in named if branch.filling}
         needed |= {timeline.ancestor for timeline in self.timelines.values() if not timeline.deleted_at}
         return [timeline_id for timeline_id in self.timelines if timeline_id not in needed]
 

@@ -124,7 +124,7 @@ class _Session:
             tenant_id, timeline_id = TenantId.parse(ids[0]), TimelineId.parse(ids[1])
         except ValueError as error:
             raise ServerError("XX000", str(error)) from error
-        pg_access.check(self._claims, tenant_id)
+        pg_access.check_read(self._claims, TenantTimelineId(tenant_id, timeline_id))
         if self._tenant_id not in (None, tenant_id):
             raise ServerError("XX000", f"this connection is bound to tenant {self._tenant_id}, not {tenant_id}")
         self._tenant_id = tenant_id

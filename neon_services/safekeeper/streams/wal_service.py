@@ -93,7 +93,7 @@ class WalServiceHandler:
             ttid = TenantTimelineId(TenantId.parse(tenant), TimelineId.parse(timeline))
         except ValueError as error:
             raise pgwire.ServerError("XX000", str(error)) from error
-        pg_access.check(self._claims, ttid.tenant_id)
+        pg_access.check_read(self._claims, ttid)
         return ttid
 
     async def query(self, connection: ServerConnection, sql: str) -> None:

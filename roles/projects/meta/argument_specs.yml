@@ -55,6 +55,14 @@ argument_specs:
               as_of:
                 description: Branch point, as an age (1h), a timestamp or an LSN. Defaults to now. Used only at creation.
                 type: str
+              schema_only:
+                description: Create the branch with its parent's schema and no rows.
+                type: bool
+                default: false
+              masking_rules:
+                description: Create the branch with masked rows, by these rules of the API. They cannot be changed later.
+                type: list
+                elements: dict
               pg_version:
                 description: Postgres major version. A new branch with a newer one than its parent is an upgraded copy.
                 type: int

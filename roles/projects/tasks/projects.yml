@@ -22,6 +22,8 @@
     state: "{{ item.1.state | default(omit) }}"
     parent: "{{ item.1.parent | default(omit) }}"
     as_of: "{{ item.1.as_of | default(omit) }}"
+    schema_only: "{{ item.1.schema_only | default(omit) }}"
+    masking_rules: "{{ item.1.masking_rules | default(omit) }}"
     pg_version: "{{ item.1.pg_version | default(omit) }}"
     upgrade: "{{ item.1.upgrade | default(omit) }}"
     protected: "{{ item.1.protected | default(omit) }}"

@@ -144,6 +144,17 @@ async def use_upgrade(call, project):
     await call(upgrade, {"pg_version": 17}, error=422)
 
 
+async def use_masking(call, project):
+    names = dict.fromkeys(("database_name", "schema_name", "table_name", "column_name"), "*")
+    create, keep = f"POST {project}/branch_anonymized", names | {"keep": True}
+    for rules, reason in (([names], "exactly one"), ([names | {"masking_value": ""}], "wildcard"), ([keep, keep], "twice")):
+        assert reason in (await call(create, {"masking_rules": rules}, error=422))["message"]
+    await call(create, {"start_anonymization": False}, error=422)
+    made = await call(create, {"branch_create": {"endpoints": [{"type": "read_write"}]}, "masking_rules": [keep]})
+    for rest in ("anonymized_status", "masking_rules"):
+        await call(f"GET {project}/branches/{made['branch']['id']}/{rest}")
+
+
 async def use_everything(call, monkeypatch):
     fields = {
         "settings": {"allowed_ips": {"ips": ["192.0.2.0/24"]}},
@@ -165,6 +176,7 @@ async def use_everything(call, monkeypatch):
     await use_catalog(call, f"{project}/branches/{main_id}")
     await use_branches(call, project, main_id)
     await use_snapshots(call, project, f"{project}/branches/{main_id}")
+    await use_masking(call, project)
     await use_upgrade(call, project)
     await call(f"DELETE {project}")
     await call("GET /projects?recoverable=true")
@@ -190,6 +202,8 @@ def complete_the_models(monkeypatch):
     monkeypatch.setattr(
         ComputeHost, "handle", lambda host, method, path, body: answers.get(path[-1]) or modelled(host, method, path, body)
     )
+    answering = ComputeHost.handle
+    monkeypatch.setattr(ComputeHost, "handle", lambda host, *call: None if call[1][-1] == "copy" else answering(host, *call))
     monkeypatch.setattr(Roles, "stored", lambda roles: stored(roles) | {"databases": databases})
 
 

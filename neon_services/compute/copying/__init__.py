@@ -1,0 +1,1 @@
+"""The job that fills a schema-only or masked branch."""

@@ -1,0 +1,88 @@
+"""Masked branches, which Neon's API calls anonymized."""
+
+import msgspec
+from aiohttp import web
+
+from neon_services.control_plane.api.branches import BranchHandlers, NewBranchBody
+from neon_services.control_plane.api.middleware import STATE, format_time, read_body
+from neon_services.control_plane.state.model import Project, Refused
+from neon_services.ground.http import json_response
+from neon_services.protocols.branch_copy import ANY, Rule
+
+
+class MaskedBranchBody(msgspec.Struct):
+    """The body of POST."""
+
+    branch_create: NewBranchBody = msgspec.field(default_factory=NewBranchBody)
+    masking_rules: list[Rule] = []
+    start_anonymization: bool = True
+    annotation_value: dict[str, str] | None = None
+
+
+class MaskingHandlers:
+    """The routes."""
+
+    def __init__(self, branches: BranchHandlers) -> None:
+        self._branches = branches
+
+    def routes(self) -> list[web.RouteDef]:
+        """All of them."""
+        branch = "/projects/{project}/branches/{branch}"
+        return [
+            web.post("/projects/{project}/branch_anonymized", self.create),
+            web.get(f"{branch}/anonymized_status", self.status),
+            web.get(f"{branch}/masking_rules", self.rules),
+        ]
+
+    async def create(self, request: web.Request) -> web.Response:
+        """A branch with the parent's schema, and the rows that the rules make of the parent's."""
+        body = await read_body(request, MaskedBranchBody)
+        if not body.start_anonymization:
+            raise Refused(422, "a branch is masked while it is created, never later: set start_anonymization to true")
+        _check(body.masking_rules)
+        body.branch_create.annotation_value = body.annotation_value or body.branch_create.annotation_value
+        return await self._branches.answer_creation(request, body.branch_create, body.masking_rules)
+
+    async def rules(self, request: web.Request) -> web.Response:
+        """Those that its data were made with."""
+        rules = _rules_of(request[STATE].project(request.match_info["project"]), request.match_info["branch"])
+        return json_response({"masking_rules": msgspec.to_builtins(rules)})
+
+    async def status(self, request: web.Request) -> web.Response:
+        """Also of a branch whose copy has failed, for as long as its operation is kept."""
+        project_id, branch_id = request.match_info["project"], request.match_info["branch"]
+        project = request[STATE].project(project_id)
+        creations = (
+            found for found in project.operations.values() if (found.action, found.branch) == ("create_branch", branch_id)
+        )
+        if failed := next((operation for operation in creations if operation.error), None):
+            created_at, updated_at = failed.created_at, failed.finished_at
+            body = {"state": "error", "status_message": failed.error, "failed_at": format_time(updated_at)}
+        else:
+            _rules_of(project, branch_id)
+            branch = project.branch(branch_id)
+            created_at, updated_at = branch.created_at, branch.updated_at
+            body = {"state": "anonymizing" if branch.filling else "anonymized"}
+        times = {"created_at": format_time(created_at), "updated_at": format_time(updated_at)}
+        return json_response({"project_id": project_id, "branch_id": branch_id} | body | times)
+
+
+def _rules_of(project: Project, branch_id: str) -> list[Rule]:
+    branch = project.branch(branch_id)
+    root = project.copied_root(branch.timeline)
+    if root is None or root.masking_rules is None:
+        raise Refused(404, f"branch {branch.name} is not masked: create a masked one with branch_anonymized")
+    return root.masking_rules
+
+
+def _check(rules: list[Rule]) -> None:
+    seen = set()
+    for rule in rules:
+        subject = f"the masking rule for {'.'.join(rule.path)}"
+        if (rule.masking_function is not None) + (rule.masking_value is not None) + rule.keep != 1:
+            raise Refused(422, f'{subject} needs exactly one of masking_function, masking_value and "keep": true')
+        if ANY in rule.path and not rule.keep:
+            raise Refused(422, f'{subject} has a wildcard, which works only with "keep": true: name each column to mask')
+        if rule.path in seen:
+            raise Refused(422, f"{subject} is given twice: remove one")
+        seen.add(rule.path)

@@ -1,0 +1,98 @@
+"""Turns a new branch into a schema-only or masked one: a root timeline that a job fills from a disposable child."""
+
+import asyncio
+import logging
+import time
+
+from msgspec.structs import replace
+
+from neon_services.control_plane.api.services import SETTLE_S, Services
+from neon_services.control_plane.nodes.client import NodeError
+from neon_services.control_plane.nodes.filling import LEASE_S, FillingWork
+from neon_services.control_plane.reconcile.removal import abandon_filling
+from neon_services.control_plane.state.catalogs import Catalog
+from neon_services.control_plane.state.configuration import RELEASE_GUARD
+from neon_services.control_plane.state.model import Branch, Endpoint, Filling, Project, Refused, State, Timeline
+from neon_services.control_plane.state.passwords import choose_passwords, take_over
+from neon_services.control_plane.state.placement import choose_compute_host, choose_safekeepers
+from neon_services.ground.errors import NeonError
+from neon_services.ground.ids import TimelineId
+from neon_services.ground.supervision import report_failure
+from neon_services.protocols.branch_copy import Rule
+
+log = logging.getLogger(__name__)
+
+COPIES_MAX = 4  #: at a time in one project
+_UNITS_MIN = 1.0
+_running: set[asyncio.Task[None]] = set()  # the event loop keeps only weak references
+
+
+class RootCopy:
+    """One creation, with its steps in their order."""
+
+    _catalog: Catalog
+    _source: Branch
+    _like: Endpoint
+
+    def __init__(self, services: Services, project_id: str, branch_id: str, rules: list[Rule] | None) -> None:
+        self._services, self._project_id, self._branch_id, self._rules = services, project_id, branch_id, rules
+
+    async def choose_passwords(self, copied: Catalog) -> Catalog:
+        """The catalog of the copy, which shares no password with the parent."""
+        roles = await asyncio.to_thread(choose_passwords, copied.roles, {}, {}, self._services.seal, protected=True)
+        self._catalog = Catalog(roles, copied.databases)
+        return self._catalog
+
+    def replace_child(self, state: State, project: Project, child: Branch) -> Branch:
+        """The branch for a draft, in place of the ordinary child, which becomes the source. Raises Refused, NoRoom."""
+        if len(project.fillings()) >= COPIES_MAX:
+            raise Refused(423, f"{COPIES_MAX} branches of this project are being copied: try again when one is ready")
+        major, timeline_id, now = project.timeline_major(child.timeline), str(TimelineId.generate()), time.time()
+        project.timelines[timeline_id] = Timeline(
+            choose_safekeepers(state), created_at=now, pg_version=major, is_copy=True, masking_rules=self._rules
+        )
+        self._source, self._like = child, Endpoint(self._branch_id, choose_compute_host(state, major), 0, 0)
+        if primary := project.endpoints.get(project.primary_of(child.parent) or ""):
+            self._like.compute_units, self._like.preload = max(primary.compute_units, _UNITS_MIN), primary.preload
+        # The changes that are due have the parent's verifiers, so only the source applies them.
+        branch = replace(child, timeline=timeline_id, parent="", parent_lsn="", parent_time="", catalog_changes={})
+        branch.inherited_settings = child.inherited_settings | {RELEASE_GUARD: "on"}
+        branch.filling = Filling(child.timeline, now + LEASE_S + SETTLE_S)
+        take_over(branch, self._catalog.roles)
+        return branch
+
+    async def fill(self, operation_id: str) -> None:
+        """Start the copy, and wait for a short one. Raises Refused when it has failed by then."""
+        task = asyncio.create_task(self._fill_or_delete())
+        _running.add(task)
+        task.add_done_callback(_running.discard)
+        await asyncio.wait([task], timeout=SETTLE_S)
+        operation = self._services.log.state.project(self._project_id).operations.get(operation_id)
+        if operation is not None and operation.error:
+            raise Refused(operation.error_status, operation.error)
+
+    async def _fill_or_delete(self) -> None:
+        services = self._services
+        work = FillingWork(
+            services.log, services.nodes, services.timelines, services.computes, self._project_id, self._branch_id
+        )
+        try:
+            await work.run(self._source, self._like)
+        except NodeError as error:
+            await self._delete(error.reason, 503 if error.may_pass else 422)
+        except NeonError as error:
+            await self._delete(str(error), error.status if isinstance(error, Refused) else 503)
+        except Exception as error:  # the client waits for the operation, whatever it was
+            report_failure("branch copy", error)
+            await self._delete(f"internal error: {type(error).__name__}", 500)
+        services.reconciler.hurry()
+
+    async def _delete(self, reason: str, status: int) -> None:
+        def delete(state: State) -> None:
+            abandon_filling(state.stored_project(self._project_id), self._branch_id, reason, status)
+
+        log.warning("the copy into branch %s failed: %s", self._branch_id, reason)
+        try:
+            await self._services.log.decide(f"the copy into {self._branch_id} has failed", delete)
+        except NeonError as error:
+            log.warning("branch %s is deleted when its lease expires: %s", self._branch_id, error)

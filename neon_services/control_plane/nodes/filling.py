@@ -1,0 +1,99 @@
+"""Fills the root timeline of a schema-only or masked branch, under a lease in the log.
+
+Invariants: the timeline is not ready, so nothing starts on it or branches from it, until the copy is complete. Every other end
+deletes the branch: here, or at any control plane when the lease expires.
+"""
+
+import asyncio
+import logging
+import time
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from neon_services.control_plane.nodes.client import NodeClient, NodeError
+from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.nodes.specs import make_request, make_spec
+from neon_services.control_plane.nodes.timelines import TimelineKeeper
+from neon_services.control_plane.state.log import ControlLog
+from neon_services.control_plane.state.model import Branch, Endpoint, Filling, Project, Refused, State
+from neon_services.ground.errors import NeonError
+from neon_services.protocols.branch_copy import TIMEOUT_S, CopyOrder
+
+log = logging.getLogger(__name__)
+
+LEASE_S = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class FillingWork:
+    """Of one branch."""
+
+    control_log: ControlLog
+    nodes: NodeClient
+    timelines: TimelineKeeper
+    computes: Computes
+    project_id: str
+    branch_id: str
+
+    def _find(self, state: State) -> tuple[Project, Branch, Filling]:
+        project = state.project(self.project_id)
+        branch = project.branch(self.branch_id)
+        if branch.filling is None:
+            raise Refused(409, f"the copy into branch {branch.name} has ended")
+        return project, branch, branch.filling
+
+    async def run(self, source: Branch, like: Endpoint) -> None:
+        """Copy from a branch that is not in the log, on a compute like this one. Raises NeonError."""
+        lease = asyncio.create_task(self._keep_lease())
+        try:
+            await self._fill(source, like)
+        finally:
+            lease.cancel()
+
+    async def _keep_lease(self) -> None:
+        def renew(state: State) -> None:
+            self._find(state)[2].until = time.time() + LEASE_S
+
+        while True:
+            await asyncio.sleep(LEASE_S / 4)
+            try:
+                await self.control_log.decide(f"the copy into {self.branch_id} goes on", renew)
+            except NeonError as error:
+                log.warning("cannot renew the lease on the copy into %s: %s", self.branch_id, error)
+
+    async def _fill(self, source: Branch, like: Endpoint) -> None:
+        state = self.control_log.state
+        project, branch, filling = self._find(state)
+        await self.timelines.create(state, project, source.timeline)
+        missing = await self.timelines.create(state, project, branch.timeline)
+        order = CopyOrder(self._spec(source, like), project.timelines[branch.timeline].masking_rules)
+        spec = self._spec(replace(branch, takeover=None), like) | {"copy": msgspec.to_builtins(order)}
+        url = f"{state.compute_hosts[like.compute_host].url}/v1/endpoint/{filling.job_id}/copy"
+        try:
+            body = make_request(project, like, spec)
+            await self.nodes.call_agent(like.compute_host, "POST", url, body, timeout_s=TIMEOUT_S + 60)
+        except NodeError as error:
+            if error.status == 404:
+                raise Refused(501, f"compute host {like.compute_host} runs an earlier release: run site.yml") from error
+            raise
+        end = await self.timelines.last_commit(state, project, branch.timeline, may_wake=False)
+
+        def complete(draft: State) -> None:
+            project, branch, _ = self._find(draft)
+            made = project.timelines[branch.timeline]
+            made.ready, made.safekeepers_missing, made.first_lsn = True, missing, end
+            branch.updated_at = time.time()
+            project.end_filling(self.branch_id)
+
+        await self.control_log.decide(f"the copy into {self.branch_id} is complete", complete)
+
+    def _spec(self, branch: Branch, like: Endpoint) -> dict[str, Any]:
+        state = self.control_log.state
+        project, _, filling = self._find(state)
+        trial = replace(project, branches={like.branch: branch}, endpoints={filling.job_id: like})
+        token = self.nodes.tokens.for_timeline(project.tenant, branch.timeline, branch.timeline)
+        state = replace(state, projects={self.project_id: trial})
+        return make_spec(state, self.project_id, filling.job_id, token, self.computes.cluster_settings)

@@ -1,0 +1,34 @@
+"""What a control plane tells the job that fills a schema-only or masked branch."""
+
+from typing import Annotated, Any
+
+import msgspec
+
+TIMEOUT_S = 12 * 3600.0  #: of one copy
+ANY = "*"
+
+_Text = Annotated[str, msgspec.Meta(max_length=10_000, pattern=r"\A[^\x00]*\Z")]
+
+
+class Rule(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What the copy gets of a column."""
+
+    database_name: _Text
+    schema_name: _Text
+    table_name: _Text
+    column_name: _Text
+    masking_function: _Text | None = None
+    masking_value: _Text | None = None
+    keep: bool = False
+
+    @property
+    def path(self) -> tuple[str, ...]:
+        """The four names."""
+        return self.database_name, self.schema_name, self.table_name, self.column_name
+
+
+class CopyOrder(msgspec.Struct, frozen=True):
+    """``spec.copy``. The rest of the specification is that of a primary on the new, empty timeline."""
+
+    source: dict[str, Any]  #: the specification of a primary on a disposable branch of the parent
+    rules: list[Rule] | None = None  #: None: copy no rows

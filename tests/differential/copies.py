@@ -1,0 +1,36 @@
+"""A masked branch whose rules keep every column must have the stock server's schema and rows."""
+
+from tests.differential import contents
+from tests.differential.branch import Branch
+from tests.differential.difference import Both, on_endpoint
+from tests.differential.endpoint import Endpoint, Project
+from tests.differential.sessions import ROLE
+from tests.support.masking_support import KEEP_THE_REST
+
+
+def compare_copy(project: Project, branch: Branch) -> int:
+    """How many databases were compared: not those that an open transaction has locked. Raises Difference."""
+    body = {"branch_create": {"branch": {"parent_id": branch.endpoint.branch_id}}, "masking_rules": [KEEP_THE_REST]}
+    branch_id = on_endpoint("copy", lambda: project.call("POST", "/branch_anonymized", body))["branch"]["id"]
+    copy, compared = Endpoint(project, branch_id), 0
+    copy.own_password = project.call("GET", f"/branches/{branch_id}/roles/{ROLE}/reveal_password")["password"]
+    try:
+        servers = Both(branch.stock, copy)
+        for name in servers.map("copy", contents.database_names).same("databases of the copy"):
+            found = contents.read_database(branch.stock, name, rows=False)
+            if found.locked:
+                continue
+            # A branch of a running parent has empty unlogged tables, and the copy refreshes materialized views.
+            tables = [table for table, kind in found.relations.items() if kind[:2] == ("r", "p")]
+
+            def read(server, name=name, tables=tables):
+                return contents.dump_schema(server, branch.stock.programs, name), contents.read_rows(
+                    server.sessions, name, tables
+                )
+
+            servers.map("copy", read).same("schema and rows of the copy")
+            compared += 1
+    finally:
+        copy.sessions.close()
+    on_endpoint("copy", copy.delete)
+    return compared
