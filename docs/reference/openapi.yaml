@@ -432,7 +432,10 @@ paths:
                         LSN. Without either, the latest state is used.'}
                     protected: {type: boolean}
                     expires_at: {type: string, format: date-time, description: When to delete the branch. Not for a protected branch.}
-                    init_source: {type: string, description: Must be parent-data.}
+                    init_source:
+                      type: string
+                      enum: [parent-data, schema-only]
+                      description: With schema-only, a root branch with the parent's schema and no rows.
                     archived: {type: boolean, description: Must be false.}
                 endpoints:
                   type: array
@@ -476,6 +479,159 @@ paths:
         '422': {$ref: '#/components/responses/422'}
         '423': {$ref: '#/components/responses/423'}
         '501': {$ref: '#/components/responses/501'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branch_anonymized:
+    post:
+      tags: [Branches]
+      summary: Create a root branch with the parent's schema and masked rows
+      operationId: post_projects_project_id_branch_anonymized
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: false
+        content:
+          application/json:
+            schema:
+              type: object
+              properties:
+                branch_create:
+                  type: object
+                  properties:
+                    branch:
+                      type: object
+                      properties:
+                        name: {type: string, description: Defaults to the ID.}
+                        parent_id: {type: string, description: Defaults to the default branch.}
+                        parent_lsn: {type: string, description: 'An LSN in the retained history, such as 0/1A2B3C8.'}
+                        parent_timestamp: {type: string, format: date-time, description: 'A time in the retained history, instead
+                            of an LSN. Without either, the latest state is used.'}
+                        protected: {type: boolean}
+                        expires_at: {type: string, format: date-time, description: When to delete the branch. Not for a protected
+                            branch.}
+                        init_source:
+                          type: string
+                          enum: [parent-data, schema-only]
+                          description: With schema-only, a root branch with the parent's schema and no rows.
+                        archived: {type: boolean, description: Must be false.}
+                    endpoints:
+                      type: array
+                      items: {$ref: '#/components/schemas/EndpointInput'}
+                      description: At most one.
+                    annotation_value:
+                      type: object
+                      additionalProperties: {type: string}
+                masking_rules:
+                  type: array
+                  items: {$ref: '#/components/schemas/MaskingRule'}
+                  description: They must cover every column.
+                start_anonymization: {type: boolean, description: 'Must be true, the default.'}
+                annotation_value:
+                  type: object
+                  additionalProperties: {type: string}
+      responses:
+        '201':
+          description: Created
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [branch, endpoints, roles, databases, operations]
+                properties:
+                  branch: {$ref: '#/components/schemas/Branch'}
+                  endpoints:
+                    type: array
+                    items: {$ref: '#/components/schemas/Endpoint'}
+                  roles:
+                    type: array
+                    items: {$ref: '#/components/schemas/Role'}
+                  databases:
+                    type: array
+                    items: {$ref: '#/components/schemas/Database'}
+                  connection_uris:
+                    type: array
+                    items: {$ref: '#/components/schemas/Connection'}
+                    description: With an endpoint, one for each database whose owner's password the key may see.
+                  operations:
+                    type: array
+                    items: {$ref: '#/components/schemas/Operation'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '409': {$ref: '#/components/responses/409'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
+        '501': {$ref: '#/components/responses/501'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/anonymized_status:
+    get:
+      tags: [Branches]
+      summary: Get the progress of a masked branch, or why its copy has failed
+      operationId: get_projects_project_id_branches_branch_id_anonymized_status
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [project_id, branch_id, state, created_at, updated_at]
+                properties:
+                  project_id: {type: string}
+                  branch_id: {type: string}
+                  state:
+                    type: string
+                    enum: [anonymizing, anonymized, error]
+                  created_at: {type: string, format: date-time}
+                  updated_at: {type: string, format: date-time}
+                  status_message: {type: string, description: The reason of an error.}
+                  failed_at: {type: string, format: date-time}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/masking_rules:
+    get:
+      tags: [Branches]
+      summary: Get the rules that a masked branch was made with
+      operationId: get_projects_project_id_branches_branch_id_masking_rules
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [masking_rules]
+                properties:
+                  masking_rules:
+                    type: array
+                    items: {$ref: '#/components/schemas/MaskingRule'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
         default: {$ref: '#/components/responses/Other'}
   /projects/{project_id}/branches/count:
     get:
@@ -2165,6 +2321,108 @@ paths:
         '403': {$ref: '#/components/responses/403'}
         '404': {$ref: '#/components/responses/404'}
         default: {$ref: '#/components/responses/Other'}
+  /audit:
+    get:
+      tags: [API keys]
+      summary: List which key did what, newest first
+      operationId: get_audit
+      parameters:
+      - name: project_id
+        in: query
+        required: false
+        schema: {type: string, description: Only the events of this project.}
+      - name: cursor
+        in: query
+        required: false
+        schema: {type: string, description: The cursor of the previous page.}
+      - name: limit
+        in: query
+        required: false
+        schema: {type: integer, description: 'Page size, from 1 to 200. Defaults to 50.'}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [events]
+                properties:
+                  events:
+                    type: array
+                    items: {$ref: '#/components/schemas/AuditEvent'}
+                  pagination: {$ref: '#/components/schemas/Cursor'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '422': {$ref: '#/components/responses/422'}
+        default: {$ref: '#/components/responses/Other'}
+  /session:
+    post:
+      tags: [Sessions]
+      summary: Exchange an API key for a session cookie
+      operationId: post_session
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [key_id, key_name, project_id, read_only, pg_versions, now_ms, csrf_token]
+                properties:
+                  key_id: {type: integer}
+                  key_name: {type: string}
+                  project_id:
+                    type: [string, 'null']
+                  read_only: {type: boolean}
+                  pg_versions:
+                    type: array
+                    items: {type: integer}
+                    description: The Postgres majors of the compute hosts.
+                  now_ms: {type: integer, description: 'The control plane''s clock, in milliseconds since 1970.'}
+                  csrf_token: {type: string, description: Send it in the header X-CSRF-Token with the cookie.}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        default: {$ref: '#/components/responses/Other'}
+    get:
+      tags: [Sessions]
+      summary: Get the caller's key and scope
+      operationId: get_session
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [key_id, key_name, project_id, read_only, pg_versions, now_ms]
+                properties:
+                  key_id: {type: integer}
+                  key_name: {type: string}
+                  project_id:
+                    type: [string, 'null']
+                  read_only: {type: boolean}
+                  pg_versions:
+                    type: array
+                    items: {type: integer}
+                    description: The Postgres majors of the compute hosts.
+                  now_ms: {type: integer, description: 'The control plane''s clock, in milliseconds since 1970.'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        default: {$ref: '#/components/responses/Other'}
+    delete:
+      tags: [Sessions]
+      summary: Log out
+      operationId: delete_session
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {type: object, description: Always empty.}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        default: {$ref: '#/components/responses/Other'}
   /users/me:
     get:
       tags: [Compatibility]
@@ -2428,7 +2686,7 @@ components:
         application/json:
           schema: {$ref: '#/components/schemas/Error'}
     '501':
-      description: Schema-only branches are not supported.
+      description: A node runs an earlier release that lacks this feature. Run site.yml.
       content:
         application/json:
           schema: {$ref: '#/components/schemas/Error'}
@@ -2568,7 +2826,7 @@ components:
     Branch:
       type: object
       required: [active_time_seconds, compute_time_seconds, cpu_used_sec, written_data_bytes, data_transfer_bytes, id, project_id,
-        name, current_state, pg_version, default, protected, primary, created_at, updated_at, state_changed_at, creation_source, init_source]
+        name, current_state, pg_version, default, protected, primary, created_at, updated_at, state_changed_at, init_source, creation_source]
       properties:
         active_time_seconds: {type: integer, description: How long endpoints have run.}
         compute_time_seconds: {type: integer, description: 'The active time, multiplied by autoscaling_limit_max_cu.'}
@@ -2593,10 +2851,26 @@ components:
         created_at: {type: string, format: date-time}
         updated_at: {type: string, format: date-time}
         state_changed_at: {type: string, format: date-time}
-        creation_source: {type: string, description: A placeholder.}
-        init_source: {type: string, description: A placeholder.}
         logical_size: {type: integer, description: Bytes of the tables and indexes of all databases. Absent until it is measured.}
         stored_size: {type: integer, description: Bytes of its own layer files.}
+        init_source:
+          type: string
+          enum: [parent-data, schema-only]
+          description: The latter for schema-only and masked branches, and for their descendants.
+        masked: {type: boolean, description: True for a masked branch and its descendants.}
+        creation_source: {type: string, description: A placeholder.}
+    MaskingRule:
+      type: object
+      required: [database_name, schema_name, table_name, column_name]
+      properties:
+        database_name: {type: string, description: 'With keep, * matches any name.'}
+        schema_name: {type: string, description: 'With keep, * matches any name.'}
+        table_name: {type: string, description: 'With keep, * matches any name.'}
+        column_name: {type: string, description: 'With keep, * matches any name.'}
+        masking_function: {type: string, description: 'An SQL expression over the original row. A rule has this, masking_value or
+            keep.'}
+        masking_value: {type: string, description: A constant.}
+        keep: {type: boolean, description: Copy the original value.}
     Annotation:
       type: object
       required: [object, value]
@@ -2809,6 +3083,29 @@ components:
           description: Always null.
         last_used_from_addr: {type: string, description: Always empty.}
         created_by: {type: object, description: A placeholder.}
+    AuditEvent:
+      type: object
+      required: [id, key_name, method, path, time, key_id, via, project_id, subject, fields, status]
+      properties:
+        id: {type: string}
+        key_name: {type: string}
+        method: {type: string}
+        path: {type: string}
+        time: {type: string, format: date-time}
+        key_id: {type: integer}
+        via:
+          type: string
+          enum: [api, console]
+        project_id:
+          type: [string, 'null']
+        subject: {type: string, description: The name that the object had then.}
+        fields:
+          type: array
+          items: {type: string}
+          description: The fields that the request set, with the values of booleans.
+        status:
+          type: [integer, 'null']
+          description: Null while the request runs, and when the control plane failed before it answered.
     Region:
       type: object
       required: [region_id, name, geo_lat, geo_long, default]

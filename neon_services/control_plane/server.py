@@ -16,6 +16,7 @@ from neon_services.control_plane.api.catalog import CatalogHandlers
 from neon_services.control_plane.api.cluster import ClusterHandlers
 from neon_services.control_plane.api.collations import CollationHandlers
 from neon_services.control_plane.api.endpoints import EndpointHandlers
+from neon_services.control_plane.api.masking import MaskingHandlers
 from neon_services.control_plane.api.middleware import Access
 from neon_services.control_plane.api.monitoring import MonitoringHandlers
 from neon_services.control_plane.api.past import Past
@@ -64,6 +65,7 @@ def public_application(services: Services, audit_log: AuditLog | None = None) ->
         ClusterHandlers(services),
         ScheduleHandlers(services),
         RestoreHandlers(services, branches),
+        MaskingHandlers(branches),
         SnapshotHandlers(services, branches, endpoints),
         UpgradeHandlers(services, branches, endpoints),
         AccountHandlers(services),

@@ -148,6 +148,8 @@ def test_the_commands_of_the_manual(packages: Path, tmp_path: Path) -> None:
         shell.run(documented("neonctl branches create --name dev"))
         shell.run(documented("neonctl branches create --name before", then))
         assert (count("dev"), count("before")) == (2, 1)
+        shell.run(documented("neonctl branches create --name empty"))
+        assert wait_until(lambda: project.query("select count(*) from t", branch("empty")), "the copy") == [(0,)]
         project.query("insert into t values (3)")
         shell.run(documented("neonctl branches reset"))
         assert count("dev") == 3

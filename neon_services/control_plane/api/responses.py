@@ -126,6 +126,7 @@ def project(project_id: str, found: Project, front: Front, usage: ProjectUsage |
 
 def branch(project_id: str, branch_id: str, found: Branch, owner: Project, usage: ProjectUsage | None = None) -> dict[str, Any]:
     """A Branch. ``usage`` is that of its project."""
+    root = owner.copied_root(found.timeline)
     body = _branch_usage(branch_id, found, usage or ProjectUsage()) | {
         "id": branch_id,
         "project_id": project_id,
@@ -137,11 +138,12 @@ def branch(project_id: str, branch_id: str, found: Branch, owner: Project, usage
         "primary": found.default,
         "protected": found.protected,
         "pg_version": owner.timeline_major(found.timeline),
-        "init_source": "parent-data",
+        "init_source": "parent-data" if root is None else "schema-only",
         "created_at": format_time(found.created_at),
         "updated_at": format_time(found.updated_at),
     }
     optional = {
+        "masked": root is not None and root.masking_rules is not None,
         "parent_id": found.parent,
         "parent_lsn": found.parent_lsn,
         "parent_timestamp": found.parent_time,
