@@ -64,6 +64,7 @@ def test_looking_wakes_no_endpoint(tab, shop):
     tab.photograph("suspended")
     tab.click("Start endpoint")
     expect(tab.cells.nth(1)).to_have_text("user1@example.org")
+    assert [line for line in shop.api("GET", f"{shop.endpoint}/logs")["lines"] if "no transaction in progress" in line] == []
 
 
 def test_names_cells_and_log_lines_stay_text(tab, site):
@@ -92,6 +93,15 @@ def test_a_page_that_cannot_load_says_why(tab, shop):
     tab.photograph("failure")
     tab.click("Try again")
     expect(tab.main).to_contain_text("5 of 5")
+
+
+@pytest.mark.parametrize(
+    ("guess", "first", "found"), [(0, 10_000, 77_777), (99_999, 0, 77_777), (77_001, 77_000, 77_777), (5, 80_000, None)]
+)
+def test_the_search_finds_the_last_millisecond(tab, guess, first, found):
+    search = """async ([guess, first]) => (await import('/lib/bisect.js'))
+        .lastTimeThat(async time => first <= time && time <= 77777, {earliest: 0, latest: 100000, guess})"""
+    assert tab.page.evaluate(search, [guess, first]) == found
 
 
 def test_a_branch_is_created_by_keyboard_alone(tab, shop):

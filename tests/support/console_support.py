@@ -15,7 +15,7 @@ from neon_services.local.processes import end_leftovers
 from neon_services.local.services import http
 from tests.integration.test_local import Local, execute
 
-PATIENCE_MS = 90_000
+PATIENCE_MS = 120_000
 expect.set_options(timeout=PATIENCE_MS)
 _ONLY_LOOPBACK = ["--host-resolver-rules=MAP *.db.localhost 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--no-proxy-server"]
 

@@ -25,7 +25,12 @@ function scaled(value, units) {
 /** @param {?number} value */
 export const bytes = (value) => scaled(value, { B: 1, KiB: 2 ** 10, MiB: 2 ** 20, GiB: 2 ** 30, TiB: 2 ** 40 });
 /** @param {?number} seconds */
-export const duration = (seconds) => (seconds === 0 ? "0 s" : scaled(seconds, { ms: 1e-3, s: 1, min: 60, h: 3600, d: 86400 }));
+export function duration(seconds) {
+  if (seconds >= 86400) return count(Math.round(seconds / 8640) / 10, "day");
+  if (!(seconds >= 60)) return seconds === 0 ? "0 s" : scaled(seconds, { ms: 1e-3, s: 1 });
+  const [total, large, small] = seconds < 3600 ? [Math.round(seconds), "min", "s"] : [Math.round(seconds / 60), "h", "min"];
+  return `${Math.floor(total / 60)} ${large}${total % 60 ? ` ${total % 60} ${small}` : ""}`;
+}
 
 const STEPS_S = [5, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 10800, 21600, 43200, 86400, 172800, 604800];
 

@@ -21,7 +21,8 @@ const post = (uri, body, signal, headers) =>
 /** Runs exactly one statement and rolls it back; its rows as objects. @param {string} uri @param {string} query */
 export async function lookUp(uri, query, { params, signal } = {}) {
   // The comment keeps the console's own statements off its list of slow queries.
-  const queries = [{ query: query.replace(/^SELECT/, "SELECT /* console */"), params }, { query: "ROLLBACK" }];
+  // Without the chained transaction, the proxy's COMMIT would put a warning into the log.
+  const queries = [{ query: query.replace(/^SELECT/, "SELECT /* console */"), params }, { query: "ROLLBACK AND CHAIN" }];
   return (await (await post(uri, { queries }, signal, { "Neon-Raw-Text-Output": "true" })).json()).results[0].rows;
 }
 

@@ -35,7 +35,7 @@ const COLUMNS = {
     action(event),
     " ",
     h("strong", event.subject),
-    h("small.muted", `${event.method} ${event.path} ${event.fields.join(", ")}`),
+    h("small.muted", `${event.method} ${event.path}`, event.fields.length > 0 && ` · sets ${event.fields.join(", ")}`),
   ],
   Key: (event) => [event.key_name, h("small.muted", `#${event.key_id} · ${event.via === "api" ? "API" : "console"}`)],
   Result: ({ status: code }) =>

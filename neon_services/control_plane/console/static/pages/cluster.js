@@ -17,7 +17,7 @@ const KINDS = {
 function freeSpace({ disk_free_bytes: free, disk_total_bytes: total }) {
   if (!total) return bytes(free);
   return [
-    `${bytes(free)} of ${bytes(total)}`,
+    `${bytes(free)} · ${Math.round((100 * free) / total)}%`,
     h(`span.meter.${free < total / 10 ? "bad" : ""}`, { style: { "--part": `${(100 * free) / total}%` } }),
   ];
 }

@@ -7,12 +7,17 @@ import { actions, button, code, empty, heading, show } from "../lib/ui.js";
 const PAGE_LINES = 500;
 const tone = (line) => (/\b(ERROR|FATAL|PANIC)\b/.test(line) ? "bad" : /\bWARN(ING)?\b/.test(line) ? "warn" : "");
 
+function lineView(line) {
+  const [time] = line.match(/^(\d{4}-\d\d-\d\d.[\d:.]+(Z| \w+))?/);
+  return h(`div.${tone(line)}`, h("span.muted", time), line.slice(time.length));
+}
+
 async function log(context, endpointId) {
   const [text, filter, older] = [code(), searchBox("Filter loaded lines", draw), button("Load older", load, "small")];
   let [lines, cursor] = [[], undefined];
   function draw() {
     const found = lines.filter((line) => line.toLowerCase().includes(filter.value.toLowerCase()));
-    fill(text, found.length ? found.map((line) => h(`div.${tone(line)}`, line)) : h("span.muted", "No line matches."));
+    fill(text, found.length ? found.map(lineView) : h("span.muted", "No line matches."));
   }
   async function load() {
     const page = await get(`${context.projectPath}/endpoints/${endpointId}/logs`, { limit: PAGE_LINES, cursor });

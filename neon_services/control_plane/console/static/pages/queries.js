@@ -24,7 +24,7 @@ const slowest = (
   100 * total_exec_time / nullif(sum(total_exec_time) OVER (), 0) AS share
 FROM ${identifier(schema)}.pg_stat_statements
 WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database()) AND pg_get_userbyid(userid) <> 'cloud_admin'
-  AND query NOT IN ('BEGIN', 'ROLLBACK', 'DISCARD ALL') AND query NOT LIKE '%/* console */%'
+  AND query !~ '^(BEGIN|COMMIT|ROLLBACK|DISCARD|SET TRANSACTION)' AND query NOT LIKE '%/* console */%'
 ORDER BY ${identifier(order)} DESC LIMIT 100`;
 
 const statement = ({ query }) =>

@@ -9,11 +9,13 @@ import { outcomeView } from "../lib/results.js";
 import { lookUp, runScript } from "../lib/sql.js";
 import { actions, button, card, code, empty, heading, loading, show, warning } from "../lib/ui.js";
 
-const EXAMPLE = "SELECT schemaname, relname FROM pg_stat_user_tables ORDER BY 1, 2;";
+const EXAMPLE = "SELECT schemaname, relname\nFROM pg_stat_user_tables\nORDER BY 1, 2;";
 const SHORTCUTS = { "1 min ago": 60, "15 min ago": 900, "1 hour ago": 3600, "1 day ago": 86400 };
 /** The SQLSTATEs of a missing table, column, function, type, schema and database. */
 const MISSING = new Set(["42P01", "42703", "42883", "42704", "3F000", "3D000"]);
 const BUSY_RETRIES = 10;
+const BOILERPLATE =
+  /^.?(--|-- (Name:|PostgreSQL database dump) .*|SET default_tablespace = '';|SET default_table_access_method = heap;)?$|^ SET /;
 const DIFF_LINES_MAX = 5000;
 
 /** The time is kept as a number, because a local time is ambiguous when daylight saving time ends. */
@@ -79,7 +81,7 @@ async function schemaDiff(context, database, time) {
   const lines = diff
     .split("\n")
     .slice(2)
-    .filter((line) => !/^.?(--( Name: .*)?)?$/.test(line));
+    .filter((line) => !BOILERPLATE.test(line));
   const shown = lines
     .slice(0, DIFF_LINES_MAX)
     .map((line) => h(`div.${{ "+": "good", "-": "bad" }[line[0]] ?? ""}`, line[0] === "@" ? "⋯" : line));

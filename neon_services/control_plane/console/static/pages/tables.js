@@ -40,7 +40,7 @@ async function tableView(connection, { oid, schema, name }, signal) {
 
   async function load(offset, sorted, descending) {
     const order = [sorted && `${identifier(sorted)} ${descending ? "DESC" : ""}`, ...key].filter(Boolean).join();
-    const query = `SELECT * FROM ${identifier(schema)}.${identifier(name)} ${order && `ORDER BY ${order}`} LIMIT ${PAGE_ROWS + 1} OFFSET ${offset}`;
+    const query = `SELECT /* console */ * FROM ${identifier(schema)}.${identifier(name)} ${order && `ORDER BY ${order}`} LIMIT ${PAGE_ROWS + 1} OFFSET ${offset}`;
     const { results, error } = await connection.use((uri) => runScript(uri, `SET TRANSACTION READ ONLY; ${query}`, signal));
     if (error) throw error;
     const result = results.at(-1);
