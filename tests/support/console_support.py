@@ -11,9 +11,11 @@ from pathlib import Path
 from playwright.sync_api import expect, sync_playwright
 
 from neon_services.local.control_plane import for_drivers
-from neon_services.local.processes import end_leftovers
-from neon_services.local.services import http
+from neon_services.local.processes import end_leftovers, make_directory
+from neon_services.local.services import http, installed_majors
+from neon_services.local.state import read_state
 from tests.integration.test_local import Local, execute
+from tests.support.cluster import free_port
 
 PATIENCE_MS = 120_000
 expect.set_options(timeout=PATIENCE_MS)
@@ -89,7 +91,7 @@ class Tab:
             (control.select_option if control.evaluate("e => e.tagName") == "SELECT" else control.fill)(value)
         self.click(button, self.dialog)
         expect(self.page.locator("dialog form:not(:has([role=alert])), .loading")).to_have_count(0)
-        assert self.page.get_by_role("alert").all_inner_texts() == []
+        assert not (alerts := self.page.get_by_role("alert").all_inner_texts()), alerts
 
     def run(self, text, button="Run"):
         self.page.get_by_label("SQL", exact=True).fill(text)
@@ -106,6 +108,11 @@ def running_site():
     with tempfile.TemporaryDirectory(prefix="neon-local-") as directory:
         Path(directory).chmod(0o755)
         local = Local(Path(directory).resolve() / "data")
+        # Another neon-local that starts at the same time would choose the same default ports.
+        make_directory(local.data)
+        state = read_state(local.data / "state.json", installed_majors())
+        state.ports = {name: free_port() for name in state.ports}
+        state.save(local.data / "state.json")
         try:
             local.start(180)
             yield Site(local)
@@ -134,4 +141,4 @@ def new_tab(browser, site, **options):
         page.on("pageerror", lambda error: problems.append(error.stack))
         page.on("console", lambda message: message.type == "error" and problems.append(message.text))
         yield Tab(page, site)
-        assert [text for text in problems if not text.startswith("Failed to load resource")] == []
+        assert [text for text in problems if not text.startswith("Failed to load resource")] == [], problems

@@ -10,8 +10,8 @@ import { actions, button, deferred, table } from "../lib/ui.js";
 const COLUMNS = `SELECT current_database() AS database_name, n.nspname AS schema_name, c.relname AS table_name,
   a.attname AS column_name, format_type(a.atttypid, a.atttypmod) AS type
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_attribute a ON a.attrelid = c.oid
-WHERE c.relkind IN ('r', 'p') AND NOT c.relispartition AND n.nspname !~ '^pg_|^information_schema$'
-  AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
+WHERE c.relkind IN ('r', 'p') AND n.nspname !~ '^pg_|^information_schema$'
+  AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '' AND a.attinhcount = 0
   AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
 ORDER BY 2, 3, a.attnum`;
 const MASKS = {
