@@ -83,7 +83,7 @@ async def run_copy(options: ComputeOptions, spec: ComputeSpec, order: CopyOrder)
     outcome = Outcome()
     try:
         await copy_cluster(await source.clients(), await target.clients(), order.rules)
-        if await target.end("fast") or target.final_lsn is None:  # only a clean stop stores unlogged tables
+        if await target.end("fast") or target.final_lsn is None:
             raise NeonError("the copy's compute did not stop cleanly: try again")
     except (NeonError, OSError, psycopg.Error) as error:
         outcome = Outcome(str(error).strip() or type(error).__name__, isinstance(error, CopyRefused))

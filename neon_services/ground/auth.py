@@ -91,7 +91,7 @@ class Claims:
     tenant_id: TenantId | None = None
     compute_host: str | None = None
     timeline_id: TimelineId | None = None  #: the only one whose WAL the owner may write; None: of all that the scope opens
-    reads: TimelineId | None = None  #: with the scope ``timeline``, the only one that the owner may read
+    reads: TimelineId | None = None  #: with the scope ``timeline``, the only one that the owner may read; None: none
 
     @classmethod
     def from_json(cls, value: dict[str, Any]) -> "Claims":
@@ -105,10 +105,7 @@ class Claims:
         tenant_id, timeline_id = _id(value, "tenant_id", TenantId), _id(value, "timeline_id", TimelineId)
         if tenant_id is None and scope is Scope.TENANT:
             raise InvalidToken("the token has the scope tenant and names no tenant_id")
-        reads = _id(value, "reads", TimelineId)
-        if scope is Scope.TIMELINE and None in (tenant_id, timeline_id, reads):
-            raise InvalidToken("a token of the scope timeline must name tenant_id, timeline_id and reads")
-        return cls(scope, tenant_id, host, timeline_id, reads)
+        return cls(scope, tenant_id, host, timeline_id, _id(value, "reads", TimelineId))
 
 
 def _id(claims: dict[str, Any], name: str, kind: type[_Id]) -> _Id | None:

@@ -20,7 +20,7 @@ def compare_copy(project: Project, branch: Branch) -> int:
             found = contents.read_database(branch.stock, name, rows=False)
             if found.locked:
                 continue
-            # A branch of a running parent has empty unlogged tables, and the copy refreshes materialized views.
+            # A new branch has empty unlogged tables, and the copy refreshes materialized views.
             tables = [table for table, kind in found.relations.items() if kind[:2] == ("r", "p")]
 
             def read(server, name=name, tables=tables):

@@ -75,13 +75,11 @@ def project(whole):
     project.sql("insert into roots values (1, '{2}')")
     project.sql(f"""create database "{LATIN}" template template0 encoding 'latin1' locale 'C'""")
     project.sql("create table t as select 'MARKER1@shop.test' as secret, 'café' as olé", database=LATIN)
-    project.work("suspend")  # which stores the unlogged table
     return project
 
 
 @pytest.fixture(scope="module")
 def masked(project):
-    project.work("suspend")
     return copy(project, RULES, name="masked")
 
 
@@ -127,7 +125,8 @@ def test_rows_follow_the_rules(project, masked):
         assert rows("select tableoid::regclass::text, name from people") == [("people", "it's 100%"), ("staff", "it's 100%")]
         assert rows("select * from cards, no_columns, counted") == [(0, None, 50)]
         assert rows(f"table {psycopg.sql.Identifier(*ODD[:2]).as_string()}") == [("", "\n\\.\n\\q")]
-        assert rows("select nextval('users_id_seq'), nextval('orders_id_seq')") == [(61, 51)]
+        sequences = "select nextval('users_id_seq'), nextval('orders_id_seq')"
+        assert rows(sequences) == project.sql(sequences, branch=project.make_branch("ordinary"))
         assert rows("select matviewname from pg_matviews where not ispopulated") == [("near",)]
         assert project.sql("table t", branch=masked, database=LATIN) == rows("select who, 'café' from events where n = 1")
 
@@ -158,7 +157,8 @@ def test_every_compute_of_the_copy_is_confined(whole, project, masked):
     restored = project.api("POST", f"{project.path}/snapshots/{snapshot}/restore")["branch"]["id"]
     project.add_endpoint(restored)
     uris = [*map(project.uri, (masked, child, restored)), project.endpoint_uri(project.add_replica(masked))]
-    for uri in (*uris, project.uri(masked, options=f"neon_timestamp:{now().replace('+00:00', 'Z')}")):
+    past = project.uri(masked, options=f"neon_timestamp:{now().replace('+00:00', 'Z')}")
+    for uri in (*uris, past.replace(project.endpoint(masked)["id"], masked)):
         assert project.query("select count(*) from users", uri=uri) == [(50,)]
     specs = [spec for spec in specs_on_host(whole).values() if spec["branch_id"] in (masked, child, restored)]
     assert len(specs) == 5
@@ -172,7 +172,7 @@ def test_every_compute_of_the_copy_is_confined(whole, project, masked):
     for spec in specs:
         token = spec["storage_auth_token"]
         assert ask_storage(whole.ps_pg_port, token, (parent[0], spec["timeline_id"]), "basebackup {} {}")
-        for port, command in ((port, command) for port in commands for command in commands[port]):
+        for port, command in ((at, text) for at in commands for text in commands[at]):
             with pytest.raises(ServerError, match="confined to another timeline"):
                 ask_storage(port, token, parent, command)
         for url in (f"{whole.pageserver_api}{path}/getpage", f"{keeper.url}{path}/offloaded_wal"):

@@ -6,6 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from neon_services.control_plane.reconcile.removal import forget_compute_host
+from tests.ports import free_port
 from tests.support.api_support import ApiProject, now
 from tests.support.control_plane_support import running_whole
 from tests.support.masking_support import KEEP_THE_REST, CopyFailed, await_copy, begin_copy, copy, rule, specs_on_host
@@ -101,9 +103,14 @@ def test_an_interrupted_copy(whole, project, interruption):
     assert_nothing_is_left(project)
 
 
-def test_a_parent_that_has_never_started(whole):
+def test_a_parent_that_has_never_started_and_a_lost_host(whole):
     project = ApiProject(whole)
-    bare = copy(project)
+    whole.control.operate(
+        "POST", "/compute_host/lost", {"url": f"http://127.0.0.1:{free_port()}", "pg_versions": [whole.major]}
+    )
+    bare = await_copy(project, project.api("POST", f"{project.path}/branches", {"branch": {"init_source": "schema-only"}}))
+    whole.decide(lambda state: forget_compute_host(state, "lost"))
+    project.add_endpoint(bare)
     assert project.sql("create table t ()", "select count(*) from t", branch=bare) == [(0,)]
     project.purge()
 

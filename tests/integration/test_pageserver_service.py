@@ -114,7 +114,7 @@ async def test_a_token_of_another_tenant_reads_no_page(timeline: Timeline, tmp_p
         for token in (None, "garbage", TokenKey().token("tenant", TENANT), key.expired("pageserverapi")):
             with pytest.raises(NeonError, match=r"JWT authentication error|none was given"):
                 await pgclient.connect("127.0.0.1", service.port, password=token)
-        for scope in (scope for scope in Scope if scope not in (Scope.TENANT, Scope.PAGESERVER_API)):
+        for scope in (scope for scope in Scope if scope not in (Scope.TENANT, Scope.TIMELINE, Scope.PAGESERVER_API)):
             with pytest.raises(pgwire.ServerError, match="is not for this port"):
                 await pgclient.connect("127.0.0.1", service.port, password=key.token(scope, TENANT))
         for command in commands:

@@ -58,7 +58,7 @@ def test_marks_are_set_before_they_are_used() -> None:
 
 def test_the_fixed_run_does_everything() -> None:
     scripts = fixed_run().values()
-    assert {step.action for script in scripts for step in script.steps} == ACTIONS
+    assert {step.action for script in scripts for step in script.steps} == ACTIONS - {"copy"}  # in a regression script
     assert any(script.start is None for script in scripts)
     assert any(script.start and script.start.xid > 2**32 - 4000 for script in scripts)
     text = "".join(map(str, scripts))

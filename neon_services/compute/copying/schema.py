@@ -34,7 +34,8 @@ _LENT = {"PUBLICATION", "SERVER"}  # the temporary role adds tables to them
 _SUPERUSER_ROUTINES = """
 SELECT p.oid FROM pg_proc p JOIN pg_language l ON l.oid = prolang
 WHERE p.oid >= 16384 AND (NOT lanpltrusted OR proleakproof OR prosupport <> 0 OR EXISTS (
-        SELECT FROM unnest(proconfig) c WHERE split_part(c, '=', 1) NOT IN (SELECT name FROM pg_settings WHERE context = 'user')))
+        SELECT FROM unnest(proconfig) c
+        WHERE split_part(c, '=', 1) NOT IN (SELECT name FROM pg_settings WHERE context = 'user')))
     AND (proargdefaults IS NULL AND prosqlbody IS NULL OR NOT EXISTS (
         SELECT FROM pg_depend WHERE (classid, objid) = (p.tableoid, p.oid) AND refclassid = 'pg_type'::regclass))
 """

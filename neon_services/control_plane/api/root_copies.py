@@ -14,7 +14,7 @@ from neon_services.control_plane.state.catalogs import Catalog
 from neon_services.control_plane.state.configuration import RELEASE_GUARD
 from neon_services.control_plane.state.model import Branch, Endpoint, Filling, Project, Refused, State, Timeline
 from neon_services.control_plane.state.passwords import choose_passwords, take_over
-from neon_services.control_plane.state.placement import choose_compute_host, choose_safekeepers
+from neon_services.control_plane.state.placement import choose_safekeepers
 from neon_services.ground.errors import NeonError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.supervision import report_failure
@@ -51,7 +51,7 @@ class RootCopy:
         project.timelines[timeline_id] = Timeline(
             choose_safekeepers(state), created_at=now, pg_version=major, is_copy=True, masking_rules=self._rules
         )
-        self._source, self._like = child, Endpoint(self._branch_id, choose_compute_host(state, major), 0, 0)
+        self._source, self._like = child, Endpoint(self._branch_id, "", 0, 0)
         if primary := project.endpoints.get(project.primary_of(child.parent) or ""):
             self._like.compute_units, self._like.preload = max(primary.compute_units, _UNITS_MIN), primary.preload
         # The changes that are due have the parent's verifiers, so only the source applies them.

@@ -19,12 +19,14 @@ from neon_services.control_plane.nodes.specs import make_request, make_spec
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Branch, Endpoint, Filling, Project, Refused, State
+from neon_services.control_plane.state.placement import choose_compute_host
 from neon_services.ground.errors import NeonError
 from neon_services.protocols.branch_copy import TIMEOUT_S, CopyOrder
 
 log = logging.getLogger(__name__)
 
 LEASE_S = 30.0
+_SILENCE_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,17 +69,18 @@ class FillingWork:
     async def _fill(self, source: Branch, like: Endpoint) -> None:
         state = self.control_log.state
         project, branch, filling = self._find(state)
+        host = await self._choose_host(state, project.timeline_major(branch.timeline))
         await self.timelines.create(state, project, source.timeline)
         missing = await self.timelines.create(state, project, branch.timeline)
         order = CopyOrder(self._spec(source, like), project.timelines[branch.timeline].masking_rules)
         spec = self._spec(replace(branch, takeover=None), like) | {"copy": msgspec.to_builtins(order)}
-        url = f"{state.compute_hosts[like.compute_host].url}/v1/endpoint/{filling.job_id}/copy"
+        url = f"{state.compute_hosts[host].url}/v1/endpoint/{filling.job_id}/copy"
         try:
             body = make_request(project, like, spec)
-            await self.nodes.call_agent(like.compute_host, "POST", url, body, timeout_s=TIMEOUT_S + 60)
+            await self.nodes.call_agent(host, "POST", url, body, timeout_s=TIMEOUT_S + 60)
         except NodeError as error:
             if error.status == 404:
-                raise Refused(501, f"compute host {like.compute_host} runs an earlier release: run site.yml") from error
+                raise Refused(501, f"compute host {host} runs an earlier release: run site.yml") from error
             raise
         end = await self.timelines.last_commit(state, project, branch.timeline, may_wake=False)
 
@@ -89,6 +92,18 @@ class FillingWork:
             project.end_filling(self.branch_id)
 
         await self.control_log.decide(f"the copy into {self.branch_id} is complete", complete)
+
+    async def _choose_host(self, state: State, major: int) -> str:
+        """One that answers: after a failover, the lost host has the least load. Raises NoRoom."""
+        silent: frozenset[str] = frozenset()
+        while True:
+            host = choose_compute_host(state, major, but=silent)
+            try:
+                await self.nodes.call_agent(host, "GET", f"{state.compute_hosts[host].url}/v1/status", timeout_s=_SILENCE_S)
+                return host
+            except NodeError as error:
+                log.warning("the copy into %s needs another compute host: %s", self.branch_id, error)
+                silent |= {host}
 
     def _spec(self, branch: Branch, like: Endpoint) -> dict[str, Any]:
         state = self.control_log.state

@@ -4,8 +4,8 @@ from neon_services.control_plane.state.model import Endpoint, Preload, Project
 
 PRELOAD = "shared_preload_libraries"
 DEFAULT_LIBRARIES = ("pg_stat_statements",)
-#: Among the inherited settings of schema-only and masked branches. A control plane of an earlier release, which would not confine
-#: the token, passes it on, and compute_ctl refuses the name.
+#: Among the inherited settings of schema-only and masked branches. A control plane of an earlier release, which would not
+#: confine the token, passes it on, and compute_ctl refuses the name.
 RELEASE_GUARD = "this branch needs a newer control plane"
 #: Without these a copy of the data does not start, loses commit timestamps, or has its jobs in another database.
 _INHERITED = frozenset(
