@@ -47,10 +47,23 @@ def _setting_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
             yield "postgres_repository_url needs postgres_repository_key: set it to the text of the repository's key (.asc)"
 
 
-def _uses(groups: Groups, hostvars: HostVars, answers: Answers, host: str) -> list[Mapping[str, Any]] | None:
-    """``pg_uses`` as far as they concern a host; None when no control plane has answered."""
+def _listed_uses(groups: Groups, hostvars: HostVars) -> list[Mapping[str, Any]] | None:
+    """None, which forbids removing a major, if every control plane is down or too old to say."""
+    for host in groups["all"]:
+        projects = hostvars[host].get("__cluster_projects", {}).get("json")
+        if projects is not None and all("pg_versions" in project for project in projects):
+            return [
+                {"project": project["name"], "major": int(major), "compute_hosts": hosts}
+                for project in projects
+                for major, hosts in project["pg_versions"].items()
+            ]
+    return None
+
+
+def _uses(groups: Groups, hostvars: HostVars, host: str) -> list[Mapping[str, Any]] | None:
+    """Each project that may concern a host, with each of its majors and the compute hosts that run it."""
     if groups.get("control_plane"):
-        return next((answer["pg_uses"] for answer in answers.values() if answer.get("pg_uses") is not None), None)
+        return _listed_uses(groups, hostvars)
     return [
         {"project": tenant.get("id"), "major": int(timeline["pg_version"]), "compute_hosts": [host]}
         for tenant in hostvars[host].get("neon_tenants", ())
@@ -78,7 +91,7 @@ def _host_problems(groups: Groups, hostvars: HostVars, answers: Answers) -> Iter
                 f"Add {major} to postgres_versions of every pageserver"
             )
         for major in sorted({*answer["pg_removed"]} - lacking):
-            if (uses := _uses(groups, hostvars, answers, host)) is None:
+            if (uses := _uses(groups, hostvars, host)) is None:
                 yield (
                     f"{host}: no control plane has confirmed that Postgres {major} is unused. "
                     f"Keep {major} in postgres_versions, or include a running control plane in this run"

@@ -204,10 +204,6 @@ pg_removed:
   description: The other majors that the host was deployed with.
   returned: always
   type: list
-pg_uses:
-  description: Each C(project) with each C(major) of its timelines, and the C(compute_hosts) that run it. Null if unknown.
-  returned: always
-  type: list
 has_user:
   description: Whether O(user) exists.
   returned: always
@@ -415,24 +411,9 @@ def forgotten(url: str, token: str, nodes: Mapping[str, Mapping[str, str]]) -> I
             )
 
 
-def major_uses(control_plane: Mapping[str, str]) -> list[dict[str, object]] | None:
-    """Which projects use which majors. None, which forbids removing one, if the control plane is down or too old to say."""
-    try:
-        projects = Api(control_plane["url"], timeout_s=10, token=control_plane["token"]).call("GET", "/control/v1/project")
-    except ApiError:
-        return None
-    if any("pg_versions" not in project for project in projects):
-        return None
-    return [
-        {"project": project["name"], "major": int(major), "compute_hosts": hosts}
-        for project in projects
-        for major, hosts in project["pg_versions"].items()
-    ]
-
-
-def majors(wanted: list[str], os_release: str) -> dict[str, list[int]]:
+def majors(wanted: list[str], codename: str) -> dict[str, list[int]]:
     """The control node compares them across hosts, and reports invalid ones."""
-    default = [major for codename, major in OF_RELEASE.items() if codename in os_release]
+    default = [OF_RELEASE[codename]] if codename in OF_RELEASE else []
     numbers = [int(major) for major in wanted if major.isdecimal()] or default
     return {"pg_versions": numbers, "pg_removed": removed(numbers)}
 
@@ -539,8 +520,7 @@ def main() -> None:
     found = {"faults": faults, "stores": stores, "busy": busy, "token_keys": keys, "chains": chains}
     found |= {"runs": any(map(OURS.fullmatch, units)), "resolved": resolve(p["peers"])}
     # A default that the operator has not chosen would be reported again, as a major that every other host lacks.
-    found |= {"pg_versions": [], "pg_removed": []} if left_out else majors(p["pg_versions"], os_release)
-    found["pg_uses"] = p["control_plane"] and major_uses(p["control_plane"])
+    found |= {"pg_versions": [], "pg_removed": []} if left_out else majors(p["pg_versions"], codename)
     module.exit_json(ahead_s=ahead_s, asked_at=p["asked_at"], has_user=has_user(p["user"]), **found)
 
 

@@ -31,13 +31,27 @@
   ignore_errors: true # said below, for all hosts together; failed_when would not catch a sudo that wants a password
   become: true
   when: cluster_machine.leader
-  vars:
+  vars: &questions
     __cluster_asks: "{{ 'control_plane' in cluster_machine.runs and cluster_token_secret is match('[0-9a-f]{64}$') }}"
     __cluster_control_plane:
       url: http://{{ cluster_address }}:{{ control_plane_port | default(1234) }}
       token: "{{ cluster_operator_tokens.infra }}"
       nodes: "{{ cluster_topology | neon_known_nodes }}"
     __cluster_questions: "{{ cluster_machine | neon_questions(cluster_topology, hostvars) }}"
+  tags: [always]
+
+- name: List the projects before a Postgres major is removed
+  neon_api:
+    url: "{{ __cluster_control_plane.url }}/control/v1/project"
+    token: "{{ __cluster_control_plane.token }}"
+    timeout_s: 10
+  register: __cluster_projects
+  failed_when: false # without an answer, the removal is refused below
+  check_mode: false
+  when:
+    - cluster_machine.leader and __cluster_asks and __cluster_seen is not failed
+    - __cluster_answers.values() | map(attribute='pg_removed', default=[]) | flatten | length > 0
+  vars: *questions
   tags: [always]
 
 - name: Check the secrets in the inventory directory

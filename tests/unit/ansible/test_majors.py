@@ -3,7 +3,7 @@
 import pytest
 
 GROUPS = {"all": ["cp", "ps", "c1", "c2"], "control_plane": ["cp"], "pageservers": ["ps"], "computes": ["c1", "c2"]}
-SHOP = [{"project": "shop", "major": 15, "compute_hosts": ["c1"]}]
+SHOP = [{"name": "shop", "pg_versions": {"15": ["c1"]}}]
 MAIN = {"id": "br-1", "project_id": "p", "name": "main", "default": True, "pg_version": 16}
 WISH = {"state": "present", "name": "main", "pg_version": 17, "upgrade": False, "parent": None, "as_of": None}
 
@@ -13,13 +13,13 @@ def rules(load):
     return load("filter_plugins/neon_postgres.py")
 
 
-def answers(uses, dropping=()):
+def answers(dropping=()):
     both, one = {"pg_versions": [15, 17], "pg_removed": []}, {"pg_versions": [17], "pg_removed": [15]}
-    return {host: one if host in dropping else both for host in ("ps", "c1", "c2")} | {"cp": {"pg_uses": uses}}
+    return {host: one if host in dropping else both for host in ("ps", "c1", "c2")}
 
 
 @pytest.mark.parametrize(
-    ("uses", "dropping", "refused", "why"),
+    ("projects", "dropping", "refused", "why"),
     [
         (None, "", "", ""),
         ([], "ps c1 c2", "", ""),
@@ -28,10 +28,12 @@ def answers(uses, dropping=()):
         (SHOP, "ps c1 c2", "ps c1 c2", "15 is in use by shop"),
         ([], "ps c1", "ps", "lacks Postgres 15, which the compute host c2 offers"),
         (None, "c2", "c2", "no control plane has confirmed"),
+        ([{"name": "of an earlier release"}], "c2", "c2", "no control plane has confirmed"),
     ],
 )
-def test_a_major_stays_where_it_is_needed(rules, uses, dropping, refused, why):
-    found = rules.problems(GROUPS, {host: {} for host in GROUPS["all"]}, answers(uses, dropping.split()))
+def test_a_major_stays_where_it_is_needed(rules, projects, dropping, refused, why):
+    listing = {"cp": {"__cluster_projects": {} if projects is None else {"json": projects}}}
+    found = rules.problems(GROUPS, {host: {} for host in GROUPS["all"]} | listing, answers(dropping.split()))
     assert [problem.partition(":")[0] for problem in found] == refused.split()
     assert all(why in problem for problem in found)
 
@@ -39,7 +41,7 @@ def test_a_major_stays_where_it_is_needed(rules, uses, dropping, refused, why):
 def test_without_a_control_plane_the_inventory_says_what_is_in_use(rules):
     tenants = {"neon_tenants": [{"id": "t", "pageserver": "ps", "timelines": [{"pg_version": 15}, {}]}]}
     hostvars = dict.fromkeys(GROUPS["all"], tenants)
-    (problem,) = rules.problems(GROUPS | {"control_plane": []}, hostvars, answers(None, ["ps", "c2"]))
+    (problem,) = rules.problems(GROUPS | {"control_plane": []}, hostvars, answers(["ps", "c2"]))
     assert problem.startswith("ps: Postgres 15 is in use by t.")
 
 
@@ -54,7 +56,7 @@ def test_without_a_control_plane_the_inventory_says_what_is_in_use(rules):
     ],
 )
 def test_a_bad_setting_gets_one_error(rules, variables, why):
-    (problem,) = rules.problems(GROUPS, {host: {} for host in GROUPS["all"]} | {"ps": variables}, answers([]))
+    (problem,) = rules.problems(GROUPS, {host: {} for host in GROUPS["all"]} | {"ps": variables}, answers())
     assert why in problem
 
 
