@@ -30,19 +30,24 @@ def install(major: int, *, conda: bool = False) -> tuple[Path, Path]:
         packages += _POSTGIS
     complete = prefix / f"has-{'-'.join(packages)}"  # an environment contains its own path, so it cannot be renamed into place
     if not complete.exists():
-        if shutil.which("micromamba") is None:
-            raise UserError(f"Postgres {major} comes from conda-forge: install micromamba")
-        say(f"installing Postgres {major} from conda-forge")
         if prefix.exists():
             shutil.rmtree(prefix)
-        sh("micromamba", "create", "--yes", "--prefix", prefix, "--override-channels", "--channel", "conda-forge", *packages)
-        # the builds are configured with a glibc that still had this header
-        (prefix / "include/server/xlocale.h").write_text("#include <locale.h>\n")
+        install_from_conda(prefix, packages)
         complete.touch()
     if not (prefix / "has-cron").exists():
         _build_cron(prefix, major)
         (prefix / "has-cron").touch()
     return prefix, prefix / "neon"
+
+
+def install_from_conda(prefix: Path, packages: list[str], *options: str) -> None:
+    """Make an environment with a Postgres against which extensions compile. Raises UserError."""
+    if shutil.which("micromamba") is None:
+        raise UserError(f"{packages[0]} comes from conda-forge: install micromamba")
+    say(f"installing {packages[0]} from conda-forge")
+    sh("micromamba", "create", "--yes", "--prefix", prefix, *options, "--override-channels", "-c", "conda-forge", *packages)
+    # the builds are configured with a glibc that still had this header
+    (prefix / "include/server/xlocale.h").write_text("#include <locale.h>\n")
 
 
 def _build_cron(prefix: Path, major: int) -> None:

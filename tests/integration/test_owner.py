@@ -1,7 +1,6 @@
 """A project's owner manages roles and replicates logically, and reaches neither the host nor a superuser that way."""
 
 import subprocess
-from collections.abc import Iterator
 
 import psycopg
 import pytest
@@ -10,25 +9,13 @@ from psycopg import pq
 from neon_services.compute.privileges import LOGICAL_ROLE, create_role, ensure_privileges, reaches_host
 from neon_services.local.services import SUPERUSER, password_hash
 from tests.support.compute_fixture import running_stock
-from tests.support.owner_support import Project, Session, running_project
+from tests.support.owner_support import Project, Session, owner_fixture, project_fixture  # noqa: F401 - fixtures
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
 HOST_ROLES = ("pg_execute_server_program", "pg_read_server_files", "pg_write_server_files")
 PHYSICAL = "permission denied for physical replication"
-
-
-@pytest.fixture(scope="module")
-def project() -> Iterator[Project]:
-    with running_project() as running:
-        yield running
-
-
-@pytest.fixture
-def owner(project: Project) -> Iterator[Session]:
-    with project.session() as session:
-        yield session
 
 
 # -- roles

@@ -9,16 +9,10 @@ import pytest
 
 from neon_services.local.services import SUPERUSER
 from tests.support.compute_fixture import run, running_stock
-from tests.support.owner_support import Project, Session, running_project
+from tests.support.owner_support import Project, Session, project_fixture  # noqa: F401 - fixtures
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
-
-
-@pytest.fixture(scope="module")
-def project() -> Iterator[Project]:
-    with running_project() as running:
-        yield running
 
 
 @pytest.fixture

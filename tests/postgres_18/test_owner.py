@@ -1,26 +1,12 @@
 """What is new in Postgres 18 takes an owner neither to the host nor to a superuser. Run with ``python -m tests.majors 18``."""
 
-from collections.abc import Iterator
-
 import psycopg
 import pytest
 
 from neon_services.local.services import SUPERUSER
-from tests.support.owner_support import Project, Session, running_project
+from tests.support.owner_support import Project, Session, owner_fixture, project_fixture  # noqa: F401 - fixtures
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
-
-
-@pytest.fixture(scope="module")
-def project() -> Iterator[Project]:
-    with running_project() as running:
-        yield running
-
-
-@pytest.fixture
-def owner(project: Project) -> Iterator[Session]:
-    with project.session() as session:
-        yield session
 
 
 def test_new_settings_roles_and_extensions_stay_closed(owner: Session) -> None:

@@ -13,7 +13,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from debian_images.shell import built_once, sh
-from tests.stories.cluster import REPOSITORY, Cluster, Failed
+from tests.majors import install_from_conda
+from tests.stories.cluster import REPOSITORY, Cluster
 
 _PORT = "8017"
 URL = f"http://127.0.0.1:{_PORT}"
@@ -26,12 +27,7 @@ def _server(major: int) -> Path:
     target = REPOSITORY / f".cache/pgdg/{major}"
     with built_once(target) as scratch:
         if scratch:
-            if shutil.which("micromamba") is None:
-                raise Failed(f"Postgres {major} comes from conda-forge: install micromamba")
-            places = ["--prefix", scratch, "--relocate-prefix", f"/{_PREFIX}/{major}", "--override-channels"]
-            sh("micromamba", "create", "--yes", *places, "--channel", "conda-forge", f"postgresql={major}")
-            # The build was configured with a glibc that still had this header.
-            (scratch / "include/server/xlocale.h").write_text("#include <locale.h>\n")
+            install_from_conda(scratch, [f"postgresql={major}"], "--relocate-prefix", f"/{_PREFIX}/{major}")
     return target
 
 

@@ -74,8 +74,8 @@ class Project:
             return session.run(sql)
 
 
-@contextlib.contextmanager
-def running_project() -> Iterator[Project]:
+@pytest.fixture(name="project", scope="module")
+def project_fixture() -> Iterator[Project]:
     """The role ``follower`` of its specification has the option REPLICATION."""
     with temporary_cluster("neon-owner-") as cluster:
         compute = cluster.make_compute("compute1", None, safekeeper_ports=None, **SETTINGS)
@@ -89,3 +89,9 @@ def running_project() -> Iterator[Project]:
         path.write_text(json.dumps(document))
         compute.start()
         yield Project(compute)
+
+
+@pytest.fixture(name="owner")
+def owner_fixture(project: Project) -> Iterator[Session]:
+    with project.session() as session:
+        yield session
