@@ -28,7 +28,7 @@ from neon_services.compute_agent.processes import NotifySocket, WatchedProcess, 
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import ApiError, read_at_most
 from neon_services.protocols.catalogs import Outcome
-from neon_services.protocols.collations import CHECK_TIMEOUT_S, CollationReport
+from neon_services.protocols.collations import CHECK_TIMEOUT_S, REPORT_BYTES_MAX, CollationReport
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +39,6 @@ REQUEST_TIMEOUT_S = 60.0
 _FIND_TIMEOUT_S = 10.0  # nothing wakes on this host until the agent has found all that runs
 _PROMOTE_TIMEOUT_S = 10.0
 _ANSWER_BYTES, _ERROR_CHARACTERS = 1 << 16, 2048
-_REPORT_BYTES = 16 << 20
 
 
 class ComputeFailed(NeonError):
@@ -233,12 +232,12 @@ class Compute:
     async def collations(self, refreshed: str) -> CollationReport:
         """See ``compute/collations.py``. Raises ApiError, ComputeFailed."""
         path = f"/collations?refresh={quote(refreshed, safe='')}"
-        status, content = await self._exchange("POST", path, None, 2 * CHECK_TIMEOUT_S + REQUEST_TIMEOUT_S, _REPORT_BYTES)
+        status, content = await self._exchange("POST", path, None, 2 * CHECK_TIMEOUT_S + REQUEST_TIMEOUT_S, REPORT_BYTES_MAX)
         if status == 404:
             raise ApiError(422, "the endpoint was started by an earlier release: restart it")
         try:
-            if status != 200:
-                raise ApiError(422, str(_Answer.parse(content).error))
+            if status != 200:  # 412: it is stopping, and the next request wakes the endpoint again
+                raise ApiError(503 if status == 412 else 422, str(_Answer.parse(content).error))
             report = msgspec.json.decode(content, type=CollationReport)
         except ValueError as error:
             raise _no_answer(error) from error

@@ -3,6 +3,7 @@
 import msgspec
 
 INDEXES_MAX = 10_000  #: in one report
+REPORT_BYTES_MAX = 16 << 20  #: as JSON
 CHECK_TIMEOUT_S = 30.0
 
 

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from neon_services.protocols.catalogs import Outcome
-from neon_services.protocols.collations import CollationReport
+from neon_services.protocols.collations import REPORT_BYTES_MAX, CollationReport
 
 _Time = Annotated[int, Meta(ge=0, lt=1 << 33)]
 
@@ -67,7 +67,7 @@ _ANSWERS = {
 
 def size_max(url: str) -> int:
     """Bytes. The list of a host whose ports are all given to endpoints has two million."""
-    return (128 if urlsplit(url).path.endswith("/schema") else 8) << 20
+    return {"schema": 128 << 20, "collations": REPORT_BYTES_MAX}.get(urlsplit(url).path.rpartition("/")[2], 8 << 20)
 
 
 def check(method: str, url: str, answer: Any) -> None:

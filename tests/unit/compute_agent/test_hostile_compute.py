@@ -20,6 +20,7 @@ from neon_services.compute_agent.directory import Directory, Trash
 from neon_services.compute_agent.processes import NotifySocket
 from neon_services.compute_agent.sandbox import FIRST_UID
 from neon_services.compute_agent.schema import dump_schema
+from neon_services.control_plane.nodes import agent_schema
 from neon_services.ground.http import ApiError
 
 
@@ -45,10 +46,10 @@ async def compute(directory: Directory) -> AsyncIterator[Compute]:
     made.detach()
 
 
-async def answering(path: Path, body: bytes) -> asyncio.Server:
+async def answering(path: Path, body: bytes, status: int = 200) -> asyncio.Server:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+        writer.write(b"HTTP/1.1 %d -\r\nContent-Length: %d\r\n\r\n%s" % (status, len(body), body))
         writer.close()
 
     return await asyncio.start_unix_server(answer, path)
@@ -110,6 +111,23 @@ async def test_nothing_is_passed_on_for_which_a_control_plane_refuses_the_host(c
         await compute.configure("")
     assert compute.last_active is not None and compute.last_active <= time.time()
     assert compute.error == "[1]"
+
+
+@pytest.mark.parametrize(("status", "passed_on"), [(412, 503), (500, 422)])
+async def test_a_collation_check_during_a_stop_can_be_retried(
+    compute: Compute, directory: Directory, status: int, passed_on: int
+) -> None:
+    async with await answering(directory.path / "api", b'{"error": "the reason"}', status):
+        with pytest.raises(ApiError, match="the reason") as caught:
+            await compute.collations("")
+    assert caught.value.status == passed_on
+
+
+async def test_agent_and_control_plane_have_one_limit_for_a_collation_report(compute: Compute, directory: Directory) -> None:
+    limit = agent_schema.size_max("/v1/endpoint/ep/collations?refresh=")
+    async with await answering(directory.path / "api", b"{}".ljust(limit + 1)):
+        with pytest.raises(ComputeFailed, match=f"more than {limit} bytes"):
+            await compute.collations("")
 
 
 async def test_notifications_without_end_do_not_hold_the_agent(directory: Directory) -> None:
