@@ -194,6 +194,16 @@
           FROM pg_roles WHERE rolname IN ('clerk', 'guest')
         expected: 9MB|77|clerk
 
+- name: The console and its API work with sandboxed services
+  hosts: broker1
+  gather_facts: false
+  tasks:
+    - name: Log in through the proxy, and read what the pages show
+      ansible.builtin.script:
+        cmd: console.py {{ ansible_host }} console.{{ neon_zone }}
+        executable: /usr/bin/python3
+      changed_when: true
+
 - name: No secret is where others could see it
   hosts: all
   gather_facts: false
