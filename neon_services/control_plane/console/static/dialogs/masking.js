@@ -13,6 +13,7 @@ FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_attribute 
 WHERE c.relkind IN ('r', 'p') AND n.nspname !~ '^pg_|^information_schema$'
   AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = '' AND a.attinhcount = 0
   AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
+  AND (current_database(), n.nspname, c.relname) <> ('postgres', 'public', 'health_check')
 ORDER BY 2, 3, a.attnum`;
 const MASKS = {
   Hash: (column) => `anon.hash(${column})`,
