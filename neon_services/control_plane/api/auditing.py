@@ -12,7 +12,7 @@ from neon_services.control_plane.state.audit_log import AuditLog, Event
 from neon_services.control_plane.state.model import State
 
 #: The decoded body, when a handler has read one.
-BODY: web.RequestKey[msgspec.Struct] = web.RequestKey("body", msgspec.Struct)
+BODY: web.RequestKey[Any] = web.RequestKey("body", msgspec.Struct)
 _REVEALING = ("/reveal_password", "/connection_uri")
 _OBJECTS = ("project", "branch", "snapshot", "endpoint", "role", "database")
 _TEXT_MAX = 300
@@ -33,8 +33,9 @@ class Auditing:
         self._last_id = max(self._last_id + 1, time.time_ns())
         key, project_id = state.api_keys[key_id], request.match_info.get("project", "")
         project = state.projects.get(project_id)
-        branch = project and project.branches.get(request.match_info.get("branch") or request.query.get("branch_id", ""))
-        names = (request.match_info.get("role") or request.query.get("role_name"), branch and branch.name)
+        branch_id = request.match_info.get("branch") or request.query.get("branch_id", "")
+        branch = project.branches.get(branch_id) if project else None
+        names = (request.match_info.get("role") or request.query.get("role_name"), branch.name if branch else "")
         return Event(
             id=self._last_id,
             key_id=int(key_id),
