@@ -72,10 +72,11 @@ PATHS = {
     "safekeepers": "/control/v1/safekeeper",
     "compute_hosts": "/control/v1/compute_host",
 }
-#: The request that ends the draining of a node; compute hosts are not drained.
+#: The request that ends the draining of a node.
 RESUME: dict[str, tuple[str, str, dict[str, str]]] = {
     "pageservers": ("PUT", "config", {"scheduling": "Active"}),
     "safekeepers": ("POST", "scheduling_policy", {"scheduling_policy": "active"}),
+    "compute_hosts": ("PUT", "config", {"scheduling": "Active"}),
 }
 ARGUMENTS = {
     "control_plane": {"type": "str", "required": True},

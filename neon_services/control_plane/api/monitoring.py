@@ -1,5 +1,6 @@
 """The log and the recent metrics of an endpoint. Its compute agent has both, so Postgres is neither started nor asked."""
 
+import asyncio
 import re
 from typing import Any
 
@@ -15,6 +16,12 @@ from neon_services.ground.http import json_response
 from neon_services.protocols.usage import LOG_CURSOR, LOG_LINES_MAX, Samples
 
 _DEFAULT_LINES = 200
+_PASSWORD = re.compile(r"""(\bpassword\s*)(?:=|\$|(?:E|U&)?['"]).*|(://[^\s:@/]*:)[^\s@/]*(?=@)""", re.IGNORECASE)
+
+
+def without_passwords(lines: list[str]) -> list[str]:
+    """Postgres logs a failed statement whole, and a project-scoped key must not learn a superuser's password from that."""
+    return _PASSWORD.sub(r"\1\2[redacted]", "\n".join(lines)).split("\n") if lines else []
 
 
 class MonitoringHandlers:
@@ -36,7 +43,8 @@ class MonitoringHandlers:
         if cursor and not re.match(LOG_CURSOR, cursor):
             raise Refused(422, f"{cursor!r} is not a cursor: use pagination.cursor of the previous page")
         page = await self._ask(request, f"logs?limit={limit}&cursor={cursor}")
-        return json_response({"lines": page["lines"], "pagination": {"cursor": page["cursor"]} if page.get("cursor") else {}})
+        lines = await asyncio.to_thread(without_passwords, page["lines"])
+        return json_response({"lines": lines, "pagination": {"cursor": page["cursor"]} if page.get("cursor") else {}})
 
     async def metrics(self, request: web.Request) -> web.Response:
         """Samples, oldest first."""

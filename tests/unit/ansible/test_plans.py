@@ -246,6 +246,7 @@ def test_a_node_comes_back_into_service_when_its_removal_was_given_up(load: Call
     known = [{"id": 1, "scheduling": "draining"}, {"id": 2, "scheduling": "active"}, {"id": 3, "scheduling": "draining"}]
     assert nodes.drained(known, [{"id": 1}, {"id": 2}]) == [1]
     assert nodes.reason(False, end=False) is None
+    assert nodes.RESUME.keys() == {"pageservers", "safekeepers", "compute_hosts"}
     assert "nodes_end_draining=true" in nodes.reason(None, end=False)
     assert nodes.reason(None, end=True) is None
     assert "remove_host.yml is removing it" in nodes.reason(True, end=True)

@@ -52,7 +52,7 @@ function scheduleCard(context, schedule) {
   }
   const columns = {
     When: describe,
-    "Kept for": (entry) => duration(entry.retention_seconds),
+    "Kept for": (entry) => duration(entry.retention_seconds ?? 35 * 86400),
     Actions: (entry) => actions(writeButton("Remove", () => remove(entry), "small.bad")),
   };
   return card(
