@@ -60,7 +60,7 @@ def test_each_scope_by_its_name() -> None:
         assert claims == Claims(scope, TENANT)
     assert {str(scope) for scope in Scope} == {
         *("tenant", "pageserverapi", "safekeeperdata", "tenantendpoint"),
-        *("generations_api", "admin", "infra", "scrubber", "controller_peer", "proxy", "compute_agent"),
+        *("generations_api", "admin", "infra", "scrubber", "controller_peer", "proxy", "compute_agent", "timeline"),
     }
 
 
