@@ -720,9 +720,9 @@ paths:
               properties:
                 pg_version: {type: integer, description: The new major.}
                 finalize: {type: boolean, description: Upgrade the branch itself. Otherwise the result is a new branch with an endpoint.}
-                name: {type: string, description: 'Of the new branch, without finalize. Defaults to NAME_pgMAJOR.'}
+                name: {type: string, description: 'Of the new branch, without finalize. Defaults to NAME_pgMAJOR, numbered if taken.'}
                 preserve_under_name: {type: string, description: 'Of the branch that keeps the old data, with finalize. Defaults to
-                    NAME_pgMAJOR.'}
+                    NAME_pgMAJOR, numbered if taken.'}
       responses:
         '200':
           description: OK

@@ -23,7 +23,7 @@ _NAMES_IN_ALERT = 10
 _DATABASES = "SELECT datname FROM pg_database WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY 1"
 # pg_depend omits built-in collations, so the query reads the indexes themselves. 100 is the OID of the default collation,
 # by which jsonb compares its strings.
-_MISMATCHES = r"""
+_IN_USE = r"""
 WITH RECURSIVE part (index, type, coll) AS (
     SELECT indexrelid, atttypid, attcollation
     FROM pg_index JOIN pg_attribute ON attrelid = indexrelid AND attnum <= indnkeyatts WHERE indexrelid >= 16384
@@ -45,6 +45,8 @@ WITH RECURSIVE part (index, type, coll) AS (
     FROM pg_collation
     WHERE collversion IS NOT NULL AND oid IN (SELECT coll FROM used UNION SELECT attcollation FROM pg_attribute)
 )
+"""
+_MISMATCHES = f"""{_IN_USE}
 SELECT name, stored, actual, ARRAY(
     SELECT index::regclass::text COLLATE "C" FROM used JOIN pg_class c ON c.oid = index
     WHERE used.coll = versions.coll AND relkind = 'i' AND relpersistence <> 't' ORDER BY 1)
@@ -54,6 +56,9 @@ _OUTDATED = """
 SELECT nspname, collname FROM pg_collation c JOIN pg_namespace n ON n.oid = collnamespace
 WHERE collversion <> pg_collation_actual_version(c.oid) AND collencoding IN (-1, pg_char_to_encoding(getdatabaseencoding()))
 """
+_RESTORE = "UPDATE pg_collation SET collversion = %s WHERE oid = to_regcollation(%s)"
+
+Versions = dict[str, list[tuple[str, str]]]  #: by database, the stored version and the name of each collation in use
 
 
 class CollationsUnreadable(NeonError):
@@ -120,6 +125,24 @@ class Collations:
             raise CollationsUnreadable(f"no answer within {CHECK_TIMEOUT_S:.0f} s: try again") from None
         except psycopg.Error as error:
             raise CollationsUnreadable(str(error).rpartition("FATAL:")[2].strip()) from error
+
+
+async def read_versions(server: Server, session: Session) -> Versions:
+    """Before pg_upgrade, which takes the versions of built-in collations from initdb although it rebuilds no index."""
+    versions: Versions = {}
+    for database in await column(session, "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2"):
+        async with await server.connect(database) as inside:
+            found = await inside.execute(f"{_IN_USE} SELECT stored, name FROM versions WHERE coll <> 100")
+            if rows := await found.fetchall():
+                versions[database] = rows
+    return versions
+
+
+async def restore_versions(server: Server, versions: Versions) -> None:
+    """After pg_upgrade. Also those that matched: the new major may be linked with another ICU."""
+    for database, rows in versions.items():
+        async with await server.connect(database) as inside:
+            await inside.cursor().executemany(_RESTORE, rows)
 
 
 def _deadline() -> float:

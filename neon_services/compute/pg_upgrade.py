@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from subprocess import DEVNULL
 
+from neon_services.compute.collations import read_versions, restore_versions
 from neon_services.compute.datadir import CONTROL_FILE
 from neon_services.compute.extension_owners import read_owners, restore_owners
 from neon_services.compute.ledger import Ledger, read_ledger, write_ledger
@@ -77,6 +78,7 @@ class PgUpgrade:
             (install_user,) = await column(session, "SELECT rolname FROM pg_authid WHERE oid = 10")
             ledger = await read_ledger(session)
             owners = await read_owners(self._server(old), session)
+            collation_versions = await read_versions(self._server(old), session)
             if in_place:
                 _refuse_replication(slots, await column(session, _SUBSCRIPTIONS))
         await self._initdb(install_user)
@@ -90,6 +92,7 @@ class PgUpgrade:
                 await write_ledger(session, ledger)
             await keep_managing_roles(session, privileged_role, old.major)
             await restore_owners(self._server(new), owners)
+            await restore_versions(self._server(new), collation_versions)
 
     def _server(self, cluster: _Cluster) -> Server:
         return Server(str(self._work), _PORT, cluster.major)

@@ -7,15 +7,28 @@ from tests.support.upgrade_support import Upgradable
 
 pytestmark = pytest.mark.long
 
+_STALE_COLLATIONS = """
+create collation own (provider = icu, locale = 'es');
+create table t (plain text unique, de text collate "de-x-icu" unique, fr text collate "fr-x-icu" unique, es text collate own);
+create index by_expression on t ((es < 'm'), (plain < 'm' collate "da-x-icu"));
+update pg_database set datcollversion = '1' where datname = current_database();
+update pg_collation set collversion = '2' where collversion is not null and collname <> 'fr-x-icu'
+"""
+
 
 @pytest.fixture(scope="module")
-def project():
-    with running_whole("upgraded") as whole:
-        made = Upgradable(whole)
-        made.sql("create role staff; create role app in role staff, pg_read_all_data; create extension pg_trgm")
-        made.old_snapshot = made.api("POST", f"{made.of()}/snapshot")["snapshot"]["id"]
-        made.upgrade(17, finalize=True)
-        yield made
+def whole():
+    with running_whole("upgraded") as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def project(whole):
+    made = Upgradable(whole)
+    made.sql("create role staff; create role app in role staff, pg_read_all_data; create extension pg_trgm")
+    made.old_snapshot = made.api("POST", f"{made.of()}/snapshot")["snapshot"]["id"]
+    made.upgrade(17, finalize=True)
+    return made
 
 
 def test_the_owner_revokes_earlier_memberships(project):
@@ -27,6 +40,30 @@ def test_the_owner_keeps_its_extensions(project):
     owned = "select count(*) from pg_shdepend where classid = 'pg_extension'::regclass and refobjid = current_user::regrole"
     assert project.sql("alter extension pg_trgm update", owned) == [(1,)]
     assert project.sql("drop extension pg_trgm", owned) == [(0,)]
+
+
+def test_collation_mismatches_stay_visible_and_unused_collations_get_the_new_version(whole):
+    project = Upgradable(whole, 17)  # conda-forge builds 15 without ICU
+    project.add_role("root", superuser=True)
+    project.sql("create database shop template template0 locale_provider icu icu_locale 'en'")
+    project.sql(_STALE_COLLATIONS, role="root", database="shop")
+    project.upgrade(18, finalize=True)
+    project.sql('create table later (sv text collate "sv-x-icu" unique)', database="shop")
+    found = project.api("GET", f"{project.of()}/collations")["mismatches"]
+    assert [(each["collation"], each["stored_version"], each["indexes"]) for each in found] == [
+        ("default", "1", ["public.t_plain_key"]),
+        ('pg_catalog."da-x-icu"', "2", ["public.by_expression"]),
+        ('pg_catalog."de-x-icu"', "2", ["public.t_de_key"]),
+        ("public.own", "2", ["public.by_expression"]),
+    ]
+    assert project.api("POST", f"{project.of()}/collations/refresh", {"database": "shop"})["mismatches"] == []
+
+
+def test_a_default_name_that_is_taken_gets_a_number(whole):
+    project = Upgradable(whole)
+    project.make_branch("main_pg15")
+    project.upgrade(17, finalize=True)
+    assert sorted(project.branches()) == ["main", "main_pg15", "main_pg15_2"]
 
 
 def test_no_restore_leaves_an_endpoint_with_a_setting_that_the_old_major_refuses(project):

@@ -188,8 +188,8 @@ routes:
       body:
         pg_version: integer The new major.
         finalize?: boolean Upgrade the branch itself. Otherwise the result is a new branch with an endpoint.
-        name?: string Of the new branch, without finalize. Defaults to NAME_pgMAJOR.
-        preserve_under_name?: string Of the branch that keeps the old data, with finalize. Defaults to NAME_pgMAJOR.
+        name?: string Of the new branch, without finalize. Defaults to NAME_pgMAJOR, numbered if taken.
+        preserve_under_name?: string Of the branch that keeps the old data, with finalize. Defaults to NAME_pgMAJOR, numbered if taken.
       returns:
         branch?: Branch Absent while the operation is running.
         endpoints?: Endpoint[]

@@ -1,6 +1,7 @@
 """A major upgrade: a new branch for a rehearsal, or with ``finalize`` a new timeline under the branch's own name."""
 
 import asyncio
+import itertools
 import logging
 import time
 
@@ -83,8 +84,9 @@ class _Run:
         wish = self._wish
         major = project.major_of(self._branch_id) if wish.finalize else wish.pg_version
         default = f"{project.branch(self._branch_id).name[:50]}_pg{major}"
-        is_taken = any(branch.name == default for branch in project.branches.values())
-        return check_free(project, wish.name or wish.preserve_under_name or (self._added_id if is_taken else default))
+        taken = {branch.name for branch in project.branches.values()}
+        numbered = (f"{default}_{number}" if number > 1 else default for number in itertools.count(1))
+        return check_free(project, wish.name or wish.preserve_under_name or next(n for n in numbered if n not in taken))
 
     async def begin(self) -> str:
         """Check all that can be checked at once, and take the lease; the operation. Raises Refused, NodeError."""
