@@ -84,6 +84,7 @@ SHARDS = {
     "features-18": Shard(command="python -m tests.majors 18 pytest -q tests/postgres_18"),
     "pgvector": Shard(command="python -m tests.majors 17 pytest -q tests/pgvector"),
     "major-upgrade": Shard(command="python -m tests.majors --conda 15,17,18 pytest -q tests/major_upgrade"),
+    "differential-upgrade": Shard(command="python -m tests.majors --conda 15,17,18 tests.differential --upgrades --shrink 0"),
     "roles": Shard(scenarios="object_store postgres storage_broker safekeeper firewall"),
     "single-host": Shard(scenarios="single_node compute_agent"),
     "operations": Shard(scenarios="operations"),

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from debian_images.shell import say
+from neon_services.local.services import installed_majors
 from tests.differential.bench import Bench, running_bench
-from tests.differential.generator import generate, with_readers
-from tests.differential.script import Script
+from tests.differential.generator import generate, with_readers, with_upgrades
+from tests.differential.script import UPGRADES, Script
 from tests.differential.shrink import Failure, Shrinker
-from tests.support.cluster import installed_major
 
 #: The run without arguments, as in CI: seeds with their numbers of steps.
 #: A change of the generator changes their scripts.
@@ -34,7 +34,10 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--shrink", type=int, default=100, metavar="RUNS", help="runs to spend on shrinking (default 100)")
     parser.add_argument("--standbys", action="store_true", help="give each endpoint a standby, which `kill compute` promotes")
     parser.add_argument("--readers", type=int, metavar="STEPS", help="add a step `readers` after every so many")
+    parser.add_argument("--upgrades", action="store_true", help="begin on the oldest major, and upgrade to each newer one")
     options = parser.parse_args(arguments)
+    if options.upgrades and (options.standbys or len(installed_majors()) < 2):
+        parser.error("--upgrades takes no --standbys, and needs several majors: run it with tests.majors")
     if options.scripts and (options.seed, options.steps, options.seconds) != (None, None, None):
         parser.error("saved scripts take no --seed, --steps or --seconds")
     return options
@@ -65,7 +68,7 @@ def report(bench: Bench, name: str, script: Script, failure: Failure, attempts: 
     """Print the failure, shrink the script, and save it. The saved file is always the shortest found so far."""
     step = script.steps[failure.steps - 1] if failure.steps else "the start"
     say(f"error: {name} differs after {failure.steps} steps, at: {step}\n{failure.detail}")
-    path = _FAILURES / f"{name}-pg{installed_major()}.txt"
+    path = _FAILURES / f"{name}-pg{bench.major}.txt"
     path.parent.mkdir(parents=True, exist_ok=True)
 
     def save() -> None:
@@ -79,7 +82,11 @@ def report(bench: Bench, name: str, script: Script, failure: Failure, attempts: 
     shrinker = Shrinker(script, failure, run, attempts)
     shrinker.shrink()
     save()
-    say(f"{path.read_text()}\nto run it again: make differential SCRIPT={path.relative_to(_FAILURES.parents[1])}")
+    saved, majors = path.relative_to(_FAILURES.parents[1]), sorted(installed_majors())
+    command = f"make differential SCRIPT={saved}"
+    if bench.major != majors[-1]:
+        command = f"python -m tests.majors --conda {','.join(map(str, majors))} tests.differential {saved}"
+    say(f"{path.read_text()}\nto run it again: {command}")
 
 
 def check_that_it_did_something(tally: Counter[str]) -> None:
@@ -92,11 +99,14 @@ def check_that_it_did_something(tally: Counter[str]) -> None:
 def main(arguments: list[str]) -> int:
     """The exit status."""
     options = parse_arguments(arguments)
+    oldest, *newer = sorted(installed_majors())
     for batch in batches(options):
-        with running_bench(standbys=options.standbys) as bench:
+        upgrades = options.upgrades or any(step.action in UPGRADES for script in batch.values() for step in script.steps)
+        with running_bench(standbys=options.standbys, major=oldest if upgrades else None) as bench:
             for name, plain in batch.items():
                 script = with_readers(plain, options.readers) if options.readers else plain
-                say(f"Postgres {installed_major()}, {name}, {len(script.steps)} steps, {script.start or 'new project'}")
+                script = with_upgrades(script, newer) if options.upgrades else script
+                say(f"Postgres {bench.major}, {name}, {len(script.steps)} steps, {script.start or 'new project'}")
                 begun = time.monotonic()
                 if failure := bench.run(script):
                     report(bench, name, script, failure, options.shrink)
@@ -104,6 +114,7 @@ def main(arguments: list[str]) -> int:
                 done = ", ".join(f"{count} {what}" for what, count in sorted(bench.tally.items()))
                 say(f"no difference in {time.monotonic() - begun:.0f} s: {done}")
                 check_that_it_did_something(bench.tally)
+                assert bench.tally["upgrades"] or not options.upgrades, "no branch was upgraded"
     return 0
 
 

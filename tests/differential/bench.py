@@ -24,7 +24,7 @@ class Bench:
     """Runs scripts."""
 
     def __init__(self, whole: Whole) -> None:
-        self._whole = whole
+        self._whole, self.major = whole, whole.major
         self._clusters = InitialClusters(whole.base / "initial", whole.major)
         self.tally: Counter[str] = Counter()
 
@@ -66,8 +66,9 @@ class Bench:
 
 
 @contextlib.contextmanager
-def running_bench(*, standbys: bool = False) -> Iterator[Bench]:
+def running_bench(*, standbys: bool = False, major: int | None = None) -> Iterator[Bench]:
     """Start the whole system, and remove it at the end. With ``standbys`` a killed compute fails over to one."""
     running = running_redundant if standbys else running_whole
     with running("differential", agent_options=("--cache-limit-mb", str(CACHE_LIMIT_MB))) as whole:
+        whole.major = major or whole.major
         yield Bench(whole)

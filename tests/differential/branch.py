@@ -133,6 +133,19 @@ class Branch:
         next_xid = Both(*(ordinal(side.full_xid) for side in started))
         xids = point.latest.xids.recovered(next_xid, exact=point.exact)
         self._restarted(replace(point.latest, xids=xids), exact=point.exact)
+        self._check_objects(started, point)
+
+    def begin_upgraded(self, before: State, *, recovered: bool) -> None:
+        """Start both sides after pg_upgrade, which keeps the status of xids and the members of multixacts."""
+        started = self.servers.map("start", start)
+        self.servers.map("major", lambda server: server.sessions.value("show server_version_num")).same("major")
+        self._restarted(before, exact=False)  # pg_commit_ts begins again
+        if not recovered:
+            self.compare(rows=False)  # after a clean shutdown, no sequence may skip
+        self._check_objects(started, Point(before, before, exact=True))
+        self.committed = self.state
+
+    def _check_objects(self, started: Both[Next], point: Point) -> None:
         self.servers.map("databases", contents.database_names).same("databases")
         for name, database in self._read_databases(contents.database_names(self.stock), rows=False).items():
             started.map("counters", check_next_oid, Both(database.stock.oids, database.endpoint.oids))

@@ -1,9 +1,10 @@
-"""The branches of one run on both sides: marks, branching, restoring and deleting.
+"""The branches of one run on both sides: marks, branching, restoring, upgrading and deleting.
 
 A call that names a missing branch or mark does nothing. One that starts servers checks their counters and returns the branch.
 """
 
 import contextlib
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -38,7 +39,7 @@ class Branches:
     def __init__(
         self, whole: Whole, stock: StockServers, initial: Path, cleanup: contextlib.ExitStack, *, imported: bool
     ) -> None:
-        self._stock, self._initial, self._cleanup = stock, initial, cleanup
+        self._stock, self._cleanup = stock, cleanup
         self._branches: dict[str, Branch] = {}
         self._marks: dict[str, _Mark] = {}
         #: Kept branches that have not been started, with the counters at their shutdown.
@@ -75,20 +76,51 @@ class Branches:
         if kept_name in self._branches or (found := self._source(mark_name)) is None:
             return None
         (mark, source), former = found, self.current
-        endpoint, inherited, former_settings = former.endpoint, source.settings, former.settings
+        endpoint, inherited = former.endpoint, source.settings
+        self._keep("restore", kept_name, lambda: self.project.restore(endpoint, source.endpoint, mark.in_api, kept_name))
+        return self._recover(self._name, endpoint, inherited, mark)
+
+    def can_upgrade(self, major: int, added_name: str) -> bool:
+        return major > self.current.stock.major and added_name not in self._branches
+
+    def rehearse(self, major: int, name: str) -> Branch:
+        """Make a branch of a newer major from the current one, whose transactions stay open."""
+        parent, mark = self.current, self._take_mark("head")
+        endpoint = on_endpoint("rehearsal", lambda: self.project.upgrade(parent.endpoint, major, name, finalize=False))
+        old = self._stock.copy(parent.stock.initial, parent.stock.major, parent.settings)
+        old.recover(mark.on_stock)
+        old.stop()
+        stock = self._stock.copy(old.upgraded_copy(major), major, parent.settings)
+        branch = self._add(name, Branch(stock, endpoint, parent.settings, parent))
+        branch.begin_upgraded(parent.state, recovered=True)
+        return branch
+
+    def upgrade(self, major: int, kept_name: str) -> Branch:
+        """Upgrade the current branch itself."""
+        former = self.current
+        endpoint, inherited = former.endpoint, former.inherited
+        self._keep("upgrade", kept_name, lambda: self.project.upgrade(endpoint, major, kept_name, finalize=True))
+        stock = self._stock.copy(former.stock.upgraded_copy(major), major, former.settings)
+        branch = self._add(self._name, Branch(stock, endpoint, inherited, former))
+        branch.begin_upgraded(former.state, recovered=False)
+        return branch
+
+    def _keep(self, check: str, kept_name: str, request: Callable[[], Endpoint]) -> None:
+        """Stop the current branch and rename it. On the product's side ``request`` does that."""
+        former = self.current
+        endpoint, former_settings = former.endpoint, former.settings
 
         def leave(server: Server) -> Next:
             with server.shutdown_checkpoint() as checkpoint:
                 if server is endpoint:
-                    former.endpoint = self.project.restore(endpoint, source.endpoint, mark.in_api, kept_name)
+                    former.endpoint = request()
                 else:
                     server.stop()
             return Next.of(*checkpoint)
 
-        self._stopped[kept_name] = former.servers.map("restore", leave)
+        self._stopped[kept_name] = former.servers.map(check, leave)
         former.inherited, self._kept_from[kept_name] = former_settings, self._name
         self._add(kept_name, former)
-        return self._recover(self._name, endpoint, inherited, mark)
 
     def switch(self, name: str) -> Branch | None:
         """Go on with another branch. A kept one is started."""
@@ -148,7 +180,7 @@ class Branches:
         return (mark, self._branches[mark.name]) if histories else None
 
     def _recover(self, name: str, endpoint: Endpoint, inherited: dict[str, str], mark: _Mark) -> Branch:
-        stock = self._stock.copy(self._initial, inherited | endpoint.own_settings)
+        stock = self._stock.copy(mark.history.stock.initial, mark.history.stock.major, inherited | endpoint.own_settings)
         branch = self._add(name, Branch(stock, endpoint, inherited, mark.history))
         branch.committed = mark.point.earliest
 

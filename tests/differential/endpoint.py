@@ -8,6 +8,7 @@ from neon_services.control_plane.state.endpoints import move_endpoint
 from neon_services.control_plane.state.model import State
 from neon_services.local import services
 from neon_services.local.processes import Process, descendants, kill
+from tests.differential.difference import Difference
 from tests.differential.server import TEST_SETTINGS, Server
 from tests.differential.sessions import DEADLINE_S, ROLE
 from tests.support.control_plane_support import Whole, import_project
@@ -23,7 +24,8 @@ class Project:
     def __init__(self, whole: Whole, imported: Path | None, settings: dict[str, str]) -> None:
         self.whole = whole
         if imported is None:
-            project_id = whole.control.call("POST", "/projects", {"project": {"name": "differential"}})["project"]["id"]
+            wish = {"name": "differential", "pg_version": whole.major}
+            project_id = whole.control.call("POST", "/projects", {"project": wish})["project"]["id"]
         else:
             project_id = import_project(whole, imported)
         self._path = f"/projects/{project_id}"
@@ -46,6 +48,8 @@ class Project:
     def _wait_for(self, operation: dict[str, Any]) -> None:
         def finished() -> bool:
             found = self.whole.control.call("GET", f"{self._path}/operations/{operation['id']}")
+            if found["operation"]["status"] == "failed":
+                raise Difference(f"{operation['action']} fails", found["operation"]["error"])
             return bool(found["operation"]["status"] == "finished")
 
         wait_until(finished, f"operation {operation['action']} to finish", DEADLINE_S)
@@ -61,8 +65,19 @@ class Project:
         wish = {"source_branch_id": source.branch_id, "preserve_under_name": kept_name}
         self.call("POST", f"/branches/{target.branch_id}/restore", wish | {f"source_{k}": v for k, v in point.items()})
         target.sessions.close()
-        (kept,) = (branch for branch in self.call("GET", "/branches")["branches"] if branch["name"] == kept_name)
-        return Endpoint(self, kept["id"])
+        return self._named(kept_name)
+
+    def upgrade(self, target: "Endpoint", major: int, name: str, *, finalize: bool) -> "Endpoint":
+        """The branch that this adds: the rehearsal, or with ``finalize`` the one that keeps the old major."""
+        wish = {"pg_version": major, "finalize": finalize, "preserve_under_name" if finalize else "name": name}
+        self.call("POST", f"/branches/{target.branch_id}/upgrade", wish)
+        if finalize:
+            target.sessions.close()
+        return self._named(name)
+
+    def _named(self, name: str) -> "Endpoint":
+        (found,) = (branch for branch in self.call("GET", "/branches")["branches"] if branch["name"] == name)
+        return Endpoint(self, found["id"])
 
     def kill_pageserver(self) -> None:
         """It loses what it has not written to layers, and ingests that WAL again."""

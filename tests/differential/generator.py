@@ -29,6 +29,15 @@ def with_readers(script: Script, every: int) -> Script:
     return Script(script.start, tuple(step for part in parts for step in (*part, Step("readers", ()))))
 
 
+def with_upgrades(script: Script, majors: list[int]) -> Script:
+    """The same script, with a rehearsal of the last major and then an upgrade to each, at equal distances."""
+    added = [f"rehearse {majors[-1]} rehearsal", *(f"upgrade {major} before{major}" for major in majors)]
+    steps = list(script.steps)
+    for number, line in reversed(list(enumerate(added, 1))):
+        steps.insert(len(script.steps) * number // (len(added) + 1), Step.parse(line))
+    return Script(script.start, tuple(steps))
+
+
 def _start(random: Random) -> Start:
     """Just below the wraparound of all four counters, below their sign bit, or below the end of the first SLRU segments."""
     segments = [per_page * PAGES_PER_SEGMENT for per_page in (XIDS_PER_PAGE, MULTIXACTS_PER_PAGE, MEMBERS_PER_PAGE)]

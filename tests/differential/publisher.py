@@ -59,7 +59,7 @@ class Publisher:
         servers.map("subscription", wait)
 
 
-def detach_subscriptions(server: Stock) -> None:
+def detach_subscriptions(server: Server) -> None:
     """Do to a stock server what the product does to a new, restored or kept branch."""
     if server.sessions.query("select from pg_subscription"):
         server.sessions.query("alter subscription feed disable", database=DATABASE)

@@ -176,3 +176,25 @@ class Runner:
 
     def delete(self, name: str) -> None:
         self._branches.delete(name)
+
+    # -- major upgrades
+
+    def rehearse(self, major: str, name: str) -> None:
+        self._upgrade(self._branches.rehearse, int(major), name)
+
+    def upgrade(self, major: str, kept_name: str) -> None:
+        self._upgrade(self._branches.upgrade, int(major), kept_name)
+
+    def _upgrade(self, upgrade: Callable[[int, str], Branch], major: int, name: str) -> None:
+        """First end what an upgrade refuses."""
+        if not self._branches.can_upgrade(major, name):
+            return
+        branch = self._branches.current
+        for gid, database in branch.stock.sessions.query("select gid, database from pg_prepared_xacts order by 1"):
+            self.sql(_SESSION, database, f"commit prepared '{gid}'")
+        branch.servers.map("subscription", publisher.detach_subscriptions)
+        self._settle()
+        # pg_upgrade would use those xids again that have left no trace in the WAL
+        self.sql(_SESSION, "postgres", "select pg_current_xact_id() is not null")
+        self._compare_started(upgrade(major, name))
+        self._tally["upgrades"] += 1

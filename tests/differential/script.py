@@ -22,10 +22,13 @@ _ARGUMENTS = {
     "mark": r"(\w+) (lsn|time)",
     "branch": r"(\w+) (\w+)",
     "restore": r"(\w+) (\w+)",
+    "rehearse": r"(\d+) (\w+)",
+    "upgrade": r"(\d+) (\w+)",
     "switch": r"(\w+)",
     "delete": r"(\w+)",
 }
 ACTIONS = frozenset(_ARGUMENTS)
+UPGRADES = frozenset({"rehearse", "upgrade"})
 _START = re.compile(r"start xid=(\d+) multixact=(\d+) offset=(\d+) oid=(\d+)")
 
 

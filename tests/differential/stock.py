@@ -1,20 +1,24 @@
-"""The oracle: a stock server for each branch, made by point-in-time recovery from the first one's initial files.
+"""The oracle: a stock server for each branch, made by point-in-time recovery from the files of initdb or pg_upgrade.
 
 Invariant: a server keeps all its WAL, that of its ancestors included, and its directory stays until the script ends. So its
 pg_wal is the archive from which any of its restore points is recovered.
 """
 
+import asyncio
 import contextlib
 import subprocess
+import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
 from neon_services.compute.postgres_conf import quote
-from neon_services.local.processes import give_to_services, make_directory
-from neon_services.local.services import SUPERUSER
+from neon_services.local.processes import AS_USER, give_to_services, make_directory
+from neon_services.local.services import POSTGRES, SUPERUSER
+from neon_services.pageserver.tenants.bootstrap import run_initdb
 from tests.differential.server import TEST_SETTINGS, Server
 from tests.differential.sessions import DEADLINE_S, ROLE
 from tests.suites.servers import Server as Programs
+from tests.support.upgrade_support import run_client
 from tests.waiting import wait_until
 
 #: An option for a start in which no subscription is applied.
@@ -45,6 +49,7 @@ class Stock(Server):
     def __init__(self, directory: Path, initial: Path, major: int, settings: dict[str, str]) -> None:
         super().__init__()
         self.directory, self._data = directory, directory / "pgdata"
+        self.initial, self.major = initial, major
         self.programs = Programs(major, directory, _PORT)
         self._restore_points = 0
         make_directory(directory)
@@ -97,6 +102,18 @@ class Stock(Server):
         self.start(" ".join([WITHOUT_WORKERS, *(f"-c {name}='{value}'" for name, value in recovery.items())]))
         wait_until(self._has_recovered, f"recovery to {point.name}", DEADLINE_S)
 
+    def upgraded_copy(self, major: int) -> Path:
+        """What pg_upgrade makes of this stopped server, which stays as it is. The operator carries ALTER SYSTEM over."""
+        work = Path(tempfile.mkdtemp(dir=self.directory))
+        give_to_services(work)
+        old, new = work / "old", work / "new"
+        subprocess.run(["cp", "-a", self._data, old], check=True)
+        asyncio.run(run_initdb(POSTGRES / f"{major}/bin", new, major))
+        places = ("-b", POSTGRES / f"{self.major}/bin", "-d", old, "-D", new)
+        run_client(major, "pg_upgrade", *places, "-U", SUPERUSER, "--link", "--no-sync", cwd=work, **AS_USER)
+        (old / "postgresql.auto.conf").replace(new / "postgresql.auto.conf")
+        return new
+
     def _has_recovered(self) -> bool:
         assert (self._data / "postmaster.pid").exists(), f"recovery failed:\n{self._log()}"
         return not self.sessions.value("select pg_is_in_recovery()")
@@ -128,16 +145,16 @@ class StockServers:
         self._directory, self._major, self._cleanup = directory, major, cleanup
         self._made = 0
 
-    def copy(self, initial: Path, settings: dict[str, str]) -> Stock:
+    def copy(self, initial: Path, major: int, settings: dict[str, str]) -> Stock:
         """One that is not started."""
         self._made += 1
-        stock = Stock(self._directory / str(self._made), initial, self._major, settings)
+        stock = Stock(self._directory / str(self._made), initial, major, settings)
         self._cleanup.callback(stock.close)
         return stock
 
     def launch(self, initial: Path, settings: dict[str, str]) -> Stock:
         """One that runs, with the test's role."""
-        stock = self.copy(initial, settings)
+        stock = self.copy(initial, self._major, settings)
         stock.start()
         stock.create_role()
         return stock

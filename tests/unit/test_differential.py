@@ -11,9 +11,9 @@ import pytest
 from tests.differential.__main__ import fixed_run
 from tests.differential.counters import distance
 from tests.differential.difference import Both, Difference
-from tests.differential.generator import generate
+from tests.differential.generator import generate, with_upgrades
 from tests.differential.runner import Runner
-from tests.differential.script import ACTIONS, Script, Start, Step
+from tests.differential.script import ACTIONS, UPGRADES, Script, Start, Step
 from tests.differential.shrink import Failure, Shrinker
 from tests.differential.xids import ordinal
 
@@ -58,7 +58,8 @@ def test_marks_are_set_before_they_are_used() -> None:
 
 def test_the_fixed_run_does_everything() -> None:
     scripts = fixed_run().values()
-    assert {step.action for script in scripts for step in script.steps} == ACTIONS
+    assert {step.action for script in scripts for step in script.steps} == ACTIONS - UPGRADES
+    assert {step.action for script in scripts for step in with_upgrades(script, [17]).steps} == ACTIONS
     assert any(script.start is None for script in scripts)
     assert any(script.start and script.start.xid > 2**32 - 4000 for script in scripts)
     text = "".join(map(str, scripts))
