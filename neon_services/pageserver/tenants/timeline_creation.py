@@ -77,7 +77,6 @@ class TimelineCreation:
 
         async def fill_and_upload(factory: TimelineFactory) -> Timeline:
             """It may replace a production branch, so the bucket must have what it inherits before it has its index."""
-            ancestor.freeze()
             timeline = await fill(factory)
             await ancestor.freeze_and_flush()
             await ancestor.uploads.wait()
