@@ -108,6 +108,8 @@ class UpgradeWork:
         body = make_upgrade_request(
             state, self._project_id, self._nodes.tokens.for_branch(project, upgrade.source, timeline_id)
         )
+        # The new timeline waits for the old one's upload, which can run beside pg_upgrade.
+        await self._nodes.call(Scope.PAGESERVER_API, "PUT", f"{url}/{upgrade.source}/checkpoint?wait_until_flushed=false")
         await self._agent(upgrade_hosts(state, project, upgrade)[0], f"{upgrade.job_id}/upgrade", body, TIMEOUT_S + 60)
         start = (await self._nodes.call(Scope.PAGESERVER_API, "GET", f"{url}/{timeline_id}"))["last_record_lsn"]
         missing = await self._timelines.register(state, project, timeline_id, start)
