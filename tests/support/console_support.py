@@ -127,7 +127,7 @@ def running_browser():
     program = shutil.which("chromium")
     assert program, "the console's tests need Chromium: tools/install-packages test"
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=program, args=_ONLY_LOOPBACK)
+        yield playwright.chromium.launch(executable_path=program, args=["--disable-gpu", *_ONLY_LOOPBACK])
 
 
 @contextmanager
