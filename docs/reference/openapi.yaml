@@ -2826,7 +2826,8 @@ components:
     Branch:
       type: object
       required: [active_time_seconds, compute_time_seconds, cpu_used_sec, written_data_bytes, data_transfer_bytes, id, project_id,
-        name, current_state, pg_version, default, protected, primary, created_at, updated_at, state_changed_at, init_source, creation_source]
+        name, current_state, pg_version, default, protected, primary, origin_timestamp, created_at, updated_at, state_changed_at,
+        init_source, creation_source]
       properties:
         active_time_seconds: {type: integer, description: How long endpoints have run.}
         compute_time_seconds: {type: integer, description: 'The active time, multiplied by autoscaling_limit_max_cu.'}
@@ -2848,6 +2849,9 @@ components:
         parent_timestamp: {type: string, format: date-time}
         expires_at: {type: string, format: date-time}
         last_reset_at: {type: string, format: date-time}
+        origin_id: {type: string, description: 'The branch in whose history its data begin. After a restore, that may not be its parent.'}
+        origin_timestamp: {type: string, format: date-time, description: 'The time of that point. For an LSN or a snapshot, when the
+            copy was made.'}
         created_at: {type: string, format: date-time}
         updated_at: {type: string, format: date-time}
         state_changed_at: {type: string, format: date-time}

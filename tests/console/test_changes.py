@@ -1,10 +1,14 @@
 """Each change that the console offers has its effect."""
 
+import time
+
 import pytest
 from playwright.sync_api import expect
 
+from neon_services.control_plane.api.middleware import format_time
 from tests.integration.test_local import execute
-from tests.support.console_support import Project
+from tests.support.console_support import LOCAL_TIME, Project
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long]
 
@@ -53,6 +57,54 @@ def test_a_branch_is_renamed_protected_reset_and_deleted(tab, project):
     expect(tab.dialog).to_contain_text("All databases of test")
     tab.submit("Delete branch", {"to confirm": "test"})
     assert branch not in {found["id"] for found in project.branches().values()}
+
+
+def test_after_restores_the_tree_follows_the_data(tab, site):
+    project = Project(site, "undone")
+    child, (((moment,),)) = project.add_branch("child"), project.sql("SELECT to_json(now())")
+    created = project.branches()["child"]["created_at"]
+    wait_until(lambda: format_time(time.time()) > created, "the next second, since the API's times are whole ones")
+    restore = f"/branches/{project.main}/restore"
+    project.api("POST", restore, {"source_branch_id": project.main, "source_timestamp": moment, "preserve_under_name": "first"})
+    first = project.branches()["first"]["id"]
+    project.api("POST", restore, {"source_branch_id": first, "preserve_under_name": "second"})
+    branches = project.branches()
+    assert {name: one.get("origin_id") for name, one in branches.items()} == {"first": None} | dict.fromkeys(
+        ("main", "second", "child"), first
+    )
+    assert branches["second"]["origin_timestamp"] == moment
+    tab.open(project.path)
+    assert tab.page.locator(".tree a").evaluate_all("all => all.map(a => a.style.getPropertyValue('--depth'))") == [*"0111"]
+    tab.open(f"{project.path}/branch?branch={child}")
+    tab.click("Reset")
+    expect(tab.dialog.get_by_label("Copy the current data of")).to_have_value("")
+
+
+def test_a_dropped_database_is_found_and_branched(tab, site):
+    project = Project(site, "dropped")
+    project.sql("CREATE DATABASE shop")
+    project.api("POST", f"/branches/{project.main}/roles", {"role": {"name": "root", "superuser": True}})
+    tab.open(f"{project.path}/sql")
+    tab.page.get_by_label("Database").select_option("shop")
+    tab.run("CREATE TABLE t AS SELECT 7")
+    tab.page.get_by_label("Database").select_option("neondb")
+    tab.page.get_by_label("Role").select_option("root")
+    tab.run(LOCAL_TIME)
+    still_there = tab.cells.inner_text()
+    tab.run("UPDATE pg_database SET datconnlimit = -2 WHERE datname = 'shop'")  # as a commit during the drop sees it
+    tab.run("DROP DATABASE shop")
+    assert tab.page.get_by_role("alert").all_inner_texts() == []
+    tab.open(f"{project.path}/restore")
+    tab.page.get_by_label("Database").fill("shop")
+    tab.page.get_by_label("Time (").fill(still_there)
+    tab.run("TABLE t; -- gone", "Find the moment")
+    assert tab.cells.all_inner_texts() == ["7"], tab.main.inner_text()
+    expect(tab.main).to_contain_text("shop does not exist now")
+    tab.click("Branch instead…")
+    tab.submit("Create branch", {"Name": "before"})
+    assert project.sql("SELECT datconnlimit FROM pg_database WHERE datname = 'shop'", project.branches()["before"]["id"]) == [
+        (-1,)
+    ]
 
 
 def test_endpoint_settings_and_replicas(tab, project):
@@ -117,7 +169,10 @@ def test_snapshots_and_their_schedule(tab, project):
 
 def test_schema_only_and_masked_branches(tab, site):
     project = Project(site, "private")
-    project.sql("""CREATE TABLE people AS SELECT 1 AS id, 'marker@example.org' AS "e Mail", 'marker' AS name, 7 AS pin""")
+    project.sql(
+        """CREATE TABLE people AS SELECT 1 AS id, 'marker@example.org' AS "e Mail", 'marker'::varchar(9) AS name, 7 AS pin"""
+    )
+    project.sql("CREATE TABLE tokens AS SELECT gen_random_uuid() AS id")
     tab.open(project.path)
     tab.click("New branch")
     tab.submit("Create branch", {"Name": "bare", "Contents": "schema"})
@@ -128,10 +183,12 @@ def test_schema_only_and_masked_branches(tab, site):
     tab.dialog.get_by_label("Contents").select_option("masked")
     for column, rule in (("e Mail", "Fake email"), ("name", "Hash"), ("pin", "Set to NULL")):
         tab.dialog.get_by_label(f"Rule for people.{column}").select_option(rule)
+    tab.dialog.get_by_label("Rule for tokens.id").select_option("Hash")
     tab.click("Keep all other columns unmasked", tab.dialog)
     tab.photograph("masking")
     tab.submit("Create branch")
     expect(tab.main.get_by_role("heading", level=1)).to_have_text("sharedmasked")
+    expect(tab.row("tokens.id")).to_contain_text("anon.hash")
     ((number, email, name, pin),) = project.sql("TABLE people", project.branches()["shared"]["id"])
     assert (number, pin) == (1, None) and "@" in email and "marker" not in email + name
 

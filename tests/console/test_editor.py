@@ -37,6 +37,7 @@ def test_a_large_result_is_whole_but_only_its_visible_rows_are_drawn(editor):
 def test_csv_has_no_formulas_and_keeps_numbers(editor):
     editor.run("""SELECT '=1+1' AS "@a", ' +1', '-1+1', E'\\tx', -1.5, 9007199254740993, E'a,"b"\\nc', NULL""")
     head, row = downloaded(editor)
+    expect(editor.dialog).to_contain_text("not an exact copy")
     assert (head[0], row) == ("'@a", ["'=1+1", "' +1", "'-1+1", "'\tx", "-1.5", "9007199254740993", 'a,"b"\nc', ""])
 
 
@@ -72,6 +73,10 @@ def test_history_outlives_a_reload_and_has_no_passwords(editor):
     editor.run("CREATE ROLE limited LOGIN PASSWORD 'swordfish'")
     assert "swordfish" not in editor.page.evaluate("JSON.stringify([localStorage, sessionStorage])")
     editor.page.reload()
+    editor.page.get_by_label("SQL").fill("a draft")
+    editor.page.get_by_role("button", name="SELECT 41 + 1").click()
+    editor.page.keyboard.press("Control+z")
+    expect(editor.page.get_by_label("SQL")).to_have_value("a draft")
     editor.page.get_by_role("button", name="SELECT 41 + 1").click()
     editor.page.get_by_label("Role").select_option("limited")
     editor.click("Run")

@@ -3,7 +3,7 @@
 import pytest
 from playwright.sync_api import expect
 
-from tests.support.console_support import new_tab, running_browser, running_site
+from tests.support.console_support import LOCAL_TIME, new_tab, running_browser, running_site
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
@@ -15,7 +15,7 @@ def test_a_dropped_table_is_found_previewed_and_restored():
         page.get_by_role("link", name="local", exact=True).click()
         page.get_by_role("link", name="SQL editor").click()
         tab.run("CREATE TABLE orders (id int PRIMARY KEY, item text); INSERT INTO orders VALUES (1, 'tea')")
-        tab.run("""SELECT to_char(now() AT TIME ZONE 'Asia/Kolkata', 'YYYY-MM-DD"T"HH24:MI:SS.FF2"9"')""")
+        tab.run(LOCAL_TIME)
         still_there = tab.cells.inner_text()
         tab.run("INSERT INTO orders VALUES (2, 'coffee')")
         tab.run("DROP TABLE orders")

@@ -17,6 +17,8 @@ from neon_services.local.state import read_state
 from tests.integration.test_local import Local, execute
 from tests.support.cluster import free_port
 
+#: As a time field takes it, which allows no trailing zero.
+LOCAL_TIME = """SELECT to_char(now() AT TIME ZONE 'Asia/Kolkata', 'YYYY-MM-DD"T"HH24:MI:SS.FF2"9"')"""
 PATIENCE_MS = 120_000
 expect.set_options(timeout=PATIENCE_MS)
 _ONLY_LOOPBACK = ["--host-resolver-rules=MAP *.db.localhost 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--no-proxy-server"]

@@ -604,6 +604,8 @@ schemas:
     primary: boolean Former name of default.
     parent_id?, parent_lsn?: string
     parent_timestamp?, expires_at?, last_reset_at?: time
+    origin_id?: string The branch in whose history its data begin. After a restore, that may not be its parent.
+    origin_timestamp: time The time of that point. For an LSN or a snapshot, when the copy was made.
     created_at, updated_at, state_changed_at: time
     <<: *counters
     logical_size?: integer Bytes of the tables and indexes of all databases. Absent until it is measured.

@@ -6,6 +6,7 @@ from typing import Any
 from urllib.parse import quote
 
 from neon_services.control_plane.api.middleware import format_time
+from neon_services.control_plane.state.history import origin_of
 from neon_services.control_plane.state.model import (
     RECOVERY_WINDOW_S,
     Branch,
@@ -127,6 +128,7 @@ def project(project_id: str, found: Project, front: Front, usage: ProjectUsage |
 def branch(project_id: str, branch_id: str, found: Branch, owner: Project, usage: ProjectUsage | None = None) -> dict[str, Any]:
     """A Branch. ``usage`` is that of its project."""
     root = owner.copied_root(found.timeline)
+    origin, copied_at = origin_of(owner, found)
     body = _branch_usage(branch_id, found, usage or ProjectUsage()) | {
         "id": branch_id,
         "project_id": project_id,
@@ -144,6 +146,8 @@ def branch(project_id: str, branch_id: str, found: Branch, owner: Project, usage
     }
     optional = {
         "masked": root is not None and root.masking_rules is not None,
+        "origin_id": origin,
+        "origin_timestamp": (origin and found.parent_time) or format_time(copied_at),
         "parent_id": found.parent,
         "parent_lsn": found.parent_lsn,
         "parent_timestamp": found.parent_time,

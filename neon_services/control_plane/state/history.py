@@ -4,6 +4,8 @@ A restore puts a new timeline under the name. The old one stays for as long as a
 in it, and that long the branch can be restored to its times again, also to those that the first restore undid.
 """
 
+import itertools
+
 from neon_services.control_plane.state.model import Branch, Project
 
 
@@ -39,3 +41,19 @@ def heirs_of(project: Project, kept_id: str) -> dict[str, float]:
     timeline = project.branches[kept_id].timeline
     replaced = {i: former_timelines(project, project.branches[i]).get(timeline, 0) for i in project.children_of(kept_id)}
     return {i: replaced[i] for i in sorted(replaced, key=replaced.__getitem__) if replaced[i]}
+
+
+def origin_of(project: Project, branch: Branch) -> tuple[str, float]:
+    """The branch whose history this one's data come from, or "", and when they were copied or created.
+
+    After a restore that is not the parent: the preserved state becomes the parent, whatever the source was.
+    """
+    timeline = project.timelines[branch.timeline]
+    while timeline.ancestor:
+        candidates = itertools.chain([branch.parent] if branch.parent in project.branches else [], project.branches)
+        if found := next((i for i in candidates if project.branches[i].timeline == timeline.ancestor), ""):
+            return found, timeline.created_at or branch.created_at
+        if timeline.ancestor not in project.timelines:
+            break
+        timeline = project.timelines[timeline.ancestor]
+    return "", timeline.created_at or branch.created_at

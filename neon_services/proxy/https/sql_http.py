@@ -9,6 +9,7 @@ import json
 import logging
 import urllib.parse
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from aiohttp import web
@@ -211,6 +212,8 @@ class SqlOverHttp:
         if "Authorization" in headers:
             raise BadRequest("JSON web tokens are not accepted here: put role and password into the connection string")
         login = read_login(headers.get(_CONNECTION), self._zone)
+        if headers.get("Neon-Pool-Opt-In") == "false":
+            login = replace(login, keep=False)
         if request.content_length is None or request.content_length > _UNPROVEN_BYTES:
             async with self._pool.session(login, request.remote or ""):
                 pass  # it waits for the statements

@@ -34,6 +34,7 @@ class Login:
     database: str
     password: str = field(repr=False)
     options: str = ""
+    keep: bool = True  #: whether the session may wait for another request
 
 
 @dataclass(slots=True, eq=False)
@@ -143,7 +144,7 @@ class SqlPool:
     def _give_back(self, login: Login, pooled: _Pooled) -> None:
         old = pooled.expires.when() <= asyncio.get_running_loop().time()
         full = self._idle_of_endpoint[login.target.endpoint] >= MAX_IDLE_PER_ENDPOINT
-        if old or full or pooled.session.closed or pooled.session.in_transaction:
+        if old or full or not login.keep or pooled.session.closed or pooled.session.in_transaction:
             self._end(pooled)
             return
         pooled.reset = asyncio.get_running_loop().create_task(self._reset(login, pooled))

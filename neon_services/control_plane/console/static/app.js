@@ -74,6 +74,7 @@ function showLogin(reason) {
 }
 
 async function navigate() {
+  fill(document.getElementById("toasts"));
   const key = location.hash.match(/^#login=(.*)/)?.[1];
   if (key) history.replaceState(null, "", "#/projects");
   try {

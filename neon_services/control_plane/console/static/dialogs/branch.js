@@ -29,10 +29,16 @@ export function unprotect(context) {
   );
 }
 
+/** Masked and unmasked data never replace each other. @param {Context} context */
+export const resetSources = ({ branch, branches }) =>
+  branches.filter((other) => other !== branch && other.init_source === branch.init_source && other.masked === branch.masked);
+
 /** @param {Context} context */
 export function reset(context) {
   const { branch, branches } = context;
-  const sources = branches.filter((other) => other !== branch).map(({ id, name }) => [id, name]);
+  const sources = [["", "Choose…"], ...resetSources(context).map(({ id, name }) => [id, name])];
+  // A parent that is younger than its child is the state that a restore discarded.
+  const parent = branches.find((other) => other.id === branch.parent_id && other.created_at <= branch.created_at);
   const kept = `${branch.name.slice(0, 200)}_old_${stamp(now())}`;
   const losses = [
     `All data in ${branch.name} is replaced. Its own changes since ${dateTime(branch.last_reset_at ?? branch.created_at)} are lost unless you keep them.`,
@@ -40,7 +46,7 @@ export function reset(context) {
   ];
   const hasChildren = branches.some((other) => other.parent_id === branch.id);
   const more = [
-    field("Copy the current data of", select("source", sources, branch.parent_id)),
+    field("Copy the current data of", select("source", sources, parent?.id, { required: true })),
     checkbox("keep", `Keep the present state as ${kept}`, hasChildren || branch.default),
   ];
   confirmLoss({ title: `Reset ${branch.name}`, losses, more, label: "Reset branch" }, async ({ source, keep }) => {

@@ -15,23 +15,35 @@ WHERE c.relkind IN ('r', 'p') AND n.nspname !~ '^pg_|^information_schema$'
   AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
   AND (current_database(), n.nspname, c.relname) <> ('postgres', 'public', 'health_check')
 ORDER BY 2, 3, a.attnum`;
-const MASKS = {
-  Hash: (column) => `anon.hash(${column})`,
-  "Fake email": (column) => `anon.pseudo_email(${column})`,
-  "Hide the middle": (column) => `anon.partial(${column}, 2, '***', 2)`,
-  "Set to NULL": () => "NULL",
-  Expression: () => "",
-};
+
+/** The expressions that fit a column's type, by name. */
+function masksFor(column, type) {
+  const always = { "Set to NULL": "NULL", Expression: "" };
+  if (type === "uuid") return { Hash: `left(anon.hash(${column}), 32)`, ...always };
+  if (/^(date|timestamp.*zone)$/.test(type)) return { "Year only": `date_trunc('year', ${column})`, ...always };
+  const [isText, length] = type.match(/^(?:text|citext|character(?: varying)?(?:\((\d+)\))?)$/) ?? [];
+  if (!isText) return always;
+  const fit = (expression) => (length ? `right(${expression}, ${length})` : expression);
+  return {
+    Hash: fit(`anon.hash(${column})`),
+    "Fake email": fit(`anon.pseudo_email(${column})`),
+    "Fake name": fit(`anon.pseudo_last_name(${column})`),
+    "Fake phone number": fit("anon.dummy_phone_number()"),
+    "Hide the middle": fit(`anon.partial(${column}, 2, '***', 2)`),
+    ...always,
+  };
+}
 
 function ruleRow({ type, ...column }) {
   const name = `${column.table_name}.${column.column_name}`;
+  const masks = masksFor(identifier(column.column_name), type);
   const expression = input("", { "aria-label": `Expression for ${name}`, hidden: true });
   function onchange() {
-    expression.required = choice.value in MASKS;
+    expression.required = choice.value in masks;
     expression.hidden = !expression.required;
-    expression.value = MASKS[choice.value]?.(identifier(column.column_name)) ?? "";
+    expression.value = masks[choice.value] ?? "";
   }
-  const choice = select("", [["", "Choose…"], "Keep", ...Object.keys(MASKS)], "", {
+  const choice = select("", [["", "Choose…"], "Keep", ...Object.keys(masks)], "", {
     "aria-label": `Rule for ${name}`,
     required: true,
     onchange,

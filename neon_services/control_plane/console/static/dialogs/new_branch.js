@@ -45,14 +45,19 @@ export function newBranch(context) {
     if (time) branch.parent_timestamp = new Date(time);
     if (Number(hours)) branch.expires_at = new Date(now() + hours * 3_600_000);
     if (kind.value === "schema") branch.init_source = "schema-only";
-    const body = { branch, endpoints: [{ type: "read_write" }] };
-    const made = masking
-      ? await change("POST", `${context.projectPath}/branch_anonymized`, {
-          branch_create: body,
-          masking_rules: masking.rules(),
-          start_anonymization: true,
-        })
-      : await change("POST", `${context.projectPath}/branches`, body);
-    await context.done(`Created ${branch.name}`, context.link("branch", { branch: made.branch.id }));
+    await createBranch(context, branch, masking && masking.rules());
   });
+}
+
+/** Creates it with an endpoint, and opens it. @param {import("../lib/context.js").Context} context @param {object} branch @param {object[]} [rules] */
+export async function createBranch(context, branch, rules) {
+  const body = { branch, endpoints: [{ type: "read_write" }] };
+  const made = rules
+    ? await change("POST", `${context.projectPath}/branch_anonymized`, {
+        branch_create: body,
+        masking_rules: rules,
+        start_anonymization: true,
+      })
+    : await change("POST", `${context.projectPath}/branches`, body);
+  await context.done(`Created ${branch.name}`, context.link("branch", { branch: made.branch.id }));
 }

@@ -33,8 +33,9 @@ export function editor(text, { run, changed, rows }) {
     run();
   }
   function set(value) {
-    area.value = value;
-    oninput();
+    area.focus();
+    area.select();
+    document.execCommand("insertText", false, value); // unlike an assignment, it can be undone
   }
   const area = h("textarea", {
     "aria-label": "SQL",
@@ -46,6 +47,7 @@ export function editor(text, { run, changed, rows }) {
     onscroll,
     onkeydown,
   });
-  set(text);
+  area.value = text;
+  oninput();
   return { element: h(".editor", copy, area), area, set };
 }

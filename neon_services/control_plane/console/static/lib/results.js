@@ -1,17 +1,25 @@
 // What a script has returned: its rows, notices and error.
 
-import { csv } from "./csv.js";
+import { csv, isEscaped } from "./csv.js";
 import { download, fill, h } from "./dom.js";
 import { count, duration } from "./format.js";
-import { select } from "./forms.js";
+import { inform, select } from "./forms.js";
 import { grid } from "./grid.js";
 import { actions, button, code, failure, status, warning } from "./ui.js";
 
 const NOTICES_MAX = 1000;
 
 /** @param {import("./sql.js").Result} result @param {string} name */
-export const csvButton = (result, name) =>
-  button("Download CSV", () => download(`${name}.csv`, csv(result), "text/csv"), "small");
+export function csvButton(result, name, label = "Download CSV") {
+  function save() {
+    download(`${name}.csv`, csv(result), "text/csv");
+    if (!result.rows.some((row) => row.some(isEscaped))) return;
+    const text =
+      "Values that begin with =, +, - or @ have a leading ' in the file, so that no spreadsheet runs them as formulas.";
+    inform("The file is not an exact copy", h("p", text, " To move data, use psql's ", h("code", "\\copy"), "."));
+  }
+  return button(label, save, "small");
+}
 
 /** @param {Awaited<ReturnType<import("./sql.js").runScript>>} outcome @param {number} [seconds] */
 export function outcomeView({ results, notices, error, transaction }, seconds) {

@@ -15,8 +15,14 @@ export const identifier = (name) => `"${name.replaceAll('"', '""')}"`;
 /** @param {{dataTypeID: number}} field */
 export const isNumeric = (field) => NUMERIC_TYPES.has(field.dataTypeID);
 
+// An idle session in the proxy's pool would block DROP DATABASE.
 const post = (uri, body, signal, headers) =>
-  send("/sql", { method: "POST", signal, body: JSON.stringify(body), headers: { "Neon-Connection-String": uri, ...headers } });
+  send("/sql", {
+    method: "POST",
+    signal,
+    body: JSON.stringify(body),
+    headers: { "Neon-Connection-String": uri, "Neon-Pool-Opt-In": "false", ...headers },
+  });
 
 /** Runs exactly one statement and rolls it back; its rows as objects. @param {string} uri @param {string} query */
 export async function lookUp(uri, query, { params, signal } = {}) {

@@ -1,4 +1,4 @@
-// The branch tree on a time axis: a branch's line leaves its parent's at the time that it copied.
+// The branch tree on a time axis: a branch's line leaves the one that its data come from, at the time of that data.
 
 import { now } from "./api.js";
 import { endpointState } from "./context.js";
@@ -19,14 +19,11 @@ export const branchBadges = (branch) => [
 /** The rows that match, with their ancestors. Later forks come first among siblings, so that no two lines cross. */
 function arrange(branches, matches) {
   const ids = new Set(branches.map((branch) => branch.id));
-  const childrenOf = Map.groupBy(branches, (branch) => (ids.has(branch.parent_id) ? branch.parent_id : null));
+  const childrenOf = Map.groupBy(branches, (branch) => (ids.has(branch.origin_id) ? branch.origin_id : null));
   function node(branch) {
     const children = (childrenOf.get(branch.id) ?? []).map(node).sort((a, b) => b.start - a.start);
-    // A restore puts a branch below its newly preserved state, whose history is therefore older than its creation.
-    const created = Math.min(Date.parse(branch.created_at), ...children.map((child) => child.created));
-    const fork = ids.has(branch.parent_id) && (branch.parent_timestamp ?? branch.last_reset_at);
-    const start = Math.min(fork ? Date.parse(fork) : created, ...children.map((child) => child.start));
-    return { branch, children, created, start, isShown: matches(branch) || children.some((child) => child.isShown) };
+    const start = Date.parse(branch.origin_timestamp) || Date.parse(branch.created_at);
+    return { branch, children, start, isShown: matches(branch) || children.some((child) => child.isShown) };
   }
   const rows = [];
   function add({ branch, children, start, isShown }, depth, parentRow) {

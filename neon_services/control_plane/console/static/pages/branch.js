@@ -2,12 +2,12 @@ import * as branches from "../dialogs/branch.js";
 import { connect } from "../dialogs/connect.js";
 import * as endpoints from "../dialogs/endpoint.js";
 import { newBranch } from "../dialogs/new_branch.js";
-import { change, session } from "../lib/api.js";
+import { change, get, session } from "../lib/api.js";
 import { endpointState } from "../lib/context.js";
 import { h } from "../lib/dom.js";
 import { dateTime, duration } from "../lib/format.js";
 import { branchBadges } from "../lib/tree.js";
-import { actions, button, card, empty, facts, heading, table, writeButton } from "../lib/ui.js";
+import { actions, button, card, deferred, empty, facts, heading, table, writeButton } from "../lib/ui.js";
 import { usage } from "../lib/usage.js";
 
 function endpointsCard(context) {
@@ -42,6 +42,15 @@ function endpointsCard(context) {
   );
 }
 
+async function maskedColumns(context) {
+  const rules = (await get(`${context.branchPath}/masking_rules`)).masking_rules.filter((rule) => !rule.keep);
+  const columns = {
+    Column: (rule) => [rule.database_name, rule.schema_name, rule.table_name, rule.column_name].join("."),
+    "Replaced by": (rule) => h("code", rule.masking_function ?? rule.masking_value),
+  };
+  return rules.length ? table(rules, columns) : h("p.padded.muted", "The rules kept every column unmasked.");
+}
+
 function manageCard(context) {
   const { branch } = context;
   const task = (label, text, action, obstacle, kind = "") =>
@@ -57,7 +66,7 @@ function manageCard(context) {
     : session.pg_versions.at(-1) <= branch.pg_version && "No newer Postgres version is installed.";
   const noReset = branch.protected
     ? "A protected branch cannot be reset."
-    : context.branches.length < 2 && "There is no other branch to reset from.";
+    : !branches.resetSources(context).length && "There is no other branch to reset from.";
   const noDeletion = branch.default
     ? "The default branch cannot be deleted."
     : branch.protected && "A protected branch cannot be deleted.";
@@ -101,6 +110,12 @@ export default function branchPage(context) {
     heading([branch.name, branchBadges(branch)], `Postgres ${branch.pg_version}`, buttons),
     usage(branch),
     endpointsCard(context),
+    branch.masked &&
+      card(
+        "Masked columns",
+        null,
+        deferred(() => maskedColumns(context)),
+      ),
     h(".columns", card("Details", null, facts(details)), !session.read_only && manageCard(context)),
   ];
 }

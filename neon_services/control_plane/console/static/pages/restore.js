@@ -1,10 +1,12 @@
+import { createBranch } from "../dialogs/new_branch.js";
 import { change, delay, get, now } from "../lib/api.js";
 import { lastTimeThat } from "../lib/bisect.js";
 import { Connection } from "../lib/connection.js";
 import { fill, h } from "../lib/dom.js";
 import { editor } from "../lib/editor.js";
 import { dateTime, duration, stamp } from "../lib/format.js";
-import { confirmLoss, field, input } from "../lib/forms.js";
+import { ask, confirmLoss, field, input } from "../lib/forms.js";
+import { History } from "../lib/history.js";
 import { outcomeView } from "../lib/results.js";
 import { lookUp, runScript } from "../lib/sql.js";
 import { actions, button, card, code, empty, heading, loading, show, warning } from "../lib/ui.js";
@@ -13,6 +15,8 @@ const EXAMPLE = "SELECT schemaname, relname\nFROM pg_stat_user_tables\nORDER BY 
 const SHORTCUTS = { "1 min ago": 60, "15 min ago": 900, "1 hour ago": 3600, "1 day ago": 86400 };
 /** The SQLSTATEs of a missing table, column, function, type, schema and database. */
 const MISSING = new Set(["42P01", "42703", "42883", "42704", "3F000", "3D000"]);
+/** A database is invalid while it is being dropped. */
+const isMissing = ({ code, routine }) => MISSING.has(code) || (code === "55000" && !routine);
 const BUSY_RETRIES = 10;
 const BOILERPLATE =
   /^.?(--|-- (Name:|PostgreSQL database dump) .*|SET default_tablespace = '';|SET default_table_access_method = heap;)?$|^ SET /;
@@ -72,6 +76,14 @@ async function inThePast(connection, time, work) {
 }
 
 async function schemaDiff(context, database, time) {
+  const { databases } = await get(`${context.branchPath}/databases`);
+  if (database !== "postgres" && !databases.some(({ name }) => name === database)) {
+    return empty(
+      "projects",
+      `${database} does not exist now`,
+      "If the query above can read it, a restore brings back all of it.",
+    );
+  }
   const { diff } = await get(`${context.branchPath}/compare_schema`, {
     base_branch_id: context.branch.id,
     db_name: database,
@@ -89,6 +101,17 @@ async function schemaDiff(context, database, time) {
     code(shown),
     lines.length > shown.length && warning("The diff is cut off. neonctl branches schema-diff prints all of it."),
   ];
+}
+
+function branchAt(context, time) {
+  const control = field(
+    "Name",
+    input("name", { required: true, value: `at_${stamp(time)}` }),
+    `${context.branch.name} stays as it is.`,
+  );
+  ask(`New branch at ${dateTime(time)}`, control, "Create branch", ({ name }) =>
+    createBranch(context, { name: name.trim(), parent_id: context.branch.id, parent_timestamp: new Date(time) }),
+  );
 }
 
 function confirmRestore(context, time) {
@@ -147,11 +170,11 @@ export default async function restorePage(context) {
 
   function find() {
     const [guess, signal, progress] = [picker.chosen(), forget(), h("span")];
-    const query = `SELECT FROM (${sql.area.value.replace(/;\s*$/, "")}\n) found LIMIT 1`;
+    const query = `SELECT FROM (${sql.area.value.replace(/;\s*(--.*\s*)?$/, "")}\n) found LIMIT 1`;
     async function hasRows(time) {
       fill(progress, `Trying ${dateTime(time)}…`);
       const found = inThePast(connection, time, (uri) => lookUp(uri, query, { signal }));
-      return (await found.catch((error) => (MISSING.has(error.code) ? [] : Promise.reject(error)))).length > 0;
+      return (await found.catch((error) => (isMissing(error) ? [] : Promise.reject(error)))).length > 0;
     }
     async function search() {
       const latest = now();
@@ -170,14 +193,22 @@ export default async function restorePage(context) {
 
   const picker = timePicker(earliest, forget);
   const previewButton = button("Preview", preview, "primary");
-  const sql = editor(EXAMPLE, { rows: 3, run: () => previewButton.click() });
+  const history = new History(`${context.project.id} restore`);
+  const sql = editor(history.draft || EXAMPLE, {
+    rows: 3,
+    changed: (text) => (history.draft = text),
+    run: () => previewButton.click(),
+  });
   const tools = h(
     ".toolbar",
     previewButton,
     button("Find the moment", find),
     h("span.muted", "Finds the last time at which this query returned rows."),
   );
-  const restore = button("Restore…", () => confirmRestore(context, picker.chosen()), "danger");
+  const restore = actions(
+    button("Branch instead…", () => branchAt(context, picker.chosen())),
+    button("Restore…", () => confirmRestore(context, picker.chosen()), "danger"),
+  );
   return [
     heading("Restore", `Look at ${context.branch.name} as it was, then go back to that time.`),
     card("1. Choose a time", null, picker.element),

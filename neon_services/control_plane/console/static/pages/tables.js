@@ -54,7 +54,11 @@ async function tableView(connection, { oid, schema, name }, signal) {
         "bare",
       );
     const turn = (label, by, disabled) => button(label, () => load(offset + by, sorted, descending), "small", { disabled });
-    const buttons = actions(csvButton(result, name), turn("Previous", -PAGE_ROWS, !offset), turn("Next", PAGE_ROWS, !hasMore));
+    const buttons = actions(
+      csvButton(result, `${name}_rows_${offset + 1}-${offset + result.rows.length}`, "Download page"),
+      turn("Previous", -PAGE_ROWS, !offset),
+      turn("Next", PAGE_ROWS, !hasMore),
+    );
     const [rows, hadFocus] = [grid(result, { first: offset + 1, title }), place.contains(document.activeElement)];
     fill(
       place,
