@@ -126,9 +126,13 @@ class Manager:
             timeline.tell_broker_once = True
             metrics.MANAGER_ACTIVE_CHANGES.inc()
         since_saved = time.monotonic() - timeline.control_saved_at
+        # After a power loss, only a compute could tell the commit LSN again, and this timeline may never get another.
+        is_final = not timeline.computes and timeline.acceptor.commit_lsn > timeline.acceptor.state.commit_lsn
         try:
-            if must_save(timeline.acceptor, timeline.segment_size, since_saved, self._save_interval_s) or (
-                self._offload is not None and removal_waits_for_save(timeline.acceptor, timeline.segment_size)
+            if (
+                is_final
+                or must_save(timeline.acceptor, timeline.segment_size, since_saved, self._save_interval_s)
+                or (self._offload is not None and removal_waits_for_save(timeline.acceptor, timeline.segment_size))
             ):
                 timeline.run(timeline.acceptor.persist_volatile())
         except NeonError as error:

@@ -17,6 +17,7 @@ from neon_services.control_plane.nodes.attachments import pageserver_url
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.state.model import Project, Refused, Safekeeper, State, Timeline
+from neon_services.control_plane.state.placement import NoRoom
 from neon_services.ground.auth import Scope
 from neon_services.ground.lsn import branch_lsn, format_lsn, parse_lsn
 from neon_services.ground.net import Endpoint
@@ -185,16 +186,18 @@ class TimelineKeeper:
         """
         if (committed := await self._confirmed(state, project, timeline_id, _CONFIRMED_WITHIN_S)) is not None:
             return committed
-        owners = {branch_id for branch_id, branch in project.branches.items() if branch.timeline == timeline_id}
-        endpoints = [i for i in map(project.primary_of, owners) if i and not project.endpoints[i].disabled]
-        if not endpoints:
+        owner = next((branch_id for branch_id, branch in project.branches.items() if branch.timeline == timeline_id), None)
+        if owner is None or project.is_run_by_others(owner):
             log.warning("timeline %s: its last commits may be missing, because it has no endpoint to confirm them", timeline_id)
             return max((committed for _, _, committed in await self._positions(state, project, timeline_id)), key=parse_lsn)
         project_id = next(i for i, other in state.projects.items() if other.tenant == project.tenant)
-        log.info("endpoint %s starts, to confirm the last commits of timeline %s", endpoints[0], timeline_id)
+        log.info("a compute of branch %s starts, to confirm the last commits of timeline %s", owner, timeline_id)
         try:
-            await self._computes.wake(project_id, endpoints[0])
-        except NodeError as error:
+            if (primary := project.primary_of(owner)) and not project.endpoints[primary].disabled:
+                await self._computes.wake(project_id, primary)
+            else:
+                await self._computes.run_primary(project_id, owner)
+        except (NodeError, NoRoom) as error:
             raise Unconfirmed(f"the last commits of timeline {timeline_id} wait for its endpoint: {error}", 423) from error
         if (committed := await self._confirmed(state, project, timeline_id, _CONFIRMED_AFTER_START_S)) is None:
             raise Unconfirmed(f"the last commits of timeline {timeline_id} are not confirmed yet", 423)

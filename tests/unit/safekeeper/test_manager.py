@@ -148,6 +148,16 @@ async def test_without_a_bucket_wal_stays(timeline: Timeline, tmp_path: Path) ->
     assert segments(timeline) == everything
 
 
+async def test_the_commit_lsn_is_saved_when_the_compute_has_left(timeline, tmp_path, monkeypatch):
+    manager, acceptor = Manager(Timelines(tmp_path, 1), save_interval_s=300, walsenders_keep_horizon=False), timeline.acceptor
+    timeline.run(acceptor.persist_volatile())
+    acceptor.commit_lsn += 8
+    for computes, unsaved in ((1, 8), (0, 0)):
+        monkeypatch.setattr(Timeline, "computes", computes)
+        manager.tend(timeline)
+        assert acceptor.commit_lsn - acceptor.state.commit_lsn == unsaved
+
+
 async def test_a_timeline_that_uses_too_much_disk_is_refused(timeline: Timeline, tmp_path: Path) -> None:
     manager = Manager(
         Timelines(tmp_path, 1), save_interval_s=300, walsenders_keep_horizon=False, max_timeline_disk_usage_bytes=4 * SEGMENT

@@ -28,6 +28,8 @@ class Nodes:
         self.woken.append(f"{project_id} {endpoint_id}")
         self.committed = "0/200"
 
+    run_primary = wake
+
 
 async def committed(nodes: Nodes, *, endpoints: bool = True) -> str:
     project = Project("shop", "tenant", 15, 1, 1, pageserver=1)
@@ -57,5 +59,6 @@ async def test_the_branch_waits_for_that_compute() -> None:
         await committed(Nodes(has_host=False))
 
 
-async def test_without_an_endpoint_there_is_nobody_to_wait_for() -> None:
-    assert await committed(Nodes(has_host=False), endpoints=False) == "0/100"
+async def test_without_an_endpoint_a_temporary_compute_confirms_it() -> None:
+    nodes = Nodes()
+    assert (await committed(nodes, endpoints=False), nodes.woken) == ("0/200", ["p br"])
