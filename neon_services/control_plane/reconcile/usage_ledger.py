@@ -16,6 +16,7 @@ from neon_services.control_plane.state.log import ControlLog, decode_object, enc
 from neon_services.control_plane.state.model import State
 from neon_services.control_plane.state.usage import ProjectUsage
 from neon_services.ground.errors import CorruptionError
+from neon_services.ground.lsn import parse_lsn
 from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage
 from neon_services.protocols.usage import Counters, Meter, TimelineUsage
 
@@ -43,7 +44,7 @@ class UsageLedger:
 
     def __init__(self) -> None:
         self._projects: dict[str, ProjectUsage] = {}
-        self._unsaved: dict[tuple[str, str], Meter] = {}  # by project and meter
+        self._unsaved: dict[tuple[str, str, str], Meter] = {}  # by project, meter and branch: a restore changes that
         self._unsaved_sizes: dict[tuple[str, str], TimelineUsage] = {}  # by project and timeline
 
     def of(self, project_id: str) -> ProjectUsage:
@@ -78,7 +79,7 @@ class UsageLedger:
 
     def _add(self, meter_id: str, reading: Meter) -> None:
         self.of(reading.project).add(meter_id, reading)
-        self._unsaved[reading.project, meter_id] = reading
+        self._unsaved[reading.project, meter_id, reading.branch] = reading
 
     async def _poll_host(self, state: State, nodes: NodeClient, name: str) -> None:
         for meter_id, reading in (await ask_compute_host(nodes, name, state.compute_hosts[name])).meters.items():
@@ -102,7 +103,9 @@ class UsageLedger:
                 self._unsaved_sizes[project_id, timeline_id] = usage.timelines[timeline_id]
             for branch_id, branch in project.branches.items():
                 if found := timelines.get(branch.timeline):
-                    written = Counters(written_bytes=max(0, found.last_lsn - found.start_lsn))
+                    timeline = project.timelines[branch.timeline]
+                    upgraded_at = parse_lsn(timeline.first_lsn) if timeline.ancestor and timeline.first_lsn else 0  # skips LSNs
+                    written = Counters(written_bytes=max(0, found.last_lsn - max(found.start_lsn, upgraded_at)))
                     self._add(branch.timeline, Meter(project_id, branch_id, written, now))
 
     async def save(self, control_log: ControlLog) -> None:
@@ -112,7 +115,7 @@ class UsageLedger:
         before, readings, sizes = msgspec.to_builtins(stored or {}), dict(self._unsaved), dict(self._unsaved_sizes)
         if stored is not None:
             self._projects = stored
-        for (project_id, meter_id), reading in readings.items():
+        for (project_id, meter_id, _), reading in readings.items():
             self.of(project_id).add(meter_id, reading)
         for (project_id, timeline_id), found in sizes.items():
             self.of(project_id).set_sizes(timeline_id, found)

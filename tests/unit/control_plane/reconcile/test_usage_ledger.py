@@ -62,6 +62,23 @@ async def test_restarts_and_overwritten_saves_do_not_change_the_totals(log, seed
     assert log.number == 1
 
 
+async def test_a_restore_moves_no_writes_and_an_upgrade_adds_none(log):
+    def upgrade(state):
+        state.projects["p"].timelines["t"] = Timeline([1], ready=True, ancestor="old", first_lsn="0/66")
+
+    def restore(state):
+        state.projects["p"].branches = {"br": Branch("main", "new", 1, 1), "kept": Branch("kept", "t", 1, 1)}
+
+    ledger = UsageLedger()
+    ledger.of("p").total = Counters(cpu_s=1)
+    await ledger.save(log)
+    for change in (upgrade, restore):
+        await log.decide("change", change)
+        await ledger.poll(log.state, Nodes())
+    await ledger.save(log)
+    assert {name: used.written_bytes for name, used in ledger.of("p").branches.items()} == {"br": 3, "kept": 0}
+
+
 async def test_an_idle_project_is_measured_and_saved_once_and_known_without_its_nodes(log, tmp_path):
     nodes, files = Nodes(), set()
     for nodes.down in (False, False, True):
