@@ -2984,6 +2984,8 @@ components:
         standby: {type: boolean}
         pooler_enabled: {type: boolean}
         standby_state: {type: string, description: 'With standby, active, idle, or unplaced when there is no other compute host.'}
+        host_unreachable: {type: boolean, description: 'Its compute agent does not answer, so it may run although current_state is
+            idle.'}
         pooler_notice: {type: string, description: Why the -pooler name connects directly although the pooler is enabled.}
         passwordless_access: {type: boolean, description: A placeholder.}
         region_id: {type: string, description: A placeholder.}

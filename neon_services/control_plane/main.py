@@ -214,7 +214,9 @@ async def _make_key(arguments: argparse.Namespace) -> int:
     control_log = ControlLog(storage, writer=f"{socket.gethostname()} api-key")
     await control_log.decide(
         f"API key {arguments.name}",
-        lambda state: add_api_key(state, key, arguments.name, project=arguments.project, read_only=arguments.read_only),
+        lambda state: add_api_key(
+            state, key, arguments.name, project=arguments.project, read_only=arguments.read_only, after=control_log.number
+        ),
     )
     print(key)
     await storage.close()

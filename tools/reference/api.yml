@@ -668,6 +668,7 @@ schemas:
     started_at?, last_active?: time
     standby, pooler_enabled: boolean
     standby_state?: string With standby, active, idle, or unplaced when there is no other compute host.
+    host_unreachable?: boolean Its compute agent does not answer, so it may run although current_state is idle.
     pooler_notice?: string Why the -pooler name connects directly although the pooler is enabled.
     passwordless_access: boolean A placeholder.
     region_id, provisioner, creation_source: *placeholder

@@ -40,11 +40,14 @@ class KeyBody(msgspec.Struct):
     read_only: bool = False
 
 
-def add_api_key(state: State, key: str, name: str, *, project: str = "", read_only: bool = False) -> int:
-    """Add a key to a draft; its id. Raises Refused, Missing."""
+def add_api_key(state: State, key: str, name: str, *, project: str = "", read_only: bool = False, after: int = 0) -> int:
+    """Add a key to a draft; its id. Raises Refused, Missing.
+
+    With the number of the log's last entry as ``after``, no key gets the id of a revoked one.
+    """
     if project:
         state.project(project)
-    number = max(map(int, state.api_keys), default=0) + 1
+    number = max([after, *map(int, state.api_keys)]) + 1
     state.api_keys[str(number)] = ApiKey(
         name=check_name(name, "key name"),
         sha256=api_key_hash(key),
@@ -106,7 +109,9 @@ class AccountHandlers:
             raise Refused(403, "a project-scoped API key cannot create other keys")
         number = await self._services.log.decide(
             f"API key {body.key_name}",
-            lambda state: add_api_key(state, key, body.key_name, project=body.project_id, read_only=body.read_only),
+            lambda state: add_api_key(
+                state, key, body.key_name, project=body.project_id, read_only=body.read_only, after=self._services.log.number
+            ),
         )
         return json_response(
             _key(str(number), self._services.log.state.api_keys[str(number)]) | {"key": key, "created_by": _USER_ID}
@@ -132,6 +137,7 @@ class AccountHandlers:
         endpoint_id = query.get("endpoint_id")
         if endpoint_id is None:
             branch_id = query.get("branch_id") or project.default_branch()
+            project.branch(branch_id)
             endpoint_id = next(iter(project.public_endpoints(branch_id)), "")
             if not endpoint_id:
                 raise Refused(404, f"branch {branch_id} has no endpoint: add one")

@@ -16,7 +16,7 @@ from neon_services.ground.http import json_response
 from neon_services.protocols.usage import LOG_CURSOR, LOG_LINES_MAX, Samples
 
 _DEFAULT_LINES = 200
-_PASSWORD = re.compile(r"""(\bpassword\s*)(?:=|\$|(?:E|U&)?['"]).*|(://[^\s:@/]*:)[^\s@/]*(?=@)""", re.IGNORECASE)
+_PASSWORD = re.compile(r"""(\bpassword\s*)(?:[=$%]|(?:E|U&)?['"]).*|(://[^\s:@/]*:)[^\s@/]*(?=@)""", re.IGNORECASE)
 
 
 def without_passwords(lines: list[str]) -> list[str]:

@@ -192,6 +192,7 @@ def endpoint(project_id: str, endpoint_id: str, found: Endpoint, front: Front, s
     problem = found.pooler_enabled and running.get("pooler_problem")
     optional = {
         "standby_state": found.standby and (running.get("standby_state", "idle") if found.standby_host else "unplaced"),
+        "host_unreachable": running.get("host_unreachable"),
         "pooler_notice": problem and f"the -pooler name connects directly: {problem}",
         "name": found.name,
         "last_active": running.get("last_active") and format_time(running["last_active"]),

@@ -1,6 +1,7 @@
 """Schemas of branches, now or at an earlier point, and how two of them differ."""
 
 import asyncio
+import re
 import subprocess
 import tempfile
 import time
@@ -9,7 +10,7 @@ from aiohttp import web
 
 from neon_services.control_plane.api.branches import BranchHandlers, BranchWish, NewBranchBody
 from neon_services.control_plane.api.endpoints import EndpointWish
-from neon_services.control_plane.api.middleware import format_time
+from neon_services.control_plane.api.middleware import API_KEY, format_time
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.reconcile.removal import delete_branch
 from neon_services.control_plane.state.model import Refused
@@ -18,6 +19,17 @@ from neon_services.ground.http import json_response
 _SHORT_LIFE_S = 600  # of a branch that shows the past, should nobody delete it
 
 _DIFF_TIMEOUT_S = 20
+# A lookahead, so that matches may overlap: a stray quote in an earlier function body must not hide the real one.
+_CREDENTIAL = re.compile(r"""(?: CONNECTION|\n    "?\w{0,63}(?:password|secret)\w{0,63}"?) E?(?='([^']*(?:''[^']*)*))""")
+
+
+def without_credentials(dump: str) -> str:
+    """A superuser makes the dump, so it has the passwords of all subscriptions and user mappings."""
+    kept, end = [], 0
+    for match in _CREDENTIAL.finditer(dump):
+        kept.append(dump[end : match.start(1)])
+        end = max(end, match.end(1))
+    return "[redacted]".join([*kept, dump[end:]])
 
 
 def unified_diff(base: str, this: str, name: str) -> str:
@@ -69,6 +81,12 @@ class SchemaHandlers:
             return json_response({"diff": await asyncio.to_thread(unified_diff, base, this, query["db_name"])})
 
     async def _dump(self, request: web.Request, project_id: str, branch_id: str, lsn: str | None, moment: str | None) -> str:
+        dump, key = await self._whole_dump(request, project_id, branch_id, lsn, moment), request[API_KEY]
+        return await asyncio.to_thread(without_credentials, dump) if key.project or key.read_only else dump
+
+    async def _whole_dump(
+        self, request: web.Request, project_id: str, branch_id: str, lsn: str | None, moment: str | None
+    ) -> str:
         database = request.query.get("db_name")
         if not database:
             raise Refused(422, "query parameter 'db_name' is missing")

@@ -372,6 +372,7 @@ class Computes:
         for i, endpoint in project.endpoints.items():
             host = lists.get(endpoint.compute_host, {"pooler_problem": ""})
             found[i] = _listed(lists, endpoint.compute_host, i) | {
+                "host_unreachable": endpoint.compute_host not in lists,
                 "standby_state": _listed(lists, endpoint.standby_host, i).get("state", "idle"),
                 "pooler_problem": host.get("pooler_problem", "its compute host has no pooler yet: upgrade it"),
             }

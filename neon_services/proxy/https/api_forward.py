@@ -91,7 +91,7 @@ class ApiPassing:
                 self._upstreams.failed(url, error)
                 if not reading:
                     return _failure(502, "the control plane did not answer; check whether the change was made before you retry")
-        return _failure(503, "no control plane answers: try again")
+        return _failure(503, "no control plane answers, or it waits for a node or the bucket: try again")
 
 
 def _passed(headers: "aiohttp.typedefs.LooseHeaders") -> "CIMultiDict[str]":

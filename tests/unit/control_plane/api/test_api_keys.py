@@ -104,3 +104,20 @@ async def test_times_and_numbers_that_nobody_could_write_again(client: TestClien
         assert answer.status == 422
     async with client.get(f"/api/v2/projects/mine/branches?limit={'9' * 5000}", headers=headers) as answer:
         assert answer.status == 422
+
+
+async def test_only_a_full_key_gets_the_passwords_in_a_schema(client, monkeypatch):
+    dump = (
+        "CREATE FUNCTION f() AS $$ CONNECTION ' $$;\nCREATE SUBSCRIPTION s CONNECTION 'password=''hidden''' PUBLICATION p;\n"
+        "CREATE USER MAPPING FOR r SERVER s OPTIONS (\n    password E'a\nhidden',\n    \"user\" 'shown'\n);"
+    )
+    monkeypatch.setattr(Computes, "schema", AsyncMock(return_value=dump))
+    for key in KEYS:
+        answer = await client.get(f"/api/v2{MINE}/schema?db_name=db", headers={"Authorization": f"Bearer {key}"})
+        text = (await answer.json())["sql"]
+        assert ("hidden" in text, "'shown'" in text) == (key == "all", True)
+
+
+async def test_an_endpoint_whose_host_does_not_answer_says_so(client):
+    answer = await client.get("/api/v2/projects/mine/endpoints/ep-mine", headers={"Authorization": "Bearer all"})
+    assert (await answer.json())["endpoint"]["host_unreachable"]

@@ -11,6 +11,7 @@ from neon_services.control_plane.api.monitoring import without_passwords
         ("STATEMENT:  ALTER ROLE r PASSWORD 'a''b' VALID", "STATEMENT:  ALTER ROLE r PASSWORD [redacted]"),
         ("create role r password\n\tE'secret';\nnext", "create role r password\n\t[redacted]\nnext"),
         ("password $x$secret$x$", "password [redacted]"),
+        ("format('password %L', 'secret')", "format('password [redacted]"),
         ('PASSWORD "secret"', "PASSWORD [redacted]"),
         ("CONNECTION 'host=a password=secret'", "CONNECTION 'host=a password[redacted]"),
         ("'postgresql://r:secret@host/db'", "'postgresql://r:[redacted]@host/db'"),

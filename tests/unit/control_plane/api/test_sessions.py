@@ -51,7 +51,8 @@ async def test_every_way_in_which_a_session_ends(client, monkeypatch):
     oldest, logged_out, expired, revoked = [await log_in(client, key) for key in ("all", "all", "all", "my reader")]
     assert await status(client, logged_out, "DELETE", "/session") == 200
     assert await status(client, expired, "DELETE", "/api_keys/4") == 200
-    assert await status(client, expired, "POST", "/api_keys", {"key_name": "gets the same ID"}) == 200
+    assert await status(client, expired, "POST", "/api_keys", {"key_name": "next"}) == 200
+    assert await status(client, expired, "DELETE", "/api_keys/4") == 404, "an ID is not used again"
     assert [await status(client, session) for session in (oldest, logged_out, revoked)] == [401] * 3
     assert await status(client, expired, "POST", "/session") == 403
     later = time.time() + sessions.LIFETIME_S

@@ -97,6 +97,7 @@ export class Connection {
     this.onchange = () =>
       show(place, async () => {
         const { endpoint } = await get(`${this.context.projectPath}/endpoints/${this.endpoint.value}`);
+        if (endpoint.host_unreachable) throw new Error("The endpoint's compute host does not answer.");
         return endpoint.current_state === "active"
           ? make()
           : h(".card", empty("moon", "The endpoint is suspended", `Start it to read ${what}.`, start));

@@ -78,7 +78,7 @@ export class Context {
 }
 
 function showState(element, endpoint) {
-  const state = endpoint.disabled ? "disabled" : endpoint.current_state;
+  const state = endpoint.host_unreachable ? "unknown" : endpoint.disabled ? "disabled" : endpoint.current_state;
   if (element.dataset.state !== state) fill(element, status(...(STATES[state] ?? STATES.unknown))).dataset.state = state;
   return element;
 }
