@@ -9,7 +9,7 @@ import pytest
 
 from neon_services.ground.auth import Scope
 from neon_services.ground.lsn import parse_lsn
-from neon_services.local.processes import AS_USER, make_directory
+from neon_services.local.processes import AS_USER, descendants, kill, make_directory
 from neon_services.local.services import POSTGRES, SUPERUSER
 from neon_services.pageserver.tenants.bootstrap import run_initdb
 from tests.ports import free_port
@@ -18,7 +18,7 @@ from tests.suites.sources import fetch_tests
 from tests.support.control_plane_support import running_whole
 from tests.support.exported import unpack
 from tests.support.upgrade_support import Upgradable, run_client
-from tests.waiting import wait_until
+from tests.waiting import is_running, wait_until
 
 pytestmark = pytest.mark.long
 
@@ -97,7 +97,10 @@ def lose_all_disks(project, branch):
         end = parse_lsn(project.at_pageserver("GET", "", other["id"])["last_record_lsn"])
         wait_until(lambda i=other["id"], end=end: whole.offloaded(project.path, i) >= end, "WAL in the bucket", 120)
     for process in (control.proxy, control.agent, control.process, *whole.services):
+        children = descendants(process.popen.pid)  # the agent's `rm` may still be deleting the suspended endpoint's files
         process.kill()
+        kill(children)
+        wait_until(lambda pids=children: not any(map(is_running, pids)), "the end of its children")
     for process in (control.agent, *whole.services):
         shutil.rmtree(process.directory)
     whole.start()
