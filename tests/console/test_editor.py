@@ -59,6 +59,7 @@ def test_explain_and_unfinished_scripts_change_nothing(editor, project):
         ("DELETE FROM kept;", "Explain", "Delete on kept"),
         ("DELETE FROM kept", "Analyze", "Execution Time"),
         ("SELECT 1; DELETE FROM kept", "Explain", "EXPLAIN takes one statement"),
+        ("explain analyze DELETE FROM kept", "Explain", "has its own EXPLAIN"),
         ("BEGIN; DELETE FROM kept", "Run", "The open transaction was rolled back"),
         ("DELETE FROM kept;\nSELECT nothing", "Run", "At line 2"),
         ("DO $$ BEGIN RAISE NOTICE 'a;b'; END $$", "Run", "NOTICE: a;b"),

@@ -31,7 +31,7 @@ export function newBranch(context) {
     masking = kind.value === "masked" && maskingRules(context.ofBranch(parent.value));
     const time =
       kind.value === "past" &&
-      field("Time", input("time", { type: "datetime-local", step: 1, required: true }), "In your time zone.");
+      field("Time", input("time", { type: "datetime-local", step: 0.001, required: true }), "In your time zone.");
     fill(details, time, masking.element);
   }
   const fields = [

@@ -18,6 +18,7 @@ async function script(uri, text, signal, firstLine) {
 }
 
 const plan = (options, note) => async (uri, text, signal) => {
+  if (/^\s*explain\b/i.test(text)) throw new Error("This statement has its own EXPLAIN. Use Run, or remove it.");
   const rows = await lookUp(uri, `EXPLAIN (${options}) ${text}`, { signal }).catch((error) => {
     throw error.routine === "exec_parse_message" ? new Error("EXPLAIN takes one statement. Select it in the editor.") : error;
   });
