@@ -198,6 +198,14 @@
   hosts: broker1
   gather_facts: false
   tasks:
+    - name: Create a masked branch
+      neon_branch:
+        api_url: http://{{ hostvars | neon_address('broker1') }}:1234/api/v2
+        api_key_file: /etc/neon/ansible-api.key
+        project: shop
+        name: shared
+        masking_rules: [{database_name: neondb, schema_name: public, table_name: orders, column_name: "n", masking_value: "0"}]
+
     - name: Log in through the proxy, and read what the pages show
       ansible.builtin.script:
         cmd: console.py {{ ansible_host }} console.{{ neon_zone }}

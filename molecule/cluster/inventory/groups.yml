@@ -42,8 +42,6 @@ all:
           - name: dev
             endpoint: {compute_units: 2, suspend_after_s: 300}
             replicas: [{name: reports, min_compute_units: 0.25}]
-          - name: shared
-            masking_rules: [{database_name: "*", schema_name: "*", table_name: "*", column_name: "*", keep: true}]
 storage_broker:
   hosts:
     broker1:
