@@ -26,6 +26,12 @@ def show(project, *names, branch=None):
     return list(project.sql(f"select {', '.join(f'current_setting($${name}$$)' for name in names)}", branch=branch)[0])
 
 
+def without_usage(branches):
+    """Sizes and counters change without any request."""
+    measured = ("_size", "_bytes", "_seconds", "_sec")
+    return [{name: value for name, value in branch.items() if not name.endswith(measured)} for branch in branches.values()]
+
+
 def test_the_documented_settings_are_the_only_ones_that_differ_from_initdb(new_project, whole):
     stock = Database(whole.base / "stock")
     run("env", "TZ=UTC", stock.bin / "initdb", "-D", stock.pgdata, "-U", "cloud_admin", "-A", "trust", "-N", "--locale=C.UTF-8")
@@ -64,7 +70,7 @@ def test_the_documented_settings_are_the_only_ones_that_differ_from_initdb(new_p
 )
 def test_postgres_refuses_a_bad_setting_wherever_it_is_given(running, settings, reason):
     project, session = running
-    wish, before = {"settings": {"pg_settings": settings}}, project.branches()
+    wish, before = {"settings": {"pg_settings": settings}}, without_usage(project.branches())
     for request in (
         ("PATCH", f"{project.path}/endpoints/{project.endpoint()['id']}", {"endpoint": wish}),
         ("PATCH", project.path, {"project": {"default_endpoint_settings": {"pg_settings": settings}}}),
@@ -73,7 +79,7 @@ def test_postgres_refuses_a_bad_setting_wherever_it_is_given(running, settings, 
     ):
         status, message = project.refused(*request)
         assert (status, reason in message) == (422, True), message
-    assert project.endpoint()["settings"]["pg_settings"] == {} and project.branches() == before
+    assert project.endpoint()["settings"]["pg_settings"] == {} and without_usage(project.branches()) == before
     assert session.execute("select 1").fetchall() == [(1,)]
 
 
