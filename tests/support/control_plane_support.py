@@ -63,7 +63,8 @@ class Whole(Cluster):
     def decide(self, change: Callable[[State], object]) -> None:
         """Write a decision that the API would refuse, as an earlier release may have."""
         asyncio.run(ControlLog(LocalFsStorage(self.base / "remote"), writer="tests").decide("by a test", change))
-        for entry in (self.base / "remote" / "control").rglob("*"):
+        control = self.base / "remote" / "control"  # its temporary files come and go
+        for entry in (*control.glob("log/*.json"), *control.glob("snapshot"), *control.glob("snapshot/*.json")):
             give_to_services(entry)
 
     def offloaded(self, project: str, branch: str) -> int:
