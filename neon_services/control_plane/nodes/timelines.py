@@ -16,7 +16,7 @@ import msgspec
 from neon_services.control_plane.nodes.attachments import pageserver_url
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.computes import Computes
-from neon_services.control_plane.state.model import Project, Refused, Safekeeper, State, Timeline
+from neon_services.control_plane.state.model import Missing, Project, Refused, Safekeeper, State, Timeline
 from neon_services.control_plane.state.placement import NoRoom
 from neon_services.ground.auth import Scope
 from neon_services.ground.lsn import branch_lsn, format_lsn, parse_lsn
@@ -197,6 +197,8 @@ class TimelineKeeper:
                 await self._computes.wake(project_id, primary)
             else:
                 await self._computes.run_primary(project_id, owner)
+        except Missing as error:  # a concurrent request has finished with the same temporary compute
+            log.info("timeline %s: %s", timeline_id, error)
         except (NodeError, NoRoom) as error:
             raise Unconfirmed(f"the last commits of timeline {timeline_id} wait for its endpoint: {error}", 423) from error
         if (committed := await self._confirmed(state, project, timeline_id, _CONFIRMED_AFTER_START_S)) is None:

@@ -8,7 +8,7 @@ from neon_services.control_plane.nodes import timelines
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.nodes.timelines import TimelineKeeper, Unconfirmed
-from neon_services.control_plane.state.model import Branch, Endpoint, Project, Safekeeper, State, Timeline
+from neon_services.control_plane.state.model import Branch, Endpoint, Missing, Project, Safekeeper, State, Timeline
 
 
 class Nodes:
@@ -62,3 +62,12 @@ async def test_the_branch_waits_for_that_compute() -> None:
 async def test_without_an_endpoint_a_temporary_compute_confirms_it() -> None:
     nodes = Nodes()
     assert (await committed(nodes, endpoints=False), nodes.woken) == ("0/200", ["p br"])
+
+
+async def test_another_request_may_have_used_and_removed_the_temporary_compute() -> None:
+    class Raced(Nodes):
+        async def run_primary(self, project_id, branch_id):
+            await self.wake(project_id, branch_id)
+            raise Missing("endpoint ep does not exist")
+
+    assert await committed(Raced(), endpoints=False) == "0/200"
