@@ -41,7 +41,11 @@ def main():
     endpoint = f"{project}/endpoints/{get(f'{branch}/endpoints')['endpoints'][0]['id']}"
     wait_for(branch, lambda answer: answer["branch"].get("logical_size") and answer["branch"]["compute_time_seconds"])
     wait_for(f"{endpoint}/logs", lambda answer: any("ready to accept connections" in line for line in answer["lines"]))
-    wait_for(f"{endpoint}/metrics", lambda answer: any(one["memory_bytes"] and one["cpu_cores"] for one in answer["samples"]))
+    has_memory = "memory" in Path("/sys/fs/cgroup/cgroup.controllers").read_text().split()  # the same on all lab hosts
+    wait_for(
+        f"{endpoint}/metrics",
+        lambda answer: any(bool(one["memory_bytes"]) == has_memory and one["cpu_cores"] for one in answer["samples"]),
+    )
     wait_for("/cluster", lambda answer: all(node["reachable"] and node["disk_free_bytes"] for node in answer["nodes"]))
     assert "guest" in {event["subject"] for event in get("/audit")["events"]}
 
