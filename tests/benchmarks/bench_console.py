@@ -6,6 +6,8 @@ Run as root: ``python -m tests.benchmarks.bench_console [--branches 1000] [--row
 import argparse
 import statistics
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 from tests.benchmarks.table import row
 from tests.support.console_support import Project, new_tab, running_browser, running_site
@@ -46,9 +48,10 @@ def main():
         )
         row(f"{options.rows:,} rows in the editor / fetched by psycopg", f"{shown:.2f} s = {shown / fetched:.1f} x", "(stated)")
         one, ids = painted(tab, "nav a", ".tree"), [project.main]
-        for number in range(1, options.branches):
-            body = {"branch": {"name": f"pr-{number}", "parent_id": ids[number // 100]}}
-            ids.append(project.api("POST", "/branches", body)["branch"]["id"])
+        with ThreadPoolExecutor(16) as threads:
+            while missing := options.branches - len(ids):
+                bodies = [{"branch": {"parent_id": ids[-1]}}] * min(missing, 250)
+                ids += [made["branch"]["id"] for made in threads.map(partial(project.api, "POST", "/branches"), bodies)]
         many = painted(tab, "nav a", ".tree")
         assert tab.page.locator(".tree a").count() == options.branches
         row(f"the tree of {options.branches:,} branches / of one", f"{many:.2f} s = {many / one:.1f} x", "(stated)")
