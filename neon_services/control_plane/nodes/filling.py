@@ -15,12 +15,12 @@ from msgspec.structs import replace
 
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.nodes.leases import keep_lease
 from neon_services.control_plane.nodes.specs import make_request, make_spec
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Branch, Endpoint, Filling, Project, Refused, State
 from neon_services.control_plane.state.placement import choose_compute_host
-from neon_services.ground.errors import NeonError
 from neon_services.protocols.branch_copy import TIMEOUT_S, CopyOrder
 
 log = logging.getLogger(__name__)
@@ -49,22 +49,12 @@ class FillingWork:
 
     async def run(self, source: Branch, like: Endpoint) -> None:
         """Copy from a branch that is not in the log, on a compute like this one. Raises NeonError."""
-        lease = asyncio.create_task(self._keep_lease())
+        work = f"the copy into {self.branch_id}"
+        lease = asyncio.create_task(keep_lease(self.control_log, work, lambda state: self._find(state)[2], LEASE_S))
         try:
             await self._fill(source, like)
         finally:
             lease.cancel()
-
-    async def _keep_lease(self) -> None:
-        def renew(state: State) -> None:
-            self._find(state)[2].until = time.time() + LEASE_S
-
-        while True:
-            await asyncio.sleep(LEASE_S / 4)
-            try:
-                await self.control_log.decide(f"the copy into {self.branch_id} goes on", renew)
-            except NeonError as error:
-                log.warning("cannot renew the lease on the copy into %s: %s", self.branch_id, error)
 
     async def _fill(self, source: Branch, like: Endpoint) -> None:
         state = self.control_log.state

@@ -5,23 +5,19 @@ or by any control plane when the lease expires: the old timeline takes writes ag
 While writes are paused, neither a control plane nor the endpoint's agent starts a primary on the old timeline.
 """
 
-import asyncio
-import logging
 import time
 
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.nodes.leases import keep_lease
 from neon_services.control_plane.nodes.specs import make_upgrade_request
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Project, Refused, State, Timeline, Upgrade
 from neon_services.control_plane.state.placement import choose_safekeepers, upgrade_hosts
 from neon_services.ground.auth import Scope
-from neon_services.ground.errors import NeonError
 from neon_services.ground.ids import TimelineId
 from neon_services.protocols.major_upgrade import TIMEOUT_S
-
-log = logging.getLogger(__name__)
 
 LEASE_S = 20.0
 _STOP_TIMEOUT_S = 120.0
@@ -49,16 +45,7 @@ class UpgradeWork:
 
     async def keep_lease(self) -> None:
         """Until cancelled."""
-
-        def renew(state: State) -> None:
-            self.find(state)[1].until = time.time() + LEASE_S
-
-        while True:
-            await asyncio.sleep(LEASE_S / 4)
-            try:
-                await self._log.decide(f"the upgrade in {self._project_id} goes on", renew)
-            except NeonError as error:
-                log.warning("cannot renew the lease on the upgrade in %s: %s", self._project_id, error)
+        await keep_lease(self._log, f"the upgrade in {self._project_id}", lambda state: self.find(state)[1], LEASE_S)
 
     async def pause_writes(self) -> str:
         """Stop the branch's primary for the rest of the upgrade; the LSN at which the branch ends."""
