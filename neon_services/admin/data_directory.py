@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import IO
 
 from neon_services.ground.errors import ConfigError, NeonError
+from neon_services.ground.postgres_majors import postgres_major
+from neon_services.protocols.aux_files import ORIGIN, ORIGINS_FILE
 from neon_services.wal.control_data import ControlFile
 
 _HBA = """\
@@ -65,7 +67,9 @@ def unpacking(directory: Path, owner: str | None) -> Iterator[IO[bytes]]:
 
 def _configure(data: Path, owner: str) -> None:
     control = ControlFile.parse((data / "global/pg_control").read_bytes())
+    major, origins = postgres_major(int((data / "PG_VERSION").read_text())), data / ORIGINS_FILE
     (data / "postgresql.conf").write_text(
+        f"{major.origins_setting} = {10 + (origins.stat().st_size // ORIGIN.size if origins.exists() else 0)}\n"
         f"max_prepared_transactions = {control.max_prepared_xacts}\n"
         f"max_locks_per_transaction = {control.max_locks_per_xact}\n"
         f"track_commit_timestamp = {'on' if control.track_commit_timestamp else 'off'}\n"

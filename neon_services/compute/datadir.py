@@ -27,7 +27,7 @@ from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import XLOG_BLCKSZ, Lsn, skip_page_header
 from neon_services.ground.postgres_majors import postgres_major
 from neon_services.ground.postgres_messages import NEEDS_PRIMARY
-from neon_services.protocols.aux_files import ALTER_SYSTEM, BRANCHED, is_aux_file
+from neon_services.protocols.aux_files import ALTER_SYSTEM, BRANCHED, ORIGIN, ORIGINS_FILE, is_aux_file
 from neon_services.protocols.replication_slots import Slot, slots_of, snapshots_of
 from neon_services.protocols.slru_pages import LAZY_XACT
 from neon_services.wal.control_data import ControlFile
@@ -58,7 +58,6 @@ _TAKEN = re.compile(
     r"PG_VERSION|global/pg_filenode\.map|base/\d+/(PG_VERSION|pg_filenode\.map)|(global|base/\d+)/\d+(_init|_fsm|_vm)?"
     rf"|pg_twophase/[0-9A-F]+|{SLRU_SEGMENT.pattern}"
 )
-_ORIGINS_FILE, _ORIGIN_SIZE = "pg_logical/replorigin_checkpoint", 16
 _PROPOSER_SLOTS = 2  # while one walproposer takes over from another
 _FORK_SUFFIX = {0: "", 1: "_fsm", 2: "_vm", 3: "_init"}
 
@@ -187,7 +186,7 @@ def _needed_settings(files: dict[str, bytes], control: ControlFile, major: int) 
         needed["max_locks_per_transaction"] = control.max_locks_per_xact
         needed["max_connections"] = control.max_connections  # the lock tables grow with it, too
     slots = slots_of(files)
-    origins = len(files.get(_ORIGINS_FILE, b"")) // _ORIGIN_SIZE
+    origins = len(files.get(ORIGINS_FILE, b"")) // ORIGIN.size
     if slots or origins:
         needed["max_replication_slots"] = len(slots) + _PROPOSER_SLOTS
         setting = postgres_major(major).origins_setting

@@ -22,6 +22,8 @@ BRANCHED = "neon.branched"
 HOT_PAGES = "neon.hot"
 #: Written by a shutdown and read by the next start; stale after anything else. The last one says what was in shared buffers.
 STATISTICS = ("pg_stat/pgstat.stat", "pg_stat/pg_stat_statements.stat", "autoprewarm.blocks")
+#: The positions of replication origins. Between a magic number and a checksum, it has the ID and LSN of each.
+ORIGINS_FILE, ORIGIN = "pg_logical/replorigin_checkpoint", struct.Struct("<H6xQ")
 
 _PREFIX = b"neon-file:"
 _MESSAGE = struct.Struct("<IIQQ")  # database, transactional, sizes of the prefix with its final zero and of the content

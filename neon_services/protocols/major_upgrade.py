@@ -10,17 +10,17 @@ import re
 
 import msgspec
 
+from neon_services.protocols.aux_files import ORIGINS_FILE
+
 TIMEOUT_S = 1800.0  #: of one run
 OUTCOME_FILE = "upgrade.json"  #: compute_ctl leaves it for the compute agent
 #: The paths of the relations that pg_upgrade has transferred, one on each line.
 INHERITED = "neon.inherited"
-#: From Postgres 17 on, pg_upgrade keeps the positions of subscriptions.
-ORIGINS_FILE = "pg_logical/replorigin_checkpoint"
 #: What the pageserver stores of the new data directory.
 STORED_FILE = re.compile(
     r"global/pg_control|(global|base/[0-9]{1,10})/(pg_filenode\.map|[0-9]{1,10}(_init|_fsm|_vm)?(\.[0-9]{1,4})?)"
     r"|(pg_xact|pg_multixact/members|pg_multixact/offsets)/[0-9A-F]{1,5}"
-    f"|{ORIGINS_FILE}"
+    f"|{ORIGINS_FILE}"  # from Postgres 17 on, pg_upgrade keeps the positions of subscriptions
 )
 
 

@@ -64,7 +64,7 @@ def old(whole):
         conf.write(f"port={old.port}\nunix_socket_directories='{old.sockets}'\nlisten_addresses='127.0.0.1'\nfsync=off\n")
         conf.write(f"hba_file='{etc}/pg_hba.conf'\nident_file='{etc}/pg_ident.conf'\n")
         conf.write("timezone='Asia/Tokyo'\nmax_prepared_transactions=3\nmax_logical_replication_workers=0\n")
-    old.start(f"-c config_file={etc}/postgresql.conf")
+    old.start(f"-c config_file={etc}/postgresql.conf -c max_replication_slots=20")
     try:
         roles = {"mover": "replication", "unlisted": "replication", "app": "", "neondb_owner": ""}
         sql(old, *(f"create role {name} login {more} password $${PASSWORD}$$" for name, more in roles.items()))
@@ -73,6 +73,9 @@ def old(whole):
         sql(
             old,
             f"create subscription feed connection 'host={etc}' publication p with (connect = false)",
+            "select pg_replication_origin_create(n::text) from generate_series(1, 12) n",  # more than the default limit
+            "select pg_replication_origin_advance(roname, '1/2345') from pg_replication_origin",
+            "grant execute on function pg_show_replication_origin_status to public",
             "alter subscription feed enable",
             "set role app",
             "create table words (word text primary key); insert into words values ('a'), ('B'), ('c')",
@@ -113,6 +116,12 @@ def leftovers(whole):
 @pytest.fixture(scope="module")
 def shop(whole, shell, old):
     return imported(whole, shell, command(old, "shop"))
+
+
+def test_a_subscription_keeps_its_position(old, shop):
+    project, uri = shop
+    positions = "select external_id, remote_lsn::text from pg_show_replication_origin_status() order by local_id"
+    assert project.query(positions, uri=uri) == sql(old, positions) != []
 
 
 def test_a_server_becomes_a_project(whole, shell, old, shop):

@@ -24,6 +24,7 @@ from neon_services.pageserver.layers.values import IMAGE, ValueBatch
 from neon_services.pageserver.timeline.relations import Databases, encode_databases
 from neon_services.pageserver.timeline.slru import encode_segments
 from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.protocols.aux_files import ORIGIN, ORIGINS_FILE
 from neon_services.wal.control_data import ControlFile
 
 _RELATION_FILE = re.compile(r"(\d+)(_fsm|_vm|_init)?(?:\.(\d+))?")
@@ -73,6 +74,7 @@ class _Importer:
         for kind, directory in enumerate(keys.SLRU_DIRECTORIES):
             self._slru(kind, self._data / directory)
         self._twophase()
+        self._origins(self._data / ORIGINS_FILE)
         self._rows.put_image(keys.DB_DIRECTORY, self._lsn, encode_databases(self._databases))
         self._rows.put_image(keys.CONTROL_FILE, self._lsn, self._control.to_bytes())
         self._rows.put_image(keys.CHECKPOINT, self._lsn, self._control.checkpoint.to_bytes())
@@ -136,6 +138,16 @@ class _Importer:
                 self._rows.put_image(keys.slru_block(kind, segment, block), self._lsn, page)
             self._rows.put_image(keys.slru_segment_size(kind, segment), self._lsn, _U32.pack(len(content) // PAGE_SIZE))
         self._rows.put_image(keys.slru_directory(kind), self._lsn, encode_segments(segments))
+
+    def _origins(self, path: Path) -> None:
+        """Without its position, a subscription would apply again what its publisher has not seen confirmed."""
+        if not path.exists():
+            return
+        count, rest = divmod(path.stat().st_size - 8, ORIGIN.size)  # between a magic number and a checksum
+        if rest or count > 0xFFFF:
+            raise CorruptionError(f"{path} has an invalid size")
+        for origin, position in ORIGIN.iter_unpack(path.read_bytes()[4:-4]):
+            self._rows.put_image(keys.replication_origin(origin), self._lsn, position.to_bytes(8, "big"))
 
     def _twophase(self) -> None:
         prepared: set[int] = set()

@@ -22,6 +22,7 @@ from pathlib import Path
 
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import LONG_PAGE_HEADER, WAL_SEGMENT_SIZE, Lsn, format_lsn
+from neon_services.ground.postgres_majors import postgres_major
 from neon_services.pageserver.tenants.bootstrap import SUPERUSER, import_state, unprivileged_user
 from neon_services.pageserver.tenants.timelines import TimelineFactory
 from neon_services.pageserver.timeline.timeline import Timeline
@@ -123,6 +124,7 @@ def _recover(program: Path, data: Path, user: pwd.struct_passwd | None) -> None:
         "min_wal_size": 2 * control.xlog_seg_size >> 20,
         "max_wal_size": max(1024, 2 * control.xlog_seg_size >> 20),
         "track_commit_timestamp": control.track_commit_timestamp,
+        postgres_major(_major(data)).origins_setting: 0xFFFF,  # as many as have an ID: pg_control does not record the limit
         "fsync": False,  # what this leaves behind is read once
     }
     options = [f"-c{name}={str(value).lower()}" for name, value in settings.items()]

@@ -10,7 +10,6 @@ import asyncio
 import logging
 import re
 import shutil
-import struct
 import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -28,13 +27,12 @@ from neon_services.pageserver.tenants.timelines import TimelineFactory
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.protocols.aux_files import CLEAN_STOP, decode_aux_files, encode_aux_file
 from neon_services.protocols.clean_stop import CleanStop
-from neon_services.protocols.major_upgrade import INHERITED, ORIGINS_FILE, STORED_FILE
+from neon_services.protocols.major_upgrade import INHERITED, STORED_FILE
 from neon_services.wal.control_data import ControlFile
 
 log = logging.getLogger(__name__)
 
 _Relations = set[tuple[int, int]]  # database and file number
-_ORIGIN = struct.Struct("<H6xQ")  # ID and position
 
 
 async def import_upgrade(
@@ -55,11 +53,6 @@ async def import_upgrade(
         if missing := transferred - {(tag.db, tag.rel) for tag in sizes}:
             raise ProtocolViolation("timeline {} has no relation base/{}/{}".format(ancestor.timeline_id, *min(missing)))
         rows = await _hide_old_state(ancestor, lsn, [tag for tag in sizes if (tag.db, tag.rel) not in inherited], first_lsn)
-        origins = _read_origins(data / ORIGINS_FILE)
-        for origin in (await replication_origins(ancestor, lsn)).keys() - origins.keys():  # the new catalogs number them again
-            rows.put_tombstone(keys.replication_origin(origin), first_lsn)
-        for origin, position in origins.items():
-            rows.put_image(keys.replication_origin(origin), first_lsn, position.to_bytes(8, "big"))
         if mark := await _clean_stop(ancestor, lsn, inherited, Lsn(control.checkpoint_lsn + len(record))):
             rows.put_image(keys.aux_file(CLEAN_STOP), first_lsn, encode_aux_file(CLEAN_STOP, mark.encode()))
         timeline = make(control.checkpoint_lsn, pg_version=major)
@@ -92,21 +85,14 @@ def _append(path: Path, content: bytes) -> None:
         file.write(content)
 
 
-def _read_origins(path: Path) -> dict[int, int]:
-    if not path.exists():
-        return {}
-    count, rest = divmod(path.stat().st_size - 8, _ORIGIN.size)  # between a magic number and a checksum
-    if rest or count > 0xFFFF:
-        raise ProtocolViolation(f"{ORIGINS_FILE} has an invalid size")
-    return dict(_ORIGIN.iter_unpack(path.read_bytes()[4:-4]))
-
-
 async def _hide_old_state(ancestor: Timeline, lsn: Lsn, replaced: list[RelTag], first_lsn: Lsn) -> RowBuilder:
     """Tombstones for what the import might not overwrite."""
     rows = RowBuilder(b"")
     for tag in replaced:
         rows.put_tombstone(keys.relation_exists(tag), first_lsn)
         rows.put_tombstone(keys.relation_size(tag), first_lsn)
+    for origin in await replication_origins(ancestor, lsn):  # the new catalogs number them again
+        rows.put_tombstone(keys.replication_origin(origin), first_lsn)
     rows.put_tombstone(keys.SERVER_PARAMETERS, first_lsn)
     return rows
 

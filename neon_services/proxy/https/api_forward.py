@@ -1,7 +1,7 @@
 """``/api/v2`` and the console's files: requests for the control plane, passed on to one that answers.
 
 Invariants: a request that may have been carried out is not sent again, unless it only reads. No other path of the control plane
-can be reached: what is not below /api/v2 or /console there may trust whoever comes from our hosts.
+can be reached: what is not below /api/v2 or /console there may trust any request from our hosts.
 """
 
 import asyncio
