@@ -45,14 +45,12 @@ function links(context, group) {
 
 function breadcrumbs(context) {
   const { project, branch, branches } = context;
+  const home = h("a", { href: context.link("branches") }, project.name);
+  if (PAGES.get(context.page).group !== "Branch") return home;
   const options = branches.map(({ id, name }) => [id, name]).sort((a, b) => a[1].localeCompare(b[1]));
   const onchange = (event) => location.assign(context.link(context.page, { branch: event.target.value }));
   const switcher = select("", options, branch.id, { id: "switcher", "aria-label": "Branch", onchange });
-  const isOfBranch = PAGES.get(context.page).group === "Branch";
-  return [
-    h("a", { href: context.link("branches") }, project.name),
-    isOfBranch && [h("span.muted", "/"), switcher, h(".wide", endpointState(context.branchEndpoints[0]))],
-  ];
+  return [home, h("span.muted", "/"), switcher, h(".wide", endpointState(context.branchEndpoints[0]))];
 }
 
 /** @param {import("./lib/context.js").Context} context @param {import("./lib/dom.js").Content} [page] */

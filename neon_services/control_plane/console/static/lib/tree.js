@@ -2,7 +2,7 @@
 
 import { now } from "./api.js";
 import { endpointState } from "./context.js";
-import { h } from "./dom.js";
+import { h, svg } from "./dom.js";
 import { bytes, dateTime, ticks } from "./format.js";
 import { badge, status } from "./ui.js";
 
@@ -40,6 +40,24 @@ function arrange(branches, matches) {
   return rows;
 }
 
+/** The vertical lines. They are outside the rows, so that the browser need not lay out a row that is off the screen. */
+function stems(rows, from, x) {
+  const forks = rows.map((row, number) => ({ ...row, number })).filter(({ start, rise }) => rise && start >= from);
+  const path = (name, length) =>
+    svg(name, {
+      d: forks.map(({ start, rise, number }) => `M${parseFloat(x(start))} ${number - rise + 0.5}v${length(rise)}`).join(""),
+    });
+  const size = { viewBox: `0 0 100 ${rows.length}`, preserveAspectRatio: "none", style: { "--rows": rows.length } };
+  const drawing = svg(
+    "svg",
+    size,
+    path("path.stem", (rise) => rise - 0.5),
+    path("path.ring", () => 0),
+    path("path.hole", () => 0),
+  );
+  return h(".stems", { "aria-hidden": "true" }, h(".lane", drawing));
+}
+
 /** Null when no branch matches. @param {import("./context.js").Context} context @param {string} text @param {number} hours 0 shows all time */
 export function tree(context, text, hours) {
   const rows = arrange(context.branches, ({ id, name }) => name.toLowerCase().includes(text.toLowerCase()) || id === text);
@@ -50,12 +68,12 @@ export function tree(context, text, hours) {
   const marks = ticks(from, to, 6);
   const endpoints = Map.groupBy(context.endpoints, (endpoint) => endpoint.branch_id);
   function line({ branch, start, depth, rise }) {
-    const style = { "--start": x(start), "--rise": start < from ? 0 : rise, "--depth": Math.min(depth, INDENT_MAX) };
+    const style = { "--start": x(start), "--depth": Math.min(depth, INDENT_MAX) };
     return h(
       "a",
       { href: context.link("branch", { branch: branch.id }), title: `${branch.name}, from ${dateTime(start)}`, style },
       h(".name", h("span", branch.name), branchBadges(branch)),
-      h(".lane", h(start < from ? "i.earlier" : "i")),
+      h(".lane", h(start < from ? "i" : rise ? "i.fork" : "i.root")),
       h(".numeric", bytes(branch.logical_size)),
       branch.current_state === "ready" ? endpointState(endpoints.get(branch.id)?.[0]) : status("Creating", "warn"),
     );
@@ -69,6 +87,7 @@ export function tree(context, text, hours) {
     ".tree",
     { style: { "--rules": rules } },
     h("div", h("span", "Branch"), axis, h(".numeric.wide", "Size"), h(".wide", "Endpoint")),
+    stems(rows, from, x),
     rows.map(line),
   );
 }
