@@ -48,10 +48,13 @@ from neon_services.pageserver.layers.values import (
     expand_ranges,
     in_key_order,
     keys_between,
+    without_repeats,
 )
 
 _DATA, _INDEX = 0, 1
 _NEWEST_BLOCKS = 4  # of a key's index blocks are looked through before the others
+_SCANNED_BLOCKS = 8  # then other tenants get the event loop: the index of a large delta takes a second to decompress
+_SCANNED_FAR_BLOCKS = 128  # each step waits for the bucket
 _READ_BYTES_MAX = 1 << 20  # neighbouring blocks are read together up to this
 _LOW_HALF = 0xFFFF_FFFF_FFFF_FFFF
 _LOW_32 = 0xFFFF_FFFF
@@ -194,15 +197,20 @@ class LayerFile:
     async def keys(
         self, start: tuple[int, int], end: tuple[int, int], floor: Lsn, ceiling: Lsn, threads: Executor
     ) -> tuple[U64Array, U64Array]:
-        """Keys with ``start <= key < end`` that have rows with ``floor <= lsn < ceiling``; with repetitions."""
+        """Keys with ``start <= key < end`` that have rows with ``floor <= lsn < ceiling``; some may repeat."""
         first = bisect_left(self._directory.last_key, start[0] << 64 | start[1])
         last = bisect_left(self._directory.first_key, end[0] << 64 | end[1])
         his, los = [np.empty(0, np.uint64)], [np.empty(0, np.uint64)]
-        for block in await self._index_blocks(list(range(first, last)), threads):
-            hi, lo, lsn = block["key_hi"], block["key_lo"], block["lsn"]
-            inside = keys_between(hi, lo, start, end) & (lsn >= floor) & (lsn < ceiling)
-            his.append(hi[inside])
-            los.append(lo[inside])
+        step = _SCANNED_FAR_BLOCKS if self.far else _SCANNED_BLOCKS
+        for some in range(first, last, step):
+            if some != first:
+                await asyncio.sleep(0)
+            for block in await self._index_blocks(list(range(some, min(some + step, last))), threads):
+                hi, lo, lsn = block["key_hi"], block["key_lo"], block["lsn"]
+                inside = keys_between(hi, lo, start, end) & (lsn >= floor) & (lsn < ceiling)
+                hi, lo = without_repeats(hi[inside], lo[inside])
+                his.append(hi)
+                los.append(lo)
         return np.concatenate(his), np.concatenate(los)
 
     async def fetch(self, position: U64Array, length: np.ndarray, threads: Executor) -> list[bytes]:

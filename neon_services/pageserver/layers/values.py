@@ -175,12 +175,13 @@ def expand_ranges(first: IndexArray, last: IndexArray) -> tuple[IndexArray, Inde
 
 def unique_keys(key_hi: U64Array, key_lo: U64Array) -> tuple[U64Array, U64Array]:
     """The distinct keys, sorted."""
-    hi, lo = _without_repeats(key_hi, key_lo)  # in a layer file, the hundreds of rows of one key are neighbours
+    hi, lo = without_repeats(key_hi, key_lo)  # in a layer file, the hundreds of rows of one key are neighbours
     order = np.lexsort((lo, hi))
-    return _without_repeats(hi[order], lo[order])
+    return without_repeats(hi[order], lo[order])
 
 
-def _without_repeats(hi: U64Array, lo: U64Array) -> tuple[U64Array, U64Array]:
+def without_repeats(hi: U64Array, lo: U64Array) -> tuple[U64Array, U64Array]:
+    """The keys that differ from the one before them."""
     first = np.ones(len(hi), bool)
     first[1:] = (hi[1:] != hi[:-1]) | (lo[1:] != lo[:-1])
     return hi[first], lo[first]

@@ -1,5 +1,6 @@
 """Layer files: what was written is read; damage is found and named."""
 
+import asyncio
 import random
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -67,9 +68,22 @@ async def test_delta_layer_answers_as_the_memory_it_was_made_from(tmp_path: Path
         values = await file.fetch(found.position, found.length, THREADS)
         assert values == await layer.fetch(expected.position, expected.length)
     begin, end = (1, keys // 3), (2, keys // 2)
-    assert sorted(zip(*layer.scan(begin, end, 150, top), strict=True)) == sorted(
+    assert set(zip(*layer.scan(begin, end, 150, top), strict=True)) == set(
         zip(*await file.keys(begin, end, 150, top, THREADS), strict=True)
     )
+
+
+async def test_listing_the_keys_of_a_large_layer_shares_the_event_loop(tmp_path: Path, monkeypatch):
+    monkeypatch.setattr("neon_services.pageserver.layers.format.INDEX_BLOCK_ROWS", 16)
+    layer, _ = random_layer(random.Random(7), 1600, 1)
+    name, _ = write_level0(layer, tmp_path, OWNER, sync=False)
+    file, everything = open_layer(tmp_path / name.local(1), name), ((0, 0), (9, 0), 0, layer.end_lsn, THREADS)
+    await file.keys(*everything)  # from now on it waits for no disk
+    listing, turns = asyncio.create_task(file.keys(*everything)), 0
+    while not listing.done():
+        await asyncio.sleep(0)
+        turns += 1
+    assert turns > 10 and len(listing.result()[0]) <= 102, "one of each key in each of 100 index blocks"
 
 
 async def test_the_newest_version_of_a_page_with_very_many_records(tmp_path: Path):
