@@ -94,6 +94,7 @@ neon_copy_values(const struct neon_value *values, size_t count)
 
 /*
  * Compress consecutive blocks, whose raw lengths are given, and fill in their stored lengths; how many bytes that makes.
+ * A block that has a stored length already begins with its stored bytes, which are copied.
  * "out" has room for the raw bytes: a block that does not get smaller, for whatever reason, is stored as it is.
  */
 size_t
@@ -104,12 +105,17 @@ neon_pack_blocks(const uint8_t *data, struct neon_block *blocks, size_t count, u
 
 	for (struct neon_block *block = blocks; block < blocks + count; data += block->raw, used += block->stored, block++)
 	{
-		/* error codes are huge numbers */
-		size_t		stored = packer ? ZSTD_compressCCtx(packer, out + used, block->raw, data, block->raw, COMPRESSION_LEVEL) : SIZE_MAX;
+		size_t		stored = SIZE_MAX;	/* error codes are huge numbers, too */
 
-		block->stored = stored < block->raw ? (uint32_t) stored : block->raw;
-		if (block->stored == block->raw)
-			memcpy(out + used, data, block->raw);
+		if (block->stored == 0 && packer != NULL)
+			stored = ZSTD_compressCCtx(packer, out + used, block->raw, data, block->raw, COMPRESSION_LEVEL);
+		if (stored < block->raw)
+			block->stored = (uint32_t) stored;
+		else
+		{
+			block->stored = block->stored ? block->stored : block->raw;
+			memcpy(out + used, data, block->stored);
+		}
 	}
 	ZSTD_freeCCtx(packer);
 	return used;

@@ -58,14 +58,18 @@ fill_window(FileReader *reader, const LayerFile *file, uint64_t offset, size_t b
 	return true;
 }
 
-/* Read, check and decompress a block.  Up to "ahead" blocks behind it come with the same read. */
+/*
+ * Read and check a block.  "length" is its raw length to decompress it, or its stored length to copy it as it is.  Up to
+ * "ahead" blocks behind it come with the same read.
+ */
 static bool
-read_block(FileReader *reader, const LayerFile *file, const BlockTable *table, uint32_t number, uint32_t ahead, uint8_t *out)
+read_block(FileReader *reader, const LayerFile *file, const BlockTable *table, uint32_t number, uint32_t ahead, uint8_t *out,
+		   uint32_t length)
 {
 	uint64_t	offset = table->offset[number],
 				bytes = table->stored[number];
 	struct neon_value value = {.out = (uintptr_t) out,.number = number,.stored = table->stored[number],
-	.raw = table->raw[number],.crc = table->crc[number],.length = table->raw[number]};
+	.raw = length,.crc = table->crc[number],.length = length};
 
 	if (bytes == 0 || bytes > BLOCK_BYTES_MAX)
 		return false;
@@ -98,7 +102,7 @@ get_block(FileReader *reader, const LayerFile *file, enum BlockKind kind, uint32
 		if (table->raw[number] > BLOCK_BYTES_MAX)
 			return NULL;
 		block = cache_entry_new(file->number, key, table->raw[number]);
-		if (block == NULL || !read_block(reader, file, table, number, passes ? reader->neighbours : 0, block->data))
+		if (block == NULL || !read_block(reader, file, table, number, passes ? reader->neighbours : 0, block->data, block->size))
 		{
 			cache_release(block);
 			return NULL;
@@ -157,6 +161,20 @@ layer_file_collect(FileReader *reader, const LayerFile *file, Key key, uint64_t 
 	return found;
 }
 
+/* Copy a page that fills a block, without decompressing it; its stored length.  0 for any other row, and on failure. */
+uint32_t
+layer_file_copy_stored(FileReader *reader, const Row *row, uint8_t *out)
+{
+	const LayerFile *file = row->file;
+	uint32_t	number = (uint32_t) (row->place >> 32),
+				stored;
+
+	if (file == NULL || number >= file->data.count || (uint32_t) row->place != 0 || row->length != PAGE_BYTES ||
+		file->data.raw[number] != PAGE_BYTES || (stored = file->data.stored[number]) > PAGE_BYTES)
+		return 0;
+	return read_block(reader, file, &file->data, number, reader->neighbours, out, stored) ? stored : 0;
+}
+
 /* Copy the value of a row that a search of a file has found. */
 bool
 layer_file_copy(FileReader *reader, const Row *row, uint8_t *out)
@@ -170,7 +188,7 @@ layer_file_copy(FileReader *reader, const Row *row, uint8_t *out)
 		return false;
 	/* a block with one page serves no other key, and the compute keeps the page */
 	if (file->is_image && row->length == PAGE_BYTES && file->data.raw[number] == PAGE_BYTES)
-		return read_block(reader, file, &file->data, number, reader->neighbours, out);
+		return read_block(reader, file, &file->data, number, reader->neighbours, out, PAGE_BYTES);
 	block = get_block(reader, file, DATA_BLOCK, number);
 	if (block != NULL)
 		memcpy(out, block->data + offset, row->length);

@@ -44,6 +44,7 @@ typedef struct FileReader
 extern Found layer_file_collect(FileReader *reader, const LayerFile *file, Key key, uint64_t floor, uint64_t ceiling,
 								History *history);
 extern bool layer_file_copy(FileReader *reader, const Row *row, uint8_t *out);
+extern uint32_t layer_file_copy_stored(FileReader *reader, const Row *row, uint8_t *out);
 extern void file_reader_end(FileReader *reader);
 
 #endif

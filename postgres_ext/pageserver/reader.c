@@ -79,6 +79,16 @@ copy_row(Reader *reader, const Row *row, uint8_t *out)
 	return true;
 }
 
+static bool
+copy_image(Reader *reader, const Row *row, Read *read)
+{
+	if (row->length != length_of(read))
+		return false;
+	if (reader->stored != NULL && (reader->stored[read - reader->first] = layer_file_copy_stored(&reader->files, row, read->out)) != 0)
+		return true;
+	return copy_row(reader, row, read->out);
+}
+
 /* Room at the end of the frame, or NULL. */
 static uint8_t *
 frame_room(Reader *reader, size_t bytes)
@@ -168,7 +178,7 @@ begin_read(Reader *reader, Read *read, const CacheEntry *cached)
 		read->status = history->count <= 1 ? READ_MISSING : READ_LEFT;
 	else if (oldest->kind == KIND_IMAGE && history->count == 1)
 	{
-		if (oldest->length != length_of(read) || !copy_row(reader, oldest, read->out))
+		if (!copy_image(reader, oldest, read))
 			return;
 		read->status = READ_DONE;
 		if (length_of(read) != PAGE_BYTES)
@@ -261,10 +271,10 @@ reader_read(Reader *reader, Read *reads, size_t count)
 {
 	uint64_t	own = reader->oldest_era = reader->timeline->era;
 
+	reader->first = reads;
 	read_era(reader, reads, count, own);
 	if (reader->oldest_era < own && (reader->bases = calloc(count, sizeof(CacheEntry *))) != NULL)
 	{
-		reader->first = reads;
 		for (uint64_t era = reader->oldest_era; era <= own; era++)
 			read_era(reader, reads, count, era);
 		for (size_t i = 0; i < count; i++)
@@ -283,11 +293,12 @@ reader_read(Reader *reader, Read *reads, size_t count)
 }
 
 void
-timeline_read(const Timeline *timeline, Read *reads, size_t count, bool remembers, Obstacles *obstacles)
+timeline_read(const Timeline *timeline, Read *reads, size_t count, bool remembers, uint32_t *stored, Obstacles *obstacles)
 {
 	Reader		reader;
 
 	reader_begin(&reader, timeline, remembers);
+	reader.stored = stored;
 	reader_read(&reader, reads, count);
 	*obstacles = (Obstacles) {reader.snapshot.closed, reader.needs_helper};
 	reader_end(&reader);

@@ -54,6 +54,7 @@ typedef struct Reader
 	uint64_t	oldest_era;		/* that a read has needed */
 	const Read *first;
 	CacheEntry **bases;			/* for each read from "first" on, its page at the end of an earlier era; or NULL */
+	uint32_t   *stored;			/* the same for its length, if it was copied as a file stores it; NULL: decompress all */
 	EpochMember epoch;
 	Snapshot	snapshot;
 	FileReader	files;
@@ -72,7 +73,8 @@ extern void reader_end(Reader *reader);
 extern bool reader_keeps(Reader *reader, uint64_t lsn);
 extern void reader_read(Reader *reader, Read *reads, size_t count);
 
-extern void timeline_read(const Timeline *timeline, Read *reads, size_t count, bool remembers, Obstacles *obstacles);
+extern void timeline_read(const Timeline *timeline, Read *reads, size_t count, bool remembers, uint32_t *stored,
+						  Obstacles *obstacles);
 extern void timeline_read_values(const Timeline *timeline, ValueRead *reads, size_t count, uint64_t lsn, uint8_t *out,
 								 size_t room, Obstacles *obstacles);
 extern void timeline_remember(const Timeline *timeline, const Read *read, uint64_t first_lsn);

@@ -10,6 +10,9 @@ import itertools
 import logging
 import time
 from bisect import bisect_left, bisect_right
+from collections import deque
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -19,6 +22,7 @@ from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.pageserver import keys
 from neon_services.pageserver.compaction.partitions import RELATIONS_END, Partition, partitions
 from neon_services.pageserver.keys import SIZE_BLOCK
+from neon_services.pageserver.layers.block_packing import pack_blocks
 from neon_services.pageserver.layers.image import ImageLayerWriter
 from neon_services.pageserver.layers.layer import Layer, run_to_end
 from neon_services.pageserver.layers.names import LayerName
@@ -31,6 +35,7 @@ from neon_services.pageserver.timeline.timeline import Timeline
 log = logging.getLogger(__name__)
 
 _KEYS_PER_READ = 256
+_BATCHES_AT_A_TIME = 4  # so that search, redo, compression and writing overlap
 _PAGE_BYTES = 8192
 _SHRUNK, _SHRUNK_MIN_BYTES = 2, 1 << 20  # an image is made anew when it is so many times larger than its live pages
 _FSM_FORK, _VM_FORK = 1, 2
@@ -148,29 +153,40 @@ async def _write_one(timeline: Timeline, name: LayerName, key_hi: U64Array, key_
     environment = layer_map.environment
     writer = ImageLayerWriter(layer_map.directory, name, timeline.owner, sync=environment.sync, disk=environment.disk)
     threads = environment.writers
-
-    def read(first: int) -> "asyncio.Task[list[Any]]":
-        some = slice(first, first + _KEYS_PER_READ)
-        return asyncio.create_task(timeline.values_at(key_hi[some], key_lo[some], name.lsn_start))
-
-    reading = read(0)
+    batches: deque[asyncio.Task[Callable[[], None]]] = deque()
     try:
         for first in range(0, len(key_hi), _KEYS_PER_READ):
-            hi, lo = key_hi[first : first + _KEYS_PER_READ], key_lo[first : first + _KEYS_PER_READ]
-            values = await reading
-            reading = read(first + _KEYS_PER_READ)  # while these are compressed
-            values = [_usable(value, *key) for value, *key in zip(values, hi.tolist(), lo.tolist(), strict=True)]
-            present = np.array([value is not None for value in values], bool)
-            kept = [value for value in values if value is not None]
-            await run_to_end(threads, writer.add, hi[present], lo[present], kept)
+            await environment.precedence.give_way(lambda: False)
+            some = slice(first, first + _KEYS_PER_READ)
+            batches.append(asyncio.create_task(_prepare(timeline, writer, key_hi[some], key_lo[some])))
+            if len(batches) == _BATCHES_AT_A_TIME:
+                await run_to_end(threads, await batches.popleft())
+        while batches:
+            await run_to_end(threads, await batches.popleft())
         size = await run_to_end(threads, writer.finish)
     except BaseException:
         writer.abandon()
         raise
     finally:
-        reading.cancel()
-        await asyncio.gather(reading, return_exceptions=True)  # it read nothing, or another error is on its way
+        for batch in batches:
+            batch.cancel()
+        await asyncio.gather(*batches, return_exceptions=True)  # there are none, or another error is on its way
     return layer_map.written(name, size)
+
+
+async def _prepare(timeline: Timeline, writer: ImageLayerWriter, hi: U64Array, lo: U64Array) -> Callable[[], None]:
+    """Read the values of some keys; the blocking call that adds them to the layer."""
+    lsn = writer.name.lsn_start
+    if timeline.thread_reads is not None and (keys.of_relations(hi, lo) & (lo & _BLOCK != SIZE_BLOCK)).all():
+        pages, stored = np.empty((len(hi), _PAGE_BYTES), np.uint8), np.zeros(len(hi), np.uint32)
+        if not len(await timeline.thread_reads.read_pages(hi, lo, lsn, pages, remember=False, stored=stored)):
+            threads = timeline.layer_map.environment.writers
+            blocks = await run_to_end(threads, pack_blocks, pages.data, np.full(len(hi), _PAGE_BYTES), stored)
+            return partial(writer.add_stored, hi, lo, blocks)
+    values = await timeline.values_at(hi, lo, lsn)
+    values = [_usable(value, *key) for value, *key in zip(values, hi.tolist(), lo.tolist(), strict=True)]
+    present = np.array([value is not None for value in values], bool)
+    return partial(writer.add, hi[present], lo[present], [value for value in values if value is not None])
 
 
 def _usable(value: Any, key_hi: int, key_lo: int) -> bytes | None:

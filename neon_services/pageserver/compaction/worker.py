@@ -43,7 +43,8 @@ class Worker:
     def call(self, call: Callable[..., T], *arguments: Any) -> T:
         """What the function answers; its exceptions are raised here. Raises WorkerFailed."""
         command = [sys.executable, "-m", __name__, str(os.getpid())]
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as self._process:
+        environment = os.environ | {"OPENBLAS_NUM_THREADS": "1"}  # or importing numpy spins a thread on every CPU
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as self._process:
             if self._given_up:
                 self._process.kill()
             answer = self._communicate(self._process, call.__name__, pickle.dumps((call, arguments)))

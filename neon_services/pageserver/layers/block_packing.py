@@ -31,11 +31,11 @@ class StoredBlocks:
         return table
 
 
-def pack_blocks(data: bytes | memoryview, lengths: np.ndarray) -> StoredBlocks:
-    """``data`` is blocks of these lengths, one after another."""
+def pack_blocks(data: bytes | memoryview, lengths: np.ndarray, stored: U32Array | int = 0) -> StoredBlocks:
+    """``data`` is blocks of these lengths, one after another. One with a ``stored`` length is compressed already."""
     source = np.frombuffer(data, np.uint8)
-    assert lengths.sum() == len(source) and (lengths >= 0).all()
+    assert lengths.sum() == len(source) and (lengths >= stored).all()
     table, out = np.zeros((len(lengths), 3), np.uint32), np.empty_like(source)
-    table[:, 1] = lengths
+    table[:, 0], table[:, 1] = stored, lengths
     used = _library().neon_pack_blocks(source.ctypes.data, table.ctypes.data, len(table), out.ctypes.data)
     return StoredBlocks(out[:used], table[:, 0], table[:, 1])

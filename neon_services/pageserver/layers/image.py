@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy as np
 
 from neon_services.ground.disk import REAL_DISK, Disk
+from neon_services.pageserver.layers.block_packing import StoredBlocks
 from neon_services.pageserver.layers.format import LayerWriter
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
@@ -29,6 +30,12 @@ class ImageLayerWriter:
         kind = np.full(count, IMAGE, np.uint8)
         lengths = np.fromiter(map(len, values), np.uint32, count)
         self._writer.add(key_hi, key_lo, lsn, kind, np.arange(count), b"".join(values), lengths)
+
+    def add_stored(self, key_hi: U64Array, key_lo: U64Array, blocks: StoredBlocks) -> None:
+        """The same for values that are one block each."""
+        count = len(key_hi)
+        lsn, kind = np.full(count, self.name.lsn_start, np.uint64), np.full(count, IMAGE, np.uint8)
+        self._writer.add_stored(key_hi, key_lo, lsn, kind, (np.arange(count), np.zeros(count, np.uint32), blocks.raw), blocks)
 
     def finish(self) -> int:
         """Make the file durable under its name; its size."""

@@ -27,7 +27,7 @@ from neon_services.pageserver.layers.layer import Layer
 from neon_services.pageserver.layers.layer_map import LayerMap
 from neon_services.pageserver.layers.published import Published, fields
 from neon_services.pageserver.layers.thread_resources import ThreadResources
-from neon_services.pageserver.layers.values import NOT_INHERITED_FIELD1, IndexArray, MissingKey, U8Array, U64Array
+from neon_services.pageserver.layers.values import NOT_INHERITED_FIELD1, IndexArray, MissingKey, U8Array, U32Array, U64Array
 from neon_services.pageserver.timeline.published_view import FileTable, PublishedView
 from neon_services.pageserver.timeline.retention import Retention
 
@@ -50,7 +50,7 @@ class _Obstacles(ctypes.Structure):
 
 
 _library = bind_waldec(
-    timeline_read=(None, c_void_p, c_void_p, c_size_t, c_bool, c_void_p),
+    timeline_read=(None, c_void_p, c_void_p, c_size_t, c_bool, c_void_p, c_void_p),
     timeline_read_values=(None, c_void_p, c_void_p, c_size_t, c_uint64, c_void_p, c_size_t, c_void_p),
     timeline_remember=(None, c_void_p, c_void_p, c_uint64),
 )
@@ -147,18 +147,27 @@ class ThreadReads:
         _library().timeline_remember(self.address, read.ctypes.data, lsn)
 
     async def read_pages(
-        self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn, pages: U8Array, *, remember: bool = True
+        self,
+        key_hi: U64Array,
+        key_lo: U64Array,
+        lsn: Lsn,
+        pages: U8Array,
+        *,
+        remember: bool = True,
+        stored: U32Array | None = None,
     ) -> IndexArray:
         """Fill the rows of ``pages``; the numbers of the keys that are left, whose rows hold garbage.
 
         With ``remember``, reconstructed pages go into the cache. Raises ConfigError when no redo helper can be started.
+        With ``stored``, which is all zero, a page that a layer has as one block stays compressed, and its length goes there.
         """
+        assert stored is None or (stored.nbytes == 4 * len(key_hi) and stored.flags.c_contiguous)
         assert pages.shape == (len(key_hi), PAGE_SIZE) and pages.strides[1] == 1
         reads = np.zeros(len(key_hi), _READ_DTYPE)
         reads["key_hi"], reads["key_lo"], reads["lsn"] = key_hi, key_lo, lsn
         reads["status"] = np.where(_is_size(key_lo), _MISSING, 0)  # C would give its four bytes for a page
         reads["out"] = pages.ctypes.data + np.arange(len(reads)) * pages.strides[0]
-        await self._attempt(self._read, reads, pages, remember)
+        await self._attempt(self._read, reads, pages, remember, stored)
         return np.flatnonzero(reads["status"] != _DONE)
 
     async def _attempt(self, read: Callable[..., _Obstacles], *arguments: object) -> None:
@@ -204,10 +213,11 @@ class ThreadReads:
         _library().timeline_read_values(self.address, reads.ctypes.data, len(reads), lsn, *buffer, ctypes.byref(obstacles))
         return obstacles
 
-    def _read(self, reads: np.ndarray, _pages: U8Array, remember: bool) -> _Obstacles:
+    def _read(self, reads: np.ndarray, _pages: U8Array, remember: bool, stored: U32Array | None) -> _Obstacles:
         """Blocking. The argument ``_pages`` keeps their memory alive when the caller is cancelled."""
         obstacles = _Obstacles()
-        _library().timeline_read(self.address, reads.ctypes.data, len(reads), remember, ctypes.byref(obstacles))
+        lengths = None if stored is None else stored.ctypes.data
+        _library().timeline_read(self.address, reads.ctypes.data, len(reads), remember, lengths, ctypes.byref(obstacles))
         return obstacles
 
     async def open_layers(self) -> None:

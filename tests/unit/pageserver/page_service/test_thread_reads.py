@@ -13,7 +13,7 @@ import pytest
 
 from neon_services.ground.ids import TimelineId
 from neon_services.pageserver import keys
-from neon_services.pageserver.compaction import plan
+from neon_services.pageserver.compaction import image_creation, plan
 from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
 from neon_services.pageserver.compaction.detach import detach_from_ancestor
 from neon_services.pageserver.compaction.image_creation import create_image_layers
@@ -91,6 +91,7 @@ async def compare_values(timeline, lsn: int) -> int:
 @pytest.mark.parametrize("cache_bytes", [0, 1 << 20, 64 << 20])
 async def test_both_routes_agree_on_random_histories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cache_bytes: int):
     monkeypatch.setattr(layer_format, "INDEX_BLOCK_ROWS", 16)  # so that a history spans several
+    monkeypatch.setattr(image_creation, "_KEYS_PER_READ", 16)  # so that some batches have only pages
     rng = random.Random(seeds.current() + cache_bytes)
     conf = {**FORGETFUL, "compaction_threshold": 3, "compaction_target_size": 100_000}
     async with thread_engine(tmp_path, cache_bytes=cache_bytes, **conf) as engine:
@@ -250,6 +251,30 @@ async def test_a_corrupt_block_is_never_served_and_python_repairs_the_layer(tmp_
         assert [page for page, good in zip(found, expected, strict=True) if page != good] == [None]
         assert await timeline.get_many(*block_keys(ALL), lsn) == expected and engine.environment.damaged == 1
         assert await by_threads(timeline, ALL, lsn) == expected
+
+
+@pytest.mark.parametrize("corrupt", [False, True])
+async def test_a_new_image_layer_copies_the_blocks_of_unchanged_pages(tmp_path: Path, monkeypatch, corrupt: bool):
+    rng, copied, pack = random.Random(9), [], image_creation.pack_blocks
+    monkeypatch.setattr(image_creation, "_KEYS_PER_READ", 4)
+    async with thread_engine(tmp_path) as engine:
+        timeline = await engine.make_timeline(rng)
+        hi, lo, *_ = row(rng, TAG, 0, IMAGE)
+        write(timeline, [(hi, lo + n, IMAGE, rng.randbytes(rng.choice((0, 900, 8192))).ljust(8192)) for n in ALL])
+        old, *_ = await create_image_layers(timeline)
+        await timeline.uploads.wait()
+        lsn = write(timeline, [row(rng, TAG, 7, WAL), (hi, lo + 8, IMAGE, b"new!" * 2048), row(rng, TAG, 9, WAL)])
+        expected = await by_python(timeline, ALL, lsn)
+        if corrupt:
+            content = bytearray(old.path.read_bytes())
+            content[len(content) // 2] ^= 1
+            old.path.write_bytes(content)
+        monkeypatch.setattr(image_creation, "pack_blocks", lambda *given: copied.extend(given[2] > 0) or pack(*given))
+        await create_image_layers(timeline)
+        assert bool(engine.environment.damaged) == corrupt
+        if not corrupt:
+            assert (copied.count(False), len(copied)) == (2, BLOCKS - 4), "4 share a batch with keys that are no pages"
+        assert await by_python(timeline, ALL, lsn) == await by_threads(timeline, ALL, lsn) == expected
 
 
 def deleted_files(directory: Path) -> list[str]:
