@@ -1,4 +1,4 @@
-"""Lets a cold start go ahead of other tenants' ingest, which can catch up afterwards without delaying any commit.
+"""Lets a cold start go ahead of other tenants' ingest and image creation, which can catch up without delaying any commit.
 
 A basebackup needs dozens of turns of the event loop, and would wait for a chunk of WAL before each of them. On a host without
 an idle CPU, so would the rest of the start and the first query.
