@@ -11,6 +11,7 @@ With ``full`` (fullbackup) all relation files are in it, and a shutdown checkpoi
 """
 
 import contextlib
+import io
 import itertools
 import operator
 import re
@@ -41,6 +42,7 @@ from neon_services.pageserver.catalogs.catalog_pages import catalog_pages
 from neon_services.pageserver.catalogs.dumped_files import dumped_files
 from neon_services.pageserver.ingest.tip import decode_prepared, replication_origins
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag
+from neon_services.pageserver.layers.values import expand_ranges
 from neon_services.pageserver.page_service.gzip_stream import ZEROS, compressed
 from neon_services.pageserver.page_service.slru_repair import LAST_MEMBERS_PAGE, UsedXids, with_wrapped_members
 from neon_services.pageserver.timeline import slru
@@ -72,6 +74,7 @@ host    replication     all             ::1/128                 trust
 _SEGMENT_BLOCKS = 131072
 _READ_BLOCKS = 512
 _READ_SEGMENTS = 4
+_SMALL_BLOCKS, _READ_FORKS = 16, 64
 _ORIGINS_MAGIC = 0x1257DADE
 
 
@@ -271,6 +274,11 @@ class _Basebackup:
         """Init forks, and unlogged relations as a clean stop has left them, else empty; with ``full`` all other forks."""
         kept = self._clean_stop.unlogged
         unlogged = {tag.rel for tag in tags if tag.fork == keys.INIT_FORK}
+        if self._options.full:
+            small = {tag: sizes[tag] for tag in tags if tag.rel not in unlogged and sizes[tag] <= _SMALL_BLOCKS}
+            async for tag, content in self._small_forks(list(small.items())):
+                yield self._file(f"{directory}/{tag.file_name()}", content)
+            tags = [tag for tag in tags if tag not in small]
         for tag in tags if unlogged or self._options.full else ():
             if tag.fork == keys.INIT_FORK:
                 content = await self._blocks(tag, 0, sizes[tag])
@@ -281,7 +289,7 @@ class _Basebackup:
                     if fork in kept:
                         yield self._file(f"{directory}/{fork.file_name()}", await self._blocks(fork, 0, kept[fork]))
             elif self._options.full and tag.rel not in unlogged:
-                for first in range(0, max(sizes[tag], 1), _SEGMENT_BLOCKS):
+                for first in range(0, sizes[tag], _SEGMENT_BLOCKS):
                     last = min(first + _SEGMENT_BLOCKS, sizes[tag])
                     suffix = f".{first // _SEGMENT_BLOCKS}" if first else ""
                     yield self._member(
@@ -290,10 +298,22 @@ class _Basebackup:
                     for start in range(first, last, _READ_BLOCKS):
                         yield await self._blocks(tag, start, min(start + _READ_BLOCKS, last))
 
+    async def _small_forks(self, forks: list[tuple[RelTag, int]]) -> AsyncIterator[tuple[RelTag, bytes]]:
+        """Most catalogs have a page or two, and a read costs as much as dozens of pages."""
+        for first in range(0, len(forks), _READ_FORKS):
+            some = forks[first : first + _READ_FORKS]
+            content = io.BytesIO(await self._runs([(*keys.relation_block(tag, 0), blocks) for tag, blocks in some]))
+            for tag, blocks in some:
+                yield tag, content.read(blocks * PAGE_SIZE)
+
     async def _blocks(self, tag: RelTag, first: int, last: int) -> bytes:
-        hi, lo = keys.relation_block(tag, first)
-        numbers = np.arange(last - first, dtype=np.uint64)
-        pages = await self._timeline.get_many(np.full(len(numbers), hi, np.uint64), np.uint64(lo) + numbers, self._lsn)
+        return await self._runs([(*keys.relation_block(tag, first), last - first)])
+
+    async def _runs(self, runs: list[tuple[int, int, int]]) -> bytes:
+        """The pages of these runs, each a first key and a count."""
+        hi, lo, counts = np.array(runs, np.uint64).T
+        run, numbers = expand_ranges(np.zeros(len(runs), np.int64), counts.astype(np.int64))
+        pages = await self._timeline.get_many(hi[run], lo[run] + numbers.astype(np.uint64), self._lsn)
         for page in pages:
             if isinstance(page, Exception):
                 raise page
