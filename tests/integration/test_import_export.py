@@ -186,7 +186,7 @@ def test_refusals_name_the_cause(whole, shell, old):
     assert "password authentication failed" in said and "mistyped" not in said
     assert "project name must have" in shell.run(line.replace("refused", "''"), 1)
     make_directory(whole.base / "space")
-    slots = "select pg_create_physical_replication_slot('s' || n) from generate_series(1, 10) n"
+    slots = "select pg_create_physical_replication_slot('s' || n) from generate_series(1, 20) n"
     for change, undo, reason in (
         (f"create tablespace fast location '{whole.base}/space'", "drop tablespace fast", "tablespaces (fast)"),
         ("create role cloud_admin", "drop role cloud_admin", "has a role cloud_admin"),
