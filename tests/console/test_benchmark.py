@@ -10,6 +10,6 @@ pytestmark = [pytest.mark.long]
 
 
 def test_the_benchmark_prints_its_rows():
-    command = documented("python -m tests.benchmarks.bench_console", {"40": 3})
+    command = documented("python -m tests.benchmarks.bench_console", {"1000": 3})
     printed = subprocess.check_output(f"{command} --rows 1000", shell=True, cwd=REPOSITORY, text=True)
     assert "1,000 rows in the editor" in printed and "the tree of 3 branches" in printed
