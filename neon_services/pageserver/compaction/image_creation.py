@@ -35,7 +35,7 @@ from neon_services.pageserver.timeline.timeline import Timeline
 log = logging.getLogger(__name__)
 
 _KEYS_PER_READ = 256
-_BATCHES_AT_A_TIME = 4  # so that search, redo, compression and writing overlap
+_BATCHES_AT_A_TIME = 4  # so that reading, compression and writing overlap
 _PAGE_BYTES = 8192
 _SHRUNK, _SHRUNK_MIN_BYTES = 2, 1 << 20  # an image is made anew when it is so many times larger than its live pages
 _FSM_FORK, _VM_FORK = 1, 2
@@ -154,11 +154,12 @@ async def _write_one(timeline: Timeline, name: LayerName, key_hi: U64Array, key_
     writer = ImageLayerWriter(layer_map.directory, name, timeline.owner, sync=environment.sync, disk=environment.disk)
     threads = environment.writers
     batches: deque[asyncio.Task[Callable[[], None]]] = deque()
+    reading = asyncio.Lock()  # several batches would take all redo helpers from the tenant's queries
     try:
         for first in range(0, len(key_hi), _KEYS_PER_READ):
             await environment.precedence.give_way(lambda: False)
             some = slice(first, first + _KEYS_PER_READ)
-            batches.append(asyncio.create_task(_prepare(timeline, writer, key_hi[some], key_lo[some])))
+            batches.append(asyncio.create_task(_prepare(timeline, writer, key_hi[some], key_lo[some], reading)))
             if len(batches) == _BATCHES_AT_A_TIME:
                 await run_to_end(threads, await batches.popleft())
         while batches:
@@ -174,16 +175,21 @@ async def _write_one(timeline: Timeline, name: LayerName, key_hi: U64Array, key_
     return layer_map.written(name, size)
 
 
-async def _prepare(timeline: Timeline, writer: ImageLayerWriter, hi: U64Array, lo: U64Array) -> Callable[[], None]:
+async def _prepare(
+    timeline: Timeline, writer: ImageLayerWriter, hi: U64Array, lo: U64Array, reading: asyncio.Lock
+) -> Callable[[], None]:
     """Read the values of some keys; the blocking call that adds them to the layer."""
     lsn = writer.name.lsn_start
     if timeline.thread_reads is not None and (keys.of_relations(hi, lo) & (lo & _BLOCK != SIZE_BLOCK)).all():
         pages, stored = np.empty((len(hi), _PAGE_BYTES), np.uint8), np.zeros(len(hi), np.uint32)
-        if not len(await timeline.thread_reads.read_pages(hi, lo, lsn, pages, remember=False, stored=stored)):
+        async with reading:
+            left = await timeline.thread_reads.read_pages(hi, lo, lsn, pages, remember=False, stored=stored)
+        if not len(left):
             threads = timeline.layer_map.environment.writers
             blocks = await run_to_end(threads, pack_blocks, pages.data, np.full(len(hi), _PAGE_BYTES), stored)
             return partial(writer.add_stored, hi, lo, blocks)
-    values = await timeline.values_at(hi, lo, lsn)
+    async with reading:
+        values = await timeline.values_at(hi, lo, lsn)
     values = [_usable(value, *key) for value, *key in zip(values, hi.tolist(), lo.tolist(), strict=True)]
     present = np.array([value is not None for value in values], bool)
     return partial(writer.add, hi[present], lo[present], [value for value in values if value is not None])

@@ -202,7 +202,7 @@ class LayerWriter:
         weights[value[np.asarray(key_hi) >> np.uint64(56) == _SLRU_FIELD1]] //= _SLRU_BLOCK_FACTOR
         begins_block = np.diff((np.cumsum(weights) - weights) // self._target, prepend=-1) != 0
         is_page = weights == IMAGE_BLOCK_BYTES  # alone in its block, it goes into later image layers without being unpacked
-        begins_block[1:] |= is_page[1:] | is_page[:-1]
+        begins_block[np.searchsorted(starts, starts[is_page])] = True
         first, number = np.flatnonzero(begins_block), np.cumsum(begins_block) - 1
         blocks = pack_blocks(data, np.diff(starts[first], append=len(data)))
         offset = starts - starts[first][number]

@@ -125,6 +125,14 @@ async def test_shared_bytes_are_written_once(tmp_path: Path):
     assert await file.fetch(hits.position, hits.length, THREADS) == [record] * n
 
 
+def test_a_page_has_its_own_block_and_leaves_no_empty_one(tmp_path: Path):
+    name, values = LayerName.image(0, KEY_MAX, 500), [b"abc", bytes(8192), b"", bytes(8192), b"de", b"", bytes(8192)]
+    writer = ImageLayerWriter(tmp_path, name, OWNER, sync=False)
+    writer.add(np.zeros(7, np.uint64), np.arange(7, dtype=np.uint64), values)
+    writer.finish()
+    assert open_layer(tmp_path / name.local(1), name).data_sizes.tolist() == [3, 8192, 8192, 2, 8192]
+
+
 def small_files(tmp_path: Path) -> list[tuple[LayerName, Path]]:
     layer, _ = random_layer(random.Random(9), 60, 10)
     delta, _ = write_level0(layer, tmp_path, OWNER, sync=False)
