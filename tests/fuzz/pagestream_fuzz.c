@@ -177,7 +177,7 @@ main(int argc, char **argv)
 	LayerSlot	slot = {.file = &layer.file};
 	LayerEntry	entry = {8, LSN, &slot};
 	View		view = {.cutoff_lsn = 1000,.starts = (const uint64_t[]) {0, 1, 1},.entries = &entry};
-	Timeline	timeline = {0, &view, LSN, cache_new(200000), cache_new(100000), redo_pool_new(1000)};
+	Timeline	timeline = {0, &view, LSN, cache_new(200000), cache_new(100000), redo_pool_new(1000), 0, NULL};
 	PagestreamStatistics statistics = {0};
 
 	srand(argc > 1 ? (unsigned) atol(argv[1]) : 1);
