@@ -519,10 +519,12 @@ neon_fetched_run_done(BlockNumber block, uint32 count)
 	current_stream->next = block + count;
 }
 
-/* The page is in a buffer.  To install it can wait until there is nothing better to do. */
+/* The page is in a buffer.  To install it can wait until there is nothing better to do, or until the next one is read. */
 void
 neon_fetched_page_read(void)
 {
+	if (SLOT(current_run)->state != SLOT_READ)
+		(void) install_read_page();
 	SLOT(current_run)->state = SLOT_READ;
 }
 

@@ -590,6 +590,21 @@ def test_what_was_read_ahead_is_not_fetched_again(compute: Database) -> None:
     assert used["waited"] < used["fetched"] / 4, used
 
 
+def test_pages_that_came_without_a_wait_are_kept(compute: Database) -> None:
+    """A session installs a page while it waits for the next one, and must do so too when it never has to wait."""
+    compute.start("-c neon.fill_delay=-1")
+    compute.query("create extension if not exists pg_prewarm")
+    blocks = "select pg_prewarm('big', '{}', 'main', b, b) from generate_series(40, 300, 32) b"
+    with compute.connect() as session:
+        session.execute(blocks.format("prefetch"))
+        session.execute("select pg_prewarm('big', 'read', 'main', 1, 1)")  # answers come in order
+        before = map_counters(compute)
+        read = len(session.execute(blocks.format("read")).fetchall())
+        after = map_counters(compute)
+    assert after["waited"] == before["waited"]
+    assert after["installed"] - before["installed"] >= read - 1
+
+
 _FULL_DISK = """
 #include <sys/statvfs.h>
 #include <unistd.h>
