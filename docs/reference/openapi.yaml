@@ -2971,6 +2971,7 @@ components:
         current_state:
           type: string
           enum: [active, idle]
+          description: It is idle from the moment when a suspension begins.
         disabled: {type: boolean}
         autoscaling_limit_max_cu: {type: number, description: 'CPU and memory limit, in compute units. Defaults to 1.'}
         autoscaling_limit_min_cu: {type: number, description: 'Guaranteed CPU and memory, in compute units. Nothing is reserved unless

@@ -160,9 +160,10 @@ def test_idle_clients_do_not_keep_an_endpoint_awake_and_the_pooler_comes_back(wh
         poolers = [project.pooler_pid()] if HAS_POOLER else []
         whole.decide(lambda state: _set_timeout(state, project.id, 3))
         wait_until(lambda: project.endpoint()["current_state"] == "idle", "the suspension", 60)
+        assert select.select([idle], [], [], 60)[0], "the session stays open"  # the state changes when the stop begins
         with pytest.raises(psycopg.OperationalError):
             idle.execute("select 1")
-    assert not any(Path(f"/proc/{pid}").exists() for pid in poolers)
+    wait_until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in poolers), "the end of PgBouncer")
     assert project.connects_as_expected()
 
 

@@ -658,7 +658,7 @@ schemas:
     host: string The host name that clients connect to.
     proxy_host: *zone
     type: string read_write or read_only.
-    current_state: active|idle
+    current_state: active|idle It is idle from the moment when a suspension begins.
     disabled: boolean
     autoscaling_limit_max_cu: *units
     autoscaling_limit_min_cu: *minimum
