@@ -23,6 +23,8 @@ extern size_t ZSTD_freeCCtx(ZSTD_CCtx *context);
 extern size_t ZSTD_compressCCtx(ZSTD_CCtx *context, void *out, size_t room, const void *data, size_t size, int level);
 
 #define COMPRESSION_LEVEL 1
+#define FAST_LEVEL (-1)			/* without Huffman coding, whose tables take half of the time for so small a block */
+#define PAGE_BYTES 8192
 
 static _Thread_local ZSTD_DCtx *context;
 static _Thread_local uint8_t *scratch;
@@ -96,9 +98,10 @@ neon_copy_values(const struct neon_value *values, size_t count)
  * Compress consecutive blocks, whose raw lengths are given, and fill in their stored lengths; how many bytes that makes.
  * A block that has a stored length already begins with its stored bytes, which are copied.
  * "out" has room for the raw bytes: a block that does not get smaller, for whatever reason, is stored as it is.
+ * "fast" does not apply to a block of one page, which image layers will take over.
  */
 size_t
-neon_pack_blocks(const uint8_t *data, struct neon_block *blocks, size_t count, uint8_t *out)
+neon_pack_blocks(const uint8_t *data, struct neon_block *blocks, size_t count, bool fast, uint8_t *out)
 {
 	ZSTD_CCtx  *packer = ZSTD_createCCtx();
 	size_t		used = 0;
@@ -106,9 +109,10 @@ neon_pack_blocks(const uint8_t *data, struct neon_block *blocks, size_t count, u
 	for (struct neon_block *block = blocks; block < blocks + count; data += block->raw, used += block->stored, block++)
 	{
 		size_t		stored = SIZE_MAX;	/* error codes are huge numbers, too */
+		int			level = fast && block->raw != PAGE_BYTES ? FAST_LEVEL : COMPRESSION_LEVEL;
 
 		if (block->stored == 0 && packer != NULL)
-			stored = ZSTD_compressCCtx(packer, out + used, block->raw, data, block->raw, COMPRESSION_LEVEL);
+			stored = ZSTD_compressCCtx(packer, out + used, block->raw, data, block->raw, level);
 		if (stored < block->raw)
 			block->stored = (uint32_t) stored;
 		else

@@ -4,6 +4,7 @@
 #ifndef NEON_BLOCKS_H
 #define NEON_BLOCKS_H
 
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
@@ -28,7 +29,7 @@ struct neon_block
 };
 
 extern size_t neon_copy_values(const struct neon_value *values, size_t count);
-extern size_t neon_pack_blocks(const uint8_t *data, struct neon_block *blocks, size_t count, uint8_t *out);
+extern size_t neon_pack_blocks(const uint8_t *data, struct neon_block *blocks, size_t count, bool fast, uint8_t *out);
 extern void neon_checksum_blocks(const uint8_t *stored, struct neon_block *blocks, const uint32_t *numbers, size_t count);
 
 #endif

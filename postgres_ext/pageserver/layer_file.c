@@ -26,35 +26,36 @@ file_reader_end(FileReader *reader)
 {
 	cache_release(reader->held[DATA_BLOCK]);
 	cache_release(reader->held[INDEX_BLOCK]);
-	free(reader->window);
+	free(reader->windows[0].data);
+	free(reader->windows[1].data);
 }
 
 static bool
-fill_window(FileReader *reader, const LayerFile *file, uint64_t offset, size_t bytes)
+fill_window(Window *window, const LayerFile *file, uint64_t offset, size_t bytes)
 {
 	int			descriptor = (int) file->descriptor;
 	struct iovec part;
 
-	reader->window_bytes = 0;
-	if (bytes > reader->window_capacity)
+	window->bytes = 0;
+	if (bytes > window->capacity)
 	{
-		free(reader->window);
-		reader->window = malloc(2 * bytes);
-		reader->window_capacity = reader->window ? 2 * bytes : 0;
-		if (reader->window == NULL)
+		free(window->data);
+		window->data = malloc(2 * bytes);
+		window->capacity = window->data ? 2 * bytes : 0;
+		if (window->data == NULL)
 			return false;
 	}
-	part = (struct iovec) {.iov_base = reader->window,.iov_len = bytes};
+	part = (struct iovec) {.iov_base = window->data,.iov_len = bytes};
 	if (preadv2(descriptor, &part, 1, (off_t) offset, RWF_NOWAIT) != (ssize_t) bytes)
 	{
-		if (pread(descriptor, reader->window, bytes, (off_t) offset) != (ssize_t) bytes)
+		if (pread(descriptor, window->data, bytes, (off_t) offset) != (ssize_t) bytes)
 			return false;
 		/* random reads come near this place again, and its surroundings cost a disk little more than the block alone */
 		(void) posix_fadvise(descriptor, (off_t) (offset - offset % AROUND_BYTES), AROUND_BYTES, POSIX_FADV_WILLNEED);
 	}
-	reader->window_file = file->number;
-	reader->window_offset = offset;
-	reader->window_bytes = bytes;
+	window->file = file->number;
+	window->offset = offset;
+	window->bytes = bytes;
 	return true;
 }
 
@@ -68,20 +69,21 @@ read_block(FileReader *reader, const LayerFile *file, const BlockTable *table, u
 {
 	uint64_t	offset = table->offset[number],
 				bytes = table->stored[number];
+	Window	   *window = &reader->windows[ahead > 0];
 	struct neon_value value = {.out = (uintptr_t) out,.number = number,.stored = table->stored[number],
 	.raw = length,.crc = table->crc[number],.length = length};
 
 	if (bytes == 0 || bytes > BLOCK_BYTES_MAX)
 		return false;
-	if (reader->window_file != file->number || offset < reader->window_offset ||
-		offset + bytes > reader->window_offset + reader->window_bytes)
+	if (window->file != file->number || offset < window->offset ||
+		offset + bytes > window->offset + window->bytes)
 	{
 		for (uint64_t next = number + UINT64_C(1); ahead-- > 0 && next < table->count && bytes + table->stored[next] <= WINDOW_BYTES;)
 			bytes += table->stored[next++];
-		if (!fill_window(reader, file, offset, bytes))
+		if (!fill_window(window, file, offset, bytes))
 			return false;
 	}
-	value.block = (uintptr_t) (reader->window + (offset - reader->window_offset));
+	value.block = (uintptr_t) (window->data + (offset - window->offset));
 	return neon_copy_values(&value, 1) == 1;
 }
 

@@ -27,6 +27,16 @@ typedef struct LayerFile
 	const uint8_t *last_keys;
 } LayerFile;
 
+/* Stored bytes, as one read of a file gave them. */
+typedef struct Window
+{
+	uint8_t    *data;
+	size_t		capacity;
+	uint64_t	file;
+	uint64_t	offset;
+	uint64_t	bytes;
+} Window;
+
 /* What one thread keeps between reads of files. */
 typedef struct FileReader
 {
@@ -34,11 +44,7 @@ typedef struct FileReader
 	CacheEntry *held[2];		/* the last index block and data block: the next key mostly needs them again */
 	uint32_t	neighbours;		/* how many of the keys that come next follow this one: their blocks are read with its own */
 	bool		single_pass;	/* data blocks are read once and in order, so they stay out of the cache */
-	uint8_t    *window;			/* stored bytes, as the last read gave them */
-	size_t		window_capacity;
-	uint64_t	window_file;
-	uint64_t	window_offset;
-	uint64_t	window_bytes;
+	Window		windows[2];		/* the second is read ahead: the records of one page must not displace the next pages */
 } FileReader;
 
 extern Found layer_file_collect(FileReader *reader, const LayerFile *file, Key key, uint64_t floor, uint64_t ceiling,

@@ -59,19 +59,17 @@ skip(Cursor *cursor, uint32_t len)
 
 /* The image part of a block header; adds the image's bytes to *data_len. */
 static bool
-take_image_header(Cursor *cursor, uint8_t *flags, uint64_t *data_len)
+take_image_header(Cursor *cursor, BlockImage *image, uint8_t *flags, uint64_t *data_len)
 {
-	uint16_t	image_len;
-	uint8_t		image_info;
-
-	if (!take(cursor, &image_len, sizeof(image_len)) || !skip(cursor, sizeof(uint16_t)) ||
-		!take(cursor, &image_info, sizeof(image_info)))
+	if (!take(cursor, &image->length, sizeof(image->length)) || !take(cursor, &image->hole_offset, sizeof(image->hole_offset)) ||
+		!take(cursor, &image->info, sizeof(image->info)))
 		return false;
-	if (BKPIMAGE_COMPRESSED(image_info) && (image_info & BKPIMAGE_HAS_HOLE) && !skip(cursor, sizeof(uint16_t)))
+	if (BKPIMAGE_COMPRESSED(image->info) && (image->info & BKPIMAGE_HAS_HOLE) && !skip(cursor, sizeof(uint16_t)))
 		return false;
-	*data_len += image_len;
+	image->offset = (uint32_t) *data_len;
+	*data_len += image->length;
 	*flags |= REF_IMAGE;
-	if (image_info & BKPIMAGE_APPLY)
+	if (image->info & BKPIMAGE_APPLY)
 		*flags |= REF_FPI;
 	return true;
 }
@@ -105,13 +103,13 @@ parse_block(Cursor *cursor, uint8_t id, ParsedRecord *parsed, RelationId *relati
 		return "block ids out of order";
 	if (!take(cursor, &fork_flags, sizeof(fork_flags)) || !take(cursor, &block_data_len, sizeof(block_data_len)))
 		return "truncated block header";
-	*data_len += block_data_len;
 	if (fork_flags & BKPBLOCK_HAS_DATA)
 		flags |= REF_DATA;
 	if (fork_flags & BKPBLOCK_WILL_INIT)
 		flags |= REF_WILL_INIT;
-	if ((fork_flags & BKPBLOCK_HAS_IMAGE) && !take_image_header(cursor, &flags, data_len))
+	if ((fork_flags & BKPBLOCK_HAS_IMAGE) && !take_image_header(cursor, &parsed->images[parsed->nrefs], &flags, data_len))
 		return "truncated image header";
+	*data_len += block_data_len;
 	if (!(fork_flags & BKPBLOCK_SAME_REL))
 	{
 		if (!take(cursor, relation, sizeof(*relation)))
@@ -315,6 +313,7 @@ parse_record(const uint8_t *raw, uint32_t len, ParsedRecord *parsed)
 	if ((problem = parse_headers(&cursor, parsed)) != NULL)
 		return problem;
 	memcpy(&header, raw, SizeOfXLogRecord);
+	parsed->headers_len = len - cursor.left;
 	parsed->main_off = len - parsed->main_len;
 	add_implied(raw, &header, parsed);
 	return NULL;

@@ -12,13 +12,23 @@
 /* at most every block id, plus the map pages of an update's two heap blocks */
 #define MAX_REFS_PER_RECORD (33 + 2)
 
+typedef struct BlockImage
+{
+	uint32_t	offset;			/* from the end of the record's headers */
+	uint16_t	length;
+	uint16_t	hole_offset;
+	uint8_t		info;			/* BKPIMAGE_* */
+} BlockImage;
+
 typedef struct ParsedRecord
 {
+	uint32_t	headers_len;
 	uint32_t	main_off;
 	uint32_t	main_len;
 	uint32_t	toplevel_xid;
 	uint32_t	nrefs;
 	RefRow		refs[MAX_REFS_PER_RECORD];	/* end_lsn, rec and rmid are left to the caller */
+	BlockImage	images[MAX_REFS_PER_RECORD];	/* of the refs that have REF_IMAGE */
 } ParsedRecord;
 
 /* NULL, or what is wrong with the record. */

@@ -74,6 +74,8 @@ extern void waldec_result(const WalDec *dec, WalDecResult *result);
 extern void waldec_consume(WalDec *dec);
 extern const char *waldec_error(const WalDec *dec);
 extern int	waldec_pg_version_num(void);
+extern void waldec_restore_pages(const uint8_t *blob, const RecRow *records, const RefRow *refs, size_t count, uint8_t *pages,
+								 bool *restored);
 
 extern WalStream *walscan_new(uint64_t start_lsn, uint32_t segment_size);
 extern void walscan_free(WalStream *stream);

@@ -163,6 +163,22 @@ read_values(const Timeline *timeline, bool sound)
 	free(out);
 }
 
+/* Compaction takes pages as they are stored. */
+static void
+read_stored(const Timeline *timeline, bool sound)
+{
+	for (int row = 0; row < BLOCKS - 1; row++)
+	{
+		uint8_t		page[PAGE];
+		Read		read = {rows.hi[row], rows.lo[row], LSN, page, READ_LEFT};
+		uint32_t	stored = 0;
+		Obstacles	obstacles;
+
+		timeline_read(timeline, &read, 1, false, &stored, &obstacles);
+		check(stored <= PAGE && (!sound || stored == layer.stored[row]), "another stored length");
+	}
+}
+
 int
 main(int argc, char **argv)
 {
@@ -195,6 +211,7 @@ main(int argc, char **argv)
 		write_index(sound ? 0 : 1 + rand() % 200);
 		timeline.number++;
 		read_values(&timeline, sound);
+		read_stored(&timeline, sound);
 		add_helper(timeline.redo, sink);
 		check(socketpair(AF_UNIX, SOCK_STREAM, 0, ends) == 0, "no sockets");
 		check(size == 0 || write(ends[0], input, size) == (ssize_t) size, "cannot send the input");

@@ -84,10 +84,18 @@ check_refs(const RefRow *refs, const WalDecResult *result, Outcome *outcome)
 {
 	for (uint64_t i = 0; i < result->nrefs; i++)
 	{
+		uint64_t	page[1024];
+		bool		restored;
+
 		require(refs[i].rec < result->nrecords, "a ref to no record");
 		require(refs[i].fork < 16, "a fork that does not fit its bits");
 		digest(&outcome->refs_digest, &refs[i].spc, 4 * sizeof(uint32_t));
 		outcome->refs_digest ^= refs[i].flags ^ ((uint64_t) refs[i].block_id << 8) ^ ((uint64_t) refs[i].fork << 16);
+		waldec_restore_pages((const uint8_t *) (uintptr_t) result->blob, (const RecRow *) (uintptr_t) result->records, &refs[i], 1,
+							 (uint8_t *) page, &restored);
+		require(!restored || refs[i].flags & REF_FPI, "a page without an image");
+		if (restored)
+			digest(&outcome->refs_digest, page, sizeof(page));
 	}
 }
 

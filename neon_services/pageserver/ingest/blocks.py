@@ -16,6 +16,7 @@ from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.tip import TipState
 from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.layers.values import IMAGE, WAL, WAL_INIT, IndexArray, U64Array, expand_ranges
+from neon_services.wal.full_pages import full_pages
 from neon_services.wal.records import REF_FPI, REF_IMPLIED_VM, REF_WILL_INIT, WalBatch
 
 GAP_BLOCKS_MAX = 1 << 22  # 32 GiB: a larger jump is a damaged record, not a relation that grows
@@ -90,14 +91,14 @@ def _put_page_rows(tip: TipState, batch: WalBatch, refs: np.ndarray, implied: np
     hi, lo = keys.block_keys(refs["spc"], refs["db"], refs["rel"], refs["fork"], refs["blk"])
     initialises = ((refs["flags"] & (REF_WILL_INIT | REF_FPI)) != 0) & ~implied
     offsets, lengths = (batch.records[column][refs["rec"]] for column in ("blob_off", "tot_len"))
-    tip.rows.put_columns(
-        hi,
-        lo,
-        refs["end_lsn"].astype(np.uint64),
-        np.where(initialises, np.uint8(WAL_INIT), np.uint8(WAL)),
-        offsets.astype(np.uint64),
-        (lengths + np.uint32(15)) & np.uint32(0xFFFF_FFF8),  # [u64 end_lsn][record] padded to 8
-    )
+    offsets = offsets.astype(np.uint64)
+    lengths = (lengths + np.uint32(15)) & np.uint32(0xFFFF_FFF8)  # [u64 end_lsn][record] padded to 8
+    kinds = np.where(initialises, np.uint8(WAL_INIT), np.uint8(WAL))
+    whole, pages = full_pages(batch, refs)
+    if pages:
+        kinds[whole], lengths[whole] = IMAGE, keys.PAGE_SIZE
+        offsets[whole] = tip.rows.add_data(pages) + np.arange(len(whole)) * keys.PAGE_SIZE
+    tip.rows.put_columns(hi, lo, refs["end_lsn"].astype(np.uint64), kinds, offsets, lengths)
 
 
 @dataclass(slots=True)

@@ -9,10 +9,13 @@ import numpy as np
 
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.keys import Halves
+from neon_services.pageserver.layers.gather import gather
 from neon_services.pageserver.layers.native_records import ZERO_PAGE
+from neon_services.pageserver.layers.row_order import number_pairs
 from neon_services.pageserver.layers.values import IMAGE, TOMBSTONE, U8Array, U32Array, U64Array, ValueBatch
 
 _NO_U64: U64Array = np.empty(0, np.uint64)
+_USED_MIN = 0.7  # else the open layer gets only the bytes that rows name: not the other parts of a batch, nor full-page records
 
 
 class RowBuilder:
@@ -92,4 +95,9 @@ class RowBuilder:
         if not self._columns:
             return ValueBatch(_NO_U64, _NO_U64, _NO_U64, np.empty(0, np.uint8), _NO_U64, np.empty(0, np.uint32), b"")
         hi, lo, lsn, kind, offset, length = (np.concatenate(column) for column in zip(*self._columns, strict=True))
-        return ValueBatch(hi, lo, lsn, kind, offset, length, b"".join(self._data))
+        if length.sum(dtype=np.uint64) >= self._size * _USED_MIN:
+            return ValueBatch(hi, lo, lsn, kind, offset, length, b"".join(self._data))
+        used, value = number_pairs(offset, length)
+        data = gather([np.frombuffer(b"".join(self._data), np.uint8)], np.zeros_like(used), offset[used], length[used])
+        starts = np.cumsum(length[used], dtype=np.uint64) - length[used]
+        return ValueBatch(hi, lo, lsn, kind, starts[value], length, data)

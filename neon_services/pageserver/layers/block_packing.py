@@ -1,6 +1,6 @@
 """Compression and checksums of many data blocks of a layer file in one C call (postgres_ext/pageserver/blocks.h)."""
 
-from ctypes import c_size_t, c_void_p
+from ctypes import c_bool, c_size_t, c_void_p
 from dataclasses import dataclass
 
 import numpy as np
@@ -9,7 +9,7 @@ from neon_services.ground.libraries import bind_waldec
 from neon_services.pageserver.layers.values import U8Array, U32Array
 
 _library = bind_waldec(
-    neon_pack_blocks=(c_size_t, c_void_p, c_void_p, c_size_t, c_void_p),
+    neon_pack_blocks=(c_size_t, c_void_p, c_void_p, c_size_t, c_bool, c_void_p),
     neon_checksum_blocks=(None, c_void_p, c_void_p, c_void_p, c_size_t),
 )
 
@@ -31,11 +31,14 @@ class StoredBlocks:
         return table
 
 
-def pack_blocks(data: bytes | memoryview, lengths: np.ndarray, stored: U32Array | int = 0) -> StoredBlocks:
-    """``data`` is blocks of these lengths, one after another. One with a ``stored`` length is compressed already."""
+def pack_blocks(data: bytes | memoryview, lengths: np.ndarray, stored: U32Array | int = 0, fast: bool = False) -> StoredBlocks:
+    """``data`` is blocks of these lengths, one after another. One with a ``stored`` length is compressed already.
+
+    ``fast`` trades size for the speed of both compression and decompression.
+    """
     source = np.frombuffer(data, np.uint8)
     assert lengths.sum() == len(source) and (lengths >= stored).all()
     table, out = np.zeros((len(lengths), 3), np.uint32), np.empty_like(source)
     table[:, 0], table[:, 1] = stored, lengths
-    used = _library().neon_pack_blocks(source.ctypes.data, table.ctypes.data, len(table), out.ctypes.data)
+    used = _library().neon_pack_blocks(source.ctypes.data, table.ctypes.data, len(table), fast, out.ctypes.data)
     return StoredBlocks(out[:used], table[:, 0], table[:, 1])

@@ -7,7 +7,7 @@ Invariant: when nothing is reported, every byte of the file is as it was written
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Executor
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,7 +31,7 @@ from neon_services.pageserver.layers.format import (
     corrupt,
 )
 from neon_services.pageserver.layers.names import LayerName
-from neon_services.pageserver.layers.values import U64Array
+from neon_services.pageserver.layers.values import U32Array, U64Array
 
 _READ_BYTES = 1 << 20  # checked in one go, while nothing else runs: a fraction of a millisecond
 
@@ -47,15 +47,6 @@ class Damage:
     lost: LayerName
 
 
-@dataclass(frozen=True, slots=True)
-class _Block:
-    is_index: bool
-    number: int  # among its kind
-    offset: int
-    stored: int
-    crc: int
-
-
 async def find_damage(read: Read, name: LayerName, timeline_id: TimelineId, file_size: int) -> list[Damage]:
     """All damage of the file that the index says to be so long. Raises what ``read`` raises."""
     try:
@@ -65,20 +56,17 @@ async def find_damage(read: Read, name: LayerName, timeline_id: TimelineId, file
     damage: list[Damage] = []
     bad_data: set[int] = set()
     hull = _Hull(name, directory)
-    for group in _groups(_blocks(directory)):
-        start = group[0].offset
-        content = memoryview(await read(start, group[-1].offset + group[-1].stored))
-        for block in group:
-            piece = content[block.offset - start : block.offset - start + block.stored]
-            if len(piece) == block.stored and crc32c(piece, block.number) == block.crc:
-                if block.is_index and bad_data:
-                    hull.add(bytes(piece), block.number, bad_data)
-            elif block.is_index:
-                keys = directory.first_key[block.number], directory.last_key[block.number] + 1
-                lost = LayerName(*keys, name.lsn_start, name.lsn_end, name.is_image)
-                damage.append(Damage(f"index block {block.number} at byte {block.offset} fails its checksum", lost))
-            else:
-                bad_data.add(block.number)
+    async for numbers, good, _ in _checked(read, directory.data_offset, directory.data_stored, directory.data_crc):
+        bad_data.update(numbers[~good].tolist())
+    offset, stored = directory.index_offset, directory.index_stored
+    async for numbers, good, content in _checked(read, offset, stored, directory.index_crc):
+        for number in numbers[~good].tolist():
+            keys = directory.first_key[number], directory.last_key[number] + 1
+            lost = LayerName(*keys, name.lsn_start, name.lsn_end, name.is_image)
+            damage.append(Damage(f"index block {number} at byte {offset[number]} fails its checksum", lost))
+        for number in numbers[good].tolist() if bad_data else ():
+            at = int(offset[number] - offset[numbers[0]])
+            hull.add(content[at : at + int(stored[number])], number, bad_data)
     for number in sorted(bad_data):
         what = f"data block {number} at byte {int(directory.data_offset[number])} fails its checksum"
         damage.append(Damage(what, hull.of(number)))
@@ -110,27 +98,25 @@ async def _read_directory(read: Read, name: LayerName, timeline_id: TimelineId, 
     return Directory.unpack(stored, footer, where)
 
 
-def _blocks(directory: Directory) -> Iterator[_Block]:
-    """In the order of the file."""
-    data = directory.data_offset, directory.data_stored, directory.data_crc
-    index = directory.index_offset, directory.index_stored, directory.index_crc
-    for is_index, columns in ((False, data), (True, index)):
-        for number, place in enumerate(zip(*(column.tolist() for column in columns), strict=True)):
-            yield _Block(is_index, number, *place)
+async def _checked(
+    read: Read, offset: U64Array, stored: U32Array, crc: U32Array
+) -> AsyncIterator[tuple[np.ndarray, np.ndarray, bytes]]:
+    """Consecutive blocks, one read at a time: their numbers, which of them are intact, and their bytes."""
+    ends, first = offset + stored, 0
+    while first < len(offset):
+        last = max(first + 1, int(np.searchsorted(ends, offset[first] + np.uint64(_READ_BYTES), "right")))
+        start, end, numbers = int(offset[first]), int(ends[last - 1]), np.arange(first, last)
+        content = await read(start, end)
+        is_whole = ends[numbers] <= start + len(content)
+        yield numbers, is_whole & (_checksums(content, stored[numbers], numbers) == crc[numbers]), content
+        first = last
 
 
-def _groups(blocks: Iterator[_Block]) -> Iterator[list[_Block]]:
-    """Neighbours that are read together."""
-    group: list[_Block] = []
-    size = 0
-    for block in blocks:
-        if group and size + block.stored > _READ_BYTES:
-            yield group
-            group, size = [], 0
-        group.append(block)
-        size += block.stored
-    if group:
-        yield group
+def _checksums(content: bytes, stored: U32Array, numbers: np.ndarray) -> U32Array:
+    """Without our C library, which the scrubber's host may not have."""
+    edges = [0, *np.cumsum(stored).tolist()]
+    pieces = map(content.__getitem__, map(slice, edges, edges[1:]))
+    return np.fromiter(map(crc32c, pieces, numbers.tolist()), np.uint32, len(numbers))
 
 
 class _Hull:

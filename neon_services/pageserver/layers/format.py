@@ -20,6 +20,7 @@ Invariant: the file appears under its name only when whole and synced.
 
 import contextlib
 import struct
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +42,7 @@ INDEX_BLOCK_ROWS = 4096
 DELTA_BLOCK_BYTES = 8 * 1024  # a random read decompresses one in each layer; 32 KiB would compress 5 to 25 % better
 IMAGE_BLOCK_BYTES = 8 * 1024  # a page of its own: a random page read decompresses nothing else
 _SLRU_FIELD1, _SLRU_BLOCK_FACTOR = 1, 8  # SLRUs are read whole, and larger blocks decompress twice as fast
+_BLOCKS_AT_A_TIME = 256  # malloc reuses buffers of this size; larger ones cost a page fault for every 4 KiB
 _TEMP_SUFFIX = ".___temp"
 
 HEADER_MAGIC = b"NEONLYR1"
@@ -196,6 +198,20 @@ class LayerWriter:
         lengths: U32Array,
     ) -> None:
         """Add rows. ``data`` holds values of these lengths one after another; ``value[i]`` is the number of row i's value."""
+        edges = np.concatenate(([0], np.cumsum(lengths, dtype=np.int64)))
+        self.add_from(key_hi, key_lo, lsn, kind, value, lambda x: memoryview(data)[edges[x.start] : edges[x.stop]], lengths)
+
+    def add_from(
+        self,
+        key_hi: U64Array,
+        key_lo: U64Array,
+        lsn: U64Array,
+        kind: U8Array,
+        value: IndexArray,
+        read: Callable[[slice], memoryview],
+        lengths: U32Array,
+    ) -> None:
+        """As ``add``; ``read`` gives a range of the values at a time."""
         ends = np.cumsum(lengths, dtype=np.int64)
         starts = ends - lengths
         weights = np.array(lengths, np.int64)
@@ -204,9 +220,12 @@ class LayerWriter:
         is_page = weights == IMAGE_BLOCK_BYTES  # alone in its block, it goes into later image layers without being unpacked
         begins_block[np.searchsorted(starts, starts[is_page])] = True
         first, number = np.flatnonzero(begins_block), np.cumsum(begins_block) - 1
-        blocks = pack_blocks(data, np.diff(starts[first], append=len(data)))
         offset = starts - starts[first][number]
-        self.add_stored(key_hi, key_lo, lsn, kind, (number[value], offset[value], np.asarray(lengths)[value]), blocks)
+        self._add_rows(key_hi, key_lo, lsn, kind, number[value] + self._block_count, offset[value], np.asarray(lengths)[value])
+        sizes, edges = np.diff(starts[first], append=ends[-1:]), np.append(first, len(lengths))
+        for begin in range(0, len(first), _BLOCKS_AT_A_TIME):
+            end = min(begin + _BLOCKS_AT_A_TIME, len(first))
+            self._add_blocks(pack_blocks(read(slice(edges[begin], edges[end])), sizes[begin:end], 0, not self.name.is_image))
 
     def add_stored(
         self,
@@ -219,13 +238,19 @@ class LayerWriter:
     ) -> None:
         """Add rows whose values are in these blocks. ``places`` are the number of the block there, offset and length."""
         block, offset, length = places
+        self._add_rows(key_hi, key_lo, lsn, kind, block + self._block_count, offset, length)
+        self._add_blocks(blocks)
+
+    def _add_blocks(self, blocks: StoredBlocks) -> None:
         first, self._block_count = self._block_count, self._block_count + len(blocks.stored)
         self._blocks.append(blocks.directory(np.arange(first, self._block_count)))
         self._file.write(blocks.content.data)
-        for (column, dtype), values in zip(COLUMNS, (key_hi, key_lo, lsn, block + first, offset, length, kind), strict=True):
+
+    def _add_rows(self, key_hi: U64Array, key_lo: U64Array, lsn: U64Array, kind: U8Array, *places: np.ndarray) -> None:
+        for (column, dtype), values in zip(COLUMNS, (key_hi, key_lo, lsn, *places, kind), strict=True):
             self._columns[column].append(np.asarray(values).astype(dtype, copy=False))
-        self.rows += len(block)
-        self._waiting += len(block)
+        self.rows += len(lsn)
+        self._waiting += len(lsn)
         if self._waiting >= INDEX_BLOCK_ROWS:
             self._write_index_blocks(self._waiting // INDEX_BLOCK_ROWS * INDEX_BLOCK_ROWS)
 

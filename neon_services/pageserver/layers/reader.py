@@ -53,7 +53,7 @@ from neon_services.pageserver.layers.values import (
 
 _DATA, _INDEX = 0, 1
 _NEWEST_BLOCKS = 4  # of a key's index blocks are looked through before the others
-_SCANNED_BLOCKS = 8  # then other tenants get the event loop: the index of a large delta takes a second to decompress
+_SCANNED_BLOCKS = 8  # then other tenants get the event loop: the index of a large delta is slow to decompress
 _SCANNED_FAR_BLOCKS = 128  # each step waits for the bucket
 _READ_BYTES_MAX = 1 << 20  # neighbouring blocks are read together up to this
 _LOW_HALF = 0xFFFF_FFFF_FFFF_FFFF

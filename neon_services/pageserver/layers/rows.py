@@ -5,6 +5,7 @@ Invariant: rows of one key at one LSN keep the order in which they were ingested
 
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -98,5 +99,12 @@ def write_rows(writer: LayerWriter, rows: Rows, buffers: Sequence[U8Array]) -> N
         part = rows.take(slice(begin, begin + _ROWS_PER_PASS))
         used, value = number_pairs(part.position, part.length)
         position, lengths = part.position[used], part.length[used]
-        data = gather(buffers, (position >> _BUFFER_SHIFT).astype(np.int64), position & _OFFSET_MASK, lengths)
-        writer.add(part.key_hi, part.key_lo, part.lsn, part.kind, value, data.data, lengths)
+        writer.add_from(
+            part.key_hi, part.key_lo, part.lsn, part.kind, value, partial(_read, buffers, position, lengths), lengths
+        )
+
+
+def _read(buffers: Sequence[U8Array], position: U64Array, lengths: U32Array, some: slice) -> memoryview:
+    return gather(
+        buffers, (position[some] >> _BUFFER_SHIFT).astype(np.int64), position[some] & _OFFSET_MASK, lengths[some]
+    ).data

@@ -47,7 +47,16 @@ from neon_services.pageserver.page_service.gzip_stream import ZEROS, compressed
 from neon_services.pageserver.page_service.slru_repair import LAST_MEMBERS_PAGE, UsedXids, with_wrapped_members
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
-from neon_services.protocols.aux_files import ALTER_SYSTEM, BRANCHED, CLEAN_STOP, STATISTICS, decode_aux_files, is_aux_file
+from neon_services.protocols.aux_files import (
+    ALTER_SYSTEM,
+    BRANCHED,
+    CLEAN_STOP,
+    ORIGIN,
+    ORIGINS_FILE,
+    STATISTICS,
+    decode_aux_files,
+    is_aux_file,
+)
 from neon_services.protocols.clean_stop import CleanStop
 from neon_services.protocols.slru_pages import CLOG_XIDS_PER_PAGE, LAZY_XACT, SLRU_PAGES_PER_SEGMENT
 from neon_services.wal.control_data import CheckPoint, ControlFile, DBState
@@ -353,7 +362,7 @@ class _Basebackup:
                     continue  # a branch has no part in the replication of its parent
                 if restart_lsn:
                     restart_lsns.append(restart_lsn)
-            if path == "pg_logical/replorigin_checkpoint":
+            if path == ORIGINS_FILE:
                 continue
             parent = path.rpartition("/")[0]
             if parent and parent not in _DIRECTORIES and parent not in directories:
@@ -376,10 +385,10 @@ class _Basebackup:
     async def _replication_origins(self) -> bytes:
         origins = (await replication_origins(self._timeline, self._lsn)).items()
         content = struct.pack("<I", _ORIGINS_MAGIC)
-        content += b"".join(struct.pack("<H6xQ", origin, remote) for origin, remote in origins if remote)
+        content += b"".join(ORIGIN.pack(origin, remote) for origin, remote in origins if remote)
         if len(content) == 4:
             return b""
-        return self._file("pg_logical/replorigin_checkpoint", content + struct.pack("<I", crc32c.crc32c(content)))
+        return self._file(ORIGINS_FILE, content + struct.pack("<I", crc32c.crc32c(content)))
 
     def _previous(self) -> str:
         previous = self._options.previous_lsn or self._previous_lsn

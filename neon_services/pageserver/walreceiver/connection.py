@@ -24,6 +24,7 @@ from neon_services.ground.tls import ClientTls
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout, LsnWaiters
 from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.pageserver.walreceiver.byte_queue import ByteQueue
 from neon_services.pageserver.walreceiver.candidates import Candidate, ConnectionView
 from neon_services.protocols import pgclient
 from neon_services.protocols.feedback import PageserverFeedback
@@ -65,7 +66,7 @@ class WalConnection:
         self._candidate = candidate
         self._node_id = node_id
         self._availability_zone = availability_zone
-        self._buffer = bytearray()
+        self._buffer = ByteQueue()
         self._received_lsn = INVALID_LSN  # the end of the buffer
         self._offered_lsn = INVALID_LSN  # the end of the safekeeper's WAL, as its last message with WAL said
         self._wake = asyncio.Event()
@@ -169,7 +170,7 @@ class WalConnection:
                 f"safekeeper {self._candidate.safekeeper_id} sent WAL from {format_lsn(message.start_lsn)}, "
                 f"expected {format_lsn(self._received_lsn)}"
             )
-        self._buffer += message.data
+        self._buffer.append(message.data)
         self._received_lsn = Lsn(self._received_lsn + len(message.data))
         self._offered_lsn = message.wal_end_lsn
         self.view.wal_at = self.view.heard_at
@@ -213,8 +214,7 @@ class WalConnection:
                     continue
                 await self._gather()
                 await precedence.give_way(self._is_awaited)
-                chunk = self._buffer[:CHUNK_BYTES]
-                del self._buffer[: len(chunk)]
+                chunk = self._buffer.take(CHUNK_BYTES)
                 _RECEIVED_BYTES.inc(len(chunk))
                 batch = decoder.feed(chunk)
                 if len(batch.records):
