@@ -6,6 +6,7 @@ import psycopg
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from tests.support.compute_fixture import generate_english_locale
 from tests.support.control_plane_support import running_whole
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -48,9 +49,23 @@ def alerts(project):
     return [sample.labels for sample in samples if sample.name == "compute_agent_endpoint_collation_mismatch"]
 
 
+def create_shop(project):
+    """conda-forge's 16 has no ICU. There a locale of glibc, which has a version too, stands in for its collations."""
+    create = 'create database "the ""shop"" & ü" template template0'
+    if project.sql("select 1 from pg_collation where collname = 'de-x-icu'"):
+        project.sql(f"{create} locale_provider icu icu_locale 'en'")
+        return
+    generate_english_locale()
+    project.work("suspend")  # a process maps the locale archive once
+    project.sql(f"{create} locale 'en_US.UTF-8'")
+    with project.connect("root", database=SHOP) as session:
+        for language in ("de", "fr", "sv"):
+            session.execute(f"""create collation pg_catalog."{language}-x-icu" (locale = 'en_US.UTF-8')""")
+
+
 def test_the_indexes_are_named_until_the_owner_has_rebuilt_them(new_project):
     project = new_project()
-    project.sql('create database "the ""shop"" & ü" template template0 locale_provider icu icu_locale \'en\'')
+    create_shop(project)
     project.sql(SCHEMA, database=SHOP)
     assert check(project) == {"mismatches": [], "unchecked": {}}
     with project.connect("root", database=SHOP) as session:

@@ -4,7 +4,6 @@ import contextlib
 import json
 import os
 import signal
-import subprocess
 
 import psycopg
 import pytest
@@ -12,7 +11,7 @@ import pytest
 from neon_services.local.processes import AS_USER, SCRIPTS, make_directory
 from tests.manual import documented
 from tests.manual.shell import Shell
-from tests.support.compute_fixture import Database, run, running_stock
+from tests.support.compute_fixture import Database, generate_english_locale, run, running_stock
 from tests.support.control_plane_support import Project, running_whole
 from tests.waiting import wait_until
 
@@ -24,8 +23,7 @@ WORDS = "select string_agg(word, '' order by word) from words"
 
 @pytest.fixture(scope="module")
 def whole():
-    if "en_US.utf8" not in run("locale", "-a").stdout:
-        subprocess.run(["localedef", "-i", "en_US", "-f", "UTF-8", "en_US.UTF-8"], check=True)
+    generate_english_locale()
     with running_whole("transfer") as running:
         yield running
 
