@@ -30,6 +30,7 @@ from neon_services.pageserver.layers.read_path import keys_in_range
 from neon_services.pageserver.layers.reconstruct import RedoFailed
 from neon_services.pageserver.layers.values import MissingKey, U64Array, split_key
 from neon_services.pageserver.timeline.metrics import STORAGE_OPERATIONS
+from neon_services.pageserver.timeline.thread_reads import are_pages
 from neon_services.pageserver.timeline.timeline import Timeline
 
 log = logging.getLogger(__name__)
@@ -180,7 +181,7 @@ async def _prepare(
 ) -> Callable[[], None]:
     """Read the values of some keys; the blocking call that adds them to the layer."""
     lsn = writer.name.lsn_start
-    if timeline.thread_reads is not None and (keys.of_relations(hi, lo) & (lo & _BLOCK != SIZE_BLOCK)).all():
+    if timeline.thread_reads is not None and are_pages(hi, lo).all():
         pages, stored = np.empty((len(hi), _PAGE_BYTES), np.uint8), np.zeros(len(hi), np.uint32)
         async with reading:
             left = await timeline.thread_reads.read_pages(hi, lo, lsn, pages, remember=False, stored=stored)

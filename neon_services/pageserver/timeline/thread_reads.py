@@ -60,6 +60,11 @@ def _is_size(key_lo: U64Array) -> np.ndarray:
     return np.asarray(key_lo & np.uint64(SIZE_BLOCK) == SIZE_BLOCK)
 
 
+def are_pages(key_hi: U64Array, key_lo: U64Array) -> np.ndarray:
+    """Which keys ``ThreadReads.read_pages`` can read, as a mask."""
+    return np.asarray(keys.of_relations(key_hi, key_lo) & ~_is_size(key_lo))
+
+
 class Source(Protocol):
     """What this needs of a timeline."""
 
@@ -187,7 +192,7 @@ class ThreadReads:
     async def values(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> list[bytes | MissingKey | None]:
         """The values of any keys, without caching them; None for the keys that are left."""
         values: list[bytes | MissingKey | None] = [None] * len(key_hi)
-        is_page = keys.of_relations(key_hi, key_lo) & ~_is_size(key_lo)
+        is_page = are_pages(key_hi, key_lo)
         if len(numbers := np.flatnonzero(is_page)):
             pages = np.empty((len(numbers), PAGE_SIZE), np.uint8)
             left = set((await self.read_pages(key_hi[numbers], key_lo[numbers], lsn, pages, remember=False)).tolist())
