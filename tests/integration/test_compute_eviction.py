@@ -277,6 +277,7 @@ def test_the_history_at_the_horizon_is_leased(make, cluster):
 
     def collected():
         compute.query("insert into later default values")  # the horizon may have reached the end of the WAL
+        cluster.ask_pageserver("PUT", f"{path}/checkpoint")  # and the cutoff stays within what is flushed
         cluster.ask_pageserver("PUT", f"{path}/do_gc", {"gc_horizon": 0})
         return parse_lsn(cluster.timeline_detail(compute.timeline)["applied_gc_cutoff_lsn"]) > cache(compute).horizon
 
