@@ -13,7 +13,7 @@ from .neon_artifacts import digest, tree_digest
 PACKAGE = "neon_services"
 # Who imports the module on the left can load a library that is made of these directories of postgres_ext.
 C_SOURCES = {
-    f"{PACKAGE}/ground/libraries.py": ("lane", "pageserver", "proxy", "waldec"),
+    f"{PACKAGE}/ground/libraries.py": ("inline_redo", "lane", "pageserver", "proxy", "waldec"),
     f"{PACKAGE}/wal/redo_helper.py": ("redo",),
     f"{PACKAGE}/compute/node.py": ("neon",),
 }

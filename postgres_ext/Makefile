@@ -1,5 +1,6 @@
 # Compiled parts, for exactly the Postgres whose pg_config is given, into $(OUT):
-#   libneon_waldec.so  what services load with ctypes: waldec/ (WAL decoder), lane/ (commit fast path), pageserver/, proxy/
+#   libneon_waldec.so  what services load with ctypes: waldec/ (WAL decoder), lane/ (commit fast path), pageserver/,
+#                      inline_redo/, proxy/
 #   neon_redo.so       makes the server binary a WAL redo helper (LD_PRELOAD)
 #   neon.so            the compute-side library (neon/)
 # Objects go to $(OUT) too; nothing is written next to the sources.
@@ -18,12 +19,13 @@ LDFLAGS += -shared -Wl,-z,relro -Wl,-z,now
 
 WALDEC := $(wildcard waldec/*.c)
 PAGESERVER := $(wildcard pageserver/*.c)
+INLINE_REDO := $(wildcard inline_redo/*.c)
 LANE := $(wildcard lane/*.c)
 PROXY := $(wildcard proxy/*.c)
 REDO := $(wildcard redo/*.c)
-WALDEC_OBJECTS := $(patsubst %.c,$(OBJECTS_DIR)/%.o,$(WALDEC) $(PAGESERVER) $(LANE) $(PROXY))
+WALDEC_OBJECTS := $(patsubst %.c,$(OBJECTS_DIR)/%.o,$(WALDEC) $(PAGESERVER) $(INLINE_REDO) $(LANE) $(PROXY))
 REDO_OBJECTS := $(REDO:%.c=$(OBJECTS_DIR)/%.o)
-HEADERS := $(wildcard waldec/*.h pageserver/*.h lane/*.h proxy/*.h redo/*.h)
+HEADERS := $(wildcard waldec/*.h pageserver/*.h inline_redo/*.h lane/*.h proxy/*.h redo/*.h)
 
 all: $(OUT)/libneon_waldec.so $(if $(REDO),$(OUT)/neon_redo.so) neon
 
@@ -48,7 +50,11 @@ FUZZ_SOURCES := ../tests/fuzz/waldec_fuzz.c $(WALDEC)
 LANE_FUZZ_SOURCES := $(wildcard ../tests/fuzz/lane_fuzz/*.c) $(LANE) $(WALDEC)
 SANITIZERS := -fsanitize=address,undefined -fno-sanitize-recover=all -fno-omit-frame-pointer
 
-sanitize: $(FUZZ_DIR)/waldec_fuzz $(FUZZ_DIR)/lane_fuzz $(FUZZ_DIR)/pagestream_fuzz $(FUZZ_DIR)/relay_fuzz
+sanitize: $(FUZZ_DIR)/waldec_fuzz $(FUZZ_DIR)/lane_fuzz $(FUZZ_DIR)/pagestream_fuzz $(FUZZ_DIR)/relay_fuzz $(FUZZ_DIR)/inline_redo_fuzz
+
+$(FUZZ_DIR)/inline_redo_fuzz: ../tests/fuzz/inline_redo_fuzz.c $(INLINE_REDO) waldec/record.c $(HEADERS) Makefile
+	@mkdir -p $(@D)
+	$(CC) $(CPPFLAGS) $(CFLAGS) $(SANITIZERS) -Iwaldec -Iinline_redo -o $@ $(filter %.c,$^)
 
 $(FUZZ_DIR)/relay_fuzz: ../tests/fuzz/relay_fuzz.c $(PROXY) $(HEADERS) Makefile
 	@mkdir -p $(@D)

@@ -82,6 +82,7 @@ class PageserverNode:
         self._thread_redo = ThreadRedoPools(
             lambda major: RedoHelper.start(self._pg_bin_dir(major), major),
             min(_THREAD_REDO_TIMEOUT_S, settings.wal_redo_timeout_s),
+            inline=settings.wal_redo_inline,
         )
         python_cache_bytes = settings.page_cache_bytes // _PYTHON_CACHE_SHARE
         self._thread_resources = ThreadResources(settings.page_cache_bytes - python_cache_bytes, self._thread_redo)

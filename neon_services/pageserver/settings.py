@@ -103,6 +103,7 @@ class Settings:
     ignored: list[str] = field(default_factory=list)
     #: How much of the layers one ``scrub_period`` may download; 0: no limit.
     scrub_bytes_per_period: int = 0
+    wal_redo_inline: bool = True
 
     @property
     def tenants_dir(self) -> Path:
@@ -138,6 +139,7 @@ class _File(Struct):
     ssl_ca_file: str = ""
     wait_lsn_timeout: Seconds = Seconds(300)
     wal_redo_timeout: Seconds = Seconds(60)
+    wal_redo_inline: bool = True
     page_cache_size: Annotated[int, Meta(ge=0, description="a number of 8 KiB pages")] = 8192
     ephemeral_bytes_per_memory_kb: Annotated[int, Meta(ge=0, description="bytes per KiB of memory; 0 is unlimited")] = 64
     disk_usage_based_eviction: Annotated[dict[str, Any], Meta(description="a table such as { max_usage_pct = 80 }")] = {}
@@ -234,6 +236,7 @@ def load_settings(workdir: Path, config_dir: Path | None = None) -> Settings:
         availability_zone=file.availability_zone,
         wait_lsn_timeout_s=file.wait_lsn_timeout,
         wal_redo_timeout_s=file.wal_redo_timeout,
+        wal_redo_inline=file.wal_redo_inline,
         page_cache_bytes=file.page_cache_size * 8192,
         layer_memory_bytes=host_kb * file.ephemeral_bytes_per_memory_kb or sys.maxsize,  # Neon's 0 means no limit
         disk_limits=DiskLimits(eviction.max_usage_pct, eviction.min_avail_bytes, period_s, eviction.enabled),

@@ -13,9 +13,9 @@ import weakref
 from collections.abc import Awaitable, Callable
 from ctypes import c_int, c_void_p
 
-from neon_services.ground.errors import Cancelled
+from neon_services.ground.errors import Cancelled, ConfigError
 from neon_services.ground.ids import TenantId
-from neon_services.ground.libraries import bind_waldec
+from neon_services.ground.libraries import bind_waldec, load_waldec
 from neon_services.wal.redo_helper import RedoHelper
 
 log = logging.getLogger(__name__)
@@ -29,6 +29,7 @@ class _Statistics(ctypes.Structure):
 
 _library = bind_waldec(
     redo_pool_new=(c_void_p, c_int),
+    redo_pool_set_inline=(None, c_void_p, c_void_p),
     redo_pool_free=(None, c_void_p),
     redo_pool_remove_all=(None, c_void_p),
     redo_pool_add=(c_int, c_void_p, c_int, c_int, c_int),
@@ -44,6 +45,11 @@ class ThreadRedo:
         if not self.address:
             raise MemoryError("no memory for a pool of redo helpers")
         weakref.finalize(self, _library().redo_pool_free, self.address).atexit = False
+        if pools.inline:
+            try:
+                _library().redo_pool_set_inline(self.address, load_waldec(pg_major).inline_redo)
+            except ConfigError as error:  # the timeline still loads, and reads that need redo report the same
+                log.warning("no inline WAL redo for Postgres %d: %s", pg_major, error)
         self.used_at = 0.0  #: monotonic time
         self._pools = pools
         self._pg_major = pg_major
@@ -111,8 +117,13 @@ class ThreadRedoPools:
         *,
         idle_s: float = 60.0,
         most_idle: int = 32,
+        inline: bool = False,
     ) -> None:
-        """``start_helper`` gets a Postgres major. Helpers without work end after ``idle_s``, or beyond ``most_idle`` pools."""
+        """``start_helper`` gets a Postgres major. Helpers without work end after ``idle_s``, or beyond ``most_idle`` pools.
+
+        With ``inline``, threads apply the most frequent records themselves (postgres_ext/inline_redo/inline_redo.h).
+        """
+        self.inline = inline
         self.start_helper = start_helper
         self.timeout_s = timeout_s
         self.most_helpers = min(len(os.sched_getaffinity(0)), _HELPERS_MAX // 2)  #: of one pool

@@ -3,6 +3,7 @@
 #include <string.h>
 
 #define FRAME_BYTES (1 << 20)	/* a frame takes no further request once it is this large */
+#define CHEAP_RECORDS 4			/* inline redo of so many costs little more than caching the page */
 #define VALUES_AHEAD 32			/* blocks that one read of a file takes along in a run of keys */
 
 static Key
@@ -112,7 +113,10 @@ redo_of(const Reader *reader)
 	return reader->era < reader->timeline->era ? reader->timeline->older_redo[reader->era] : reader->timeline->redo;
 }
 
-/* Add the history's oldest era to the frame.  "base" is the page that its oldest row changes, unless that row is a base itself. */
+/*
+ * Apply the history's oldest era inline, or add it to the frame.  "base" is the page that its oldest row changes, unless that row
+ * is a base itself.
+ */
 static void
 request_redo(Reader *reader, Read *read, const CacheEntry *base)
 {
@@ -125,7 +129,8 @@ request_redo(Reader *reader, Read *read, const CacheEntry *base)
 		.block = (uint32_t) read->key_lo,.fork = (uint8_t) (read->key_lo >> 32),.has_base = base || from_image,
 		.records = history->count - history->later_rows - from_image,.record_bytes = (uint32_t) history->bytes - (from_image ? PAGE_BYTES : 0)
 	};
-	uint8_t    *at;
+	uint8_t    *at,
+			   *body;
 
 	if (history->era < reader->oldest_era)
 		reader->oldest_era = history->era;
@@ -139,19 +144,26 @@ request_redo(Reader *reader, Read *read, const CacheEntry *base)
 	if (length_of(read) != PAGE_BYTES || (from_image && oldest->length != PAGE_BYTES) || request.record_bytes % 8 != 0 ||
 		redo_of(reader) == NULL)
 		return;
-	if (reader->waiting == 0 && !redo_pool_has_helper(redo_of(reader)))
-	{
-		reader->needs_helper = redo_of(reader);
-		return;
-	}
 	if ((at = frame_room(reader, bytes)) == NULL)
 		return;
-	at = mempcpy(at, &request, sizeof(request));
+	at = body = mempcpy(at, &request, sizeof(request));
 	if (base != NULL)
 		at = mempcpy(at, base->data, PAGE_BYTES);
 	for (uint32_t i = history->count; i-- > history->later_rows; at += history->rows[i].length)
 		if (!copy_row(reader, &history->rows[i], at))
 			return;
+	if (history->later_rows == 0 && redo_pool_apply_inline(redo_of(reader), &request, body, read->out))
+	{
+		read->status = READ_DONE;
+		if (reader->remembers && request.records > CHEAP_RECORDS)
+			timeline_remember(reader->timeline, read, history->newest_lsn);
+		return;
+	}
+	if (reader->waiting == 0 && !redo_pool_has_helper(redo_of(reader)))
+	{
+		reader->needs_helper = redo_of(reader);
+		return;
+	}
 	reader->frame_bytes += bytes;
 	reader->unfinished[reader->waiting] = history->later_rows > 0;
 	reader->first_lsns[reader->waiting] = history->later_rows > 0 ? history->era_last_lsn : history->newest_lsn;

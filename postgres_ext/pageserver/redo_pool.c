@@ -24,6 +24,7 @@ struct RedoPool
 	pthread_mutex_t lock;
 	pthread_cond_t changed;
 	int			timeout_ms;
+	InlineRedo *inline_redo;	/* of the library for the helpers' major; or NULL */
 	RedoStatistics statistics;
 	uint64_t	busy;			/* a bit for each helper; its pipes stay open meanwhile, even if it is removed */
 	int			input[REDO_HELPERS_MAX];
@@ -41,6 +42,19 @@ redo_pool_new(int timeout_ms)
 	pthread_cond_init(&pool->changed, NULL);
 	pool->timeout_ms = timeout_ms;
 	return pool;
+}
+
+/* Before any thread knows the pool. */
+void
+redo_pool_set_inline(RedoPool *pool, InlineRedo *redo)
+{
+	pool->inline_redo = redo;
+}
+
+bool
+redo_pool_apply_inline(const RedoPool *pool, const RedoRequest *request, const uint8_t *body, uint8_t *out)
+{
+	return pool->inline_redo != NULL && pool->inline_redo(request, body, out);
 }
 
 static void

@@ -37,6 +37,9 @@ typedef struct RedoRequest
 	uint32_t	unused2;
 } RedoRequest;
 
+/* Carries out a request without a helper, or returns false: see inline_redo/inline_redo.h. */
+typedef bool InlineRedo(const RedoRequest *request, const uint8_t *body, uint8_t *out);
+
 typedef struct RedoStatistics
 {
 	uint64_t	helpers;		/* a bit for each one that works */
@@ -45,6 +48,8 @@ typedef struct RedoStatistics
 } RedoStatistics;
 
 extern RedoPool *redo_pool_new(int timeout_ms);
+extern void redo_pool_set_inline(RedoPool *pool, InlineRedo *redo);
+extern bool redo_pool_apply_inline(const RedoPool *pool, const RedoRequest *request, const uint8_t *body, uint8_t *out);
 extern void redo_pool_free(RedoPool *pool);
 extern int	redo_pool_add(RedoPool *pool, int number, int input, int output);
 extern void redo_pool_statistics(RedoPool *pool, RedoStatistics *statistics);

@@ -11,6 +11,7 @@
 #include "catalog/storage_xlog.h"
 #include "storage/bufpage.h"
 
+#include "cursor.h"
 #include "record.h"
 
 #if PG_VERSION_NUM < 150000 || PG_VERSION_NUM >= 190000
@@ -28,34 +29,6 @@ typedef struct RelationId
 	uint32_t	db;
 	uint32_t	rel;
 } RelationId;
-
-/* What is left of the record's headers. */
-typedef struct Cursor
-{
-	const uint8_t *at;
-	uint32_t	left;
-} Cursor;
-
-static inline bool
-take(Cursor *cursor, void *to, uint32_t len)
-{
-	if (cursor->left < len)
-		return false;
-	memcpy(to, cursor->at, len);
-	cursor->at += len;
-	cursor->left -= len;
-	return true;
-}
-
-static inline bool
-skip(Cursor *cursor, uint32_t len)
-{
-	if (cursor->left < len)
-		return false;
-	cursor->at += len;
-	cursor->left -= len;
-	return true;
-}
 
 /* The image part of a block header; adds the image's bytes to *data_len. */
 static bool
@@ -109,6 +82,7 @@ parse_block(Cursor *cursor, uint8_t id, ParsedRecord *parsed, RelationId *relati
 		flags |= REF_WILL_INIT;
 	if ((fork_flags & BKPBLOCK_HAS_IMAGE) && !take_image_header(cursor, &parsed->images[parsed->nrefs], &flags, data_len))
 		return "truncated image header";
+	parsed->data[parsed->nrefs] = (BlockData) {(uint32_t) *data_len, block_data_len};
 	*data_len += block_data_len;
 	if (!(fork_flags & BKPBLOCK_SAME_REL))
 	{

@@ -20,6 +20,12 @@ typedef struct BlockImage
 	uint8_t		info;			/* BKPIMAGE_* */
 } BlockImage;
 
+typedef struct BlockData
+{
+	uint32_t	offset;			/* from the end of the record's headers */
+	uint16_t	length;
+} BlockData;
+
 typedef struct ParsedRecord
 {
 	uint32_t	headers_len;
@@ -29,6 +35,7 @@ typedef struct ParsedRecord
 	uint32_t	nrefs;
 	RefRow		refs[MAX_REFS_PER_RECORD];	/* end_lsn, rec and rmid are left to the caller */
 	BlockImage	images[MAX_REFS_PER_RECORD];	/* of the refs that have REF_IMAGE */
+	BlockData	data[MAX_REFS_PER_RECORD];	/* of the refs that are not implied */
 } ParsedRecord;
 
 /* NULL, or what is wrong with the record. */

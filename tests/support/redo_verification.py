@@ -54,7 +54,7 @@ class Report:
         )
 
 
-def make_cluster(server: StockPostgres, rows: int) -> Path:
+def make_cluster(server: StockPostgres, rows: int, **settings: str) -> Path:
     """Run the workload and stop the server; the copy of its directory from before it."""
     server.initdb(
         settings={
@@ -63,6 +63,7 @@ def make_cluster(server: StockPostgres, rows: int) -> Path:
             "track_commit_timestamp": "on",
             "autovacuum_naptime": "'1s'",
             "checkpoint_timeout": "'30s'",
+            **settings,
         }
     )
     server.start()

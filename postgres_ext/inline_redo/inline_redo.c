@@ -1,0 +1,150 @@
+#include "change.h"
+
+#include "access/nbtxlog.h"
+#include "access/rmgr.h"
+
+#include "inline_redo.h"
+#include "record.h"
+
+#if PG_VERSION_NUM >= 190000
+#error "compare these files with the redo routines of the new major, and run tests/integration/test_redo_inline.py with it"
+#endif
+
+#define KIND(rmid, operation) ((rmid) << 8 | (operation))
+
+/* Fill in what the record says about the wanted page.  Full-page images are refused: computes log them only in other records. */
+static bool
+find_page(const RedoRequest *wanted, const uint8 *raw, uint32 length, Change *change)
+{
+	ParsedRecord parsed;
+	uint32		found = 0;
+
+	if (parse_record(raw, length, &parsed) != NULL || parsed.nrefs == 0 || parsed.refs[0].block_id != 0)
+		return false;
+	for (uint32 i = 0; i < parsed.nrefs; i++)
+	{
+		const RefRow *ref = &parsed.refs[i];
+
+		change->has_second_block |= ref->block_id == 1;
+		if (ref->spc != wanted->spc || ref->db != wanted->db || ref->rel != wanted->rel)
+			return false;
+		if (ref->fork != MAIN_FORKNUM || ref->blk != wanted->block)
+			continue;
+		if (ref->flags & REF_FPI || (ref->flags & REF_DATA) != (parsed.data[i].length > 0 ? REF_DATA : 0))
+			return false;
+		found++;
+		change->block_id = ref->block_id;
+		change->makes_page = ref->flags & REF_WILL_INIT;
+		change->data = (Cursor) {raw + parsed.headers_len + parsed.data[i].offset, parsed.data[i].length};
+	}
+	change->first_block = parsed.refs[0].blk;
+	change->main = (Cursor) {raw + parsed.main_off, parsed.main_len};
+	return found == 1;
+}
+
+static void
+make_heap_page(PageHeader page)
+{
+	memset(page, 0, BLCKSZ);
+	page->pd_lower = SizeOfPageHeaderData;
+	page->pd_upper = page->pd_special = BLCKSZ;
+	page->pd_pagesize_version = BLCKSZ | PG_PAGE_LAYOUT_VERSION;
+}
+
+static bool
+apply_btree_insert(Change *change)
+{
+	xl_btree_insert record;
+	void	   *item;
+
+	return take(&change->main, &record, SizeOfBtreeInsert) &&
+		(item = add_item(change->page, record.offnum, change->data.left, false)) != NULL &&
+		take(&change->data, item, change->data.left);
+}
+
+static bool
+apply_change(Change *change, RmgrId rmid, uint8 info)
+{
+	/* the bit that marks a new heap page is part of the operation in a B-tree */
+	if (change->makes_page != (change->block_id == 0 && info & XLOG_HEAP_INIT_PAGE))
+		return false;
+	switch (KIND(rmid, info))
+	{
+		case KIND(RM_HEAP_ID, XLOG_HEAP_UPDATE):
+		case KIND(RM_HEAP_ID, XLOG_HEAP_UPDATE | XLOG_HEAP_INIT_PAGE):
+			return change->block_id <= 1 && apply_heap_update(change, false);
+		case KIND(RM_HEAP2_ID, XLOG_HEAP2_VISIBLE):
+			change->page->pd_flags |= PD_ALL_VISIBLE;
+			return change->block_id == 1;
+	}
+	if (change->block_id != 0)
+		return false;
+	switch (KIND(rmid, info))
+	{
+		case KIND(RM_HEAP_ID, XLOG_HEAP_INSERT):
+		case KIND(RM_HEAP_ID, XLOG_HEAP_INSERT | XLOG_HEAP_INIT_PAGE):
+			return apply_heap_insert(change);
+		case KIND(RM_HEAP2_ID, XLOG_HEAP2_MULTI_INSERT):
+		case KIND(RM_HEAP2_ID, XLOG_HEAP2_MULTI_INSERT | XLOG_HEAP_INIT_PAGE):
+			return apply_heap_multi_insert(change);
+		case KIND(RM_HEAP_ID, XLOG_HEAP_HOT_UPDATE):
+			return apply_heap_update(change, true);
+		case KIND(RM_HEAP_ID, XLOG_HEAP_DELETE):
+			return apply_heap_delete(change);
+		case KIND(RM_HEAP_ID, XLOG_HEAP_LOCK):
+			return apply_heap_lock(change);
+		case KIND(RM_BTREE_ID, XLOG_BTREE_INSERT_LEAF):
+			return apply_btree_insert(change);
+		default:
+			return rmid == RM_HEAP2_ID && apply_heap_pruning(change, info);
+	}
+}
+
+/* Apply the next entry, which is an end LSN, a record and padding.  "*lsn" is that of the entry before, and then its own. */
+static bool
+apply_entry(const RedoRequest *request, Cursor *entries, PageHeader page, XLogRecPtr *lsn)
+{
+	XLogRecPtr	previous = *lsn;
+	XLogRecord	header;
+	Change		change = {.page = page,.block = request->block};
+	const uint8 *raw;
+	uint8		info;
+
+	if (!take(entries, lsn, sizeof(*lsn)) || *lsn <= previous)
+		return false;
+	raw = entries->at;
+	if (!take(entries, &header, SizeOfXLogRecord) || header.xl_tot_len < SizeOfXLogRecord ||
+		!skip(entries, header.xl_tot_len - SizeOfXLogRecord) || !skip(entries, -header.xl_tot_len % MAXIMUM_ALIGNOF) ||
+		!find_page(request, raw, header.xl_tot_len, &change))
+		return false;
+	change.xid = header.xl_xid;
+	info = header.xl_info & XLR_RMGR_INFO_MASK;
+	if (change.makes_page)
+		make_heap_page(page);
+	if (!page_is_sound(page) || *lsn <= PageGetLSN((Page) page) || !apply_change(&change, header.xl_rmid, info))
+		return false;
+	/* without checksums, as in the helper, the all-visible flag does not move the LSN */
+	if (KIND(header.xl_rmid, info) != KIND(RM_HEAP2_ID, XLOG_HEAP2_VISIBLE))
+		PageSetLSN((Page) page, *lsn);
+	return true;
+}
+
+bool
+inline_redo(const RedoRequest *request, const uint8_t *body, uint8_t *out)
+{
+	PGAlignedBlock page;
+	Cursor		entries = {body + (request->has_base ? BLCKSZ : 0), request->record_bytes};
+	XLogRecPtr	lsn = InvalidXLogRecPtr;
+
+	if (request->fork != MAIN_FORKNUM || request->records == 0)
+		return false;
+	if (request->has_base)
+		memcpy(page.data, body, BLCKSZ);
+	else
+		memset(page.data, 0, BLCKSZ);
+	for (uint32 i = 0; i < request->records; i++)
+		if (!apply_entry(request, &entries, (PageHeader) page.data, &lsn))
+			return false;
+	memcpy(out, page.data, BLCKSZ);
+	return true;
+}
