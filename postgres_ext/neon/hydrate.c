@@ -209,13 +209,21 @@ md_read(SMgrRelation reln, ForkNumber fork, BlockNumber block, void **buffers, i
 static bool
 write_run(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count)
 {
-	char	   *path = NeonRelationPath(entry->db, entry->spc, entry->rel, NEON_NO_BACKEND, (ForkNumber) entry->fork);
+	char	   *path;
 	char		name[MAXPGPATH];
 	uint32		segment = block / RELSEG_SIZE;
 	size_t		size = (size_t) count * BLCKSZ;
+	off_t		offset = (off_t) (block % RELSEG_SIZE) * BLCKSZ;
 	ssize_t		written;
-	int			fd;
+	int			fd = -1;
 
+	/* Opening the file costs as much as writing a page.  A session's own descriptors are current, because it gets invalidations. */
+	if (OidIsValid(MyDatabaseId) && entry->db == MyDatabaseId)
+		fd = neon_open_descriptor(smgropen((NeonLocator) {entry->spc, entry->db, entry->rel}, NEON_NO_BACKEND),
+								  (ForkNumber) entry->fork, segment);
+	if (fd >= 0 && pwrite(fd, pages, size, offset) == (ssize_t) size)
+		return true;
+	path = NeonRelationPath(entry->db, entry->spc, entry->rel, NEON_NO_BACKEND, (ForkNumber) entry->fork);
 	if (segment == 0)
 		strlcpy(name, path, sizeof(name));
 	else
@@ -225,7 +233,7 @@ write_run(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count)
 	if (fd < 0)
 		ereport(ERROR, (errcode_for_file_access(), errmsg("could not open file \"%s\": %m", name)));
 	errno = 0;
-	written = pwrite(fd, pages, size, (off_t) (block % RELSEG_SIZE) * BLCKSZ);
+	written = pwrite(fd, pages, size, offset);
 	if (written != (ssize_t) size && errno != 0 && errno != ENOSPC && errno != EDQUOT)
 		ereport(ERROR,
 				(errcode_for_file_access(),

@@ -68,6 +68,7 @@ extern uint64 neon_connstring_generation(void);
 extern uint64 neon_copy_connstring(char *copy);
 
 /* ---- writeback.c: writes that the kernel has lost */
+extern int	neon_open_descriptor(SMgrRelation reln, ForkNumber fork, BlockNumber segment);
 extern void neon_check_writeback(SMgrRelation reln, ForkNumber fork, BlockNumber block, BlockNumber nblocks);
 extern void neon_check_descriptor(int fd, const char *name);
 

@@ -29,6 +29,7 @@
 typedef RelFileLocatorBackend NeonRelFile;
 typedef const void *NeonWriteBuffer;
 typedef void *NeonReadBuffer;
+typedef RelFileLocator NeonLocator;
 #define NeonRelFileOf(reln)		((reln)->smgr_rlocator)
 #define NeonSpcOid(file)		((file).locator.spcOid)
 #define NeonDbOid(file)			((file).locator.dbOid)
@@ -39,6 +40,7 @@ typedef void *NeonReadBuffer;
 typedef RelFileNodeBackend NeonRelFile;
 typedef char *NeonWriteBuffer;
 typedef char *NeonReadBuffer;
+typedef RelFileNode NeonLocator;
 #define NeonRelFileOf(reln)		((reln)->smgr_rnode)
 #define NeonSpcOid(file)		((file).node.spcNode)
 #define NeonDbOid(file)			((file).node.dbNode)

@@ -28,6 +28,8 @@
 #define SMALL_BLOCKS	128
 #define PREFETCHES_SENT	8
 #define FULL_DISK_WINDOW	16
+#define BUSY_WAIT_US	80
+#define SLEEPS_MAX		255
 
 typedef enum SlotState
 {
@@ -181,6 +183,37 @@ install_read_page(void)
 	return false;
 }
 
+/*
+ * Poll for the answer of slot i for a short time: a pageserver on the same host or switch answers sooner than an idle CPU wakes
+ * up.  Each miss doubles the number of waits that sleep at once.  False when the connection is broken.
+ */
+static bool
+poll_for_slot(uint64 i)
+{
+	static uint32 sleeps = 0,
+				penalty = 0;
+	TimestampTz started = GetCurrentTimestamp();
+
+	if (sleeps > 0)
+	{
+		sleeps--;
+		return true;
+	}
+	while (SLOT(i)->state == SLOT_IN_FLIGHT)
+	{
+		if ((uint64) (GetCurrentTimestamp() - started) > BUSY_WAIT_US)
+		{
+			sleeps = penalty;
+			penalty = Min(2 * penalty + 1, SLEEPS_MAX);
+			return true;
+		}
+		if (!pump())
+			return false;
+	}
+	penalty /= 2;
+	return true;
+}
+
 /* Wait until slot i has its answer.  False when the connection is broken. */
 static bool
 wait_for_slot(uint64 i)
@@ -219,7 +252,10 @@ wait_for_slot(uint64 i)
 			return lost();
 		if (install_read_page())
 			continue;
-		neon_pagestream_wait(WAIT_SLICE_MS);
+		if (!poll_for_slot(i))
+			return false;
+		if (SLOT(i)->state == SLOT_IN_FLIGHT)
+			neon_pagestream_wait(WAIT_SLICE_MS);
 		if (!neon_pagestream_connected())
 			return lost();
 	}

@@ -40,13 +40,7 @@
 static SMgrRelation
 open_scratch(void)
 {
-#if PG_VERSION_NUM >= 160000
-	RelFileLocator file = {.spcOid = DEFAULTTABLESPACE_OID,.dbOid = SCRATCH_DATABASE,.relNumber = SCRATCH_RELATION};
-#else
-	RelFileNode file = {.spcNode = DEFAULTTABLESPACE_OID,.dbNode = SCRATCH_DATABASE,.relNode = SCRATCH_RELATION};
-#endif
-
-	return smgropen(file, SCRATCH_BACKEND);
+	return smgropen((NeonLocator) {DEFAULTTABLESPACE_OID, SCRATCH_DATABASE, SCRATCH_RELATION}, SCRATCH_BACKEND);
 }
 
 static void

@@ -23,6 +23,15 @@ struct _MdfdVec
 	BlockNumber mdfd_segno;
 };
 
+/* The descriptor that md.c has open for a segment, until the next call into fd.c; or -1. */
+int
+neon_open_descriptor(SMgrRelation reln, ForkNumber fork, BlockNumber segment)
+{
+	if ((int) segment >= reln->md_num_open_segs[fork] || reln->md_seg_fds[fork][segment].mdfd_segno != segment)
+		return -1;
+	return FileGetRawDesc(reln->md_seg_fds[fork][segment].mdfd_vfd);
+}
+
 /* To be called right after a read from this segment. */
 void
 neon_check_descriptor(int fd, const char *name)

@@ -13,7 +13,7 @@
 
 #define INDEX_ROW_BYTES 37
 #define BLOCK_BYTES_MAX (2 * HISTORY_BYTES_MAX)
-#define WINDOW_BYTES (256 * 1024)
+#define WINDOW_BYTES (64 * 1024)
 #define AROUND_BYTES (64 * 1024)
 
 enum BlockKind
@@ -24,10 +24,33 @@ enum BlockKind
 void
 file_reader_end(FileReader *reader)
 {
-	cache_release(reader->held[DATA_BLOCK]);
-	cache_release(reader->held[INDEX_BLOCK]);
-	free(reader->windows[0].data);
-	free(reader->windows[1].data);
+	for (FilePlace *place = reader->places; place < reader->places + OPEN_LAYERS; place++)
+	{
+		cache_release(place->held[DATA_BLOCK]);
+		cache_release(place->held[INDEX_BLOCK]);
+		free(place->ahead.data);
+	}
+	free(reader->window.data);
+}
+
+/* The file's place, or else the least recently used one.  Its blocks and its window say themselves which file they are of. */
+static FilePlace *
+place_of(FileReader *reader, const LayerFile *file)
+{
+	FilePlace  *place = reader->places;
+
+	for (FilePlace *other = place + 1; other < reader->places + OPEN_LAYERS && place->file != file->number; other++)
+		if (other->file == file->number || other->used < place->used)
+			place = other;
+	place->file = file->number;
+	place->used = ++reader->uses;
+	return place;
+}
+
+static bool
+window_has(const Window *window, const LayerFile *file, uint64_t offset, uint64_t bytes)
+{
+	return window->file == file->number && offset >= window->offset && offset + bytes <= window->offset + window->bytes;
 }
 
 static bool
@@ -69,15 +92,16 @@ read_block(FileReader *reader, const LayerFile *file, const BlockTable *table, u
 {
 	uint64_t	offset = table->offset[number],
 				bytes = table->stored[number];
-	Window	   *window = &reader->windows[ahead > 0];
+	Window	   *window = &place_of(reader, file)->ahead;
 	struct neon_value value = {.out = (uintptr_t) out,.number = number,.stored = table->stored[number],
 	.raw = length,.crc = table->crc[number],.length = length};
 
 	if (bytes == 0 || bytes > BLOCK_BYTES_MAX)
 		return false;
-	if (window->file != file->number || offset < window->offset ||
-		offset + bytes > window->offset + window->bytes)
+	if (!window_has(window, file, offset, bytes))
 	{
+		if (ahead == 0)
+			window = &reader->window;
 		for (uint64_t next = number + UINT64_C(1); ahead-- > 0 && next < table->count && bytes + table->stored[next] <= WINDOW_BYTES;)
 			bytes += table->stored[next++];
 		if (!fill_window(window, file, offset, bytes))
@@ -87,14 +111,14 @@ read_block(FileReader *reader, const LayerFile *file, const BlockTable *table, u
 	return neon_copy_values(&value, 1) == 1;
 }
 
-/* The decompressed block; valid until the next call for this kind. */
+/* The decompressed block; valid until the next call.  One that "passes" stays out of the cache, and is read with its neighbours. */
 static const CacheEntry *
-get_block(FileReader *reader, const LayerFile *file, enum BlockKind kind, uint32_t number)
+get_block(FileReader *reader, const LayerFile *file, enum BlockKind kind, uint32_t number, bool passes)
 {
 	const BlockTable *table = kind == INDEX_BLOCK ? &file->index : &file->data;
 	Key			key = make_key(kind, number);
-	CacheEntry *block = reader->held[kind];
-	bool		passes = kind == DATA_BLOCK && reader->single_pass;
+	CacheEntry **held = &place_of(reader, file)->held[kind],
+			   *block = *held;
 
 	if (block != NULL && block->owner == file->number && block->key == key)
 		return block;
@@ -112,8 +136,8 @@ get_block(FileReader *reader, const LayerFile *file, enum BlockKind kind, uint32
 		if (!passes)
 			cache_put(reader->blocks, block);
 	}
-	cache_release(reader->held[kind]);
-	return reader->held[kind] = block;
+	cache_release(*held);
+	return *held = block;
 }
 
 static Found
@@ -156,7 +180,7 @@ layer_file_collect(FileReader *reader, const LayerFile *file, Key key, uint64_t 
 
 	while (found == FOUND_NO_BASE && number-- > 0 && key_at(file->last_keys, number) >= key)
 	{
-		const CacheEntry *index = get_block(reader, file, INDEX_BLOCK, number);
+		const CacheEntry *index = get_block(reader, file, INDEX_BLOCK, number, false);
 
 		found = index ? collect_in_block(file, index, key, floor, ceiling, history) : FOUND_FAILURE;
 	}
@@ -189,9 +213,10 @@ layer_file_copy(FileReader *reader, const Row *row, uint8_t *out)
 	if (number >= file->data.count || (uint64_t) offset + row->length > file->data.raw[number])
 		return false;
 	/* a block with one page serves no other key, and the compute keeps the page */
-	if (file->is_image && row->length == PAGE_BYTES && file->data.raw[number] == PAGE_BYTES)
+	if (row->length == PAGE_BYTES && file->data.raw[number] == PAGE_BYTES)
 		return read_block(reader, file, &file->data, number, reader->neighbours, out, PAGE_BYTES);
-	block = get_block(reader, file, DATA_BLOCK, number);
+	/* nor does the cache gain from a block with the few large records that load a page or two */
+	block = get_block(reader, file, DATA_BLOCK, number, reader->single_pass || (row->length >= PAGE_BYTES / 4 && row->length < PAGE_BYTES));
 	if (block != NULL)
 		memcpy(out, block->data + offset, row->length);
 	return block != NULL;

@@ -37,14 +37,26 @@ typedef struct Window
 	uint64_t	bytes;
 } Window;
 
+#define OPEN_LAYERS 4
+
+/* What a thread read last of one file: the next key mostly needs it again. */
+typedef struct FilePlace
+{
+	uint64_t	file;
+	uint64_t	used;			/* by the reader's count */
+	CacheEntry *held[2];		/* a data block and an index block */
+	Window		ahead;
+} FilePlace;
+
 /* What one thread keeps between reads of files. */
 typedef struct FileReader
 {
 	Cache	   *blocks;
-	CacheEntry *held[2];		/* the last index block and data block: the next key mostly needs them again */
 	uint32_t	neighbours;		/* how many of the keys that come next follow this one: their blocks are read with its own */
 	bool		single_pass;	/* data blocks are read once and in order, so they stay out of the cache */
-	Window		windows[2];		/* the second is read ahead: the records of one page must not displace the next pages */
+	Window		window;			/* for blocks that are read alone */
+	uint64_t	uses;
+	FilePlace	places[OPEN_LAYERS];
 } FileReader;
 
 extern Found layer_file_collect(FileReader *reader, const LayerFile *file, Key key, uint64_t floor, uint64_t ceiling,

@@ -79,7 +79,8 @@ class Replay:
                 for index in indexes:
                     record, request = verification.histories.records[index], verification.request(key, page, [index])
                     (result,) = await helper.apply([request])
-                    assert (page := result.page), result.error
+                    page = result.page
+                    assert page, result.error
                     self.compare((int(record["rmid"]), int(record["info"]) & 0xF0), request, page)
                 self.compare("whole history", verification.request(key, base, indexes), page)
         finally:
