@@ -232,6 +232,11 @@ aim(DecodedXLogRecord *record)
 static void
 apply_image(int target_id, XLogRecPtr end_lsn)
 {
+	bool		for_hint = decoded->header.xl_rmid == RM_XLOG_ID && (decoded->header.xl_info & ~XLR_INFO_MASK) == XLOG_FPI_FOR_HINT;
+
+	/* with data checksums and without full_page_writes, it names the page and changes nothing */
+	if (for_hint && target_id >= 0 && !decoded->blocks[target_id].has_image)
+		return;
 	if (target_id < 0 || !decoded->blocks[target_id].has_image)
 		elog(ERROR, "the record ending at %X/%X has no image of the page", LSN_FORMAT_ARGS(end_lsn));
 	if (!RestoreBlockImage(reader, target_id, target.page))
