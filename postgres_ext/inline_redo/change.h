@@ -17,7 +17,7 @@ typedef struct Change
 	BlockNumber block;
 	uint8		block_id;		/* of the page in the record */
 	BlockNumber first_block;	/* the one with id 0 */
-	bool		has_second_block;	/* one with id 1 */
+	BlockNumber second_block;	/* the one with id 1, or InvalidBlockNumber */
 	bool		makes_page;		/* the page is new and empty */
 	TransactionId xid;
 	Cursor		main;

@@ -159,7 +159,7 @@ apply_heap_update(Change *change, bool hot)
 
 	if (!take(&change->main, &record, SizeOfHeapUpdate))
 		return false;
-	if (change->block_id == 1 || !change->has_second_block)
+	if (change->block_id == 1 || change->second_block == InvalidBlockNumber)
 	{
 		HeapTupleHeader tuple = set_xmax(change, record.old_offnum, record.old_xmax, record.old_infobits_set);
 

@@ -2,6 +2,7 @@
 
 #include "access/nbtxlog.h"
 #include "access/rmgr.h"
+#include "access/visibilitymapdefs.h"
 
 #include "inline_redo.h"
 #include "record.h"
@@ -25,12 +26,13 @@ find_page(const RedoRequest *wanted, const uint8 *raw, uint32 length, Change *ch
 	{
 		const RefRow *ref = &parsed.refs[i];
 
-		change->has_second_block |= ref->block_id == 1;
+		if (ref->block_id == 1)
+			change->second_block = ref->blk;
 		if (ref->spc != wanted->spc || ref->db != wanted->db || ref->rel != wanted->rel)
 			return false;
-		if (ref->fork != MAIN_FORKNUM || ref->blk != wanted->block)
+		if (ref->fork != wanted->fork || ref->blk != wanted->block)
 			continue;
-		if (ref->flags & REF_FPI || (ref->flags & REF_DATA) != (parsed.data[i].length > 0 ? REF_DATA : 0))
+		if (ref->flags & (REF_FPI | REF_IMPLIED_VM) || (ref->flags & REF_DATA) != (parsed.data[i].length > 0 ? REF_DATA : 0))
 			return false;
 		found++;
 		change->block_id = ref->block_id;
@@ -42,8 +44,16 @@ find_page(const RedoRequest *wanted, const uint8 *raw, uint32 length, Change *ch
 	return found == 1;
 }
 
+static bool
+is_zero(const void *page)
+{
+	static const char zeros[BLCKSZ];
+
+	return memcmp(page, zeros, BLCKSZ) == 0;
+}
+
 static void
-make_heap_page(PageHeader page)
+make_empty_page(PageHeader page)
 {
 	memset(page, 0, BLCKSZ);
 	page->pd_lower = SizeOfPageHeaderData;
@@ -62,21 +72,36 @@ apply_btree_insert(Change *change)
 		take(&change->data, item, change->data.left);
 }
 
+/* Block 1 is a heap page, and block 0 its page of the visibility map.  Without checksums, as in the helper, the former keeps its LSN. */
+static bool
+apply_all_visible(Change *change, ForkNumber fork, XLogRecPtr lsn)
+{
+	xl_heap_visible record;
+	uint32		place = change->second_block % HEAP_BLOCKS_PER_MAP_PAGE,
+				shift = place % 4 * BITS_PER_HEAPBLOCK;
+	uint8	   *bits = (uint8 *) PageGetContents((Page) change->page) + place / 4;
+
+	if (change->makes_page || !take(&change->main, &record, SizeOfHeapVisible) || record.flags & ~VISIBILITYMAP_VALID_BITS)
+		return false;
+	if (fork == MAIN_FORKNUM)
+	{
+		change->page->pd_flags |= PD_ALL_VISIBLE;
+		return change->block_id == 1;
+	}
+	if ((*bits >> shift & VISIBILITYMAP_VALID_BITS) != record.flags)
+		PageSetLSN((Page) change->page, lsn);
+	*bits |= record.flags << shift;
+	return change->block_id == 0 && change->second_block / HEAP_BLOCKS_PER_MAP_PAGE == change->block;
+}
+
 static bool
 apply_change(Change *change, RmgrId rmid, uint8 info)
 {
 	/* the bit that marks a new heap page is part of the operation in a B-tree */
 	if (change->makes_page != (change->block_id == 0 && info & XLOG_HEAP_INIT_PAGE))
 		return false;
-	switch (KIND(rmid, info))
-	{
-		case KIND(RM_HEAP_ID, XLOG_HEAP_UPDATE):
-		case KIND(RM_HEAP_ID, XLOG_HEAP_UPDATE | XLOG_HEAP_INIT_PAGE):
-			return change->block_id <= 1 && apply_heap_update(change, false);
-		case KIND(RM_HEAP2_ID, XLOG_HEAP2_VISIBLE):
-			change->page->pd_flags |= PD_ALL_VISIBLE;
-			return change->block_id == 1;
-	}
+	if (rmid == RM_HEAP_ID && (info & XLOG_HEAP_OPMASK) == XLOG_HEAP_UPDATE)
+		return change->block_id <= 1 && apply_heap_update(change, false);
 	if (change->block_id != 0)
 		return false;
 	switch (KIND(rmid, info))
@@ -106,7 +131,7 @@ apply_entry(const RedoRequest *request, Cursor *entries, PageHeader page, XLogRe
 {
 	XLogRecPtr	previous = *lsn;
 	XLogRecord	header;
-	Change		change = {.page = page,.block = request->block};
+	Change		change = {.page = page,.block = request->block,.second_block = InvalidBlockNumber};
 	const uint8 *raw;
 	uint8		info;
 
@@ -119,14 +144,14 @@ apply_entry(const RedoRequest *request, Cursor *entries, PageHeader page, XLogRe
 		return false;
 	change.xid = header.xl_xid;
 	info = header.xl_info & XLR_RMGR_INFO_MASK;
-	if (change.makes_page)
-		make_heap_page(page);
-	if (!page_is_sound(page) || *lsn <= PageGetLSN((Page) page) || !apply_change(&change, header.xl_rmid, info))
+	if (change.makes_page || (request->fork == VISIBILITYMAP_FORKNUM && request->has_base && is_zero(page)))
+		make_empty_page(page);
+	if (!page_is_sound(page) || *lsn <= PageGetLSN((Page) page))
 		return false;
-	/* without checksums, as in the helper, the all-visible flag does not move the LSN */
-	if (KIND(header.xl_rmid, info) != KIND(RM_HEAP2_ID, XLOG_HEAP2_VISIBLE))
-		PageSetLSN((Page) page, *lsn);
-	return true;
+	if (header.xl_rmid == RM_HEAP2_ID && info == XLOG_HEAP2_VISIBLE)
+		return apply_all_visible(&change, request->fork, *lsn);
+	PageSetLSN((Page) page, *lsn);
+	return request->fork == MAIN_FORKNUM && apply_change(&change, header.xl_rmid, info);
 }
 
 bool
@@ -136,12 +161,12 @@ inline_redo(const RedoRequest *request, const uint8_t *body, uint8_t *out)
 	Cursor		entries = {body + (request->has_base ? BLCKSZ : 0), request->record_bytes};
 	XLogRecPtr	lsn = InvalidXLogRecPtr;
 
-	if (request->fork != MAIN_FORKNUM || request->records == 0)
+	if ((request->fork != MAIN_FORKNUM && request->fork != VISIBILITYMAP_FORKNUM) || request->records == 0)
 		return false;
 	if (request->has_base)
 		memcpy(page.data, body, BLCKSZ);
 	else
-		memset(page.data, 0, BLCKSZ);
+		memset(page.data, 0, SizeOfPageHeaderData);	/* not sound, until a record makes the page */
 	for (uint32 i = 0; i < request->records; i++)
 		if (!apply_entry(request, &entries, (PageHeader) page.data, &lsn))
 			return false;

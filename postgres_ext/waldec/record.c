@@ -18,10 +18,6 @@
 #error "the WAL decoder knows the records of Postgres 15 to 18"
 #endif
 
-/* visibilitymap.c keeps these to itself */
-#define MAP_BYTES (BLCKSZ - MAXALIGN(SizeOfPageHeaderData))
-#define HEAP_BLOCKS_PER_MAP_PAGE (MAP_BYTES * 4)
-
 /* RelFileNode (15) and RelFileLocator (16 and later) are the same three words. */
 typedef struct RelationId
 {

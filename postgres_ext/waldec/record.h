@@ -9,6 +9,10 @@
 
 #include "waldec.h"
 
+/* visibilitymap.c keeps these to itself */
+#define MAP_BYTES (BLCKSZ - MAXALIGN(SizeOfPageHeaderData))
+#define HEAP_BLOCKS_PER_MAP_PAGE (MAP_BYTES * 4)
+
 /* at most every block id, plus the map pages of an update's two heap blocks */
 #define MAX_REFS_PER_RECORD (33 + 2)
 

@@ -16,6 +16,7 @@ from neon_services.wal.redo import RedoHelper, RedoPool
 from neon_services.wal.redo_frames import encode_requests
 from tests import seeds
 from tests.fuzz.conftest import REPOSITORY
+from tests.support.redo_histories import FSM_FORK, VM_FORK
 from tests.support.redo_verification import Verification, make_cluster
 from tests.unit.wal.stock_postgres import stock_postgres
 
@@ -32,6 +33,7 @@ ALWAYS_INLINE = {
     "lock": (HEAP, 0x60),
     "prune": (HEAP2, 0x10),
     "all visible": (HEAP2, 0x40),
+    "all visible, in the map": (HEAP2, 0x40, VM_FORK),
     "multi-insert": (HEAP2, 0x50),
     "multi-insert on a new page": (HEAP2, 0xD0),
     "B-tree insert": (BTREE, 0x00),
@@ -73,15 +75,16 @@ class Replay:
         helper = await RedoHelper.start(server.programs, self.major)
         try:
             verification = Verification(server, before, self.major, helper)
-            for key in [key for key in verification.histories.pages if key.fork == 0]:
+            for key in [key for key in verification.histories.pages if key.fork != FSM_FORK]:
                 base, indexes = await verification.history(key)
-                page = base
+                page = base = base or (bytes(8192) if key.fork == VM_FORK else None)  # as ingest extends a map
                 for index in indexes:
                     record, request = verification.histories.records[index], verification.request(key, page, [index])
                     (result,) = await helper.apply([request])
                     page = result.page
                     assert page, result.error
-                    self.compare((int(record["rmid"]), int(record["info"]) & 0xF0), request, page)
+                    kind = int(record["rmid"]), int(record["info"]) & 0xF0
+                    self.compare((*kind, key.fork) if key.fork else kind, request, page)
                 self.compare("whole history", verification.request(key, base, indexes), page)
         finally:
             await helper.kill()
