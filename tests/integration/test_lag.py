@@ -6,7 +6,9 @@ import signal
 import struct
 import subprocess
 import threading
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psycopg
@@ -122,3 +124,31 @@ def test_what_pageservers_have_in_memory_only_is_bounded() -> None:
         assert compute.query("select count(*) from t") == [(4_000,)]
         compute.stop()
     subprocess.run(["rm", "-rf", str(base)], check=True)
+
+
+def test_only_bulk_writes_pause_for_the_start_of_a_neighbour() -> None:
+    with temporary_cluster("neon-lag-") as cluster, ThreadPoolExecutor(2) as threads:
+        compute = cluster.make_compute()
+        compute.start()
+        compute.query("create table t (id int, filler text)")
+        pause, started = Path(compute.query("show data_directory")[0][0] + ".pause"), threading.Event()
+        pause.touch()
+
+        def keep_pausing() -> None:
+            while not started.wait(0.01):
+                os.utime(pause, (0, time.time() + 1.9))
+
+        pausing = threads.submit(keep_pausing)
+        try:
+            with compute.connect() as session:
+                session.execute("set statement_timeout = '60s'")
+                for _ in range(4):  # together they would be a bulk write
+                    session.execute(LOAD.format(rows=4000))
+            before, load = inserted(compute), threads.submit(compute.query, LOAD.format(rows=30_000))
+            wait_until(lambda: inserted(compute) > before + (8 << 20) and throttled(compute), "the load to pause", 60)
+            assert compute.query("select count(*) from t") == [(16_000,)] and not load.done()
+        finally:
+            started.set()
+        pausing.result()
+        os.utime(pause, (0, time.time() + 3600))  # as if the clock was set back
+        load.result(120)
