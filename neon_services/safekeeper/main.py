@@ -299,7 +299,7 @@ async def _serve(arguments: argparse.Namespace, servers: list[SafekeeperServer])
         print(f"safekeeper {node_id} is initialized in {datadir}")
         return 0
     config = read_config(arguments, datadir, node_id)
-    give_back_large_buffers()  # whole segments on their way to the bucket
+    give_back_large_buffers(reused_bytes=256 << 10)  # messages of WAL, but not whole segments on their way to the bucket
     server = SafekeeperServer(config)
     servers.append(server)
     await server.start()

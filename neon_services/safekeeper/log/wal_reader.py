@@ -69,7 +69,7 @@ class WalReader:
             buffer = bytearray(count)
             try:
                 got = os.preadv(descriptor, [buffer], offset, os.RWF_NOWAIT)
-                data = bytes(buffer[:got])
+                data = bytes(memoryview(buffer)[:got])
             except BlockingIOError:
                 pass
             except OSError:  # a file system without this flag
