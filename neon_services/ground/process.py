@@ -128,7 +128,12 @@ def give_back_large_buffers(reused_bytes: int = 0) -> None:
     """
     _libc.mallopt(_M_MMAP_THRESHOLD, max(_MMAP_THRESHOLD_BYTES, reused_bytes))
     if reused_bytes:
-        _libc.mallopt(_M_TRIM_THRESHOLD, 4 * reused_bytes)
+        _libc.mallopt(_M_TRIM_THRESHOLD, 16 * reused_bytes)
+
+
+def give_back_free_memory() -> None:
+    """Also return the free memory between buffers that are in use."""
+    _libc.malloc_trim(0)
 
 
 async def wait_for_stop_signal() -> signal.Signals:

@@ -68,7 +68,7 @@ async def _serve(workdir: Path, config_dir: Path | None, *, check_only: bool) ->
     require_a_server(settings.pg_distrib_dir)
     pid_file = PidFile(workdir / "pageserver.pid")
     _raise_open_files_limit()
-    give_back_large_buffers(reused_bytes=3 << 20)  # a chunk of WAL, or a batch of pages
+    give_back_large_buffers(reused_bytes=8 << 20)  # a chunk of WAL, a batch of pages, or a column of a layer
     gc.freeze()  # modules stay for good; looking through them for garbage took 20 ms each time
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     node = PageserverNode(settings)

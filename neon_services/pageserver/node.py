@@ -23,6 +23,7 @@ from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.ground.postgres_majors import REDO_MAJORS
+from neon_services.ground.process import give_back_free_memory
 from neon_services.ground.reload import watch
 from neon_services.ground.remote_storage import open_remote_storage
 from neon_services.ground.supervision import supervise
@@ -49,6 +50,7 @@ from neon_services.pageserver.tenants.major_upgrade import import_upgrade
 from neon_services.pageserver.tenants.manager import TenantManager
 from neon_services.pageserver.tenants.timelines import NodeResources, TimelineFactory
 from neon_services.pageserver.tenants.upcalls import ControlPlane, UpcallError
+from neon_services.pageserver.timeline.flush import LAYERS_AT_A_TIME
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.pageserver.walreceiver.manager import WalReceiver
 from neon_services.protocols.broker_client import BrokerClient, broker_endpoints
@@ -58,15 +60,23 @@ from neon_services.wal.redo_for_threads import ThreadRedoPools
 log = logging.getLogger(__name__)
 
 _LAYER_THREADS = 4
-_WRITER_THREADS = 2
+_WRITER_THREADS = LAYERS_AT_A_TIME + 1  # the flushes of one timeline do not take all
 _WRITER_NICENESS = 10  # on Linux, of the calling thread alone: reads and ingest go first
 _REDO_HELPERS = 2  # per tenant; started when first needed
 _THREAD_REDO_TIMEOUT_S = 5.0  # then the pages go to the event loop's helpers, which get all of wal_redo_timeout
 _PYTHON_CACHE_SHARE = 4  # of page_cache_size; the rest is for threads
 _IDLE_HELPERS_INTERVAL_S = 1.0
 _FREEZE_INTERVAL_S = 1.0
+_TRIM_INTERVAL_S = 10.0
 _VALIDATION_INTERVAL_S = 2.0
 _RELOAD_PERIOD_S = 60.0
+
+
+async def _return_free_memory() -> None:
+    """Flushed layers leave holes in the heap, which only further ingest would fill."""
+    while True:
+        await asyncio.sleep(_TRIM_INTERVAL_S)
+        await asyncio.to_thread(give_back_free_memory)
 
 
 class PageserverNode:
@@ -148,6 +158,7 @@ class PageserverNode:
         except OSError as error:
             raise ConfigError(f"listen_pg_addr: cannot listen on {host}:{port}: {error.strerror or error}") from error
         self._tasks.append(supervise("freezing layers", self._freeze_when_due))
+        self._tasks.append(supervise("returning free memory", _return_free_memory))
         self._tasks.append(supervise("ending idle redo helpers", self._end_idle_helpers))
         self._tasks.append(supervise("housekeeping", Housekeeper(lambda: list(self.tenants.tenants.values())).run))
         evicting = partial(

@@ -91,8 +91,8 @@ class WalDecoder:
         self.next_lsn = align_lsn(start_lsn)
         """End of the last complete record."""
 
-    def feed(self, data: bytes | bytearray | memoryview) -> WalBatch:
-        """Consume all of the chunk and return what it completed.
+    def feed(self, data: bytes | bytearray | memoryview, *more: bytes) -> WalBatch:
+        """Consume all of the chunk, which ``more`` continues, and return what it completed.
 
         Raises WalDecodeError at the first byte that is not WAL: the records before it are lost to this feed, but decoding
         can start anew at `next_lsn` once there are right bytes. Chunks of 128 KiB to 4 MiB are the efficient ones.
@@ -102,6 +102,8 @@ class WalDecoder:
             raise ValueError("the WAL decoder is closed")
         length = len(data)
         status = self._library.waldec_feed(handle, address_of(data), length)
+        for piece in more:
+            status = status or self._library.waldec_feed(handle, piece, len(piece))
         if status:
             text = self._library.waldec_error(handle).decode()
             if status == STOP_NO_MEMORY:

@@ -12,6 +12,7 @@
 #include <string.h>
 
 #include "crc32c.h"
+#include "history.h"
 
 /* The stable part of zstd's interface.  Every Debian has its library, but its headers are a package of their own. */
 typedef struct ZSTD_DCtx_s ZSTD_DCtx;
@@ -24,7 +25,7 @@ extern size_t ZSTD_compressCCtx(ZSTD_CCtx *context, void *out, size_t room, cons
 
 #define COMPRESSION_LEVEL 1
 #define FAST_LEVEL (-1)			/* without Huffman coding, whose tables take half of the time for so small a block */
-#define PAGE_BYTES 8192
+#define SMALL_BYTES (PAGE_BYTES / 10)	/* of a stored page, of which Huffman coding saves too few to be worth its time */
 
 static _Thread_local ZSTD_DCtx *context;
 static _Thread_local uint8_t *scratch;
@@ -98,7 +99,7 @@ neon_copy_values(const struct neon_value *values, size_t count)
  * Compress consecutive blocks, whose raw lengths are given, and fill in their stored lengths; how many bytes that makes.
  * A block that has a stored length already begins with its stored bytes, which are copied.
  * "out" has room for the raw bytes: a block that does not get smaller, for whatever reason, is stored as it is.
- * "fast" does not apply to a block of one page, which image layers will take over.
+ * "fast" does not apply to a block of one page, which image layers will take over.  It is expected to be like the last.
  */
 size_t
 neon_pack_blocks(const uint8_t *data, struct neon_block *blocks, size_t count, bool fast, uint8_t *out)
@@ -109,7 +110,8 @@ neon_pack_blocks(const uint8_t *data, struct neon_block *blocks, size_t count, b
 	for (struct neon_block *block = blocks; block < blocks + count; data += block->raw, used += block->stored, block++)
 	{
 		size_t		stored = SIZE_MAX;	/* error codes are huge numbers, too */
-		int			level = fast && block->raw != PAGE_BYTES ? FAST_LEVEL : COMPRESSION_LEVEL;
+		bool		follows_small = block > blocks && block[-1].stored < SMALL_BYTES;
+		int			level = (block->raw == PAGE_BYTES ? follows_small : fast) ? FAST_LEVEL : COMPRESSION_LEVEL;
 
 		if (block->stored == 0 && packer != NULL)
 			stored = ZSTD_compressCCtx(packer, out + used, block->raw, data, block->raw, level);

@@ -215,8 +215,7 @@ layer_file_copy(FileReader *reader, const Row *row, uint8_t *out)
 	/* a block with one page serves no other key, and the compute keeps the page */
 	if (row->length == PAGE_BYTES && file->data.raw[number] == PAGE_BYTES)
 		return read_block(reader, file, &file->data, number, reader->neighbours, out, PAGE_BYTES);
-	/* nor does the cache gain from a block with the few large records that load a page or two */
-	block = get_block(reader, file, DATA_BLOCK, number, reader->single_pass || (row->length >= PAGE_BYTES / 4 && row->length < PAGE_BYTES));
+	block = get_block(reader, file, DATA_BLOCK, number, reader->single_pass);
 	if (block != NULL)
 		memcpy(out, block->data + offset, row->length);
 	return block != NULL;

@@ -4,6 +4,7 @@
 
 #define FRAME_BYTES (1 << 20)	/* a frame takes no further request once it is this large */
 #define CHEAP_RECORDS 4			/* inline redo of so many costs little more than caching the page */
+#define LOADED_RECORDS 8
 #define VALUES_AHEAD 32			/* blocks that one read of a file takes along in a run of keys */
 
 static Key
@@ -85,6 +86,7 @@ copy_image(Reader *reader, const Row *row, Read *read)
 {
 	if (row->length != length_of(read))
 		return false;
+	reader->files.single_pass = false;
 	if (reader->stored != NULL && (reader->stored[read - reader->first] = layer_file_copy_stored(&reader->files, row, read->out)) != 0)
 		return true;
 	return copy_row(reader, row, read->out);
@@ -146,6 +148,8 @@ request_redo(Reader *reader, Read *read, const CacheEntry *base)
 		return;
 	if ((at = frame_room(reader, bytes)) == NULL)
 		return;
+	/* the records of a page that was loaded in bulk fill their block, which only the next page may need again */
+	reader->files.single_pass = !request.has_base && request.record_bytes >= PAGE_BYTES / 2 && request.records <= LOADED_RECORDS;
 	at = body = mempcpy(at, &request, sizeof(request));
 	if (base != NULL)
 		at = mempcpy(at, base->data, PAGE_BYTES);

@@ -1,13 +1,15 @@
 """How fast a pageserver takes WAL from a safekeeper into compacted layers, against the pageserver of release 0.2.0.
 
-Run as root: ``python -m tests.benchmarks.bench_sustained_ingest [--scale 100]``
+Run as root: ``python -m tests.benchmarks.bench_sustained_ingest [--scale 100] [--times 3]``
 
-The pageserver is paused while Postgres writes, so that the two do not compete for the CPUs. The time ends when all WAL is
-flushed and compaction has nothing left to do.
+The pageserver is paused while Postgres writes, so that the two do not compete for the CPUs and the disk. The time ends when
+all WAL is flushed and compaction has nothing left to do.
 """
 
 import argparse
+import os
 import signal
+import statistics
 import time
 from collections.abc import Callable
 
@@ -29,6 +31,7 @@ def catch_up(compute: Compute, write: Callable[[], object]) -> tuple[float, floa
     pageserver.send_signal(signal.SIGSTOP)
     try:
         write()
+        os.sync()
     finally:
         pageserver.send_signal(signal.SIGCONT)
     begun = time.perf_counter()
@@ -52,10 +55,13 @@ def measure(commit: str | None, scale: int) -> dict[str, tuple[float, float]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--scale", type=int, default=100, help="of pgbench (default 100: 1.2 GB of WAL for each workload)")
-    scale = parser.parse_args().scale
-    ours, baseline = measure(None, scale), measure(BASELINE, scale)
-    for workload, (megabytes, rate) in ours.items():
-        figure = f"{rate:.0f} / {baseline[workload][1]:.0f} MB/s = {rate / baseline[workload][1]:.2f} x"
+    parser.add_argument("--times", type=int, default=3, help="our runs, of which the median counts; the baseline has one")
+    options = parser.parse_args()
+    ours = [measure(None, options.scale) for _ in range(options.times)]
+    for workload, (megabytes, baseline) in measure(BASELINE, options.scale).items():
+        rates = [run[workload][1] for run in ours]
+        rate = statistics.median(rates)
+        figure = f"{rate:.0f} ({min(rates):.0f} to {max(rates):.0f}) / {baseline:.0f} MB/s = {rate / baseline:.2f} x"
         row(f"ingest with compaction, {megabytes:,.0f} MB of WAL from {workload}", figure, ">= 100 MB/s")
 
 

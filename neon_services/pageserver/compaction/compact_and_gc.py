@@ -4,11 +4,12 @@ Invariants: every read that is allowed gives the same bytes before and after any
 or above the cutoff, at a lease, at a branch point or under way looks into it: that is asked of the same code that readers use.
 """
 
+import contextlib
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import Lsn
@@ -16,18 +17,17 @@ from neon_services.pageserver.catalogs.timestamps import commit_times_us
 from neon_services.pageserver.compaction.image_creation import partitions_of, rewrite_shrunk, write_images
 from neon_services.pageserver.compaction.plan import CreateImages, MergeLayers, Step, plan
 from neon_services.pageserver.compaction.wal_retention import needed_wal
-from neon_services.pageserver.compaction.worker import Worker
+from neon_services.pageserver.compaction.worker import SpareWorker
 from neon_services.pageserver.layers import merge
-from neon_services.pageserver.layers.layer import Layer, local_copies, run_to_end
+from neon_services.pageserver.layers.layer import Layer, LayerEnvironment, local_copies, run_to_end
 from neon_services.pageserver.timeline.metrics import STORAGE_OPERATIONS
 from neon_services.pageserver.timeline.page_images import make_images
 from neon_services.pageserver.timeline.timeline import Timeline
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-
 _OWN_PROCESS_BYTES = 8 << 20  # starting a process costs more than merging less
+_spare_worker = SpareWorker()
 
 
 async def maintain(timeline: Timeline, without_images: set[int] | None = None) -> bool:
@@ -120,8 +120,14 @@ def _plan(timeline: Timeline, without_images: frozenset[int]) -> Step | None:
     )
 
 
-def _call(call: Callable[..., T], *arguments: Any) -> T:
-    return call(*arguments)
+@contextlib.contextmanager
+def _runner(environment: LayerEnvironment, size: int) -> Iterator[Callable[..., Awaitable[Any]]]:
+    """Carries out the blocking calls of a merge of so many bytes."""
+    if size < _OWN_PROCESS_BYTES:
+        yield partial(run_to_end, environment.rewriters)
+        return
+    with _spare_worker.lent(environment.precedence) as worker:
+        yield partial(run_to_end, environment.rewriters, worker.call, give_up=worker.give_up)
 
 
 async def _merge(timeline: Timeline, step: MergeLayers) -> None:
@@ -138,15 +144,12 @@ async def _merge(timeline: Timeline, step: MergeLayers) -> None:
         environment.disk,
     )
     size = sum(layer.file_size for layer in sources)
-    worker = Worker()
-    run = partial(
-        run_to_end, environment.rewriters, _call if size < _OWN_PROCESS_BYTES else worker.call, give_up=worker.give_up
-    )
     try:
         async with local_copies(sources):
-            long = await run(merge.find_long_histories, work)
-            images = await make_images(timeline, long, Lsn(step.sources[-1].lsn_end - 1))
-            written = await run(merge.carry_out, work, images)
+            with _runner(environment, size) as run:
+                long = await run(merge.find_long_histories, work)
+                images = await make_images(timeline, long, Lsn(step.sources[-1].lsn_end - 1))
+                written = await run(merge.carry_out, work, images)
     except BaseException as error:
         merge.clean_up(work)
         if isinstance(error, CorruptionError):

@@ -35,7 +35,7 @@ from neon_services.pageserver.timeline.timeline import Timeline
 
 log = logging.getLogger(__name__)
 
-_KEYS_PER_READ = 256
+_KEYS_PER_READ = 512
 _BATCHES_AT_A_TIME = 4  # so that reading, compression and writing overlap
 _PAGE_BYTES = 8192
 _SHRUNK, _SHRUNK_MIN_BYTES = 2, 1 << 20  # an image is made anew when it is so many times larger than its live pages

@@ -1,24 +1,32 @@
 """Carries out long calculations in processes of their own, so that readers of this one never wait for them.
 
-A process gets its call on its standard input and answers on its standard output. Nothing outlives the pageserver: files that
-it would still write could be in the way of the next one.
+A process gets its calls on its standard input and answers on its standard output. Nothing outlives the pageserver: files
+that it would still write could be in the way of the next one.
 """
 
+import asyncio
+import contextlib
 import ctypes
 import os
 import pickle
+import select
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 from neon_services.ground.errors import NeonError
+from neon_services.ground.process import give_back_large_buffers
+from neon_services.pageserver.layers.precedence import Precedence
 
 _PR_SET_PDEATHSIG = 1
 _NICENESS = 10
 _IDLE_S = 60.0
+_KEEP_S = 20.0
+_LOOK_EVERY_MS = 20
+_REUSED_BYTES = 16 << 20
 
 T = TypeVar("T")
 
@@ -28,50 +36,111 @@ class WorkerFailed(NeonError):
 
 
 class Worker:
-    """Makes calls of functions of modules, one after the other, each in a new process. Blocks, so it is for threads."""
+    """Makes calls of functions of modules, one after the other, in another process. Blocks, so it is for threads."""
 
-    def __init__(self, idle_s: float = _IDLE_S) -> None:
+    def __init__(self, idle_s: float = _IDLE_S, *, precedence: Precedence | None = None, reuse: bool = False) -> None:
         """``idle_s``: a process without any processor time for so long hangs, and is ended.
 
         One that shares its processor with many others, or waits for a slow disk, gets some. It may take as long as it needs:
-        layers would pile up without it just then.
+        layers would pile up without it just then. With ``reuse`` one process serves all calls, until ``close``.
         """
-        self._idle_s = idle_s
+        self._idle_s, self._reuse = idle_s, reuse
+        self._precedence = precedence or Precedence()
         self._process: subprocess.Popen[bytes] | None = None
         self._given_up = False
 
     def call(self, call: Callable[..., T], *arguments: Any) -> T:
         """What the function answers; its exceptions are raised here. Raises WorkerFailed."""
-        command = [sys.executable, "-m", __name__, str(os.getpid())]
-        environment = os.environ | {"OPENBLAS_NUM_THREADS": "1"}  # or importing numpy spins a thread on every CPU
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as self._process:
-            if self._given_up:
-                self._process.kill()
-            answer = self._communicate(self._process, call.__name__, pickle.dumps((call, arguments)))
-        if self._process.returncode:
-            status = self._process.returncode
-            raise WorkerFailed(f"{call.__name__}: its process ended with status {status}; is there enough memory?")
-        result, error = pickle.loads(answer)
+        process = self._process = self._process or _start()
+        assert process.stdin is not None and process.stdout is not None
+        if self._given_up:
+            process.kill()
+        try:
+            pickle.dump((call, arguments), process.stdin)
+            process.stdin.flush()
+            self._wait(process, process.stdout.fileno(), call.__name__)
+            result, error = pickle.load(process.stdout)
+        except (EOFError, OSError, pickle.UnpicklingError):
+            self.close()
+            status = process.returncode
+            raise WorkerFailed(f"{call.__name__}: its process ended with status {status}; is there enough memory?") from None
+        if not self._reuse:
+            self.close()
         if error is not None:
             raise error
         return result
 
-    def _communicate(self, process: subprocess.Popen[bytes], what: str, request: bytes | None) -> bytes:
-        used_ns = -1
-        while True:
-            try:
-                return process.communicate(request, self._idle_s)[0]
-            except subprocess.TimeoutExpired:
-                request, before_ns, used_ns = None, used_ns, _processor_time_ns(process.pid)
-            if used_ns == before_ns:
-                process.kill()
+    def _wait(self, process: subprocess.Popen[bytes], answers: int, what: str) -> None:
+        used_ns, used_at = -1, time.monotonic()
+        readable = select.poll()
+        readable.register(answers, select.POLLIN)
+        while not readable.poll(_LOOK_EVERY_MS):
+            if self._precedence.is_taken():
+                process.send_signal(signal.SIGSTOP)
+                self._precedence.wait()
+                process.send_signal(signal.SIGCONT)
+            elif (now_ns := _processor_time_ns(process.pid)) != used_ns:
+                used_ns, used_at = now_ns, time.monotonic()
+            elif time.monotonic() - used_at >= self._idle_s:
+                self.close()
                 raise WorkerFailed(f"{what}: its process hangs: it used no CPU time for {self._idle_s:g} s")
+
+    def runs_under(self, precedence: Precedence) -> bool:
+        """Whether it has a live process, which gives way to these starts."""
+        return self._process is not None and self._process.poll() is None and self._precedence is precedence
 
     def give_up(self) -> None:
         """End the process, from any thread: nobody wants its answer any more."""
         self._given_up = True
+        if (process := self._process) is not None:
+            process.kill()
+
+    def close(self) -> None:
+        """End the process, and wait for that."""
         if self._process is not None:
-            self._process.kill()
+            process, self._process = self._process, None
+            process.kill()
+            process.communicate()
+
+
+class SpareWorker:
+    """Keeps the process of one merge for the next: its imports take as long as a small merge. Used on the event loop only."""
+
+    def __init__(self, keep_s: float = _KEEP_S) -> None:
+        self._keep_s = keep_s
+        self._spare: tuple[Worker, asyncio.TimerHandle] | None = None
+
+    @contextlib.contextmanager
+    def lent(self, precedence: Precedence) -> Iterator[Worker]:
+        """A worker for the caller alone. After a failure its process ends."""
+        if self._spare is not None and not self._spare[0].runs_under(precedence):
+            self.close()
+        worker = self._take() or Worker(precedence=precedence, reuse=True)
+        try:
+            yield worker
+        except BaseException:
+            worker.close()
+            raise
+        self.close()
+        self._spare = worker, asyncio.get_running_loop().call_later(self._keep_s, self.close)
+
+    def _take(self) -> Worker | None:
+        if self._spare is None:
+            return None
+        (worker, timer), self._spare = self._spare, None
+        timer.cancel()
+        return worker
+
+    def close(self) -> None:
+        """End the process that waits, if there is one."""
+        if (worker := self._take()) is not None:
+            worker.close()
+
+
+def _start() -> subprocess.Popen[bytes]:
+    command = [sys.executable, "-m", __name__, str(os.getpid())]
+    environment = os.environ | {"OPENBLAS_NUM_THREADS": "1"}  # or importing numpy spins a thread on every CPU
+    return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
 
 
 def _processor_time_ns(pid: int) -> int:
@@ -82,19 +151,25 @@ def _processor_time_ns(pid: int) -> int:
 
 
 def main() -> None:
-    """Answer the one call on standard input."""
+    """Answer the calls on standard input."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != int(sys.argv[1]):
         return  # the pageserver has ended before that took effect
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is the pageserver's
     os.nice(_NICENESS)
-    call, arguments = pickle.load(sys.stdin.buffer)
-    result, failure = None, None
-    try:
-        result = call(*arguments)
-    except Exception as error:
-        failure = error
-    sys.stdout.buffer.write(pickle.dumps((result, failure)))
+    give_back_large_buffers(reused_bytes=_REUSED_BYTES)
+    while True:
+        try:
+            call, arguments = pickle.load(sys.stdin.buffer)
+        except EOFError:
+            return
+        result, failure = None, None
+        try:
+            result = call(*arguments)
+        except Exception as error:
+            failure = error
+        sys.stdout.buffer.write(pickle.dumps((result, failure)))
+        sys.stdout.buffer.flush()
 
 
 if __name__ == "__main__":

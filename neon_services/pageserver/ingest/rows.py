@@ -10,6 +10,7 @@ import numpy as np
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.keys import Halves
 from neon_services.pageserver.layers.gather import gather
+from neon_services.pageserver.layers.in_memory import KEPT_BYTES_MIN
 from neon_services.pageserver.layers.native_records import ZERO_PAGE
 from neon_services.pageserver.layers.row_order import number_pairs
 from neon_services.pageserver.layers.values import IMAGE, TOMBSTONE, U8Array, U32Array, U64Array, ValueBatch
@@ -95,9 +96,13 @@ class RowBuilder:
         if not self._columns:
             return ValueBatch(_NO_U64, _NO_U64, _NO_U64, np.empty(0, np.uint8), _NO_U64, np.empty(0, np.uint32), b"")
         hi, lo, lsn, kind, offset, length = (np.concatenate(column) for column in zip(*self._columns, strict=True))
+        blob, tail = self._data[0], b"".join(self._data[1:])
         if length.sum(dtype=np.uint64) >= self._size * _USED_MIN:
-            return ValueBatch(hi, lo, lsn, kind, offset, length, b"".join(self._data))
+            return ValueBatch(
+                hi, lo, lsn, kind, offset, length, *((blob, tail) if len(blob) >= KEPT_BYTES_MIN else (blob + tail,))
+            )
         used, value = number_pairs(offset, length)
-        data = gather([np.frombuffer(b"".join(self._data), np.uint8)], np.zeros_like(used), offset[used], length[used])
+        buffers, in_tail = [np.frombuffer(part, np.uint8) for part in (blob, tail)], offset[used] >= len(blob)
+        data = gather(buffers, in_tail.astype(np.int64), offset[used] - in_tail * np.uint64(len(blob)), length[used])
         starts = np.cumsum(length[used], dtype=np.uint64) - length[used]
         return ValueBatch(hi, lo, lsn, kind, starts[value], length, data)

@@ -3,6 +3,7 @@
 Images of pages with long histories can be put in: rows like others, each at the LSN of the last record that it includes.
 """
 
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -24,6 +25,7 @@ def write_level0(
     images: ValueBatch | None = None,
     disk: Disk = REAL_DISK,
     sorted_rows: Rows | None = None,
+    give_way: Callable[[], None] | None = None,
 ) -> tuple[LayerName, int]:
     """Write a frozen layer, and images of some of its pages, as one L0 delta file. Returns name and size.
 
@@ -34,7 +36,7 @@ def write_level0(
     writer = LayerWriter(directory, name, owner, sync=sync, disk=disk)
     try:
         rows, buffers = with_images(sorted_rows or layer.sorted_rows(), layer.segments, images)
-        write_rows(writer, rows, buffers)
+        write_rows(writer, rows, buffers, give_way)
         return name, writer.finish()
     except BaseException:
         writer.abandon()

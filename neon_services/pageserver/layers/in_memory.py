@@ -28,6 +28,7 @@ from neon_services.pageserver.layers.values import (
 _TAIL_ROWS_MAX = 2048  # a longer tail is sorted into a run before a lookup
 _TAIL_KEYS_MAX = 8  # more keys than this are not searched row by row in the tail
 _ROW_BYTES = 65  # 49 of the columns, 16 of the index
+KEPT_BYTES_MIN = 1 << 19  #: immutable data of this size becomes a segment without a copy
 _SEGMENT_BYTES_MIN = 1 << 20
 _SEGMENT_BYTES_MAX = 16 << 20
 _SEGMENT_SHIFT = np.uint64(32)
@@ -70,7 +71,8 @@ class InMemoryLayer:
         self.end_lsn: Lsn | None = None  #: exclusive; None while open
         self._columns = _Columns()
         self._segments: list[U8Array] = []
-        self._used = 0  # bytes used of the last segment
+        self._filling = -1  # the segment that small batches are copied into
+        self._used = 0  # its bytes in use
         self._runs: list[tuple[U64Array, IndexArray]] = []
         self._indexed = 0  # rows below are in runs
         self._thread_index: MemoryIndex | None = None
@@ -92,7 +94,7 @@ class InMemoryLayer:
     # -- writing (event loop only)
 
     def append(self, batch: ValueBatch) -> None:
-        """Add rows. The batch's arrays and data are copied: the producer may reuse its buffers."""
+        """Add rows. The batch's arrays and mutable data are copied: the producer may reuse its buffers."""
         assert self.end_lsn is None, "a frozen layer takes no more rows"
         rows = len(batch)
         if rows == 0:
@@ -106,7 +108,11 @@ class InMemoryLayer:
         columns.lsn[new] = batch.lsn
         columns.kind[new] = batch.kind
         columns.length[new] = batch.length
-        columns.position[new] = batch.offset.astype(np.uint64) + self._store(batch)
+        offset = batch.offset.astype(np.uint64, copy=False)
+        columns.position[new] = offset + self._store(batch.data)
+        if batch.tail:
+            in_tail = np.flatnonzero(offset >= len(batch.data))
+            columns.position[new][in_tail] = offset[in_tail] - np.uint64(len(batch.data)) + self._store(batch.tail)
         columns.hash[new] = key_hash(columns.key_hi[new], columns.key_lo[new])
         columns.n += rows
         if self._thread_index is not None:
@@ -123,16 +129,20 @@ class InMemoryLayer:
         c = self._columns
         index.extend((c.key_hi, c.key_lo, c.lsn, c.kind, c.position, c.length), self._segments, c.n)
 
-    def _store(self, batch: ValueBatch) -> np.uint64:
-        """Copy the batch's data into a segment; its position (segment number in the high half)."""
-        size = batch.data_bytes
-        if not self._segments or len(self._segments[-1]) - self._used < size:
-            grown = min(max(2 * self.data_bytes, _SEGMENT_BYTES_MIN), _SEGMENT_BYTES_MAX)
+    def _store(self, data: bytes | bytearray | memoryview | U8Array) -> np.uint64:
+        """Put the data into a segment; its position (segment number in the high half)."""
+        size = len(data)
+        if size >= KEPT_BYTES_MIN and isinstance(data, bytes):
+            self._segments.append(np.frombuffer(data, np.uint8))
+            self.data_bytes += size
+            return np.uint64(len(self._segments) - 1 << 32)
+        if self._filling < 0 or len(self._segments[self._filling]) - self._used < size:
+            grown = min(max(2 * self._used, _SEGMENT_BYTES_MIN), _SEGMENT_BYTES_MAX)
             self._segments.append(np.empty(max(size, grown), np.uint8))
-            self._used = 0
-        position = np.uint64(len(self._segments) - 1 << 32 | self._used)
+            self._filling, self._used = len(self._segments) - 1, 0
+        position = np.uint64(self._filling << 32 | self._used)
         if size:
-            self._segments[-1][self._used : self._used + size] = np.frombuffer(batch.data, np.uint8)
+            self._segments[self._filling][self._used : self._used + size] = np.frombuffer(data, np.uint8)
         self._used += size
         self.data_bytes += size
         return position

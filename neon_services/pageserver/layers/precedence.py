@@ -1,4 +1,4 @@
-"""Lets a cold start go ahead of other tenants' ingest and image creation, which can catch up without delaying any commit.
+"""Lets a cold start go ahead of other tenants' ingest, large flushes and compaction, which delay no commit.
 
 A basebackup needs dozens of turns of the event loop, and would wait for a chunk of WAL before each of them. On a host without
 an idle CPU, so would the rest of the start and the first query.
@@ -8,24 +8,19 @@ Invariant: ingest gives way for at most half of the time, however many starts th
 
 import asyncio
 import contextlib
-import os
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
-WINDOW_S = 0.6  #: from the beginning of a basebackup
+from neon_services.ground.host_load import cpus_are_busy
+
+WINDOW_S = 0.8  #: from the beginning of a basebackup
 _LOOK_EVERY_S = 0.01
 
 
-def _cpus_are_busy() -> bool:
-    """Whether every CPU has a task to run, not counting the caller."""
-    return int(Path("/proc/loadavg").read_text().split()[3].partition("/")[0]) > len(os.sched_getaffinity(0))
-
-
 class Precedence:
-    """One for the process. Used on the event loop only."""
+    """One for the process. Only the event loop takes it; any thread may ask."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic, busy: Callable[[], bool] = _cpus_are_busy) -> None:
+    def __init__(self, clock: Callable[[], float] = time.monotonic, busy: Callable[[], bool] = cpus_are_busy) -> None:
         self._clock, self._busy = clock, busy
         self._basebackups = 0
         self._window_end = -WINDOW_S
@@ -48,6 +43,11 @@ class Precedence:
             return False
         self._is_contended = self._is_contended or self._busy()
         return self._is_contended or self._basebackups > 0
+
+    def wait(self) -> None:
+        """Block while a start has precedence."""
+        while self.is_taken():
+            time.sleep(_LOOK_EVERY_S)
 
     async def give_way(self, is_awaited: Callable[[], bool]) -> None:
         """Wait while a start has precedence, unless a read needs the caller's WAL."""

@@ -481,11 +481,11 @@ def _adjacent(numbers: list[int], stored: np.ndarray) -> list[tuple[int, int]]:
     """Split into runs of consecutive blocks of bounded size."""
     runs: list[tuple[int, int]] = []
     begin, size = 0, 0
-    for place, number in enumerate(numbers):
+    for place, (number, length) in enumerate(zip(numbers, stored[numbers].tolist(), strict=True)):
         if place > begin and (number != numbers[place - 1] + 1 or size > _READ_BYTES_MAX):
             runs.append((begin, place))
             begin, size = place, 0
-        size += int(stored[number])
+        size += length
     if numbers:
         runs.append((begin, len(numbers)))
     return runs

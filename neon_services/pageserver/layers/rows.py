@@ -3,7 +3,7 @@
 Invariant: rows of one key at one LSN keep the order in which they were ingested, so every sort is stable.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields
 from functools import partial
 from typing import Any
@@ -23,7 +23,9 @@ _OFFSET_MASK = np.uint64(0xFFFF_FFFF)
 RECORDS_PER_IMAGE = 64
 #: So many pages at most get one in one layer: their images are in memory together.
 IMAGES_MAX = 8192
-_BULK_FACTOR = 8
+_BULK_PAGES, _BULK_FACTOR = 1024, 8
+# Each row gets its own copy of a smaller value, or the records of a visibility map page would lie in all blocks of its table.
+_SHARED_BYTES_MIN = 256
 
 
 @dataclass(slots=True)
@@ -83,28 +85,40 @@ class Rows:
         starts = np.flatnonzero(first | IS_BASE[self.kind])
         records = last - starts[np.searchsorted(starts, last, "right") - 1]
         long = np.flatnonzero(records > RECORDS_PER_IMAGE)
-        if len(long) > at_most:
+        if len(long) > min(at_most, _BULK_PAGES):
             long = np.flatnonzero(records > _BULK_FACTOR * RECORDS_PER_IMAGE)
         if len(long) > at_most:
             long = np.sort(long[np.argpartition(-records[long], at_most)[:at_most]])
         return self.take(last[long])
 
 
-def write_rows(writer: LayerWriter, rows: Rows, buffers: Sequence[U8Array]) -> None:
+def _values_of(rows: Rows) -> tuple[np.ndarray, np.ndarray]:
+    """The rows whose values are written, and for each row the number of its value among those."""
+    large, holder = np.flatnonzero(rows.length >= _SHARED_BYTES_MIN), np.arange(len(rows))
+    first, number = number_pairs(rows.position[large], rows.length[large])
+    if len(first) == len(large):
+        return holder, holder
+    holder[large] = large[first][number]
+    is_written = holder == np.arange(len(rows))
+    return np.flatnonzero(is_written), (np.cumsum(is_written) - 1)[holder]
+
+
+def write_rows(writer: LayerWriter, rows: Rows, buffers: Sequence[U8Array], give_way: Callable[[], None] | None = None) -> None:
     """Add sorted rows to a layer file, with their bytes out of the buffers; blocking.
 
-    Bytes that several rows share are written once per pass of 65,536 rows, at the place of the first row that uses them.
+    A large value that rows share is written once per pass of 65,536 rows, at the place of the first row that uses it.
+    ``give_way`` is called every few megabytes.
     """
+
+    def read(position: U64Array, lengths: U32Array, some: slice) -> memoryview:
+        if give_way is not None:
+            give_way()
+        return gather(
+            buffers, (position[some] >> _BUFFER_SHIFT).astype(np.int64), position[some] & _OFFSET_MASK, lengths[some]
+        ).data
+
     for begin in range(0, len(rows), _ROWS_PER_PASS):
         part = rows.take(slice(begin, begin + _ROWS_PER_PASS))
-        used, value = number_pairs(part.position, part.length)
+        used, value = _values_of(part)
         position, lengths = part.position[used], part.length[used]
-        writer.add_from(
-            part.key_hi, part.key_lo, part.lsn, part.kind, value, partial(_read, buffers, position, lengths), lengths
-        )
-
-
-def _read(buffers: Sequence[U8Array], position: U64Array, lengths: U32Array, some: slice) -> memoryview:
-    return gather(
-        buffers, (position[some] >> _BUFFER_SHIFT).astype(np.int64), position[some] & _OFFSET_MASK, lengths[some]
-    ).data
+        writer.add_from(part.key_hi, part.key_lo, part.lsn, part.kind, value, partial(read, position, lengths), lengths)

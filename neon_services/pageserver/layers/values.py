@@ -97,6 +97,9 @@ class ValueBatch:
     offset: U64Array
     length: U32Array
     data: bytes | bytearray | memoryview | U8Array
+    tail: bytes = (
+        b""  #: continues a large ``data`` on its way into an open layer, which saves copying that; no value spans both
+    )
 
     def __len__(self) -> int:
         return len(self.lsn)
@@ -104,12 +107,12 @@ class ValueBatch:
     @property
     def data_bytes(self) -> int:
         """The size of ``data``, shared rows counted once."""
-        return len(self.data)
+        return len(self.data) + len(self.tail)
 
     def take(self, rows: Any) -> "ValueBatch":
         """Some of the rows, by number, mask or slice; all of the data."""
         hi, lo, lsn, kind = self.key_hi[rows], self.key_lo[rows], self.lsn[rows], self.kind[rows]
-        return ValueBatch(hi, lo, lsn, kind, self.offset[rows], self.length[rows], self.data)
+        return ValueBatch(hi, lo, lsn, kind, self.offset[rows], self.length[rows], self.data, self.tail)
 
     def check(self) -> None:
         """Raise ValueError when columns differ in length, a kind is unknown or a slice leaves ``data``."""
@@ -121,8 +124,8 @@ class ValueBatch:
             if int(self.kind.max()) >= len(KIND_NAMES):
                 raise ValueError(f"value batch: unknown value kind {int(self.kind.max())}")
             end = int((self.offset.astype(np.uint64) + self.length).max())
-            if end > len(self.data):
-                raise ValueError(f"value batch: a value ends at {end}, the data has {len(self.data)} bytes")
+            if end > self.data_bytes:
+                raise ValueError(f"value batch: a value ends at {end}, the data has {self.data_bytes} bytes")
 
     @classmethod
     def build(cls, rows: Iterable[tuple[int, int, Lsn, int, bytes]]) -> "ValueBatch":

@@ -1,4 +1,4 @@
-"""Flushing: frozen in-memory layers become level 0 delta files, oldest first.
+"""Flushing: frozen in-memory layers become level 0 delta files, which are published oldest first.
 
 Invariants:
 * a reader finds every value exactly once: the file enters the layer map in the same step in which its rows leave memory;
@@ -7,8 +7,10 @@ Invariants:
 
 import asyncio
 import logging
+import os
 import time
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection
 
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import Lsn
@@ -23,6 +25,9 @@ from neon_services.pageserver.timeline.lsn_waiters import LsnWaiters
 from neon_services.pageserver.timeline.metrics import STORAGE_OPERATIONS
 
 log = logging.getLogger(__name__)
+
+LAYERS_AT_A_TIME = min(4, len(os.sched_getaffinity(0)))  #: of one timeline, if they are large
+_LARGE_BYTES = 32 << 20  # a smaller layer does not give way to cold starts: a new branch or project may be waiting for it
 
 
 class Flusher:
@@ -97,14 +102,27 @@ class Flusher:
             await self._disk_consistent.wait(_last_lsn(self._frozen[-1][0]), None, f"flush of timeline {self._layer_map.owner}")
 
     async def _run(self) -> None:
-        while True:
-            while self._frozen:
-                await self._flush_oldest()
-            self._wanted.clear()
-            await self._wanted.wait()
+        writing: deque[asyncio.Task[list[Layer]]] = deque()  # of the oldest frozen layers
+        try:
+            while True:
+                self._wanted.clear()
+                while writing and writing[0].done():
+                    self._publish_oldest(writing.popleft().result())
+                self._begin_more(writing)
+                await self._wanted.wait()
+        finally:
+            await _cancel(writing)
+            for layer in (x for task in writing if not task.cancelled() and not task.exception() for x in task.result()):
+                self._layer_map.environment.disk.unlink(layer.path)  # the older layer may have failed for lack of this space
 
-    async def _flush_oldest(self) -> None:
-        frozen, prev_record_lsn = self._frozen[0]
+    def _begin_more(self, writing: deque[asyncio.Task[list[Layer]]]) -> None:
+        for frozen, _ in self._frozen[len(writing) : LAYERS_AT_A_TIME]:
+            if writing and frozen.size < _LARGE_BYTES:
+                break
+            writing.append(asyncio.create_task(self._write(frozen)))
+            writing[-1].add_done_callback(lambda _: self._wanted.set())
+
+    async def _write(self, frozen: InMemoryLayer) -> list[Layer]:
         layer_map, started = self._layer_map, time.monotonic()
         added: list[Layer] = []
         if len(frozen):
@@ -122,17 +140,33 @@ class Flusher:
                 images,
                 environment.disk,
                 rows,
+                environment.precedence.wait if frozen.size >= _LARGE_BYTES else None,
             )
             added.append(layer_map.written(name, size))
             STORAGE_OPERATIONS.labels("layer flush").observe(time.monotonic() - started)
             log.info("timeline %s: wrote %s, %d values in %d bytes", layer_map.owner, name, len(frozen), size)
-        # no await from here to the end: readers see the rows in the file or in memory, never in both or in neither
-        layer_map.replace(add=added)
+        return added
+
+    def _publish_oldest(self, added: list[Layer]) -> None:
+        """In one step: readers see the rows in the file or in memory, never in both or in neither."""
+        frozen, prev_record_lsn = self._frozen[0]
+        self._layer_map.replace(add=added)
         self._frozen.pop(0)
         self.prev_record_lsn = prev_record_lsn
         self._disk_consistent.advance(_last_lsn(frozen))
         self._account(-frozen.memory_bytes)
         self._on_flushed(added)
+
+
+async def _cancel(tasks: Collection[asyncio.Task[list[Layer]]]) -> None:
+    """Return when nothing writes any more, even if the caller is cancelled."""
+    for task in tasks:
+        task.cancel()
+    ended = asyncio.gather(*tasks, return_exceptions=True)  # another error is on its way
+    try:
+        await asyncio.shield(ended)
+    finally:
+        await ended
 
 
 def _last_lsn(frozen: InMemoryLayer) -> Lsn:

@@ -19,8 +19,8 @@ class ByteQueue:
             self._parts.append(bytes(data))
             self._length += len(data)
 
-    def take(self, most: int) -> bytes:
-        """Remove up to so many bytes from the front."""
+    def take(self, most: int) -> list[bytes]:
+        """Remove up to so many bytes from the front; in pieces, which saves a copy."""
         taken: list[bytes] = []
         while self._parts and most:
             part = self._parts.popleft()
@@ -28,6 +28,5 @@ class ByteQueue:
                 self._parts.appendleft(part[most:])
             taken.append(part[:most])
             most -= len(taken[-1])
-        chunk = b"".join(taken)
-        self._length -= len(chunk)
-        return chunk
+        self._length -= sum(map(len, taken))
+        return taken

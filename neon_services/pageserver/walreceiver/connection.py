@@ -34,6 +34,7 @@ from neon_services.wal.decoder import WalDecoder
 log = logging.getLogger(__name__)
 
 CHUNK_BYTES = 1 << 20  # decoded and ingested at a time: large enough for bulk work, a few milliseconds
+_LARGE_CHUNK_BYTES, _LARGE_RECORD_BYTES = 3 << 20, 1024  # large records take no longer in larger chunks
 BUFFER_HIGH_BYTES = 8 << 20  # above, the socket is not read
 GATHER_S = 0.2  # the shortest time between two batches smaller than GATHER_BYTES
 GATHER_BYTES = 256 << 10
@@ -199,6 +200,7 @@ class WalConnection:
         decoder = WalDecoder(start, self._timeline.pg_version)
         ingest = WalIngest(self._timeline)
         precedence = self._timeline.layer_map.environment.precedence
+        chunk_bytes = CHUNK_BYTES
         self._timeline.wal_source = self
         try:
             self._send_feedback(client)
@@ -214,9 +216,10 @@ class WalConnection:
                     continue
                 await self._gather()
                 await precedence.give_way(self._is_awaited)
-                chunk = self._buffer.take(CHUNK_BYTES)
-                _RECEIVED_BYTES.inc(len(chunk))
-                batch = decoder.feed(chunk)
+                size = min(len(self._buffer), chunk_bytes)
+                _RECEIVED_BYTES.inc(size)
+                batch = decoder.feed(*self._buffer.take(size))
+                chunk_bytes = _LARGE_CHUNK_BYTES if size >= _LARGE_RECORD_BYTES * len(batch.records) else CHUNK_BYTES
                 if len(batch.records):
                     await ingest.ingest(batch)
                     _RECEIVED_RECORDS.inc(len(batch.records))

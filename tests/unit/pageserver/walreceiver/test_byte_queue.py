@@ -15,6 +15,6 @@ def test_bytes_leave_as_they_came():
             model += message
             message[:] = bytes(size)  # the connection reuses its buffer
         else:
-            assert queue.take(size) == model[:size]
+            assert b"".join(queue.take(size)) == model[:size]
             del model[:size]
         assert len(queue) == len(model)
