@@ -72,11 +72,12 @@ _VALIDATION_INTERVAL_S = 2.0
 _RELOAD_PERIOD_S = 60.0
 
 
-async def _return_free_memory() -> None:
+async def _return_free_memory(memory: LayerMemory) -> None:
     """Flushed layers leave holes in the heap, which only further ingest would fill."""
     while True:
         await asyncio.sleep(_TRIM_INTERVAL_S)
-        await asyncio.to_thread(give_back_free_memory)
+        if not memory.frozen_bytes:
+            await asyncio.to_thread(give_back_free_memory)
 
 
 class PageserverNode:
@@ -158,7 +159,7 @@ class PageserverNode:
         except OSError as error:
             raise ConfigError(f"listen_pg_addr: cannot listen on {host}:{port}: {error.strerror or error}") from error
         self._tasks.append(supervise("freezing layers", self._freeze_when_due))
-        self._tasks.append(supervise("returning free memory", _return_free_memory))
+        self._tasks.append(supervise("returning free memory", partial(_return_free_memory, self.environment.memory)))
         self._tasks.append(supervise("ending idle redo helpers", self._end_idle_helpers))
         self._tasks.append(supervise("housekeeping", Housekeeper(lambda: list(self.tenants.tenants.values())).run))
         evicting = partial(

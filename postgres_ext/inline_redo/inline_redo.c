@@ -157,19 +157,21 @@ apply_entry(const RedoRequest *request, Cursor *entries, PageHeader page, XLogRe
 bool
 inline_redo(const RedoRequest *request, const uint8_t *body, uint8_t *out)
 {
-	PGAlignedBlock page;
+	PGAlignedBlock scratch;
+	void	   *page = (uintptr_t) out % MAXIMUM_ALIGNOF == 0 ? (void *) out : scratch.data;
 	Cursor		entries = {body + (request->has_base ? BLCKSZ : 0), request->record_bytes};
 	XLogRecPtr	lsn = InvalidXLogRecPtr;
 
 	if ((request->fork != MAIN_FORKNUM && request->fork != VISIBILITYMAP_FORKNUM) || request->records == 0)
 		return false;
 	if (request->has_base)
-		memcpy(page.data, body, BLCKSZ);
+		memcpy(page, body, BLCKSZ);
 	else
-		memset(page.data, 0, SizeOfPageHeaderData);	/* not sound, until a record makes the page */
+		memset(page, 0, SizeOfPageHeaderData);	/* not sound, until a record makes the page */
 	for (uint32 i = 0; i < request->records; i++)
-		if (!apply_entry(request, &entries, (PageHeader) page.data, &lsn))
+		if (!apply_entry(request, &entries, page, &lsn))
 			return false;
-	memcpy(out, page.data, BLCKSZ);
+	if (page != out)
+		memcpy(out, page, BLCKSZ);
 	return true;
 }

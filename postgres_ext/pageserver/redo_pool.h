@@ -37,7 +37,7 @@ typedef struct RedoRequest
 	uint32_t	unused2;
 } RedoRequest;
 
-/* Carries out a request without a helper, or returns false: see inline_redo/inline_redo.h. */
+/* Carries out a request without a helper, or returns false and leaves garbage: see inline_redo/inline_redo.h. */
 typedef bool InlineRedo(const RedoRequest *request, const uint8_t *body, uint8_t *out);
 
 typedef struct RedoStatistics

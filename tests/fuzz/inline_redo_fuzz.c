@@ -53,7 +53,7 @@ fill_stack(int value)
 static bool
 is_applied(const RedoRequest *request, const uint8_t *body)
 {
-	static uint8_t pages[2][PAGE];
+	static _Alignas(8) uint8_t pages[2][PAGE + 1];	/* the second is not aligned, as in an answer to a compute */
 	bool		applied[2];
 
 	for (int i = 0; i < 2; i++)

@@ -101,6 +101,8 @@ class RowBuilder:
             return ValueBatch(
                 hi, lo, lsn, kind, offset, length, *((blob, tail) if len(blob) >= KEPT_BYTES_MIN else (blob + tail,))
             )
+        if len(tail) >= KEPT_BYTES_MIN and (offset >= len(blob)).all():  # full-page records alone
+            return ValueBatch(hi, lo, lsn, kind, offset - np.uint64(len(blob)), length, tail)
         used, value = number_pairs(offset, length)
         buffers, in_tail = [np.frombuffer(part, np.uint8) for part in (blob, tail)], offset[used] >= len(blob)
         data = gather(buffers, in_tail.astype(np.int64), offset[used] - in_tail * np.uint64(len(blob)), length[used])

@@ -13,10 +13,10 @@ from tests.unit.pageserver.layers.test_layer_files import OWNER, THREADS, open_l
 
 async def test_large_and_small_batches_in_any_order(tmp_path):
     rng, layer, values = random.Random(1), InMemoryLayer(1), []
-    for _ in range(40):
+    for number in range(60):
         blob = rng.randbytes(rng.choice((5000, KEPT_BYTES_MIN)))
         rows = RowBuilder(blob)
-        places = [(0, rng.choice((1000, len(blob)))), (len(blob) - 8, 8)]
+        places = [(0, rng.choice((1000, len(blob)))), (len(blob) - 8, 8)] if number % 3 < 2 else []
         for offset, length in places * 2:  # two rows share each
             hi, lo, lsn, at = np.array([[0], [len(values)], [1], [offset]], np.uint64)
             rows.put_columns(hi, lo, lsn, WAL, at, length)
