@@ -31,8 +31,6 @@
 #define KEPT_BLOCKS_MIN		(8 * BLOCKS_PER_MB) /* however short the disk is */
 #define SMALL_WRITE_BLOCKS	(2 * BLOCKS_PER_MB) /* a transaction that drops a table must still work in a full cache */
 #define DISK_LOOK_BLOCKS	64
-#define AMPLE_BLOCKS		(1024 * BLOCKS_PER_MB)	/* so much free space lasts for AMPLE_MS, whoever writes */
-#define AMPLE_MS			50
 #define ROUND_MS			1000
 #define FUTILE_ROUND_MS		10000
 #define FUTILE_PAUSE_MS		250
@@ -108,15 +106,8 @@ wake_worker(void)
 bool
 neon_cache_is_short(void)
 {
-	static Disk disk;
-	static TimestampTz looked = 0;
-	TimestampTz now = GetCurrentTimestamp();
+	Disk		disk = look_at_disk();
 
-	if (disk.free < disk.reserve + AMPLE_BLOCKS || now < looked || TimestampDifferenceExceeds(looked, now, AMPLE_MS))
-	{
-		disk = look_at_disk();
-		looked = now;
-	}
 	if (neon_cached_blocks() > of_limit(90))
 		wake_worker();
 	return disk.free < disk.reserve || neon_cached_blocks() >= of_limit(100);
