@@ -5,10 +5,10 @@
  * WAL that pageservers have not received, not written to disk or not uploaded
  * makes the next start slow and fills disks: the local one, the pageservers' and
  * the safekeepers'.  Three limits say how much of it there may be.  A backend
- * waits before a statement that writes, whenever it makes a relation longer, and
- * before each call of the server's functions that write, which a SELECT may call
- * a million times.  It never waits while it holds what others need to make the
- * lag smaller.
+ * waits before a statement that writes, between the rows that it changes or locks,
+ * whenever it makes a relation longer, and before each call of the server's
+ * functions that write, which a SELECT may call a million times.  It never waits
+ * while it holds what others need to make the lag smaller.
  *
  * At the same places a bulk write pauses for the start of another endpoint: see
  * compute_agent/start_precedence.py.
@@ -26,6 +26,7 @@
 #include "executor/instrument.h"
 #include "libpq/libpq-be.h"
 #include "miscadmin.h"
+#include "nodes/nodeFuncs.h"
 #include "replication/syncrep.h"
 #include "replication/walsender_private.h"
 #include "storage/latch.h"
@@ -113,15 +114,48 @@ neon_wait_for_storage(void)
 	}
 }
 
+/* Takes the place of the executor's own wrapper around a plan node, and so also does its work. */
+static TupleTableSlot *
+next_row_to_write(PlanState *node)
+{
+	static uint64 look_at = 0;
+	TupleTableSlot *row;
+
+	check_stack_depth();
+	if (pgWalUsage.wal_bytes >= look_at)
+	{
+		neon_wait_for_storage();
+		look_at = pgWalUsage.wal_bytes + LOOK_WAL_BYTES;
+	}
+	if (node->instrument == NULL)
+		return node->ExecProcNodeReal(node);
+	InstrStartNode(node->instrument);
+	row = node->ExecProcNodeReal(node);
+	InstrStopNode(node->instrument, TupIsNull(row) ? 0 : 1);
+	return row;
+}
+
+static bool
+wait_between_rows(PlanState *node, void *unused)
+{
+	if (IsA(node, ModifyTableState) || IsA(node, LockRowsState))
+		outerPlanState(node)->ExecProcNode = next_row_to_write;
+	return planstate_tree_walker(node, wait_between_rows, unused);
+}
+
 static void
 neon_executor_start(QueryDesc *query, int flags)
 {
-	if (!CommandIsReadOnly(query->plannedstmt) && !(flags & EXEC_FLAG_EXPLAIN_ONLY))
+	bool		writes = !CommandIsReadOnly(query->plannedstmt) && !(flags & EXEC_FLAG_EXPLAIN_ONLY);
+
+	if (writes)
 		neon_wait_for_storage();
 	if (previous_executor_start)
 		previous_executor_start(query, flags);
 	else
 		standard_ExecutorStart(query, flags);
+	if (writes)
+		(void) wait_between_rows(query->planstate, NULL);
 }
 
 #define WRITERS(each) \

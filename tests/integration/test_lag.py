@@ -85,7 +85,11 @@ WRITERS = {
     "sequence": "select count(setval('numbers', g)) from generate_series(1, 40000) g",
     "large object": "select count(lo_put(17, 0, sha512(int4send(g)) || sha512(int4send(-g)) || sha512(int4send(g + 9999))))"
     " from generate_series(1, 6000) g",
-    "locks": "select count(*) from (select from t for update) locked",
+    "locks": "select count(*) from (select from roomy for update) locked",
+    "update into free space": "update roomy set id = id + 1",
+    "delete": "delete from roomy where id % 3 = 0",
+    "delete in a CTE": "with unread as (delete from roomy where id % 3 = 1) select",
+    "merge": "explain analyze merge into roomy using (select) one on true when matched then delete",
 }
 
 
@@ -100,6 +104,9 @@ def test_what_pageservers_have_in_memory_only_is_bounded() -> None:
         compute = build_compute(base, "compute", source, server, **settings)
         compute.start()
         compute.query("create table t (id int, filler text)")
+        compute.query(
+            "create table roomy with (fillfactor = 40, autovacuum_enabled = off) as select generate_series(1, 150000) id"
+        )
         compute.query("create sequence numbers")
         compute.query("select lo_create(17)")
         arguments = "boolean, text, text, flush boolean = false"  # the last one is read from Postgres 17 on
@@ -110,8 +117,6 @@ def test_what_pageservers_have_in_memory_only_is_bounded() -> None:
             positions.open("r+b").write(struct.pack("=QQ", lsn, 0))
             compute.query("select pg_reload_conf()")
             wait_until(lambda: compute.query("show neon.max_replication_flush_lag") == [("1MB",)], "the new limit", 10)
-            if name == "locks":  # a single one may write as much as it likes, but does not begin
-                compute.query("select pg_logical_emit_message(false, 'x', repeat('x', 2000000))")
             load = threading.Thread(target=compute.query, args=(statement,))
             load.start()
             held = f"""select wait_event_type = 'Extension' and pg_current_wal_insert_lsn() > '{format_lsn(lsn + (1 << 20))}'
@@ -122,6 +127,8 @@ def test_what_pageservers_have_in_memory_only_is_bounded() -> None:
             load.join(30)
             assert not load.is_alive(), f"the {name} does not go on"
         assert compute.query("select count(*) from t") == [(4_000,)]
+        (plan,) = compute.query("explain (analyze, format json) delete from t")[0][0]
+        assert plan["Plan"]["Plans"][0]["Actual Rows"] == 4_000
         compute.stop()
     subprocess.run(["rm", "-rf", str(base)], check=True)
 
