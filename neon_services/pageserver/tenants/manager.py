@@ -191,7 +191,8 @@ class TenantManager:
             if conf is None:
                 await self._detach(shard)
                 return
-            if max(shard.count, conf.shard_count) > 1 and shard not in self.tenants:
+            is_existing_shard = shard.count > 1 and shard in self.tenants
+            if max(shard.count, conf.shard_count) > 1 and not is_existing_shard:
                 raise ApiError(
                     400,
                     f"tenant {shard}: sharding is not supported, because each shard would store all data: use the tenant id "

@@ -604,4 +604,6 @@ async def test_more_than_one_shard_is_refused(tmp_path: Path, in_id: int, in_bod
         )
     assert refusal.value.status == 400 and not engine.tenants.tenants and not [*tmp_path.glob("tenants/*")]
     await engine.attach(TenantShardId(tenant_id, 0, 1))
+    with pytest.raises(ApiError, match="sharding is not supported"):
+        await engine.tenants.set_location(TenantShardId(tenant_id, 0, 1), LocationConf("AttachedSingle", 1, shard_count=2))
     await engine.crash()
