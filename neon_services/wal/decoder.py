@@ -62,6 +62,8 @@ def _bind(pg_major: int) -> ctypes.CDLL:
     library.waldec_free.argtypes = [ctypes.c_void_p]
     library.waldec_feed.restype = ctypes.c_int
     library.waldec_feed.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
+    library.waldec_feed_pieces.restype = ctypes.c_int
+    library.waldec_feed_pieces.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
     library.waldec_result.restype = None
     library.waldec_result.argtypes = [ctypes.c_void_p, ctypes.POINTER(_Result)]
     library.waldec_consume.restype = None
@@ -102,8 +104,9 @@ class WalDecoder:
             raise ValueError("the WAL decoder is closed")
         length = len(data)
         status = self._library.waldec_feed(handle, address_of(data), length)
-        for piece in more:
-            status = status or self._library.waldec_feed(handle, piece, len(piece))
+        if more and not status:
+            pieces, lengths = (ctypes.c_char_p * len(more))(*more), np.fromiter(map(len, more), np.uintp)
+            status = self._library.waldec_feed_pieces(handle, pieces, lengths.ctypes.data, len(more))
         if status:
             text = self._library.waldec_error(handle).decode()
             if status == STOP_NO_MEMORY:

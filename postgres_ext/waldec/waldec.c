@@ -225,6 +225,17 @@ waldec_feed(WalDec *dec, const uint8_t *data, size_t len)
 	return walstream_feed(&dec->stream, data, len) < 0 ? (int) dec->stream.stop : 0;
 }
 
+/* The same for consecutive pieces.  After every call, Python's event loop has to win the GIL back from busy threads. */
+int
+waldec_feed_pieces(WalDec *dec, const uint8_t *const *pieces, const size_t *lens, size_t count)
+{
+	int			stop = 0;
+
+	for (size_t i = 0; i < count && stop == 0; i++)
+		stop = waldec_feed(dec, pieces[i], lens[i]);
+	return stop;
+}
+
 void
 waldec_result(const WalDec *dec, WalDecResult *result)
 {

@@ -35,8 +35,8 @@ from neon_services.pageserver.timeline.timeline import Timeline
 
 log = logging.getLogger(__name__)
 
-_KEYS_PER_READ = 512
-_BATCHES_AT_A_TIME = 4  # so that reading, compression and writing overlap
+_KEYS_PER_READ = 500  # from 4 MiB on, numpy asks the kernel for huge pages
+_BATCHES_AT_A_TIME = 8  # so that reading, compression and writing overlap
 _PAGE_BYTES = 8192
 _SHRUNK, _SHRUNK_MIN_BYTES = 2, 1 << 20  # an image is made anew when it is so many times larger than its live pages
 _FSM_FORK, _VM_FORK = 1, 2

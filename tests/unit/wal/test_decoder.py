@@ -82,6 +82,20 @@ def test_crc_table_agrees_with_the_instruction() -> None:
         assert len(answers) == 1
 
 
+def test_pieces_decode_like_one_chunk_and_stop_at_damage() -> None:
+    rng = random.Random(1)
+    wal = random_wal(rng, 50)
+
+    def decode(*pieces: bytes) -> tuple:
+        batch = WalDecoder(wal.start, 15, segment_size=SMALL_SEGMENT).feed(*pieces)
+        return batch.blob, batch.records["end_lsn"].tolist(), batch.next_lsn
+
+    first, *others = (bytes(chunk) for chunk in random_chunks(rng, wal.data))
+    assert len(others) > 1 and decode(first, b"", *others) == decode(bytes(wal.data))
+    with pytest.raises(WalDecodeError):
+        decode(first, b"\xff" * 9000, b"")
+
+
 @pytest.mark.parametrize("seed", range(5))
 def test_synthetic_wal_at_any_chunking(seed: int) -> None:
     print("seed", seed)
