@@ -63,7 +63,9 @@ class Worker:
         except (EOFError, OSError, pickle.UnpicklingError):
             self.close()
             status = process.returncode
-            raise WorkerFailed(f"{call.__name__}: its process ended with status {status}; is there enough memory?") from None
+            raise WorkerFailed(
+                f"compaction step {call.__name__}: its process ended with status {status}; is there enough memory?"
+            ) from None
         if not self._reuse:
             self.close()
         if error is not None:
@@ -83,7 +85,7 @@ class Worker:
                 used_ns, used_at = now_ns, time.monotonic()
             elif time.monotonic() - used_at >= self._idle_s:
                 self.close()
-                raise WorkerFailed(f"{what}: its process hangs: it used no CPU time for {self._idle_s:g} s")
+                raise WorkerFailed(f"compaction step {what}: its process hangs: it used no CPU time for {self._idle_s:g} s")
 
     def runs_under(self, precedence: Precedence) -> bool:
         """Whether it has a live process, which gives way to these starts."""
