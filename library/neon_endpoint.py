@@ -52,7 +52,7 @@ options:
     description: The endpoint's resource limit. A unit is one processor and 4 GiB of memory.
     type: float
   min_compute_units:
-    description: What the endpoint is guaranteed while it runs. Without it, it has no guarantee.
+    description: What the endpoint is guaranteed while it runs. A new endpoint has no guarantee, and 0 removes one.
     type: float
   suspend_after_s:
     description: Idle time in seconds after which the endpoint is suspended. 0 means the default, 5 minutes; -1 means never.
@@ -130,6 +130,8 @@ def plan(current: dict[str, Any] | None, params: dict[str, Any]) -> tuple[str, d
         "pooler_enabled": params["pooler_enabled"],
         "settings": None if settings is None else {"pg_settings": {name: _text(value) for name, value in settings.items()}},
     }
+    if current is not None and current.get("has_minimum") is False:
+        current = current | {"autoscaling_limit_min_cu": 0}
     change = differences(current or {}, wish)
     if current is None:
         return "POST", _identity(params) | change

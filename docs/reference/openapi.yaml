@@ -2753,8 +2753,8 @@ components:
       type: object
       properties:
         autoscaling_limit_max_cu: {type: number, description: 'CPU and memory limit, in compute units. Defaults to 1.'}
-        autoscaling_limit_min_cu: {type: number, description: 'Guaranteed CPU and memory, in compute units. Nothing is reserved unless
-            a client sets it.'}
+        autoscaling_limit_min_cu: {type: number, description: 'Guaranteed CPU and memory, in compute units. Nothing is reserved until
+            set; 0 removes it.'}
         suspend_timeout_seconds: {type: integer, description: 'Idle time before scale to zero. 0 means the default, and -1 never.'}
         settings: {$ref: '#/components/schemas/EndpointSettings'}
         pg_settings: {type: object, description: Used if settings has no pg_settings.}
@@ -2769,8 +2769,8 @@ components:
       type: object
       properties:
         autoscaling_limit_max_cu: {type: number, description: 'CPU and memory limit, in compute units. Defaults to 1.'}
-        autoscaling_limit_min_cu: {type: number, description: 'Guaranteed CPU and memory, in compute units. Nothing is reserved unless
-            a client sets it.'}
+        autoscaling_limit_min_cu: {type: number, description: 'Guaranteed CPU and memory, in compute units. Nothing is reserved until
+            set; 0 removes it.'}
         suspend_timeout_seconds: {type: integer, description: 'Idle time before scale to zero. 0 means the default, and -1 never.'}
         settings: {$ref: '#/components/schemas/EndpointSettings'}
         pg_settings: {type: object, description: Used if settings has no pg_settings.}
@@ -2958,8 +2958,8 @@ components:
     Endpoint:
       type: object
       required: [id, project_id, branch_id, host, proxy_host, type, current_state, disabled, autoscaling_limit_max_cu, autoscaling_limit_min_cu,
-        suspend_timeout_seconds, settings, created_at, updated_at, standby, pooler_enabled, passwordless_access, region_id, provisioner,
-        creation_source, pooler_mode]
+        has_minimum, suspend_timeout_seconds, settings, created_at, updated_at, standby, pooler_enabled, passwordless_access, region_id,
+        provisioner, creation_source, pooler_mode]
       properties:
         id: {type: string}
         project_id: {type: string}
@@ -2974,8 +2974,9 @@ components:
           description: It is idle from the moment when a suspension begins.
         disabled: {type: boolean}
         autoscaling_limit_max_cu: {type: number, description: 'CPU and memory limit, in compute units. Defaults to 1.'}
-        autoscaling_limit_min_cu: {type: number, description: 'Guaranteed CPU and memory, in compute units. Nothing is reserved unless
-            a client sets it.'}
+        autoscaling_limit_min_cu: {type: number, description: 'Guaranteed CPU and memory, in compute units. Nothing is reserved until
+            set; 0 removes it.'}
+        has_minimum: {type: boolean, description: Whether a client has set a minimum. Neon has no such field.}
         suspend_timeout_seconds: {type: integer, description: 'Idle time before scale to zero. 0 means the default, and -1 never.'}
         settings: {$ref: '#/components/schemas/EndpointSettings'}
         created_at: {type: string, format: date-time}

@@ -554,7 +554,7 @@ schemas:
     enabled_libraries?: string[]
   EndpointDefaults: &defaults
     autoscaling_limit_max_cu?: &units number CPU and memory limit, in compute units. Defaults to 1.
-    autoscaling_limit_min_cu?: &minimum number Guaranteed CPU and memory, in compute units. Nothing is reserved unless a client sets it.
+    autoscaling_limit_min_cu?: &minimum number Guaranteed CPU and memory, in compute units. Nothing is reserved until set; 0 removes it.
     suspend_timeout_seconds?: &idle integer Idle time before scale to zero. 0 means the default, and -1 never.
     settings?: EndpointSettings
     pg_settings?: object Used if settings has no pg_settings.
@@ -662,6 +662,7 @@ schemas:
     disabled: boolean
     autoscaling_limit_max_cu: *units
     autoscaling_limit_min_cu: *minimum
+    has_minimum: boolean Whether a client has set a minimum. Neon has no such field.
     suspend_timeout_seconds: *idle
     settings: EndpointSettings
     created_at, updated_at: time

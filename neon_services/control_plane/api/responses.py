@@ -176,6 +176,7 @@ def endpoint(project_id: str, endpoint_id: str, found: Endpoint, front: Front, s
         "region_id": REGION,
         "provisioner": PROVISIONER,
         "autoscaling_limit_min_cu": found.compute_units_min,
+        "has_minimum": found.reserves,
         "autoscaling_limit_max_cu": found.compute_units,
         "settings": {"pg_settings": found.pg_settings} | preload,
         "pooler_enabled": found.pooler_enabled,

@@ -65,13 +65,17 @@ class EndpointSettings(msgspec.Struct):
 def apply_settings(endpoint: Endpoint, wish: EndpointSettings) -> None:
     """Change an endpoint in a draft. Raises Refused."""
     low, high = wish.autoscaling_limit_min_cu, wish.autoscaling_limit_max_cu
-    for units in (low, high):
+    for units in (low or None, high):  # a minimum of 0 is none
         if units is not None and not UNITS_MIN <= units <= _UNITS_MAX:
-            raise Refused(422, f"compute units must be from {UNITS_MIN} to {_UNITS_MAX}, not {units:g}")
+            raise Refused(
+                422, f"compute units must be from {UNITS_MIN} to {_UNITS_MAX}, not {units:g}; a minimum may also be 0"
+            )
     if high is not None or low is not None:
         endpoint.compute_units = high if high is not None else max(low or 0, endpoint.compute_units)
-        endpoint.compute_units_min = low if low is not None else min(endpoint.compute_units, endpoint.compute_units_min)
-        endpoint.reserves = endpoint.reserves or low is not None
+        if low is None:
+            endpoint.compute_units_min = min(endpoint.compute_units, endpoint.compute_units_min)
+        else:
+            endpoint.compute_units_min, endpoint.reserves = low or UNITS_MIN, low > 0
         if endpoint.compute_units_min > endpoint.compute_units:
             raise Refused(422, "autoscaling_limit_min_cu is above autoscaling_limit_max_cu")
     timeout = wish.suspend_timeout_seconds

@@ -95,6 +95,13 @@ def test_an_endpoint_is_as_large_as_it_should_be(endpoint: ModuleType) -> None:
     assert endpoint.plan(made | change, wish | {"pg_settings": tuned}) is None
 
 
+@pytest.mark.parametrize("units", [0, 0.25])
+def test_the_smallest_minimum_differs_from_none(endpoint: ModuleType, units: float) -> None:
+    wish, reported = arguments(endpoint, min_compute_units=units), {"autoscaling_limit_min_cu": 0.25}
+    assert endpoint.plan(reported | {"has_minimum": bool(units)}, wish) is None
+    assert endpoint.plan(reported | {"has_minimum": not units}, wish) == ("PATCH", {"autoscaling_limit_min_cu": units})
+
+
 def test_a_replica_is_known_by_its_name(endpoint: ModuleType) -> None:
     wish = arguments(endpoint, compute_units=2.0) | {"name": "reports"}
     method, body = endpoint.plan(None, wish)

@@ -46,3 +46,14 @@ def test_of_a_projects_defaults_only_what_is_known_is_kept() -> None:
     wish = {"suspend_timeout_seconds": 60, "pg_settings": {"jit": False}, "autoscaling_limit_min_cu": None, "x": [[[]]]}
     apply_wish(project, ProjectWish(default_endpoint_settings=wish))
     assert project.endpoint_defaults == {"suspend_timeout_seconds": 60, "pg_settings": {"jit": False}}
+
+
+def test_zero_removes_the_minimum() -> None:
+    endpoint = Endpoint(branch="br", compute_host="c1", created_at=0, updated_at=0)
+    for units in (2, 0, 0.25, 0):
+        apply_settings(endpoint, EndpointSettings(autoscaling_limit_min_cu=units))
+        apply_settings(endpoint, EndpointSettings(autoscaling_limit_max_cu=2))
+        assert (endpoint.reserved_units, endpoint.compute_units_min) == (units, units or 0.25)
+    for low, high in ((0.1, 1), (-1, 1), (0, 0)):
+        with pytest.raises(Refused, match="compute units must be"):
+            apply_settings(endpoint, EndpointSettings(low, high))

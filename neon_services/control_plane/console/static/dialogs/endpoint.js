@@ -24,7 +24,8 @@ function parseSettings(text) {
 
 /** @param {Context} context @param {object} endpoint */
 export function edit(context, endpoint) {
-  const numeric = (name, attributes) => input(name, { type: "number", required: true, value: endpoint[name], ...attributes });
+  const shown = endpoint.has_minimum ? endpoint : { ...endpoint, autoscaling_limit_min_cu: 0 };
+  const numeric = (name, attributes) => input(name, { type: "number", required: true, value: shown[name], ...attributes });
   const settings = Object.entries(endpoint.settings.pg_settings)
     .map(([name, value]) => `${name} = '${value.replaceAll("'", "''")}'`)
     .join("\n");
@@ -33,8 +34,8 @@ export function edit(context, endpoint) {
       ".fields",
       field(
         "Minimum compute units",
-        numeric("autoscaling_limit_min_cu", { min: 0.25, step: "any" }),
-        "Reserved on the host once you set it.",
+        numeric("autoscaling_limit_min_cu", { min: 0, step: "any" }),
+        "Reserved on the host: at least 0.25, or 0 for none.",
       ),
       field(
         "Maximum compute units",
@@ -64,7 +65,7 @@ export function edit(context, endpoint) {
       ]),
       ...["pooler_enabled", "standby", "disabled"].map((name) => [name, name in values]),
     ];
-    const changed = Object.fromEntries(entered.filter(([name, value]) => value !== endpoint[name]));
+    const changed = Object.fromEntries(entered.filter(([name, value]) => value !== shown[name]));
     if (values.settings !== settings) changed.settings = { pg_settings: parseSettings(values.settings) };
     await change("PATCH", pathOf(context, endpoint), { endpoint: changed });
     await context.done("Saved the endpoint");
