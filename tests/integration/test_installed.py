@@ -101,8 +101,7 @@ def test_an_sdist(place, install, local):
 def test_a_git_url_with_the_commands_of_the_manual(place, install, local, monkeypatch):
     monkeypatch.setenv("XDG_DATA_HOME", str(local.data.parent))
     shell = Shell(local.data.parent, PIP_CONSTRAINT=str(place / "pins.txt"))
-    shell.install("python3", "/usr/bin/python3")
-    shell.run(documented("python3 -m venv neon", {"PATH_OR_GIT_URL": f"git+file://{place}/source"}), timeout=900)
+    shell.run(documented("/usr/bin/python3 -m venv neon", {"PATH_OR_GIT_URL": f"git+file://{place}/source"}), timeout=900)
     monkeypatch.chdir(shell.directory)
     local.argv, local.data = documented("neon/bin/neon-local").split(), shell.directory / "neon-local"
     assert execute(local.start(patience_s=600), "select 1") == [(1,)]
