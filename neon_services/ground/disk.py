@@ -19,6 +19,8 @@ _background = ThreadPoolExecutor(max_workers=1, thread_name_prefix="disk-backgro
 Views = list[memoryview | bytes]
 
 _libc = ctypes.CDLL(None, use_errno=True)
+_NO_HINTS = (errno.ENOSYS, errno.EPERM, errno.EOPNOTSUPP, errno.EINVAL, errno.ESPIPE)
+_WRITE_BEHIND_BYTES = 4 << 20
 _SYNC_FILE_RANGE_WRITE = 2
 
 
@@ -141,6 +143,23 @@ def write_all(disk: Disk, descriptor: int, views: Views, offset: int, flags: int
         while rest:
             count = disk.pwritev(descriptor, [rest], offset + total - len(rest), flags)
             rest = rest[count:]
+
+
+def try_writeback(disk: Disk, descriptor: int, offset: int, count: int) -> bool:
+    """``start_writeback``; False where the system does not offer it. Raises OSError."""
+    try:
+        disk.start_writeback(descriptor, offset, count)
+    except OSError as error:
+        if error.errno not in _NO_HINTS:
+            raise
+        return False
+    return True
+
+
+def write_behind(disk: Disk, descriptor: int, old_size: int, size: int) -> None:
+    """For a growing file that will be synced: one large sync would hold up the commits on the same disk. Raises OSError."""
+    if (end := size - size % _WRITE_BEHIND_BYTES) > old_size:
+        try_writeback(disk, descriptor, 0, end)
 
 
 def read_file(disk: Disk, path: Path, limit: int) -> bytes:

@@ -2,9 +2,10 @@
 
 import ctypes
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
-from neon_services.ground.disk import REAL_DISK, Disk, write_all
+from neon_services.ground.disk import REAL_DISK, Disk, write_all, write_behind
 from neon_services.ground.errors import NeonError
 
 
@@ -14,7 +15,7 @@ def sync_directory(directory: Path) -> None:
 
 
 def replace_durably(
-    path: Path, content: bytes, *, staged_suffix: str = ".new", sync: bool = True, disk: Disk = REAL_DISK
+    path: Path, content: bytes | Iterator[bytes], *, staged_suffix: str = ".new", sync: bool = True, disk: Disk = REAL_DISK
 ) -> None:
     """Replace the file so that after a crash it holds either all the old bytes or all the new ones.
 
@@ -36,11 +37,16 @@ def create_durably(path: Path, content: bytes, *, staged_suffix: str = ".new") -
     sync_directory(path.parent)
 
 
-def _stage(path: Path, content: bytes, suffix: str, sync: bool, disk: Disk) -> Path:
+def _stage(path: Path, content: bytes | Iterator[bytes], suffix: str, sync: bool, disk: Disk) -> Path:
     staged = path.with_name(path.name + suffix)
     descriptor = disk.open(staged, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666)
     try:
-        write_all(disk, descriptor, [content], 0, 0)
+        offset = 0
+        for piece in content if isinstance(content, Iterator) else [content]:
+            write_all(disk, descriptor, [piece], offset, 0)
+            if sync:
+                write_behind(disk, descriptor, offset, offset + len(piece))
+            offset += len(piece)
         if sync:
             disk.fsync(descriptor)
     finally:

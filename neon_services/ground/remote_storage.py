@@ -18,7 +18,7 @@ import os
 import random
 import ssl
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
@@ -33,6 +33,7 @@ from neon_services.ground.errors import ClusterTakenOver, ConfigError, NeonError
 
 T = TypeVar("T")
 
+_COPIED_BYTES = 1 << 20
 _ABSENT = ("NoSuchKey", "404", "NotFound")
 #: R2 takes one write a second to a key, and answers 429 to others.
 _THROTTLED_WAIT_S, _THROTTLED_ATTEMPTS = 1.0, 6
@@ -200,7 +201,7 @@ class LocalFsStorage(_Threaded):
             return False
         return True
 
-    def _store(self, key: str, content: bytes, write: Callable[..., None]) -> None:
+    def _store(self, key: str, content: bytes | Iterator[bytes], write: Callable[..., None]) -> None:
         path = self._path(key)
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -211,8 +212,11 @@ class LocalFsStorage(_Threaded):
             raise RemoteStorageError(f"cannot store {key}: {error}") from error
 
     async def put_file(self, key: str, path: Path) -> None:
-        # one call: files whose turn has not come take no memory
-        await self._write(lambda: self._store(key, path.read_bytes(), replace_durably))
+        def copy() -> None:
+            with path.open("rb") as file:
+                self._store(key, iter(lambda: file.read(_COPIED_BYTES), b""), replace_durably)
+
+        await self._write(copy)
 
     async def get(self, key: str, start: int = 0, end: int | None = None) -> bytes:
         def load() -> bytes:

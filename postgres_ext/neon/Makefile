@@ -4,7 +4,7 @@ OUT ?= ../../build/lib/pg$(shell $(PG_CONFIG) --version | sed 's/^PostgreSQL \([
 CC ?= cc
 OBJECTS_DIR := $(OUT)/neon.o.d
 MODULES := neon settings smgr_override block_map hydrate pagestream readahead guard utility worker quorum decoding commit slots sizes lag catalogs hold \
-	essentials roles replication publications extensions scripts cron foreign secrets writeback xact_status \
+	essentials roles replication publications extensions scripts cron foreign secrets writeback write_behind xact_status \
 	cache evict horizon map_growth command_ids prewarm standby tcp_gate aio traffic
 OBJECTS := $(MODULES:%=$(OBJECTS_DIR)/%.o)
 

@@ -190,16 +190,20 @@ neon_need_room(SMgrRelation reln, int blocks, bool may_fail)
 						 "of a running transaction have changed must fit. Use smaller transactions, or a larger cache.")));
 }
 
-/* Sorts and hashes write their files past the storage manager. */
+/* Sorts, hashes and the WAL write their files past the storage manager. */
 static ssize_t
 neon_pwrite(int fd, const void *buffer, size_t size, off_t offset)
 {
+	ssize_t		written;
+
 	if (*my_wait_event_info == WAIT_EVENT_BUFFILE_WRITE && !wait_for_room(1, false))
 	{
 		errno = ENOSPC;
 		return -1;
 	}
-	return pwrite(fd, buffer, size, offset);
+	if ((written = pwrite(fd, buffer, size, offset)) > 0)
+		neon_write_behind(fd, offset, (size_t) written);
+	return written;
 }
 
 /* How long to wait before the next one. */

@@ -67,6 +67,9 @@ extern void neon_publish_connstring(const char *connstring);
 extern uint64 neon_connstring_generation(void);
 extern uint64 neon_copy_connstring(char *copy);
 
+/* ---- write_behind.c: bulk writes leave few dirty pages */
+extern void neon_write_behind(int fd, off_t offset, size_t size);
+
 /* ---- writeback.c: writes that the kernel has lost */
 extern int	neon_open_descriptor(SMgrRelation reln, ForkNumber fork, BlockNumber segment);
 extern void neon_check_writeback(SMgrRelation reln, ForkNumber fork, BlockNumber block, BlockNumber nblocks);

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -130,6 +131,22 @@ def test_a_clean_stop_does_not_save_a_lost_page(fixed):
     disk.collect_error()
     compute.start()
     assert compute.query("select (select count(*) from u), (select count(*) from logged)") == [(0, 1000)]  # as after a crash
+
+
+def unwritten_megabytes(path):
+    """ext4 gives new data its place on the disk when writeback begins."""
+    extents = subprocess.check_output(["filefrag", "-v", "-b1024", path], text=True)
+    ranges = re.findall(r"^ *\d+: *(\d+)\.\. *(\d+):.*delalloc", extents, re.MULTILINE)
+    return sum(int(last) - int(first) + 1 for first, last in ranges) / 1024
+
+
+def test_a_bulk_write_leaves_little_to_the_next_sync(fixed):
+    compute, _ = fixed
+    compute.query("create table bulk (n int, filler char(1000))")
+    with compute.connect() as session, paused(compute.process.popen.pid):
+        session.execute("insert into bulk select generate_series(1, 60000), ''")
+        assert unwritten_megabytes(file_of(compute, "bulk")) < 15  # of 67
+        assert sum(map(unwritten_megabytes, (compute.pgdata / "pg_wal").glob("0*"))) <= 32  # the current segment and the next
 
 
 def test_an_endpoint_stops_for_a_file_that_is_no_relation(cluster):

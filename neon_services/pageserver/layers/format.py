@@ -28,7 +28,7 @@ import numpy as np
 import zstandard
 from crc32c import crc32c
 
-from neon_services.ground.disk import REAL_DISK, Disk
+from neon_services.ground.disk import REAL_DISK, Disk, write_behind
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
@@ -220,8 +220,8 @@ class LayerWriter:
         is_page = weights == IMAGE_BLOCK_BYTES  # alone in its block, it goes into later image layers without being unpacked
         begins_block[np.searchsorted(starts, starts[is_page])] = True
         first, number = np.flatnonzero(begins_block), np.cumsum(begins_block) - 1
-        offset = starts - starts[first][number]
-        self._add_rows(key_hi, key_lo, lsn, kind, number[value] + self._block_count, offset[value], np.asarray(lengths)[value])
+        places = number + self._block_count, starts - starts[first].take(number), lengths
+        self._add_rows(key_hi, key_lo, lsn, kind, *(np.take(column, value) for column in places))
         sizes, edges = np.diff(starts[first], append=ends[-1:]), np.append(first, len(lengths))
         for begin in range(0, len(first), _BLOCKS_AT_A_TIME):
             end = min(begin + _BLOCKS_AT_A_TIME, len(first))
@@ -245,6 +245,9 @@ class LayerWriter:
         first, self._block_count = self._block_count, self._block_count + len(blocks.stored)
         self._blocks.append(blocks.directory(np.arange(first, self._block_count)))
         self._file.write(blocks.content.data)
+        if self._sync:
+            size = self._file.tell()
+            write_behind(self._disk, self._file.fileno(), size - len(blocks.content), size)
 
     def _add_rows(self, key_hi: U64Array, key_lo: U64Array, lsn: U64Array, kind: U8Array, *places: np.ndarray) -> None:
         for (column, dtype), values in zip(COLUMNS, (key_hi, key_lo, lsn, *places, kind), strict=True):
@@ -259,7 +262,7 @@ class LayerWriter:
         columns = {c: np.concatenate(self._columns[c]).astype(t, copy=False) for c, t in COLUMNS}
         for begin in range(0, rows, INDEX_BLOCK_ROWS):
             end = min(begin + INDEX_BLOCK_ROWS, rows)
-            raw = b"".join(columns[c][begin:end].tobytes() for c, _ in COLUMNS)
+            raw = b"".join(columns[c][begin:end].data for c, _ in COLUMNS)
             stored = self._compressor.compress(raw)
             self._index.append((len(stored), len(raw), crc32c(stored, len(self._index)), end - begin))
             hi, lo = columns["key_hi"], columns["key_lo"]

@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
-from neon_services.ground.disk import REAL_DISK, Disk, write_all
+from neon_services.ground.disk import REAL_DISK, Disk, try_writeback, write_all
 from neon_services.ground.errors import NeonError, ProtocolViolation
 from neon_services.ground.lsn import INVALID_LSN, Lsn, format_lsn
 from neon_services.safekeeper import metrics
@@ -41,7 +41,6 @@ log = logging.getLogger(__name__)
 
 RECOVERY_CHUNK_BYTES = 1024 * 1024
 EARLY_BYTES = 256 * 1024
-_NO_HINTS = (errno.ENOSYS, errno.EPERM, errno.EOPNOTSUPP, errno.EINVAL, errno.ESPIPE)
 _BULK_WRITES = 400  # a segment that so few writes would fill is part of a bulk load (zeros ahead cost more than they save)
 _INITIALIZE_FIRST, _INITIALIZE, _TRUNCATE = (
     metrics.WAL_STORAGE_OPERATION_SECONDS.labels(operation)
@@ -312,11 +311,7 @@ class WalStore:
     def _start_writeback(self, offset: int, length: int) -> None:
         """Only a hint: where the system does not offer it, the disk gets a batch when it is whole."""
         assert self._descriptor is not None
-        try:
-            self.disk.start_writeback(self._descriptor, offset, length)
-        except OSError as error:
-            if error.errno not in _NO_HINTS:
-                raise
+        if not try_writeback(self.disk, self._descriptor, offset, length):
             self.early_bytes = sys.maxsize
 
     def is_bulk(self, size: int) -> bool:

@@ -6,13 +6,15 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncIterator
+import tracemalloc
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from neon_services.ground import durable, remote_storage
+from neon_services.ground.disk import Disk
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.process import PidFile
 from neon_services.ground.remote_storage import (
@@ -175,9 +177,9 @@ async def test_reads_do_not_stand_behind_writes(
     layer, go_on, stored = tmp_path / "layer", threading.Event(), list[bytes]()
     layer.write_bytes(b"layer")
 
-    def hang(path: Path, content: bytes, **options: Any) -> None:
+    def hang(path: Path, content: Iterator[bytes], **options: Any) -> None:
+        stored.append(b"".join(content))
         go_on.wait()
-        stored.append(content)
 
     with monkeypatch.context() as patch:
         patch.setattr(remote_storage, "replace_durably", hang)
@@ -191,6 +193,21 @@ async def test_reads_do_not_stand_behind_writes(
             go_on.set()
         await asyncio.gather(*writes)
     assert stored.count(b"changed") > 25, "files whose turn has not come are in memory"
+
+
+@pytest.mark.parametrize("size", [0, (17 << 20) + 1])
+async def test_a_file_is_stored_in_pieces(storage, tmp_path, monkeypatch, size):
+    content, written_back = os.urandom(size), []
+    (tmp_path / "layer").write_bytes(content)
+    monkeypatch.setattr(Disk, "start_writeback", lambda _disk, _file, offset, count: written_back.append(offset + count))
+    tracemalloc.start()
+    try:
+        await storage.put_file("layer", tmp_path / "layer")
+        assert tracemalloc.get_traced_memory()[1] < 8 << 20
+    finally:
+        tracemalloc.stop()
+    assert await storage.get("layer") == content
+    assert written_back == list(range(4 << 20, size, 4 << 20))
 
 
 async def test_keys_cannot_leave_the_directory(storage: LocalFsStorage) -> None:
