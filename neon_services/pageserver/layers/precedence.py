@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 
 from neon_services.ground.host_load import cpus_are_busy
 
-WINDOW_S = 0.8  #: from the beginning of a basebackup
+WINDOW_S = 0.8  #: from the beginning of a basebackup, but no longer than ingest has run since the last window
 _LOOK_EVERY_S = 0.01
 
 
@@ -29,8 +29,9 @@ class Precedence:
     @contextlib.contextmanager
     def taken(self) -> Iterator[None]:
         """While a compute waits for its basebackup."""
-        if (now := self._clock()) >= self._window_end + WINDOW_S:
-            self._window_end, self._is_contended = now + WINDOW_S, False
+        if (now := self._clock()) >= self._window_end + WINDOW_S / 2:
+            has_run_s = now - self._window_end - _LOOK_EVERY_S  # waiters notice the end late
+            self._window_end, self._is_contended = now + min(WINDOW_S, has_run_s), False
         self._basebackups += 1
         try:
             yield

@@ -36,6 +36,18 @@ def test_starts_without_end_leave_ingest_half_of_the_time(host):
     assert 0.4 < sum(waits) / len(waits) < 0.51
 
 
+def test_a_start_soon_after_another_gets_a_shorter_window(host):
+    host.busy = True
+    for _ in range(2):
+        host.now += 1.75 * WINDOW_S
+        with host.precedence.taken():
+            assert host.precedence.is_taken()
+    host.now += 0.7 * WINDOW_S
+    assert host.precedence.is_taken()
+    host.now += 0.1 * WINDOW_S
+    assert not host.precedence.is_taken()
+
+
 async def test_a_read_that_needs_the_wal_ends_the_wait(host):
     awaited = asyncio.Event()
     with host.precedence.taken():
