@@ -201,7 +201,7 @@ class PageserverNode:
         self.environment.threads.shutdown(wait=False)
         self.environment.writers.shutdown(wait=False)
         self.environment.rewriters.shutdown(wait=False)
-        self._thread_resources.threads.shutdown(wait=False)
+        self._thread_resources.close()
 
     async def _follow(self, control_plane: ControlPlane) -> None:
         """Attach the tenants that the control plane assigns; then let it confirm our generations every few seconds."""

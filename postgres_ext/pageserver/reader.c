@@ -19,6 +19,12 @@ length_of(const Read *read)
 	return (uint32_t) read->key_lo == SIZE_BLOCK ? 4 : PAGE_BYTES;
 }
 
+static bool
+is_compaction(const Reader *reader)
+{
+	return reader->stored != NULL;
+}
+
 void
 reader_begin(Reader *reader, const Timeline *timeline, bool remembers)
 {
@@ -149,7 +155,8 @@ request_redo(Reader *reader, Read *read, const CacheEntry *base)
 	if ((at = frame_room(reader, bytes)) == NULL)
 		return;
 	/* the records of a page that was loaded in bulk fill their block, which only the next page may need again */
-	reader->files.single_pass = !request.has_base && request.record_bytes >= PAGE_BYTES / 2 && request.records <= LOADED_RECORDS;
+	reader->files.single_pass = is_compaction(reader) ||
+		(!request.has_base && request.record_bytes >= PAGE_BYTES / 2 && request.records <= LOADED_RECORDS);
 	at = body = mempcpy(at, &request, sizeof(request));
 	if (base != NULL)
 		at = mempcpy(at, base->data, PAGE_BYTES);
@@ -212,7 +219,8 @@ finish_redo(Reader *reader)
 
 	for (uint32_t i = 0; i < reader->waiting; i++)
 		pages[i] = reader->reads[i]->out;
-	if (!redo_pool_apply(redo_of(reader), reader->frame, reader->frame_bytes, reader->waiting, pages, done))
+	if (!(is_compaction(reader) ? redo_pool_apply_in_background : redo_pool_apply)
+		(redo_of(reader), reader->frame, reader->frame_bytes, reader->waiting, pages, done))
 		return;
 	for (uint32_t i = 0; i < reader->waiting; i++)
 		if (done[i] && reader->unfinished[i])

@@ -23,6 +23,7 @@ struct RedoPool
 {
 	pthread_mutex_t lock;
 	pthread_cond_t changed;
+	pthread_mutex_t background;
 	int			timeout_ms;
 	InlineRedo *inline_redo;	/* of the library for the helpers' major; or NULL */
 	RedoStatistics statistics;
@@ -39,6 +40,7 @@ redo_pool_new(int timeout_ms)
 	if (pool == NULL)
 		return NULL;
 	pthread_mutex_init(&pool->lock, NULL);
+	pthread_mutex_init(&pool->background, NULL);
 	pthread_cond_init(&pool->changed, NULL);
 	pool->timeout_ms = timeout_ms;
 	return pool;
@@ -82,6 +84,7 @@ redo_pool_free(RedoPool *pool)
 	redo_pool_remove_all(pool);
 	pthread_cond_destroy(&pool->changed);
 	pthread_mutex_destroy(&pool->lock);
+	pthread_mutex_destroy(&pool->background);
 	free(pool);
 }
 
@@ -229,5 +232,17 @@ redo_pool_apply(RedoPool *pool, uint8_t *frame, size_t bytes, uint32_t count, ui
 	return_helper(pool, number, works);
 	for (uint32_t i = 0; works && i < count; i++)
 		done[i] = status[i][0] == 0;
+	return works;
+}
+
+/* The same for compaction, whose threads share one helper and leave the others to queries. */
+bool
+redo_pool_apply_in_background(RedoPool *pool, uint8_t *frame, size_t bytes, uint32_t count, uint8_t *const *pages, bool *done)
+{
+	bool		works;
+
+	pthread_mutex_lock(&pool->background);
+	works = redo_pool_apply(pool, frame, bytes, count, pages, done);
+	pthread_mutex_unlock(&pool->background);
 	return works;
 }

@@ -56,5 +56,7 @@ extern void redo_pool_statistics(RedoPool *pool, RedoStatistics *statistics);
 extern void redo_pool_remove_all(RedoPool *pool);
 extern bool redo_pool_has_helper(RedoPool *pool);
 extern bool redo_pool_apply(RedoPool *pool, uint8_t *frame, size_t bytes, uint32_t count, uint8_t *const *pages, bool *done);
+extern bool redo_pool_apply_in_background(RedoPool *pool, uint8_t *frame, size_t bytes, uint32_t count, uint8_t *const *pages,
+										  bool *done);
 
 #endif

@@ -183,8 +183,7 @@ async def _prepare(
     lsn = writer.name.lsn_start
     if timeline.thread_reads is not None and are_pages(hi, lo).all():
         pages, stored = np.empty((len(hi), _PAGE_BYTES), np.uint8), np.zeros(len(hi), np.uint32)
-        async with reading:
-            left = await timeline.thread_reads.read_pages(hi, lo, lsn, pages, remember=False, stored=stored)
+        left = await timeline.thread_reads.read_pages(hi, lo, lsn, pages, remember=False, stored=stored)
         if not len(left):
             threads = timeline.layer_map.environment.writers
             blocks = await run_to_end(threads, pack_blocks, pages.data, np.full(len(hi), _PAGE_BYTES), stored)

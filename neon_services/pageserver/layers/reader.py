@@ -207,11 +207,15 @@ class LayerFile:
                 await asyncio.sleep(0)
             for block in await self._index_blocks(list(range(some, min(some + step, last))), threads):
                 hi, lo, lsn = block["key_hi"], block["key_lo"], block["lsn"]
-                inside = keys_between(hi, lo, start, end) & (lsn >= floor) & (lsn < ceiling)
-                hi, lo = without_repeats(hi[inside], lo[inside])
+                if floor > self.name.lsn_start or ceiling < self.name.lsn_end:
+                    inside = (lsn >= floor) & (lsn < ceiling)
+                    hi, lo = hi[inside], lo[inside]
+                hi, lo = without_repeats(hi, lo)
                 his.append(hi)
                 los.append(lo)
-        return np.concatenate(his), np.concatenate(los)
+        hi, lo = np.concatenate(his), np.concatenate(los)
+        inside = keys_between(hi, lo, start, end)
+        return hi[inside], lo[inside]
 
     async def fetch(self, position: U64Array, length: np.ndarray, threads: Executor) -> list[bytes]:
         """The bytes of rows that ``find`` named."""

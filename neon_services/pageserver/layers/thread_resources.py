@@ -14,6 +14,7 @@ from neon_services.wal.redo_for_threads import ThreadRedoPools
 
 _VALUES_SHARE = 4  # of the cache. Pages have their own part, or a scan would push out the index blocks
 _DESCRIPTORS_SHARE = 8
+_COMPACTION_NICENESS = 10
 
 
 class CacheStatistics(ctypes.Structure):
@@ -41,7 +42,15 @@ class ThreadResources:
         self.threads_per_timeline = max(2, len(os.sched_getaffinity(0)))
         #: For batches of reads. Most connections have a thread of their own (page_service/threads.py).
         self.threads = ThreadPoolExecutor(4 * self.threads_per_timeline, thread_name_prefix="page-batches")
+        self.compaction_threads = ThreadPoolExecutor(
+            max(2, self.threads_per_timeline // 2), "page-images", initializer=os.nice, initargs=(_COMPACTION_NICENESS,)
+        )
         self._files: weakref.WeakSet[SharedFile] = weakref.WeakSet()
+
+    def close(self) -> None:
+        """The threads end after the reads that they have been given."""
+        self.threads.shutdown(wait=False)
+        self.compaction_threads.shutdown(wait=False)
 
     def _new_cache(self, size: int) -> int:
         address: int = _library().cache_new(size)

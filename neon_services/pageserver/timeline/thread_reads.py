@@ -6,6 +6,7 @@ Cached pages are never invalidated, because the history up to a published LSN do
 """
 
 import asyncio
+import contextlib
 import ctypes
 import itertools
 import logging
@@ -165,6 +166,7 @@ class ThreadReads:
 
         With ``remember``, reconstructed pages go into the cache. Raises ConfigError when no redo helper can be started.
         With ``stored``, which is all zero, a page that a layer has as one block stays compressed, and its length goes there.
+        That is for compaction: such reads have a low priority, share one redo helper, and cache no data block.
         """
         assert stored is None or (stored.nbytes == 4 * len(key_hi) and stored.flags.c_contiguous)
         assert pages.shape == (len(key_hi), PAGE_SIZE) and pages.strides[1] == 1
@@ -172,15 +174,16 @@ class ThreadReads:
         reads["key_hi"], reads["key_lo"], reads["lsn"] = key_hi, key_lo, lsn
         reads["status"] = np.where(_is_size(key_lo), _MISSING, 0)  # C would give its four bytes for a page
         reads["out"] = pages.ctypes.data + np.arange(len(reads)) * pages.strides[0]
-        await self._attempt(self._read, reads, pages, remember, stored)
+        await self._attempt(self._read, reads, pages, remember, stored, compaction=stored is not None)
         return np.flatnonzero(reads["status"] != _DONE)
 
-    async def _attempt(self, read: Callable[..., _Obstacles], *arguments: object) -> None:
+    async def _attempt(self, read: Callable[..., _Obstacles], *arguments: object, compaction: bool = False) -> None:
         """Call it in a thread, and again whenever one of its obstacles could be removed."""
         tried: set[int] = set()  # each obstacle once: a page that kills its helper must not do so for ever
+        threads = self._resources.compaction_threads if compaction else self._resources.threads
         while True:
-            async with self._threads:
-                obstacles = await asyncio.get_running_loop().run_in_executor(self._resources.threads, read, *arguments)
+            async with contextlib.nullcontext() if compaction else self._threads:
+                obstacles = await asyncio.get_running_loop().run_in_executor(threads, read, *arguments)
             if obstacles.no_helper and obstacles.no_helper not in tried:
                 tried.add(obstacles.no_helper)
                 await self._pools[obstacles.no_helper].ensure_helper()

@@ -277,6 +277,20 @@ async def test_a_new_image_layer_copies_the_blocks_of_unchanged_pages(tmp_path: 
         assert await by_python(timeline, ALL, lsn) == await by_threads(timeline, ALL, lsn) == expected
 
 
+async def test_parallel_batches_of_an_image_layer_ask_for_one_helper(tmp_path: Path, monkeypatch):
+    rng = random.Random(10)
+    monkeypatch.setattr(image_creation, "_KEYS_PER_READ", 4)
+    async with thread_engine(tmp_path, cache_bytes=0) as engine:
+        timeline = await engine.make_timeline(rng)
+        write(timeline, [row(rng, TAG, block, IMAGE) for block in ALL])
+        lsn = write(timeline, [row(rng, TAG, block, WAL) for block in ALL[4:-4] for _ in range(10)])
+        expected = await by_python(timeline, ALL, lsn)
+        await create_image_layers(timeline)
+        statistics = await timeline.thread_reads._redo._reap()
+        assert statistics.frames > 4 and statistics.waits == 0
+        assert await by_threads(timeline, ALL, lsn) == expected
+
+
 def deleted_files(directory: Path) -> list[str]:
     links = (str(path.resolve()) for path in Path("/proc/self/fd").iterdir())
     return [link for link in links if link.startswith(str(directory)) and link.endswith("(deleted)")]

@@ -74,7 +74,7 @@ async def thread_engine(base: Path, **options: object) -> AsyncIterator[ThreadEn
     finally:
         await engine.crash()
         await engine.pools.close()
-        engine.resources.threads.shutdown(wait=False)
+        engine.resources.close()
 
 
 def record(content: bytes) -> bytes:
