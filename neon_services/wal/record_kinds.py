@@ -27,7 +27,7 @@ _PLAIN_MAIN_AT = 26  # header and a short main data header: neither origin nor t
 
 def are_about_more_than_pages(records: np.ndarray) -> BoolArray:
     """Records of the resource managers that change more than the pages which a record names."""
-    return _MORE_THAN_PAGES[records["rmid"]]
+    return _MORE_THAN_PAGES.take(records["rmid"])
 
 
 def are_page_images(records: np.ndarray) -> BoolArray:

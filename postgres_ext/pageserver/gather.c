@@ -8,7 +8,9 @@
 
 #include <string.h>
 
-/* "address" and "length" name "count" pieces; "out" has room for all of them. */
+#define PREFETCHED 16
+
+/* "address" and "length" name "count" pieces; "out" has room for all of them.  Release 0.2.0 calls this. */
 void
 neon_gather(const uint64_t *address, const uint32_t *length, size_t count, uint8_t *out)
 {
@@ -17,4 +19,22 @@ neon_gather(const uint64_t *address, const uint32_t *length, size_t count, uint8
 		memcpy(out, (const void *) (uintptr_t) address[i], length[i]);
 		out += length[i];
 	}
+}
+
+/* The same for pieces of buffers.  False if one leaves its buffer. */
+bool
+neon_gather_from(const struct neon_buffer *buffers, size_t buffer_count, const uint64_t *buffer, const uint64_t *offset,
+				 const uint32_t *length, size_t count, uint8_t *out)
+{
+	for (size_t i = 0; i < count; out += length[i++])
+	{
+		size_t		later = i + PREFETCHED;
+
+		if (buffer[i] >= buffer_count || offset[i] > buffers[buffer[i]].size || length[i] > buffers[buffer[i]].size - offset[i])
+			return false;
+		if (later < count && buffer[later] < buffer_count)
+			__builtin_prefetch((const void *) (uintptr_t) (buffers[buffer[later]].address + offset[later]));
+		memcpy(out, (const void *) (uintptr_t) (buffers[buffer[i]].address + offset[i]), length[i]);
+	}
+	return true;
 }

@@ -17,6 +17,46 @@ typedef struct Distinct
 
 #define COMPARE(a, b) (((a) > (b)) - ((a) < (b)))
 
+/* Open addressing.  It grows with the distinct pairs, which mostly fit the CPU's cache when the rows do not. */
+typedef struct Pairs
+{
+	const uint64_t *high;
+	const uint64_t *low;
+	int64_t    *first;
+	size_t		found;
+	size_t		slots;
+	uint32_t   *table;			/* a pair's number plus one */
+} Pairs;
+
+/* The slot of this row's pair, or the empty one where it belongs. */
+static inline uint32_t *
+slot_of_row(const Pairs *pairs, size_t row)
+{
+	uint64_t	high = pairs->high[row],
+				low = pairs->low[row],
+				hash = low * UINT64_C(0x9E3779B97F4A7C15) ^ high * UINT64_C(0xC2B2AE3D27D4EB4F);
+
+	for (size_t at = (size_t) (((hash ^ hash >> 29) * UINT64_C(0xBF58476D1CE4E5B9)) >> 31);; at++)
+	{
+		uint32_t   *slot = &pairs->table[at & (pairs->slots - 1)];
+
+		if (*slot == 0 || (pairs->low[pairs->first[*slot - 1]] == low && pairs->high[pairs->first[*slot - 1]] == high))
+			return slot;
+	}
+}
+
+static bool
+grow(Pairs *pairs)
+{
+	free(pairs->table);
+	pairs->slots = pairs->slots ? 4 * pairs->slots : 1024;
+	if ((pairs->table = calloc(pairs->slots, sizeof(uint32_t))) == NULL)
+		return false;
+	for (size_t n = 0; n < pairs->found; n++)
+		*slot_of_row(pairs, (size_t) pairs->first[n]) = (uint32_t) n + 1;
+	return true;
+}
+
 /*
  * Number the distinct pairs in the order in which they first occur; first[n] is
  * the first row of pair n.  Returns how many there are, or -1 without memory.
@@ -24,30 +64,31 @@ typedef struct Distinct
 int64_t
 neon_number_pairs(const uint64_t *high, const uint64_t *low, size_t count, int64_t *number, int64_t *first)
 {
-	size_t		slots = 16;
-	uint32_t   *table;			/* a pair's number plus one */
-	int64_t		found = 0;
+	Pairs		pairs = {.high = high,.low = low,.first = first};
 
-	while (slots < 2 * count)
-		slots *= 2;
-	if (count >= UINT32_MAX || (table = calloc(slots, sizeof(uint32_t))) == NULL)
+	if (count >= UINT32_MAX)
 		return -1;
 	for (size_t row = 0; row < count; row++)
 	{
-		uint64_t	hash = low[row] * UINT64_C(0x9E3779B97F4A7C15) ^ high[row] * UINT64_C(0xC2B2AE3D27D4EB4F);
-		size_t		slot = (size_t) (((hash ^ hash >> 29) * UINT64_C(0xBF58476D1CE4E5B9)) >> 31) & (slots - 1);
+		uint32_t   *slot;
 
-		while (table[slot] != 0 && (low[first[table[slot] - 1]] != low[row] || high[first[table[slot] - 1]] != high[row]))
-			slot = (slot + 1) & (slots - 1);
-		if (table[slot] == 0)
+		if (row > 0 && low[row] == low[row - 1] && high[row] == high[row - 1])
 		{
-			first[found++] = (int64_t) row;
-			table[slot] = (uint32_t) found;
+			number[row] = number[row - 1];
+			continue;
 		}
-		number[row] = table[slot] - 1;
+		if (2 * pairs.found >= pairs.slots && !grow(&pairs))
+			return -1;
+		slot = slot_of_row(&pairs, row);
+		if (*slot == 0)
+		{
+			first[pairs.found++] = (int64_t) row;
+			*slot = (uint32_t) pairs.found;
+		}
+		number[row] = *slot - 1;
 	}
-	free(table);
-	return found;
+	free(pairs.table);
+	return (int64_t) pairs.found;
 }
 
 static int

@@ -15,6 +15,7 @@ from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.tip import TipState
 from neon_services.pageserver.keys import RelTag
+from neon_services.pageserver.layers.row_order import number_pairs
 from neon_services.pageserver.layers.values import IMAGE, WAL, WAL_INIT, IndexArray, U64Array, expand_ranges
 from neon_services.wal.full_pages import full_pages
 from neon_services.wal.records import REF_FPI, REF_IMPLIED_VM, REF_WILL_INIT, WalBatch
@@ -39,11 +40,7 @@ def group_refs(tip: TipState, refs: np.ndarray) -> BlockRefs:
     if not len(refs):
         return BlockRefs([], {}, np.empty(0, np.int64), np.empty(0, bool))
     place = refs["spc"].astype(np.uint64) << np.uint64(32) | refs["db"]
-    packed = refs["rel"].astype(np.uint64) << np.uint64(2) | (refs["fork"] & np.uint8(3))
-    if (place != place[0]).any():
-        _, place_number = np.unique(place, return_inverse=True)
-        packed |= place_number.astype(np.uint64) << np.uint64(34)
-    _, first, group = np.unique(packed, return_index=True, return_inverse=True)
+    first, group = number_pairs(place, refs["rel"].astype(np.uint64) << np.uint64(2) | (refs["fork"] & np.uint8(3)))
     rows = refs[first]
     columns = (rows[name].tolist() for name in ("spc", "db", "rel", "fork"))
     tags = [RelTag(*fields) for fields in zip(*columns, strict=True)]
@@ -76,7 +73,7 @@ def put_blocks(tip: TipState, batch: WalBatch, blocks: BlockRefs, first: int, la
         if len(explicit):
             tip.create_relation(blocks.tags[number], Lsn(int(refs["end_lsn"][explicit[0]])))
 
-    beyond = refs["blk"] >= sizes[group]
+    beyond = refs["blk"] >= sizes.take(group)
     growing = np.flatnonzero(beyond & ~implied)
     growth = _grow(tip, blocks.tags, refs, group, growing, sizes) if len(growing) else None
     lost = np.flatnonzero(beyond & implied)
@@ -90,7 +87,8 @@ def put_blocks(tip: TipState, batch: WalBatch, blocks: BlockRefs, first: int, la
 def _put_page_rows(tip: TipState, batch: WalBatch, refs: np.ndarray, implied: npt.NDArray[np.bool_]) -> None:
     hi, lo = keys.block_keys(refs["spc"], refs["db"], refs["rel"], refs["fork"], refs["blk"])
     initialises = ((refs["flags"] & (REF_WILL_INIT | REF_FPI)) != 0) & ~implied
-    offsets, lengths = (batch.records[column][refs["rec"]] for column in ("blob_off", "tot_len"))
+    record = refs["rec"].astype(np.intp)
+    offsets, lengths = (batch.records[column].take(record) for column in ("blob_off", "tot_len"))
     offsets = offsets.astype(np.uint64)
     lengths = (lengths + np.uint32(15)) & np.uint32(0xFFFF_FFF8)  # [u64 end_lsn][record] padded to 8
     kinds = np.where(initialises, np.uint8(WAL_INIT), np.uint8(WAL))

@@ -9,6 +9,7 @@ An error leaves the timeline at the end of an earlier record and this object use
 
 import asyncio
 import time
+from dataclasses import replace
 
 import numpy as np
 
@@ -88,7 +89,9 @@ class _BatchIngest:
         self._batch = batch
         self._blocks: BlockRefs = group_refs(tip, batch.refs)
         self._plain = np.empty(0, np.int64)
-        self._dated = np.flatnonzero(are_dated(batch.records))  # those that the clock has not seen yet
+        self._rare = np.flatnonzero(are_about_more_than_pages(batch.records))
+        self._rare_records = batch.records.take(self._rare)
+        self._dated = self._rare[are_dated(self._rare_records)]  # those that the clock has not seen yet
         self._give_way_at = time.monotonic() + _SLICE_S
         self._blocks_done = self._plain_done = 0  # records below have their rows
 
@@ -106,7 +109,7 @@ class _BatchIngest:
         tip.forget_sizes()
         await self._give_way()
         await tip.prefetch([*self._blocks.tags, *needed])
-        xids = batch.records["xid"][batch.records["rmid"] == XACT]
+        xids = self._rare_records["xid"][self._rare_records["rmid"] == XACT]
         await tip.clog.prefetch(xids[xids != 0])
         if tip.checkpoint.oldest_commit_ts_xid:
             await tip.commit_ts.prefetch(xids[xids != 0])
@@ -142,18 +145,19 @@ class _BatchIngest:
 
     def _sort_out(self) -> tuple[IndexArray, IndexArray]:
         """The commits and aborts that go in bulk, and the records that must be looked at."""
-        records = self._batch.records
-        plain = are_plain_xact_ends(records) | are_xact_ends_with_database(self._batch)
-        looked_at = are_about_more_than_pages(records) & ~are_page_images(records) & ~plain
+        records = self._rare_records
+        plain = are_plain_xact_ends(records) | are_xact_ends_with_database(replace(self._batch, records=records))
+        looked_at = np.zeros(len(self._batch.records), bool)
+        looked_at[self._rare[~are_page_images(records) & ~plain]] = True
         looked_at[self._first_of_new_xids()] = True
-        return np.flatnonzero(plain), np.flatnonzero(looked_at)
+        return self._rare[plain], np.flatnonzero(looked_at)
 
     def _first_of_new_xids(self) -> list[int]:
         """The records that move the checkpoint's next xid: few, as it moves in steps of 1024."""
         records = self._batch.records
         found: list[int] = []
         start, next_xid = 0, self._tip.checkpoint.next_xid
-        for row in np.flatnonzero(are_shutdown_checkpoints(records)).tolist():  # each takes the rounding back
+        for row in self._rare[are_shutdown_checkpoints(self._rare_records)].tolist():  # each takes the rounding back
             found += _rows_ahead(records["xid"][:row], start, next_xid)
             start, next_xid = row, CheckPoint.parse(Record.of(self._batch, row, self._tip.pg_major).main).next_full_xid
         return found + _rows_ahead(records["xid"], start, next_xid)

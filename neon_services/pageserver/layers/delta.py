@@ -3,7 +3,7 @@
 Images of pages with long histories can be put in: rows like others, each at the LSN of the last record that it includes.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import numpy as np
@@ -14,7 +14,9 @@ from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.rows import Rows, write_rows
-from neon_services.pageserver.layers.values import U8Array, ValueBatch
+from neon_services.pageserver.layers.values import U8Array, ValueBatch, keys_between, split_key
+
+_ROWS_PER_PART = 60_000
 
 
 def write_level0(
@@ -35,12 +37,24 @@ def write_level0(
     name = LayerName.level0(layer.start_lsn, layer.end_lsn)
     writer = LayerWriter(directory, name, owner, sync=sync, disk=disk)
     try:
-        rows, buffers = with_images(sorted_rows or layer.sorted_rows(), layer.segments, images)
-        write_rows(writer, rows, buffers, give_way)
+        for rows, their_images in _split(sorted_rows or layer.sorted_rows(), images):
+            write_rows(writer, *with_images(rows, layer.segments, their_images), give_way)
         return name, writer.finish()
     except BaseException:
         writer.abandon()
         raise
+
+
+def _split(rows: Rows, images: ValueBatch | None) -> Iterator[tuple[Rows, ValueBatch | None]]:
+    """Sorted rows in parts that end between two keys, each with its images: only a part that has some is sorted again."""
+    while images is not None and len(images) and len(rows) > _ROWS_PER_PART:
+        key = rows.take(slice(_ROWS_PER_PART)).last_key
+        count = rows.before(key) or rows.before(key, inclusive=True)
+        part, rows = rows.take(slice(count)), rows.take(slice(count, None))
+        is_theirs = keys_between(images.key_hi, images.key_lo, (0, 0), split_key(part.last_key + 1))
+        yield part, images.take(is_theirs)
+        images = images.take(~is_theirs)
+    yield rows, images
 
 
 def with_images(rows: Rows, buffers: list[U8Array], images: ValueBatch | None) -> tuple[Rows, list[U8Array]]:

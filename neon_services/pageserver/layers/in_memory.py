@@ -27,7 +27,7 @@ from neon_services.pageserver.layers.values import (
 
 _TAIL_ROWS_MAX = 2048  # a longer tail is sorted into a run before a lookup
 _TAIL_KEYS_MAX = 8  # more keys than this are not searched row by row in the tail
-_ROW_BYTES = 65  # 49 of the columns, 16 of the index
+_ROW_BYTES = 57  # 41 of the columns, 16 of the index
 KEPT_BYTES_MIN = 1 << 19  #: immutable data of this size becomes a segment without a copy
 _SEGMENT_BYTES_MIN = 1 << 20
 _SEGMENT_BYTES_MAX = 16 << 20
@@ -40,7 +40,6 @@ class _Columns:
 
     def __init__(self, capacity: int = 1024) -> None:
         self.n = 0
-        self.hash = np.empty(capacity, np.uint64)
         self.key_hi = np.empty(capacity, np.uint64)
         self.key_lo = np.empty(capacity, np.uint64)
         self.lsn = np.empty(capacity, np.uint64)
@@ -54,7 +53,7 @@ class _Columns:
             return
         while capacity < self.n + rows:
             capacity *= 2
-        for name in ("hash", "key_hi", "key_lo", "lsn", "kind", "position", "length"):
+        for name in ("key_hi", "key_lo", "lsn", "kind", "position", "length"):
             old = getattr(self, name)
             new = np.empty(capacity, old.dtype)
             new[: self.n] = old[: self.n]
@@ -113,7 +112,6 @@ class InMemoryLayer:
         if batch.tail:
             in_tail = np.flatnonzero(offset >= len(batch.data))
             columns.position[new][in_tail] = offset[in_tail] - np.uint64(len(batch.data)) + self._store(batch.tail)
-        columns.hash[new] = key_hash(columns.key_hi[new], columns.key_lo[new])
         columns.n += rows
         if self._thread_index is not None:
             self._extend(self._thread_index)
@@ -170,7 +168,7 @@ class InMemoryLayer:
                 owners.append(owner)
                 rows.append(run_row[place])
         if columns.n > self._indexed:
-            tail = columns.hash[self._indexed : columns.n]
+            tail = self._tail_hashes()
             for number, value in enumerate(wanted):
                 found = np.flatnonzero(tail == value)
                 if len(found):
@@ -201,7 +199,7 @@ class InMemoryLayer:
         for run_hash, _ in self._runs:
             if (run_hash.take(run_hash.searchsorted(wanted), mode="clip") == wanted).any():
                 return True
-        return columns.n > self._indexed and bool((columns.hash[self._indexed : columns.n] == wanted).any())
+        return columns.n > self._indexed and bool((self._tail_hashes() == wanted).any())
 
     def scan(self, start: tuple[int, int], end: tuple[int, int], floor: Lsn, ceiling: Lsn) -> tuple[U64Array, U64Array]:
         """The distinct keys (unordered halves) with ``start <= key < end`` that have rows with ``floor <= lsn < ceiling``."""
@@ -228,11 +226,15 @@ class InMemoryLayer:
         """The buffers that hold the rows' bytes."""
         return self._segments
 
+    def _tail_hashes(self) -> U64Array:
+        tail = slice(self._indexed, self._columns.n)
+        return key_hash(self._columns.key_hi[tail], self._columns.key_lo[tail])
+
     def _index_tail(self) -> None:
         columns = self._columns
         if columns.n == self._indexed:
             return
-        tail = columns.hash[self._indexed : columns.n]
+        tail = self._tail_hashes()
         order = np.argsort(tail, kind="stable")
         self._runs.append((tail[order], order + self._indexed))
         self._indexed = columns.n

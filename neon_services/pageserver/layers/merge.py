@@ -11,6 +11,8 @@ import itertools
 from dataclasses import dataclass
 from pathlib import Path
 
+import numpy as np
+
 from neon_services.ground.disk import REAL_DISK, Disk
 from neon_services.pageserver.layers.delta import with_images
 from neon_services.pageserver.layers.format import LayerWriter, unfinished_path
@@ -19,7 +21,7 @@ from neon_services.pageserver.layers.merge_order import MergedLayers
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.reader import LayerFile
-from neon_services.pageserver.layers.rows import IMAGES_MAX, Rows, write_rows
+from neon_services.pageserver.layers.rows import IMAGES_MAX, Rows, longest, write_rows
 from neon_services.pageserver.layers.values import ValueBatch, keys_between, split_key
 
 _VALUE_BYTES = 32 << 20  # in memory at a time
@@ -47,10 +49,11 @@ def find_long_histories(merge: Merge) -> Rows:
     for more in _open(merge).rows(merge.edges[0], merge.edges[-1]):
         rows = Rows.concatenate([unfinished, more])
         last_key = rows.before(rows.last_key)
-        found.append(rows.take(slice(0, last_key)).long_histories())
+        found.append(rows.take(slice(0, last_key)).all_long_histories())
         unfinished = rows.take(slice(max(last_key, len(rows) - _HISTORY_ROWS), None))
-    found.append(unfinished.long_histories())
-    return Rows.concatenate(found).take(slice(0, IMAGES_MAX))
+    found.append(unfinished.all_long_histories())
+    long, records = zip(*found, strict=True)
+    return Rows.concatenate(long).take(longest(np.concatenate(records), IMAGES_MAX, bulk=IMAGES_MAX))
 
 
 def carry_out(merge: Merge, images: ValueBatch) -> list[tuple[LayerName, int]]:

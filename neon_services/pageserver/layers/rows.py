@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 
 from neon_services.pageserver.layers.format import LayerWriter
-from neon_services.pageserver.layers.gather import gather
+from neon_services.pageserver.layers.gather import Buffers
 from neon_services.pageserver.layers.row_order import number_pairs, order_rows
-from neon_services.pageserver.layers.values import IS_BASE, U8Array, U32Array, U64Array, split_key
+from neon_services.pageserver.layers.values import IS_BASE, IndexArray, U8Array, U32Array, U64Array, split_key
 
 _ROWS_PER_PASS = 65536
 _BUFFER_SHIFT = np.uint64(32)
@@ -65,7 +65,8 @@ class Rows:
 
     def sorted(self) -> "Rows":
         """In (key, lsn) order; what is equal in both keeps its order."""
-        return self.take(order_rows(self.key_hi, self.key_lo, self.lsn))
+        order = order_rows(self.key_hi, self.key_lo, self.lsn)
+        return Rows(*(getattr(self, column.name).take(order) for column in fields(self)))  # twice as fast as indexing
 
     @classmethod
     def concatenate(cls, parts: Sequence["Rows"]) -> "Rows":
@@ -77,19 +78,28 @@ class Rows:
 
         Too many of them come from a bulk change, after which compaction writes image layers. Then only the longest count.
         """
+        long, records = self.all_long_histories()
+        return long.take(longest(records, at_most, min(at_most, _BULK_PAGES)))
+
+    def all_long_histories(self) -> tuple["Rows", IndexArray]:
+        """As ``long_histories``, however many they are; and how many records each has."""
         if not len(self):
-            return Rows.none()  # and no view of what may be large
+            return Rows.none(), np.empty(0, np.int64)  # and no view of what may be large
         first = np.ones(len(self), bool)
         first[1:] = (self.key_hi[1:] != self.key_hi[:-1]) | (self.key_lo[1:] != self.key_lo[:-1])
         last = np.flatnonzero(np.append(first[1:], True))
-        starts = np.flatnonzero(first | IS_BASE[self.kind])
+        starts = np.flatnonzero(first | IS_BASE.take(self.kind))
         records = last - starts[np.searchsorted(starts, last, "right") - 1]
         long = np.flatnonzero(records > RECORDS_PER_IMAGE)
-        if len(long) > min(at_most, _BULK_PAGES):
-            long = np.flatnonzero(records > _BULK_FACTOR * RECORDS_PER_IMAGE)
-        if len(long) > at_most:
-            long = np.sort(long[np.argpartition(-records[long], at_most)[:at_most]])
-        return self.take(last[long])
+        return self.take(last[long]), records[long]
+
+
+def longest(records: IndexArray, at_most: int, bulk: int) -> IndexArray:
+    """Which of these long histories get an image, ascending. More than ``bulk`` of them come from a bulk change."""
+    long = np.flatnonzero(records > (_BULK_FACTOR * RECORDS_PER_IMAGE if len(records) > bulk else 0))
+    if len(long) > at_most:
+        long = np.sort(long[np.argpartition(-records[long], at_most)[:at_most]])
+    return long
 
 
 def _values_of(rows: Rows) -> tuple[np.ndarray, np.ndarray]:
@@ -100,7 +110,7 @@ def _values_of(rows: Rows) -> tuple[np.ndarray, np.ndarray]:
         return holder, holder
     holder[large] = large[first][number]
     is_written = holder == np.arange(len(rows))
-    return np.flatnonzero(is_written), (np.cumsum(is_written) - 1)[holder]
+    return np.flatnonzero(is_written), (np.cumsum(is_written) - 1).take(holder)
 
 
 def write_rows(writer: LayerWriter, rows: Rows, buffers: Sequence[U8Array], give_way: Callable[[], None] | None = None) -> None:
@@ -110,15 +120,15 @@ def write_rows(writer: LayerWriter, rows: Rows, buffers: Sequence[U8Array], give
     ``give_way`` is called every few megabytes.
     """
 
+    source = Buffers(buffers)
+
     def read(position: U64Array, lengths: U32Array, some: slice) -> memoryview:
         if give_way is not None:
             give_way()
-        return gather(
-            buffers, (position[some] >> _BUFFER_SHIFT).astype(np.int64), position[some] & _OFFSET_MASK, lengths[some]
-        ).data
+        return source.gather(position[some] >> _BUFFER_SHIFT, position[some] & _OFFSET_MASK, lengths[some]).data
 
     for begin in range(0, len(rows), _ROWS_PER_PASS):
         part = rows.take(slice(begin, begin + _ROWS_PER_PASS))
         used, value = _values_of(part)
-        position, lengths = part.position[used], part.length[used]
+        position, lengths = part.position.take(used), part.length.take(used)
         writer.add_from(part.key_hi, part.key_lo, part.lsn, part.kind, value, partial(read, position, lengths), lengths)

@@ -10,9 +10,10 @@ import pytest
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
+from neon_services.pageserver.layers import delta, merge, merge_order
 from neon_services.pageserver.layers import format as layer_format
-from neon_services.pageserver.layers import merge, merge_order
 from neon_services.pageserver.layers.format import LayerWriter
+from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
@@ -91,6 +92,32 @@ def test_all_rows_come_in_order(seed: int, tmp_path: Path, monkeypatch: pytest.M
     written = merge.carry_out(work, batch_of(pages))
     found = [row for name, _ in written for row in read_layer(tmp_path / name.local(1), name, owner)]
     assert found == sorted(everything + pages, key=lambda row: row[:2])
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_flush_puts_images_behind_their_records(seed, tmp_path, monkeypatch):
+    rng = random.Random(seed)
+    monkeypatch.setattr(delta, "_ROWS_PER_PART", rng.choice((1, 7, 100)))
+    owner, layer = LayerOwner(new_shard(), TimelineId.generate(), 1), InMemoryLayer(Lsn(8))
+    keys = [rng.randrange(1 << 70) for _ in range(rng.choice((1, 5, 100)))]
+    rows = [(rng.choice(keys), 8 + number // 2 * 8, WAL, b"%d" % number) for number in range(300)]
+    pages = [(key, lsn, IMAGE, b"page") for key, lsn, _, _ in rng.sample(rows, rng.choice((1, 30)))]
+    layer.append(batch_of(rows))
+    layer.freeze(Lsn(10_000))
+    name, _ = delta.write_level0(layer, tmp_path, owner, False, batch_of(pages))
+    assert read_layer(tmp_path / name.local(1), name, owner) == sorted(rows + pages, key=lambda row: row[:2])
+
+
+def test_a_bulk_change_does_not_take_the_image_of_a_hot_page(tmp_path, monkeypatch):
+    monkeypatch.setattr(merge, "IMAGES_MAX", 10)
+    monkeypatch.setattr(layer_format, "INDEX_BLOCK_ROWS", 200)
+    monkeypatch.setattr(merge_order, "_INDEX_BLOCKS", 1)
+    lengths = dict.fromkeys(range(30), 2 * RECORDS_PER_IMAGE) | {HOT_PAGE: 20 * RECORDS_PER_IMAGE}
+    batch = batch_of([(key, 8 + 8 * number, WAL, b"x") for key, count in lengths.items() for number in range(count)])
+    owner, name = LayerOwner(new_shard(), TimelineId.generate(), 1), LayerName.level0(Lsn(8), Lsn(100_000))
+    source = write_layer(tmp_path, owner, name, rows_of(batch), np.frombuffer(batch.data, np.uint8))
+    long = merge.find_long_histories(merge.Merge((source,), (KEY_MIN, KEY_MAX), tmp_path, owner))
+    assert (len(long), long.last_key) == (1, HOT_PAGE)
 
 
 def bulk_load(directory: Path, owner: LayerOwner) -> tuple[merge.Merge, list[Row]]:
