@@ -55,10 +55,10 @@ def cold_compute(compute: Compute) -> None:
     compute.start()
 
 
-def processor_s(pid: int) -> float:
+def processor_s(pid: int, *, ended_children: bool = False) -> float:
     """What a process has used so far: unlike other times it hardly depends on who else uses the machine."""
     fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return sum(map(int, fields[11 : 15 if ended_children else 13])) / os.sysconf("SC_CLK_TCK")
 
 
 def pageserver_s(cluster: Cluster) -> float:

@@ -49,9 +49,9 @@ def cluster_of(commit: str | None, *, whole: bool = False, computes: bool = Fals
 
 
 def pageserver_cpu_s(cluster: Cluster) -> float:
-    """Of the pageserver and of the redo helpers that it has now."""
+    """Of the pageserver and its redo helpers and compaction workers, including those that have ended."""
     pid = cluster.pageserver.popen.pid
-    return sum(map(processor_s, [pid, *descendants(pid)]))
+    return sum(processor_s(process, ended_children=True) for process in [pid, *descendants(pid)])
 
 
 def wait_for_ingest(compute: Compute) -> int:
