@@ -211,7 +211,14 @@ class Layer:
         self._environment.damaged += 1
         self.resident = False
         self.close()
+        if not self._environment.disk.exists(self.path):  # which says nothing against the object that it came from
+            self._no_download_before = 0.0
         self._environment.disk.unlink(self.path)
+
+    def _notice_deletion(self) -> None:
+        """Reads through an open descriptor do not notice that somebody has deleted the file."""
+        if self.resident and self.uploaded and self._opening is None and not self._environment.disk.exists(self.path):
+            self._give_up_local_copy(CorruptionError(f"layer file {self.path} is gone"))
 
     async def _attempt(self, operation: Callable[[LayerFile], Awaitable[T]]) -> T:
         """Carry out a read; when the local file turns out to be damaged, once more in remote storage."""
@@ -285,6 +292,7 @@ class Layer:
 
     async def download(self) -> bool:
         """Make the layer resident; False when it was already."""
+        self._notice_deletion()
         if self.resident:
             return False
         while not self.resident:
@@ -342,6 +350,7 @@ class Layer:
 
     async def verify(self) -> None:
         """Read every block of the local copy, if there is one. Raises CorruptionError when it is damaged and the only one."""
+        self._notice_deletion()
         file = await self.file() if self.resident else None
         if file is None or isinstance(file, RemoteLayerFile):
             return

@@ -253,6 +253,27 @@ async def test_a_damaged_layer_does_not_keep_others_from_being_merged(tmp_path: 
     await engine.crash()
 
 
+@pytest.mark.parametrize("just_downloaded", [False, True])
+@pytest.mark.parametrize("scrubbed", [False, True])
+async def test_open_layers_that_somebody_has_deleted_are_merged(tmp_path: Path, just_downloaded, scrubbed):
+    engine = Engine(tmp_path, node_conf=CONF)
+    main = await (await engine.attach(new_shard())).create_timeline(TimelineId.generate(), pg_version=15)
+    for _ in range(3):
+        await flushed(main, b"x")
+    await main.uploads.wait()
+    for layer in main.layer_map.layers:
+        if just_downloaded:
+            assert layer.evict() and await layer.download()
+        await layer.verify()
+        layer.path.unlink()
+        if scrubbed:
+            await layer.verify()
+            assert not layer.resident
+    assert await maintain(main)
+    assert not any(layer.name.is_l0 for layer in main.layer_map.layers)
+    await engine.crash()
+
+
 class Clocks:
     """What the clocks of a pageserver and a compute show, in place of the module ``time``. Each is wrong for some hours."""
 
