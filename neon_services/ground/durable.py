@@ -49,6 +49,9 @@ def _stage(path: Path, content: bytes | Iterator[bytes], suffix: str, sync: bool
             offset += len(piece)
         if sync:
             disk.fsync(descriptor)
+    except OSError:
+        disk.unlink(staged)  # it may have the last free space
+        raise
     finally:
         disk.close(descriptor)
     return staged

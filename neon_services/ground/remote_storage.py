@@ -17,6 +17,7 @@ import hashlib
 import os
 import random
 import ssl
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -277,6 +278,22 @@ class LocalFsStorage(_Threaded):
                     raise RemoteStorageError(f"cannot delete {key}: {error}") from error
 
         await self._delete(remove)
+
+    async def abort_abandoned_uploads(self, older_than_s: float) -> int:
+        def remove() -> int:
+            removed = 0
+            for path in self._root.rglob("*.___temp"):
+                try:
+                    if time.time() - path.stat().st_mtime > older_than_s:
+                        path.unlink()
+                        removed += 1
+                except FileNotFoundError:
+                    continue  # the upload has ended, or another pageserver was faster
+                except OSError as error:
+                    raise RemoteStorageError(f"cannot delete {path}: {error}") from error
+            return removed
+
+        return await self._delete(remove)
 
     async def check_cluster(self) -> None:
         """A directory is never taken over."""

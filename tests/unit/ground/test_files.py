@@ -1,6 +1,7 @@
 """Durable replacement with a failure at every step, the pid file, and objects in a directory."""
 
 import asyncio
+import errno
 import multiprocessing
 import os
 import subprocess
@@ -208,6 +209,29 @@ async def test_a_file_is_stored_in_pieces(storage, tmp_path, monkeypatch, size):
         tracemalloc.stop()
     assert await storage.get("layer") == content
     assert written_back == list(range(4 << 20, size, 4 << 20))
+
+
+async def test_a_failed_write_takes_no_room(storage, tmp_path, monkeypatch):
+    def full(*_):
+        raise OSError(errno.ENOSPC, "full")
+
+    await storage.put("old", b"kept")
+    monkeypatch.setattr(Disk, "pwritev", full)
+    for write in (storage.put("old", b"x"), storage.put_new("new", b"x"), storage.get_file("old", tmp_path / "copy")):
+        with pytest.raises((RemoteStorageError, OSError), match="full"):
+            await write
+    assert [path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()] == [b"kept"]
+
+
+async def test_the_uploads_of_a_killed_process_are_removed_when_old(storage, tmp_path):
+    await storage.put("a/layer", b"kept")
+    directory = tmp_path / "bucket" / "a"
+    for name in ("layer.01.___temp", "layer.02.___temp"):
+        (directory / name).touch()
+    for name in ("layer", "layer.01.___temp"):
+        os.utime(directory / name, (0, 0))
+    assert await storage.abort_abandoned_uploads(3600) == 1
+    assert sorted(path.name for path in directory.iterdir()) == ["layer", "layer.02.___temp"]
 
 
 async def test_keys_cannot_leave_the_directory(storage: LocalFsStorage) -> None:
