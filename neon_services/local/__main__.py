@@ -156,10 +156,17 @@ class LocalCluster(Cluster):
 
     def stop(self) -> None:
         """Stop everything, Postgres first: its last WAL goes to the safekeepers."""
+        killed: list[str] = []
         first = [self.control.agent, self.control.proxy, self.control.process]
         for process in [*first, *(other for other in reversed(self.started) if other not in first)]:
             if process.running:
-                process.stop(_STOP_TIMEOUT_S)
+                try:
+                    process.stop(_STOP_TIMEOUT_S)
+                except subprocess.TimeoutExpired:
+                    process.kill()
+                    killed.append(f"{process.name} did not stop in {_STOP_TIMEOUT_S:g} s and was killed: see {process.log}")
+        if killed:
+            raise NeonError("; ".join(killed))
 
     def describe(self) -> str:
         """How to connect, and where to look."""
