@@ -39,6 +39,8 @@ class NodeError(NeonError):
     @property
     def may_pass(self) -> bool:
         """Whether the same request may work later."""
+        if self.status == 404:  # a pageserver that has lost its disk is given its tenants again
+            return self.reason.endswith("was not found on this pageserver")
         return self.status is None or self.status in (408, 423, 429) or self.status >= 500
 
 
