@@ -33,9 +33,10 @@ class Ingested:
         self.images: dict[Place, bytes] = {}
         self.tombstones: set[Place] = set()
         for batch in batches:
+            content = bytes(batch.data) + batch.tail
             columns = (batch.key_hi, batch.key_lo, batch.lsn, batch.kind, batch.offset, batch.length)
             for hi, lo, lsn, kind, offset, length in zip(*(column.tolist() for column in columns), strict=True):
-                place, data = (hi << 64 | lo, lsn), bytes(batch.data[offset : offset + length])
+                place, data = (hi << 64 | lo, lsn), content[offset : offset + length]
                 if kind in (WAL, WAL_INIT):
                     self.pages[place] = kind == WAL_INIT, data
                 elif kind == NATIVE:
@@ -73,6 +74,10 @@ async def compare_values(wal: RealWal, ours: Ingested, shards: list[list[Interpr
     assert at_zero == set(seen), "shard 0 sees every key"
     images: list[tuple[Place, bytes]] = []
     for place, value in seen.items():
+        if place not in ours.pages:  # ingest stores most full-page records as their pages
+            assert value.will_init and value.data == bytes(4) + (8192).to_bytes(8, "big") + ours.images[place]
+            images.append((place, value.data[12:]))
+            continue
         will_init, entry = ours.pages[place]
         record = record_of(entry)
         if value.data[:4] == bytes(4):
@@ -94,7 +99,7 @@ async def compare_values(wal: RealWal, ours: Ingested, shards: list[list[Interpr
 
 
 async def _compare_images(wal: RealWal, images: list[tuple[Place, bytes]]) -> None:
-    """An extracted image is the page that Postgres's own redo makes of the record."""
+    """An extracted image is the page that a read of our timeline gives."""
     for (key, lsn), page in images:
         (redone,) = await wal.timeline.get_many([key >> 64], [key & (1 << 64) - 1], lsn)
         assert isinstance(redone, bytes), redone
