@@ -415,7 +415,8 @@ async def test_slow_clients_take_no_more_than_their_places(front: Front) -> None
         for _, writer in held:
             writer.close()
         await until(lambda: other.psql("select 1") == "1", "places to be free again")
-        assert len(other.sockets()) <= SOCKETS_AT_REST
+        # psql exits without waiting for the proxy to close its side
+        await until(lambda: len(other.sockets()) <= SOCKETS_AT_REST, "the proxy to close the sockets of all clients")
 
 
 async def test_strangers_have_little_of_the_memory(front: Front, sql: Sql) -> None:
