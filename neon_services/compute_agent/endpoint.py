@@ -50,7 +50,7 @@ log = logging.getLogger(__name__)
 CONFIG = "endpoint.json"  # compute_ctl's copy of the endpoint's file
 _LOOK_TIMEOUT_S = 1.5  # a control plane takes a host for silent that does not list its endpoints in twice that time
 _ROOM_BYTES = 4 << 30  # with less on the disk, a start waits for the deletion of old files
-_PATIENCE_AT_THE_END_S = 5.0  # when its branch is deleted, too, it has no safekeepers any more, and cannot stop in order
+_PATIENCE_AT_THE_END_S = 5.0  # its timeline may be deleted already, and without safekeepers it cannot shut down cleanly
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,6 +49,7 @@ log = logging.getLogger(__name__)
 
 _ROUND_S = 5.0
 _PROJECTS_AT_ONCE = 100
+_COMPUTE_STOP_S = 6.0  # a compute agent that answers has killed a deleted endpoint's compute by then
 
 
 class Reconciler:
@@ -195,9 +196,15 @@ class Reconciler:
         state = await self._log.read()
         if not steps or state.projects.get(project_id) is not planned:
             return []
-        answers = await asyncio.gather(
-            *(self._carry_out(step, state, project_id, planned, {}) for step in steps), return_exceptions=True
-        )
+
+        async def carry_out(step: Step) -> None:
+            if removals and isinstance(step, DeleteTimeline | DeleteTenant):  # a compute needs its safekeepers to shut down
+                await asyncio.wait(removals, timeout=_COMPUTE_STOP_S)
+            await self._carry_out(step, state, project_id, planned, {})
+
+        tasks = [asyncio.create_task(carry_out(step)) for step in steps]
+        removals = [task for step, task in zip(steps, tasks, strict=True) if isinstance(step, RemoveEndpoint)]
+        answers = await asyncio.gather(*tasks, return_exceptions=True)
         for answer in answers:
             if answer is not None and not isinstance(answer, NeonError):
                 raise answer
