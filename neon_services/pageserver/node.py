@@ -39,7 +39,7 @@ from neon_services.pageserver.layers.thread_resources import ThreadResources
 from neon_services.pageserver.layers.values import SPARSE_FIELD1
 from neon_services.pageserver.maintenance.abandoned_uploads import abort_abandoned_uploads
 from neon_services.pageserver.maintenance.eviction import evict_when_due
-from neon_services.pageserver.maintenance.scheduler import Housekeeper
+from neon_services.pageserver.maintenance.scheduler import STEPS_AT_ONCE, Housekeeper
 from neon_services.pageserver.maintenance.scrubber import Pace, Scrubber
 from neon_services.pageserver.metrics import EngineCollector
 from neon_services.pageserver.page_service.server import PageService
@@ -103,7 +103,7 @@ class PageserverNode:
             ThreadPoolExecutor(
                 _WRITER_THREADS, thread_name_prefix="layer-writers", initializer=os.nice, initargs=(_WRITER_NICENESS,)
             ),
-            ThreadPoolExecutor(1, thread_name_prefix="layer-rewriter"),
+            ThreadPoolExecutor(STEPS_AT_ONCE, thread_name_prefix="layer-rewriter"),
             self.remote,
             not settings.no_sync,
             memory=LayerMemory(settings.layer_memory_bytes),

@@ -216,7 +216,7 @@ class Layer:
         self._environment.disk.unlink(self.path)
 
     def _notice_deletion(self) -> None:
-        """Reads through an open descriptor do not notice that somebody has deleted the file."""
+        """Reads through an open descriptor do not notice that the file was deleted."""
         if self.resident and self.uploaded and self._opening is None and not self._environment.disk.exists(self.path):
             self._give_up_local_copy(CorruptionError(f"layer file {self.path} is gone"))
 

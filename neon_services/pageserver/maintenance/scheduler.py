@@ -2,6 +2,7 @@
 
 Invariants: timelines take turns, one step each, so a busy one does not keep the others waiting, nor does one that fails: it is
 tried again later and later. A timeline whose layers are as they were when there was nothing to do costs next to nothing.
+The other timelines go on beside one slow step.
 """
 
 import asyncio
@@ -17,6 +18,8 @@ from neon_services.pageserver.maintenance.orphans import delete_unnamed_objects
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.timeline.timeline import Timeline
 
+STEPS_AT_ONCE = 2  # each merge needs memory
+_SLOW_STEP_S = 10.0
 _LOOK_INTERVAL_S = 1.0
 _FIRST_DELAY_S = 20.0
 _MAX_DELAY_S = 3600.0
@@ -48,12 +51,20 @@ class Housekeeper:
 
     tenants: Callable[[], Iterable[Tenant]]
     _cares: dict[Timeline, _Care] = field(default_factory=dict)
+    _steps: dict[Timeline, asyncio.Task[bool]] = field(default_factory=dict)
 
     async def run(self) -> None:
         """For ever."""
-        while True:
-            if not await self.look_at_all():
-                await asyncio.sleep(_LOOK_INTERVAL_S)
+        try:
+            while True:
+                if not await self.look_at_all():
+                    await asyncio.sleep(_LOOK_INTERVAL_S)
+        finally:
+            steps, self._steps = self._steps.values(), {}
+            for step in steps:
+                step.cancel()
+            if steps:
+                await asyncio.wait(steps)
 
     async def look_at_all(self) -> bool:
         """Do one thing for each timeline where something is due, most layers of level 0 first; whether any was."""
@@ -69,8 +80,21 @@ class Housekeeper:
         due = [(tenant, timeline) for tenant, timeline in served if self._cares[timeline].is_due(timeline, now)]
         busy = False
         for tenant, timeline in sorted(due, key=lambda x: -sum(name.is_l0 for name in x[1].layer_map.view.layers)):
-            busy |= await self._look_at(tenant, timeline, self._cares[timeline])
-        return busy
+            if timeline not in self._steps:
+                self._steps[timeline] = asyncio.create_task(self._look_at(tenant, timeline, self._cares[timeline]))
+                if len(self._steps) == STEPS_AT_ONCE:
+                    busy |= await self._await_a_step(None)
+                if timeline in self._steps:
+                    busy |= await self._await_a_step(_SLOW_STEP_S)
+        if self._steps and not busy:
+            busy = await self._await_a_step(_LOOK_INTERVAL_S)
+        return busy or bool(self._steps)
+
+    async def _await_a_step(self, timeout_s: float | None) -> bool:
+        """Wait until a running step ends; whether one has ended that may leave more to do at once."""
+        await asyncio.wait(self._steps.values(), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        results = [self._steps.pop(timeline).result() for timeline, step in list(self._steps.items()) if step.done()]
+        return any(results)
 
     async def _look_at(self, tenant: Tenant, timeline: Timeline, care: _Care) -> bool:
         """Whether there may be more to do at once."""

@@ -81,7 +81,7 @@ class Engine:
         self.services = FakeServices()
         self.redo = ConcatenatingRedo()
         self.environment = LayerEnvironment(
-            LruCache(1 << 20), ThreadPoolExecutor(2), ThreadPoolExecutor(2), ThreadPoolExecutor(1), self.remote, sync=False
+            LruCache(1 << 20), ThreadPoolExecutor(2), ThreadPoolExecutor(2), ThreadPoolExecutor(2), self.remote, sync=False
         )
         self.environment.thread_resources = threads
         reconstructor = Reconstructor(self.redo, concatenate)

@@ -255,7 +255,7 @@ async def test_a_damaged_layer_does_not_keep_others_from_being_merged(tmp_path: 
 
 @pytest.mark.parametrize("just_downloaded", [False, True])
 @pytest.mark.parametrize("scrubbed", [False, True])
-async def test_open_layers_that_somebody_has_deleted_are_merged(tmp_path: Path, just_downloaded, scrubbed):
+async def test_open_layers_whose_files_were_deleted_are_merged(tmp_path: Path, just_downloaded, scrubbed):
     engine = Engine(tmp_path, node_conf=CONF)
     main = await (await engine.attach(new_shard())).create_timeline(TimelineId.generate(), pg_version=15)
     for _ in range(3):

@@ -1,0 +1,67 @@
+"""A compaction step that hangs or waits for the bucket does not stop the compaction of other timelines."""
+
+import asyncio
+
+import pytest
+
+from neon_services.ground.ids import TimelineId
+from neon_services.pageserver.compaction import compact_and_gc
+from neon_services.pageserver.layers import merge
+from neon_services.pageserver.maintenance import scheduler
+from tests.unit.pageserver.compaction.test_garbage_collection import CONF, flushed, merge_without_end
+from tests.unit.pageserver.engine_fixtures import Engine, new_shard
+from tests.waiting import eventually
+
+
+@pytest.fixture
+async def tenant(tmp_path, monkeypatch):
+    monkeypatch.setattr(scheduler, "_SLOW_STEP_S", 0.01)
+    engine = Engine(tmp_path, node_conf=CONF)
+    attached = await engine.attach(new_shard())
+    housekeeping = asyncio.create_task(scheduler.Housekeeper(lambda: [attached]).run())
+    yield attached
+    housekeeping.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await housekeeping
+    await engine.crash()
+
+
+async def due_for_a_merge(tenant):
+    timeline = await tenant.create_timeline(TimelineId.generate(), pg_version=15)
+    for _ in range(3):
+        await flushed(timeline, b"x")
+    return timeline
+
+
+def is_merged(timeline):
+    return sum(layer.name.is_l0 for layer in timeline.layer_map.layers) < 3
+
+
+async def test_other_timelines_pass_a_merge_that_hangs(tenant, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(compact_and_gc, "_OWN_PROCESS_BYTES", 0)
+        patch.setattr(merge, "carry_out", merge_without_end)
+        stuck = await due_for_a_merge(tenant)
+        await eventually(lambda: [*stuck.layer_map.directory.glob("*.___temp")], "the merge to hang", 50)
+    other = await due_for_a_merge(tenant)
+    await eventually(lambda: is_merged(other), "the other timeline's merge", 50)
+    assert stuck.is_being_rewritten and not is_merged(stuck)
+
+
+async def test_slow_steps_do_not_pile_up(tenant, monkeypatch):
+    """Each merge needs memory."""
+    running, counts, served = set(), [], set()
+
+    async def slow_step(timeline, _):
+        assert timeline not in running
+        running.add(timeline)
+        counts.append(len(running))
+        await asyncio.sleep(20 * scheduler._SLOW_STEP_S)
+        running.remove(timeline)
+        served.add(timeline)
+        return True
+
+    monkeypatch.setattr(scheduler, "maintain", slow_step)
+    timelines = {await due_for_a_merge(tenant) for _ in range(4)}
+    await eventually(lambda: served == timelines and max(counts) > 1, "every timeline's turn", 50)
+    assert max(counts) == 2
