@@ -13,6 +13,7 @@ nothing in its bucket (``cluster_epoch.py``).
 
 import asyncio
 import base64
+import errno
 import hashlib
 import os
 import random
@@ -35,6 +36,8 @@ from neon_services.ground.errors import ClusterTakenOver, ConfigError, NeonError
 T = TypeVar("T")
 
 _COPIED_BYTES = 1 << 20
+_STAGED = ".___temp"
+_DIRECTORY_ATTEMPTS = 20
 _ABSENT = ("NoSuchKey", "404", "NotFound")
 #: R2 takes one write a second to a key, and answers 429 to others.
 _THROTTLED_WAIT_S, _THROTTLED_ATTEMPTS = 1.0, 6
@@ -173,6 +176,18 @@ class _Threaded(RemoteStorage):
             threads.shutdown(wait=False, cancel_futures=True)
 
 
+def _create_with_directories(path: Path) -> None:
+    """Create an empty file. Until it exists, a deletion in any process may remove its directories again."""
+    for attempts_left in reversed(range(_DIRECTORY_ATTEMPTS)):
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.touch()
+            return
+        except (FileNotFoundError, FileExistsError) as error:
+            if not attempts_left:  # no FileExistsError, which put_new takes for an existing object
+                raise OSError(f"cannot create directory {path.parent}: {error.strerror}") from error
+
+
 class LocalFsStorage(_Threaded):
     """Objects as files below one directory."""
 
@@ -203,10 +218,10 @@ class LocalFsStorage(_Threaded):
         return True
 
     def _store(self, key: str, content: bytes | Iterator[bytes], write: Callable[..., None]) -> None:
-        path = self._path(key)
+        path, suffix = self._path(key), f".{os.urandom(4).hex()}{_STAGED}"
         try:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            write(path, content, staged_suffix=f".{os.urandom(4).hex()}.___temp")
+            _create_with_directories(path.with_name(path.name + suffix))
+            write(path, content, staged_suffix=suffix)
         except FileExistsError:
             raise
         except OSError as error:
@@ -246,7 +261,7 @@ class LocalFsStorage(_Threaded):
             for directory, _, names in os.walk(start, onerror=unreadable):
                 relative = Path(directory).relative_to(self._root)
                 for key in (str(relative / name) for name in names):
-                    if key.startswith(prefix) and not key.endswith(".___temp"):
+                    if key.startswith(prefix) and not key.endswith(_STAGED):
                         try:
                             status = (self._root / key).stat()
                         except OSError as error:
@@ -265,7 +280,12 @@ class LocalFsStorage(_Threaded):
         def scan() -> list[str]:
             self._check_root()
             directory = self._path(prefix.rstrip("/")) if prefix.strip("/") else self._root
-            return sorted(p.name for p in directory.iterdir() if p.is_dir()) if directory.is_dir() else []
+            try:
+                return sorted(p.name for p in directory.iterdir() if p.is_dir())
+            except (FileNotFoundError, NotADirectoryError):
+                return []
+            except OSError as error:
+                raise RemoteStorageError(f"cannot list {prefix}: {error}") from error
 
         return await self._read(scan)
 
@@ -273,16 +293,30 @@ class LocalFsStorage(_Threaded):
         def remove() -> None:
             for key in keys:
                 try:
-                    self._path(key).unlink(missing_ok=True)
+                    path = self._path(key)
+                    path.unlink(missing_ok=True)
+                    self._remove_empty(path.parent)
                 except OSError as error:
                     raise RemoteStorageError(f"cannot delete {key}: {error}") from error
 
         await self._delete(remove)
 
+    def _remove_empty(self, directory: Path) -> None:
+        """As in S3, a prefix ends with its last object."""
+        while directory != self._root:
+            try:
+                directory.rmdir()
+            except OSError as error:
+                if error.errno in (errno.ENOTEMPTY, errno.EEXIST, errno.EBUSY, errno.EACCES, errno.EPERM):
+                    return  # in use, a mount point, or the operator's
+                if error.errno != errno.ENOENT:
+                    raise
+            directory = directory.parent
+
     async def abort_abandoned_uploads(self, older_than_s: float) -> int:
         def remove() -> int:
             removed = 0
-            for path in self._root.rglob("*.___temp"):
+            for path in self._root.rglob(f"*{_STAGED}"):
                 try:
                     if time.time() - path.stat().st_mtime > older_than_s:
                         path.unlink()

@@ -263,7 +263,9 @@ class Timelines:
     def delete(self, ttid: TenantTimelineId) -> bool:
         """Remove the timeline and remember it. Whether there was anything to remove. Raises OSError."""
         self._add_tombstone(ttid, None)
-        return self._remove(ttid)
+        if existed := self._remove(ttid):
+            self._remove_if_empty(ttid.tenant_id)
+        return existed
 
     def exclude(self, ttid: TenantTimelineId, mconf: MembershipConfiguration) -> bool:
         """Remove the local copy of a timeline in whose configuration this node is not, and remember the generation.
@@ -310,6 +312,11 @@ class Timelines:
         log.info("deleted timeline %s", ttid)
         return True
 
+    def _remove_if_empty(self, tenant_id: TenantId) -> None:
+        directory = self._datadir / str(tenant_id)
+        if directory.exists() and not any(directory.iterdir()):
+            directory.rmdir()
+
     def drop_lost(self, timeline: Timeline) -> bool:
         """Forget a timeline whose directory somebody has deleted, for what is written to it is nowhere. Whether it was so."""
         if timeline.directory.exists():
@@ -329,9 +336,7 @@ class Timelines:
         self._add_tombstone(tenant_id, None)
         ttids = {ttid for ttid in (*self._timelines, *self.broken) if ttid.tenant_id == tenant_id}
         removed = {ttid.timeline_id: self.delete(ttid) for ttid in sorted(ttids)}
-        directory = self._datadir / str(tenant_id)
-        if directory.exists() and not any(directory.iterdir()):
-            directory.rmdir()
+        self._remove_if_empty(tenant_id)
         return removed
 
     def _add_tombstone(self, key: TenantTimelineId | TenantId, generation: int | None) -> None:

@@ -223,6 +223,39 @@ async def test_a_failed_write_takes_no_room(storage, tmp_path, monkeypatch):
     assert [path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()] == [b"kept"]
 
 
+async def test_a_prefix_ends_with_its_last_object(storage, tmp_path):
+    for key in ("a/b/c/one", "a/d/two"):
+        await storage.put(key, b"x")
+    await storage.delete(["a/b/c/one"])
+    assert await storage.list_directories("a/") == ["d"]
+    await storage.delete(["a/d/two", "never/was"])
+    assert list((tmp_path / "bucket").iterdir()) == []
+
+
+async def test_writes_and_lists_succeed_while_their_directory_comes_and_goes(storage, tmp_path):
+    source = tmp_path / "source"
+    source.write_bytes(b"whole")
+
+    async def churn(key):
+        for number in range(200):
+            if number % 2:
+                await storage.put_file(key, source)
+            else:
+                assert await storage.put_new(key, b"whole")
+            assert await storage.get(key) == b"whole"
+            await storage.delete([key])
+            assert await storage.list_directories("a/b/") in ([], ["c"])
+
+    await asyncio.gather(churn("a/b/c/one"), churn("a/b/c/two"))
+    assert await storage.list_directories("") == []
+
+
+async def test_an_object_below_another_one_is_an_error_and_no_lost_race(storage):
+    await storage.put("a", b"x")
+    with pytest.raises(RemoteStorageError, match="cannot store a/b"):
+        await storage.put_new("a/b", b"y")
+
+
 async def test_the_uploads_of_a_killed_process_are_removed_when_old(storage, tmp_path):
     await storage.put("a/layer", b"kept")
     directory = tmp_path / "bucket" / "a"

@@ -206,7 +206,7 @@ def test_a_deleted_timeline_stays_away_for_a_day(tmp_path: Path) -> None:
     timelines = loaded(tmp_path, clock)
     timeline = timelines.create(TTID, state())
     assert timelines.delete(TTID)
-    assert not timelines.directory_of(TTID).exists()
+    assert not timelines.directory_of(TTID).parent.exists()
     assert not timelines.delete(TTID)
     with pytest.raises(Cancelled):
         timeline.run(timeline.acceptor.persist_volatile())
