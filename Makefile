@@ -10,7 +10,7 @@ PARALLEL := -n 2 --dist loadfile --no-loadscope-reorder
 OTHER_MAJOR_TESTS := $(addprefix tests/integration/test_,owner.py owner_extensions.py api_catalog.py restarts.py \
   compute_eviction.py read_only.py pooler.py failover.py endpoint_restart.py collations.py)
 # With a major from conda-forge, also the tests of where the library reaches into the server.
-MAJOR_TESTS := $(OTHER_MAJOR_TESTS) $(addprefix tests/integration/test_,neon_library.py lag.py slots.py compute_writeback.py redo_inline.py)
+MAJOR_TESTS := $(OTHER_MAJOR_TESTS) $(addprefix tests/integration/test_,neon_library.py compute_read_ahead.py lag.py slots.py compute_writeback.py redo_inline.py)
 # tests/majors.py has no PostGIS for 16.
 NO_POSTGIS := -k "not (postgis or does_not_execute_the_search_path or from_the_owners_text)"
 # The other plugins are older than the checks of style and types.

@@ -259,11 +259,11 @@ def _build_as_user(source: Path, target: Path, gap: int, conf: str) -> Lsn:
     return built.checkpoint_lsn
 
 
-if __name__ == "__main__":
-    print(format_lsn(_build_as_user(Path(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3]), sys.argv[4])))
-
-
 def generate_english_locale() -> None:
     """Give this machine en_US.UTF-8."""
     if "en_US.utf8" not in run("locale", "-a").stdout:
         subprocess.run(["localedef", "-i", "en_US", "-f", "UTF-8", "en_US.UTF-8"], check=True)
+
+
+if __name__ == "__main__":
+    print(format_lsn(_build_as_user(Path(sys.argv[1]), Path(sys.argv[2]), int(sys.argv[3]), sys.argv[4])))
