@@ -196,15 +196,20 @@ class Reconciler:
         state = await self._log.read()
         if not steps or state.projects.get(project_id) is not planned:
             return []
+        removals: set[Step] = {step for step in steps if isinstance(step, RemoveEndpoint)}
+        all_removed = asyncio.Event()
 
         async def carry_out(step: Step) -> None:
-            if removals and isinstance(step, DeleteTimeline | DeleteTenant):  # a compute needs its safekeepers to shut down
-                await asyncio.wait(removals, timeout=_COMPUTE_STOP_S)
+            if removals and isinstance(step, DeleteTimeline | DeleteTenant):
+                # A compute needs its safekeepers to shut down. An agent that refuses the connection may be stopping it too.
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(all_removed.wait(), _COMPUTE_STOP_S)
             await self._carry_out(step, state, project_id, planned, {})
+            removals.discard(step)
+            if not removals:
+                all_removed.set()
 
-        tasks = [asyncio.create_task(carry_out(step)) for step in steps]
-        removals = [task for step, task in zip(steps, tasks, strict=True) if isinstance(step, RemoveEndpoint)]
-        answers = await asyncio.gather(*tasks, return_exceptions=True)
+        answers = await asyncio.gather(*map(carry_out, steps), return_exceptions=True)
         for answer in answers:
             if answer is not None and not isinstance(answer, NeonError):
                 raise answer

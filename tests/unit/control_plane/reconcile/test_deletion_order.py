@@ -42,3 +42,11 @@ async def test_a_silent_compute_host_does_not_prevent_the_deletion(deletion, mon
         raise NodeError("no answer")
 
     assert await failures_of(deletion, remove, deleted) == ["no answer"]
+
+
+async def test_an_agent_that_is_shutting_down_gets_time_to_stop_its_computes(deletion, monkeypatch):
+    monkeypatch.setattr(reconciler, "_COMPUTE_STOP_S", 3600)
+    deleted, refuse = asyncio.Event(), AsyncMock(side_effect=NodeError("connection refused"))
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(failures_of(deletion, refuse, deleted), 0.5)
+    assert not deleted.is_set()
