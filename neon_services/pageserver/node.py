@@ -39,6 +39,7 @@ from neon_services.pageserver.layers.thread_resources import ThreadResources
 from neon_services.pageserver.layers.values import SPARSE_FIELD1
 from neon_services.pageserver.maintenance.abandoned_uploads import abort_abandoned_uploads
 from neon_services.pageserver.maintenance.eviction import evict_when_due
+from neon_services.pageserver.maintenance.retired_layers import release_retired_layers
 from neon_services.pageserver.maintenance.scheduler import STEPS_AT_ONCE, Housekeeper
 from neon_services.pageserver.maintenance.scrubber import Pace, Scrubber
 from neon_services.pageserver.metrics import EngineCollector
@@ -162,6 +163,7 @@ class PageserverNode:
         self._tasks.append(supervise("returning free memory", partial(_return_free_memory, self.environment.memory)))
         self._tasks.append(supervise("ending idle redo helpers", self._end_idle_helpers))
         self._tasks.append(supervise("housekeeping", Housekeeper(lambda: list(self.tenants.tenants.values())).run))
+        self._tasks.append(supervise("releasing retired layers", partial(release_retired_layers, self.environment)))
         evicting = partial(
             evict_when_due,
             self.tenants.timelines,

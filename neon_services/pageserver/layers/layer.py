@@ -92,6 +92,7 @@ class LayerEnvironment:
     short_of_disk: bool = False  #: layers are downloaded only where that cannot be avoided
     thread_resources: ThreadResources | None = None  #: without them, and a real disk, Python reads every page
     precedence: Precedence = field(default_factory=Precedence)
+    retired: "weakref.WeakSet[Layer]" = field(default_factory=weakref.WeakSet)  #: deleted when their last reference goes
 
 
 def _call_on(loop: asyncio.AbstractEventLoop, call: Callable[..., None], *arguments: Any) -> None:
@@ -207,7 +208,7 @@ class Layer:
         """Set a damaged file aside if remote storage has the layer; otherwise raise the error."""
         if not self.uploaded or self._environment.remote is None:
             raise error
-        log.error("%s", error)
+        log.error("falling back to the bucket's copy: %s", error)
         self._environment.damaged += 1
         self.resident = False
         self.close()
@@ -336,6 +337,7 @@ class Layer:
 
         For a layer that has left its timeline: readers that began before may not have opened the file yet.
         """
+        self._environment.retired.add(self)
         weakref.finalize(self, _call_on, asyncio.get_running_loop(), call, self.remote_key, self.path).atexit = False
 
     # -- reading

@@ -298,7 +298,11 @@ class Timeline:
             if self.state == "Stopping":
                 raise self._stopped()
             self._rewrite = asyncio.get_running_loop().create_task(rewrite(self), name=f"rewrite {self}")
-            return await asyncio.shield(self._rewrite)
+            try:
+                return await asyncio.shield(self._rewrite)
+            finally:
+                if self._rewrite.done():
+                    self._rewrite = None  # its result or traceback would keep removed layers from being deleted
 
     def replace_layers(self, *, add: Sequence[Layer] = (), remove: Sequence[Layer] = ()) -> None:
         """Let readers change over to other layer files in one step; upload the new ones, and delete the old ones everywhere."""
