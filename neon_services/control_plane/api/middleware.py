@@ -76,6 +76,8 @@ class Access:
             return _error(request, error.status, f"{request.method} {request.path}: {error.reason}")
         except NodeError as error:
             log.warning("%s %s: %s", request.method, request.path, error)
+            if error.status == 404 and error.may_pass:
+                return _error(request, 503, "the project is not attached to its pageserver yet: try again in a few seconds")
             return _error(request, 503, str(error)) if error.may_pass else _error(request, 422, error.reason)
         except (NoRoom, RemoteStorageError, Undecided) as error:
             log.error("%s %s: %s", request.method, request.path, error)
