@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import signal
 import subprocess
 
 import pytest
@@ -78,8 +79,13 @@ def diverge(whole, *, then_write):
         start_pageserver(whole)
         compute.wait_ready()
         compute.query("insert into t select 'newer' from generate_series(1, 20000)")
-    restart(three)
-    wait_until(lambda: "below commit_lsn" in three.process.tail(), "safekeeper 3 to refuse the leader")
+    # Without a pageserver compute_ctl gives up within 10 s, which the restart can exceed. Its walproposer goes on.
+    compute.process.popen.send_signal(signal.SIGSTOP)
+    try:
+        restart(three)
+        wait_until(lambda: "below commit_lsn" in three.process.tail(), "safekeeper 3 to refuse the leader")
+    finally:
+        compute.process.popen.send_signal(signal.SIGCONT)
     compute.process.stop(60)
     if not then_write:
         start_pageserver(whole)
