@@ -2,6 +2,7 @@
 
 Invariants while anything may break:
 * an entry never changes, and what a snapshot says is what the entries before it make;
+* a decision is in the log once, however often its write was tried;
 * control planes that have read as far have the same state;
 * a decision that a client was told of is in the log, and one that was refused to him is not;
 * in every state a project has one default branch, a branch one read-write endpoint and a timeline of its own, whose ancestors
@@ -56,6 +57,7 @@ class Judge:
         self._attached: dict[tuple[str, int], Pageserver] = {}
         self._attached_s: dict[tuple[str, int], float] = {}  # when that was
         self._memberships: dict[tuple[Name, int], Any] = {}
+        self._decisions: dict[str, bool] = {}  # whether each has landed
         world.bucket.landed = self.landed
 
     @property
@@ -74,6 +76,12 @@ class Judge:
 
     # -- the log
 
+    def name_decision(self, what: str) -> str:
+        """A unique name, by which the entries of all its attempts are recognised."""
+        name = f"{what} (decision {len(self._decisions)})"
+        self._decisions[name] = False
+        return name
+
     def landed(self, key: str, content: bytes) -> None:
         """An object lands in the bucket."""
         body = json.loads(content)["body"]
@@ -89,6 +97,10 @@ class Judge:
             return
         if number > len(self.states):
             self.world.fail("an entry never changes", "%s leaves a gap behind entry %d", key, len(self.states) - 1)
+        if body["what"] in self._decisions:
+            if self._decisions[body["what"]]:
+                self.world.fail("a decision lands once", "%s repeats %s", key, body["what"])
+            self._decisions[body["what"]] = True
         self._documents.append(apply_patch(self._documents[-1], body["patch"]))
         self.states.append(msgspec.convert(self._documents[-1], State, str_keys=True))
         self.world.trace("entry %d by %s: %s", number, body["by"], body["what"])

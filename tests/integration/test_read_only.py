@@ -1,5 +1,6 @@
 """Read replicas, and connections to the past."""
 
+import contextlib
 import os
 import re
 import signal
@@ -141,7 +142,11 @@ def test_replay_that_waits_for_room_in_the_middle_of_a_record_goes_on(whole, pro
     replica.gets("select count(*) from t", [(0,)])
     pgdata = whole.base / "compute_agent" / replica.id / "pgdata"
     postmaster = int((pgdata / "postmaster.pid").read_text().split()[0])
-    (worker,) = (pid for pid in descendants(postmaster) if b"neon cache" in Path(f"/proc/{pid}/cmdline").read_bytes())
+    titles = {}
+    for pid in descendants(postmaster):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the last query's backend is exiting
+            titles[pid] = Path(f"/proc/{pid}/cmdline").read_bytes()
+    (worker,) = (pid for pid, title in titles.items() if b"neon cache" in title)
     for loads in (1, 2):
         os.kill(worker, signal.SIGSTOP)
         try:
