@@ -73,7 +73,7 @@ static bool
 bulk_write_pauses(void)
 {
 	static TimestampTz transaction = 0;
-	static uint64 look_at = 0;	/* by this process's count of WAL */
+	static uint64 look_at = BULK_WAL_BYTES; /* by this process's count of WAL; a worker may have no transaction */
 	char		path[MAXPGPATH];
 	struct stat file;
 

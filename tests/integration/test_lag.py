@@ -15,7 +15,7 @@ import psycopg
 import pytest
 
 from neon_services.ground.lsn import format_lsn, parse_lsn
-from tests.support.cluster import USER, Cluster, Compute, temporary_cluster, wait_until
+from tests.support.cluster import USER, Cluster, Compute, make_directory, temporary_cluster, wait_until
 from tests.support.compute_fixture import build_compute, running_source
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -136,9 +136,8 @@ def test_what_pageservers_have_in_memory_only_is_bounded() -> None:
 def test_only_bulk_writes_pause_for_the_start_of_a_neighbour() -> None:
     with temporary_cluster("neon-lag-") as cluster, ThreadPoolExecutor(2) as threads:
         compute = cluster.make_compute()
-        compute.start()
-        compute.query("create table t (id int, filler text)")
-        pause, started = Path(compute.query("show data_directory")[0][0] + ".pause"), threading.Event()
+        pause, started = Path(f"{compute.pgdata}.pause"), threading.Event()
+        make_directory(pause.parent)
         pause.touch()
 
         def keep_pausing() -> None:
@@ -147,6 +146,9 @@ def test_only_bulk_writes_pause_for_the_start_of_a_neighbour() -> None:
 
         pausing = threads.submit(keep_pausing)
         try:
+            compute.start()
+            wait_until(lambda: "made the files of" in compute.process.tail(), "the worker of the self-test to go on", 30)
+            compute.query("create table t (id int, filler text)")
             with compute.connect() as session:
                 session.execute("set statement_timeout = '60s'")
                 for _ in range(4):  # together they would be a bulk write
