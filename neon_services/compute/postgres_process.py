@@ -7,6 +7,7 @@ import os
 import re
 import resource
 import signal
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from neon_services.compute.postgres_log import PostgresLog
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.libraries import server_version_text
 from neon_services.ground.postgres_messages import CANNOT_START
-from neon_services.ground.process import die_with_parent
+from neon_services.ground.process import WatchedProcess
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +41,7 @@ class PostgresProcess:
         self._on_stale_plan = on_stale_plan
         self._binary = binary
         self._pgdata = pgdata
-        self._process: asyncio.subprocess.Process | None = None
+        self._process: subprocess.Popen[bytes] | None = None
         #: Done with the exit code when it has ended.
         self.ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._watcher: asyncio.Task[None] | None = None
@@ -48,27 +49,20 @@ class PostgresProcess:
 
     async def start(self, environment: dict[str, str], settings: dict[str, str]) -> None:
         """Start it on the directory, with settings that nothing overrides; its log goes where ours goes."""
-        dies = die_with_parent(os.getpid(), "QUIT")
-
-        def prepare() -> None:
-            dies()
-            soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-            if 0 <= soft < DESCRIPTORS:
-                wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(DESCRIPTORS, hard)
-                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if 0 <= soft < DESCRIPTORS:
+            wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(DESCRIPTORS, hard)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
         self._log = PostgresLog(self._on_stale_plan)
+        options = (part for name, value in settings.items() for part in ("-c", f"{name}={value}"))
         try:
-            self._process = await asyncio.create_subprocess_exec(
-                self._binary,
-                "-D",
-                str(self._pgdata),
-                *(part for name, value in settings.items() for part in ("-c", f"{name}={value}")),
-                stdin=asyncio.subprocess.DEVNULL,
+            # Popen without a preexec_fn uses vfork. A fork of this process, as the event loop's, costs a start 10 ms.
+            self._process = subprocess.Popen(  # noqa: ASYNC220
+                [self._binary, "-D", str(self._pgdata), *options],
+                stdin=subprocess.DEVNULL,
                 stderr=self._log.writer,
-                env=environment,
+                env=environment | {"NEON_PARENT_PID": str(os.getpid())},  # it ends with this process: postgres_ext/neon/neon.c
                 start_new_session=True,
-                preexec_fn=prepare,
             )
         finally:
             os.close(self._log.writer)
@@ -76,7 +70,9 @@ class PostgresProcess:
 
     async def _watch(self) -> None:
         assert self._process is not None and self._log is not None
-        code = await self._process.wait()
+        with contextlib.closing(WatchedProcess(self._process.pid)) as watched:
+            await watched.ended
+        code = self._process.wait()
         await asyncio.to_thread(self._log.drain)
         self.ended.set_result(code)
 

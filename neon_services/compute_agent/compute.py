@@ -24,10 +24,11 @@ from aiohttp.http import HttpProcessingError
 
 from neon_services.compute_agent.directory import Directory
 from neon_services.compute_agent.launcher import Launcher
-from neon_services.compute_agent.processes import NotifySocket, WatchedProcess, is_locked
+from neon_services.compute_agent.processes import NotifySocket, is_locked
 from neon_services.compute_agent.resources import Resources
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import ApiError, read_at_most
+from neon_services.ground.process import WatchedProcess
 from neon_services.protocols.catalogs import Outcome
 from neon_services.protocols.collations import CHECK_TIMEOUT_S, REPORT_BYTES_MAX, CollationReport
 from neon_services.protocols.usage import AMOUNT_MAX

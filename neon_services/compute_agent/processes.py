@@ -1,19 +1,16 @@
-"""Processes by descriptor, and what services say by ``NOTIFY_SOCKET``: both wake the event loop, nothing is polled.
-
-A pid may be given to another process at any time; a pidfd stays with the one for which it was opened.
-"""
+"""Names and locks of processes, and what they say by ``NOTIFY_SOCKET``, which wakes the event loop."""
 
 import asyncio
 import contextlib
 import ctypes
 import fcntl
 import os
-import select
-import signal
 import socket
 from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO
+
+from neon_services.ground.process import WatchedProcess as WatchedProcess  # release 0.2.0 has it here
 
 _PR_SET_NAME = 15
 _MESSAGES_MAX, _MESSAGE_BYTES = 64, 2048  # a compute sends three in its life; a superuser could send them without end
@@ -22,39 +19,6 @@ _MESSAGES_MAX, _MESSAGE_BYTES = 64, 2048  # a compute sends three in its life; a
 def name_process(name: str) -> None:
     """Give this process the name that ``ps`` and ``top`` show."""
     ctypes.CDLL(None).prctl(_PR_SET_NAME, name.encode(), 0, 0, 0)
-
-
-class WatchedProcess:
-    """A living process, ours or not. Raises ProcessLookupError when there is none with this pid."""
-
-    def __init__(self, pid: int) -> None:
-        self.pid = pid
-        self._descriptor = os.pidfd_open(pid)
-        self._loop = asyncio.get_running_loop()
-        #: Done when it has ended.
-        self.ended: asyncio.Future[None] = self._loop.create_future()
-        self._loop.add_reader(self._descriptor, self._on_end)
-
-    def _on_end(self) -> None:
-        self._loop.remove_reader(self._descriptor)
-        self.ended.set_result(None)
-
-    @property
-    def alive(self) -> bool:
-        """Whether it lives at this moment, even if the event loop has not heard of its end yet."""
-        poll = select.poll()
-        poll.register(self._descriptor, select.POLLIN)
-        return not poll.poll(0)
-
-    def signal(self, number: signal.Signals) -> None:
-        """Send a signal, if it still lives."""
-        with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._descriptor, number)
-
-    def close(self) -> None:
-        """Watch it no longer."""
-        self._loop.remove_reader(self._descriptor)
-        os.close(self._descriptor)
 
 
 def is_locked(file: BinaryIO) -> bool:

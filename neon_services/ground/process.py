@@ -5,11 +5,13 @@ on stderr and exit code 2.
 """
 
 import asyncio
+import contextlib
 import ctypes
 import fcntl
 import json
 import logging
 import os
+import select
 import signal
 import socket
 import sys
@@ -102,6 +104,42 @@ class PidFile:
         raise NeonError(
             f"{self._path.parent} was emptied, or is on another disk now: exiting, because the data of this process is gone"
         )
+
+
+class WatchedProcess:
+    """A living process, ours or not. Raises ProcessLookupError when there is none with this pid.
+
+    A pid may be given to another process at any time; a pidfd stays with the one for which it was opened.
+    """
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+        self._descriptor = os.pidfd_open(pid)
+        self._loop = asyncio.get_running_loop()
+        #: Done when it has ended.
+        self.ended: asyncio.Future[None] = self._loop.create_future()
+        self._loop.add_reader(self._descriptor, self._on_end)
+
+    def _on_end(self) -> None:
+        self._loop.remove_reader(self._descriptor)
+        self.ended.set_result(None)
+
+    @property
+    def alive(self) -> bool:
+        """Whether it lives at this moment, even if the event loop has not heard of its end yet."""
+        poll = select.poll()
+        poll.register(self._descriptor, select.POLLIN)
+        return not poll.poll(0)
+
+    def signal(self, number: signal.Signals) -> None:
+        """Send a signal, if it still lives."""
+        with contextlib.suppress(ProcessLookupError):
+            signal.pidfd_send_signal(self._descriptor, number)
+
+    def close(self) -> None:
+        """Watch it no longer."""
+        self._loop.remove_reader(self._descriptor)
+        os.close(self._descriptor)
 
 
 def die_with_parent(parent_pid: int, signal_name: str) -> Callable[[], None]:

@@ -9,6 +9,9 @@
 #include "neon.h"
 
 #include <dlfcn.h>
+#include <signal.h>
+#include <sys/prctl.h>
+#include <unistd.h>
 
 #include "access/xlog_internal.h"
 #include "fmgr.h"
@@ -148,6 +151,22 @@ check_build(void)
 	pfree(running);
 }
 
+/* Nothing can commit without compute_ctl, and the next one needs the port. */
+static void
+end_with_compute_ctl(void)
+{
+	const char *text = getenv("NEON_PARENT_PID");
+	pid_t		parent = text == NULL ? 0 : atoi(text);
+
+	if (parent <= 0)
+		return;
+	if (prctl(PR_SET_PDEATHSIG, SIGQUIT) != 0)
+		ereport(FATAL, (errmsg("could not ask for a signal at the end of compute_ctl: %m")));
+	/* a script in between is no reason to stop */
+	if (getppid() != parent && kill(parent, 0) != 0)
+		ereport(FATAL, (errmsg("compute_ctl has ended")));
+}
+
 /* The server finds every function of another library here. */
 static void *
 neon_dlsym(void *library, const char *name)
@@ -165,6 +184,7 @@ _PG_init(void)
 				(errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
 				 errmsg("library \"neon\" must be loaded by shared_preload_libraries")));
 	check_build();
+	end_with_compute_ctl();
 	neon_define_settings();
 	neon_guard_check();
 	neon_map_open();
