@@ -40,6 +40,7 @@ STATE_FILE = 1
 STATE_NO_FILE = 2
 #: Behind the fixed part: the library's counters, then horizon, cached blocks, and the offset of the later entries.
 _CHANGING = struct.Struct("<104x16Q3Q")
+_CACHED_BLOCKS_AT = _CHANGING.size - 16
 _FETCHED, _EVICTED, _SENT = 0, 5, 6
 _LATER_SLOTS = (1 << 16) + 48000
 
@@ -215,13 +216,12 @@ def build_map(identity: MapIdentity, sizes: np.ndarray, present: np.ndarray, ado
         kept = adopted.words[adopted.starts[old][fork] + word] & _low_bits(sizes["nblocks"][forks][fork] - 64 * word)
         np.frombuffer(content, dtype="<u8")[offsets[forks][fork] // 8 + word] |= kept
 
-    table = np.zeros(slot_count, dtype=_ENTRY)
+    table = np.frombuffer(content, _ENTRY, slot_count, HEADER_SIZE)
     for name in ("spc", "db", "rel", "fork"):
         table[name][slots] = sizes[name][order]
     table["base_nblocks"][slots] = sizes["nblocks"][order]
     table["state"][slots] = states[order]
     table["bitmap_offset"][slots] = offsets[:-1][order]
-    content[HEADER_SIZE:bitmaps_start] = table.tobytes()
 
     fixed = _FIXED.pack(
         identity.system_id,
@@ -235,6 +235,8 @@ def build_map(identity: MapIdentity, sizes: np.ndarray, present: np.ndarray, ado
     )
     header = _PREFIX.pack(MAGIC, VERSION, crc32c.crc32c(fixed)) + fixed
     content[: len(header)] = header
+    bitmaps = np.frombuffer(content, np.uint8, offset=bitmaps_start)
+    struct.pack_into("<Q", content, _CACHED_BLOCKS_AT, int.from_bytes(bitmaps[bitmaps != 0].tobytes()).bit_count())
     return bytes(content)
 
 

@@ -38,6 +38,7 @@ from neon_services.ground.lsn import Lsn
 from neon_services.ground.writeback import check_file
 from neon_services.protocols.aux_files import CLEAN_STOP, HOT_PAGES, STATISTICS
 from neon_services.protocols.clean_stop import CleanStop
+from neon_services.protocols.packed_statistics import STATISTICS_MAX_BYTES, pack
 from neon_services.protocols.page_keys import FORK_SUFFIXES, FSM_FORK, MAIN_FORK, PAGE_SIZE, RelTag
 from neon_services.wal.control_data import ControlFile, DBState
 from neon_services.wal.writer import WalWriter
@@ -48,7 +49,6 @@ KEEP_TIMEOUT_S = 10.0
 PIECE_BYTES = 4 << 20
 UNLOGGED_MAX_BYTES = 64 << 20  # of all forks together: each stop writes them, and each start reads them
 FREE_SPACE_MAX_PAGES = 8192  # maps of about 250 GB of tables that have changed since the start
-STATISTICS_MAX_BYTES = 16 << 20  # of one file, which is one record
 
 _PAGE_HEADER_SIZE = 24
 _SEQUENCE_MAGIC = struct.pack("<I", 0x1717)
@@ -114,7 +114,8 @@ def wal_behind_clean_stop(directory: DataDirectory, hot_pages: bytes | None = No
     unlogged = {(fork.tag.db, fork.tag.rel) for fork in _forks(directory.path, "_init")}
 
     def forks(suffix: str = "|_fsm|_vm", *, logged: bool) -> Iterator[_Fork]:
-        for fork in _forks(directory.path, suffix) if logged or unlogged else ():
+        # most files of a warm wake are as the last stop has seen them
+        for fork in _forks(directory.path, suffix, directory.built_ns if logged else 0) if logged or unlogged else ():
             if ((fork.tag.db, fork.tag.rel) not in unlogged) == logged:
                 yield fork
 
@@ -124,7 +125,7 @@ def wal_behind_clean_stop(directory: DataDirectory, hot_pages: bytes | None = No
     if hot_pages:
         wal.put_file(HOT_PAGES, hot_pages)
     for name in STATISTICS:
-        wal.put_file(name, _statistics(directory.path / name))
+        wal.put_file(name, pack(name, _statistics(directory.path / name)))
         yield wal.take()
 
     size = sum(fork.size for fork in forks(logged=False))
@@ -149,7 +150,7 @@ def _put(wal: WalWriter, put: Callable[[RelTag, int, bytes], None], pages: Itera
             yield wal.take()
 
 
-def _forks(path: Path, suffixes: str) -> Iterator[_Fork]:
+def _forks(path: Path, suffixes: str, written_since_ns: int = 0) -> Iterator[_Fork]:
     """The first files of the forks whose suffix matches; what is behind them (1 GiB) is neither small nor a free space map."""
     pattern = re.compile(rf"(\d+)({suffixes})")
     places = [(path / "global", GLOBAL_TABLESPACE, 0)]
@@ -159,7 +160,7 @@ def _forks(path: Path, suffixes: str) -> Iterator[_Fork]:
     for directory, spc, db in places:
         with os.scandir(directory) as entries:
             for entry in entries:
-                if match := pattern.fullmatch(entry.name):
+                if (match := pattern.fullmatch(entry.name)) and entry.stat().st_mtime_ns >= written_since_ns:
                     yield _Fork(RelTag(spc, db, int(match[1]), FORK_SUFFIXES.index(match[2])), entry)
 
 

@@ -13,7 +13,7 @@ import io
 import os
 import re
 import tarfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
@@ -28,6 +28,7 @@ from neon_services.ground.lsn import XLOG_BLCKSZ, Lsn, skip_page_header
 from neon_services.ground.postgres_majors import postgres_major
 from neon_services.ground.postgres_messages import NEEDS_PRIMARY
 from neon_services.protocols.aux_files import ALTER_SYSTEM, BRANCHED, ORIGIN, ORIGINS_FILE, is_aux_file
+from neon_services.protocols.packed_statistics import unpack
 from neon_services.protocols.replication_slots import Slot, slots_of, snapshots_of
 from neon_services.protocols.slru_pages import LAZY_XACT
 from neon_services.wal.control_data import ControlFile
@@ -78,6 +79,7 @@ class DataDirectory:
     system_settings: bytes = b""  #: what ALTER SYSTEM has set
     is_branch: bool = False  #: it may still have its parent's subscriptions and jobs
     needed_settings: dict[str, int | str] = field(default_factory=dict)  #: Postgres does not start on these data with less
+    built_ns: int = 0  #: by the file system's clock; what Postgres writes is no older
 
 
 @dataclass(slots=True)
@@ -133,10 +135,10 @@ def build_data_directory(
     adopted = None if adopt is None else adopt(path, sizes)
     _make_directories(path, members, sizes)
     for name, content in (members.files | snapshots_of(members.files)).items():
-        _write(path / _placed(name), content)
+        _write(path / _placed(name), unpack(name, content))
     _pad_slrus(path, start)
     _place_lazy_segments(path / "pg_xact", members.lazy_xact)
-    _write(path / CONTROL_FILE, start.control.to_bytes())
+    _write(path / CONTROL_FILE, [start.control.to_bytes()])
     for name, writes in start.segments.items():
         _write_sparse(path / WAL_DIRECTORY / name, start.control.xlog_seg_size, writes)
     _install_pages(path, sizes, pages)
@@ -155,6 +157,7 @@ def build_data_directory(
         first_wal=start.wal,
         system_settings=members.system_settings,
         is_branch=members.is_branch,
+        built_ns=(path / CONTROL_FILE).stat().st_mtime_ns,
         needed_settings={
             **_needed_settings(members.files, start.control, major),
             **(standby_settings(start.control) if standby else {}),
@@ -296,12 +299,10 @@ def _make_directories(path: Path, members: _Members, sizes: np.ndarray) -> None:
             (path / _placed(name)).mkdir(mode=0o700, parents=True, exist_ok=True)
 
 
-def _write(path: Path, content: bytes) -> None:
+def _write(path: Path, pieces: Iterable[bytes]) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-    with open(descriptor, "wb", buffering=0) as file:
-        view = memoryview(content)
-        while view:
-            view = view[file.write(view) :]
+    with open(descriptor, "wb") as file:
+        file.writelines(pieces)
 
 
 def _write_sparse(path: Path, size: int, writes: list[tuple[int, bytes]]) -> None:

@@ -236,6 +236,7 @@ neon_cache_worker_main(Datum arg)
 {
 	MemoryContext context = AllocSetContextCreate(TopMemoryContext, "neon cache", ALLOCSET_DEFAULT_SIZES);
 	long		pause_ms = ROUND_MS;
+	TimestampTz started = GetCurrentTimestamp();
 
 	is_cache_worker = true;
 	pqsignal(SIGTERM, die);
@@ -244,7 +245,7 @@ neon_cache_worker_main(Datum arg)
 	on_shmem_exit(forget_latch, 0);
 	__atomic_store_n(&neon_shared->cache_latch, MyLatch, __ATOMIC_RELEASE);
 	MemoryContextSwitchTo(context);
-	for (bool measured = false;; measured = true)
+	for (bool measured = false;;)
 	{
 		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, pause_ms, PG_WAIT_EXTENSION);
 		ResetLatch(MyLatch);
@@ -254,8 +255,12 @@ neon_cache_worker_main(Datum arg)
 			ConfigReloadPending = false;
 			ProcessConfigFile(PGC_SIGHUP);
 		}
-		if (!measured)
+		/* not during the start: it looks at every file, and compute_ctl has counted the blocks of most */
+		if (!measured && TimestampDifferenceExceeds(started, GetCurrentTimestamp(), ROUND_MS))
+		{
 			neon_measure_cache();
+			measured = true;
+		}
 		pause_ms = pass();
 		MemoryContextReset(context);
 	}

@@ -1,5 +1,6 @@
 """A compute keeps over a restart what a stock Postgres keeps: the same statements on both, and the same answers afterwards."""
 
+import asyncio
 import dataclasses
 import os
 import subprocess
@@ -13,6 +14,7 @@ from neon_services.compute.clean_stop import wal_behind_clean_stop
 from neon_services.compute.datadir import BASE_DIRECTORY, CONTROL_FILE, DataDirectory
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, format_lsn, segment_file_name, segment_number
 from neon_services.wal.control_data import ControlFile, DBState
+from tests.history.pages import fullbackup, members
 from tests.support.cluster import Cluster, Compute, make_directory, running_cluster, wait_until
 from tests.support.compute_fixture import Database, run
 
@@ -171,6 +173,24 @@ def test_statistics_are_kept(stock: Stock, compute: Compute) -> None:
     both(stock, compute, "delete from counted where id % 2 = 0")
     restart_both(stock, compute)
     assert both(stock, compute, COUNTED) == [(1000, 500, 500, 500)]
+
+
+def test_statistics_of_many_tables_are_kept_in_little_wal(stock: Stock, compute: Compute) -> None:
+    for first in range(0, 2000, 200):
+        both(stock, compute, ";".join(f"create table many_{n} as select {n}" for n in range(first, first + 200)))
+    restart_both(stock, compute)
+    before = compute.query("select pg_current_wal_flush_lsn()::text")[0][0]
+    restart_both(stock, compute)
+    assert both(stock, compute, "select sum(n_tup_ins) from pg_stat_user_tables where relname like 'many%'") == [(2000,)]
+    stock.stop()
+    written = (stock.pgdata / "pg_stat/pgstat.stat").read_bytes()
+    stock.start()
+    assert compute.query(f"select pg_current_wal_flush_lsn() - '{before}'")[0][0] < len(written) / 2
+
+    assert compute.process.stop(60) == 0
+    exported = members(asyncio.run(fullbackup(compute.cluster, compute.timeline, max(compute.cluster.flush_lsns()))))
+    compute.start()
+    assert exported["pg_stat/pgstat.stat"][:4] == written[:4], "a stock server reads them only as they were written"
 
 
 UNLOGGED = (

@@ -58,6 +58,7 @@ from neon_services.protocols.aux_files import (
     is_aux_file,
 )
 from neon_services.protocols.clean_stop import CleanStop
+from neon_services.protocols.packed_statistics import unpack
 from neon_services.protocols.slru_pages import CLOG_XIDS_PER_PAGE, LAZY_XACT, SLRU_PAGES_PER_SEGMENT
 from neon_services.wal.control_data import CheckPoint, ControlFile, DBState
 from neon_services.wal.first_checkpoint import make_first_checkpoint
@@ -103,6 +104,7 @@ class BasebackupOptions:
     lazy_xact: bool = False  #: see slru_pages.LAZY_XACT
     catalog_pages: bool = True  #: of a skeleton; a compute that adopts its earlier files has them
     catalogs_only: bool = False  #: of a full one: see protocols/major_upgrade.py
+    packed_statistics: bool = False  #: the client unpacks them (protocols/packed_statistics.py)
 
 
 async def basebackup(timeline: Timeline, lsn: Lsn, options: BasebackupOptions) -> AsyncIterator[bytes]:
@@ -368,7 +370,7 @@ class _Basebackup:
             if parent and parent not in _DIRECTORIES and parent not in directories:
                 directories.add(parent)
                 parts.append(self._directory(parent))
-            parts.append(self._file(path, content))
+            parts.append(self._file(path, content if self._options.packed_statistics else b"".join(unpack(path, content))))
         if restart_lsns:
             parts.append(self._file("restart.lsn", struct.pack("<Q", min(restart_lsns))))
         return b"".join(parts)

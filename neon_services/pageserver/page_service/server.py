@@ -29,6 +29,7 @@ from neon_services.pageserver.page_service.threads import PageThreads
 from neon_services.pageserver.timeline.thread_stream import INPUT_BYTES, ThreadStream
 from neon_services.pageserver.timeline.timeline import DEFAULT_WAIT_LSN_TIMEOUT_S, Timeline
 from neon_services.protocols import pagestream, pg_access
+from neon_services.protocols.packed_statistics import PACKED_STATISTICS
 from neon_services.protocols.pgserver import EndConnection, PgServer, ServerConnection
 from neon_services.protocols.pgwire import COPY_DONE, TEXT_OID, ServerError, StartupMessage, copy_data
 from neon_services.protocols.slru_pages import LAZY_XACT
@@ -89,11 +90,12 @@ class _Session:
         self._connection = connection
         self._claims: Claims | None = None
         self._tenant_id: TenantId | None = None
-        self._lazy_xact = False
+        self._lazy_xact = self._packed_statistics = False
 
     async def startup(self, message: StartupMessage) -> None:
         self._claims = await self._service.access.admit(self._connection)
         self._lazy_xact = LAZY_XACT in message.parameters
+        self._packed_statistics = PACKED_STATISTICS in message.parameters
 
     def connection_lost(self) -> None:
         pass
@@ -145,6 +147,7 @@ class _Session:
             replica="--replica" in flags,
             skeleton="--skeleton" in flags,
             lazy_xact=self._lazy_xact,
+            packed_statistics=self._packed_statistics,
             catalog_pages="--no-pages" not in flags,
         )
         lsn = _lsn(plain[2:3])

@@ -44,6 +44,13 @@ def test_a_block_is_adopted_exactly_if_the_last_run_had_it_and_it_still_exists(s
     assert present(adopted) == {rel: {b for b in had.get(rel, ()) if b < size} for rel, size in second.items()}
 
 
+def test_a_new_map_counts_the_adopted_blocks_as_cached(tmp_path):
+    parked = block_map.LocalForks(forks({1: 70, 2: 3}), np.array([2**64 - 1, 0b101, 0b111], "<u8"))
+    content = block_map.build_map(IDENTITY, forks({1: 65, 3: 10}), np.zeros(0, PAGE_ROW), parked)
+    block_map.write_map(tmp_path / "map", content)
+    assert block_map.read_cache_state(tmp_path / "map").cached_bytes == 65 * block_map.BLOCK_SIZE
+
+
 @pytest.mark.parametrize(
     ("blocks", "sizes"),
     [(-1, {}), (0, {"1": 0}), (5, {"1": 5}), (131072, {"1": 131072}), (262145, {"1": 131072, "1.1": 131072, "1.2": 1})],
