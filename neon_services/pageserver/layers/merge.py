@@ -16,6 +16,7 @@ import numpy as np
 from neon_services.ground.disk import REAL_DISK, Disk
 from neon_services.pageserver.layers.delta import with_images
 from neon_services.pageserver.layers.format import LayerWriter, unfinished_path
+from neon_services.pageserver.layers.histories import Histories
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.merge_order import MergedLayers
 from neon_services.pageserver.layers.names import LayerName
@@ -25,7 +26,6 @@ from neon_services.pageserver.layers.rows import IMAGES_MAX, Rows, longest, writ
 from neon_services.pageserver.layers.values import ValueBatch, keys_between, split_key
 
 _VALUE_BYTES = 32 << 20  # in memory at a time
-_HISTORY_ROWS = 65536  # of a page, of which more are not counted
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,20 +45,13 @@ class Merge:
 
 def find_long_histories(merge: Merge) -> Rows:
     """The last rows of the keys that should get an image in the new layers."""
-    found, unfinished = [], Rows.none()
-    for more in _open(merge).rows(merge.edges[0], merge.edges[-1]):
-        rows = Rows.concatenate([unfinished, more])
-        last_key = rows.before(rows.last_key)
-        found.append(rows.take(slice(0, last_key)).all_long_histories())
-        unfinished = rows.take(slice(max(last_key, len(rows) - _HISTORY_ROWS), None))
-    found.append(unfinished.all_long_histories())
-    long, records = zip(*found, strict=True)
-    return Rows.concatenate(long).take(longest(np.concatenate(records), IMAGES_MAX, bulk=IMAGES_MAX))
+    long, records = Histories(_open(merge)).long(merge.edges[0], merge.edges[-1])
+    return long.take(longest(records, IMAGES_MAX, bulk=IMAGES_MAX))
 
 
 def carry_out(merge: Merge, images: ValueBatch) -> list[tuple[LayerName, int]]:
     """Write the new layers; their names and sizes. A partition without rows gets none. After a failure ``clean_up`` is due."""
-    layers = _open(merge)
+    layers = MergedLayers(_open(merge))
     made = [_write_partition(merge, layers, start, end, images) for start, end in itertools.pairwise(merge.edges)]
     return [layer for layer in made if layer is not None]
 
@@ -75,11 +68,9 @@ def _new_name(merge: Merge, start: int, end: int) -> LayerName:
     return LayerName.delta(start, end, merge.sources[0][1].lsn_start, merge.sources[-1][1].lsn_end)
 
 
-def _open(merge: Merge) -> MergedLayers:
+def _open(merge: Merge) -> list[LayerFile]:
     unused = LruCache(0)
-    return MergedLayers(
-        [LayerFile.open(path, name, merge.owner.timeline_id, unused, unused, merge.disk) for path, name in merge.sources]
-    )
+    return [LayerFile.open(path, name, merge.owner.timeline_id, unused, unused, merge.disk) for path, name in merge.sources]
 
 
 def _write_partition(

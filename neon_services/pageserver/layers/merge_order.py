@@ -10,8 +10,7 @@ import numpy as np
 
 from neon_services.pageserver.layers.format import LayerWriter
 from neon_services.pageserver.layers.reader import LayerFile
-from neon_services.pageserver.layers.row_order import number_pairs
-from neon_services.pageserver.layers.rows import Rows
+from neon_services.pageserver.layers.rows import Rows, values_of
 from neon_services.pageserver.layers.values import U8Array
 
 _INDEX_BLOCKS = 128  #: in memory at a time, of all layers together, but at least one of each
@@ -24,9 +23,11 @@ _OFFSET_MASK = np.uint64(0xFFFF_FFFF)
 def _blocks_of(rows: Rows) -> tuple[np.ndarray, np.ndarray]:
     """The data blocks that these rows need, ascending, and for every row the place of its block among them."""
     block = rows.position >> _BLOCK_SHIFT
-    first, number = number_pairs(block, block)
+    is_first = np.ones(len(block), bool)  # of neighbours in one block
+    is_first[1:] = block[1:] != block[:-1]
+    first = np.flatnonzero(is_first)
     needed, place = np.unique(block[first], return_inverse=True)
-    return needed, place[number]
+    return needed, np.repeat(place, np.diff(first, append=len(block)))
 
 
 class MergedLayers:
@@ -36,6 +37,7 @@ class MergedLayers:
         self._files = files
         self._data_sizes = np.concatenate([np.empty(0, np.uint32), *(file.data_sizes for file in files)])
         self._first_block = np.cumsum([0, *(len(file.data_sizes) for file in files)])
+        self._file_of_block = np.repeat(np.arange(len(files), dtype=np.int32), np.diff(self._first_block))
         self._blocks_at_a_time = max(1, _INDEX_BLOCKS // max(1, len(files)))
 
     def rows(self, start: int, end: int) -> Iterator[Rows]:
@@ -97,15 +99,14 @@ class MergedLayers:
         That is a long run of rows from one layer that fill their blocks, as a bulk load leaves them. Compressing them again
         would give much the same blocks.
         """
-        block = (rows.position >> _BLOCK_SHIFT).astype(np.int64)
-        file = np.searchsorted(self._first_block, block, "right")
+        file = self._file_of_block.take((rows.position >> _BLOCK_SHIFT).view(np.int64))
         edges = np.flatnonzero(np.diff(file, prepend=-1, append=-1))
         ends = np.concatenate(([0], np.cumsum(rows.length, dtype=np.int64)))
         parts, done = [], 0
         for run in np.flatnonzero(np.diff(ends[edges]) >= _COPIED_BYTES_MIN).tolist():
             first, last = edges[run : run + 2].tolist()
             some = rows.take(slice(first, last))
-            distinct, _ = number_pairs(some.position, some.length)
+            distinct, _ = values_of(some)
             if some.length[distinct].sum() >= _FILLED * self._data_sizes[_blocks_of(some)[0]].sum():
                 parts += [(rows.take(slice(done, first)), False), (rows.take(slice(first, last)), True)]
                 done = last

@@ -78,20 +78,17 @@ class Rows:
 
         Too many of them come from a bulk change, after which compaction writes image layers. Then only the longest count.
         """
-        long, records = self.all_long_histories()
-        return long.take(longest(records, at_most, min(at_most, _BULK_PAGES)))
+        last, start = self.histories()
+        long = np.flatnonzero(last - start > RECORDS_PER_IMAGE)
+        return self.take(last[long][longest((last - start)[long], at_most, min(at_most, _BULK_PAGES))])
 
-    def all_long_histories(self) -> tuple["Rows", IndexArray]:
-        """As ``long_histories``, however many they are; and how many records each has."""
-        if not len(self):
-            return Rows.none(), np.empty(0, np.int64)  # and no view of what may be large
+    def histories(self) -> tuple[IndexArray, IndexArray]:
+        """Of sorted rows, for each key its last row, and its last base or else its first row."""
         first = np.ones(len(self), bool)
         first[1:] = (self.key_hi[1:] != self.key_hi[:-1]) | (self.key_lo[1:] != self.key_lo[:-1])
-        last = np.flatnonzero(np.append(first[1:], True))
+        last = np.flatnonzero(np.roll(first, -1))
         starts = np.flatnonzero(first | IS_BASE.take(self.kind))
-        records = last - starts[np.searchsorted(starts, last, "right") - 1]
-        long = np.flatnonzero(records > RECORDS_PER_IMAGE)
-        return self.take(last[long]), records[long]
+        return last, starts[np.searchsorted(starts, last, "right") - 1]
 
 
 def longest(records: IndexArray, at_most: int, bulk: int) -> IndexArray:
@@ -102,7 +99,7 @@ def longest(records: IndexArray, at_most: int, bulk: int) -> IndexArray:
     return long
 
 
-def _values_of(rows: Rows) -> tuple[np.ndarray, np.ndarray]:
+def values_of(rows: Rows) -> tuple[np.ndarray, np.ndarray]:
     """The rows whose values are written, and for each row the number of its value among those."""
     large, holder = np.flatnonzero(rows.length >= _SHARED_BYTES_MIN), np.arange(len(rows))
     first, number = number_pairs(rows.position[large], rows.length[large])
@@ -129,6 +126,6 @@ def write_rows(writer: LayerWriter, rows: Rows, buffers: Sequence[U8Array], give
 
     for begin in range(0, len(rows), _ROWS_PER_PASS):
         part = rows.take(slice(begin, begin + _ROWS_PER_PASS))
-        used, value = _values_of(part)
+        used, value = values_of(part)
         position, lengths = part.position.take(used), part.length.take(used)
         writer.add_from(part.key_hi, part.key_lo, part.lsn, part.kind, value, partial(read, position, lengths), lengths)
