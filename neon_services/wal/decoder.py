@@ -58,6 +58,8 @@ def _bind(pg_major: int) -> ctypes.CDLL:
     library = load_waldec(pg_major)
     library.waldec_new.restype = ctypes.c_void_p
     library.waldec_new.argtypes = [ctypes.c_uint64, ctypes.c_uint32, ctypes.c_int]
+    library.waldec_blank_headers.restype = None
+    library.waldec_blank_headers.argtypes = [ctypes.c_void_p]
     library.waldec_free.restype = None
     library.waldec_free.argtypes = [ctypes.c_void_p]
     library.waldec_feed.restype = ctypes.c_int
@@ -80,12 +82,23 @@ class WalDecoder:
     skipped. The decoder holds at most the rows of one feed and one unfinished record.
     """
 
-    def __init__(self, start_lsn: int, pg_major: int, *, segment_size: int = WAL_SEGMENT_SIZE, verify_crc: bool = True) -> None:
+    def __init__(
+        self,
+        start_lsn: int,
+        pg_major: int,
+        *,
+        segment_size: int = WAL_SEGMENT_SIZE,
+        verify_crc: bool = True,
+        blank_headers: bool = False,
+    ) -> None:
+        """With ``blank_headers`` the records come without ``xl_prev`` and ``xl_crc``, as layers store them."""
         check_segment_size(segment_size)
         self._library = _bind(pg_major)
         self._handle: int | None = self._library.waldec_new(start_lsn, segment_size, int(verify_crc))
         if self._handle is None:
             raise MemoryError("no memory for a WAL decoder")
+        if blank_headers:
+            self._library.waldec_blank_headers(self._handle)
         self._result = _Result()
         self._result_ref = ctypes.byref(self._result)
         self.position = Lsn(start_lsn)

@@ -31,6 +31,7 @@ struct WalDec
 {
 	WalStream	stream;
 	uint64_t	decoded_end;	/* end LSN of the last complete record */
+	bool		blanks_headers;
 
 	RecRow	   *records;
 	size_t		nrecords;
@@ -155,6 +156,11 @@ on_end(WalStream *stream, void *owner, uint64_t end_lsn)
 		return no_memory(stream);
 	memcpy(entry, &end_lsn, sizeof(end_lsn));
 	memset(entry + entry_len, 0, ALIGN8(entry_len) - entry_len);
+	if (dec->blanks_headers)
+	{
+		memset(entry + sizeof(uint64_t) + offsetof(XLogRecord, xl_prev), 0, sizeof(XLogRecPtr));
+		memset(entry + sizeof(uint64_t) + offsetof(XLogRecord, xl_crc), 0, sizeof(pg_crc32c));
+	}
 	row = &dec->records[dec->nrecords];
 	fill_record(dec, &parsed, end_lsn, row);
 	for (uint32_t i = 0; i < parsed.nrefs; i++)
@@ -202,6 +208,16 @@ waldec_new(uint64_t start_lsn, uint32_t segment_size, int verify_crc)
 	walstream_start(&dec->stream, start_lsn);
 	dec->decoded_end = ALIGN8(start_lsn);
 	return dec;
+}
+
+/*
+ * Deliver records with zeros for xl_prev and xl_crc.  Both serve only to validate the WAL, which this decoder has
+ * done; redo reads neither.  They do not compress, and would be a third of a layer of small records.
+ */
+void
+waldec_blank_headers(WalDec *dec)
+{
+	dec->blanks_headers = true;
 }
 
 void

@@ -68,6 +68,7 @@ typedef struct WalDecResult
 typedef struct WalDec WalDec;
 
 extern WalDec *waldec_new(uint64_t start_lsn, uint32_t segment_size, int verify_crc);
+extern void waldec_blank_headers(WalDec *dec);
 extern void waldec_free(WalDec *dec);
 extern int	waldec_feed(WalDec *dec, const uint8_t *data, size_t len);
 extern int	waldec_feed_pieces(WalDec *dec, const uint8_t *const *pieces, const size_t *lens, size_t count);

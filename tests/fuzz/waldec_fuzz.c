@@ -150,6 +150,8 @@ decode(const uint8_t *prefix, const uint8_t *data, size_t size, int whole)
 	outcome.records_digest = outcome.refs_digest = UINT64_C(0xCBF29CE484222325);
 	dec = waldec_new(lsn, UINT32_C(1) << (13 + prefix[8] % 18), prefix[9] & FLAG_VERIFY_CRC);
 	require(dec != NULL, "out of memory");
+	if (size % 2)
+		waldec_blank_headers(dec);
 	for (size_t at = 0; at < size && outcome.stop == 0;)
 	{
 		size_t		len = whole ? size : chunk_size(size - at);

@@ -197,7 +197,7 @@ class WalConnection:
     # -- ingest
 
     async def _ingest_all(self, client: pgclient.PgClient, start: Lsn, end: "asyncio.Task[None]") -> None:
-        decoder = WalDecoder(start, self._timeline.pg_version)
+        decoder = WalDecoder(start, self._timeline.pg_version, blank_headers=True)
         ingest = WalIngest(self._timeline)
         precedence = self._timeline.layer_map.environment.precedence
         chunk_bytes = CHUNK_BYTES

@@ -96,6 +96,22 @@ def test_pieces_decode_like_one_chunk_and_stop_at_damage() -> None:
         decode(first, b"\xff" * 9000, b"")
 
 
+def test_blank_headers_lose_nothing_else_and_the_wal_is_still_validated() -> None:
+    wal = random_wal(random.Random(2), 200)
+    whole, blank = (WalDecoder(wal.start, 15, segment_size=SMALL_SEGMENT, blank_headers=x).feed(wal.data) for x in (False, True))
+    expected = bytearray(whole.blob)
+    for at in (whole.records["blob_off"] + 8).tolist():
+        expected[at + 8 : at + 16], expected[at + 20 : at + 24] = bytes(8), bytes(4)
+    assert blank.blob == expected != whole.blob
+    assert (blank.records == whole.records).all() and (blank.refs == whole.refs).all()
+
+    for field in (8, 20):
+        spoilt = bytearray(wal.data)
+        spoilt[next(int(lsn) for lsn in whole.records["start_lsn"][1:] if lsn % 8192 < 8000) - wal.start + field] ^= 1
+        with pytest.raises(WalDecodeError):
+            WalDecoder(wal.start, 15, segment_size=SMALL_SEGMENT, blank_headers=True).feed(spoilt)
+
+
 @pytest.mark.parametrize("seed", range(5))
 def test_synthetic_wal_at_any_chunking(seed: int) -> None:
     print("seed", seed)
