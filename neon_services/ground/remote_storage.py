@@ -316,7 +316,8 @@ class LocalFsStorage(_Threaded):
     async def abort_abandoned_uploads(self, older_than_s: float) -> int:
         def remove() -> int:
             removed = 0
-            for path in self._root.rglob(f"*{_STAGED}"):
+            walk = os.walk(self._root)  # unlike rglob, it passes a directory that a deletion has just removed
+            for path in (Path(directory, name) for directory, _, names in walk for name in names if name.endswith(_STAGED)):
                 try:
                     if time.time() - path.stat().st_mtime > older_than_s:
                         path.unlink()

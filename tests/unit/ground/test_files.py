@@ -305,3 +305,18 @@ async def test_a_storage_that_is_not_there_is_not_empty(storage: LocalFsStorage,
     (tmp_path / "bucket").unlink()
     (tmp_path / "away").rename(tmp_path / "bucket")
     assert await storage.get("a/b/c") == b"1"
+
+
+async def test_abandoned_uploads_are_found_while_directories_are_deleted(tmp_path, monkeypatch):
+    for name in ("a/deleted", "a/kept", "b/deleted"):
+        (tmp_path / name).mkdir(parents=True)
+    (tmp_path / f"a/kept/object{remote_storage._STAGED}").touch()
+    scandir = os.scandir
+
+    def deleting_first(path):
+        if Path(path).name == "deleted" and Path(path).exists():
+            Path(path).rmdir()
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", deleting_first)
+    assert await LocalFsStorage(tmp_path).abort_abandoned_uploads(-1) == 1
