@@ -16,6 +16,7 @@ import pytest
 from neon_services.local.processes import end_leftovers, find_marked, kill
 from tests.manual import REPOSITORY, documented
 from tests.manual.shell import Shell
+from tests.support.cluster import titled
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -115,7 +116,7 @@ def test_data_and_address_outlive_every_way_to_stop(local: Local) -> None:
 
 def test_a_service_that_dies_is_named_and_the_rest_stopped(local: Local) -> None:
     local.start()
-    (pid,) = [pid for pid in find_marked(local.data) if b"safekeeper2" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+    (pid,) = titled(find_marked(local.data), b"safekeeper2")
     os.kill(pid, signal.SIGKILL)
     began = time.monotonic()
     assert local.wait() == 1

@@ -1,12 +1,10 @@
 """Read replicas, and connections to the past."""
 
-import contextlib
 import os
 import re
 import signal
 import urllib.error
 import urllib.request
-from pathlib import Path
 
 import psycopg
 import pytest
@@ -15,6 +13,7 @@ from psycopg.conninfo import make_conninfo
 from neon_services.compute.block_map import MAP_FILE, read_cache_state
 from neon_services.compute_agent.agent import PAST_MAX
 from neon_services.local.processes import descendants, kill
+from tests.support.cluster import titled
 from tests.support.control_plane_support import Project, running_whole
 from tests.support.io_methods import each_io_method
 from tests.waiting import wait_until
@@ -142,11 +141,7 @@ def test_replay_that_waits_for_room_in_the_middle_of_a_record_goes_on(whole, pro
     replica.gets("select count(*) from t", [(0,)])
     pgdata = whole.base / "compute_agent" / replica.id / "pgdata"
     postmaster = int((pgdata / "postmaster.pid").read_text().split()[0])
-    titles = {}
-    for pid in descendants(postmaster):
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the last query's backend is exiting
-            titles[pid] = Path(f"/proc/{pid}/cmdline").read_bytes()
-    (worker,) = (pid for pid, title in titles.items() if b"neon cache" in title)
+    (worker,) = titled(descendants(postmaster), b"neon cache")
     for loads in (1, 2):
         os.kill(worker, signal.SIGSTOP)
         try:

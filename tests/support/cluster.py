@@ -203,6 +203,15 @@ class Cluster(LocalCluster):
         return "\n".join(f"--- {p.name}\n{p.tail(25)}" for p in processes)
 
 
+def titled(pids: list[int], text: bytes) -> list[int]:
+    """Those with this text in their command line. Some may have ended since they were listed."""
+    found = []
+    for pid in pids:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            found += [pid] if text in Path(f"/proc/{pid}/cmdline").read_bytes() else []
+    return found
+
+
 @contextlib.contextmanager
 def running_cluster(base: Path, **options: Any) -> Iterator[Cluster]:
     """A started cluster that is closed at the end, whatever happened."""
