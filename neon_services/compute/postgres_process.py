@@ -66,11 +66,11 @@ class PostgresProcess:
             )
         finally:
             os.close(self._log.writer)
-        self._watcher = asyncio.get_running_loop().create_task(self._watch())
+        self._watcher = asyncio.get_running_loop().create_task(self._watch(WatchedProcess(self._process.pid)))
 
-    async def _watch(self) -> None:
+    async def _watch(self, watched: WatchedProcess) -> None:
         assert self._process is not None and self._log is not None
-        with contextlib.closing(WatchedProcess(self._process.pid)) as watched:
+        with contextlib.closing(watched):
             await watched.ended
         code = self._process.wait()
         await asyncio.to_thread(self._log.drain)
