@@ -19,7 +19,10 @@ _TENANT_SETTINGS = {
     "gc_horizon": "Bytes of recent WAL whose history garbage collection keeps, whatever their age.",
     "gc_period": "Interval between garbage collections. `0s` disables them.",
     "lagging_wal_timeout": "Time without WAL after which the pageserver switches to a safekeeper that has more.",
-    "lsn_lease_length": "How long a lease protects an LSN from garbage collection. Running computes depend on leases.",
+    "lsn_lease_length": (
+        "How long a lease protects an LSN from garbage collection. Computes renew theirs at most once a second, and one whose "
+        "history has been collected stops: keep this at a minute or more."
+    ),
     "max_lsn_wal_lag": "Bytes by which another safekeeper must be ahead for the pageserver to switch to it.",
     "pitr_interval": "History kept for point-in-time restore. For a project, `history_retention_seconds` overrides it.",
     "walreceiver_connect_timeout": "Timeout for connecting to a safekeeper.",
