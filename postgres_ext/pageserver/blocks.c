@@ -25,7 +25,9 @@ extern size_t ZSTD_compressCCtx(ZSTD_CCtx *context, void *out, size_t room, cons
 
 #define COMPRESSION_LEVEL 1
 #define FAST_LEVEL (-1)			/* without Huffman coding, whose tables take half of the time for so small a block */
-#define SMALL_BYTES (PAGE_BYTES / 10)	/* of a stored page, of which Huffman coding saves too few to be worth its time */
+/* Huffman coding saves little on a block that shrinks so many times.  On text it saves a quarter to a half, in the same time. */
+#define SHRINKS 10
+#define SHRINKS_IF_FAST 4
 
 static _Thread_local ZSTD_DCtx *context;
 static _Thread_local uint8_t *scratch;
@@ -99,7 +101,7 @@ neon_copy_values(const struct neon_value *values, size_t count)
  * Compress consecutive blocks, whose raw lengths are given, and fill in their stored lengths; how many bytes that makes.
  * A block that has a stored length already begins with its stored bytes, which are copied.
  * "out" has room for the raw bytes: a block that does not get smaller, for whatever reason, is stored as it is.
- * "fast" does not apply to a block of one page, which image layers will take over.  It is expected to be like the last.
+ * "fast" does not apply to a block of one page, which image layers will take over.  A block is expected to be like the last.
  */
 size_t
 neon_pack_blocks(const uint8_t *data, struct neon_block *blocks, size_t count, bool fast, uint8_t *out)
@@ -110,8 +112,8 @@ neon_pack_blocks(const uint8_t *data, struct neon_block *blocks, size_t count, b
 	for (struct neon_block *block = blocks; block < blocks + count; data += block->raw, used += block->stored, block++)
 	{
 		size_t		stored = SIZE_MAX;	/* error codes are huge numbers, too */
-		bool		follows_small = block > blocks && block[-1].stored < SMALL_BYTES;
-		int			level = (block->raw == PAGE_BYTES ? follows_small : fast) ? FAST_LEVEL : COMPRESSION_LEVEL;
+		uint32_t	shrinks = fast && block->raw != PAGE_BYTES ? SHRINKS_IF_FAST : SHRINKS;
+		int			level = block > blocks && block[-1].stored < block[-1].raw / shrinks ? FAST_LEVEL : COMPRESSION_LEVEL;
 
 		if (block->stored == 0 && packer != NULL)
 			stored = ZSTD_compressCCtx(packer, out + used, block->raw, data, block->raw, level);

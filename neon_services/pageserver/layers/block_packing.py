@@ -34,7 +34,7 @@ class StoredBlocks:
 def pack_blocks(data: bytes | memoryview, lengths: np.ndarray, stored: U32Array | int = 0, fast: bool = False) -> StoredBlocks:
     """``data`` is blocks of these lengths, one after another. One with a ``stored`` length is compressed already.
 
-    ``fast`` trades size for the speed of both compression and decompression.
+    ``fast`` trades size for speed where the blocks compress well anyway.
     """
     source = np.frombuffer(data, np.uint8)
     assert lengths.sum() == len(source) and (lengths >= stored).all()
