@@ -11,8 +11,6 @@ import itertools
 from dataclasses import dataclass
 from pathlib import Path
 
-import numpy as np
-
 from neon_services.ground.disk import REAL_DISK, Disk
 from neon_services.pageserver.layers.delta import with_images
 from neon_services.pageserver.layers.format import LayerWriter, unfinished_path

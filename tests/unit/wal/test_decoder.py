@@ -98,7 +98,9 @@ def test_pieces_decode_like_one_chunk_and_stop_at_damage() -> None:
 
 def test_blank_headers_lose_nothing_else_and_the_wal_is_still_validated() -> None:
     wal = random_wal(random.Random(2), 200)
-    whole, blank = (WalDecoder(wal.start, 15, segment_size=SMALL_SEGMENT, blank_headers=x).feed(wal.data) for x in (False, True))
+    whole, blank = (
+        WalDecoder(wal.start, 15, segment_size=SMALL_SEGMENT, blank_headers=x).feed(wal.data) for x in (False, True)
+    )
     expected = bytearray(whole.blob)
     for at in (whole.records["blob_off"] + 8).tolist():
         expected[at + 8 : at + 16], expected[at + 20 : at + 24] = bytes(8), bytes(4)
