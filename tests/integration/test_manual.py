@@ -135,7 +135,7 @@ def test_benchmarks_against_a_baseline_print_their_figures(in_clone):
     assert "deltas, 60 records, queue of 32, beside a writer" in in_clone.run(pages, timeout=1800)
     recent = documented("python -m tests.benchmarks.bench_recent_reads", {"50": 1, "45": 1})
     assert "beside a bulk UPDATE" in in_clone.run(recent, timeout=1800)
-    ingest = documented("python -m tests.benchmarks.bench_sustained_ingest", {"100": 1})
+    ingest = documented("python -m tests.benchmarks.bench_sustained_ingest", {"50": 1, "45": 1})
     assert "of WAL from UPDATE" in in_clone.run(ingest, timeout=1800)
 
 
