@@ -136,6 +136,7 @@ class ComputeNode:
         self._terms: set[int] = set()  # in which our walproposers were elected
         self._attached = False  # commits can be acknowledged from here on
         self._files_are_stale = False
+        self._parks = False
         self._tasks: set[asyncio.Task[None]] = set()
 
     # -- what others ask for
@@ -359,7 +360,7 @@ class ComputeNode:
         return 0 if request.mode == "fast" and code == 0 else int(request.mode == "fast" and code != 0)
 
     async def _take_stock(self) -> LocalForks | None:
-        return await asyncio.to_thread(take_stock, self.options.pgdata) if self.options.park else None
+        return await asyncio.to_thread(take_stock, self.options.pgdata) if self._parks else None
 
     async def _keep_local_state(self, cache: LocalForks | None = None) -> None:
         if self.directory is not None and not self._files_are_stale:
@@ -381,7 +382,7 @@ class ComputeNode:
         settings = self._configure()
         hold = self.options.pgdata / _HOLD_FILE
         runs_jobs = "pg_cron" in settings.fixed["shared_preload_libraries"]
-        if self.directory.is_branch or self.spec.catalog_changes or runs_jobs:
+        if is_held := self.directory.is_branch or bool(self.spec.catalog_changes) or runs_jobs:
             hold.touch()
         await self._start_postgres()
         log.info("Postgres serves on port %d, reading at %s", settings.port, format_lsn(base_lsn))
@@ -393,7 +394,10 @@ class ComputeNode:
         new_branch = str(self.spec.ttid.timeline_id) if self.directory.is_branch else ""
         if stops_archiving:
             await store_system_settings(self.server)
-        problem = await self._changes.apply(self.spec.catalog_changes, new_branch, runs_jobs=runs_jobs)
+        problem = None
+        if is_held or not self.times.adopted:  # else only the privileges are left to check, as the last run has done
+            problem = await self._changes.apply(self.spec.catalog_changes, new_branch, runs_jobs=runs_jobs)
+        self._parks = self.options.park and problem is None  # the next start has to try again
         hold.unlink(missing_ok=True)
         if not self.spec.skip_pg_catalog_updates:
             try:

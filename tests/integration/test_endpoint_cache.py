@@ -6,7 +6,9 @@ import urllib.request
 import psycopg
 import pytest
 
+from neon_services.compute.privileges import LOGICAL_ROLE
 from neon_services.compute_agent.log_files import START
+from tests.support.api_support import ApiProject
 from tests.support.control_plane_support import Project, running_whole
 from tests.waiting import wait_until
 
@@ -157,3 +159,18 @@ def test_a_deleted_endpoint_leaves_no_files(whole):
     assert endpoint.parked.exists()
     endpoint.call("DELETE")
     wait_until(lambda: not list(endpoint.parked.parent.glob(f"*{endpoint.id}*")), "its files to go")
+
+
+def test_a_start_that_could_not_repair_the_privileges_is_followed_by_one_that_tries_again(whole):
+    """A warm wake does not check them."""
+    project = ApiProject(whole, default_endpoint_settings={"pg_settings": {"max_prepared_transactions": 2}})
+    project.add_role("root", superuser=True)
+    exists = f"select count(*) from pg_roles where rolname = '{LOGICAL_ROLE}'"
+    as_in_a_release = f"update pg_authid set rolname = 'other' where rolname = '{LOGICAL_ROLE}'"
+    project.sql(as_in_a_release, "begin", f"create role {LOGICAL_ROLE}", "prepare transaction 'p'", role="root")
+    project.work("restart")
+    assert project.sql("rollback prepared 'p'", exists, role="root") == [(0,)]
+    project.work("suspend")
+    assert project.sql(exists) == [(1,)]
+    project.work("suspend")
+    assert (whole.base / "compute_agent" / f"_parked.{project.endpoint()['id']}").exists()
