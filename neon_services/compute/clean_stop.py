@@ -112,10 +112,11 @@ def wal_behind_clean_stop(directory: DataDirectory, hot_pages: bytes | None = No
     control = ControlFile.parse((directory.path / CONTROL_FILE).read_bytes())
     wal = WalWriter(control, directory.pg_major)
     unlogged = {(fork.tag.db, fork.tag.rel) for fork in _forks(directory.path, "_init")}
+    # Most files of a warm wake are as the last stop has seen them. Their times tell, unless the clock was set back.
+    since_ns = directory.built_ns if (directory.path / CONTROL_FILE).stat().st_mtime_ns >= directory.built_ns else 0
 
     def forks(suffix: str = "|_fsm|_vm", *, logged: bool) -> Iterator[_Fork]:
-        # most files of a warm wake are as the last stop has seen them
-        for fork in _forks(directory.path, suffix, directory.built_ns if logged else 0) if logged or unlogged else ():
+        for fork in _forks(directory.path, suffix, since_ns if logged else 0) if logged or unlogged else ():
             if ((fork.tag.db, fork.tag.rel) not in unlogged) == logged:
                 yield fork
 

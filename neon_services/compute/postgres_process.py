@@ -56,7 +56,7 @@ class PostgresProcess:
         self._log = PostgresLog(self._on_stale_plan)
         options = (part for name, value in settings.items() for part in ("-c", f"{name}={value}"))
         try:
-            # Popen without a preexec_fn uses vfork. A fork of this process, as the event loop's, costs a start 10 ms.
+            # Popen without a preexec_fn uses vfork. A fork of this process, as the event loop's, would delay the start.
             self._process = subprocess.Popen(  # noqa: ASYNC220
                 [self._binary, "-D", str(self._pgdata), *options],
                 stdin=subprocess.DEVNULL,

@@ -94,6 +94,8 @@ def test_a_stock_server_replays_what_a_stop_adds(cluster: Cluster) -> None:
     control = ControlFile.parse(path.read_bytes())
     (server.pgdata / BASE_DIRECTORY).symlink_to("base")  # where computes have it
     directory = DataDirectory(server.pgdata, Lsn(8), control.checkpoint_lsn, 1, server.major, 0, 0, ())
+    clock_was_set_back = dataclasses.replace(directory, built_ns=path.stat().st_mtime_ns + 1)
+    assert list(wal_behind_clean_stop(clock_was_set_back)) == list(wal_behind_clean_stop(directory))
     for lsn, content in wal_behind_clean_stop(directory):
         with (server.pgdata / "pg_wal" / segment_file_name(segment_number(lsn))).open("r+b") as file:
             file.seek(lsn % WAL_SEGMENT_SIZE)
