@@ -1,5 +1,6 @@
-"""What a killed compute_ctl has left behind."""
+"""What a killed compute_ctl or postmaster has left behind."""
 
+import contextlib
 import ctypes
 import hashlib
 import logging
@@ -18,17 +19,33 @@ _libc = ctypes.CDLL(None, use_errno=True)
 ORPHAN_GRACE_S = 5.0
 
 
-def _orphan_pid(pgdata: Path) -> int | None:
-    """The living postmaster of this data directory, verified by what it is and where it runs."""
+def _runs_on(pid: int, pgdata: Path) -> bool:
+    """Whether this is a living process of the server of this data directory, by what it is and where it runs."""
     try:
-        pid = int((pgdata / "postmaster.pid").read_text().split("\n", 1)[0])
         program = Path(f"/proc/{pid}/exe").readlink().name.removesuffix(" (deleted)")
         directory = Path(f"/proc/{pid}/cwd").stat()
         here = pgdata.stat()
+    except OSError:
+        return False
+    same_place = (directory.st_dev, directory.st_ino) == (here.st_dev, here.st_ino)
+    return program in ("postgres", "postmaster") and same_place and pid != os.getpid()
+
+
+def _orphan_pid(pgdata: Path) -> int | None:
+    """The living postmaster of this data directory."""
+    try:
+        pid = int((pgdata / "postmaster.pid").read_text().split("\n", 1)[0])
     except (OSError, ValueError):
         return None
-    same_place = (directory.st_dev, directory.st_ino) == (here.st_dev, here.st_ino)
-    return pid if program in ("postgres", "postmaster") and same_place and pid != os.getpid() else None
+    return pid if _runs_on(pid, pgdata) else None
+
+
+def end_backends(pgdata: Path) -> None:
+    """Of a postmaster that was killed. They notice that only when they wait, so a long query would run on."""
+    for pid in (int(path.name) for path in Path("/proc").iterdir() if path.name.isdecimal()):
+        if _runs_on(pid, pgdata):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
 
 
 def _remove_socket_lock(pgdata: Path) -> None:

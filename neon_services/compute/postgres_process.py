@@ -11,6 +11,7 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
+from neon_services.compute.children import end_backends
 from neon_services.compute.postgres_log import PostgresLog
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.libraries import server_version_text
@@ -73,6 +74,8 @@ class PostgresProcess:
         with contextlib.closing(watched):
             await watched.ended
         code = self._process.wait()
+        if code < 0:
+            await asyncio.to_thread(end_backends, self._pgdata)
         await asyncio.to_thread(self._log.drain)
         self.ended.set_result(code)
 

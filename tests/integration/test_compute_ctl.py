@@ -12,6 +12,7 @@ import threading
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -317,6 +318,24 @@ def test_crash_of_postgres_ends_the_compute(ctl: ComputeCtl) -> None:
     assert ctl.process.popen is not None
     assert ctl.process.popen.wait(30) != 0
     assert ctl.everything_ended()
+
+
+def test_a_busy_backend_ends_with_a_killed_postmaster(ctl: ComputeCtl) -> None:
+    ctl.start()
+    with (
+        psycopg.connect(
+            host="127.0.0.1", port=ctl.port, user="cloud_admin", password="cloud_admin", dbname="postgres", autocommit=True
+        ) as session,
+        ThreadPoolExecutor(1) as thread,
+    ):
+        session.execute("set statement_timeout = '30s'")
+        busy = thread.submit(session.execute, "do $$ begin loop end loop; end $$")
+        running = f"select 1 from pg_stat_activity where pid = {session.info.backend_pid} and state = 'active'"
+        wait_until(lambda: ctl.query(running), "the loop to run", 20)
+        os.kill(ctl.postmaster_pid, signal.SIGKILL)
+        with pytest.raises(psycopg.OperationalError, match="closed the connection"):
+            busy.result()
+    assert ctl.process.popen is not None and ctl.process.popen.wait(60) != 0
 
 
 def test_kill_of_compute_ctl_leaves_nothing_and_the_next_start_works(ctl: ComputeCtl) -> None:
