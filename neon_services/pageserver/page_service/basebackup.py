@@ -285,29 +285,21 @@ class _Basebackup:
         """Init forks, and unlogged relations as a clean stop has left them, else empty; with ``full`` all other forks."""
         kept = self._clean_stop.unlogged
         unlogged = {tag.rel for tag in tags if tag.fork == keys.INIT_FORK}
-        if self._options.full:
-            small = {tag: sizes[tag] for tag in tags if tag.rel not in unlogged and sizes[tag] <= _SMALL_BLOCKS}
-            async for tag, content in self._small_forks(list(small.items())):
-                yield self._file(f"{directory}/{tag.file_name()}", content)
-            tags = [tag for tag in tags if tag not in small]
-        for tag in tags if unlogged or self._options.full else ():
-            if tag.fork == keys.INIT_FORK:
-                content = await self._blocks(tag, 0, sizes[tag])
-                yield self._file(f"{directory}/{tag.file_name()}", content)
-                if tag._replace(fork=keys.MAIN_FORK) not in kept:
-                    yield self._file(f"{directory}/{tag.rel}", content)
-                for fork in (tag._replace(fork=number) for number in (keys.MAIN_FORK, keys.FSM_FORK, keys.VM_FORK)):
-                    if fork in kept:
-                        yield self._file(f"{directory}/{fork.file_name()}", await self._blocks(fork, 0, kept[fork]))
-            elif self._options.full and tag.rel not in unlogged:
-                for first in range(0, sizes[tag], _SEGMENT_BLOCKS):
-                    last = min(first + _SEGMENT_BLOCKS, sizes[tag])
-                    suffix = f".{first // _SEGMENT_BLOCKS}" if first else ""
-                    yield self._member(
-                        f"{directory}/{tag.file_name()}{suffix}", tarfile.REGTYPE, 0o600, (last - first) * PAGE_SIZE
-                    )
-                    for start in range(first, last, _READ_BLOCKS):
-                        yield await self._blocks(tag, start, min(start + _READ_BLOCKS, last))
+        together = {tag: sizes[tag] for tag in tags if tag.fork == keys.INIT_FORK}
+        together |= {fork: blocks for fork, blocks in kept.items() if fork._replace(fork=keys.INIT_FORK) in together}
+        logged = [tag for tag in tags if tag.rel not in unlogged] if self._options.full else []
+        together |= {tag: sizes[tag] for tag in logged if sizes[tag] <= _SMALL_BLOCKS}
+        async for tag, content in self._small_forks(list(together.items())):
+            yield self._file(f"{directory}/{tag.file_name()}", content)
+            if tag.fork == keys.INIT_FORK and tag._replace(fork=keys.MAIN_FORK) not in kept:
+                yield self._file(f"{directory}/{tag.rel}", content)
+        for tag in (tag for tag in logged if tag not in together):
+            for first in range(0, sizes[tag], _SEGMENT_BLOCKS):
+                last = min(first + _SEGMENT_BLOCKS, sizes[tag])
+                suffix = f".{first // _SEGMENT_BLOCKS}" if first else ""
+                yield self._member(f"{directory}/{tag.file_name()}{suffix}", tarfile.REGTYPE, 0o600, (last - first) * PAGE_SIZE)
+                for start in range(first, last, _READ_BLOCKS):
+                    yield await self._blocks(tag, start, min(start + _READ_BLOCKS, last))
 
     async def _small_forks(self, forks: list[tuple[RelTag, int]]) -> AsyncIterator[tuple[RelTag, bytes]]:
         """Most catalogs have a page or two, and a read costs as much as dozens of pages."""
