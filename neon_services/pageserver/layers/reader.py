@@ -246,7 +246,7 @@ class LayerFile:
         """Copy values out of blocks that have been read from ``start`` on; the number of a damaged one, or None."""
         values = np.empty(len(block), VALUE_DTYPE)
         places, values["stored"], values["raw"], values["crc"] = (column[block] for column in self._places(_DATA))
-        values["block"] = places + np.uint64(np.frombuffer(content, np.uint8).ctypes.data - start)
+        values["block"] = places - np.uint64(start) + np.uint64(np.frombuffer(content, np.uint8).ctypes.data)
         values["number"], values["offset"], values["length"], values["out"] = block, offset, length, out
         return copy_values(values)
 
