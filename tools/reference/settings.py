@@ -21,7 +21,8 @@ _TENANT_SETTINGS = {
     "lagging_wal_timeout": "Time without WAL after which the pageserver switches to a safekeeper that has more.",
     "lsn_lease_length": (
         "How long a lease protects an LSN from garbage collection. Computes renew theirs at most once a second, and one whose "
-        "history has been collected stops: keep this at a minute or more."
+        "history has been collected stops: keep this at a minute or more. After a pageserver starts or attaches a tenant, "
+        "garbage collection waits this long, so that computes can renew their leases."
     ),
     "max_lsn_wal_lag": "Bytes by which another safekeeper must be ahead for the pageserver to switch to it.",
     "pitr_interval": "History kept for point-in-time restore. For a project, `history_retention_seconds` overrides it.",
