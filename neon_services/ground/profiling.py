@@ -97,6 +97,7 @@ class CpuProfiler:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(min(left, _LOOK_UP_S)):
                         await self._stopped.wait()
+            self._on_signal(signal.SIGPROF, None)  # the other threads' time since the last signal: long, on a busy host
         finally:
             signal.setitimer(signal.ITIMER_PROF, 0)
             CpuProfiler._running = None

@@ -78,15 +78,19 @@ def burn(until: threading.Event) -> None:
         hashlib.sha256(b"x" * 2000).digest()
 
 
-async def test_processor_time_is_given_to_who_used_it() -> None:
-    """One thread works, one waits: the working one has (nearly) all the time, the waiting one none."""
+@pytest.mark.parametrize("frequency_hz", [200, 1])
+async def test_processor_time_is_given_to_who_used_it(frequency_hz) -> None:
+    """One thread works, one waits: the working one has (nearly) all the time, the waiting one none.
+
+    At 1 Hz no signal comes. On a busy host, the kernel also sends none for long stretches.
+    """
     over = threading.Event()
     threads = [threading.Thread(target=burn, args=(over,), name="busy"), threading.Thread(target=over.wait, name="idle")]
     for thread in threads:
         thread.start()
     before = time.process_time_ns()
     try:
-        profile = opened(await CpuProfiler(0.7, 200).run())
+        profile = opened(await CpuProfiler(0.7, frequency_hz).run())
     finally:
         used = time.process_time_ns() - before
         over.set()
@@ -155,16 +159,17 @@ async def test_the_event_loop_is_seen_where_it_works() -> None:
 
     async def serve() -> None:
         with tempfile.TemporaryFile() as file:
-            while True:
+            while time.thread_time_ns() - before < 2e9:  # in CPU time, so that a busy host takes as many samples
                 check()
                 write(file)
                 await asyncio.sleep(0)
+        profiler.stop()
 
+    profiler, before = CpuProfiler(120, 200), time.thread_time_ns()
     serving = asyncio.create_task(serve())
-    before = time.thread_time_ns()
-    profile = opened(await CpuProfiler(0.8, 200).run())
+    profile = opened(await profiler.run())
     used = time.thread_time_ns() - before
-    serving.cancel()
+    await serving
     by_function: Counter[str] = Counter()
     for stack, thread, (_, nanoseconds) in stacks(profile):
         if thread == "MainThread":
