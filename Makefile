@@ -7,17 +7,18 @@ TORTURE_SECONDS ?= 90
 # Two files of tests at a time. The tests of a file share what it has started, so they stay together.
 PARALLEL := -n 2 --dist loadfile --no-loadscope-reorder
 # What runs on the other Postgres major in every CI run: the tests of what differs most between majors.
-OTHER_MAJOR_TESTS := $(addprefix tests/integration/test_,owner.py owner_extensions.py api_catalog.py restarts.py \
-  compute_eviction.py read_only.py pooler.py failover.py endpoint_restart.py collations.py)
+OTHER_MAJOR_TESTS := $(addprefix tests/integration/,api/test_owner.py api/test_owner_extensions.py api/test_api_catalog.py \
+  $(addprefix compute/test_,restarts.py compute_eviction.py read_only.py) \
+  $(addprefix endpoints/test_,pooler.py failover.py endpoint_restart.py collations.py))
 # With a major from conda-forge, also the tests of where the library reaches into the server.
-MAJOR_TESTS := $(OTHER_MAJOR_TESTS) $(addprefix tests/integration/test_,neon_library.py compute_read_ahead.py lag.py slots.py compute_writeback.py redo_inline.py)
+MAJOR_TESTS := $(OTHER_MAJOR_TESTS) $(addprefix tests/integration/,endpoints/test_compute_writeback.py pageserver/test_redo_inline.py \
+  $(addprefix compute/test_,neon_library.py compute_read_ahead.py lag.py slots.py))
 # tests/majors.py has no PostGIS for 16.
 NO_POSTGIS := -k "not (postgis or does_not_execute_the_search_path or from_the_owners_text)"
 # The other plugins are older than the checks of style and types.
 TYPED_PLUGINS := $(addprefix action_plugins/neon_,admin.py lock.py secrets.py) $(addprefix filter_plugins/neon_,init.py names.py postgres.py) \
   $(addprefix module_utils/neon_,authority.py formats.py lock_keeper.py majors.py vault.py)
 PYTHON_PLACES := neon_services simulation tests lab debian_images library module_utils tools $(TYPED_PLUGINS)
-PG_MAJORS ?= $(notdir $(wildcard /usr/lib/postgresql/*))
 export PATH := $(CURDIR)/$(VENV)/bin:$(PATH)
 export NEON_LIB_DIR := $(CURDIR)/build/lib
 export PYTHONDONTWRITEBYTECODE := 1
@@ -48,12 +49,6 @@ venv: $(VENV)/.ready ## Make the virtual environment in this clone
 
 packages:
 	@tools/install-packages venv build test lab
-
-ext: ## Compile the Postgres libraries for every installed Postgres major
-	@for major in $(PG_MAJORS); do \
-	  if [ -x /usr/lib/postgresql/$$major/bin/pg_config ] && [ -d /usr/include/postgresql/$$major/server ]; then \
-	    $(MAKE) --no-print-directory -C postgres_ext PG_CONFIG=/usr/lib/postgresql/$$major/bin/pg_config OUT=$(CURDIR)/build/lib/pg$$major || exit 1; \
-	  fi; done
 
 lint-python:
 	ruff check $(PYTHON_PLACES)
@@ -152,6 +147,6 @@ mutations: venv ## Find every planted bug by simulation and write docs/internals
 reference: venv ## Regenerate the tables and the OpenAPI document in docs/reference from the code
 	python -m tools.reference
 
--include lab.mk
-.PHONY: help venv packages ext lint lint-python lint-playbooks check check-parts test test-playbooks test-processes
+include libraries.mk lab.mk
+.PHONY: help venv packages lint lint-python lint-playbooks check check-parts test test-playbooks test-processes
 .PHONY: test-major test-other-major test-differential shard shards long-tests test-all suites history stories bench simulate soak mutations reference

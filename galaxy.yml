@@ -1,7 +1,7 @@
 # The repository is also an Ansible collection. plugins/ links to the directories that ansible.cfg names in a clone.
 namespace: neon_services
 name: cluster
-version: 0.3.0
+version: 0.4.0
 readme: README.md
 authors: [Neon services contributors]
 description: Serverless Postgres on your own Debian servers, with Neon's architecture and stock Postgres
@@ -16,6 +16,7 @@ build_ignore:
   - inventory # an operator's own may be there, with its secrets
   - lab
   - lab.mk
+  - libraries.mk
   - Makefile
   - molecule
   - simulation

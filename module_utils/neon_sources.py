@@ -15,7 +15,7 @@ PACKAGE = "neon_services"
 C_SOURCES = {
     f"{PACKAGE}/ground/libraries.py": ("inline_redo", "lane", "pageserver", "proxy", "waldec"),
     f"{PACKAGE}/wal/redo_helper.py": ("redo",),
-    f"{PACKAGE}/compute/node.py": ("neon",),
+    f"{PACKAGE}/compute/node/node.py": ("neon",),
 }
 # The module on the left serves the files of this directory.
 DATA = {f"{PACKAGE}/control_plane/console/files.py": f"{PACKAGE}/control_plane/console/static"}

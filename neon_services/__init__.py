@@ -1,7 +1,7 @@
 """Neon's storage architecture as Python services for stock Postgres."""
 
-from neon_services import former_paths
+from neon_services.compat import former_paths
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 former_paths.install()

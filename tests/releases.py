@@ -9,7 +9,7 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 #: The commit of each released version.
-RELEASES = {"0.1.0": "76b59c7", "0.2.0": "d8bc684"}
+RELEASES = {"0.1.0": "76b59c7", "0.2.0": "d8bc684", "0.3.0": "f87d9489"}
 
 
 def released_tree(commit):

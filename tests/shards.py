@@ -39,7 +39,7 @@ class Shard:
 
 
 def _integration(names: str) -> str:
-    return " ".join(f"integration/test_{name}.py" for name in names.split())
+    return " ".join(f"integration/*/test_{name}.py" for name in names.split())
 
 
 def _stories(names: str) -> dict[str, Shard]:

@@ -16,6 +16,7 @@ REPOSITORY = Path(__file__).resolve().parents[1]
 LIST = REPOSITORY / "tests/public_surface.txt"
 _HEADER = "# The public surface: KIND OWNER NAME. `python -m tests.surface` adds what is new. No line is ever removed.\n"
 _RENAMED = {"walproposer_main": "walproposer"}  # files of the same command
+_SERVED_BY = {"debug_http.py": "safekeeper"}  # releases had the file in ground
 _METHODS = ("get", "post", "put", "patch", "delete")
 _METRIC = re.compile(r"\w*(Counter|Gauge|Histogram|Summary|MetricFamily|gauge)")
 
@@ -57,8 +58,9 @@ def _commands(tree: Path) -> Iterator[str]:
     yield from (f"command - {name}" for name in tomllib.loads((tree / "pyproject.toml").read_text())["project"]["scripts"])
     for path in (path for package in ("neon_services", "simulation", "lab") for path in (tree / package).rglob("*.py")):
         source, module = path.read_text(), ".".join(path.relative_to(tree).with_suffix("").parts).removesuffix(".__main__")
-        if path.name == "__main__.py" or re.search(r'(?s)(ArgumentParser\(|run_moved).*if __name__ == "__main__"', source):
+        if path.name == "__main__.py" or re.search(r'(?s)ArgumentParser\(.*if __name__ == "__main__"', source):
             yield f"command python-m {module}"
+        yield from (f"command python-m {former}" for former in re.findall(r'run_moved\("([\w.]+)"', source))
         if "ArgumentParser(" in source:
             owner = module.removesuffix(".main").removesuffix(".cli").rpartition(".")[2]
             owner = _RENAMED.get(owner, owner)
@@ -72,7 +74,7 @@ def _services(tree: Path) -> Iterator[str]:
     """Routes and metrics. A path may be made of the constants and paths of any file of the same service."""
     files = defaultdict(list)
     for path in sorted((tree / "neon_services").rglob("*.py")):
-        files[path.relative_to(tree).parts[1]].append(ast.parse(path.read_text()))
+        files[_SERVED_BY.get(path.name, path.relative_to(tree).parts[1])].append(ast.parse(path.read_text()))
     for service, modules in files.items():
         shared: dict[str, str] = {}
         for module in modules:
@@ -119,8 +121,8 @@ def _text(node: ast.expr, names: Mapping[str, str]) -> str | None:
 
 
 def _make_targets(tree: Path) -> Iterator[str]:
-    for name in ("Makefile", "lab.mk"):
-        yield from (f"make - {target}" for target in re.findall(r"(?m)^([a-z-]+):.*## ", (tree / name).read_text()))
+    for path in (tree / "Makefile", *tree.glob("*.mk")):
+        yield from (f"make - {target}" for target in re.findall(r"(?m)^([a-z-]+):.*## ", path.read_text()))
 
 
 if __name__ == "__main__":

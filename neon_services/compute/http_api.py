@@ -15,17 +15,17 @@ import msgspec
 import prometheus_client
 from aiohttp import web
 
-from neon_services.compute.apply_spec import check_writability
-from neon_services.compute.node import ComputeNode
+from neon_services.compute.catalog.apply_spec import check_writability
+from neon_services.compute.node.node import ComputeNode
+from neon_services.compute.node.standby_node import StandbyNode
 from neon_services.compute.sessions import Server
 from neon_services.compute.spec import parse_config
-from neon_services.compute.standby_node import StandbyNode
 from neon_services.compute.status import TERMINATING, Status, WrongStatus
 from neon_services.compute.tokens import TokenError, TokenVerifier
+from neon_services.compute_host.pgbouncer import NoPooler
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.http import MAX_BODY_BYTES, is_change_by_web_page, metrics_handler
 from neon_services.ground.lsn import format_lsn
-from neon_services.ground.pgbouncer import NoPooler
 
 log = logging.getLogger(__name__)
 

@@ -15,16 +15,16 @@ from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict
 
 from neon_services import __version__
-from neon_services.compute.copy_job import run_copy
 from neon_services.compute.http_api import ExternalApi, internal_application
-from neon_services.compute.node import ComputeNode, ComputeOptions
+from neon_services.compute.jobs.copy_job import run_copy
+from neon_services.compute.jobs.upgrade_job import UpgradeJob
+from neon_services.compute.node.node import ComputeNode, ComputeOptions
+from neon_services.compute.node.read_only_node import ReadOnlyNode
+from neon_services.compute.node.standby_node import StandbyNode
 from neon_services.compute.proposer_child import ProposerProgram
-from neon_services.compute.read_only_node import ReadOnlyNode
 from neon_services.compute.spec import read_config
-from neon_services.compute.standby_node import StandbyNode
 from neon_services.compute.status import Status
 from neon_services.compute.tokens import TokenVerifier
-from neon_services.compute.upgrade_job import UpgradeJob
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import serve, serve_unix
 from neon_services.ground.process import PidFile, configure_logging, run_service, wait_for_stop_signal

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from neon_services.compute.spec import ComputeSpec
+from neon_services.compute_host.forking import become, close_descriptors
 from neon_services.ground.errors import NeonError
-from neon_services.ground.forking import become, close_descriptors
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.ground.process import die_with_parent
 from neon_services.ground.units import parse_duration_ms

@@ -11,7 +11,7 @@ from psycopg.abc import Buffer
 from psycopg.adapt import Loader
 
 from neon_services.compute.postgres_conf import SUPERUSER
-from neon_services.ground.admin_session import session_options
+from neon_services.compute_host.admin_session import session_options
 from neon_services.ground.errors import NeonError
 
 Session = psycopg.AsyncConnection[tuple[Any, ...]]

@@ -22,8 +22,8 @@ from neon_services.compute_agent.resting_ports import RestingPorts
 from neon_services.compute_agent.start_precedence import StartPrecedence
 from neon_services.compute_agent.upgrade import Upgrade
 from neon_services.compute_agent.wanted import ENDPOINT_ID, HostSettings, Wanted
+from neon_services.compute_host.postgres_messages import CANNOT_START, NEEDS_PRIMARY
 from neon_services.ground.http import ApiError
-from neon_services.ground.postgres_messages import CANNOT_START, NEEDS_PRIMARY
 from neon_services.ground.tls import ServerTls
 from neon_services.protocols.collations import CollationReport
 from neon_services.protocols.usage import Disk, HostUsage, LogPage, Samples

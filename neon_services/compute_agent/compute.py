@@ -243,7 +243,7 @@ class Compute:
         return status == 200
 
     async def verifier(self, role: str) -> str:
-        """See ``compute/pooler.py``. Raises ComputeFailed."""
+        """See ``compute/node/pooler.py``. Raises ComputeFailed."""
         status, content = await self._exchange("GET", f"/verifier?role={quote(role, safe='')}", None, _FIND_TIMEOUT_S)
         try:
             return msgspec.json.decode(content, type=dict[str, str])["verifier"]
@@ -251,7 +251,7 @@ class Compute:
             raise ComputeFailed(f"compute_ctl cannot read the roles now: status {status}") from None
 
     async def collations(self, refreshed: str) -> CollationReport:
-        """See ``compute/collations.py``. Raises ApiError, ComputeFailed."""
+        """See ``compute/catalog/collations.py``. Raises ApiError, ComputeFailed."""
         path = f"/collations?refresh={quote(refreshed, safe='')}"
         status, content = await self._exchange("POST", path, None, 2 * CHECK_TIMEOUT_S + REQUEST_TIMEOUT_S, REPORT_BYTES_MAX)
         if status == 404:

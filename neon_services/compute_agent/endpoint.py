@@ -38,10 +38,10 @@ from neon_services.compute_agent.wanted import (
     port_candidates,
     seconds_until_idle,
 )
+from neon_services.compute_host.pgbouncer import POOLER_OFFSET
 from neon_services.ground.durable import replace_durably
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.http import ApiError
-from neon_services.ground.pgbouncer import POOLER_OFFSET
 from neon_services.ground.supervision import supervise
 from neon_services.protocols.collations import CollationReport
 

@@ -12,9 +12,9 @@ from neon_services import __version__
 from neon_services.compute_agent.agent import Agent
 from neon_services.compute_agent.installation import SettingsToCheck
 from neon_services.compute_agent.wanted import parse_wanted
+from neon_services.compute_host.pgbouncer import NoPooler, find_pgbouncer
 from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application, query_int, read_json_object, require_field
-from neon_services.ground.pgbouncer import NoPooler, find_pgbouncer
 from neon_services.protocols.usage import LOG_LINES_MAX
 
 _LATE_S = 2.0  # less than a control plane waits before a failover

@@ -16,8 +16,8 @@ import msgspec
 
 from neon_services.compute_agent.sandbox import drop_capabilities
 from neon_services.compute_agent.sizing import UNIT_MEMORY_BYTES, Machine
+from neon_services.compute_host.postgres_messages import complaints
 from neon_services.ground.http import ApiError
-from neon_services.ground.postgres_messages import complaints
 
 _TIMEOUT_S = 60.0
 _PRELOAD = "shared_preload_libraries"

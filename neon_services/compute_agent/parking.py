@@ -1,4 +1,4 @@
-"""The cache files of suspended endpoints, kept for a warm wake on this host. ``compute/parked_files.py`` makes them.
+"""The cache files of suspended endpoints, kept for a warm wake on this host. ``compute/datadir/parked_files.py`` makes them.
 
 Invariants: the files go back only to the same timeline and the same user. They were written without fsync, so they outlive
 neither this agent nor a failed writeback. The agent never looks inside: a Postgres superuser decides what is there.
@@ -12,8 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from neon_services.compute_agent.directory import Directory, Trash
+from neon_services.compute_host.writeback import WritebackWatch
 from neon_services.ground.supervision import supervise
-from neon_services.ground.writeback import WritebackWatch
 
 log = logging.getLogger(__name__)
 

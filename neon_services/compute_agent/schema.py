@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
 
-from neon_services.ground.admin_session import session_options
+from neon_services.compute_host.admin_session import session_options
 from neon_services.ground.http import ApiError, read_at_most
 
 _TIMEOUT_S = 60.0

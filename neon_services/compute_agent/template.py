@@ -23,8 +23,8 @@ from pathlib import Path
 
 from neon_services.compute_agent import log_files, sandbox
 from neon_services.compute_agent.processes import name_process
+from neon_services.compute_host.forking import become, close_descriptors
 from neon_services.ground.errors import ConfigError, NeonError
-from neon_services.ground.forking import become, close_descriptors
 from neon_services.ground.libraries import server_version_text
 from neon_services.ground.process import die_with_parent
 

@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from neon_services.ground import failpoints
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE
 from neon_services.safekeeper import metrics
+from neon_services.safekeeper.diagnostics import failpoints
 from neon_services.safekeeper.timelines import Timelines
 
 log = logging.getLogger(__name__)

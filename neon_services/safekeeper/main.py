@@ -13,7 +13,6 @@ from pathlib import Path
 import prometheus_client
 
 from neon_services import __version__
-from neon_services.ground import failpoints
 from neon_services.ground.cluster_epoch import wait_for_end
 from neon_services.ground.durable import replace_durably
 from neon_services.ground.errors import ConfigError
@@ -33,6 +32,7 @@ from neon_services.protocols.broker_client import broker_endpoints
 from neon_services.safekeeper.access import add_access_options, read_access
 from neon_services.safekeeper.config import OffloadConfig, SafekeeperConfig
 from neon_services.safekeeper.copies.startup_recovery import TOKEN_VARIABLE
+from neon_services.safekeeper.diagnostics import failpoints
 from neon_services.safekeeper.listeners import Listeners
 from neon_services.safekeeper.log.control_file import ControlFile
 from neon_services.safekeeper.server import SafekeeperServer

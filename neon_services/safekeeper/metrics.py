@@ -7,7 +7,7 @@ from prometheus_client import REGISTRY, Counter, Gauge, Histogram
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from neon_services.ground.histogram import HotCounter, HotHistogram
+from neon_services.safekeeper.diagnostics.histogram import HotCounter, HotHistogram
 
 
 class UnsuffixedCounter(Collector):

@@ -8,7 +8,7 @@
 #include "record.h"
 
 #if PG_VERSION_NUM >= 190000
-#error "compare these files with the redo routines of the new major, and run tests/integration/test_redo_inline.py with it"
+#error "compare these files with the redo routines of the new major, and run tests/integration/pageserver/test_redo_inline.py with it"
 #endif
 
 #define KIND(rmid, operation) ((rmid) << 8 | (operation))

@@ -2,7 +2,7 @@
  * prewarm.c
  *		A compute that starts with an empty cache fetches what its predecessor had.
  *
- * compute_ctl lists that in a file at a clean stop (compute/hot_pages.py), and WAL
+ * compute_ctl lists that in a file at a clean stop (compute/datadir/hot_pages.py), and WAL
  * brings the file here.  It is a hint: any part of it may be out of date.
  */
 #include "neon.h"

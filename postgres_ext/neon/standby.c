@@ -4,7 +4,7 @@
  *
  * Both are stock hot standbys.  Neither may be promoted: it has no walproposer, and the
  * storage knows no second Postgres timeline.  A replica can hand its files to a new primary
- * instead (compute/standby_node.py).
+ * instead (compute/node/standby_node.py).
  *
  * The past has the passwords of its time, which may have been replaced for a reason.  So
  * compute_ctl gives it today's in a file.  Its pg_hba.conf says "trust" for TCP, and the

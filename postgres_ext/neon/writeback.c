@@ -8,7 +8,7 @@
  * this server runs with fsync=off.  WAL made from such a block would corrupt the
  * timeline, so the server stops instead: the next start has no local files.
  *
- * neon_services/ground/writeback.py covers the files that md.c does not read.
+ * neon_services/compute_host/writeback.py covers the files that md.c does not read.
  */
 #include "neon.h"
 

@@ -21,7 +21,7 @@ import psycopg
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, parse_lsn
 from neon_services.local.processes import give_to_services
 from tests.benchmarks.table import row
-from tests.integration.test_walproposer_safekeepers import World
+from tests.integration.safekeeper.test_walproposer_safekeepers import World
 from tests.support.walproposer_support import PlainPostgres
 from tests.waiting import until
 

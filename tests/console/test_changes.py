@@ -6,7 +6,7 @@ import pytest
 from playwright.sync_api import expect
 
 from neon_services.control_plane.api.middleware import format_time
-from tests.integration.test_local import execute
+from tests.integration.operator.test_local import execute
 from tests.support.console_support import LOCAL_TIME, Project
 from tests.waiting import wait_until
 

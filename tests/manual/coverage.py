@@ -56,7 +56,7 @@ def _targets(script: str) -> list[str]:
 
 def run_by_ci() -> tuple[set[str], str]:
     """The make targets that .ci/run and the shards reach, and all the text that they run."""
-    makefiles = "".join((REPOSITORY / name).read_text() for name in ("Makefile", "lab.mk"))
+    makefiles = "".join(path.read_text() for path in (REPOSITORY / "Makefile", *REPOSITORY.glob("*.mk")))
     rules = {name: rest for name, *rest in re.findall(r"(?m)^([a-z-]+):([^#\n]*).*\n((?:\t.*\n)*)", makefiles)}
     script = re.sub(r'"\{([\w,-]+)\}', lambda names: names[1].replace(",", " "), (REPOSITORY / ".ci/run").read_text())
     text = "\n".join([re.sub(r"(?m)^ *#.*", "", script), *(line for shard in SHARDS.values() for line in shard.commands())])

@@ -3,7 +3,7 @@
 import psycopg
 import pytest
 
-from tests.integration.test_endpoint_cache import Endpoint
+from tests.integration.endpoints.test_endpoint_cache import Endpoint
 from tests.support.control_plane_support import running_whole
 
 pytestmark = pytest.mark.long

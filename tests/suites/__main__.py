@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from debian_images.shell import UserError, say
-from neon_services.compute.block_map import MAP_FILE, read_cache_state
+from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.local.processes import make_directory
 from tests.suites.other_release import run_in_other_release
 from tests.suites.outcomes import Outcome, allowed, differences

@@ -1,6 +1,6 @@
 """Run a module in a root file system of another Debian release, whose Postgres is another major. Needs root and mmdebstrap.
 
-``python -m tests.suites.other_release MODULE [ARGS...]``, for example ``... pytest -q tests/integration/test_restarts.py``.
+``python -m tests.suites.other_release MODULE [ARGS...]``, for example ``... pytest -q tests/integration/compute``.
 The clone is the working directory there, the output is streamed, and the exit status is the module's.
 
 Services and their dependencies are the artifacts that hosts get, too; the compiled libraries are made in the image.

@@ -245,7 +245,7 @@ def running_source(base: Path) -> Iterator[tuple[Path, Database, SourceServer]]:
 
 
 def _build_as_user(source: Path, target: Path, gap: int, conf: str) -> Lsn:
-    from neon_services.compute.datadir import build_data_directory
+    from neon_services.compute.datadir.datadir import build_data_directory
     from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
     from tests.unit.compute.source_server import Source
 

@@ -14,7 +14,7 @@ from neon_services.local.control_plane import for_drivers
 from neon_services.local.processes import end_leftovers, make_directory
 from neon_services.local.services import http, installed_majors
 from neon_services.local.state import read_state
-from tests.integration.test_local import Local, execute
+from tests.integration.operator.test_local import Local, execute
 from tests.support.cluster import free_port
 
 #: As a time field takes it, which allows no trailing zero.

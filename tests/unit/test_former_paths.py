@@ -8,7 +8,7 @@ from importlib import import_module
 
 import pytest
 
-from neon_services.former_paths import ALIASES
+from neon_services.compat.former_paths import ALIASES
 from tests.releases import RELEASES, REPOSITORY, released_tree
 from tests.unit.test_imports import imported_names
 

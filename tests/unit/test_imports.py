@@ -9,7 +9,7 @@ import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 #: From the ground up. A package may import those to its left.
-LAYERS = ("ground", "protocols", "wal", "consensus", "lanes")
+LAYERS = ("ground", "protocols", "wal", "consensus", "lanes", "compute_host")
 SERVICES = (
     "storage_broker",
     "safekeeper",
@@ -49,7 +49,18 @@ def imported(path: Path) -> list[tuple[str, ...]]:
 
 def test_the_list_of_packages_is_complete() -> None:
     found = {path.parent.name for path in REPOSITORY.glob("neon_services/*/__init__.py")}
-    assert found == set(PACKAGES)
+    assert found == {*PACKAGES, "compat"}
+
+
+def test_no_service_uses_the_names_of_former_releases() -> None:
+    users = [
+        f"{path.relative_to(REPOSITORY)} imports {'.'.join(parts)}"
+        for package in PACKAGES
+        for path in (REPOSITORY / "neon_services" / package).rglob("*.py")
+        for parts in imported(path)
+        if parts[0] == "compat" and parts[1] != "former_paths"
+    ]
+    assert not users
 
 
 @pytest.mark.parametrize("package", PACKAGES)

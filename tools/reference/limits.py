@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from neon_services.compute import clean_stop
+from neon_services.compute.datadir import clean_stop
 from neon_services.compute_agent import agent, cgroups, log_files, wanted
 from neon_services.compute_agent import main as agent_main
 from neon_services.compute_agent import schema as agent_schema

@@ -15,11 +15,11 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
+from neon_services.compute_host.pgbouncer import POOLER_OFFSET
 from neon_services.control_plane.nodes.attachments import pageserver_url
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.metrics import PROBE_ROUNDS
 from neon_services.control_plane.state.model import ComputeHost, Pageserver, State
-from neon_services.ground.pgbouncer import POOLER_OFFSET
 from neon_services.protocols import pgwire
 
 log = logging.getLogger(__name__)

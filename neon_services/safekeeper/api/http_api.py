@@ -9,13 +9,11 @@ from typing import Any
 from aiohttp import web
 
 from neon_services.consensus.acceptor import AcceptorState, PeerInfo
-from neon_services.ground.debug_http import DebugApi
 from neon_services.ground.errors import Cancelled, StaleGeneration
 from neon_services.ground.http import ApiError, json_response, make_application, optional_field, read_json_object, require_field
 from neon_services.ground.http_access import HttpAccess
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, WAL_SEGMENT_SIZE, Lsn, format_lsn
-from neon_services.ground.metrics_cache import MetricsCache
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP
 from neon_services.safekeeper.api.admin_api import AdminApi
 from neon_services.safekeeper.api.http_fields import (
@@ -42,6 +40,8 @@ from neon_services.safekeeper.config import SafekeeperConfig
 from neon_services.safekeeper.copies.pull_timeline import NotMember, PullFailed
 from neon_services.safekeeper.copies.restore import NothingToRestore, RestoreRefused
 from neon_services.safekeeper.copies.snapshot import SnapshotAborted, SnapshotRefused
+from neon_services.safekeeper.diagnostics.debug_http import DebugApi
+from neon_services.safekeeper.diagnostics.metrics_cache import MetricsCache
 from neon_services.safekeeper.log.wal_reader import WalNotHere
 from neon_services.safekeeper.offload.partial_backup import backlog_bytes, reset_partial_backup
 from neon_services.safekeeper.offload.remote_deletion import RemoteDeletion

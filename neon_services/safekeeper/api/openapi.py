@@ -7,12 +7,12 @@ because Neon's clients of other versions send them.
 from typing import Any
 
 from neon_services import __version__
-from neon_services.ground.debug_http import MAX_FREQUENCY_HZ, MAX_SECONDS
 from neon_services.ground.http_access import Needs, needs
 from neon_services.protocols.safekeeper_messages import MAX_MEMBERS
 from neon_services.safekeeper.api.http_access import NEEDS
 from neon_services.safekeeper.api.http_fields import TIMELINE_PATH
 from neon_services.safekeeper.copies.pull_timeline import MAX_HOSTS
+from neon_services.safekeeper.diagnostics.debug_http import MAX_FREQUENCY_HZ, MAX_SECONDS
 
 Schema = dict[str, Any]
 

@@ -15,10 +15,10 @@ import os
 from collections.abc import AsyncGenerator
 from dataclasses import replace
 
-from neon_services.ground import failpoints
 from neon_services.ground.errors import Cancelled, NeonError
 from neon_services.ground.lsn import Lsn, format_lsn, segment_file_name
 from neon_services.safekeeper.copies.snapshot_tar import END_OF_ARCHIVE, member_header, member_padding
+from neon_services.safekeeper.diagnostics import failpoints
 from neon_services.safekeeper.log.control_file import FILE_NAME, ControlFile
 from neon_services.safekeeper.log.segments import PARTIAL_SUFFIX
 from neon_services.safekeeper.log.wal_reader import WalNotHere

@@ -15,9 +15,9 @@ import os
 from concurrent.futures import Future, wait
 from pathlib import Path
 
-from neon_services.ground import failpoints
 from neon_services.ground.disk import REAL_DISK, Disk, write_all
 from neon_services.ground.lsn import parse_segment_file_name, segment_file_name
+from neon_services.safekeeper.diagnostics import failpoints
 
 log = logging.getLogger(__name__)
 

@@ -10,11 +10,12 @@ import logging
 from functools import partial
 from pathlib import Path
 
-from neon_services.ground import backoff, failpoints
+from neon_services.ground import backoff
 from neon_services.ground.durable import replace_durably, sync_directory
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.remote_storage import RemoteStorage, RemoteStorageError
 from neon_services.ground.supervision import supervise
+from neon_services.safekeeper.diagnostics import failpoints
 from neon_services.safekeeper.log.remote_wal import timeline_prefix
 from neon_services.safekeeper.timeline import Timeline
 from neon_services.safekeeper.timelines import Timelines

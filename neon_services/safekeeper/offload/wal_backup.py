@@ -9,11 +9,12 @@ import logging
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from neon_services.ground import backoff, failpoints
+from neon_services.ground import backoff
 from neon_services.ground.errors import Cancelled, NeonError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, segment_file_name
 from neon_services.safekeeper import metrics
+from neon_services.safekeeper.diagnostics import failpoints
 from neon_services.safekeeper.log.segment_check import read_segment
 from neon_services.safekeeper.timeline import Timeline
 

@@ -13,7 +13,6 @@ import logging
 import math
 import time
 
-from neon_services.ground import failpoints
 from neon_services.ground.errors import Cancelled, NeonError
 from neon_services.ground.lsn import INVALID_LSN, XLOG_BLCKSZ, Lsn, format_lsn
 from neon_services.ground.pgtime import to_postgres_us
@@ -31,6 +30,7 @@ from neon_services.protocols.replication_stream import (
 from neon_services.protocols.safekeeper_messages import HotStandbyFeedback
 from neon_services.safekeeper import metrics
 from neon_services.safekeeper.connections import BUSY_DELAY_S, WAITING_DELAY_S, WalSenderState
+from neon_services.safekeeper.diagnostics import failpoints
 from neon_services.safekeeper.log.wal_reader import WalNotHere, WalReader
 from neon_services.safekeeper.timeline import Timeline
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from neon_services.compute import node as compute_node
+from neon_services.compute.node import node as compute_node
 from neon_services.ground import supervision
 
 

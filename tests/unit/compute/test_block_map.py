@@ -8,8 +8,8 @@ import crc32c
 import numpy as np
 import pytest
 
-from neon_services.compute import block_map
-from neon_services.compute.block_map import PAGE_ROW, SIZE_ROW, MapIdentity, build_map, parse_relation_sizes
+from neon_services.compute.datadir import block_map
+from neon_services.compute.datadir.block_map import PAGE_ROW, SIZE_ROW, MapIdentity, build_map, parse_relation_sizes
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import Lsn

@@ -1,6 +1,6 @@
 """The ledger is bounded, and never forgets the outcome of a change that is still due."""
 
-from neon_services.compute.ledger import Ledger
+from neon_services.compute.catalog.ledger import Ledger
 from neon_services.protocols.catalogs import Outcome
 
 REFUSED = Outcome(status=409, message="exists")

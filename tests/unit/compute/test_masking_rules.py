@@ -2,8 +2,8 @@
 
 import pytest
 
-from neon_services.compute.copying.clients import CopyRefused
-from neon_services.compute.copying.rules import Column, assign_rules
+from neon_services.compute.jobs.copying.clients import CopyRefused
+from neon_services.compute.jobs.copying.rules import Column, assign_rules
 from neon_services.protocols.branch_copy import Rule
 
 

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
-from neon_services.compute import block_map
-from neon_services.compute.block_map import PAGE_ROW, SIZE_ROW, LocalForks, MapIdentity
-from neon_services.compute.hot_pages import list_hot_pages
-from neon_services.compute.parked_files import _resize
+from neon_services.compute.datadir import block_map
+from neon_services.compute.datadir.block_map import PAGE_ROW, SIZE_ROW, LocalForks, MapIdentity
+from neon_services.compute.datadir.hot_pages import list_hot_pages
+from neon_services.compute.datadir.parked_files import _resize
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 
 IDENTITY = MapIdentity(1, 8, TenantTimelineId(TenantId.generate(), TimelineId.generate()))

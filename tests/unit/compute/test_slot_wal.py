@@ -6,9 +6,9 @@ from typing import cast
 
 import pytest
 
-from neon_services.compute.datadir import WAL_DIRECTORY, DataDirectory
+from neon_services.compute.datadir.datadir import WAL_DIRECTORY, DataDirectory
+from neon_services.compute.datadir.slot_wal import fetch_slot_wal
 from neon_services.compute.proposer_child import ProposerChild
-from neon_services.compute.slot_wal import fetch_slot_wal
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, segment_file_name
 from neon_services.protocols.replication_slots import Slot

@@ -6,7 +6,7 @@ import tarfile
 
 import pytest
 
-from neon_services.compute.slru_spool import SlruSpool
+from neon_services.compute.datadir.slru_spool import SlruSpool
 from neon_services.ground.errors import ProtocolViolation
 
 SEGMENTS = {"pg_xact/0000": 32 * 8192, "pg_xact/00BB": 8192, "pg_multixact/members/14078": 16384, "pg_commit_ts/0001": 0}

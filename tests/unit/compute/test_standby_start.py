@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from neon_services.compute.running_xids import RUNNING_MAX, running_xids
+from neon_services.compute.datadir.running_xids import RUNNING_MAX, running_xids
 from neon_services.ground.errors import NeonError
 from neon_services.wal.framing import build_record, record_end, record_start
 from neon_services.wal.standby_start import _filler, _lsn_of, _position

@@ -11,7 +11,7 @@ from neon_services.compute_agent.cgroups import guarantees
 from neon_services.compute_agent.directory import Directory, Trash
 from neon_services.compute_agent.parking import PARKED, Parking
 from neon_services.compute_agent.sizing import Machine
-from neon_services.ground.writeback import WritebackWatch
+from neon_services.compute_host.writeback import WritebackWatch
 from tests.waiting import until
 
 LARGE = Machine(64, 256 << 30)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from neon_services.ground.failpoints import FailpointPanic
+from neon_services.safekeeper.diagnostics.failpoints import FailpointPanic
 from neon_services.safekeeper.log import segments
 from neon_services.safekeeper.log.segments import SCRATCH_NAME
 from neon_services.safekeeper.log.wal_store import WalStoreError

@@ -1,0 +1,1 @@
+"""The SQL by which compute_ctl changes roles, databases and privileges."""

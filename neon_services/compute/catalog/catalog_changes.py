@@ -1,0 +1,133 @@
+"""Applies ``spec.catalog_changes``, in order and each at most once.
+
+Invariants: an outcome is reported only when it is in the ledger, so it never changes. A refusal has changed nothing. A change
+that takes several transactions is checked first; once it has begun it is not refused, but tried again until it is done.
+"""
+
+import logging
+from collections.abc import Sequence
+
+import psycopg
+from msgspec.structs import replace
+
+from neon_services.compute.catalog import database_changes, role_changes
+from neon_services.compute.catalog.apply_spec import ensure_health_check_table
+from neon_services.compute.catalog.database_changes import refusal_of
+from neon_services.compute.catalog.ledger import Ledger, read_ledger, write_ledger
+from neon_services.compute.catalog.privileges import ensure_privileges
+from neon_services.compute.catalog.takeover import pause_jobs, take_over
+from neon_services.compute.sessions import ChangeRefused, Server, Session, column
+from neon_services.compute_host.postgres_messages import CANNOT_START
+from neon_services.ground.errors import NeonError
+from neon_services.protocols.catalogs import Change, Outcome
+
+log = logging.getLogger(__name__)
+
+_MESSAGE_MAX = 1000
+
+
+class CatalogChanges:
+    """Those of one compute."""
+
+    def __init__(self, server: Server, privileged_role: str) -> None:
+        self._server = server
+        self._privileged_role = privileged_role
+        self._ledger = Ledger()
+
+    def outcomes(self, changes: Sequence[Change]) -> dict[int, Outcome]:
+        """Of those that have ended."""
+        return {change.id: outcome for change in changes if (outcome := self._ledger.outcome(change.id)) is not None}
+
+    async def apply(self, changes: Sequence[Change], new_branch: str = "", *, runs_jobs: bool = False) -> str | None:
+        """Apply what is due, and take over the timeline ``new_branch`` once; why a change is left for later.
+
+        Raises NeonError when a takeover fails: then the compute must not serve.
+        """
+        takes_over = bool(new_branch) or runs_jobs or any(change.action == "take_over" for change in changes)
+        try:
+            async with await self._server.connect() as session:
+                if changes or takes_over:
+                    self._ledger = await read_ledger(session)
+                if new_branch and self._ledger.timeline != new_branch:
+                    unpaused = await take_over(self._server, session, None)
+                    self._ledger = await write_ledger(session, replace(self._ledger, timeline=new_branch, unpaused=unpaused))
+                problem = await self._apply_all(session, changes)
+                if (
+                    runs_jobs
+                    and (left := await pause_jobs(self._server, session, self._ledger.unpaused)) != self._ledger.unpaused
+                ):
+                    self._ledger = await write_ledger(session, replace(self._ledger, unpaused=left))
+                return problem
+        except (psycopg.Error, ValueError) as error:
+            if takes_over:
+                reason = f"the branch cannot be detached from its source: {str(error).strip()}"
+                may_pass = isinstance(error, psycopg.OperationalError)
+                raise NeonError(reason if may_pass else f"{CANNOT_START}: {reason}") from error
+            return str(error).strip()
+
+    async def _apply_all(self, session: Session, changes: Sequence[Change]) -> str | None:
+        due, numbers = [change for change in changes if self._ledger.outcome(change.id) is None], [c.id for c in changes]
+        problem = None
+        try:
+            await ensure_privileges(session, self._privileged_role, create=bool(due))
+            if due:
+                await ensure_health_check_table(session)
+        except psycopg.Error as error:  # a prepared transaction may hold a lock, and a client has to connect to end it
+            problem = f"the privileges of owners are not up to date: {str(error).strip()}"
+        for change in due:
+            if change.action == "take_over":
+                ledger = replace(self._ledger, unpaused=await take_over(self._server, session, change.verifiers))
+                self._ledger = await write_ledger(session, ledger.ended(change.id, Outcome(), numbers))
+            elif problem is None:
+                try:
+                    await self._apply_one(session, change, numbers)
+                except psycopg.Error as error:
+                    problem = f"{change.action} {change.name} is not finished: {str(error).strip()}"
+        return problem
+
+    async def _apply_one(self, session: Session, change: Change, numbers: list[int]) -> None:
+        try:
+            if self._ledger.begun != change.id:
+                try:
+                    if await self._begin(session, change, numbers):
+                        return
+                except psycopg.Error as error:
+                    raise refusal_of(error) from error
+            outcome = await self._finish(session, change)
+        except ChangeRefused as refusal:
+            # With a broken session this fails, too, and the next attempt finds out from the ledger what has happened.
+            outcome = Outcome(refusal.status, str(refusal)[:_MESSAGE_MAX])
+        self._ledger = await write_ledger(session, self._ledger.ended(change.id, outcome, numbers))
+
+    async def _begin(self, session: Session, change: Change, numbers: list[int]) -> bool:
+        """Make a change that takes one transaction, or check another; whether it is done."""
+        match change.action:
+            case "create_database":
+                await database_changes.check_create(session, change)
+            case "delete_database":
+                await database_changes.check_delete(session, change.name)
+            case "delete_role":
+                await role_changes.check_delete(self._server, session, change, self._privileged_role)
+            case _:
+                async with session.transaction():
+                    if change.action == "create_role":
+                        await role_changes.create(session, change, self._privileged_role)
+                    elif change.action == "set_password":
+                        await role_changes.set_password(session, change)
+                    else:
+                        await database_changes.alter(session, change)
+                    ledger = await write_ledger(session, self._ledger.ended(change.id, Outcome(), numbers))
+                self._ledger = ledger
+                return True
+        self._ledger = await write_ledger(session, replace(self._ledger, begun=change.id))
+        return False
+
+    async def _finish(self, session: Session, change: Change) -> Outcome:
+        if change.action == "create_database":
+            await database_changes.create(session, change, self._privileged_role)
+            return Outcome(lsn=(await column(session, "SELECT pg_current_wal_flush_lsn()::text"))[0])
+        if change.action == "delete_database":
+            await database_changes.delete(self._server, session, change.name)
+        else:
+            await role_changes.delete(self._server, session, change.name, self._privileged_role)
+        return Outcome()

@@ -1,0 +1,1 @@
+"""Runs of compute_ctl that serve no client: branch copies and major upgrades."""

@@ -1,0 +1,152 @@
+"""Masks the rows inside the source, and pipes the result into the target.
+
+Invariants: the target receives only what the rules return. No message of a statement that has read rows is passed on.
+"""
+
+import asyncio
+import os
+import re
+import secrets
+from collections import defaultdict
+from collections.abc import Sequence
+
+import psycopg
+from psycopg import sql
+
+from neon_services.compute.jobs.copying.clients import Clients, CopyRefused, condition_name
+from neon_services.compute.jobs.copying.functions import KEY_SETTING, definitions
+from neon_services.compute.jobs.copying.rules import Column, Path, assign_rules
+from neon_services.compute.sessions import Session, column, execute
+from neon_services.protocols.branch_copy import Rule
+
+_COPIED = """
+WITH RECURSIVE copied AS (
+    SELECT c.oid, nspname, relname, relkind FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE relkind IN ('r', 'p', 'S') AND nspname !~ '^pg_' AND nspname <> 'information_schema'
+        AND (current_database(), nspname, relname) <> ('postgres', 'public', 'health_check')
+        AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = c.tableoid AND objid = c.oid AND deptype = 'e'))
+"""
+_COLUMNS = f"""{_COPIED}, lineage(child, ancestor, distance) AS (
+    SELECT oid, oid, 0 FROM copied WHERE relkind <> 'S'
+    UNION SELECT child, inhparent, distance + 1 FROM lineage JOIN pg_inherits ON inhrelid = ancestor)
+SELECT t.nspname, t.relname, a.attname, a.attgenerated <> '', t.relkind = 'r',
+    json_agg(json_build_array(p.nspname, p.relname, distance))
+FROM lineage JOIN copied t ON t.oid = child JOIN copied p ON p.oid = ancestor
+JOIN pg_attribute a ON a.attrelid = child AND a.attnum > 0 AND NOT a.attisdropped
+JOIN pg_attribute same ON same.attrelid = ancestor AND same.attname = a.attname
+GROUP BY 1, 2, 3, 4, 5
+"""
+# Rows enter through the root, because a masked key may belong to another partition.
+_TABLES = f"""{_COPIED}
+SELECT nspname, relname, coalesce(pg_partition_root(oid), oid::regclass)::text, getdatabaseencoding() FROM copied
+WHERE relkind = 'r' AND pg_relation_size(oid) > 0 ORDER BY 1, 2
+"""
+_SEQUENCES = f"""{_COPIED}, feeds(sequence, relation, number) AS (
+    SELECT objid, refobjid, refobjsubid FROM pg_depend WHERE classid = 'pg_class'::regclass AND refclassid = classid
+    UNION SELECT refobjid, adrelid, adnum FROM pg_depend JOIN pg_attrdef d ON (d.tableoid, d.oid) = (classid, objid))
+SELECT s.oid::regclass::text, json_agg(json_build_array(t.nspname, t.relname, attname))
+FROM copied s LEFT JOIN feeds ON sequence = s.oid LEFT JOIN copied t ON t.oid = relation
+LEFT JOIN pg_attribute ON (attrelid, attnum) = (relation, number) WHERE s.relkind = 'S' GROUP BY 1
+"""
+# Rules may call them, and so does the planner for index expressions. None lends its caller any right.
+_CLOSED_ROUTINES = """
+SELECT p.oid::regprocedure::text FROM pg_proc p JOIN pg_language l ON l.oid = prolang
+WHERE p.oid >= 16384 AND proacl IS NOT NULL AND lanpltrusted AND NOT prosecdef
+"""
+
+
+class Rows:
+    """Those of all databases, with one key."""
+
+    def __init__(self, source: Clients, target: Clients, rules: Sequence[Rule]) -> None:
+        self._source, self._target, self._rules = source, target, rules
+        self._masked = {rule.path: rule for rule in rules if not rule.keep}
+        self._options = f"-c default_transaction_read_only=on -c {KEY_SETTING}={secrets.token_hex(16)}"
+        self._expressions: dict[Path, dict[str, sql.Composable]] = defaultdict(dict)  # by table and column
+
+    async def prepare(self, admin: Session, databases: Sequence[str]) -> None:
+        """Check the rules. This alters the source, so its schema must have been read. Raises CopyRefused."""
+        columns = [column for database in databases for column in await self._columns(database)]
+        for path, rule in assign_rules(self._rules, columns).items():
+            self._expressions[path[:3]][path[3]] = sql.Identifier(path[3]) if rule.keep else _expression(rule)
+        # Both servers must write and read values in the same formats, and without timeouts.
+        await admin.execute("DELETE FROM pg_db_role_setting; UPDATE pg_database SET datconnlimit = -1 WHERE datconnlimit >= 0")
+        await self._source.create_role(admin)
+        for database in databases:
+            await execute(admin, "GRANT CONNECT ON DATABASE {} TO {}", database, self._source.role)
+            rules = [rule for rule in self._masked.values() if rule.database_name == database]
+            async with await self._source.server.connect(database) as inside:
+                await inside.execute("UPDATE pg_event_trigger SET evtenabled = 'D'")
+                for routine in await column(inside, _CLOSED_ROUTINES):
+                    await execute(inside, "GRANT EXECUTE ON ROUTINE {} TO {}", sql.SQL(routine), self._source.role)
+                if rules:
+                    await inside.execute(definitions().encode())
+                    async with await self._source.connect(database) as reader:
+                        for rule in rules:
+                            await _check_expression(reader, rule)
+
+    async def _columns(self, database: str) -> list[Column]:
+        async with await self._source.server.connect(database) as admin:
+            found = await (await admin.execute(_COLUMNS)).fetchall()
+        return [
+            Column((database, schema, table, name), {(database, s, t, name): n for s, t, n in lineage if n}, generated, stored)
+            for schema, table, name, generated, stored, lineage in found
+        ]
+
+    async def copy(self, database: str, loader: Session) -> None:
+        """Fill a database's tables and set its sequences. Raises CopyRefused."""
+        async with await self._source.server.connect(database) as admin:
+            for schema, table, root, encoding in await (await admin.execute(_TABLES)).fetchall():
+                await self._copy_table((database, schema, table), root, encoding)
+            for name, fed in await (await admin.execute(_SEQUENCES)).fetchall():
+                if not any((database, *column) in self._masked for column in fed):  # else it holds a value of that column
+                    (state,) = await (await admin.execute(f"SELECT last_value, is_called FROM {name}".encode())).fetchall()
+                    await loader.execute("SELECT pg_catalog.setval(%s, %s, %s)", (name, *state))
+
+    async def _copy_table(self, table: Path, root: str, encoding: str) -> None:
+        columns, comma = self._expressions[table], sql.SQL(", ")
+        query = sql.SQL("SELECT {} FROM ONLY {}").format(comma.join(columns.values()), sql.Identifier(*table[1:])).as_string()
+        names = f"({comma.join(map(sql.Identifier, columns)).as_string()})" if columns else ""
+        read, load = f"COPY ({query}) TO STDOUT ENCODING '{encoding}'", f"COPY {root} {names} FROM STDIN ENCODING '{encoding}'"
+        outlet, inlet = os.pipe()
+        try:
+            reader = await self._source.psql(table[0], read, options=self._options, stdout=inlet)
+            loader = await self._target.psql(table[0], load, stdin=outlet)
+        finally:
+            os.close(outlet)
+            os.close(inlet)
+        (_, of_reader), (_, of_loader) = await asyncio.gather(reader.communicate(), loader.communicate())
+        name = ".".join(table)
+        if reader.returncode and (_sqlstate(of_reader) or not loader.returncode):
+            raise CopyRefused(
+                f"masking {name} failed with {condition_name(_sqlstate(of_reader))}; the message is withheld because it can "
+                "quote a row: make the table's rules work for all of its values"
+            )
+        if loader.returncode:
+            blamed = (c for c in columns if f", column {c}: ".encode() in of_loader or f"NAME:  {c}\n".encode() in of_loader)
+            raise CopyRefused(
+                f"the masked values do not fit {name}{next((f'.{column}' for column in blamed), '')}: "
+                f"{condition_name(_sqlstate(of_loader))}: make the rules satisfy its types, constraints and partitions"
+            )
+
+
+def _sqlstate(complaint: bytes) -> str | None:
+    found = re.match(rb"(?:ERROR|FATAL):  (\w{5}):", complaint)
+    return found[1].decode() if found else None
+
+
+def _expression(rule: Rule) -> sql.Composable:
+    return sql.Literal(rule.masking_value) if rule.masking_function is None else sql.SQL(f"({rule.masking_function}\n)")
+
+
+async def _check_expression(reader: Session, rule: Rule) -> None:
+    """PREPARE reads no row, WHERE takes no aggregate or set, and the binary protocol takes no second statement."""
+    statement = sql.SQL("PREPARE rule AS SELECT FROM {} WHERE {} IS NULL")
+    try:
+        await reader.execute(statement.format(sql.Identifier(*rule.path[1:3]), _expression(rule)), binary=True)
+    except psycopg.Error as error:
+        reason = condition_name(error.sqlstate) if error.diag.context else error.diag.message_primary
+        raise CopyRefused(
+            f"the masking_function of {'.'.join(rule.path)} is invalid: {reason}: write one SQL expression over the row"
+        ) from None
+    await reader.execute("DEALLOCATE rule")

@@ -1,0 +1,57 @@
+"""Which rule a column has. Pure.
+
+Invariants: every stored column has a rule, and every rule without a wildcard has a column. Otherwise a misspelt name would
+leave its column to a wildcard, unmasked.
+"""
+
+import itertools
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from neon_services.compute.jobs.copying.clients import CopyRefused
+from neon_services.protocols.branch_copy import ANY, Rule
+
+_NAMES_SHOWN = 100
+
+Path = tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Column:
+    """A column of a table that is copied."""
+
+    path: Path
+    inherits: dict[Path, int]  #: the same column in the table's ancestors, each with its distance
+    is_generated: bool = False
+    is_stored: bool = True  #: False in a partitioned table
+
+
+def assign_rules(rules: Sequence[Rule], columns: Sequence[Column]) -> dict[Path, Rule]:
+    """For the columns whose values are copied. Raises CopyRefused."""
+    by_path = {rule.path: rule for rule in rules}
+    unknown = {path for path in by_path if ANY not in path} - {column.path for column in columns}
+    _refuse(unknown, "these masking rules name no column of a table", "correct or remove them")
+    found = [(column, _find_rule(by_path, column)) for column in columns if column.is_stored]
+    generated = (column.path for column, rule in found if column.is_generated and rule and not rule.keep)
+    _refuse(generated, "these columns are generated", "mask the columns that they are computed from instead")
+    uncovered = (
+        max(column.inherits, key=column.inherits.__getitem__, default=column.path)
+        for column, rule in found
+        if rule is None and not column.is_generated
+    )
+    _refuse(uncovered, "these columns have no masking rule", 'give each a masking_function, a masking_value or "keep": true')
+    return {column.path: rule for column, rule in found if rule and not column.is_generated}
+
+
+def _find_rule(rules: dict[Path, Rule], column: Column) -> Rule | None:
+    distances = {column.path: 0} | column.inherits
+    if exact := [rules[path] for path in distances if path in rules]:
+        return min(exact, key=lambda rule: (distances[rule.path], rule.keep, rule.path))
+    patterns = (pattern for path in distances for pattern in itertools.product(*((name, ANY) for name in path)))
+    return next((rules[pattern] for pattern in patterns if pattern in rules), None)
+
+
+def _refuse(paths: Iterable[Path], problem: str, fix: str) -> None:
+    if names := sorted({".".join(path) for path in paths}):
+        more = f" and {len(names) - _NAMES_SHOWN} more" if len(names) > _NAMES_SHOWN else ""
+        raise CopyRefused(f"{problem}: {', '.join(names[:_NAMES_SHOWN])}{more}: {fix}")

@@ -1,0 +1,179 @@
+"""Runs pg_upgrade on a data directory whose user relations are empty placeholders.
+
+Invariant: both servers run only in binary upgrade mode, without autovacuum, background workers or a TCP port. So nothing reads
+the placeholders for data, or acts in the branch's name.
+"""
+
+import asyncio
+import contextlib
+import os
+import re
+import shutil
+import signal
+from collections.abc import AsyncIterator, Mapping
+from pathlib import Path
+from subprocess import DEVNULL
+
+from neon_services.compute.catalog.collations import read_versions, restore_versions
+from neon_services.compute.catalog.extension_owners import read_owners, restore_owners
+from neon_services.compute.catalog.ledger import Ledger, read_ledger, write_ledger
+from neon_services.compute.catalog.privileges import keep_managing_roles
+from neon_services.compute.datadir.datadir import CONTROL_FILE
+from neon_services.compute.node.postgres_process import server_version
+from neon_services.compute.postgres_conf import make_system_settings, read_system_settings
+from neon_services.compute.sessions import Server, Session, column
+from neon_services.compute_host.admin_session import session_options
+from neon_services.ground.errors import NeonError
+from neon_services.ground.postgres_majors import postgres_major
+from neon_services.wal.control_data import ControlFile
+
+_PORT = 50432  # only a part of the socket's name
+_JOBS = 4
+_REPORT_CHARACTERS = 3000
+_SETTINGS = {
+    "port": str(_PORT),
+    "listen_addresses": "",
+    "fsync": "off",
+    "jit": "off",
+    "dynamic_shared_memory_type": "mmap",
+    "max_replication_slots": "256",  # it bounds replication origins, too
+}
+#: Stored composite values carry this version, so the option must not be dropped to get past the error.
+_NEWER_COLUMN_OPTION = 'unrecognized parameter "pg_attver"'
+_SUBSCRIPTIONS = "SELECT subname FROM pg_subscription WHERE subenabled OR subslotname IS NOT NULL"
+
+
+class Objection(NeonError):
+    """These data cannot be upgraded as they are. The text is for the project's owner."""
+
+
+class _Cluster:
+    def __init__(self, data: Path, postgres: Path) -> None:
+        self.data, self.programs, self.major = data, postgres.parent, server_version(str(postgres)) // 10000
+
+
+class PgUpgrade:
+    """In a directory that no other user can enter. The caller fills ``old.data``."""
+
+    def __init__(self, work: Path, old_postgres: Path, new_postgres: Path) -> None:
+        self._work = work
+        self.old, self.new = _Cluster(work / "old", old_postgres), _Cluster(work / "new", new_postgres)
+
+    async def run(self, privileged_role: str, *, in_place: bool) -> None:
+        """Make ``new.data``, with hard links to the placeholders. Raises Objection, psycopg.Error, OSError."""
+        old, new = self.old, self.new
+        control = ControlFile.parse((old.data / CONTROL_FILE).read_bytes())
+        system_settings = read_system_settings((old.data / "postgresql.auto.conf").read_bytes())
+        slots = sorted(path.name for path in (old.data / "pg_replslot").iterdir())
+        for slot in slots:
+            shutil.rmtree(old.data / "pg_replslot" / slot)
+        settings = _SETTINGS | {
+            "unix_socket_directories": f'"{self._work}"',
+            "max_prepared_transactions": str(control.max_prepared_xacts),
+            # pg_dump locks every table of a database at once
+            "max_locks_per_transaction": str(control.max_locks_per_xact + sum(1 for _ in old.data.glob("base/*/*")) // 20),
+        }
+        _configure(old, settings)
+        async with self._session(old) as session:
+            (install_user,) = await column(session, "SELECT rolname FROM pg_authid WHERE oid = 10")
+            ledger = await read_ledger(session)
+            owners = await read_owners(self._server(old), session)
+            collation_versions = await read_versions(self._server(old), session)
+            if in_place:
+                _refuse_replication(slots, await column(session, _SUBSCRIPTIONS))
+        await self._initdb(install_user)
+        _configure(new, system_settings)
+        problem = f"Postgres {new.major} does not accept what ALTER SYSTEM has set: reset that first"
+        await self._run(problem, new.programs / "postgres", "-C", "port", "-D", new.data)
+        _configure(new, settings)
+        await self._pg_upgrade(install_user)
+        async with self._session(new) as session:
+            if ledger != Ledger():  # it is in no dump
+                await write_ledger(session, ledger)
+            await keep_managing_roles(session, privileged_role, old.major)
+            await restore_owners(self._server(new), owners)
+            await restore_versions(self._server(new), collation_versions)
+
+    def _server(self, cluster: _Cluster) -> Server:
+        return Server(str(self._work), _PORT, cluster.major)
+
+    async def _initdb(self, install_user: str) -> None:
+        """pg_upgrade replaces the encoding and the locale by the old cluster's."""
+        options = ["--no-sync", "--auth=trust", "--encoding=utf8", "--locale=C.UTF-8", f"--username={install_user}"]
+        if postgres_major(self.new.major).initdb_enables_checksums:
+            options.append("--no-data-checksums")
+        await self._run("initdb failed", self.new.programs / "initdb", "-D", self.new.data, *options)
+
+    async def _pg_upgrade(self, install_user: str) -> None:
+        old, new = self.old, self.new
+        places = ("-b", old.programs, "-B", new.programs, "-d", old.data, "-D", new.data, "-s", self._work)
+        options = ("--link", "--no-sync", f"--jobs={_JOBS}", f"--username={install_user}")
+        try:
+            await self._run(f"pg_upgrade to Postgres {new.major} failed", new.programs / "pg_upgrade", *places, *options)
+        except Objection as objection:
+            if _NEWER_COLUMN_OPTION not in str(objection):
+                raise
+            raise Objection(
+                f"the installed minor release of Postgres {new.major} is older than that of {old.major}, and cannot read its "
+                f"tables ({_NEWER_COLUMN_OPTION}): update Postgres {new.major} first"
+            ) from objection
+
+    @contextlib.asynccontextmanager
+    async def _session(self, cluster: _Cluster) -> AsyncIterator[Session]:
+        pg_ctl, log = (cluster.programs / "pg_ctl", "-D", cluster.data, "-w"), self._work / "server.log"
+        try:
+            await self._run("pg_ctl", *pg_ctl, "-l", log, "-o", "-b", "start")
+        except Objection:
+            raise Objection(f"Postgres {cluster.major} does not start: {_end_of(log)}") from None
+        async with await self._server(cluster).connect() as session:
+            yield session
+        await self._run(f"Postgres {cluster.major} does not stop", *pg_ctl, "stop")
+
+    async def _run(self, problem: str, *command: str | Path) -> None:
+        environment = {"PATH": os.defpath, "LC_ALL": "C.UTF-8", "TZ": "UTC", "PGOPTIONS": session_options(self.old.major)}
+        output = self._work / "output"  # no pipe: a server that the program leaves running would keep it open
+        with output.open("wb") as file:
+            process = await asyncio.create_subprocess_exec(
+                *command, stdin=DEVNULL, stdout=file, stderr=file, cwd=self._work, env=environment, start_new_session=True
+            )
+        try:
+            await process.wait()
+        finally:
+            if process.returncode is None:
+                os.killpg(process.pid, signal.SIGKILL)
+        if process.returncode:
+            raise Objection(f"{problem}:\n{report(output.read_text(errors='replace'), self._work)}")
+
+    def stop_servers(self) -> None:
+        """After a failure: pg_ctl has detached them from this process."""
+        for cluster in (self.old, self.new):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError, ValueError):  # it does not run, or not yet
+                os.kill(abs(int((cluster.data / "postmaster.pid").read_text().partition("\n")[0])), signal.SIGQUIT)
+
+
+def _configure(cluster: _Cluster, settings: Mapping[str, str]) -> None:
+    (cluster.data / "postgresql.auto.conf").write_bytes(make_system_settings(settings))
+
+
+def _refuse_replication(slots: list[str], subscriptions: list[str]) -> None:
+    if found := [*(f"replication slot {name}" for name in slots), *(f"subscription {name}" for name in subscriptions)]:
+        raise Objection(f"{', '.join(found)} would lose its position: drop it first, and create it again after the upgrade")
+
+
+def report(output: str, work: Path) -> str:
+    """A program's complaint, with the contents of the files that it points to, which the client cannot read."""
+    lines = output.splitlines()
+    passed = max((number for number, line in enumerate(lines) if line.endswith(" ok")), default=-1)
+    text = "\n".join(line for line in lines[passed + 1 :] if line.strip("-* ") not in ("", "failure", "Failure, exiting"))
+    for name in dict.fromkeys(re.findall(rf"{re.escape(str(work))}/\S+\.(?:txt|log)", text)):
+        if (path := Path(name)).is_file():
+            text = f"{text.replace(name, path.name)}\n{path.name}:\n{_end_of(path)}"
+    return re.sub(r" {3,}", "  ", text)[:_REPORT_CHARACTERS]
+
+
+def _end_of(path: Path) -> str:
+    """Of a log only the errors: the statements around them may have passwords."""
+    lines = path.read_text(errors="replace").splitlines()
+    if path.suffix == ".log":
+        lines = [line for line in lines if re.search(r"(ERROR|FATAL|PANIC|DETAIL|HINT|error):|from TOC entry", line)][-10:]
+    return "\n".join(filter(None, lines))

@@ -1,0 +1,132 @@
+"""The one Postgres of a compute: start it, wait until it serves, stop it. It is never restarted here."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import re
+import resource
+import signal
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+from neon_services.compute.node.children import end_backends
+from neon_services.compute.node.postgres_log import PostgresLog
+from neon_services.compute_host.postgres_messages import CANNOT_START
+from neon_services.ground.errors import ConfigError, NeonError
+from neon_services.ground.libraries import server_version_text
+from neon_services.ground.process import WatchedProcess
+
+log = logging.getLogger(__name__)
+
+POLL_S = 0.002
+FAST_STOP_S = 30.0  # without a quorum, Postgres waits for ever for its last WAL to be taken
+DESCRIPTORS = 4096  # above the two that the guard needs
+_STATUS_LINE = 7
+
+
+def server_version(binary: str) -> int:
+    """The version of a server binary, like 150020. Raises ConfigError when it is none."""
+    text = server_version_text(binary)
+    match = re.search(r"(\d+)\.(\d+)", text)
+    if not match:
+        raise ConfigError(f"--pgbin: {binary} --version printed {text!r}, which cannot be parsed")
+    return int(match[1]) * 10000 + int(match[2])
+
+
+class PostgresProcess:
+    """One run of the server."""
+
+    def __init__(self, binary: str, pgdata: Path, on_stale_plan: Callable[[], object] = lambda: None) -> None:
+        self._on_stale_plan = on_stale_plan
+        self._binary = binary
+        self._pgdata = pgdata
+        self._process: subprocess.Popen[bytes] | None = None
+        #: Done with the exit code when it has ended.
+        self.ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._watcher: asyncio.Task[None] | None = None
+        self._log: PostgresLog | None = None
+
+    async def start(self, environment: dict[str, str], settings: dict[str, str]) -> None:
+        """Start it on the directory, with settings that nothing overrides; its log goes where ours goes."""
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if 0 <= soft < DESCRIPTORS:
+            wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(DESCRIPTORS, hard)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        self._log = PostgresLog(self._on_stale_plan)
+        options = (part for name, value in settings.items() for part in ("-c", f"{name}={value}"))
+        try:
+            # Popen without a preexec_fn uses vfork. A fork of this process, as the event loop's, would delay the start.
+            self._process = subprocess.Popen(  # noqa: ASYNC220
+                [self._binary, "-D", str(self._pgdata), *options],
+                stdin=subprocess.DEVNULL,
+                stderr=self._log.writer,
+                env=environment | {"NEON_PARENT_PID": str(os.getpid())},  # it ends with this process: postgres_ext/neon/neon.c
+                start_new_session=True,
+            )
+        finally:
+            os.close(self._log.writer)
+        self._watcher = asyncio.get_running_loop().create_task(self._watch(WatchedProcess(self._process.pid)))
+
+    async def _watch(self, watched: WatchedProcess) -> None:
+        assert self._process is not None and self._log is not None
+        with contextlib.closing(watched):
+            await watched.ended
+        code = self._process.wait()
+        if code < 0:
+            await asyncio.to_thread(end_backends, self._pgdata)
+        await asyncio.to_thread(self._log.drain)
+        self.ended.set_result(code)
+
+    def start_failure(self) -> NeonError:
+        """For a server that has ended while it started."""
+        assert self._log is not None
+        if reason := self._log.reason():
+            return NeonError(f"{CANNOT_START}: {reason}")
+        return NeonError(f"Postgres ended with exit code {self.ended.result()} while starting; its log says why")
+
+    @property
+    def running(self) -> bool:
+        """Whether it has been started and has not ended."""
+        return self._process is not None and not self.ended.done()
+
+    async def wait_ready(self) -> None:
+        """Wait until it accepts connections. Raises NeonError when it ends instead."""
+        pid_file = self._pgdata / "postmaster.pid"
+        while not self.ended.done():
+            with contextlib.suppress(OSError):
+                lines = pid_file.read_text().split("\n")
+                if len(lines) > _STATUS_LINE and lines[_STATUS_LINE].strip() == "ready":
+                    return
+            await asyncio.wait([self.ended], timeout=POLL_S)
+        raise self.start_failure()
+
+    def reload(self) -> None:
+        """Let it read its configuration again."""
+        self._signal(signal.SIGHUP)
+
+    async def stop(self, mode: str) -> int:
+        """``fast``: end sessions, write the shutdown checkpoint, send all WAL; ``immediate``: end at once. Its exit code."""
+        if self._process is None:
+            return 0
+        if mode == "fast":
+            self._signal(signal.SIGINT)
+            try:
+                async with asyncio.timeout(FAST_STOP_S):
+                    return await asyncio.shield(self.ended)
+            except TimeoutError:
+                log.error("Postgres did not stop in %.0f s; stopping it at once", FAST_STOP_S)
+        self._signal(signal.SIGQUIT)
+        try:
+            async with asyncio.timeout(10):
+                return await asyncio.shield(self.ended)
+        except TimeoutError:
+            self._signal(signal.SIGKILL)
+            return await asyncio.shield(self.ended)
+
+    def _signal(self, number: signal.Signals) -> None:
+        if self.running:
+            assert self._process is not None
+            with contextlib.suppress(ProcessLookupError):
+                self._process.send_signal(number)

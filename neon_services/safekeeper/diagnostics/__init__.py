@@ -1,0 +1,1 @@
+"""Failpoints, profiles and the metric types of hot paths."""

@@ -1,0 +1,240 @@
+"""Schema-only and masked branches: the parent's schema, and no byte of its masked values, passwords or storage."""
+
+import json
+import struct
+import subprocess
+import sys
+import urllib.error
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from neon_services.compute.postgres_conf import make_postgres_settings
+from neon_services.compute.spec import parse_spec
+from neon_services.ground.errors import ConfigError
+from neon_services.local.services import http
+from neon_services.protocols.pgwire import ServerError
+from tests.support.api_support import OWNER, ApiProject, now
+from tests.support.control_plane_support import running_whole
+from tests.support.masking_support import KEEP_THE_REST, ask_storage, copy, pages_and_wal, rule, schema_dump, specs_on_host
+
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
+
+REPOSITORY = Path(__file__).parents[3]
+RUN_MODULE = (
+    "import ansible.modules as m, ansible.module_utils as u; m.__path__.append('library'); u.__path__.append('module_utils');"
+    "from ansible.modules.neon_branch import main; main()"
+)
+ODD = ["odd\n\\q", "it's :USER %s {0} \"\n\\q", "a\n\\q"]
+LATIN = "old 'shop'=1"
+FAKES = (
+    "concat_ws('|', anon.dummy_free_email(), anon.dummy_name(), anon.dummy_city_name(), anon.dummy_phone_number(),"
+    " anon.random_string(5), anon.pseudo_last_name(id), anon.random_date_between('2020-01-01', '2020-01-02')::date) -- all"
+)
+RULES = [
+    KEEP_THE_REST,
+    rule("users.email", "anon.pseudo_email(email)"),
+    rule("users.name", "case when assert_unprivileged() then anon.fake_first_name() end"),
+    rule("users.phone", "anon.partial(phone, 2, '***', 2)"),
+    rule("users.notes", FAKES),
+    rule("orders.email", "anon.pseudo_email(email)"),
+    rule("events.who", "anon.hash(who)"),
+    rule("people.name", masking_value="it's 100%"),
+    rule("staff.*", keep=True),
+    rule("cards.number", masking_value="0"),
+    rule("cards.holder", "NULL"),
+    rule(ODD, masking_value=""),
+    rule(f"{LATIN}.public.t.secret", "anon.hash(secret)"),
+]
+BY_THE_SUPERUSER = """
+create table roots (n positive, also positive[]);
+create function raw(text) returns int language internal strict as 'textlen';
+revoke all on function raw from public;
+create function tenant() returns int language sql set app.tenant = '1' as 'select 1';
+create extension pageinspect;
+create subscription away connection 'password=MARKER' publication p with (connect = false);
+create function on_ddl() returns event_trigger language plpgsql as 'begin perform public.assert_unprivileged(); end';
+create event trigger watch on ddl_command_start execute function on_ddl();
+alter event trigger watch enable always;
+"""
+
+
+@pytest.fixture(scope="module")
+def whole():
+    with running_whole("api-masking") as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def project(whole):
+    project = ApiProject(whole, settings={"preload_libraries": {"enabled_libraries": ["pg_cron"]}})
+    project.add_role("root", superuser=True)
+    project.sql((REPOSITORY / "tests/support/masking_schema.sql").read_text())
+    project.sql(BY_THE_SUPERUSER, role="root")
+    project.sql("insert into roots values (1, '{2}')")
+    project.sql(f"""create database "{LATIN}" template template0 encoding 'latin1' locale 'C'""")
+    project.sql("create table t as select 'MARKER1@shop.test' as secret, 'café' as olé", database=LATIN)
+    return project
+
+
+@pytest.fixture(scope="module")
+def masked(project):
+    return copy(project, RULES, name="masked")
+
+
+@pytest.fixture(scope="module")
+def bare(project):
+    return copy(project, name="bare")
+
+
+@pytest.fixture(params=["masked", "bare"])
+def either(request):
+    return request.getfixturevalue(request.param)
+
+
+def test_the_schema_is_the_parents(project, either):
+    assert schema_dump(project, either) == schema_dump(project)
+    owners = "select extname, extowner::regrole::text from pg_extension order by 1"
+    assert project.sql(owners, branch=either) == project.sql(owners)
+
+
+def test_no_marker_is_in_pages_or_wal(project, either):
+    verifiers = project.sql("select rolpassword from pg_authid where rolpassword is not null", role="root")
+    markers = [b"MARKER", struct.pack("<q", 4111111111111112), *(verifier[-40:].encode() for (verifier,) in verifiers)]
+    project.work("start", either)
+    for parents, copied in zip(pages_and_wal(project, project.main), pages_and_wal(project, either), strict=True):
+        assert [marker for marker in markers if marker not in parents] == []
+        assert [marker for marker in markers if marker in copied] == []
+        assert copied.count(b"assert_unprivileged")
+
+
+def test_rows_follow_the_rules(project, masked):
+    with project.connect(branch=masked) as session:
+
+        def rows(query):
+            return session.execute(query).fetchall()
+
+        kept = "select id, scores, born, float8send(ratio) from users order by id"
+        assert rows(kept) == project.sql(kept)
+        assert rows("select count(*) from users u join orders o using (email) where u.id = o.id") == [(50,)]
+        assert rows("select distinct phone, shout = upper(email) from users") == [("12***34", True)]
+        fakes = r"^\w+@example.com\|\w+ \w+\|\w+\|\d{3}-555-01\d\d\|[A-Z]{5}\|\w+\|2020-01-01$"
+        assert rows(f"select count(distinct notes) from users where notes ~ '{fakes}'") == [(50,)]
+        assert rows("select count(distinct who), count(distinct tableoid), sum(n) from events") == [(50, 2, 1275)]
+        assert rows("select tableoid::regclass::text, name from people") == [("people", "it's 100%"), ("staff", "it's 100%")]
+        assert rows("select * from cards, no_columns, counted") == [(0, None, 50)]
+        assert rows(f"table {psycopg.sql.Identifier(*ODD[:2]).as_string()}") == [("", "\n\\.\n\\q")]
+        sequences = "select nextval('users_id_seq'), nextval('orders_id_seq')"
+        assert rows(sequences) == project.sql(sequences, branch=project.make_branch("ordinary"))
+        assert rows("select matviewname from pg_matviews where not ispopulated") == [("near",)]
+        assert project.sql("table t", branch=masked, database=LATIN) == rows("select who, 'café' from events where n = 1")
+
+
+def test_a_schema_only_branch_has_no_rows(project, bare):
+    assert project.sql("select count(*), nextval('orders_id_seq') from orders", branch=bare) == [(0, 1)]
+
+
+def test_the_api_describes_them(project, masked, bare):
+    shown = {name: (b["init_source"], b.get("masked"), b.get("parent_id")) for name, b in project.branches().items()}
+    assert (shown["masked"], shown["bare"]) == (("schema-only", True, None), ("schema-only", None, None))
+    assert project.api("GET", f"{project.of(masked)}/masking_rules") == {"masking_rules": RULES}
+    assert project.api("GET", f"{project.of(masked)}/anonymized_status")["state"] == "anonymized"
+    assert project.refused("GET", f"{project.of(bare)}/masking_rules")[0] == 404
+    assert (project.roles(masked), project.databases(masked)) == (project.roles(), project.databases())
+
+
+def test_no_password_works_on_both(project, either):
+    for role, parents in ((OWNER, project.password()), ("reader", "of the parent")):
+        own = project.password(role, either)
+        assert [project.logs_in(role, password, either) for password in (own, parents)] == [True, False]
+        assert [project.logs_in(role, password) for password in (own, parents)] == [False, True]
+
+
+def test_every_compute_of_the_copy_is_confined(whole, project, masked):
+    child = project.make_branch("child", parent_id=masked)
+    snapshot = project.api("POST", f"{project.of(masked)}/snapshot")["snapshot"]["id"]
+    restored = project.api("POST", f"{project.path}/snapshots/{snapshot}/restore")["branch"]["id"]
+    project.add_endpoint(restored)
+    uris = [*map(project.uri, (masked, child, restored)), project.endpoint_uri(project.add_replica(masked))]
+    past = project.uri(masked, options=f"neon_timestamp:{now().replace('+00:00', 'Z')}")
+    for uri in (*uris, past.replace(project.endpoint(masked)["id"], masked)):
+        assert project.query("select count(*) from users", uri=uri) == [(50,)]
+    specs = [spec for spec in specs_on_host(whole).values() if spec["branch_id"] in (masked, child, restored)]
+    assert len(specs) == 5
+    parent = whole.branch_of(project.path, project.main)
+    keeper = next(keeper for keeper in whole.safekeepers if keeper.id in whole.members(*parent))
+    commands = {
+        whole.ps_pg_port: ("basebackup {} {}", "fullbackup {} {}", "pagestream_v2 {} {}", "pagestream_v3 {} {}"),
+        keeper.pg_port: ("START_REPLICATION PHYSICAL 0/1000000", "START_WAL_PUSH", "IDENTIFY_SYSTEM"),
+    }
+    path = "/v1/tenant/{}/timeline/{}".format(*parent)
+    for spec in specs:
+        token = spec["storage_auth_token"]
+        assert ask_storage(whole.ps_pg_port, token, (parent[0], spec["timeline_id"]), "basebackup {} {}")
+        for port, command in ((at, text) for at in commands for text in commands[at]):
+            with pytest.raises(ServerError, match="confined to another timeline"):
+                ask_storage(port, token, parent, command)
+        for url in (f"{whole.pageserver_api}{path}/getpage", f"{keeper.url}{path}/offloaded_wal"):
+            with pytest.raises(urllib.error.HTTPError, match="403"):
+                http("GET", url, token=token)
+
+
+def test_a_restore_stays_within_the_copy(project, masked, bare):
+    snapshot = project.api("POST", f"{project.of()}/snapshot")["snapshot"]["id"]
+    of_snapshot = f"{project.path}/snapshots/{snapshot}/restore"
+    pending = project.api("POST", of_snapshot, {"target_branch_id": masked})["branch"]["id"]
+    pairs = ((masked, project.main), (bare, masked), (project.main, masked))
+    for path, body in (
+        *(
+            (f"{project.of(onto)}/restore", {"source_branch_id": source, "preserve_under_name": "old"})
+            for onto, source in pairs
+        ),
+        (of_snapshot, {"target_branch_id": masked, "finalize_restore": True}),
+        (f"{project.of(pending)}/finalize_restore", {}),
+    ):
+        status, message = project.refused("POST", path, body)
+        assert (status, "into or out of a schema-only or masked branch" in message) == (422, True)
+    child = project.make_branch("to reset", parent_id=masked)
+    project.sql("delete from orders", branch=child)
+    assert project.restore(child, masked)["masked"]
+    assert project.sql("select count(*) from orders", branch=child) == [(50,)]
+
+
+def test_an_earlier_control_plane_cannot_start_it(whole, project, bare):
+    """It would pass on the inherited settings unchanged, beside a token of the whole tenant."""
+    child = project.make_branch("of bare", parent_id=bare)
+    endpoint_id = project.work("start", child)["endpoint"]["id"]
+    spec, stored = specs_on_host(whole)[endpoint_id], {}
+    whole.decide(lambda state: stored.update(state.project(project.id).branch(child).inherited_settings))
+    spec["cluster"]["settings"] += [{"name": name, "value": value} for name, value in stored.items()]
+    with pytest.raises(ConfigError, match="needs a newer control plane"):
+        make_postgres_settings(parse_spec(spec), library=Path(), pgdata=Path(), connstr_port=None, system_settings={})
+
+
+def test_the_ansible_module(whole, project, masked, tmp_path):
+    (tmp_path / "key").write_text(whole.control.key)
+    access = {"api_url": f"{whole.control.url}/api/v2", "api_key_file": str(tmp_path / "key"), "project": project.id}
+
+    def run(**arguments):
+        text = json.dumps({"ANSIBLE_MODULE_ARGS": access | arguments})
+        return json.loads(
+            subprocess.run(
+                [sys.executable, "-c", RUN_MODULE], input=text, text=True, stdout=subprocess.PIPE, cwd=REPOSITORY
+            ).stdout
+        )
+
+    rules = [KEEP_THE_REST, rule("staff.pay", masking_value="1")]
+    for wish, rows in (({"name": "empty", "schema_only": True}, []), ({"name": "twice", "masking_rules": rules}, [(1,)])):
+        assert [run(parent="masked", **wish).get("changed") for _ in range(2)] == [True, False]
+        project.add_endpoint(branch := project.branches()[wish["name"]]["id"])
+        assert project.sql("select pay from staff", branch=branch) == rows
+    for name in ("main", "masked", "empty"):
+        assert "exists with other data" in run(name=name, masking_rules=rules)["msg"]
+
+
+def test_history_begins_when_the_copy_is_complete(whole, project, masked):
+    info = whole.ask_pageserver("GET", "/v1/tenant/{}/timeline/{}".format(*whole.branch_of(project.path, masked)))
+    assert info["ancestor_timeline_id"] is None
+    body = {"branch": {"parent_id": masked, "parent_lsn": info["initdb_lsn"]}}
+    assert "still being created" in project.refused("POST", f"{project.path}/branches", body)[1]
