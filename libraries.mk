@@ -1,10 +1,19 @@
 # The compiled libraries. Included by the Makefile.
 PG_MAJORS ?= $(notdir $(wildcard /usr/lib/postgresql/*))
+WITH_HEADERS := $(foreach major,$(PG_MAJORS),$(and $(wildcard /usr/lib/postgresql/$(major)/bin/pg_config), \
+  $(wildcard /usr/include/postgresql/$(major)/server),$(major)))
+QUIETLY := --silent --no-print-directory --jobs=$(shell nproc)
 
-.PHONY: ext
+.PHONY: ext fuzzers
 
-ext: ## Compile the Postgres libraries for every installed Postgres major
-	@for major in $(PG_MAJORS); do \
-	  if [ -x /usr/lib/postgresql/$$major/bin/pg_config ] && [ -d /usr/include/postgresql/$$major/server ]; then \
-	    $(MAKE) --no-print-directory -C postgres_ext PG_CONFIG=/usr/lib/postgresql/$$major/bin/pg_config OUT=$(CURDIR)/build/lib/pg$$major || exit 1; \
-	  fi; done
+ext: ## Compile the services' library, and the Postgres libraries for every installed Postgres major
+	@$(MAKE) $(QUIETLY) -C neon_native OUT=$(CURDIR)/build/lib/native
+	@for major in $(WITH_HEADERS); do \
+	  $(MAKE) $(QUIETLY) -C postgres_ext PG_CONFIG=/usr/lib/postgresql/$$major/bin/pg_config OUT=$(CURDIR)/build/lib/pg$$major || exit 1; \
+	done
+
+# Checks that the C fuzzers compile and link.
+# Without optimization and sanitizers, which take most of the compiler's time. The tests in tests/fuzz build their own.
+fuzzers:
+	@$(MAKE) $(QUIETLY) -C tests/fuzz PG_CONFIG=/usr/lib/postgresql/$(lastword $(WITH_HEADERS))/bin/pg_config \
+	  OUT=$(CURDIR)/build/fuzzers CHECKS="-O0 -g0"

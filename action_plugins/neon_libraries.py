@@ -29,7 +29,8 @@ class ActionModule(ActionBase):
             with tempfile.TemporaryDirectory(dir=archive.parent, prefix="build-") as scratch:
                 sources = Path(scratch, "sources")
                 with tarfile.open(sources, "w:gz") as packed:
-                    packed.add(Path(arguments["project"], "postgres_ext"), arcname="postgres_ext")
+                    for folder in ("neon_native", "postgres_ext"):
+                        packed.add(Path(arguments["project"], folder), arcname=folder)
                 remote = self._connection._shell.join_path(self._connection._shell.tmpdir, "sources")
                 arguments["sources"] = self._transfer_file(str(sources), remote)
                 answer = self._execute_module(module_args=arguments, task_vars=task_vars)

@@ -1,7 +1,7 @@
 """Which artifacts a set of hosts needs, and which of them is a given host's.
 
 Invariant: hosts of one platform share one artifact; a host without Postgres needs no libraries of an exact server build, so it
-takes one build of each major among its platform's hosts, if any (the WAL scanner in them depends on the major only).
+takes one build of each major among its platform's hosts, if any (the WAL decoder in them depends on the major only).
 """
 
 from collections.abc import Iterable, Mapping
@@ -28,7 +28,7 @@ def wanted(hosts: Iterable[str], hostvars: HostVars) -> list[Artifact]:
     for host in hosts:
         variables = hostvars[host]
         platform = _platform(variables["ansible_facts"])
-        needs: list[Artifact] = [{"kind": "dependencies", **platform}, {"kind": "release", **platform}]
+        needs: list[Artifact] = [{"kind": kind, **platform} for kind in ("dependencies", "release", "native")]
         for installed in variables.get("postgres_builds", ()):
             needs.append(
                 {
@@ -55,17 +55,21 @@ def mine(artifacts: Iterable[Artifact], variables: Mapping[str, Any]) -> list[Ar
 
 
 def to_compile(artifacts: Iterable[Artifact], host: str, hosts: Iterable[str], hostvars: HostVars) -> list[Artifact]:
-    """The missing libraries that this host has to compile: it is the first of ``hosts`` that needs them."""
-    missing = [artifact for artifact in artifacts if artifact["kind"] == "libraries" and artifact["missing"]]
-    needed = {name: mine(missing, hostvars[name]) for name in hosts if hostvars[name].get("postgres_builds")}
+    """The missing libraries that this host has to compile: it is the first of ``hosts`` that needs them.
+
+    Hosts with Postgres come first, so that as few hosts as possible need a compiler from their apt.
+    """
+    missing = [artifact for artifact in artifacts if artifact["kind"] in ("native", "libraries") and artifact["missing"]]
+    in_order = sorted(hosts, key=lambda name: not hostvars[name].get("postgres_builds"))
+    needed = {name: mine(missing, hostvars[name]) for name in in_order}
     return [artifact for artifact in missing if next((name for name in needed if artifact in needed[name]), None) == host]
 
 
 def install_list(artifacts: Iterable[Artifact], variables: Mapping[str, Any]) -> list[Artifact]:
     """The ``artifacts`` of the neon_install module for the host.
 
-    Programs are in /opt/neon. The libraries of each server build are in the release that they belong to, where its services
-    find them by the build; /usr/lib/neon/pgNN is a link to the newest, for programs that are started by hand.
+    Programs are in /opt/neon. The services' library and those of each server build are in the release that they belong to,
+    where its services find them; /usr/lib/neon has links to the newest, for programs that are started by hand.
     """
     here = mine(artifacts, variables)
     (release,) = (artifact["name"] for artifact in here if artifact["kind"] == "release")
@@ -74,6 +78,8 @@ def install_list(artifacts: Iterable[Artifact], variables: Mapping[str, Any]) ->
         if artifact["kind"] == "libraries":
             major, version = artifact["postgres_major"], artifact["postgres_version"]
             place = {"dest": f"/opt/neon/{release}/postgres/pg{major}-{version}", "link": f"/usr/lib/neon/pg{major}"}
+        elif artifact["kind"] == "native":
+            place = {"dest": f"/opt/neon/{release}/postgres/native", "link": "/usr/lib/neon/native"}
         else:
             place = {"dest": f"/opt/neon/{artifact['name']}"}
         found.append({**place, "archive": artifact["archive"]})

@@ -8,6 +8,7 @@ from pathlib import Path
 from ansible.module_utils.basic import AnsibleModule
 
 from ..module_utils.neon_artifacts import (
+    C_FOLDERS,
     RECIPE,
     ArtifactError,
     Target,
@@ -69,7 +70,7 @@ artifacts:
 """
 
 ITEM = {
-    "kind": {"type": "str", "required": True, "choices": ["dependencies", "release", "libraries", "tool"]},
+    "kind": {"type": "str", "required": True, "choices": ["dependencies", "release", "native", "libraries", "tool"]},
     "suite": {"type": "str", "required": True},
     "machine": {"type": "str", "required": True},
     "python_version": {"type": "str", "required": True},
@@ -105,10 +106,14 @@ def plan(project: Path, item: dict) -> tuple[str, object]:
     """
     target = Target(item["suite"], item["machine"], item["python_version"])
     platform = f"{target.machine}-py{target.python_version}"
+    if item["kind"] == "native":
+        name = f"native-{target.machine}-{digest(RECIPE, tree_digest(project / 'neon_native'), target.suite)}"
+        return name, (lambda tree: build_libraries(tree, project, None)) if can_compile(target) else None
     if item["kind"] == "libraries":
         major, version = item["postgres_major"], item["postgres_version"]
         # A server build survives a Debian upgrade, but what is compiled afterwards may need the newer glibc.
-        name = f"pg{major}-{target.machine}-{digest(RECIPE, tree_digest(project / 'postgres_ext'), version, target.suite)}"
+        sources = (tree_digest(project / folder) for folder in C_FOLDERS)
+        name = f"pg{major}-{target.machine}-{digest(RECIPE, *sources, version, target.suite)}"
         return name, (lambda tree: build_libraries(tree, project, major)) if can_compile(target, major, version) else None
     if item["kind"] == "tool":
         requirements = item["requirements"]
@@ -119,7 +124,7 @@ def plan(project: Path, item: dict) -> tuple[str, object]:
     if item["kind"] == "dependencies":
         return dependencies, lambda tree: build_dependencies(tree, requirements, target, dependencies)
     pyproject = (project / "pyproject.toml").read_text()
-    sources = (tree_digest(project / folder) for folder in ("neon_services", "postgres_ext"))
+    sources = (tree_digest(project / folder) for folder in ("neon_services", *C_FOLDERS))
     name = f"release-{digest(RECIPE, dependencies, pyproject, *sources)}"
     return name, lambda tree: build_release(tree, project, target, name, dependencies)
 

@@ -1,5 +1,5 @@
 #!/usr/bin/python
-"""Compile the Postgres libraries on a host, against one exact build of the server, and leave nothing there.
+"""Compile the services' library, or those for one exact build of the Postgres server, on a host, and leave nothing there.
 
 Invariant: no file of the host changes and no package is installed. What the host lacks of compiler and headers is unpacked into
 a temporary directory, and only the processes of the build see it, laid over /usr: the mount is in a namespace of their own, and
@@ -17,18 +17,18 @@ from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
 
-from ..module_utils.neon_artifacts import COMPILER, ArtifactError, build_libraries, pack, run
+from ..module_utils.neon_artifacts import COMPILER, NATIVE_COMPILER, ArtifactError, build_libraries, pack, run
 
 DOCUMENTATION = r"""
 module: neon_libraries
-short_description: Compile the Postgres libraries on a host and leave nothing there
+short_description: Compile the C libraries on a host and leave nothing there
 description:
   - Gets compiler and headers from where the host's apt gets its packages, and installs none of them.
   - The action plugin of the same name sends the sources and puts the artifact into the control node's cache.
   - Nothing on the host changes, so the module never reports a change.
 options:
   sources:
-    description: A tar of C(postgres_ext) on the host. Set by the action plugin.
+    description: A tar of C(neon_native) and C(postgres_ext) on the host. Set by the action plugin.
     type: path
   archive:
     description: The artifact's file on the control node.
@@ -39,13 +39,11 @@ options:
     type: str
     required: true
   postgres_major:
-    description: The major version of the server.
+    description: The major version of the server. Without it, the module compiles the services' own library.
     type: int
-    required: true
   postgres_version:
     description: The exact version of the server's package. It need not be installed yet.
     type: str
-    required: true
 """
 
 EXAMPLES = r"""
@@ -68,8 +66,8 @@ ARGUMENTS = {
     "sources": {"type": "path"},
     "archive": {"type": "str", "required": True},
     "project": {"type": "str", "required": True},
-    "postgres_major": {"type": "int", "required": True},
-    "postgres_version": {"type": "str", "required": True},
+    "postgres_major": {"type": "int"},
+    "postgres_version": {"type": "str"},
 }
 #: Where the role postgres keeps packages of builds that apt may not have any more.
 KEPT = Path("/var/cache/neon/postgres")
@@ -82,20 +80,25 @@ def to_install(simulation: str) -> list[str]:
     ]
 
 
-def fetch(into: Path, major: int, version: str) -> None:
-    """Unpack below ``into`` what this host lacks to compile against that build."""
+def fetch(into: Path, major: int | None, version: str | None) -> None:
+    """Unpack below ``into`` what this host lacks to compile against that build, or without one."""
     packages, headers = into / "packages", f"postgresql-server-dev-{major}"
     packages.mkdir()
-    kept = [str(package) for package in KEPT.glob(f"{headers}_{version.replace(':', '%3a')}_*.deb")]
-    wanted = to_install(run("apt-get", "--simulate", "--no-install-recommends", "install", *COMPILER))
-    run("apt-get", "--quiet", "download", *wanted, *([] if kept else [f"{headers}={version}"]), cwd=packages)
+    kept = [str(package) for package in KEPT.glob(f"{headers}_{version.replace(':', '%3a')}_*.deb")] if version else []
+    wanted = to_install(
+        run("apt-get", "--simulate", "--no-install-recommends", "install", *(COMPILER if major else NATIVE_COMPILER))
+    )
+    if major and not kept:
+        wanted.append(f"{headers}={version}")
+    if wanted:
+        run("apt-get", "--quiet", "download", *wanted, cwd=packages)
     for package in (*packages.glob("*.deb"), *kept):
         run("dpkg-deb", "--extract", package, into)
     shutil.rmtree(packages)
 
 
 def main() -> None:
-    module = AnsibleModule(argument_spec=ARGUMENTS)
+    module = AnsibleModule(argument_spec=ARGUMENTS, required_together=[("postgres_major", "postgres_version")])
     major, version = module.params["postgres_major"], module.params["postgres_version"]
     try:
         with tempfile.TemporaryDirectory(dir="/var/tmp", prefix="neon-libraries-") as name:
@@ -107,10 +110,17 @@ def main() -> None:
                 sources.extractall(scratch)
             libraries = scratch / "libraries"
             libraries.mkdir()
-            build_libraries(libraries, scratch, major, over_usr=lacking / "usr")
+            usr = lacking / "usr"
+            build_libraries(libraries, scratch, major, over_usr=usr if usr.exists() else None)
             pack(libraries, scratch / "packed")
             content = base64.b64encode((scratch / "packed").read_bytes()).decode()
     except (ArtifactError, OSError, tarfile.TarError) as error:
+        if not major:
+            module.fail_json(
+                msg=f"cannot compile the services' library here: {error}\n"
+                f"This host's apt must offer {', '.join(NATIVE_COMPILER)}, and its kernel must support overlayfs. "
+                "Or install these packages here, or on a control node with the same Debian release"
+            )
         headers = f"postgresql-server-dev-{major}={version}"
         module.fail_json(
             msg=f"cannot compile the libraries for Postgres {version} here: {error}\n"

@@ -5,6 +5,7 @@ Invariant: an artifact is a gzipped tar whose name holds the hash of everything 
 
 - *dependencies*: a ``site-packages`` directory made by pip for the target's Python, from the lock file, by hash;
 - *release*: a virtual environment with this project and its commands, which finds the dependencies through a ``.pth`` file;
+- *native*: the services' own compiled library, for one Debian release;
 - *libraries*: the compiled Postgres libraries, for one exact build of one Postgres major on one Debian release;
 - *tool*: one program that comes as a wheel (the object store).
 """
@@ -31,6 +32,9 @@ RECIPE = "3"
 PREFIX = "/opt/neon"
 # What compiling for a Postgres server takes, besides its headers: their package asks for a whole LLVM, for JIT only.
 COMPILER = ("gcc", "libc6-dev", "libkrb5-dev", "libpq-dev", "libssl-dev", "make")
+NATIVE_COMPILER = ("gcc", "libc6-dev", "make")
+# The services' own library is made of the first folder; the libraries of a server build need both.
+C_FOLDERS = ("neon_native", "postgres_ext")
 _GLIBC_MINORS = range(36, 16, -1)  # Debian 12 has glibc 2.36
 
 
@@ -189,28 +193,29 @@ def installed_version(package: str) -> str | None:
     return shown[1] if len(shown) == 2 and shown[0] == "installed" else None
 
 
-def can_compile(target: Target, major: int, version: str) -> bool:
-    """Whether this machine is of the target's platform and has compiler and headers of exactly that server build."""
+def can_compile(target: Target, major: int | None = None, version: str | None = None) -> bool:
+    """Whether this machine is of the target's platform and has a compiler, and the headers of exactly that server build."""
     here = os.uname()
     return (
         (here.sysname, here.machine) == ("Linux", target.machine)
-        and installed_version(f"postgresql-server-dev-{major}") == version
+        and (installed_version(f"postgresql-server-dev-{major}") == version if major else bool(installed_version("libc6-dev")))
         and platform.freedesktop_os_release().get("VERSION_CODENAME") == target.suite
         and bool(shutil.which("make") and shutil.which("gcc"))
     )
 
 
-def build_libraries(tree: Path, project: Path, major: int, over_usr: Path | None = None) -> None:
-    """The Postgres libraries of one major, compiled against the headers that are here.
+def build_libraries(tree: Path, project: Path, major: int | None, over_usr: Path | None = None) -> None:
+    """The Postgres libraries of one major, compiled against the headers that are here; without a major, the services' own.
 
     With ``over_usr``, the build sees that directory's files in /usr, too, and nobody else does.
     """
     with tempfile.TemporaryDirectory() as scratch:
-        source = Path(scratch, "postgres_ext")
-        shutil.copytree(project / "postgres_ext", source, ignore=shutil.ignore_patterns("*.o", "*.bc", "*.so"))
+        for folder in C_FOLDERS:
+            shutil.copytree(project / folder, Path(scratch, folder), ignore=shutil.ignore_patterns("*.o", "*.bc", "*.so"))
+        source = Path(scratch, "postgres_ext" if major else "neon_native")
         made = Path(scratch, "out")
         made.mkdir()
-        variables = [f"PG_CONFIG=/usr/lib/postgresql/{major}/bin/pg_config", f"OUT={made}", "CC=gcc"]
+        variables = [f"OUT={made}", "CC=gcc", *([f"PG_CONFIG=/usr/lib/postgresql/{major}/bin/pg_config"] if major else [])]
         make = ["make", f"--jobs={os.cpu_count()}", "-C", source, *variables]
         if over_usr:
             mount = f"mount -t overlay overlay -o lowerdir={over_usr}:/usr /usr"

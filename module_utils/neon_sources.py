@@ -11,11 +11,11 @@ from pathlib import Path
 from .neon_artifacts import digest, tree_digest
 
 PACKAGE = "neon_services"
-# Who imports the module on the left can load a library that is made of these directories of postgres_ext.
+# Who imports the module on the left can load a library that is made of these directories.
 C_SOURCES = {
-    f"{PACKAGE}/ground/libraries.py": ("inline_redo", "lane", "pageserver", "proxy", "waldec"),
-    f"{PACKAGE}/wal/redo_helper.py": ("redo",),
-    f"{PACKAGE}/compute/node/node.py": ("neon",),
+    f"{PACKAGE}/ground/libraries.py": ("neon_native", "postgres_ext/inline_redo", "postgres_ext/waldec"),
+    f"{PACKAGE}/wal/redo_helper.py": ("postgres_ext/redo",),
+    f"{PACKAGE}/compute/node/node.py": ("postgres_ext/neon",),
 }
 # The module on the left serves the files of this directory.
 DATA = {f"{PACKAGE}/control_plane/console/files.py": f"{PACKAGE}/control_plane/console/static"}
@@ -62,6 +62,6 @@ def program_digest(project: Path, module: str, dependencies: str) -> str:
     return digest(
         dependencies,
         *(digest(file, (project / file).read_text()) for file in files),
-        *(tree_digest(project / "postgres_ext" / folder) for folder in libraries),
+        *(tree_digest(project / folder) for folder in libraries),
         *(tree_digest(project / DATA[file]) for file in files if file in DATA),
     )

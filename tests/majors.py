@@ -60,19 +60,26 @@ def _build_cron(prefix: Path, major: int) -> None:
         sh("make", "-C", archive.parent, "install", *variables)
 
 
+def _link(link: Path, target: Path) -> None:
+    if link.resolve() != target.resolve():
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.unlink(missing_ok=True)
+        link.symlink_to(target)
+
+
 def prepare(majors: list[int], *, conda: bool = False) -> dict[str, str]:
     """Install and compile what is missing or stale; the environment variables that select these majors."""
     choice = STORE / ("-".join(map(str, majors)) + ("-conda" if conda else ""))
+    with locked(STORE / "native.lock"):
+        sh("make", "-s", f"-j{os.cpu_count()}", "-C", REPOSITORY / "neon_native")
+        _link(choice / "lib/native", REPOSITORY / "build/lib/native")
     for major in majors:
         with locked(STORE / f"{major}.lock"):
             server, libraries = install(major, conda=conda)
             variables = [f"PG_CONFIG={server}/bin/pg_config", f"OUT={libraries}"]
             sys.stderr.write(sh("make", "-s", f"-j{os.cpu_count()}", "-C", REPOSITORY / "postgres_ext", *variables).stdout)
-            for link, target in ((choice / f"postgres/{major}", server), (choice / f"lib/pg{major}", libraries)):
-                if link.resolve() != target.resolve():
-                    link.parent.mkdir(parents=True, exist_ok=True)
-                    link.unlink(missing_ok=True)
-                    link.symlink_to(target)
+            _link(choice / f"postgres/{major}", server)
+            _link(choice / f"lib/pg{major}", libraries)
     return {"NEON_PG_DISTRIB_DIR": str(choice / "postgres"), "NEON_LIB_DIR": str(choice / "lib")}
 
 

@@ -1,9 +1,9 @@
-"""Where the compiled libraries are: ``pg<major>-<build>`` or ``pg<major>`` in ``$NEON_LIB_DIR``, by default /usr/lib/neon.
+"""Where the compiled libraries are: in ``$NEON_LIB_DIR``, by default /usr/lib/neon.
 
-Each library works with one Postgres major: never fall back to that of another major. Only ``libneon_waldec.so`` has two parts
-that are the same in all of them: the record scanner, which finds where records end in the WAL, and the lanes, which handle
-the messages of commits. ``neon.so`` and ``neon_redo.so`` are tied to the exact build of the server, refuse any other, and are
-looked for by it: with the libraries of several builds side by side, the server can be updated and put back.
+``native`` has the services' own C (neon_native/), which needs no Postgres. ``pg<major>-<build>`` or ``pg<major>`` has what is
+compiled against a server's headers (postgres_ext/): never fall back to that of another major. ``neon.so`` and ``neon_redo.so``
+are tied to the exact build of the server, refuse any other, and are looked for by it: with the libraries of several builds side
+by side, the server can be updated and put back.
 """
 
 import ctypes
@@ -20,13 +20,17 @@ from neon_services.ground.errors import ConfigError
 from neon_services.ground.postgres_majors import postgres_major
 
 DEFAULT_LIB_DIR = Path("/usr/lib/neon")
-WALDEC = "libneon_waldec.so"  # loaded by services that read WAL
+NATIVE = "native/libneon_native.so"  # loaded by services
+WALDEC = "libneon_waldec.so"  # and by those that decode WAL records
 COMPUTE = "neon.so"  # preloaded by the Postgres of a compute
 REDO = "neon_redo.so"  # preloaded by the Postgres that applies WAL records to pages
 
+Signatures = dict[str, Sequence[Any]]
+SIGNATURES: Signatures = {}
+
 
 def lib_dir() -> Path:
-    """The directory that holds ``pg<major>`` directories."""
+    """The directory that holds ``native`` and the ``pg<major>`` directories."""
     return Path(os.environ.get("NEON_LIB_DIR") or DEFAULT_LIB_DIR)
 
 
@@ -95,27 +99,50 @@ def _load(path: Path) -> ctypes.CDLL:
         raise ConfigError(f"cannot load {path}: {error}; build it again on this platform with `make ext`") from None
 
 
+def load_native() -> ctypes.CDLL:
+    """The services' own library. Raises ConfigError when it is missing or of another platform."""
+    path = lib_dir() / NATIVE
+    if not path.is_file():
+        raise ConfigError(f"{path} is missing: run site.yml, or in a clone `make ext` with NEON_LIB_DIR set to its build/lib")
+    return _load(path.absolute())
+
+
 def load_waldec(pg_major: int) -> ctypes.CDLL:
     """The WAL decoder library of one major. Raises ConfigError when it is missing or of another platform."""
-    return _load(library_path(pg_major, WALDEC))
+    path = library_path(pg_major, WALDEC)
+    load_native()  # which it depends on
+    return _load(path)
 
 
 def load_any_waldec() -> ctypes.CDLL:
-    """The WAL decoder library of any major, for its record scanner and lanes only. Raises ConfigError when there is none."""
+    """The WAL decoder library of any major, for what is the same in all. Raises ConfigError when there is none."""
+    load_native()
     for path in sorted(lib_dir().glob(f"pg*/{WALDEC}"), reverse=True):
         return _load(path)
     raise ConfigError(f"no {WALDEC} in {lib_dir()}/pg*: run `make ext` and set NEON_LIB_DIR, or install the libraries")
 
 
-def bind_waldec(**functions: Sequence[Any]) -> Callable[[], ctypes.CDLL]:
-    """A getter of ``load_any_waldec()`` with these functions declared, each as ``(result type, *argument types)``."""
-
-    @functools.cache
-    def library() -> ctypes.CDLL:
-        loaded = load_any_waldec()
-        for name, (result, *arguments) in functions.items():
-            function = getattr(loaded, name)
-            function.restype, function.argtypes = result, arguments
-        return loaded
-
+def declare(library: ctypes.CDLL, functions: Signatures) -> ctypes.CDLL:
+    """Say what these functions return and take. Raises ConfigError when the library lacks one."""
+    for name, (result, *arguments) in functions.items():
+        if not hasattr(library, name):
+            raise ConfigError(f"{library._name} has no {name}, so it is of another version: build or install it again")
+        function = getattr(library, name)
+        function.restype, function.argtypes = result, arguments
     return library
+
+
+def signatures(**functions: Sequence[Any]) -> Signatures:
+    """C functions, each as ``(result type, *argument types)``. A unit test has the compiler check all that pass here."""
+    SIGNATURES.update(functions)
+    return functions
+
+
+def _bind(load: Callable[[], ctypes.CDLL], /, **functions: Sequence[Any]) -> Callable[[], ctypes.CDLL]:
+    """A getter of the library with these ``signatures`` declared."""
+    signatures(**functions)
+    return functools.cache(lambda: declare(load(), functions))
+
+
+bind_native = functools.partial(_bind, load_native)
+bind_waldec = functools.partial(_bind, load_any_waldec)

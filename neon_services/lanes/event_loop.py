@@ -1,4 +1,4 @@
-"""Lanes: connections whose messages of a commit are handled by C code while the event loop waits (postgres_ext/lane).
+"""Lanes: connections whose messages of a commit are handled by C code while the event loop waits (neon_native/lane).
 
 Invariant: Python and that C code never run at the same time. A lane may run only during the event loop's wait, and only while
 it is granted: it works on a copy of the state that Python made for it. Before any other Python code runs, the selector has

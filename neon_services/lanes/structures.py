@@ -1,14 +1,15 @@
-"""The C structures of the lanes (postgres_ext/lane) and its functions, as Python sees them.
+"""The C structures of the lanes (neon_native/lane) and its functions, as Python sees them.
 
 Invariant: both sides mean the same: the compiled library tells the sizes of its structures, and one that differs is refused.
 """
 
 import ctypes
 import functools
+from ctypes import c_int, c_int64, c_size_t, c_uint32, c_uint64, c_void_p
 from typing import Any
 
 from neon_services.ground.errors import ConfigError
-from neon_services.ground.libraries import load_any_waldec
+from neon_services.ground.libraries import declare, load_native, signatures
 
 MAX_MEMBERS = 16
 #: Offsets and sizes of what the C side calls by the same names.
@@ -143,34 +144,34 @@ class CProposerLane(ctypes.Structure):
 #: Writes all pieces durably at the offset: (fd, pieces, count, offset, flags) -> 0 or an errno.
 WRITER = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_int, ctypes.c_void_p, ctypes.c_int, ctypes.c_int64, ctypes.c_int)
 
+_FUNCTIONS = signatures(
+    lane_layout=(c_void_p,),
+    lane_loop_new=(c_void_p, c_int),
+    lane_loop_free=(None, c_void_p),
+    lane_loop_watch=(c_int, c_void_p, c_int, c_uint32),
+    lane_loop_attach=(c_int, c_void_p, c_void_p),
+    lane_loop_detach=(None, c_void_p, c_void_p),
+    lane_loop_wait=(c_int, c_void_p, c_int64, c_void_p, c_int),
+    lane_loop_touched=(c_int, c_void_p, c_void_p, c_int),
+    append_lane_take=(c_size_t, c_void_p, c_void_p, c_size_t),
+    proposer_lane_take_wal=(c_size_t, c_void_p, c_void_p, c_size_t),
+    proposer_lane_take_answers=(c_size_t, c_void_p, c_void_p, c_size_t),
+    proposer_lane_arm=(None, c_void_p, c_int64, c_int64),
+    proposer_lane_quorum_lsn=(c_uint64, c_void_p),
+)
+
 
 def library() -> ctypes.CDLL:
     """The compiled lanes. Raises ConfigError when there are none, or when they are of another version of these services."""
-    return bind(load_any_waldec())
+    return bind(load_native())
 
 
 @functools.cache
 def bind(lib: ctypes.CDLL) -> ctypes.CDLL:
     """Check that this library fits, and say what its functions take. Raises ConfigError."""
-    if not hasattr(lib, "lane_layout"):
-        raise ConfigError(f"{lib._name} has no lanes: it is older than these services; build or install it again")
-    lib.lane_layout.restype = ctypes.POINTER(ctypes.c_uint32 * 4)
     mirrored = [ctypes.sizeof(kind) for kind in (CLane, CAppendLane, CProposerMember, CProposerLane)]
-    if list(lib.lane_layout().contents) != mirrored:
+    if list((ctypes.c_uint32 * 4).from_address(declare(lib, _FUNCTIONS).lane_layout())) != mirrored:
         raise ConfigError(f"{lib._name} is of another version than these services: build or install it again")
-    pointer, number = ctypes.c_void_p, ctypes.c_int
-    lib.lane_loop_new.restype, lib.lane_loop_new.argtypes = pointer, [number]
-    lib.lane_loop_free.restype, lib.lane_loop_free.argtypes = None, [pointer]
-    lib.lane_loop_watch.argtypes = [pointer, number, ctypes.c_uint32]
-    lib.lane_loop_attach.argtypes = [pointer, pointer]
-    lib.lane_loop_detach.restype, lib.lane_loop_detach.argtypes = None, [pointer, pointer]
-    lib.lane_loop_wait.argtypes = [pointer, ctypes.c_int64, pointer, number]
-    lib.lane_loop_touched.argtypes = [pointer, pointer, number]
-    for name in ("append_lane_take", "proposer_lane_take_wal", "proposer_lane_take_answers"):
-        function = getattr(lib, name)
-        function.restype, function.argtypes = ctypes.c_size_t, [pointer, pointer, ctypes.c_size_t]
-    lib.proposer_lane_arm.restype, lib.proposer_lane_arm.argtypes = None, [pointer, ctypes.c_int64, ctypes.c_int64]
-    lib.proposer_lane_quorum_lsn.restype, lib.proposer_lane_quorum_lsn.argtypes = ctypes.c_uint64, [pointer]
     return lib
 
 

@@ -11,6 +11,7 @@ from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.libraries import server_version_text
 from neon_services.ground.postgres_majors import postgres_major
 
+_NATIVE = "neon_native"  # beside postgres_ext, which uses its headers
 _INCLUDE = Path("/usr/include/postgresql")
 
 
@@ -25,7 +26,9 @@ def compile_libraries(sources: Path, servers: Path, libraries: Path) -> None:
     libraries.mkdir(parents=True, exist_ok=True)
     with (libraries / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        usable = [major for major in majors if _compile(sources, servers / major / "bin", libraries / f"pg{major}")]
+        usable = [major for major in majors if _compile(sources, libraries / f"pg{major}", servers / major / "bin")]
+        if usable and not _compile(sources.with_name(_NATIVE), libraries / "native"):
+            usable = []
     if not usable:
         packages = " ".join(_missing_packages(majors[-1]))
         raise ConfigError(f"the libraries for Postgres {majors[-1]} must be compiled once: sudo apt-get install {packages}")
@@ -39,31 +42,33 @@ def _is_supported(major: str) -> bool:
     return True
 
 
-def _missing_packages(major: str) -> list[str]:
-    there = {
-        "gcc": shutil.which("cc"),
-        "make": shutil.which("make"),
-        f"postgresql-server-dev-{major}": (_INCLUDE / major / "server/postgres.h").exists(),
-        "libpq-dev": (_INCLUDE / "libpq-fe.h").exists(),
-    }
+def _missing_packages(major: str | None) -> list[str]:
+    there: dict[str, object] = {"gcc": shutil.which("cc"), "make": shutil.which("make")}
+    if major:
+        there[f"postgresql-server-dev-{major}"] = (_INCLUDE / major / "server/postgres.h").exists()
+        there["libpq-dev"] = (_INCLUDE / "libpq-fe.h").exists()
     return [package for package, found in there.items() if not found]
 
 
-def _compile(sources: Path, programs: Path, out: Path) -> bool:
+def _compile(sources: Path, out: Path, programs: Path | None = None) -> bool:
     """Whether ``out`` has the libraries now. Those of other sources or of another build of the server are removed."""
-    files = sorted(path for path in sources.rglob("*") if path.suffix in (".c", ".h") or path.name == "Makefile")
-    digest = hashlib.sha256(b"\0".join(path.read_bytes() for path in files)).hexdigest()
-    major, stamp, wanted = programs.parent.name, out / "compiled-from", f"{server_version_text(programs / 'postgres')} {digest}"
+    files = {path for folder in (sources, sources.with_name(_NATIVE)) for path in folder.rglob("*")}
+    inputs = sorted(path for path in files if path.suffix in (".c", ".h", ".mk") or path.name == "Makefile")
+    stamp, wanted = out / "compiled-from", hashlib.sha256(b"\0".join(path.read_bytes() for path in inputs)).hexdigest()
+    major, what, variables = None, "the services", [f"OUT={out}"]
+    if programs:
+        major, wanted = programs.parent.name, f"{server_version_text(programs / 'postgres')} {wanted}"
+        what, variables = f"Postgres {major}", [*variables, f"PG_CONFIG={programs}/pg_config"]
     if stamp.exists() and stamp.read_text() == wanted:
         return True
     if out.exists():
         shutil.rmtree(out)
     if _missing_packages(major):
         return False
-    print(f"compiling the libraries for Postgres {major}, once")
-    make = ["make", f"--jobs={os.cpu_count()}", "--silent", "-C", str(sources), f"PG_CONFIG={programs}/pg_config", f"OUT={out}"]
+    print(f"compiling the libraries for {what}, once")
+    make = ["make", f"--jobs={os.cpu_count()}", "--silent", "-C", str(sources), *variables]
     done = subprocess.run(make, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
     if done.returncode:
-        raise NeonError(f"the libraries for Postgres {major} do not compile:\n{done.stdout[-3000:]}")
+        raise NeonError(f"the libraries for {what} do not compile:\n{done.stdout[-3000:]}")
     stamp.write_text(wanted)
     return True

@@ -5,10 +5,11 @@ in a batch before its last byte has arrived and its CRC was found right.
 """
 
 import ctypes
+from ctypes import c_char_p, c_int, c_size_t, c_uint32, c_uint64, c_void_p
 
 import numpy as np
 
-from neon_services.ground.libraries import load_waldec
+from neon_services.ground.libraries import declare, load_waldec, signatures
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, align_lsn, format_lsn
 from neon_services.wal.buffers import address_of
 from neon_services.wal.records import (
@@ -54,25 +55,16 @@ class _Result(ctypes.Structure):
     ]
 
 
-def _bind(pg_major: int) -> ctypes.CDLL:
-    library = load_waldec(pg_major)
-    library.waldec_new.restype = ctypes.c_void_p
-    library.waldec_new.argtypes = [ctypes.c_uint64, ctypes.c_uint32, ctypes.c_int]
-    library.waldec_blank_headers.restype = None
-    library.waldec_blank_headers.argtypes = [ctypes.c_void_p]
-    library.waldec_free.restype = None
-    library.waldec_free.argtypes = [ctypes.c_void_p]
-    library.waldec_feed.restype = ctypes.c_int
-    library.waldec_feed.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
-    library.waldec_feed_pieces.restype = ctypes.c_int
-    library.waldec_feed_pieces.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
-    library.waldec_result.restype = None
-    library.waldec_result.argtypes = [ctypes.c_void_p, ctypes.POINTER(_Result)]
-    library.waldec_consume.restype = None
-    library.waldec_consume.argtypes = [ctypes.c_void_p]
-    library.waldec_error.restype = ctypes.c_char_p
-    library.waldec_error.argtypes = [ctypes.c_void_p]
-    return library
+_FUNCTIONS = signatures(
+    waldec_new=(c_void_p, c_uint64, c_uint32, c_int),
+    waldec_blank_headers=(None, c_void_p),
+    waldec_free=(None, c_void_p),
+    waldec_feed=(c_int, c_void_p, c_void_p, c_size_t),
+    waldec_feed_pieces=(c_int, c_void_p, c_void_p, c_void_p, c_size_t),
+    waldec_result=(None, c_void_p, c_void_p),
+    waldec_consume=(None, c_void_p),
+    waldec_error=(c_char_p, c_void_p),
+)
 
 
 class WalDecoder:
@@ -93,7 +85,7 @@ class WalDecoder:
     ) -> None:
         """With ``blank_headers`` the records come without ``xl_prev`` and ``xl_crc``, as layers store them."""
         check_segment_size(segment_size)
-        self._library = _bind(pg_major)
+        self._library = declare(load_waldec(pg_major), _FUNCTIONS)
         self._handle: int | None = self._library.waldec_new(start_lsn, segment_size, int(verify_crc))
         if self._handle is None:
             raise MemoryError("no memory for a WAL decoder")

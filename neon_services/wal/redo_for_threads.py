@@ -1,4 +1,4 @@
-"""Redo helpers that threads in C talk to (postgres_ext/pageserver/redo_pool.h). This module starts and ends the processes.
+"""Redo helpers that threads in C talk to (neon_native/pageserver/redo_pool.h). This module starts and ends the processes.
 
 Invariant: a helper sees the bytes of one tenant only, as in redo.py. A thread does not retry: when its helper fails, the pages
 go to ``RedoPool``, which finds the one to blame.
@@ -15,7 +15,7 @@ from ctypes import c_int, c_void_p
 
 from neon_services.ground.errors import Cancelled, ConfigError
 from neon_services.ground.ids import TenantId
-from neon_services.ground.libraries import bind_waldec, load_waldec
+from neon_services.ground.libraries import bind_native, load_waldec
 from neon_services.wal.redo_helper import RedoHelper
 
 log = logging.getLogger(__name__)
@@ -27,7 +27,7 @@ class _Statistics(ctypes.Structure):
     _fields_ = [(name, ctypes.c_uint64) for name in ("helpers", "frames", "waits")]
 
 
-_library = bind_waldec(
+_library = bind_native(
     redo_pool_new=(c_void_p, c_int),
     redo_pool_set_inline=(None, c_void_p, c_void_p),
     redo_pool_free=(None, c_void_p),

@@ -7,9 +7,10 @@ of what is inside a record, so it serves every Postgres major.
 import ctypes
 import logging
 from collections.abc import Callable
+from ctypes import c_char_p, c_int, c_size_t, c_uint32, c_uint64, c_void_p
 
 from neon_services.ground.errors import ConfigError
-from neon_services.ground.libraries import load_any_waldec
+from neon_services.ground.libraries import declare, load_native, signatures
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn
 from neon_services.wal.buffers import address_of
 from neon_services.wal.records import STOP_NO_MEMORY, WalDecodeError, check_segment_size
@@ -20,30 +21,30 @@ READ_SIZE = 256 * 1024
 _fallback_reported = False
 
 
-def _bind() -> ctypes.CDLL:
-    library = load_any_waldec()
-    library.walscan_new.restype = ctypes.c_void_p
-    library.walscan_new.argtypes = [ctypes.c_uint64, ctypes.c_uint32]
-    library.walscan_free.restype = None
-    library.walscan_free.argtypes = [ctypes.c_void_p]
-    library.walscan_feed.restype = ctypes.c_int
-    library.walscan_feed.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
-    library.walscan_error.restype = ctypes.c_char_p
-    library.walscan_error.argtypes = [ctypes.c_void_p]
-    return library
+class _Positions(ctypes.Structure):
+    """The beginning of ``WalStream``."""
+
+    _fields_ = (("position", c_uint64), ("record_end_lsn", c_uint64))
+
+
+_FUNCTIONS = signatures(
+    walscan_new=(c_void_p, c_uint64, c_uint32),
+    walscan_free=(None, c_void_p),
+    walscan_feed=(c_int, c_void_p, c_void_p, c_size_t),
+    walscan_error=(c_char_p, c_void_p),
+)
 
 
 class _CompiledScanner:
     """The scanner in C: about a microsecond per call."""
 
     def __init__(self, start_lsn: int, segment_size: int) -> None:
-        self._library = _bind()
+        self._library = declare(load_native(), _FUNCTIONS)
         self._feed = self._library.walscan_feed
         self._handle = self._library.walscan_new(start_lsn, segment_size)
         if self._handle is None:
             raise MemoryError("no memory for a WAL scanner")
-        # the C structure begins with position and record_end_lsn
-        self._positions = (ctypes.c_uint64 * 2).from_address(self._handle)
+        self._positions = _Positions.from_address(self._handle)
 
     def feed(self, data: bytes | bytearray | memoryview) -> None:
         status = self._feed(self._handle, address_of(data), len(data))
@@ -65,11 +66,11 @@ class _CompiledScanner:
 
     @property
     def position(self) -> Lsn:
-        return Lsn(self._positions[0])
+        return Lsn(self._positions.position)
 
     @property
     def record_end_lsn(self) -> Lsn:
-        return Lsn(self._positions[1])
+        return Lsn(self._positions.record_end_lsn)
 
     def __del__(self) -> None:
         handle, self._handle = getattr(self, "_handle", None), None

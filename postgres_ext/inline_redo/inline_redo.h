@@ -8,7 +8,7 @@
 #ifndef NEON_INLINE_REDO_H
 #define NEON_INLINE_REDO_H
 
-#include "../pageserver/redo_pool.h"
+#include "redo_pool.h"
 
 extern InlineRedo inline_redo;
 

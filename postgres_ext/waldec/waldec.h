@@ -1,8 +1,8 @@
 /*
  * libneon_waldec: what the shared library offers, and the rows it produces.
  *
- * Only the server's headers are used, no symbol of the server, so the same
- * objects are loaded by services and linked into the redo helper.
+ * Only the server's headers are used, no symbol of the server, so services can
+ * load it.  The framing of the stream is in libneon_native.
  */
 #ifndef NEON_WALDEC_H
 #define NEON_WALDEC_H
@@ -78,22 +78,5 @@ extern const char *waldec_error(const WalDec *dec);
 extern int	waldec_pg_version_num(void);
 extern void waldec_restore_pages(const uint8_t *blob, const RecRow *records, const RefRow *refs, size_t count, uint8_t *pages,
 								 bool *restored);
-
-extern WalStream *walscan_new(uint64_t start_lsn, uint32_t segment_size);
-extern void walscan_free(WalStream *stream);
-extern int	walscan_feed(WalStream *stream, const uint8_t *data, size_t len);
-extern const char *walscan_error(const WalStream *stream);
-
-struct neon_buffer
-{
-	uint64_t	address;
-	uint64_t	size;
-};
-
-extern bool neon_gather_from(const struct neon_buffer *buffers, size_t buffer_count, const uint64_t *buffer, const uint64_t *offset,
-							 const uint32_t *length, size_t count, uint8_t *out);
-extern void neon_gather(const uint64_t *address, const uint32_t *length, size_t count, uint8_t *out);
-extern int64_t neon_number_pairs(const uint64_t *high, const uint64_t *low, size_t count, int64_t *number, int64_t *first);
-extern bool neon_order_rows(const uint64_t *high, const uint64_t *low, const uint64_t *lsn, size_t count, int64_t *order);
 
 #endif

@@ -1,4 +1,4 @@
-"""Calls of the C code that handles the messages of commits (the lanes, postgres_ext/lane), without the event loop around it.
+"""Calls of the C code that handles the messages of commits (the lanes, neon_native/lane), without the event loop around it.
 
 The simulation hands it bytes and reads what it sent. Sockets take part only as the place where the C code of a proposer writes.
 All calls are synchronous, and what was written is read before the next one: nothing here depends on time.

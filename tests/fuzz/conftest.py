@@ -52,9 +52,9 @@ def fuzzers(tmp_path_factory: pytest.TempPathFactory) -> Path:
         pytest.skip("no C compiler")
     out = tmp_path_factory.mktemp("fuzzers")
     built = subprocess.run(
-        ["make", "-C", REPOSITORY / "postgres_ext", "sanitize", f"PG_CONFIG={bin_dir() / 'pg_config'}", f"OUT={out}"],
+        ["make", "-j2", "-C", REPOSITORY / "tests/fuzz", f"PG_CONFIG={bin_dir() / 'pg_config'}", f"OUT={out}"],
         capture_output=True,
         text=True,
     )
     assert built.returncode == 0, built.stderr
-    return out / "fuzz"
+    return out

@@ -6,8 +6,8 @@
  * written out of bounds (the sanitizers see to that), every row must describe
  * bytes that are there, and cutting the stream differently must change nothing.
  *
- * As a libFuzzer target: `make -C postgres_ext fuzz`.  With its own mutations,
- * bounded and repeatable, for the tests: `make -C postgres_ext sanitize`, then
+ * As a libFuzzer target: `make -C tests/fuzz fuzz`.  With its own mutations,
+ * bounded and repeatable, for the tests: `make -C tests/fuzz`, then
  * waldec_fuzz SEED ITERATIONS CORPUS_FILE...
  */
 #include <stdio.h>

@@ -11,7 +11,7 @@ from neon_services.lanes.structures import bind
 from simulation.consensus.lane_calls import CommitCode
 from simulation.consensus.world import Kinds
 
-SOURCES = Path(__file__).parents[2] / "postgres_ext"
+SOURCES = Path(__file__).parents[2] / "neon_native"
 CHANGED = SOURCES / "lane" / "proposer_lane.c"
 
 
@@ -82,8 +82,9 @@ def library_with(name: str) -> ctypes.CDLL:
         changed, built = Path(directory) / CHANGED.name, Path(directory) / "library.so"
         changed.write_text(source.replace(change.old, change.new))
         others = [path for path in CHANGED.parent.glob("*.c") if path != CHANGED]
-        others += [SOURCES / "waldec" / name for name in ("crc32c.c", "walscan.c", "walstream.c")]
-        options = ["-shared", "-fPIC", "-O1", "-std=gnu11", "-D_GNU_SOURCE", f"-I{SOURCES / 'lane'}", f"-I{SOURCES / 'waldec'}"]
+        others += SOURCES.glob("wal/*.c")
+        options = ["-shared", "-fPIC", "-O1", "-std=gnu11", "-D_GNU_SOURCE"]
+        options += [f"-I{SOURCES / folder}" for folder in (".", "lane", "wal")]
         subprocess.run(["cc", *options, "-o", built, changed, *others], check=True)
         return bind(ctypes.CDLL(str(built)))
 

@@ -102,14 +102,16 @@ class _Prefix:
 
     def compile_libraries(self, major: int) -> str:
         """The libraries for the image's exact Postgres build; their directory in the image."""
-        name = f"libraries-{digest(tree_digest(REPOSITORY / 'postgres_ext'), self._lowers[0].name)}"
+        sources = (tree_digest(REPOSITORY / folder) for folder in ("neon_native", "postgres_ext"))
+        name = f"libraries-{digest(*sources, self._lowers[0].name)}"
         with built_once(self.directory / name) as scratch:
             if scratch:
                 say(f"compiling the libraries for Postgres {major}")
                 scratch.mkdir()
                 variables = f"PG_CONFIG=/usr/lib/postgresql/{major}/bin/pg_config OUT=/mnt/pg{major} with_llvm=no"
-                make = f"make -s -j{os.cpu_count()} -C {_CLONE}/postgres_ext {variables}"
-                in_chroot(self._lowers, self.upper, make, {REPOSITORY: _CLONE, scratch: "/mnt"})
+                make = f"make -s -j{os.cpu_count()} -C {_CLONE}"
+                script = f"{make}/neon_native OUT=/mnt/native && {make}/postgres_ext {variables}"
+                in_chroot(self._lowers, self.upper, script, {REPOSITORY: _CLONE, scratch: "/mnt"})
         return f"{PREFIX}/{name}"
 
 

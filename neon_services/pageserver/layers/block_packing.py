@@ -1,14 +1,14 @@
-"""Compression and checksums of many data blocks of a layer file in one C call (postgres_ext/pageserver/blocks.h)."""
+"""Compression and checksums of many data blocks of a layer file in one C call (neon_native/pageserver/blocks.h)."""
 
 from ctypes import c_bool, c_size_t, c_void_p
 from dataclasses import dataclass
 
 import numpy as np
 
-from neon_services.ground.libraries import bind_waldec
+from neon_services.ground.libraries import bind_native
 from neon_services.pageserver.layers.values import U8Array, U32Array
 
-_library = bind_waldec(
+_library = bind_native(
     neon_pack_blocks=(c_size_t, c_void_p, c_void_p, c_size_t, c_bool, c_void_p),
     neon_checksum_blocks=(None, c_void_p, c_void_p, c_void_p, c_size_t),
 )

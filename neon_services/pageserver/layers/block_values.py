@@ -3,12 +3,11 @@
 Invariant: nothing of a block that fails its checksum is taken for a value.
 """
 
-import ctypes
-import functools
+from ctypes import c_size_t, c_void_p
 
 import numpy as np
 
-from neon_services.ground.libraries import load_any_waldec
+from neon_services.ground.libraries import bind_native
 
 #: ``struct neon_value`` of blocks.h.
 VALUE_DTYPE = np.dtype(
@@ -28,13 +27,7 @@ PLACE_DTYPE = np.dtype(
     [("offset", np.uint64), ("number", np.uint32), ("stored", np.uint32), ("crc", np.uint32), ("pad", np.uint32)]
 )
 
-
-@functools.cache
-def _library() -> ctypes.CDLL:
-    library = load_any_waldec()
-    library.neon_copy_values.restype = ctypes.c_size_t
-    library.neon_copy_values.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
-    return library
+_library = bind_native(neon_copy_values=(c_size_t, c_void_p, c_size_t))
 
 
 def copy_values(values: np.ndarray) -> int | None:

@@ -1,7 +1,7 @@
 """Reads across a major upgrade. An era is the part of a timeline's inherited history that one older major has written.
 
 Invariant: a WAL record is applied only by the major that wrote it. The page formats are the same, so the next major continues
-from the finished page. postgres_ext/pageserver/reader.c does the same for threads.
+from the finished page. neon_native/pageserver/reader.c does the same for threads.
 """
 
 from bisect import bisect_right

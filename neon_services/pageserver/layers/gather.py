@@ -5,10 +5,10 @@ from ctypes import c_bool, c_size_t, c_void_p
 
 import numpy as np
 
-from neon_services.ground.libraries import bind_waldec
+from neon_services.ground.libraries import bind_native
 from neon_services.pageserver.layers.values import IndexArray, U8Array, U32Array, U64Array
 
-_library = bind_waldec(neon_gather_from=(c_bool, c_void_p, c_size_t, c_void_p, c_void_p, c_void_p, c_size_t, c_void_p))
+_library = bind_native(neon_gather_from=(c_bool, c_void_p, c_size_t, c_void_p, c_void_p, c_void_p, c_size_t, c_void_p))
 
 
 class Buffers:

@@ -1,4 +1,4 @@
-"""The index by which threads search an in-memory layer (postgres_ext/pageserver/memory_index.h)."""
+"""The index by which threads search an in-memory layer (neon_native/pageserver/memory_index.h)."""
 
 import ctypes
 import weakref
@@ -7,14 +7,14 @@ from ctypes import c_uint64, c_void_p
 
 import numpy as np
 
-from neon_services.ground.libraries import bind_waldec
+from neon_services.ground.libraries import bind_native
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.values import U8Array
 
 ROW_BYTES = 24  #: of memory, when about every second row has a new key
 
 
-_library = bind_waldec(
+_library = bind_native(
     memory_index_new=(c_void_p, c_uint64),
     memory_index_free=(None, c_void_p),
     memory_index_extend=(None, c_void_p, c_void_p, c_uint64),

@@ -1,4 +1,4 @@
-"""Pointers that threads in C follow while the event loop replaces them (postgres_ext/pageserver/epochs.h).
+"""Pointers that threads in C follow while the event loop replaces them (neon_native/pageserver/epochs.h).
 
 Python owns the memory behind them. Invariant: what a pointer led to stays alive until every thread that was reading when the
 pointer changed has finished that read.
@@ -8,14 +8,14 @@ import asyncio
 import ctypes
 from ctypes import c_uint64, c_void_p
 
-from neon_services.ground.libraries import bind_waldec
+from neon_services.ground.libraries import bind_native
 
 _SWEEP_S = 0.01
 
 _retired: list[tuple[int, object]] = []  # each with the epoch from which no thread can reach it
 
 
-_library = bind_waldec(
+_library = bind_native(
     epoch_publish=(c_uint64, c_void_p, c_uint64),
     epoch_oldest=(c_uint64,),
 )

@@ -1,13 +1,13 @@
-"""Sorting and deduplication of rows in C, without the GIL (postgres_ext/pageserver/row_order.c)."""
+"""Sorting and deduplication of rows in C, without the GIL (neon_native/pageserver/row_order.c)."""
 
 from ctypes import c_bool, c_int64, c_size_t, c_void_p
 
 import numpy as np
 
-from neon_services.ground.libraries import bind_waldec
+from neon_services.ground.libraries import bind_native
 from neon_services.pageserver.layers.values import IndexArray, U64Array
 
-_library = bind_waldec(
+_library = bind_native(
     neon_number_pairs=(c_int64, c_void_p, c_void_p, c_size_t, c_void_p, c_void_p),
     neon_order_rows=(c_bool, c_void_p, c_void_p, c_void_p, c_size_t, c_void_p),
 )

@@ -1,4 +1,4 @@
-"""A layer file as threads in C see it (``LayerSlot`` and ``LayerFile`` in postgres_ext/pageserver)."""
+"""A layer file as threads in C see it (``LayerSlot`` and ``LayerFile`` in neon_native/pageserver)."""
 
 import ctypes
 

@@ -7,7 +7,7 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 from ctypes import c_uint64, c_void_p
 
-from neon_services.ground.libraries import bind_waldec
+from neon_services.ground.libraries import bind_native
 from neon_services.pageserver.layers.published import fields
 from neon_services.pageserver.layers.shared_file import SharedFile
 from neon_services.wal.redo_for_threads import ThreadRedoPools
@@ -18,12 +18,12 @@ _COMPACTION_NICENESS = 10
 
 
 class CacheStatistics(ctypes.Structure):
-    """As in postgres_ext/pageserver/cache.h."""
+    """As in neon_native/pageserver/cache.h."""
 
     _fields_ = fields("bytes hits misses")
 
 
-_library = bind_waldec(
+_library = bind_native(
     cache_new=(c_void_p, c_uint64),
     cache_free=(None, c_void_p),
     cache_add_statistics=(None, c_void_p, c_void_p),

@@ -1,4 +1,4 @@
-"""The layers of a timeline at one moment, as the ``View`` of postgres_ext/pageserver/search.h.
+"""The layers of a timeline at one moment, as the ``View`` of neon_native/pageserver/search.h.
 
 Invariant: a view stays right for as long as it has the open layer, whatever is flushed, compacted or collected meanwhile. It
 keeps its layers alive, and has the cutoff and the leases that go with them.

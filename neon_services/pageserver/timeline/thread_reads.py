@@ -1,4 +1,4 @@
-"""Reads of a timeline's pages in C, in threads and without the GIL (postgres_ext/pageserver/reader.h).
+"""Reads of a timeline's pages in C, in threads and without the GIL (neon_native/pageserver/reader.h).
 
 Invariants: the timeline publishes a view that has its open layer before it publishes an LSN in that layer. A page that is read
 here is the one that ``Timeline.read_pages`` gives; the caller asks that for the pages which are left.
@@ -18,7 +18,7 @@ import numpy as np
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TenantId
-from neon_services.ground.libraries import bind_waldec
+from neon_services.ground.libraries import bind_native
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver import keys
 from neon_services.pageserver.keys import PAGE_SIZE, SIZE_BLOCK, RelTag
@@ -50,7 +50,7 @@ class _Obstacles(ctypes.Structure):
     _fields_ = fields("closed no_helper")
 
 
-_library = bind_waldec(
+_library = bind_native(
     timeline_read=(None, c_void_p, c_void_p, c_size_t, c_bool, c_void_p, c_void_p),
     timeline_read_values=(None, c_void_p, c_void_p, c_size_t, c_uint64, c_void_p, c_size_t, c_void_p),
     timeline_remember=(None, c_void_p, c_void_p, c_uint64),

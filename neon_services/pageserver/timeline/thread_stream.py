@@ -1,4 +1,4 @@
-"""One stretch of a pagestream that a thread answers in C (postgres_ext/pageserver/pagestream.h)."""
+"""One stretch of a pagestream that a thread answers in C (neon_native/pageserver/pagestream.h)."""
 
 import ctypes
 import socket
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from ctypes import c_int, c_int64, c_size_t, c_void_p
 
 from neon_services.ground.errors import NeonError
-from neon_services.ground.libraries import bind_waldec
+from neon_services.ground.libraries import bind_native
 from neon_services.pageserver.timeline.thread_reads import ThreadReads
 
 INPUT_BYTES = 16 * 1024
@@ -23,7 +23,7 @@ class _Statistics(ctypes.Structure):
     )
 
 
-_library = bind_waldec(pagestream_serve=(c_int64, c_void_p, c_int, c_int, c_int, c_void_p, c_size_t, c_void_p, c_void_p))
+_library = bind_native(pagestream_serve=(c_int64, c_void_p, c_int, c_int, c_int, c_void_p, c_size_t, c_void_p, c_void_p))
 
 
 class ThreadStream:

@@ -1,4 +1,4 @@
-"""Sessions whose bytes a thread copies without Python (postgres_ext/proxy/relay.c): those whose TLS ends at the compute.
+"""Sessions whose bytes a thread copies without Python (neon_native/proxy/relay.c): those whose TLS ends at the compute.
 
 Invariant: the two sockets of a session are closed only after the thread has said that it is done with them.
 """
@@ -12,25 +12,20 @@ import socket
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from ctypes import c_int, c_uint64, c_void_p
 
-from neon_services.ground.errors import ConfigError
-from neon_services.ground.libraries import load_any_waldec
+from neon_services.ground.libraries import bind_native
 from neon_services.proxy.relay import Opening
 
-
-@functools.cache
-def _library() -> ctypes.CDLL:
-    lib = load_any_waldec()
-    if not hasattr(lib, "copier_new"):
-        raise ConfigError(f"{lib._name} cannot copy sessions: it is older than this proxy; build or install it again")
-    copier, number = ctypes.c_void_p, ctypes.c_int
-    lib.copier_new.restype, lib.copier_new.argtypes = copier, [number]
-    lib.copier_ended_fd.argtypes = lib.copier_run.argtypes = [copier]
-    lib.copier_add.argtypes = [copier, ctypes.c_uint64, number, number]
-    lib.copier_next_ended.argtypes = [copier, ctypes.POINTER(ctypes.c_uint64)]
-    lib.copier_stop.restype, lib.copier_stop.argtypes = None, [copier]
-    lib.copier_free.restype, lib.copier_free.argtypes = None, [copier]
-    return lib
+_library = bind_native(
+    copier_new=(c_void_p, c_int),
+    copier_ended_fd=(c_int, c_void_p),
+    copier_run=(c_int, c_void_p),
+    copier_add=(c_int, c_void_p, c_uint64, c_int, c_int),
+    copier_next_ended=(c_int, c_void_p, c_void_p),
+    copier_stop=(None, c_void_p),
+    copier_free=(None, c_void_p),
+)
 
 
 class Copying:

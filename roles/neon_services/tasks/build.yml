@@ -11,13 +11,24 @@
   vars:
     ansible_python_interpreter: "{{ ansible_playbook_python }}"
 
-# Libraries for a server build whose headers this machine does not have. The first host that needs them compiles them for all.
+# Libraries for which this machine lacks the platform, a compiler or the headers. The first host that needs them compiles them for all.
+- name: Update the apt cache of a host without Postgres that has to compile
+  ansible.builtin.apt:
+    update_cache: true
+    cache_valid_time: 3600
+    lock_timeout: 300
+  changed_when: false
+  when:
+    - postgres_builds is not defined and not ansible_check_mode
+    - __neon_services_built.artifacts | neon_artifacts_to_compile(inventory_hostname, ansible_play_batch, hostvars) | length > 0
+  any_errors_fatal: true
+
 - name: Compile the missing libraries on a host that needs them
   neon_libraries:
     project: "{{ neon_services_project }}"
     archive: "{{ item.archive }}"
-    postgres_major: "{{ item.postgres_major }}"
-    postgres_version: "{{ item.postgres_version }}"
+    postgres_major: "{{ item.postgres_major | default(omit, true) }}"
+    postgres_version: "{{ item.postgres_version | default(omit, true) }}"
   loop: "{{ __neon_services_built.artifacts | neon_artifacts_to_compile(inventory_hostname, ansible_play_batch, hostvars) }}"
   loop_control:
     label: "{{ item.name }}"

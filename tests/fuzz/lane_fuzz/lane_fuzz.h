@@ -8,7 +8,6 @@
 
 #include "append_lane.h"
 #include "proposer_lane.h"
-#include "waldec.h"
 
 #define GENERATION 7
 #define TERM 5

@@ -196,6 +196,7 @@ def built_with(cluster, changes):
     directory = Path(tempfile.mkdtemp(dir=cluster.base))
     directory.chmod(0o755)
     shutil.copytree(LIBRARIES / f"pg{cluster.major}", directory / f"pg{cluster.major}", ignore=shutil.ignore_patterns("neon.*"))
+    (directory / "native").symlink_to(LIBRARIES / "native")
     sources = shutil.copytree(REPOSITORY / "postgres_ext/neon", directory / "neon")
     for name, old, new in changes:
         text = (sources / name).read_text()

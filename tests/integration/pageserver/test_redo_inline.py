@@ -139,9 +139,9 @@ async def test_no_damage_gives_another_page_than_postgres(replay):
 
 
 def test_sanitizers_find_nothing(replay, tmp_path):
-    fuzzer, inputs = tmp_path / "fuzz/inline_redo_fuzz", 300_000
+    fuzzer, inputs = tmp_path / "inline_redo_fuzz", 300_000
     options = [f"PG_CONFIG={bin_dir(replay.major) / 'pg_config'}", f"OUT={tmp_path}"]
-    subprocess.run(["make", "-s", "-C", REPOSITORY / "postgres_ext", *options, fuzzer], check=True)
+    subprocess.run(["make", "-s", "-C", REPOSITORY / "tests/fuzz", *options, fuzzer], check=True)
     corpus = b"".join(encode_requests(replay.requests))
     fuzzed = subprocess.run([fuzzer, str(seeds.current()), str(inputs)], input=corpus, capture_output=True, timeout=300)
     assert fuzzed.returncode == 0, fuzzed.stderr.decode()[-5000:]

@@ -89,18 +89,21 @@ def test_hosts_of_one_platform_share_and_get_their_own(load: Callable[[str], Mod
     assert [(item["kind"], item["suite"]) for item in wanted] == [
         ("dependencies", "bookworm"),
         ("release", "bookworm"),
+        ("native", "bookworm"),
         ("libraries", "bookworm"),
         ("dependencies", "trixie"),
         ("release", "trixie"),
+        ("native", "trixie"),
         ("libraries", "trixie"),
     ]
     built = [{**item, "name": f"{item['kind']}-{item['suite']}", "archive": "x"} for item in wanted]
     assert [entry["dest"] for entry in artifacts.install_list(built, hostvars["c"])] == [
         "/opt/neon/dependencies-trixie",
         "/opt/neon/release-trixie",
+        "/opt/neon/release-trixie/postgres/native",
         "/opt/neon/release-trixie/postgres/pg17-17.6-0",
     ]
-    assert artifacts.install_list(built, hostvars["b"])[2]["link"] == "/usr/lib/neon/pg15"
+    assert artifacts.install_list(built, hostvars["b"])[3]["link"] == "/usr/lib/neon/pg15"
     assert artifacts.mine(built, hostvars["a"])[-1]["name"] == "libraries-bookworm"
 
 
@@ -160,6 +163,19 @@ def test_one_host_compiles_what_the_control_node_cannot(load: Callable[[str], Mo
     assert compiled == {"broker": [], "a": ["17.6-0"], "b": ["17.7-0"], "c": []}
     there = [{**item, "missing": False} for item in built]
     assert not any(artifacts.to_compile(there, host, hostvars, hostvars) for host in hostvars)
+
+
+def test_every_platform_gets_the_services_library_from_one_host(load: Callable[[str], ModuleType]) -> None:
+    artifacts = load("filter_plugins/neon_artifacts.py")
+    hostvars = {
+        "safekeeper": {"ansible_facts": facts("trixie", "3.13.5")},
+        "pageserver": {"ansible_facts": facts("trixie", "3.13.5"), "postgres_builds": [{"major": 17, "version": "17.6-0"}]},
+        "without Postgres": {"ansible_facts": facts("bookworm", "3.11.2")},
+        "another": {"ansible_facts": facts("bookworm", "3.11.2")},
+    }
+    built = [{**item, "missing": item["kind"] == "native"} for item in artifacts.wanted(hostvars, hostvars)]
+    compiled = {host: [item["suite"] for item in artifacts.to_compile(built, host, hostvars, hostvars)] for host in hostvars}
+    assert compiled == {"safekeeper": [], "pageserver": ["trixie"], "without Postgres": ["bookworm"], "another": []}
 
 
 def test_libraries_are_compiled_here_only_with_the_headers_of_that_build(

@@ -113,7 +113,7 @@ def test_what_ran_before_runs_again_when_the_new_does_not(
 @pytest.fixture
 def copy(tmp_path: Path) -> Path:
     ignored = shutil.ignore_patterns("__pycache__")
-    for folder in ("neon_services", "postgres_ext"):
+    for folder in ("neon_services", "neon_native", "postgres_ext"):
         shutil.copytree(ROOT / folder, tmp_path / folder, ignore=ignored)
     return tmp_path
 
@@ -129,7 +129,7 @@ def copy(tmp_path: Path) -> Path:
         ("neon_services/ground/process.py", {"storage_broker", "safekeeper", "pageserver", "compute"}),
         ("postgres_ext/neon/neon.c", {"compute"}),
         ("postgres_ext/redo/pages.c", {"pageserver"}),
-        ("postgres_ext/lane/lane.h", {"safekeeper", "pageserver", "compute"}),
+        ("neon_native/lane/lane.h", {"safekeeper", "pageserver", "compute"}),
         ("neon_services/local/cluster.py", set()),
         ("postgres_ext/neon/.DS_Store", set()),  # from looking into the directory on a Mac
     ],
@@ -151,7 +151,7 @@ def test_what_a_change_restarts(sources: ModuleType, copy: Path, changed: str, r
 def test_the_table_of_libraries_names_files_that_are_there(sources: ModuleType) -> None:
     for file, folders in sources.C_SOURCES.items():
         assert (ROOT / file).is_file(), file
-        assert all((ROOT / "postgres_ext" / folder).is_dir() for folder in folders)
+        assert all((ROOT / folder).is_dir() for folder in folders)
 
 
 # -- whether the other safekeepers can do without one

@@ -10,7 +10,7 @@ from neon_services.ground.postgres_majors import COMPUTE_MAJORS, MAJORS, postgre
 
 HEADERS = Path("/usr/include/postgresql")
 INSTALLED = [major for major in MAJORS if (HEADERS / str(major) / "server").is_dir()]
-WALSTREAM = Path(__file__).parents[3] / "postgres_ext/waldec/walstream.c"
+WALSTREAM = Path(__file__).parents[3] / "neon_native/wal/walstream.c"
 
 
 def defined(path: Path, name: str) -> int:

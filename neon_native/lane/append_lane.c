@@ -14,7 +14,6 @@
 #include <unistd.h>
 
 #include "append_lane.h"
-#include "waldec.h"
 
 #define MOST_PIECES 512
 

@@ -4,7 +4,6 @@
  */
 #include <stdlib.h>
 
-#include "waldec.h"
 #include "walstream.h"
 
 static int

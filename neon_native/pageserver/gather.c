@@ -4,7 +4,7 @@
  * A pageserver sorts millions of values into layer files; this is the copying,
  * done while Python threads go on.
  */
-#include "waldec.h"
+#include "rows.h"
 
 #include <string.h>
 

@@ -4,7 +4,7 @@
  * Most keys have many rows, and those arrive in LSN order.  So only the distinct
  * keys are compared; the rows are hashed and counted.
  */
-#include "waldec.h"
+#include "rows.h"
 
 #include <stdlib.h>
 

@@ -85,4 +85,10 @@ extern void walstream_start(WalStream *stream, uint64_t lsn);
 extern int	walstream_feed(WalStream *stream, const uint8_t *data, size_t len);
 extern int	walstream_fail(WalStream *stream, WalStop stop, const char *what, uint64_t lsn);
 
+/* The scanner, walscan.c: a stream that only follows where records end. */
+extern WalStream *walscan_new(uint64_t start_lsn, uint32_t segment_size);
+extern void walscan_free(WalStream *stream);
+extern int	walscan_feed(WalStream *stream, const uint8_t *data, size_t len);
+extern const char *walscan_error(const WalStream *stream);
+
 #endif
