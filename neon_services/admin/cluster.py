@@ -115,6 +115,11 @@ class Cluster:
             return [_tenant(found) for found in self.control("GET", "/control/v1/project") if not found["purging"]]
         return [tenant for node in self.nodes(PAGESERVER) for tenant in self._tenants_of(node)]
 
+    def waiting_failovers(self) -> list[str]:
+        """Why this control plane has not moved work from unreachable nodes. One of an earlier release does not say."""
+        waits = self.control_plane and self.client.find(Scope.ADMIN, self.control_plane, "/control/v1/failover")
+        return [f"{wait['subject']} waits for its failover: {wait['reason']}" for wait in waits or ()]
+
     def attached_to(self, pageserver: Node) -> list[str]:
         """The ids of the tenants that a pageserver serves."""
         locations = self.client.call(Scope.PAGESERVER_API, "GET", pageserver.http, "/v1/location_config", timeout_s=10)

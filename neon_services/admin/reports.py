@@ -66,7 +66,7 @@ def status(cluster: Cluster) -> Result:
     # Without a control plane only the pageservers know their tenants.
     known = cluster.control_plane or all(found for node, found in health.items() if node.kind == PAGESERVER)
     tenants = cluster.tenants() if known else []
-    problems += _missing(tenants, health)
+    problems += _missing(tenants, health) + cluster.waiting_failovers()
     rows = [
         {
             "kind": kind,

@@ -14,6 +14,7 @@ import socket
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
@@ -88,6 +89,40 @@ class _Failure:
     error: NeonError
 
 
+class _State(Enum):
+    """Of an endpoint, as the holder of its lock sees it: a start is over before the lock is released."""
+
+    SUSPENDED = auto()  #: it has no compute
+    SERVING = auto()  #: its compute accepts connections
+    ENDING = auto()  #: its compute has failed or was asked to stop, and has not been cleared away yet
+
+
+class _Change(Enum):
+    """What a request means for a compute that serves."""
+
+    REFUSE = auto()  #: it was made before a failover, and would revert that
+    PROMOTE = auto()  #: the standby becomes the primary
+    RESTART = auto()  #: a running Postgres cannot take the configuration
+    IGNORE = auto()  #: the compute has a newer configuration
+    RESIZE = auto()  #: the shared buffers do not fit the new size, which needs a restart too
+    CONFIGURE = auto()  #: the compute takes the configuration while it runs
+
+
+def _change_for(wanted: Wanted, running: EndpointFile) -> _Change:
+    """The first that applies."""
+    if wanted.reverts_failover(running.wanted):
+        return _Change.REFUSE
+    if wanted.promotes(running.wanted):
+        return _Change.PROMOTE
+    if wanted.needs_restart(running.wanted):
+        return _Change.RESTART
+    if wanted.is_outdated(running.wanted):
+        return _Change.IGNORE
+    if outgrows(running.start_settings, wanted.compute_units):
+        return _Change.RESIZE
+    return _Change.CONFIGURE
+
+
 class Endpoint:
     """An endpoint, known to this host once it has a file."""
 
@@ -139,37 +174,18 @@ class Endpoint:
             self._watch(compute)
 
     async def wake(self, wanted: Wanted) -> dict[str, Any]:
-        """Let it run like this. Returns when it accepts connections. Raises ComputeFailed, ConfigError."""
+        """Let it run like this. Returns when it accepts connections. Raises ApiError, ComputeFailed, ConfigError."""
         asked_at = self._used_at = time.time()
         async with self._lock:
-            cold = False
-            if self._fence.exists() and wanted.configuration_version < int(self._fence.read_text()):
-                raise ApiError(423, f"the branch of endpoint {self.id} was to be upgraded since this request was made")
-            if self._compute is not None and self._compute.serves and self.file is not None:
-                if wanted.reverts_failover(self.file.wanted):
-                    raise ApiError(409, f"endpoint {self.id} has failed over since this request was made")
-                if wanted.promotes(self.file.wanted):
-                    await self._promote(self._compute, wanted)
-                elif wanted.needs_restart(self.file.wanted):
-                    log.info("%s: the new configuration needs a restart", self.id)
-                    if wanted.is_standby:  # it is fenced, or about to be: a clean stop would wait in vain
-                        self._compute.abort()
-                    await self._stop()
-                elif wanted.is_outdated(self.file.wanted):
-                    pass
-                elif outgrows(self.file.start_settings, wanted.compute_units):
-                    log.info("%s: its shared buffers do not fit its new size, which needs a restart", self.id)
-                    await self._stop()
-                else:
-                    await self._configure(self._compute, wanted)
-            if self._compute is None or not self._compute.serves:
-                failure = self._failure
-                if failure is not None and failure.at >= asked_at and failure.wanted == wanted:
-                    raise failure.error  # it was tried since
-                await self._stop()
+            self._refuse_if_fenced(wanted)
+            if self._state is _State.SERVING:
+                await self._change(wanted)  # this may stop the compute
+            cold = self._state is not _State.SERVING
+            if cold:
+                self._repeat_failure(wanted, since=asked_at)
+                await self._stop()  # waits for one that is ending
                 with self._place.precedence.taken() if self._place.precedence else contextlib.nullcontext():
                     await self._start(wanted)
-                cold = True
             assert self._compute is not None
             if cold and wanted.change_ids:
                 await self._compute.ask_outcomes()
@@ -218,7 +234,13 @@ class Endpoint:
     @property
     def serves(self) -> bool:
         """Whether it runs."""
-        return self._compute is not None and self._compute.serves
+        return self._state is _State.SERVING
+
+    @property
+    def _state(self) -> _State:
+        if self._compute is None:
+            return _State.SUSPENDED
+        return _State.SERVING if self._compute.serves else _State.ENDING
 
     async def schema(self, database: str) -> str:
         """The schema of a database. Raises ApiError."""
@@ -317,6 +339,38 @@ class Endpoint:
             self._compute.abort()
 
     # -- with the lock
+
+    def _refuse_if_fenced(self, wanted: Wanted) -> None:
+        if self._fence.exists() and wanted.configuration_version < int(self._fence.read_text()):
+            raise ApiError(423, f"the branch of endpoint {self.id} was to be upgraded since this request was made")
+
+    def _repeat_failure(self, wanted: Wanted, *, since: float) -> None:
+        """Requests that queued behind a failed start of the same configuration share its error."""
+        failure = self._failure
+        if failure is not None and failure.at >= since and failure.wanted == wanted:
+            raise failure.error
+
+    async def _change(self, wanted: Wanted) -> None:
+        """Apply a request to the compute that serves, or stop that so that a start applies it."""
+        compute = self._compute
+        assert compute is not None and self.file is not None
+        match _change_for(wanted, self.file):
+            case _Change.REFUSE:
+                raise ApiError(409, f"endpoint {self.id} has failed over since this request was made")
+            case _Change.PROMOTE:
+                await self._promote(compute, wanted)
+            case _Change.RESTART:
+                log.info("%s: the new configuration needs a restart", self.id)
+                if wanted.is_standby:  # it is fenced, or about to be: a clean stop would wait in vain
+                    compute.abort()
+                await self._stop()
+            case _Change.RESIZE:
+                log.info("%s: its shared buffers do not fit its new size, which needs a restart", self.id)
+                await self._stop()
+            case _Change.CONFIGURE:
+                await self._configure(compute, wanted)
+            case _Change.IGNORE:
+                pass
 
     def _forget(self) -> None:
         self._drop_cache()

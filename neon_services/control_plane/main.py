@@ -179,10 +179,11 @@ async def _run(arguments: argparse.Namespace) -> int:
     services = Services(control_log, nodes, timelines, computes, reconciler, seal, front, limits, arguments.preload_libraries)
     await services.usage.load(storage)
     audit_log = AuditLog(storage)
-    server: web.AppRunner = await serve(make_server(services, keys, audit_log), host, port)
+    failover = Failover(control_log, probes, computes, reconciler)
+    server: web.AppRunner = await serve(make_server(services, keys, audit_log, failover), host, port)
     work = [supervise("reconciling", reconciler.run), supervise("noting of commits", partial(keep_notes, storage, watch))]
     work += [supervise("writing the audit log", audit_log.keep_writing), supervise("audit retention", audit_log.keep_pruning)]
-    work.append(supervise("failover", Failover(control_log, probes, computes, reconciler).run))
+    work.append(supervise("failover", failover.run))
     work.append(supervise("noting of running endpoints", partial(keep_running, storage, probes)))
     work.append(supervise("secondaries", Secondaries(control_log, nodes, watch, enabled=not arguments.no_secondaries).run))
     work.append(supervise("polling of usage", partial(services.usage.keep_polling, control_log, nodes)))

@@ -31,6 +31,7 @@ from neon_services.control_plane.console.files import console_routes
 from neon_services.control_plane.import_api import ImportApi
 from neon_services.control_plane.node_api import NodeApi
 from neon_services.control_plane.proxy_api import ProxyApi
+from neon_services.control_plane.reconcile.failover import Failover
 from neon_services.control_plane.reconcile.recovery import Recovery
 from neon_services.control_plane.state.audit_log import AuditLog
 from neon_services.control_plane.state.model import Refused
@@ -77,7 +78,9 @@ def public_application(services: Services, audit_log: AuditLog | None = None) ->
     return application
 
 
-def make_server(services: Services, keys: KeyRing | None, audit_log: AuditLog | None = None) -> web.Application:
+def make_server(
+    services: Services, keys: KeyRing | None, audit_log: AuditLog | None = None, failover: Failover | None = None
+) -> web.Application:
     """Everything on one port. Without keys nobody asks services for tokens."""
     application = make_application()
     application.middlewares.append(_check_tokens(keys))
@@ -99,7 +102,12 @@ def make_server(services: Services, keys: KeyRing | None, audit_log: AuditLog | 
     async def status(_: web.Request) -> web.Response:
         return json_response({"decisions": services.log.number})
 
+    async def waiting_failovers(_: web.Request) -> web.Response:
+        waits = {} if failover is None else failover.waits
+        return json_response([{"subject": subject, "reason": reason} for subject, reason in waits.items()])
+
     application.router.add_get("/status", status)
+    application.router.add_get("/control/v1/failover", waiting_failovers)
     return application
 
 

@@ -116,7 +116,7 @@ def detaches_before_computes_know(*_: object) -> bool:
     return False
 
 
-@_replaces((plans, "_put_right"), within=200)
+@_replaces((plans, "_corrections"), within=200)
 def trusts_the_log(*_: object) -> Iterator[Step]:
     """Takes for granted that nodes still have what they were told once."""
     yield from ()

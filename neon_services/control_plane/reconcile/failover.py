@@ -9,7 +9,8 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from enum import Enum
 from functools import partial
 
 from neon_services.control_plane.nodes.client import NodeError
@@ -29,6 +30,17 @@ _RENEW_S = STANDBY_LIFE_S / 6
 _SHUTDOWN_S = 5.0
 
 
+class Wait(Enum):
+    """Why work stays on an unreachable node. The texts are for the log and for ``neon-admin status``."""
+
+    NO_HOST = "no other compute host answers"
+    NO_ROOM = "no other compute host has its Postgres major, takes endpoints and has room"
+    NO_STANDBY = "it has no running standby, so its host gets more time to return"
+    PAGESERVER_DOWN = "its pageserver is unreachable too, and a start would wait for that"
+    NO_PAGESERVER = "no other pageserver answers and takes tenants"
+    STATIC_COMPUTE = "a static compute depends on its pageserver"
+
+
 class Failover:
     """One for the control plane."""
 
@@ -39,6 +51,8 @@ class Failover:
         self._unstarted: list[tuple[str, str]] = []
         self._renewed: dict[str, tuple[float, Project]] = {}  # by endpoint: when its standby was last told, and what
         self._seen_running_at: dict[str, float] = {}  # of endpoints that have a standby
+        #: Why each failover that is due has not happened, by "endpoint ID" or "project ID", as of the last round.
+        self.waits: dict[str, str] = {}
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -46,15 +60,24 @@ class Failover:
             moves, standbys = Jobs(work, at_once=16, retry_s=1), Jobs(work, at_once=4, retry_s=5)
             while True:
                 self._probes.send(self._log.state, work)
-                self._list_endpoints(self._log.state)
-                self._leave_pageservers(self._log.state, moves)  # first: the endpoints of the same machine need them
-                self._leave_hosts(self._log.state, moves)
-                self._retry_starts(self._log.state, moves)
+                self._move_work(self._log.state, moves)
                 self._keep_standbys(self._log.state, standbys)
                 await asyncio.sleep(PERIOD_S)
                 self._probes.count()
 
-    def _leave_pageservers(self, state: State, jobs: Jobs) -> None:
+    def _move_work(self, state: State, jobs: Jobs) -> None:
+        """Begin the failovers that are due, and report those that wait."""
+        self._list_endpoints(state)
+        waits = dict(self._leave_pageservers(state, jobs))  # first: the endpoints of the same machine need them
+        waits.update(self._leave_hosts(state, jobs))
+        waits.update(self._retry_starts(state, jobs))
+        for subject, reason in waits.items():
+            is_new = self.waits.get(subject) != reason
+            if is_new and reason != jobs.failure(f"failover of {subject}"):  # a job logs its own failure
+                log.warning("%s waits for its failover: %s", subject, reason)
+        self.waits = waits
+
+    def _leave_pageservers(self, state: State, jobs: Jobs) -> Iterator[tuple[str, str]]:
         nodes = self._probes.pageservers
         gone = frozenset(i for i, node in nodes.items() if node.down_s >= self._probes.patience.short_s)
         health = Health(gone, frozenset(), frozenset(i for i in state.pageservers if i not in nodes or not nodes[i].answers))
@@ -68,28 +91,55 @@ class Failover:
             for project_id in sorted(moved, key=lambda i: running.isdisjoint(self._log.state.projects[i].endpoints)):
                 jobs.begin(f"attaching project {project_id}", partial(self._reconciler.reconcile, project_id))
 
-        if gone and any(project.pageserver in gone for _, project in state.peek()) and choose_moves(state, health, time.time()):
+        stranded = {i: project for i, project in state.peek() if project.pageserver in gone} if gone else {}
+        moves = choose_moves(state, health, time.time()) if stranded else {}
+        if moves:
             jobs.begin("failover of pageservers", move)
+        for project_id, project in stranded.items():
+            if project_id not in moves:
+                yield f"project {project_id}", (Wait.STATIC_COMPUTE if project.fixed else Wait.NO_PAGESERVER).value
 
-    def _leave_hosts(self, state: State, jobs: Jobs) -> None:
-        hosts, patience = self._probes.hosts, self._probes.patience
-        lost = {name: host for name, host in hosts.items() if host.down_s >= patience.short_s}
-        may_run = any(host.ports or host.expected for host in lost.values()) or any(host.standbys for host in hosts.values())
-        if not lost or not (may_run or self._unstarted) or not any(host.answers for host in hosts.values()):
-            return
+    def _leave_hosts(self, state: State, jobs: Jobs) -> Iterator[tuple[str, str]]:
+        hosts = self._probes.hosts
+        lost = {name: host for name, host in hosts.items() if host.down_s >= self._probes.patience.short_s}
+        had_work = any(host.ports or host.expected for host in lost.values())
+        has_standbys = any(host.standbys for host in hosts.values())
+        if not lost or not (had_work or has_standbys or self._unstarted):
+            return  # a host can stay lost for days, and there may be many endpoints to go through
         for project_id, project, endpoint_id, endpoint in _endpoints(state):
             host = lost.get(endpoint.compute_host)
-            if host is None or endpoint.disabled:
+            if host is None or not self._should_run(endpoint_id, endpoint, host):
                 continue
-            standby, pageserver = hosts.get(endpoint.standby_host), self._probes.pageservers.get(project.pageserver)
-            is_ready = standby is not None and standby.answers and endpoint_id in standby.standbys
-            should_run = host.may_run(endpoint_id) or endpoint.start_until > time.time()
-            if not should_run and not (is_ready and self._ran_lately(endpoint_id, host)):
-                continue
-            # a start would wait for a pageserver that is about to be replaced
-            if (is_ready and (pageserver is None or pageserver.answers)) or host.down_s >= patience.long_s:
+            if wait := self._reason_to_wait(project, endpoint_id, endpoint, host):
+                yield f"endpoint {endpoint_id}", wait.value
+            else:
                 move = partial(self._fail_over, project_id, endpoint_id, endpoint.compute_host, host)
-                jobs.begin(f"failover of endpoint {endpoint_id}", move)
+                yield from _begin(jobs, f"endpoint {endpoint_id}", move)
+
+    def _should_run(self, endpoint_id: str, endpoint: Endpoint, host: Probed) -> bool:
+        """Whether an endpoint of this lost host needs a failover. A suspended one moves at its next connection instead."""
+        if endpoint.disabled:
+            return False
+        start_is_pending = endpoint.start_until > time.time()
+        ran_until_the_loss = self._has_ready_standby(endpoint_id, endpoint) and self._ran_lately(endpoint_id, host)
+        return host.may_run(endpoint_id) or start_is_pending or ran_until_the_loss
+
+    def _reason_to_wait(self, project: Project, endpoint_id: str, endpoint: Endpoint, host: Probed) -> Wait | None:
+        """None when the endpoint is to leave this lost host now."""
+        if not any(other.answers for other in self._probes.hosts.values()):
+            return Wait.NO_HOST
+        if host.down_s >= self._probes.patience.long_s:
+            return None
+        if not self._has_ready_standby(endpoint_id, endpoint):
+            return Wait.NO_STANDBY
+        pageserver = self._probes.pageservers.get(project.pageserver)
+        if pageserver is not None and not pageserver.answers:
+            return Wait.PAGESERVER_DOWN
+        return None
+
+    def _has_ready_standby(self, endpoint_id: str, endpoint: Endpoint) -> bool:
+        host = self._probes.hosts.get(endpoint.standby_host)
+        return host is not None and host.answers and endpoint_id in host.standbys
 
     def _ran_lately(self, endpoint_id: str, host: Probed) -> bool:
         """A host that shuts down stops its endpoints just before it falls silent. A standby survives a suspension, too."""
@@ -98,18 +148,21 @@ class Failover:
 
     async def _fail_over(self, project_id: str, endpoint_id: str, left: str, host: Probed) -> None:
         error = NodeError(f"unreachable for {host.down_s:g} s")
-        await self._computes.relocation.move_away(project_id, endpoint_id, left, error)
+        try:
+            await self._computes.relocation.move_away(project_id, endpoint_id, left, error)
+        except NodeError:  # the one above, whose text changes with each attempt and would be logged each time
+            raise NodeError(Wait.NO_ROOM.value) from None
         host.ports.pop(endpoint_id, None)
         host.expected.pop(endpoint_id, None)
         await self._start(project_id, endpoint_id)
 
-    def _retry_starts(self, state: State, jobs: Jobs) -> None:
+    def _retry_starts(self, state: State, jobs: Jobs) -> Iterator[tuple[str, str]]:
         """A start after a move can fail because the storage has lost nodes too, or end with its control plane."""
         for project_id, endpoint_id in self._unstarted:
             endpoint = state.projects[project_id].endpoints[endpoint_id]
             host = self._probes.hosts.get(endpoint.compute_host)
             if endpoint.start_until > time.time() and (host is None or host.answers):
-                jobs.begin(f"failover of endpoint {endpoint_id}", partial(self._retry, project_id, endpoint_id))
+                yield from _begin(jobs, f"endpoint {endpoint_id}", partial(self._retry, project_id, endpoint_id))
 
     async def _retry(self, project_id: str, endpoint_id: str) -> None:
         """A promotion on a pageserver that is about to be replaced would lose the standby's cache."""
@@ -151,9 +204,9 @@ class Failover:
         for project_id, endpoint_id in self._with_standby:
             project, what = state.projects[project_id], f"standby of endpoint {endpoint_id}"
             endpoint = project.endpoints[endpoint_id]
-            own, standby = hosts.get(endpoint.compute_host), hosts.get(endpoint.standby_host)
+            own = hosts.get(endpoint.compute_host)
             is_needed = own is not None and own.answers and endpoint_id in own.ports
-            is_there = standby is not None and standby.answers and endpoint_id in standby.standbys
+            is_there = self._has_ready_standby(endpoint_id, endpoint)
             if is_needed:
                 self._seen_running_at[endpoint_id] = now
             missing += not endpoint.standby_host or (is_needed and not is_there)
@@ -173,6 +226,13 @@ class Failover:
         endpoint = state.project(project_id).endpoint(endpoint_id)
         if (endpoint.moves, endpoint.standby_host) == (planned.moves, planned.standby_host) and planned.standby_host:
             await self._computes.keep_standby(state, project_id, endpoint_id)
+
+
+def _begin(jobs: Jobs, subject: str, job: Callable[[], Awaitable[None]]) -> Iterator[tuple[str, str]]:
+    """Begin a failover, and yield why the last attempt at it failed, if it did."""
+    jobs.begin(f"failover of {subject}", job)
+    if failure := jobs.failure(f"failover of {subject}"):
+        yield subject, failure
 
 
 def _endpoints(state: State) -> Iterator[tuple[str, Project, str, Endpoint]]:

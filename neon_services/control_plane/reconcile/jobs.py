@@ -26,13 +26,17 @@ class Jobs:
         self._work.create_task(self._run(what, job))
         return True
 
+    def failure(self, what: str) -> str:
+        """Why its last attempt failed; empty if it did not."""
+        return self._failures.get(what, (0, ""))[1]
+
     async def _run(self, what: str, job: Callable[[], Awaitable[object]]) -> None:
         try:
             async with self._turns:
                 await job()
             self._failures.pop(what, None)
         except NeonError as error:
-            if self._failures.get(what, (0, ""))[1] != str(error):  # the same line every few seconds would hide all others
+            if self.failure(what) != str(error):  # the same line every few seconds would hide all others
                 log.warning("%s: %s", what, error)
             self._failures[what] = time.monotonic() + self._retry_s, str(error)
         finally:

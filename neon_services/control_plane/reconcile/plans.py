@@ -10,6 +10,7 @@ none begins in it. A pageserver keeps a tenant that has moved until no running c
 import time
 from collections.abc import Iterator, Set
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any
 
 from neon_services.control_plane.nodes.attachments import pageserver_connstring
@@ -132,7 +133,7 @@ def plan_later(state: State, project_id: str, seen: Seen, now: float) -> list[St
     """
     project = state.projects[project_id]
     steps: list[Step] = [RemoveEndpoint(endpoint, host) for endpoint, host in project.departed.items()]
-    steps += [step for step in _put_right(state, project_id, seen) if step not in steps]
+    steps += [step for step in _corrections(state, project_id, seen) if step not in steps]
     if project.deleting:
         steps += [Detach(pageserver) for pageserver in project.former_pageservers]
         if not project.deleted_at:
@@ -183,39 +184,81 @@ def _may_be_read(state: State, project: Project, pageserver: int, seen: Seen) ->
     return False
 
 
-def _put_right(state: State, project_id: str, seen: Seen) -> Iterator[Step]:
-    """What nodes have that the log does not want, or not any more."""
+def _corrections(state: State, project_id: str, seen: Seen) -> Iterator[Step]:
+    """The steps that bring what nodes report back to what the log says."""
     project = state.projects[project_id]
-    attached = project.attached_generation == project.generation and not project.deleting
     for host, endpoint_id, found in seen.of_project.get(project_id, ()):
-        endpoint = project.endpoints.get(endpoint_id)
-        if project.upgrade is not None and endpoint_id == project.upgrade.job_id:
-            continue
-        if endpoint is None and any(endpoint_id == filling.job_id for filling in project.fillings().values()):
-            continue
-        if endpoint_id.startswith(PAST_PREFIX):
-            if not _is_past_of_use(state, project, found):
-                yield RemoveEndpoint(endpoint_id, host)
-        elif endpoint is None or host not in (endpoint.compute_host, endpoint.standby_host):
-            yield RemoveEndpoint(endpoint_id, host)
-        elif found["state"] == "active" and attached and host == endpoint.compute_host:
-            if found["timeline_id"] != project.branches[endpoint.branch].timeline:
-                yield StopEndpoint(endpoint_id)
-            elif (
-                found["pageserver_connstring"] != pageserver_connstring(state.pageservers[project.pageserver])
-                or found.get("configuration_version", endpoint.version) != endpoint.version  # its host was silent then
-            ):
-                yield TellEndpoint(endpoint_id)
+        if step := _correct_compute(state, project, host, endpoint_id, found):
+            yield step
     for node_id, locations in seen.locations.items():
-        location = locations.get(project.tenant)
-        if node_id != project.pageserver or project.deleted_at:
-            is_secondary = node_id == project.secondary and not project.deleting and (location or {}).get("mode") == "Secondary"
-            if location is not None and node_id not in project.former_pageservers and not is_secondary:
-                yield Detach(node_id)
-        elif attached:
-            wanted = ("AttachedSingle", project.generation)
-            if location is None or (location["mode"], location["generation"]) != wanted:
-                yield Attach(project.generation)
+        if step := _correct_location(project, node_id, locations.get(project.tenant)):
+            yield step
+
+
+class _Role(Enum):
+    """What the log says of a compute that a host reports."""
+
+    JOB = auto()  #: runs an upgrade or fills a branch; the holder of that lease ends it
+    PAST = auto()  #: reads at a fixed LSN, and has no entry in the log
+    STRAY = auto()  #: its endpoint is deleted, or belongs on another host
+    STANDBY = auto()  #: kept up to date by ``failover.py``
+    SERVING = auto()  #: the endpoint itself
+
+
+def _role_of(project: Project, host: str, endpoint_id: str) -> _Role:
+    endpoint = project.endpoints.get(endpoint_id)
+    upgrades = project.upgrade is not None and endpoint_id == project.upgrade.job_id
+    fills = endpoint is None and any(endpoint_id == filling.job_id for filling in project.fillings().values())
+    if upgrades or fills:
+        return _Role.JOB
+    if endpoint_id.startswith(PAST_PREFIX):
+        return _Role.PAST
+    if endpoint is None:
+        return _Role.STRAY
+    if host == endpoint.compute_host:
+        return _Role.SERVING
+    return _Role.STANDBY if host == endpoint.standby_host else _Role.STRAY
+
+
+def _correct_compute(state: State, project: Project, host: str, endpoint_id: str, found: dict[str, Any]) -> Step | None:
+    match _role_of(project, host, endpoint_id):
+        case _Role.STRAY:
+            return RemoveEndpoint(endpoint_id, host)
+        case _Role.PAST if not _is_past_of_use(state, project, found):
+            return RemoveEndpoint(endpoint_id, host)
+        case _Role.SERVING if found["state"] == "active" and _is_attached(project):
+            return _correct_running_endpoint(state, project, endpoint_id, found)
+    return None
+
+
+def _correct_running_endpoint(state: State, project: Project, endpoint_id: str, found: dict[str, Any]) -> Step | None:
+    endpoint = project.endpoints[endpoint_id]
+    branch_has_left_timeline = found["timeline_id"] != project.branches[endpoint.branch].timeline
+    if branch_has_left_timeline:
+        return StopEndpoint(endpoint_id)
+    reads_former_pageserver = found["pageserver_connstring"] != pageserver_connstring(state.pageservers[project.pageserver])
+    missed_configuration = found.get("configuration_version", endpoint.version) != endpoint.version  # its host was silent
+    return TellEndpoint(endpoint_id) if reads_former_pageserver or missed_configuration else None
+
+
+def _correct_location(project: Project, node_id: int, location: dict[str, Any] | None) -> Step | None:
+    """``location`` is what this pageserver has of the tenant."""
+    is_owner = node_id == project.pageserver and not project.deleted_at
+    if is_owner:
+        is_current = (
+            location is not None and location["mode"] == "AttachedSingle" and location["generation"] == project.generation
+        )
+        return Attach(project.generation) if _is_attached(project) and not is_current else None
+    if location is None:
+        return None
+    is_secondary = node_id == project.secondary and not project.deleting and location.get("mode") == "Secondary"
+    is_former_owner = node_id in project.former_pageservers  # ``plan_later`` detaches it when no compute reads from it
+    return None if is_secondary or is_former_owner else Detach(node_id)
+
+
+def _is_attached(project: Project) -> bool:
+    """Whether the log says that the tenant's pageserver has the newest generation, and is to keep it."""
+    return project.attached_generation == project.generation and not project.deleting
 
 
 def _is_past_of_use(state: State, project: Project, found: dict[str, Any]) -> bool:

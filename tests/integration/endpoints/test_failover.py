@@ -11,7 +11,11 @@ import urllib.error
 import psycopg
 import pytest
 
+from neon_services.admin.client import Client
+from neon_services.admin.cluster import Cluster
+from neon_services.admin.reports import status
 from neon_services.control_plane.reconcile.running_notes import read_running
+from neon_services.ground.net import parse_endpoint
 from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.local import services
 from tests.support.cluster import wait_until
@@ -168,6 +172,10 @@ def test_an_endpoint_whose_new_host_is_lost_before_it_runs_moves_again(whole):
         for pid in quorum:
             os.kill(pid, signal.SIGCONT)
     wait_until(lambda: f"failover of endpoint {project.endpoint_id}" in whole.control.process.tail(200), "its failure", 60)
+    admin = Cluster(Client(whole.tokens.signing_key, {}), parse_endpoint(whole.control.url, what="the control plane"))
+    reason = f"endpoint {project.endpoint_id} waits for its failover: no other compute host answers"
+    wait_until(lambda: reason in status(admin).problems, "the reason in neon-admin's status", 60)
+    assert whole.control.process.tail(500).count(reason) == 1
     first.start()
     wait_until(lambda: runs_elsewhere(project, second), "the second failover", 60)
 

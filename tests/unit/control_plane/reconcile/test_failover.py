@@ -2,13 +2,16 @@
 
 import asyncio
 import contextlib
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from neon_services.control_plane.nodes.client import NodeClient, NodeError, Tokens
-from neon_services.control_plane.nodes.probes import PERIOD_S, Patience, Probes
+from neon_services.control_plane.nodes.probes import PERIOD_S, Patience, Probed, Probes
+from neon_services.control_plane.reconcile.failover import Failover, Wait
+from neon_services.control_plane.reconcile.jobs import Jobs
 from neon_services.control_plane.reconcile.rebalance import Health, choose_moves
 from neon_services.control_plane.reconcile.secondaries import choose_secondary
 from neon_services.control_plane.state.endpoints import choose_standby_host, move_endpoint
@@ -67,6 +70,65 @@ def test_a_tenant_fails_over_to_its_secondary_unless_that_is_in_doubt(state):
     assert choose_moves(state, Health(frozenset({1}), set()), 0) == {"p": 4}
     assert choose_moves(state, Health(frozenset({1}), set(), frozenset({4})), 0) == {"p": 3}
     assert choose_moves(state, Health(frozenset({1}), set(), frozenset({2, 3, 4})), 0) == {}
+
+
+@pytest.fixture
+def failover(state):
+    """Endpoint e runs on host a, which has just been lost, and has a standby on host c."""
+    probes = Probes(NodeClient(Tokens()), Patience())
+    probes.hosts = {"a": Probed(down_s=3, ports={"e": 1}), "c": Probed(standbys=frozenset("e"))}
+    probes.pageservers = {number: Probed() for number in state.pageservers}
+    state.projects["p"].endpoints["e"].standby_host = "c"
+    computes = AsyncMock()
+    computes.relocation.move_away.side_effect = lambda *arguments: _raise(arguments[-1])  # as without room elsewhere
+    made = Failover(Mock(state=state), probes, computes, Mock())
+    made.probes, made.moves = probes, computes.relocation.move_away
+    return made
+
+
+def _raise(error):
+    raise error
+
+
+async def run_rounds(failover, state, count):
+    async with asyncio.TaskGroup() as work:
+        jobs = Jobs(work, at_once=1, retry_s=0)
+        for _ in range(count):
+            failover._move_work(state, jobs)
+            await asyncio.sleep(0)  # the job has nothing to wait for, and ends in one turn of the loop
+            failover.probes.hosts["a"].down_s += PERIOD_S
+
+
+@pytest.mark.parametrize(
+    ("standby_host", "pageserver", "wait"),
+    [
+        (Probed(down_s=2, standbys=frozenset("e")), Probed(), Wait.NO_HOST),
+        (Probed(), Probed(), Wait.NO_STANDBY),
+        (Probed(standbys=frozenset("e")), Probed(down_s=2), Wait.PAGESERVER_DOWN),
+    ],
+)
+async def test_a_failover_that_waits_says_why_once(failover, state, caplog, standby_host, pageserver, wait):
+    failover.probes.hosts["c"], failover.probes.pageservers[1] = standby_host, pageserver
+    await run_rounds(failover, state, 4)
+    assert failover.waits == {"endpoint e": wait.value} and not failover.moves.called
+    assert caplog.messages == [f"endpoint e waits for its failover: {wait.value}"]
+    failover.probes.hosts["a"].down_s = 0
+    await run_rounds(failover, state, 1)
+    assert failover.waits == {}
+
+
+async def test_a_failover_without_room_is_retried_and_logged_once(failover, state, caplog):
+    await run_rounds(failover, state, 4)
+    assert failover.moves.call_count == 4 and failover.waits == {"endpoint e": Wait.NO_ROOM.value}
+    assert caplog.messages == [f"failover of endpoint e: {Wait.NO_ROOM.value}"]
+
+
+@pytest.mark.parametrize(("fixed", "wait"), [(False, Wait.NO_PAGESERVER), (True, Wait.STATIC_COMPUTE)])
+async def test_a_tenant_that_cannot_leave_a_lost_pageserver_says_why(failover, state, fixed, wait):
+    state.projects["p"].fixed, failover.probes.hosts["a"] = fixed, Probed()
+    failover.probes.pageservers = {number: Probed(down_s=3) for number in state.pageservers}
+    await run_rounds(failover, state, 1)
+    assert failover.waits == {"project p": wait.value}
 
 
 @contextlib.asynccontextmanager
