@@ -6,10 +6,11 @@ Neon's convention: an error is ``{"msg": "..."}`` with a fitting status; an empt
 import asyncio
 import json
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
+import msgspec
 import prometheus_client
 from aiohttp import StreamReader, web
 from aiohttp.http_exceptions import HttpProcessingError
@@ -36,6 +37,10 @@ def _hide_request(record: logging.LogRecord) -> bool:
 server_logger.addFilter(_hide_request)
 
 
+class ErrorBody(TypedDict):
+    msg: str
+
+
 class ApiError(NeonError):
     """An error with an HTTP status; its text goes to the client as ``msg``."""
 
@@ -45,8 +50,8 @@ class ApiError(NeonError):
 
 
 def json_response(value: Any, status: int = 200) -> web.Response:
-    """Answer with a JSON value; None becomes ``null``."""
-    return web.Response(text=json.dumps(value), status=status, content_type="application/json")
+    """Answer with a JSON value; None becomes ``null``, and a msgspec struct an object."""
+    return web.Response(text=json.dumps(value, default=msgspec.to_builtins), status=status, content_type="application/json")
 
 
 def is_change_by_web_page(request: web.Request) -> bool:
@@ -102,21 +107,21 @@ def bad_request(message: str) -> ApiError:
     return ApiError(400, message)
 
 
-def require_field(body: dict[str, Any], name: str, kind: type | tuple[type, ...]) -> Any:
+def require_field(body: Mapping[str, Any], name: str, kind: type | tuple[type, ...]) -> Any:
     """A field of a JSON object. Raises ApiError 400 naming the field when it is missing or of another type."""
     if name not in body or body[name] is None:
         raise ApiError(400, f"field {name!r} is missing")
     return _checked(body, name, kind)
 
 
-def optional_field(body: dict[str, Any], name: str, kind: type | tuple[type, ...], default: Any = None) -> Any:
+def optional_field(body: Mapping[str, Any], name: str, kind: type | tuple[type, ...], default: Any = None) -> Any:
     """A field that may be absent or null. Raises ApiError 400 naming the field when it is of another type."""
     if body.get(name) is None:
         return default
     return _checked(body, name, kind)
 
 
-def _checked(body: dict[str, Any], name: str, kind: type | tuple[type, ...]) -> Any:
+def _checked(body: Mapping[str, Any], name: str, kind: type | tuple[type, ...]) -> Any:
     value = body[name]
     kinds = kind if isinstance(kind, tuple) else (kind,)
     if not isinstance(value, kinds) or (isinstance(value, bool) and bool not in kinds):

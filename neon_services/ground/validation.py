@@ -18,6 +18,11 @@ Port = Annotated[int, Meta(gt=0, lt=1 << 16)]
 U32 = Annotated[int, Meta(ge=0, lt=1 << 32)]
 
 
+def about(description: str) -> Meta:
+    """Describes a field, for error messages and OpenAPI documents: ``Annotated[int, about("In bytes.")]``."""
+    return Meta(description=description)
+
+
 class U64(int):
     """A type of its own, because msgspec's bounds end at 63 bits."""
 

@@ -4,6 +4,8 @@ from typing import Annotated, Any
 
 import msgspec
 
+from neon_services.ground.validation import about
+
 TIMEOUT_S = 12 * 3600.0  #: of one copy
 ANY = "*"
 
@@ -13,13 +15,15 @@ _Text = Annotated[str, msgspec.Meta(max_length=10_000, pattern=r"\A[^\x00]*\Z")]
 class Rule(msgspec.Struct, frozen=True, omit_defaults=True):
     """What the copy gets of a column."""
 
-    database_name: _Text
+    database_name: Annotated[_Text, about("With keep, * matches any name, also in the next three.")]
     schema_name: _Text
     table_name: _Text
     column_name: _Text
-    masking_function: _Text | None = None
-    masking_value: _Text | None = None
-    keep: bool = False
+    masking_function: Annotated[_Text | None, about("SQL over the original row. A rule has this, masking_value or keep.")] = (
+        None
+    )
+    masking_value: Annotated[_Text | None, about("A constant.")] = None
+    keep: Annotated[bool, about("Copy the original value.")] = False
 
     @property
     def path(self) -> tuple[str, ...]:

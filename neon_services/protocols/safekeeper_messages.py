@@ -88,9 +88,9 @@ class MembershipConfiguration:
     @classmethod
     def from_json(cls, value: Any) -> "MembershipConfiguration":
         """Read Neon's JSON form. Raises ValueError that says what is wrong."""
-        given = convert(value, _MembershipJson, "membership configuration", ValueError)
+        given = convert(value, MembershipJson, "membership configuration", ValueError)
 
-        def members(listed: list[_MemberJson]) -> tuple[SafekeeperId, ...]:
+        def members(listed: list[MemberJson]) -> tuple[SafekeeperId, ...]:
             found = tuple(SafekeeperId(member.id, member.host, member.pg_port) for member in listed)
             _check_members(found, ValueError)
             return found
@@ -103,16 +103,16 @@ class MembershipConfiguration:
 NO_MEMBERSHIP = MembershipConfiguration()
 
 
-class _MemberJson(msgspec.Struct):
+class MemberJson(msgspec.Struct):
     id: int
     host: str
     pg_port: int
 
 
-class _MembershipJson(msgspec.Struct):
+class MembershipJson(msgspec.Struct):
     generation: U32
-    members: Annotated[list[_MemberJson], msgspec.Meta(max_length=MAX_MEMBERS)] = []
-    new_members: Annotated[list[_MemberJson], msgspec.Meta(max_length=MAX_MEMBERS)] | None = None
+    members: Annotated[list[MemberJson], msgspec.Meta(max_length=MAX_MEMBERS)] = []
+    new_members: Annotated[list[MemberJson], msgspec.Meta(max_length=MAX_MEMBERS)] | None = None
 
 
 def _check_members(members: tuple[SafekeeperId, ...], error: type[Exception]) -> None:

@@ -7,6 +7,8 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import astuple
 
+from neon_services.ground.validation import about
+
 AMOUNT_MAX = 2.0**63
 METER_LIFE_S = 7 * 86400  #: an agent drops a meter that has not advanced for this long
 LOG_LINES_MAX = 1000
@@ -70,11 +72,13 @@ class Sample(Struct):
     """An endpoint in the interval that ends at ``time``; None where unknown."""
 
     time: Time
-    cpu_cores: Amount | None
+    cpu_cores: Annotated[Amount | None, about("The average in the interval.")]
     memory_bytes: Count | None
     connections: Count | None
-    cache_hit_ratio: Annotated[float, Meta(ge=0, le=1)] | None
-    lag_bytes: Count | None
+    cache_hit_ratio: Annotated[
+        Annotated[float, Meta(ge=0, le=1)] | None, about("The share of block accesses that shared buffers served.")
+    ]
+    lag_bytes: Annotated[Count | None, about("WAL that the pageserver has not received, or a replica not replayed.")]
 
 
 class Samples(Struct):

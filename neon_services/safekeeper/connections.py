@@ -4,7 +4,7 @@ import itertools
 import operator
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal, TypedDict
 
 from neon_services.consensus.acceptor import PeerInfo, ProposerConnection
 from neon_services.ground.ids import TenantTimelineId
@@ -28,6 +28,23 @@ def next_connection_id() -> int:
     return next(_connection_ids)
 
 
+class WalReceiverStatus(TypedDict):
+    conn_id: int
+    status: Literal["Voting", "Streaming"]
+
+
+class PeerStatus(TypedDict):
+    sk_id: int
+    term: int
+    last_log_term: int
+    flush_lsn: str
+    commit_lsn: str
+    local_start_lsn: str
+    pg_connstr: str
+    http_connstr: str
+    https_connstr: str | None
+
+
 @dataclass(slots=True)
 class WalReceiverState:
     """One proposer's connection. ``send`` writes one CopyData message to it, in the layout that ``pack`` makes."""
@@ -40,7 +57,7 @@ class WalReceiverState:
     #: Called when Timeline.reader_delay_s has changed.
     reader_delay_changed: Callable[[], None] = lambda: None
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> WalReceiverStatus:
         """Neon's JSON form."""
         return {"conn_id": self.conn_id, "status": "Streaming" if self.proposer.elected_term else "Voting"}
 
@@ -116,7 +133,7 @@ class Peer:
     seen_at: float
     wal_needed_lsn: Lsn = INVALID_LSN
 
-    def to_json(self) -> dict[str, Any]:
+    def to_json(self) -> PeerStatus:
         """Neon's JSON form."""
         return {
             "sk_id": self.sk_id,

@@ -1,93 +1,80 @@
-"""openapi.yaml and the tables of api.md, from the short notation of api.yml."""
+"""openapi.yaml and the tables of api.md, from the control plane's routes and their types."""
 
 import functools
+import json
 import re
 from collections.abc import Iterator
-from http import HTTPStatus
-from pathlib import Path
-from typing import Any
+from dataclasses import replace
+from unittest.mock import MagicMock
 
 import yaml
 
+from neon_services.control_plane.api.middleware import Error
+from neon_services.control_plane.api.settings import EndpointSettings
+from neon_services.control_plane.server import public_application
+from neon_services.ground.openapi import Json, Operation, Schemas, operations_of
 from tools.reference.pages import filled, table
 
-Json = dict[str, Any]
-_JSON_TYPES = ("string", "integer", "number", "boolean", "object")
 _SERVER = {"url": "https://api.{zone}/api/v2", "variables": {"zone": {"default": "db.example.org", "description": "neon_zone"}}}
+_ERRORS = {
+    400: "The body is not JSON.",
+    401: "The API key is missing, unknown or revoked.",
+    403: "The scope of the API key does not allow this.",
+    404: "The object or route does not exist.",
+    409: "The name is taken, or the object's state conflicts with the request.",
+    412: "The role's password is not known, because SQL has set it, it has expired, or the role cannot log in. Reset it.",
+    413: "The body is too large. A proxy sends this error as plain text.",
+    422: "The request is invalid, exceeds a limit, or Postgres has rejected it. The message has the reason.",
+    423: "Another change is in progress. Retry.",
+    500: "Internal error.",
+    501: "A node runs an earlier release that lacks this feature. Run site.yml.",
+    502: "The proxy lost the control plane during a change. Check whether the change was made before you retry.",
+    503: "A node or the object store is unavailable, or the cluster has no capacity. Retry.",
+}
+#: For the table of routes. Each may use those before it.
+_ABBREVIATIONS = {
+    "PROJECT": "/projects/{project_id}",
+    "SNAPSHOT": "PROJECT/snapshots/{snapshot_id}",
+    "ENDPOINT": "PROJECT/endpoints/{endpoint_id}",
+    "BRANCH": "PROJECT/branches/{branch_id}",
+    "DATABASE": "BRANCH/databases/{database_name}",
+    "ROLE": "BRANCH/roles/{role_name}",
+}
+#: A route belongs to the last topic whose pattern is found in its path.
+_TOPICS = {
+    "Projects": "/projects",
+    "Branches": "/branch",
+    "Snapshots": "/snapshot|/backup_schedule|/finalize_restore",
+    "Endpoints": "/endpoints",
+    "Roles": "/roles",
+    "Databases": "/databases",
+    "Cluster": "/cluster",
+    "API keys": "/api_keys|/audit",
+    "Sessions": "/session",
+    "Compatibility": "/users|/auth|/regions|/shared|/buckets|/functions|/credentials",
+}
 
 
-@functools.cache
-def _source() -> Json:
-    return yaml.safe_load(Path(__file__).with_name("api.yml").read_text())
-
-
-def _type(name: str) -> Json:
-    if name.endswith("[]"):
-        return {"type": "array", "items": _type(name[:-2])}
-    if name.endswith("{}"):
-        return {"type": "object", "additionalProperties": _type(name[:-2])}
-    if name.endswith("?"):
-        inner = _type(name[:-1])
-        return inner | {"type": [inner["type"], "null"]} if "type" in inner else {"anyOf": [inner, {"type": "null"}]}
-    if "|" in name:
-        return {"type": "string", "enum": name.split("|")}
-    if name == "time":
-        return {"type": "string", "format": "date-time"}
-    return {"type": name} if name in _JSON_TYPES else {"$ref": f"#/components/schemas/{name}"}
-
-
-def _schema(notation: str | Json) -> Json:
-    if isinstance(notation, str):
-        name, _, description = notation.partition(" ")
-        return _type(name) | ({"description": description} if description else {})
-    fields = {name: _schema(value) for names, value in notation.items() for name in names.split(", ")}
-    required = [name for name in fields if not name.endswith("?")]
-    properties = {name.removesuffix("?"): schema for name, schema in fields.items()}
-    return {"type": "object", **({"required": required} if required else {}), "properties": properties}
-
-
-def _content(notation: str | Json) -> Json:
-    return {"content": {"application/json": {"schema": _schema(notation)}}}
-
-
-def _operation(method: str, path: str, route: Json) -> Json:
-    in_path = re.findall(r"{(\w+)}", path)
-    parameters = [{"name": name, "in": "path", "required": True, "schema": {"type": "string"}} for name in in_path]
-    for name, notation in route.get("query", {}).items():
-        parameters.append({"name": name.rstrip("?"), "in": "query", "required": name[-1] != "?", "schema": _schema(notation)})
-    operation = {"summary": route["summary"], "operationId": "_".join(re.findall(r"\w+", f"{method} {path}"))}
-    errors = {401, 403, *route.get("errors", ()), *([404] if in_path else [])}
-    if parameters:
-        operation["parameters"] = parameters
-    if "body" in route:
-        operation["requestBody"] = {"required": "required" in _schema(route["body"]), **_content(route["body"])}
-        errors |= {400, 413, 422}
-    status = HTTPStatus(route.get("status", 200))
-    operation["responses"] = {
-        str(status.value): {"description": status.phrase, **_content(route["returns"])},
-        **{str(other): {"description": meaning} for other, meaning in route.get("also", {}).items()},
-        **{str(error): {"$ref": f"#/components/responses/{error}"} for error in sorted(errors)},
-        "default": {"$ref": "#/components/responses/Other"},
-    }
-    return operation
-
-
-def _routes() -> Iterator[tuple[str, str, str, Json]]:
-    """Tag, method, abbreviated path and description of each route."""
-    for tag, routes in _source()["routes"].items():
-        for line, route in routes.items():
-            method, path = line.split()
-            yield tag, method, path, route
+def _routes() -> Iterator[tuple[str, str, str, Operation]]:
+    """Topic, method, path and description of each route, by topic. Parameters get the names that Neon's API has."""
+    routes = operations_of(public_application(MagicMock()).router)
+    for topic in _TOPICS:
+        for (method, path), operation in routes.items():
+            if [name for name, pattern in _TOPICS.items() if re.search(pattern, path)][-1] == topic:
+                named = re.sub(r"{(role|database)}", r"{\1_name}", path)
+                yield topic, method, re.sub(r"{(?!kind)([a-z]+)}", r"{\1_id}", named), operation
 
 
 def document() -> Json:
     """The OpenAPI document."""
-    source = _source()
-    paths: Json = {}
-    for tag, method, short, route in _routes():
-        path = functools.reduce(lambda text, pair: text.replace(*pair), source["paths"].items(), short)
-        paths.setdefault(path, {})[method.lower()] = {"tags": [tag], **_operation(method.lower(), path, route)}
-    errors = source["errors"] | {"Other": "Any other error, such as 500, 502 or 503."}
+    schemas, paths = Schemas(), Json()
+    schemas.of(EndpointSettings)  # only dicts that are shaped like it refer to it
+    for topic, method, path, operation in _routes():
+        errors = [401, 403, *operation.errors, *([404] if "{" in path else []), *([400, 413, 422] if operation.body else [])]
+        described = schemas.describe(method, path, replace(operation, errors=errors))
+        described["responses"]["default"] = {"$ref": "#/components/responses/Other"}
+        paths.setdefault(path, {})[method.lower()] = {"tags": [topic], **described}
+    meanings = {str(status): text for status, text in _ERRORS.items()} | {"Other": "Any other error, such as 500, 502 or 503."}
     return {
         "openapi": "3.1.0",
         "info": {
@@ -100,26 +87,29 @@ def document() -> Json:
         "paths": paths,
         "components": {
             "securitySchemes": {"ApiKey": {"type": "http", "scheme": "bearer", "description": "An API key."}},
-            "responses": {str(status): {"description": text, **_content("Error")} for status, text in errors.items()},
-            "schemas": {name: _schema(fields) for name, fields in source["schemas"].items()},
+            "responses": {status: {"description": text, **schemas.content(Error)} for status, text in meanings.items()},
+            "schemas": schemas.named,
         },
     }
 
 
 def text() -> str:
     """openapi.yaml."""
-    head = "# Generated by `make reference` from tools/reference/api.yml.\n"
-    return head + yaml.safe_dump(document(), sort_keys=False, default_flow_style=None, width=128)
+    head = "# Generated by `make reference` from the types in neon_services/control_plane/api.\n"
+    named = json.loads(re.sub(r'(?<=[a-z])Wish"', 'Input"', json.dumps(document())))  # the names that clients know
+    return head + yaml.safe_dump(named, sort_keys=False, default_flow_style=None, width=128)
 
 
 def page() -> str:
     """api.md."""
-    source = _source()
-    paths = ((f"`{name}`", f"`{path}`") for name, path in reversed(source["paths"].items()))
-    routes = ((tag, f"`{method} {path}`", route["summary"]) for tag, method, path, route in _routes())
+
+    def short(path: str) -> str:
+        return functools.reduce(lambda text, pair: text.replace(pair[1], pair[0]), _ABBREVIATIONS.items(), path)
+
+    routes = ((topic, f"`{method} {short(path)}`", operation.summary) for topic, method, path, operation in _routes())
     regions = {
-        "errors": table(("status", "meaning"), ((str(status), meaning) for status, meaning in source["errors"].items())),
-        "paths": table(("abbreviation", "path"), paths),
+        "errors": table(("status", "meaning"), ((str(status), meaning) for status, meaning in _ERRORS.items())),
+        "paths": table(("abbreviation", "path"), ((f"`{name}`", f"`{path}`") for name, path in _ABBREVIATIONS.items())),
         "routes": table(("topic", "route", "summary"), routes),
     }
     return filled("api.md", regions)

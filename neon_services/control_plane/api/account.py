@@ -1,19 +1,19 @@
 """The rest of ``/api/v2``: who asks, API keys, connection strings, and honest answers about what only the cloud has."""
 
 import time
-from dataclasses import asdict
-from typing import Any
+from typing import Annotated, Any, Required, TypedDict
 
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api import responses
+from neon_services.control_plane.api import resources, responses
 from neon_services.control_plane.api.catalog import check_name, password_of
-from neon_services.control_plane.api.middleware import API_KEY, STATE, format_time, read_body
+from neon_services.control_plane.api.middleware import API_KEY, STATE, Handler, format_time, read_body
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.model import ApiKey, Refused, State
 from neon_services.control_plane.state.secrets import api_key_hash, new_api_key
-from neon_services.ground.http import json_response
+from neon_services.ground.openapi import route
+from neon_services.ground.validation import about
 
 _USER = "operator"
 _USER_ID = "00000000-0000-4000-8000-000000000001"  # clients want a UUID
@@ -29,15 +29,68 @@ _BILLING = dict.fromkeys(
     "quota_reset_at_last": "2026-01-01T00:00:00Z",
     "email": _EMAIL,
 }
+_CREATOR = {"id": _USER_ID, "name": _USER, "image": ""}
 _NO_LIMIT = 1_000_000
 
 
 class KeyBody(msgspec.Struct):
-    """The body that makes an API key. ``project_id`` limits it to one project, ``read_only`` to looking."""
+    """The body that makes an API key."""
 
     key_name: str
-    project_id: str = ""
-    read_only: bool = False
+    project_id: Annotated[str, about("Limit the key to this project.")] = ""
+    read_only: Annotated[bool, about("Limit the key to reading, without passwords.")] = False
+
+
+class _Key(TypedDict):
+    id: int
+    name: str
+    created_at: resources.Time
+    project_id: str | None
+    read_only: bool
+    last_used_at: Annotated[resources.Time | None, about("Always null.")]
+    last_used_from_addr: Annotated[str, about("Always empty.")]
+
+
+class ListedKey(_Key):
+    created_by: Annotated[dict[str, str], about("A placeholder.")]
+
+
+class RevokedKey(ListedKey):
+    revoked: bool
+
+
+class CreatedKey(_Key):
+    key: Annotated[str, about("The secret. Only this response contains it.")]
+    created_by: resources.Placeholder
+
+
+class User(TypedDict):
+    projects_limit: int
+    branches_limit: Annotated[int, about("Per project, including snapshots.")]
+    max_autoscaling_limit: Annotated[float, about("Compute units per endpoint.")]
+    active_seconds_limit: Annotated[int, about("Not enforced.")]
+    id: resources.Placeholder
+    login: resources.Placeholder
+    name: resources.Placeholder
+    last_name: resources.Placeholder
+    email: resources.Placeholder
+    image: resources.Placeholder
+    plan: resources.Placeholder
+    auth_accounts: resources.Nothing
+    billing_account: Annotated[dict[str, Any], about("A placeholder.")]
+
+
+class Authentication(TypedDict):
+    account_id: resources.Placeholder
+    auth_method: resources.Placeholder
+
+
+class RegionList(TypedDict):
+    regions: list[resources.Region]
+
+
+class ConnectionUri(TypedDict):
+    uri: str
 
 
 def add_api_key(state: State, key: str, name: str, *, project: str = "", read_only: bool = False, after: int = 0) -> int:
@@ -67,16 +120,13 @@ class AccountHandlers:
     def routes(self) -> list[web.RouteDef]:
         """All of them."""
         branch = "/projects/{project}/branches/{branch}"
-        constant: dict[str, dict[str, Any]] = {
-            "/users/me/organizations": {"organizations": []},
-            "/auth": {"account_id": _USER_ID, "auth_method": "api_key_user"},
-            "/regions": {"regions": [responses.region()]},
-            f"{branch}/buckets": {"buckets": []},
-            f"{branch}/functions": {"functions": []},
-            f"{branch}/credentials": {"credentials": []},
-        }
         return [
-            *(web.get(path, _constant(body)) for path, body in constant.items()),
+            web.get("/users/me/organizations", _empty_list("organizations")),
+            web.get(f"{branch}/buckets", _empty_list("buckets")),
+            web.get(f"{branch}/functions", _empty_list("functions")),
+            web.get(f"{branch}/credentials", _empty_list("credentials")),
+            web.get("/auth", self.check_key),
+            web.get("/regions", self.regions),
             web.get("/users/me", self.me),
             web.get("/api_keys", self.list_keys),
             web.post("/api_keys", self.create_key),
@@ -84,9 +134,21 @@ class AccountHandlers:
             web.get("/projects/{project}/connection_uri", self.connection_uri),
         ]
 
-    async def me(self, _: web.Request) -> web.Response:
-        """Whoever has the key."""
-        body = {
+    @route()
+    async def check_key(self, _: web.Request) -> Authentication:
+        """Check an API key."""
+        return {"account_id": _USER_ID, "auth_method": "api_key_user"}
+
+    @route()
+    async def regions(self, _: web.Request) -> RegionList:
+        """List the one region."""
+        return {"regions": [responses.region()]}
+
+    @route()
+    async def me(self, _: web.Request) -> User:
+        """Get the cluster's limits, with a placeholder user."""
+        limits = self._services.limits
+        return {
             "id": _USER,
             "login": _USER,
             "name": _USER,
@@ -94,16 +156,22 @@ class AccountHandlers:
             "email": _EMAIL,
             "image": "",
             "plan": "self-hosted",
+            "projects_limit": limits.projects_limit,
+            "branches_limit": limits.branches_limit,
+            "max_autoscaling_limit": limits.max_autoscaling_limit,
+            "active_seconds_limit": _NO_LIMIT,
+            "auth_accounts": [],
+            "billing_account": _BILLING,
         }
-        limits = asdict(self._services.limits) | {"active_seconds_limit": _NO_LIMIT}
-        return json_response(body | limits | {"auth_accounts": [], "billing_account": _BILLING})
 
-    async def list_keys(self, request: web.Request) -> web.Response:
-        """All keys, without themselves."""
-        return json_response([_key(number, key) for number, key in request[STATE].api_keys.items()])
+    @route()
+    async def list_keys(self, request: web.Request) -> list[ListedKey]:
+        """List API keys, without their secrets."""
+        return [{**_key(number, key), "created_by": _CREATOR} for number, key in request[STATE].api_keys.items()]
 
-    async def create_key(self, request: web.Request) -> web.Response:
-        """A new key, told only now."""
+    @route(body=KeyBody, errors=[404])
+    async def create_key(self, request: web.Request) -> CreatedKey:
+        """Create an API key."""
         body, key = await read_body(request, KeyBody), new_api_key()
         if request[API_KEY].project:
             raise Refused(403, "a project-scoped API key cannot create other keys")
@@ -113,12 +181,11 @@ class AccountHandlers:
                 state, key, body.key_name, project=body.project_id, read_only=body.read_only, after=self._services.log.number
             ),
         )
-        return json_response(
-            _key(str(number), self._services.log.state.api_keys[str(number)]) | {"key": key, "created_by": _USER_ID}
-        )
+        return {**_key(str(number), self._services.log.state.api_keys[str(number)]), "key": key, "created_by": _USER_ID}
 
-    async def revoke_key(self, request: web.Request) -> web.Response:
-        """From now on it is refused."""
+    @route()
+    async def revoke_key(self, request: web.Request) -> RevokedKey:
+        """Revoke an API key."""
         number = request.match_info["key"]
 
         def revoke(state: State) -> ApiKey:
@@ -126,12 +193,21 @@ class AccountHandlers:
                 raise Refused(404, f"API key {number} does not exist")
             return state.api_keys.pop(number)
 
-        return json_response(
-            _key(number, await self._services.log.decide(f"revoke API key {number}", revoke)) | {"revoked": True}
-        )
+        revoked = await self._services.log.decide(f"revoke API key {number}", revoke)
+        return {**_key(number, revoked), "created_by": _CREATOR, "revoked": True}
 
-    async def connection_uri(self, request: web.Request) -> web.Response:
-        """What a client connects with, password included."""
+    @route(
+        query={
+            "database_name": Required[str],
+            "role_name": Required[str],
+            "branch_id": Annotated[str, about("Defaults to the default branch.")],
+            "endpoint_id": Annotated[str, about("Overrides branch_id.")],
+            "pooled": Annotated[bool, about("Use the host name with the suffix -pooler, which leads to PgBouncer.")],
+        },
+        errors=[412],
+    )
+    async def connection_uri(self, request: web.Request) -> ConnectionUri:
+        """Get a connection string, including the password."""
         project, query = request[STATE].project(request.match_info["project"]), request.query
         database, role = query.get("database_name", ""), query.get("role_name", "")
         endpoint_id = query.get("endpoint_id")
@@ -148,13 +224,14 @@ class AccountHandlers:
                 raise Refused(404, f"{what}: {name!r} does not exist on branch {project.branch(branch_id).name}")
         password = password_of(request[API_KEY], role, catalog.roles[role], self._services.seal)
         host = endpoint_id + ("-pooler" if query.get("pooled") == "true" else "")
-        return json_response({"uri": self._services.front.uri(host, role, password, database)})
+        return {"uri": self._services.front.uri(host, role, password, database)}
 
 
-def _key(number: str, key: ApiKey) -> dict[str, Any]:
-    creator = {"id": _USER_ID, "name": _USER, "image": ""}
-    body = {"id": int(number), "name": key.name, "created_at": format_time(key.created_at), "created_by": creator}
-    return body | {
+def _key(number: str, key: ApiKey) -> _Key:
+    return {
+        "id": int(number),
+        "name": key.name,
+        "created_at": format_time(key.created_at),
         "last_used_at": None,
         "last_used_from_addr": "",
         "project_id": key.project or None,
@@ -162,8 +239,12 @@ def _key(number: str, key: ApiKey) -> dict[str, Any]:
     }
 
 
-def _constant(body: dict[str, Any]) -> Any:
-    async def answer(_: web.Request) -> web.Response:
-        return json_response(body)
+def _empty_list(name: str) -> Handler:
+    """For a feature of Neon's cloud whose list clients ask for."""
+    kind = msgspec.defstruct(name.title(), [(name, resources.Nothing)])
+
+    @route(summary=f"List {name} (always empty)", returns=kind)
+    async def answer(_: web.Request) -> msgspec.Struct:
+        return kind([])
 
     return answer

@@ -1,17 +1,30 @@
 """``GET /audit``: which key did what."""
 
 import re
+from typing import Annotated, NotRequired, TypedDict
 
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api.middleware import API_KEY, format_time, query_number
-from neon_services.control_plane.state.audit_log import AuditLog
+from neon_services.control_plane.api import resources
+from neon_services.control_plane.api.middleware import API_KEY, format_time, page_query, query_number
+from neon_services.control_plane.state.audit_log import AuditLog, Event
 from neon_services.control_plane.state.model import Refused
 from neon_services.ground.errors import CorruptionError
-from neon_services.ground.http import json_response
+from neon_services.ground.openapi import route
+from neon_services.ground.validation import about
 
 _PAGE, _PAGE_MAX, _ID_MAX = 50, 200, 2**63
+
+
+class AuditEvent(Event, frozen=True, kw_only=True):
+    id: str  # type: ignore[assignment]  # JavaScript cannot hold the number
+    time: resources.Time
+
+
+class AuditEvents(TypedDict):
+    events: list[AuditEvent]
+    pagination: NotRequired[resources.Cursor]
 
 
 class AuditHandlers:
@@ -23,8 +36,15 @@ class AuditHandlers:
     def routes(self) -> list[web.RouteDef]:
         return [web.get("/audit", self.list_events)]
 
-    async def list_events(self, request: web.Request) -> web.Response:
-        """Newest first. A project-scoped key sees the events of its project."""
+    @route(
+        query={"project_id": Annotated[str, about("Only the events of this project.")], **page_query(_PAGE, _PAGE_MAX)},
+        errors=[422],
+    )
+    async def list_events(self, request: web.Request) -> AuditEvents:
+        """List which key did what, newest first.
+
+        A project-scoped key sees the events of its project.
+        """
         key = request[API_KEY]
         project_id = request.query.get("project_id") or key.project
         if key.project not in ("", project_id):
@@ -36,6 +56,5 @@ class AuditHandlers:
             events = await self._log.read(project_id or None, before, limit)
         except CorruptionError as error:
             raise Refused(500, str(error)) from error
-        listed = [msgspec.to_builtins(event) | {"id": str(event.id), "time": format_time(event.id / 1e9)} for event in events]
-        more = {"pagination": {"cursor": listed[-1]["id"]}} if len(listed) == limit else {}
-        return json_response({"events": listed, **more})
+        listed = [AuditEvent(**msgspec.structs.asdict(e) | {"id": str(e.id)}, time=format_time(e.id / 1e9)) for e in events]
+        return {"events": listed, "pagination": {"cursor": listed[-1].id}} if len(listed) == limit else {"events": listed}

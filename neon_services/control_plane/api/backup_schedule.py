@@ -7,6 +7,7 @@ import asyncio
 import logging
 import time
 from functools import partial
+from typing import Annotated
 
 import msgspec
 from aiohttp import web
@@ -20,7 +21,8 @@ from neon_services.control_plane.reconcile.plans import mark
 from neon_services.control_plane.state.backup_schedule import check_schedule, due_retention_s
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Refused, ScheduleItem, State
-from neon_services.ground.http import json_response
+from neon_services.ground.openapi import route
+from neon_services.ground.validation import about
 
 log = logging.getLogger(__name__)
 
@@ -30,7 +32,7 @@ _PERIOD_S = 5.0
 class ScheduleBody(msgspec.Struct):
     """The body of PUT, and the response."""
 
-    schedule: list[ScheduleItem]
+    schedule: Annotated[list[ScheduleItem], about("Empty for no scheduled snapshots.")]
 
 
 class ScheduleHandlers:
@@ -44,13 +46,15 @@ class ScheduleHandlers:
         schedule = "/projects/{project}/branches/{branch}/backup_schedule"
         return [web.get(schedule, self.get), web.put(schedule, self.put)]
 
-    async def get(self, request: web.Request) -> web.Response:
-        """As it was set."""
+    @route()
+    async def get(self, request: web.Request) -> ScheduleBody:
+        """Get the schedule of a branch's snapshots."""
         branch = request[STATE].project(request.match_info["project"]).branch(request.match_info["branch"])
-        return json_response(msgspec.to_builtins(ScheduleBody(branch.schedule)))
+        return ScheduleBody(branch.schedule)
 
-    async def put(self, request: web.Request) -> web.Response:
-        """Replace it, from now on. Existing snapshots keep their expiry."""
+    @route(body=ScheduleBody)
+    async def put(self, request: web.Request) -> ScheduleBody:
+        """Replace the schedule of a branch's snapshots; existing ones keep their expiry."""
         body, branch_id = await read_body(request, ScheduleBody), request.match_info["branch"]
         check_schedule(body.schedule, self._services.limits.branches_limit)
 
@@ -60,7 +64,7 @@ class ScheduleHandlers:
                 branch.schedule, branch.scheduled_until = body.schedule, max(time.time(), branch.scheduled_until)
 
         await self._services.log.decide(f"backup schedule of {branch_id}", replace)
-        return json_response(msgspec.to_builtins(body))
+        return body
 
 
 async def take_due(services: Services, project_id: str, branch_id: str, now: float) -> None:

@@ -5,12 +5,12 @@ Making one costs nothing, whatever the size: the new timeline begins in the one 
 
 import re
 import time
-from typing import Any
+from typing import Annotated, Literal, NotRequired, TypedDict
 
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api import responses
+from neon_services.control_plane.api import resources, responses
 from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.copies import Point, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers, EndpointWish, add_endpoint
@@ -19,6 +19,7 @@ from neon_services.control_plane.api.middleware import (
     STATE,
     format_time,
     page_after,
+    page_query,
     query_number,
     read_body,
     read_time,
@@ -37,39 +38,49 @@ from neon_services.control_plane.state.passwords import known_password
 from neon_services.control_plane.state.placement import choose_safekeepers
 from neon_services.ground.http import json_response
 from neon_services.ground.ids import TimelineId
+from neon_services.ground.openapi import route
+from neon_services.ground.validation import about
 from neon_services.protocols.branch_copy import Rule
 
 _LIMIT = 10000
 _LSN = re.compile(r"[0-9A-Fa-f]{1,8}/[0-9A-Fa-f]{1,8}")
 
+PastLsn = Annotated[str, about("An LSN in the retained history, such as 0/1A2B3C8.")]
+PastTime = Annotated[resources.Time, about("A time in the retained history, instead of an LSN. Without either, the present.")]
+
 
 class BranchWish(msgspec.Struct):
     """What a client may say of a new branch."""
 
-    name: str | None = None
-    parent_id: str | None = None
-    parent_lsn: str | None = None
-    parent_timestamp: str | None = None
+    name: Annotated[str | None, about("Defaults to the ID.")] = None
+    parent_id: Annotated[str | None, about("Defaults to the default branch.")] = None
+    parent_lsn: PastLsn | None = None
+    parent_timestamp: PastTime | None = None
     protected: bool = False
-    expires_at: str | None = None
-    init_source: str = "parent-data"
-    archived: bool = False
+    expires_at: Annotated[resources.Time | None, about("When to delete the branch. Not for a protected branch.")] = None
+    init_source: Annotated[str, about("Or schema-only, for a root branch with the parent's schema and no rows.")] = (
+        "parent-data"
+    )
+    archived: Annotated[bool, about("Must be false.")] = False
 
 
 class NewBranchBody(msgspec.Struct):
     """The body of POST; it may be absent."""
 
     branch: BranchWish = msgspec.field(default_factory=BranchWish)
-    endpoints: list[EndpointWish] = []
+    endpoints: Annotated[list[EndpointWish], about("At most one of the type read_write.")] = []
     annotation_value: dict[str, str] | None = None
 
 
 class BranchChange(msgspec.Struct):
-    """What can be changed. ``expires_at``: null takes the time back."""
+    """What can be changed."""
 
     name: str | None = None
     protected: bool | None = None
-    expires_at: str | msgspec.UnsetType | None = msgspec.UNSET
+    expires_at: Annotated[
+        resources.Time | msgspec.UnsetType | None,
+        about("Null removes the expiry. A default, protected or parent branch cannot get one."),
+    ] = msgspec.UNSET
 
 
 class BranchChangeBody(msgspec.Struct):
@@ -81,10 +92,54 @@ class BranchChangeBody(msgspec.Struct):
 class RestoreBody(msgspec.Struct):
     """From which branch, and from when; without a point from its end."""
 
-    source_branch_id: str
-    source_lsn: str | None = None
-    source_timestamp: str | None = None
-    preserve_under_name: str | None = None
+    source_branch_id: Annotated[str, about("The branch itself, or another one.")]
+    source_lsn: PastLsn | None = None
+    source_timestamp: PastTime | None = None
+    preserve_under_name: Annotated[
+        str | None,
+        about(
+            "Keep the present state under this name. Required if the branch is its own source, is protected, or has children."
+        ),
+    ] = None
+
+
+class BranchPagination(TypedDict):
+    sort_by: str
+    sort_order: str
+    next: NotRequired[Annotated[str, about("The cursor of the next page. Absent on the last one.")]]
+
+
+class BranchList(TypedDict):
+    branches: list[resources.Branch]
+    annotations: Annotated[dict[str, resources.Annotation], about("By branch ID.")]
+    pagination: BranchPagination
+
+
+class BranchCount(TypedDict):
+    count: int
+
+
+class OneBranch(TypedDict):
+    branch: resources.Branch
+    annotation: resources.Annotation
+
+
+class BranchResult(resources.Operations):
+    branch: resources.Branch
+
+
+class RestoredBranch(BranchResult):
+    endpoints: list[resources.Endpoint]
+
+
+class CreatedBranch(RestoredBranch):
+    roles: list[resources.Role]
+    databases: list[resources.Database]
+    connection_uris: NotRequired[
+        Annotated[
+            list[resources.Connection], about("With an endpoint, for each database whose owner's password the key may see.")
+        ]
+    ]
 
 
 def branch_off(state: State, project: Project, source: Branch, point: Point) -> str:
@@ -150,12 +205,21 @@ class BranchHandlers:
                 if timeline not in former:
                     raise
 
-    def describe(self, project_id: str, branch_id: str) -> dict[str, Any]:
+    def describe(self, project_id: str, branch_id: str) -> resources.Branch:
         project = self._services.log.state.project(project_id)
         return responses.branch(project_id, branch_id, project.branch(branch_id), project, self._services.usage.of(project_id))
 
-    async def list_branches(self, request: web.Request) -> web.Response:
-        """All, or those with a part of a name."""
+    @route(
+        query={
+            "search": Annotated[str, about("Part of a name or ID, in any case.")],
+            "sort_by": Annotated[Literal["created_at", "updated_at", "name"], about("Defaults to created_at.")],
+            "sort_order": Annotated[Literal["desc", "asc"], about("Defaults to desc.")],
+            **page_query(_LIMIT, _LIMIT),
+        },
+        errors=[422],
+    )
+    async def list_branches(self, request: web.Request) -> BranchList:
+        """List branches."""
         project_id, search = request.match_info["project"], request.query.get("search", "").lower()
         project = request[STATE].project(project_id)
         found = [
@@ -166,36 +230,39 @@ class BranchHandlers:
         by, descending = request.query.get("sort_by", "created_at"), request.query.get("sort_order", "desc") != "asc"
         if by not in ("name", "created_at", "updated_at"):
             raise Refused(422, f"sort_by must be name, created_at or updated_at, not {by!r}")
-        found.sort(key=lambda branch: str(branch[by]), reverse=descending)
+        found.sort(key=lambda branch: str(branch.get(by)), reverse=descending)
         page = page_after(found, request.query.get("cursor"), query_number(request, "limit", _LIMIT, _LIMIT))
-        pagination = {"sort_by": by, "sort_order": "desc" if descending else "asc"}
+        pagination: BranchPagination = {"sort_by": by, "sort_order": "desc" if descending else "asc"}
         if page and page[-1] is not found[-1]:
             pagination["next"] = page[-1]["id"]
         shown = {branch["id"]: project.branches[branch["id"]] for branch in page}
         annotations = {i: responses.annotation(i, branch) for i, branch in shown.items() if branch.annotations}
-        return json_response({"branches": page, "annotations": annotations, "pagination": pagination})
+        return {"branches": page, "annotations": annotations, "pagination": pagination}
 
-    async def count(self, request: web.Request) -> web.Response:
-        """How many."""
+    @route(query={"search": Annotated[str, about("Part of a name, in any case.")]})
+    async def count(self, request: web.Request) -> BranchCount:
+        """Count branches."""
         search = request.query.get("search", "").lower()
         branches = request[STATE].project(request.match_info["project"]).branches.values()
-        return json_response({"count": sum(search in branch.name.lower() for branch in branches)})
+        return {"count": sum(search in branch.name.lower() for branch in branches)}
 
-    async def get(self, request: web.Request) -> web.Response:
-        """One branch, with its size."""
+    @route()
+    async def get(self, request: web.Request) -> OneBranch:
+        """Get a branch."""
         project_id, branch_id = request.match_info["project"], request.match_info["branch"]
         annotation = responses.annotation(branch_id, self._services.log.state.project(project_id).branch(branch_id))
-        return json_response({"branch": self.describe(project_id, branch_id), "annotation": annotation})
+        return {"branch": self.describe(project_id, branch_id), "annotation": annotation}
 
+    @route(body=NewBranchBody, status=201, returns=CreatedBranch, errors=[409, 423, 501])
     async def create(self, request: web.Request) -> web.Response:
-        """Everything that the parent has now, or had at an LSN or a time."""
+        """Create a branch from the present or the past of its parent."""
         return await self.answer_creation(request, await read_body(request, NewBranchBody))
 
     async def answer_creation(self, request: web.Request, body: NewBranchBody, rules: list[Rule] | None = None) -> web.Response:
         """Make a branch; with ``rules`` a masked one."""
         project_id = request.match_info["project"]
         branch_id, endpoint_ids, operations, catalog = await self._make(project_id, body, rules)
-        answer = {
+        answer: CreatedBranch = {
             "branch": self.describe(project_id, branch_id),
             "endpoints": await self._endpoints.describe(project_id, endpoint_ids),
             "operations": self._services.operations(project_id, operations),
@@ -260,19 +327,20 @@ class BranchHandlers:
             await root.fill(operations[0])
         return branch_id, endpoint_ids, operations, catalog
 
-    def _uris(self, endpoint_id: str, catalog: Catalog, key: ApiKey) -> list[dict[str, Any]]:
+    def _uris(self, endpoint_id: str, catalog: Catalog, key: ApiKey) -> list[resources.Connection]:
         owners = {database.owner for database in catalog.databases.values()}
         roles = {name: role for name, role in catalog.public_roles.items() if name in owners}
         allowed = {name: role for name, role in roles.items() if not (key.project and (role.superuser or role.reaches_host))}
         passwords = {name: known_password(name, role, self._services.seal) for name, role in allowed.items()}
-        uris: list[dict[str, Any]] = []
+        uris: list[resources.Connection] = []
         for name, database in catalog.databases.items():
             if password := passwords.get(database.owner):
                 uris += self._services.front.uris(endpoint_id, database.owner, password, name)
         return uris
 
-    async def update(self, request: web.Request) -> web.Response:
-        """Another name, protection, a time to live."""
+    @route(body=BranchChangeBody, errors=[409])
+    async def update(self, request: web.Request) -> BranchResult:
+        """Rename or protect a branch, or set its expiry."""
         project_id, branch_id, operation = request.match_info["project"], request.match_info["branch"], ""
         wish = (await read_body(request, BranchChangeBody)).branch
 
@@ -294,12 +362,16 @@ class BranchHandlers:
 
         await self._services.change(project_id, f"change branch {branch_id}", update)
         operations = self._services.operations(project_id, [operation])
-        return json_response({"branch": self.describe(project_id, branch_id), "operations": operations})
+        return {"branch": self.describe(project_id, branch_id), "operations": operations}
 
-    async def delete(self, request: web.Request) -> web.Response:
-        """Delete a name, with its endpoints; its history goes when nothing begins in it."""
+    @route(returns=BranchResult, also={204: "The branch does not exist."}, errors=[422])
+    async def delete(self, request: web.Request) -> BranchResult | web.Response:
+        """Delete a branch and its endpoints.
+
+        Its history is deleted when no other branch begins in it.
+        """
         project_id, branch_id, operation = request.match_info["project"], request.match_info["branch"], ""
-        body: dict[str, Any] | None = None
+        body: resources.Branch | None = None
 
         def delete(state: State) -> None:
             nonlocal operation, body
@@ -316,10 +388,11 @@ class BranchHandlers:
         await self._services.change(project_id, f"delete branch {branch_id}", delete)
         if body is None:
             return web.Response(status=204)
-        return json_response({"branch": body, "operations": self._services.operations(project_id, [operation])})
+        return {"branch": body, "operations": self._services.operations(project_id, [operation])}
 
-    async def set_as_default(self, request: web.Request) -> web.Response:
-        """The branch that is meant when none is named."""
+    @route(errors=[422])
+    async def set_as_default(self, request: web.Request) -> BranchResult:
+        """Make a branch the default branch."""
         project_id, branch_id = request.match_info["project"], request.match_info["branch"]
 
         def choose(state: State) -> None:
@@ -332,7 +405,7 @@ class BranchHandlers:
                 other.default = other_id == branch_id
 
         await self._services.change(project_id, f"{branch_id} is the default branch", choose)
-        return json_response({"branch": self.describe(project_id, branch_id), "operations": []})
+        return {"branch": self.describe(project_id, branch_id), "operations": []}
 
 
 def _timeline_at(project: Project, branch: Branch, moment: float) -> str:

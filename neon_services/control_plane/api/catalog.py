@@ -1,12 +1,13 @@
 """Roles and databases of a branch. Postgres's catalogs say what there is, and Postgres answers each change."""
 
 import time
+from typing import Annotated, TypedDict
 
 import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from neon_services.control_plane.api import responses
+from neon_services.control_plane.api import resources, responses
 from neon_services.control_plane.api.catalog_work import change_catalog
 from neon_services.control_plane.api.middleware import API_KEY, STATE, read_body
 from neon_services.control_plane.api.services import Services
@@ -14,7 +15,8 @@ from neon_services.control_plane.state.catalogs import SYSTEM_DATABASES, SYSTEM_
 from neon_services.control_plane.state.model import ApiKey, Branch, CatalogChange, Database, Refused, Role
 from neon_services.control_plane.state.passwords import known_password, with_new_password
 from neon_services.control_plane.state.secrets import PasswordSeal
-from neon_services.ground.http import json_response
+from neon_services.ground.openapi import route
+from neon_services.ground.validation import about
 from neon_services.protocols.catalogs import NOT_UTF8
 
 _NAME_MAX, _IDENTIFIER_MAX_BYTES = 256, 63
@@ -23,11 +25,11 @@ _FIRST_OID = 16384  # a database that SQL has made has its oid as its id
 
 
 class RoleWish(msgspec.Struct):
-    """A new role. ``superuser`` is ours: such a role may also run programs on the compute host."""
+    """A new role. Neon has no ``superuser``."""
 
     name: str
-    no_login: bool = False
-    superuser: bool = False
+    no_login: Annotated[bool, about("The role cannot log in and has no password.")] = False
+    superuser: Annotated[bool, about("It can run programs on the compute host. Not with a project-scoped key.")] = False
 
 
 class RoleBody(msgspec.Struct):
@@ -39,14 +41,42 @@ class RoleBody(msgspec.Struct):
 class DatabaseWish(msgspec.Struct):
     """A new or changed database."""
 
-    name: str | None = None
-    owner_name: str | None = None
+    name: Annotated[str | None, about("Required at creation.")] = None
+    owner_name: Annotated[str | None, about("Required at creation.")] = None
 
 
 class DatabaseBody(msgspec.Struct):
     """The body of POST and PATCH."""
 
     database: DatabaseWish
+
+
+class RoleList(TypedDict):
+    roles: list[resources.Role]
+
+
+class OneRole(TypedDict):
+    role: resources.Role
+
+
+class RoleResult(OneRole, resources.Operations):
+    pass
+
+
+class Password(TypedDict):
+    password: str
+
+
+class DatabaseList(TypedDict):
+    databases: list[resources.Database]
+
+
+class OneDatabase(TypedDict):
+    database: resources.Database
+
+
+class DatabaseResult(OneDatabase, resources.Operations):
+    pass
 
 
 def check_name(text: str, what: str) -> str:
@@ -128,28 +158,31 @@ class CatalogHandlers:
     async def _catalog(self, request: web.Request) -> Catalog:
         return await self._services.catalog(request.match_info["project"], request.match_info["branch"], request[STATE])
 
-    async def _change(self, request: web.Request, change: CatalogChange, body: dict[str, object]) -> web.Response:
+    async def _change(self, request: web.Request, change: CatalogChange) -> list[resources.Operation]:
         project_id, branch_id = request.match_info["project"], request.match_info["branch"]
         if NOT_UTF8 in change.name + (change.database.owner if change.database else ""):
             raise Refused(422, f"{change.name} or its owner has a name that is not UTF-8: change it by SQL")
         timeline = request[STATE].project(project_id).branch(branch_id).timeline
         change = replace(change, may_reach_host=change.may_reach_host or not request[API_KEY].project)
         operation = await change_catalog(self._services, project_id, branch_id, timeline, change)
-        return json_response(body | {"operations": self._services.operations(project_id, [operation])}, 200 + change.creates)
+        return self._services.operations(project_id, [operation])
 
     # -- roles
 
-    async def list_roles(self, request: web.Request) -> web.Response:
-        """All roles, also those that SQL has made."""
+    @route()
+    async def list_roles(self, request: web.Request) -> RoleList:
+        """List roles, also those that SQL has made."""
         roles, branch_id = (await self._catalog(request)).public_roles, request.match_info["branch"]
-        return json_response({"roles": [responses.role(branch_id, name, role) for name, role in roles.items()]})
+        return {"roles": [responses.role(branch_id, name, role) for name, role in roles.items()]}
 
-    async def get_role(self, request: web.Request) -> web.Response:
-        """One role."""
-        return json_response({"role": responses.role(*_role(request, await self._catalog(request)))})
+    @route()
+    async def get_role(self, request: web.Request) -> OneRole:
+        """Get a role."""
+        return {"role": responses.role(*_role(request, await self._catalog(request)))}
 
-    async def create_role(self, request: web.Request) -> web.Response:
-        """A role with a random password."""
+    @route(body=RoleBody, status=201, errors=[409, 423])
+    async def create_role(self, request: web.Request) -> RoleResult:
+        """Create a role with a random password."""
         wish = (await read_body(request, RoleBody)).role
         name = check_identifier(wish.name, "role name")
         if wish.superuser and request[API_KEY].project:
@@ -158,57 +191,70 @@ class CatalogHandlers:
             raise Refused(409, f"role {name} already exists")
         role, password = _new_role(name, self._services.seal, no_login=wish.no_login, superuser=wish.superuser)
         body = responses.role(request.match_info["branch"], name, role, password)
-        return await self._change(request, CatalogChange("role", name, creates=True, role=role), {"role": body})
+        return {"role": body, "operations": await self._change(request, CatalogChange("role", name, creates=True, role=role))}
 
-    async def reset_password(self, request: web.Request) -> web.Response:
-        """A new random password; the old one no longer works."""
+    @route(errors=[422, 423])
+    async def reset_password(self, request: web.Request) -> RoleResult:
+        """Replace a role's password with a random one."""
         branch_id, name, role = _role(request, await self._catalog(request))
         check_may_log_in(request[API_KEY], name, role)
         if role.no_login:
             raise Refused(422, f"role {name} cannot log in, so it has no password")
         role, password = with_new_password(name, role, self._services.seal)
         body = responses.role(branch_id, name, role, password)
-        return await self._change(request, CatalogChange("role", name, role=role), {"role": body})
+        return {"role": body, "operations": await self._change(request, CatalogChange("role", name, role=role))}
 
-    async def reveal_password(self, request: web.Request) -> web.Response:
-        """The password that was set here, if it is still the role's."""
+    @route(errors=[412])
+    async def reveal_password(self, request: web.Request) -> Password:
+        """Get a role's password, unless SQL has changed it."""
         catalog = await self._services.catalog_for_login(request.match_info["project"], request.match_info["branch"])
         _, name, role = _role(request, catalog)
-        return json_response({"password": password_of(request[API_KEY], name, role, self._services.seal)})
+        return {"password": password_of(request[API_KEY], name, role, self._services.seal)}
 
-    async def delete_role(self, request: web.Request) -> web.Response:
-        """Delete a role and end its sessions; what it owns goes to the owners of the databases."""
+    @route(errors=[422, 423])
+    async def delete_role(self, request: web.Request) -> RoleResult:
+        """Delete a role that owns no database, and end its sessions.
+
+        Its objects go to the owners of their databases.
+        """
         catalog = await self._catalog(request)
         branch_id, name, role = _role(request, catalog)
         if owned := [database for database, found in catalog.databases.items() if found.owner == name]:
             raise Refused(422, f"role {name} owns database {owned[0]}: give it another owner first")
         # Any key may delete a superuser that the API has made, but not one that belongs to the operator's SQL.
         change = CatalogChange("delete_role", name, may_reach_host=role.superuser and bool(role.password))
-        return await self._change(request, change, {"role": responses.role(branch_id, name, role)})
+        return {"role": responses.role(branch_id, name, role), "operations": await self._change(request, change)}
 
     # -- databases
 
-    async def list_databases(self, request: web.Request) -> web.Response:
-        """All databases, also those that SQL has made."""
+    @route()
+    async def list_databases(self, request: web.Request) -> DatabaseList:
+        """List databases, also those that SQL has made."""
         databases, branch_id = (await self._catalog(request)).databases, request.match_info["branch"]
-        return json_response({"databases": [responses.database(branch_id, name, found) for name, found in databases.items()]})
+        return {"databases": [responses.database(branch_id, name, found) for name, found in databases.items()]}
 
-    async def get_database(self, request: web.Request) -> web.Response:
-        """One database."""
-        return json_response({"database": responses.database(*_database(request, await self._catalog(request)))})
+    @route()
+    async def get_database(self, request: web.Request) -> OneDatabase:
+        """Get a database."""
+        return {"database": responses.database(*_database(request, await self._catalog(request)))}
 
-    async def create_database(self, request: web.Request) -> web.Response:
-        """A database that belongs to a role."""
+    @route(body=DatabaseBody, status=201, errors=[409, 423])
+    async def create_database(self, request: web.Request) -> DatabaseResult:
+        """Create a database."""
         wish = (await read_body(request, DatabaseBody)).database
         name, catalog = check_identifier(wish.name or "", "database name"), await self._catalog(request)
         _check_free(catalog, name)
         number = max((found.id for found in catalog.databases.values() if found.id < _FIRST_OID), default=0) + 1
         database = Database(number, _check_owner(catalog, wish.owner_name or ""), time.time(), time.time())
         body = responses.database(request.match_info["branch"], name, database)
-        return await self._change(request, CatalogChange("database", name, creates=True, database=database), {"database": body})
+        return {
+            "database": body,
+            "operations": await self._change(request, CatalogChange("database", name, creates=True, database=database)),
+        }
 
-    async def update_database(self, request: web.Request) -> web.Response:
-        """Another name, another owner, or both."""
+    @route(body=DatabaseBody, errors=[409, 423])
+    async def update_database(self, request: web.Request) -> DatabaseResult:
+        """Rename a database, or change its owner."""
         wish, catalog = (await read_body(request, DatabaseBody)).database, await self._catalog(request)
         branch_id, old, database = _database(request, catalog)
         owner = database.owner if wish.owner_name in (None, database.owner) else _check_owner(catalog, wish.owner_name)
@@ -217,13 +263,17 @@ class CatalogHandlers:
         if wish.name not in (None, old):
             _check_free(catalog, check_identifier(wish.name, "database name"))
             change = replace(change, kind="rename_db", new_name=wish.name)
-        return await self._change(request, change, {"database": responses.database(branch_id, wish.name or old, database)})
+        return {
+            "database": responses.database(branch_id, wish.name or old, database),
+            "operations": await self._change(request, change),
+        }
 
-    async def delete_database(self, request: web.Request) -> web.Response:
-        """Delete a database with its subscriptions; its sessions are ended."""
+    @route(errors=[422, 423])
+    async def delete_database(self, request: web.Request) -> DatabaseResult:
+        """Delete a database with its subscriptions, and end its sessions."""
         branch_id, name, database = _database(request, await self._catalog(request))
         body = responses.database(branch_id, name, database)
-        return await self._change(request, CatalogChange("delete_db", name), {"database": body})
+        return {"database": body, "operations": await self._change(request, CatalogChange("delete_db", name))}
 
 
 def _role(request: web.Request, catalog: Catalog) -> tuple[str, str, Role]:

@@ -1,14 +1,27 @@
 """The cluster for operators: the health of its nodes, and draining them. Neon has no such routes."""
 
-import msgspec
+from typing import Annotated, TypedDict
+
 from aiohttp import web
 
+from neon_services.control_plane.api import resources
 from neon_services.control_plane.api.middleware import API_KEY, STATE, format_time
 from neon_services.control_plane.api.services import Services
-from neon_services.control_plane.nodes.overview import survey
+from neon_services.control_plane.nodes.overview import NodeHealth, NodeScheduling, survey
 from neon_services.control_plane.state.draining import set_draining
 from neon_services.control_plane.state.model import Refused
-from neon_services.ground.http import json_response
+from neon_services.ground.openapi import route
+from neon_services.ground.validation import about
+from neon_services.protocols.usage import DrillResult
+
+
+class RecoveryDrill(DrillResult):
+    finished_at: resources.Time  # type: ignore[assignment]
+
+
+class Cluster(TypedDict):
+    nodes: list[NodeHealth]
+    recovery_drill: Annotated[RecoveryDrill | None, about("Null when no reachable pageserver has run one.")]
 
 
 def _check_scope(request: web.Request) -> None:
@@ -31,25 +44,28 @@ class ClusterHandlers:
             web.post(f"{node}/activate", self.activate),
         ]
 
-    async def get(self, request: web.Request) -> web.Response:
-        """All nodes, and the last recovery drill."""
+    @route()
+    async def get(self, request: web.Request) -> Cluster:
+        """Get the nodes and the last recovery drill; not with a project-scoped key."""
         _check_scope(request)
         nodes, drill = await survey(request[STATE], self._services.nodes)
-        shown = drill and msgspec.to_builtins(drill) | {"finished_at": format_time(drill.finished_at)}
-        return json_response({"nodes": nodes, "recovery_drill": shown})
+        shown = RecoveryDrill(format_time(drill.finished_at), drill.passed, drill.summary) if drill else None
+        return {"nodes": nodes, "recovery_drill": shown}
 
-    async def drain(self, request: web.Request) -> web.Response:
-        """Move a node's work away, in the background."""
+    @route(errors=[409])
+    async def drain(self, request: web.Request) -> NodeScheduling:
+        """Move all work off a node, in the background."""
         return await self._schedule(request, "draining")
 
-    async def activate(self, request: web.Request) -> web.Response:
-        """Let a node take work again."""
+    @route()
+    async def activate(self, request: web.Request) -> NodeScheduling:
+        """Put a node back into service."""
         return await self._schedule(request, "active")
 
-    async def _schedule(self, request: web.Request, scheduling: str) -> web.Response:
+    async def _schedule(self, request: web.Request, scheduling: str) -> NodeScheduling:
         _check_scope(request)
         kind, node_id, draining = request.match_info["kind"], request.match_info["node"], scheduling == "draining"
         what = f"{kind} {node_id}: {scheduling}"
         await self._services.log.decide(what, lambda state: set_draining(state, kind, node_id, draining=draining))
         self._services.reconciler.hurry()
-        return json_response({"kind": kind, "id": node_id, "scheduling": scheduling})
+        return {"kind": kind, "id": node_id, "scheduling": scheduling}

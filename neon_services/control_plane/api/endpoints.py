@@ -1,12 +1,12 @@
 """Endpoints: computes that may be asleep."""
 
 import time
-from typing import Any, Literal
+from typing import Annotated, Literal, TypedDict
 
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api import responses
+from neon_services.control_plane.api import resources, responses
 from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.middleware import STATE, read_body
 from neon_services.control_plane.api.postgres_settings import configure
@@ -17,7 +17,8 @@ from neon_services.control_plane.state.configuration import keep_settings
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Action, Endpoint, Project, Refused, State
 from neon_services.control_plane.state.placement import choose_compute_host
-from neon_services.ground.http import json_response
+from neon_services.ground.openapi import route
+from neon_services.ground.validation import about
 
 REPLICAS_MAX = 20  #: of a branch
 
@@ -25,19 +26,37 @@ REPLICAS_MAX = 20  #: of a branch
 class EndpointWish(EndpointSettings):
     """What a client may say of an endpoint."""
 
-    branch_id: str | None = None
-    type: Literal["read_write", "read_only"] | None = None
+    branch_id: Annotated[
+        str | None, about("Defaults to the default branch. In an update, moves the endpoint. Ignored for a new branch.")
+    ] = None
+    type: Annotated[Literal["read_write", "read_only"] | None, about("Defaults to read_write. It cannot be changed.")] = None
     name: str | None = None
-    disabled: bool | None = None
-    pooler_enabled: bool | None = None
-    pooler_mode: str | None = None
-    standby: bool | None = None
+    disabled: Annotated[bool | None, about("Stop the endpoint and refuse connections.")] = None
+    pooler_enabled: Annotated[bool | None, about("Whether the -pooler name leads to PgBouncer. True for a new endpoint.")] = (
+        None
+    )
+    pooler_mode: Annotated[str | None, about("Must be transaction.")] = None
+    standby: Annotated[bool | None, about("Keep a standby on another compute host while it runs. Neon has no such field.")] = (
+        None
+    )
 
 
 class EndpointBody(msgspec.Struct):
     """The body of POST and PATCH."""
 
     endpoint: EndpointWish
+
+
+class EndpointList(TypedDict):
+    endpoints: list[resources.Endpoint]
+
+
+class OneEndpoint(TypedDict):
+    endpoint: resources.Endpoint
+
+
+class EndpointResult(OneEndpoint, resources.Operations):
+    pass
 
 
 def _apply_options(endpoint: Endpoint, wish: EndpointWish) -> None:
@@ -107,7 +126,7 @@ class EndpointHandlers:
             web.post(f"{endpoint}/restart", self.restart),
         ]
 
-    async def describe(self, project_id: str, ids: list[str]) -> list[dict[str, Any]]:
+    async def describe(self, project_id: str, ids: list[str]) -> list[resources.Endpoint]:
         """Endpoints as they are now."""
         state = self._services.log.state
         project = state.project(project_id)
@@ -115,27 +134,30 @@ class EndpointHandlers:
         front = self._services.front
         return [responses.endpoint(project_id, i, project.endpoint(i), front, seen.get(i)) for i in ids]
 
-    async def _answer(self, request: web.Request, endpoint_id: str, operation: str, status: int = 200) -> web.Response:
+    async def _answer(self, request: web.Request, endpoint_id: str, operation: str) -> EndpointResult:
         project_id = request.match_info["project"]
         (endpoint,) = await self.describe(project_id, [endpoint_id])
-        return json_response({"endpoint": endpoint, "operations": self._services.operations(project_id, [operation])}, status)
+        return {"endpoint": endpoint, "operations": self._services.operations(project_id, [operation])}
 
-    async def list_endpoints(self, request: web.Request) -> web.Response:
-        """Those of a project, or of a branch."""
+    @route()
+    async def list_endpoints(self, request: web.Request) -> EndpointList:
+        """List the endpoints of a project or a branch."""
         project_id, branch_id = request.match_info["project"], request.match_info.get("branch")
         project = request[STATE].project(project_id)
         if branch_id is not None:
             project.branch(branch_id)
         ids = project.public_endpoints(branch_id)
-        return json_response({"endpoints": await self.describe(project_id, ids)})
+        return {"endpoints": await self.describe(project_id, ids)}
 
-    async def get(self, request: web.Request) -> web.Response:
-        """One endpoint."""
+    @route()
+    async def get(self, request: web.Request) -> OneEndpoint:
+        """Get an endpoint."""
         project_id, endpoint_id = request.match_info["project"], request.match_info["endpoint"]
-        return json_response({"endpoint": (await self.describe(project_id, [endpoint_id]))[0]})
+        return {"endpoint": (await self.describe(project_id, [endpoint_id]))[0]}
 
-    async def create(self, request: web.Request) -> web.Response:
-        """A read replica, or the read-write endpoint of a branch that has none."""
+    @route(body=EndpointBody, status=201, errors=[409, 423, 501])
+    async def create(self, request: web.Request) -> EndpointResult:
+        """Create a read replica, or the read-write endpoint of a branch that has none."""
         project_id, endpoint_id, operation = request.match_info["project"], new_id("ep-"), ""
         wish = (await read_body(request, EndpointBody)).endpoint
 
@@ -146,10 +168,11 @@ class EndpointHandlers:
             operation = add_operation(project, "create_compute", branch=wish.branch_id or "", endpoint=endpoint_id)
 
         await configure(self._services, project_id, f"create endpoint {endpoint_id}", create)
-        return await self._answer(request, endpoint_id, operation, 201)
+        return await self._answer(request, endpoint_id, operation)
 
-    async def update(self, request: web.Request) -> web.Response:
-        """Change settings, or move the endpoint to another branch. One that runs follows at once, by a restart if need be."""
+    @route(body=EndpointBody, errors=[409, 423, 501])
+    async def update(self, request: web.Request) -> EndpointResult:
+        """Update an endpoint, and restart it if a setting requires that."""
         project_id, endpoint_id, operation = request.match_info["project"], request.match_info["endpoint"], ""
         wish = (await read_body(request, EndpointBody)).endpoint
 
@@ -177,8 +200,9 @@ class EndpointHandlers:
         await configure(self._services, project_id, f"change endpoint {endpoint_id}", update)
         return await self._answer(request, endpoint_id, operation)
 
-    async def delete(self, request: web.Request) -> web.Response:
-        """Delete an endpoint. The data stay with the branch."""
+    @route(errors=[422])
+    async def delete(self, request: web.Request) -> EndpointResult:
+        """Delete an endpoint; the branch keeps its data."""
         project_id, endpoint_id, operation = request.match_info["project"], request.match_info["endpoint"], ""
         (endpoint,) = await self.describe(project_id, [endpoint_id])
 
@@ -193,21 +217,24 @@ class EndpointHandlers:
             operation = add_operation(project, "suspend_compute", endpoint=endpoint_id)
 
         await self._services.change(project_id, f"delete endpoint {endpoint_id}", delete)
-        return json_response({"endpoint": endpoint, "operations": self._services.operations(project_id, [operation])})
+        return {"endpoint": endpoint, "operations": self._services.operations(project_id, [operation])}
 
-    async def start(self, request: web.Request) -> web.Response:
-        """Start it now, without a connection."""
+    @route(errors=[422, 423])
+    async def start(self, request: web.Request) -> EndpointResult:
+        """Start an endpoint."""
         return await self._work(request, "start_compute", suspend=False, start=True)
 
-    async def suspend(self, request: web.Request) -> web.Response:
-        """Stop it now. The next connection starts it."""
+    @route()
+    async def suspend(self, request: web.Request) -> EndpointResult:
+        """Suspend an endpoint until the next connection."""
         return await self._work(request, "suspend_compute", suspend=True, start=False)
 
-    async def restart(self, request: web.Request) -> web.Response:
-        """Stop it, and start it with an empty cache."""
+    @route(errors=[422, 423])
+    async def restart(self, request: web.Request) -> EndpointResult:
+        """Restart an endpoint, with an empty cache."""
         return await self._work(request, "start_compute", suspend=True, start=True)
 
-    async def _work(self, request: web.Request, action: Action, *, suspend: bool, start: bool) -> web.Response:
+    async def _work(self, request: web.Request, action: Action, *, suspend: bool, start: bool) -> EndpointResult:
         project_id, endpoint_id, operation = request.match_info["project"], request.match_info["endpoint"], ""
         began, endpoint = time.time(), request[STATE].project(project_id).endpoint(endpoint_id)
         if start and endpoint.disabled:

@@ -1,12 +1,16 @@
 """Masked branches, which Neon's API calls anonymized."""
 
+from typing import Annotated, Literal, NotRequired, TypedDict
+
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api.branches import BranchHandlers, NewBranchBody
+from neon_services.control_plane.api import resources
+from neon_services.control_plane.api.branches import BranchHandlers, CreatedBranch, NewBranchBody
 from neon_services.control_plane.api.middleware import STATE, format_time, read_body
 from neon_services.control_plane.state.model import Project, Refused
-from neon_services.ground.http import json_response
+from neon_services.ground.openapi import route
+from neon_services.ground.validation import about
 from neon_services.protocols.branch_copy import ANY, Rule
 
 
@@ -14,9 +18,23 @@ class MaskedBranchBody(msgspec.Struct):
     """The body of POST."""
 
     branch_create: NewBranchBody = msgspec.field(default_factory=NewBranchBody)
-    masking_rules: list[Rule] = []
-    start_anonymization: bool = True
+    masking_rules: Annotated[list[Rule], about("They must cover every column.")] = []
+    start_anonymization: Annotated[bool, about("Must be true.")] = True
     annotation_value: dict[str, str] | None = None
+
+
+class MaskingRules(TypedDict):
+    masking_rules: list[Rule]
+
+
+class MaskingStatus(TypedDict):
+    project_id: str
+    branch_id: str
+    state: Literal["anonymizing", "anonymized", "error"]
+    created_at: resources.Time
+    updated_at: resources.Time
+    status_message: NotRequired[Annotated[str, about("The reason of an error.")]]
+    failed_at: NotRequired[resources.Time]
 
 
 class MaskingHandlers:
@@ -34,8 +52,9 @@ class MaskingHandlers:
             web.get(f"{branch}/masking_rules", self.rules),
         ]
 
+    @route(body=MaskedBranchBody, status=201, returns=CreatedBranch, errors=[409, 423, 501])
     async def create(self, request: web.Request) -> web.Response:
-        """A branch with the parent's schema, and the rows that the rules make of the parent's."""
+        """Create a root branch with the parent's schema and masked rows."""
         body = await read_body(request, MaskedBranchBody)
         if not body.start_anonymization:
             raise Refused(422, "a branch is masked while it is created, never later: set start_anonymization to true")
@@ -43,28 +62,42 @@ class MaskingHandlers:
         body.branch_create.annotation_value = body.annotation_value or body.branch_create.annotation_value
         return await self._branches.answer_creation(request, body.branch_create, body.masking_rules)
 
-    async def rules(self, request: web.Request) -> web.Response:
-        """Those that its data were made with."""
+    @route()
+    async def rules(self, request: web.Request) -> MaskingRules:
+        """Get the rules that a masked branch was made with."""
         rules = _rules_of(request[STATE].project(request.match_info["project"]), request.match_info["branch"])
-        return json_response({"masking_rules": msgspec.to_builtins(rules)})
+        return {"masking_rules": rules}
 
-    async def status(self, request: web.Request) -> web.Response:
-        """Also of a branch whose copy has failed, for as long as its operation is kept."""
+    @route()
+    async def status(self, request: web.Request) -> MaskingStatus:
+        """Get the progress of a masked branch, or why its copy has failed.
+
+        A failure is known for as long as its operation is kept.
+        """
         project_id, branch_id = request.match_info["project"], request.match_info["branch"]
         project = request[STATE].project(project_id)
         creations = (
             found for found in project.operations.values() if (found.action, found.branch) == ("create_branch", branch_id)
         )
         if failed := next((operation for operation in creations if operation.error), None):
-            created_at, updated_at = failed.created_at, failed.finished_at
-            body = {"state": "error", "status_message": failed.error, "failed_at": format_time(updated_at)}
-        else:
-            _rules_of(project, branch_id)
-            branch = project.branch(branch_id)
-            created_at, updated_at = branch.created_at, branch.updated_at
-            body = {"state": "anonymizing" if branch.filling else "anonymized"}
-        times = {"created_at": format_time(created_at), "updated_at": format_time(updated_at)}
-        return json_response({"project_id": project_id, "branch_id": branch_id} | body | times)
+            return {
+                "project_id": project_id,
+                "branch_id": branch_id,
+                "state": "error",
+                "created_at": format_time(failed.created_at),
+                "updated_at": format_time(failed.finished_at),
+                "status_message": failed.error,
+                "failed_at": format_time(failed.finished_at),
+            }
+        _rules_of(project, branch_id)
+        branch = project.branch(branch_id)
+        return {
+            "project_id": project_id,
+            "branch_id": branch_id,
+            "state": "anonymizing" if branch.filling else "anonymized",
+            "created_at": format_time(branch.created_at),
+            "updated_at": format_time(branch.updated_at),
+        }
 
 
 def _rules_of(project: Project, branch_id: str) -> list[Rule]:

@@ -9,9 +9,9 @@ import logging
 import re
 import time
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypedDict, TypeVar
 
 import msgspec
 from aiohttp import web
@@ -26,16 +26,24 @@ from neon_services.control_plane.state.model import ApiKey, Missing, Refused, St
 from neon_services.control_plane.state.placement import NoRoom
 from neon_services.ground.http import json_response
 from neon_services.ground.remote_storage import RemoteStorageError
+from neon_services.ground.validation import about
 
 log = logging.getLogger(__name__)
 
 B = TypeVar("B", bound=msgspec.Struct)
+Item = TypeVar("Item", bound=Mapping[str, Any])
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 STATE: web.RequestKey[State] = web.RequestKey("state", State)
 API_KEY: web.RequestKey[ApiKey] = web.RequestKey("api_key", ApiKey)
 _EVENT: web.RequestKey[Event] = web.RequestKey("audit_event", Event)
 _REQUEST_ID = re.compile(r"[\w.-]{1,100}")
+
+
+class Error(TypedDict):
+    message: Annotated[str, about("For people. Programs use the status and the code.")]
+    code: Annotated[str, about("PROJECTS_LIMIT_EXCEEDED, BRANCHES_LIMIT_EXCEEDED, BRANCH_ALREADY_EXISTS, or empty.")]
+    request_id: Annotated[str, about("The request's X-Request-ID header, or a random ID.")]
 
 
 class Access:
@@ -90,7 +98,7 @@ class Access:
 def _error(request: web.Request, status: int, message: str, code: str = "") -> web.Response:
     given = request.headers.get("X-Request-ID", "")
     request_id = given if _REQUEST_ID.fullmatch(given) else str(uuid.uuid4())
-    return json_response({"request_id": request_id, "code": code, "message": message}, status)
+    return json_response(Error(request_id=request_id, code=code, message=message), status)
 
 
 async def read_body(request: web.Request, kind: type[B]) -> B:
@@ -114,7 +122,15 @@ def query_number(request: web.Request, name: str, default: int, maximum: int) ->
     return int(text)
 
 
-def page_after(items: list[dict[str, Any]], cursor: str | None, limit: int) -> list[dict[str, Any]]:
+def page_query(default: int, maximum: int) -> dict[str, Any]:
+    """The query parameters of a list, for its description."""
+    return {
+        "cursor": Annotated[str, about("From the pagination of the previous page.")],
+        "limit": Annotated[int, about(f"Page size, from 1 to {maximum}. Defaults to {default}.")],
+    }
+
+
+def page_after(items: list[Item], cursor: str | None, limit: int) -> list[Item]:
     """The items that follow the one whose id is the cursor: what was added or deleted meanwhile does no harm."""
     ids = [item["id"] for item in items]
     start = ids.index(cursor) + 1 if cursor in ids else (len(items) if cursor else 0)

@@ -2,21 +2,41 @@
 
 import asyncio
 import re
-from typing import Any
+from typing import Annotated, Any, TypedDict
 
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api.middleware import API_KEY, STATE, format_time, query_number
+from neon_services.control_plane.api import resources
+from neon_services.control_plane.api.middleware import API_KEY, STATE, format_time, page_query, query_number
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.usage import TIMEOUT_S
 from neon_services.control_plane.state.model import Refused
-from neon_services.ground.http import json_response
-from neon_services.protocols.usage import LOG_CURSOR, LOG_LINES_MAX, Samples
+from neon_services.ground.openapi import route
+from neon_services.ground.validation import about
+from neon_services.protocols.usage import LOG_CURSOR, LOG_LINES_MAX, Sample, Samples
 
 _DEFAULT_LINES = 200
 _PASSWORD = re.compile(r"""(\bpassword\s*)(?:[=$%]|(?:E|U&)?['"]).*|(://[^\s:@/]*:)[^\s@/]*(?=@)""", re.IGNORECASE)
+
+
+class LogPagination(TypedDict, total=False):
+    cursor: Annotated[str, about("Pass it to get older lines. Absent at the beginning of the log.")]
+
+
+class Log(TypedDict):
+    lines: Annotated[list[str], about("Oldest first.")]
+    pagination: LogPagination
+
+
+class MetricsSample(Sample):
+    time: Annotated[resources.Time, about("The end of the interval. Figures are null when unknown.")]  # type: ignore[assignment]
+
+
+class Metrics(TypedDict):
+    interval_seconds: int
+    samples: Annotated[list[MetricsSample], about("Oldest first. There are none for suspended time.")]
 
 
 def without_passwords(lines: list[str]) -> list[str]:
@@ -35,8 +55,9 @@ class MonitoringHandlers:
         endpoint = "/projects/{project}/endpoints/{endpoint}"
         return [web.get(f"{endpoint}/logs", self.logs), web.get(f"{endpoint}/metrics", self.metrics)]
 
-    async def logs(self, request: web.Request) -> web.Response:
-        """The newest lines, or those before a cursor."""
+    @route(query=page_query(_DEFAULT_LINES, LOG_LINES_MAX), errors=[422])
+    async def logs(self, request: web.Request) -> Log:
+        """Read the Postgres log, from its end; not with a read-only key."""
         if request[API_KEY].read_only:
             raise Refused(403, "logs contain SQL text and data: use an API key that is not read-only")
         limit, cursor = query_number(request, "limit", _DEFAULT_LINES, LOG_LINES_MAX), request.query.get("cursor", "")
@@ -44,13 +65,16 @@ class MonitoringHandlers:
             raise Refused(422, f"{cursor!r} is not a cursor: use pagination.cursor of the previous page")
         page = await self._ask(request, f"logs?limit={limit}&cursor={cursor}")
         lines = await asyncio.to_thread(without_passwords, page["lines"])
-        return json_response({"lines": lines, "pagination": {"cursor": page["cursor"]} if page.get("cursor") else {}})
+        return {"lines": lines, "pagination": {"cursor": page["cursor"]} if page.get("cursor") else {}}
 
-    async def metrics(self, request: web.Request) -> web.Response:
-        """Samples, oldest first."""
+    @route()
+    async def metrics(self, request: web.Request) -> Metrics:
+        """Get the CPU, memory, connections, cache hit ratio and lag of the last hour."""
         found = msgspec.convert(await self._ask(request, "metrics"), Samples)
-        samples = [msgspec.to_builtins(sample) | {"time": format_time(sample.time)} for sample in found.samples]
-        return json_response({"interval_seconds": found.interval_seconds, "samples": samples})
+        samples = [
+            MetricsSample(**msgspec.structs.asdict(sample) | {"time": format_time(sample.time)}) for sample in found.samples
+        ]
+        return {"interval_seconds": found.interval_seconds, "samples": samples}
 
     async def _ask(self, request: web.Request, path: str) -> Any:
         state, endpoint_id = request[STATE], request.match_info["endpoint"]

@@ -2,15 +2,15 @@
 
 import ipaddress
 import time
-from typing import Any
+from typing import Annotated, Any, NotRequired, TypedDict
 
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api import responses
+from neon_services.control_plane.api import resources, responses
 from neon_services.control_plane.api.catalog import add_database, add_role, check_identifier, check_name
 from neon_services.control_plane.api.endpoints import add_endpoint
-from neon_services.control_plane.api.middleware import API_KEY, STATE, page_after, query_number, read_body
+from neon_services.control_plane.api.middleware import API_KEY, STATE, page_after, page_query, query_number, read_body
 from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.api.settings import (
@@ -26,40 +26,94 @@ from neon_services.control_plane.state.configuration import DEFAULT_LIBRARIES
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Branch, Endpoint, Project, Refused, State, Timeline
 from neon_services.control_plane.state.placement import choose_pageserver, choose_safekeepers
-from neon_services.ground.http import json_response
 from neon_services.ground.ids import TenantId, TimelineId
+from neon_services.ground.openapi import route, shaped_like
+from neon_services.ground.validation import about
 
 _RETENTION_MAX_S = 10 * 366 * 86400
+_PROJECT_PAGE, _OPERATION_PAGE = (10, 400), (1000, 1000)  # default and maximum
 
 
 class FirstBranch(msgspec.Struct):
     """The branch that a project begins with."""
 
-    name: str | None = None
-    role_name: str | None = None
-    database_name: str | None = None
+    name: Annotated[str | None, about("Defaults to main.")] = None
+    role_name: Annotated[str | None, about("Defaults to the database's name with the suffix _owner.")] = None
+    database_name: Annotated[str | None, about("Defaults to neondb.")] = None
     annotations: dict[str, str] | None = None
 
 
 class ProjectWish(msgspec.Struct):
     """What a client may say of a project."""
 
-    name: str | None = None
-    pg_version: int | None = None
-    history_retention_seconds: int | None = None
-    default_endpoint_settings: dict[str, Any] | None = None
-    settings: dict[str, Any] | None = None
-    branch: FirstBranch | None = None
-    store_passwords: bool | None = None
-    #: The older place of these two default_endpoint_settings.
-    autoscaling_limit_min_cu: float | None = None
-    autoscaling_limit_max_cu: float | None = None
+    name: Annotated[str | None, about("Defaults to the ID.")] = None
+    pg_version: Annotated[int | None, about("The major. Defaults to the compute hosts' newest, and cannot be changed.")] = None
+    history_retention_seconds: Annotated[int | None, about("The point-in-time restore window.")] = None
+    default_endpoint_settings: Annotated[
+        dict[str, Any] | None, shaped_like(EndpointSettings, "For new endpoints only. Replaced as a whole.")
+    ] = None
+    settings: Annotated[dict[str, Any] | None, shaped_like(resources.ProjectSettings)] = None
+    branch: Annotated[FirstBranch | None, about("At creation only.")] = None
+    store_passwords: Annotated[bool | None, about("Must be true.")] = None
+    autoscaling_limit_min_cu: Annotated[float | None, about("Former place of this field of default_endpoint_settings.")] = None
+    autoscaling_limit_max_cu: Annotated[float | None, about("Former place of this field of default_endpoint_settings.")] = None
 
 
 class ProjectBody(msgspec.Struct):
     """The body of POST and PATCH."""
 
     project: ProjectWish = msgspec.field(default_factory=ProjectWish)
+
+
+class ProjectList(TypedDict):
+    projects: list[resources.Project]
+    pagination: NotRequired[resources.Cursor]
+    applications: resources.Empty
+    integrations: resources.Empty
+
+
+class SharedProjects(TypedDict):
+    projects: resources.Nothing
+
+
+class OneProject(TypedDict):
+    project: resources.Project
+
+
+class ProjectResult(OneProject, resources.Operations):
+    pass
+
+
+class CreatedProject(ProjectResult):
+    branch: resources.Branch
+    endpoints: list[resources.Endpoint]
+    roles: list[resources.Role]
+    databases: list[resources.Database]
+    connection_uris: list[resources.Connection]
+
+
+class RecoveredProject(OneProject):
+    branches: list[resources.Branch]
+
+
+class Library(TypedDict):
+    library_name: str
+    description: str
+    version: str
+    is_default: bool
+    is_experimental: bool
+
+
+class LibraryList(TypedDict):
+    libraries: list[Library]
+
+
+class OperationList(resources.Operations):
+    pagination: NotRequired[resources.Cursor]
+
+
+class OneOperation(TypedDict):
+    operation: resources.Operation
 
 
 def apply_wish(project: Project, wish: ProjectWish) -> None:
@@ -148,11 +202,19 @@ class ProjectHandlers:
             web.get("/projects/{project}/operations/{operation}", self.operation),
         ]
 
-    def _describe(self, project_id: str, project: Project) -> dict[str, Any]:
+    def _describe(self, project_id: str, project: Project) -> resources.Project:
         return responses.project(project_id, project, self._services.front, self._services.usage.of(project_id))
 
-    async def list_projects(self, request: web.Request) -> web.Response:
-        """Newest first; with ``recoverable``, the deleted ones instead."""
+    @route(
+        query={
+            "search": Annotated[str, about("Part of a name or ID, in any case.")],
+            "recoverable": Annotated[bool, about("List the deleted projects that can be recovered instead.")],
+            **page_query(*_PROJECT_PAGE),
+        },
+        errors=[422],
+    )
+    async def list_projects(self, request: web.Request) -> ProjectList:
+        """List projects, newest first."""
         search, only, known = request.query.get("search", "").lower(), request[API_KEY].project, request[STATE].projects
         deleted = request.query.get("recoverable", "").lower() == "true"
         found = [
@@ -161,17 +223,19 @@ class ProjectHandlers:
             if not project.deleting and bool(project.recoverable_until) == deleted
             if search in f"{project.name} {project_id}".lower() and only in ("", project_id)
         ]
-        shown = page_after(found, request.query.get("cursor"), query_number(request, "limit", 10, 400))
+        shown = page_after(found, request.query.get("cursor"), query_number(request, "limit", *_PROJECT_PAGE))
         page = [self._describe(item["id"], known[item["id"]]) for item in shown]
-        pagination = {"pagination": {"cursor": page[-1]["id"]}} if page else {}
-        return json_response({"projects": page, "applications": {}, "integrations": {}} | pagination)
+        body: ProjectList = {"projects": page, "applications": {}, "integrations": {}}
+        return body | {"pagination": {"cursor": page[-1]["id"]}} if page else body
 
-    async def shared(self, _: web.Request) -> web.Response:
-        """Nobody shares projects here."""
-        return json_response({"projects": []})
+    @route()
+    async def shared(self, _: web.Request) -> SharedProjects:
+        """List shared projects (always empty)."""
+        return {"projects": []}
 
-    async def create(self, request: web.Request) -> web.Response:
-        """A project that can be connected to at once."""
+    @route(body=ProjectBody, status=201)
+    async def create(self, request: web.Request) -> CreatedProject:
+        """Create a project with a branch, an endpoint, a role and a database."""
         wish = (await read_body(request, ProjectBody)).project
         first = wish.branch or FirstBranch()
         database = check_identifier(first.database_name or "neondb", "database name")
@@ -216,7 +280,7 @@ class ProjectHandlers:
         project = self._services.log.state.project(project_id)
         branch = project.branch(branch_id)
         front = self._services.front
-        answer = {
+        return {
             "project": responses.project(project_id, project, front),
             "branch": responses.branch(project_id, branch_id, branch, project),
             "endpoints": [responses.endpoint(project_id, endpoint_id, project.endpoint(endpoint_id), front, None)],
@@ -225,15 +289,16 @@ class ProjectHandlers:
             "connection_uris": front.uris(endpoint_id, role, password, database),
             "operations": self._services.operations(project_id, operations),
         }
-        return json_response(answer, 201)
 
-    async def get(self, request: web.Request) -> web.Response:
-        """One project."""
+    @route()
+    async def get(self, request: web.Request) -> OneProject:
+        """Get a project."""
         project_id = request.match_info["project"]
-        return json_response({"project": self._describe(project_id, request[STATE].project(project_id))})
+        return {"project": self._describe(project_id, request[STATE].project(project_id))}
 
-    async def update(self, request: web.Request) -> web.Response:
-        """Change name and settings."""
+    @route(body=ProjectBody)
+    async def update(self, request: web.Request) -> ProjectResult:
+        """Update a project."""
         project_id, wish = request.match_info["project"], (await read_body(request, ProjectBody)).project
         operation = ""
         if wish.branch is not None:
@@ -247,22 +312,26 @@ class ProjectHandlers:
 
         await configure(self._services, project_id, f"change project {project_id}", change)
         project = self._services.log.state.project(project_id)
-        body = {"project": self._describe(project_id, project)}
-        return json_response(body | {"operations": self._services.operations(project_id, [operation])})
+        return {
+            "project": self._describe(project_id, project),
+            "operations": self._services.operations(project_id, [operation]),
+        }
 
-    async def delete(self, request: web.Request) -> web.Response:
-        """Delete a project. Its endpoints lead nowhere at once; its data stay for as long as it can be recovered."""
+    @route(errors=[422])
+    async def delete(self, request: web.Request) -> OneProject:
+        """Delete a project, which stays recoverable for a time."""
         project_id = request.match_info["project"]
 
-        def delete(state: State) -> dict[str, Any]:
+        def delete(state: State) -> resources.Project:
             project = state.project(project_id)
             delete_project(project, time.time())
             return self._describe(project_id, project)
 
-        return json_response({"project": await self._services.change(project_id, f"delete project {project_id}", delete)})
+        return {"project": await self._services.change(project_id, f"delete project {project_id}", delete)}
 
-    async def recover(self, request: web.Request) -> web.Response:
-        """Take a deletion back: branches, passwords and connection strings are as they were."""
+    @route(errors=[409, 422])
+    async def recover(self, request: web.Request) -> RecoveredProject:
+        """Recover a deleted project, with its branches, passwords and connection strings."""
         project_id = request.match_info["project"]
 
         def recover(state: State) -> None:
@@ -275,32 +344,40 @@ class ProjectHandlers:
         project = self._services.log.state.project(project_id)
         usage = self._services.usage.of(project_id)
         branches = [responses.branch(project_id, i, branch, project, usage) for i, branch in project.branches.items()]
-        return json_response({"project": self._describe(project_id, project), "branches": branches})
+        return {"project": self._describe(project_id, project), "branches": branches}
 
-    async def available_libraries(self, request: web.Request) -> web.Response:
-        """What the operator allows in ``preload_libraries``, and a compute host has."""
+    @route()
+    async def available_libraries(self, request: web.Request) -> LibraryList:
+        """List the libraries that the operator allows a project to preload, and a compute host has."""
         major = request[STATE].project(request.match_info["project"]).major_of()
         installed = (await self._services.computes.ask_any_host(request[STATE], major, "GET", "libraries"))["libraries"]
         names = sorted({*self._services.preload_libraries, *DEFAULT_LIBRARIES} & installed.keys())
         libraries = [
-            {"library_name": name, "description": f"{name} for Postgres {major}", "version": installed[name]}
-            | {"is_default": name in DEFAULT_LIBRARIES, "is_experimental": False}
+            Library(
+                library_name=name,
+                description=f"{name} for Postgres {major}",
+                version=installed[name],
+                is_default=name in DEFAULT_LIBRARIES,
+                is_experimental=False,
+            )
             for name in names
         ]
-        return json_response({"libraries": libraries})
+        return {"libraries": libraries}
 
-    async def operations(self, request: web.Request) -> web.Response:
-        """Newest first."""
+    @route(query=page_query(*_OPERATION_PAGE), errors=[422])
+    async def operations(self, request: web.Request) -> OperationList:
+        """List recent operations, newest first."""
         project_id = request.match_info["project"]
         known = reversed(request[STATE].project(project_id).operations.items())
         found = [responses.operation(project_id, operation_id, operation) for operation_id, operation in known]
-        page = page_after(found, request.query.get("cursor"), query_number(request, "limit", 1000, 1000))
-        return json_response({"operations": page} | ({"pagination": {"cursor": page[-1]["id"]}} if page else {}))
+        page = page_after(found, request.query.get("cursor"), query_number(request, "limit", *_OPERATION_PAGE))
+        return {"operations": page, "pagination": {"cursor": page[-1]["id"]}} if page else {"operations": page}
 
-    async def operation(self, request: web.Request) -> web.Response:
-        """One operation: clients ask again until it is finished."""
+    @route()
+    async def operation(self, request: web.Request) -> OneOperation:
+        """Get an operation."""
         project_id, operation_id = request.match_info["project"], request.match_info["operation"]
         known = request[STATE].project(project_id).operations
         if operation_id not in known:
             raise Refused(404, f"operation {operation_id} does not exist, or is older than the last ones that are kept")
-        return json_response({"operation": responses.operation(project_id, operation_id, known[operation_id])})
+        return {"operation": responses.operation(project_id, operation_id, known[operation_id])}

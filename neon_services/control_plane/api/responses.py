@@ -1,10 +1,12 @@
 """The objects of ``/api/v2`` as clients expect them, made of the state and the measured usage."""
 
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar, cast
 from urllib.parse import quote
 
+from neon_services.control_plane.api import resources
 from neon_services.control_plane.api.middleware import format_time
 from neon_services.control_plane.state.history import origin_of
 from neon_services.control_plane.state.model import (
@@ -24,6 +26,8 @@ REGION = "self-local"
 PROVISIONER = "k8s-pod"  # the only value that typed clients accept
 CREATION_SOURCE = "console"
 
+Resource = TypeVar("Resource", bound=Mapping[str, object])
+
 
 @dataclass(frozen=True, slots=True)
 class Front:
@@ -42,9 +46,9 @@ class Front:
         login = f"{quote(role_name, safe='')}:{quote(password, safe='')}"
         return f"postgresql://{login}@{netloc}/{quote(database_name, safe='')}?sslmode=require"
 
-    def uris(self, endpoint_id: str, role_name: str, password: str, database_name: str) -> list[dict[str, Any]]:
+    def uris(self, endpoint_id: str, role_name: str, password: str, database_name: str) -> list[resources.Connection]:
         """The list that comes with a new project or branch."""
-        parameters = {
+        parameters: resources.ConnectionParameters = {
             "database": database_name,
             "password": password,
             "role": role_name,
@@ -55,12 +59,12 @@ class Front:
         return [{"connection_uri": uri, "connection_parameters": parameters}]
 
 
-def region() -> dict[str, Any]:
+def region() -> resources.Region:
     """The one region that there is."""
     return {"region_id": REGION, "name": "Your own servers", "default": True, "geo_lat": "", "geo_long": ""}
 
 
-def _counters(used: Counters) -> dict[str, Any]:
+def _counters(used: Counters) -> resources.Usage:
     return {
         "active_time_seconds": round(used.active_s),
         "compute_time_seconds": round(used.unit_s),
@@ -70,39 +74,24 @@ def _counters(used: Counters) -> dict[str, Any]:
     }
 
 
-def _project_usage(found: Project, usage: ProjectUsage) -> dict[str, Any]:
-    sizes, now = usage.sizes(found), time.time()
-    logical = sum(sizes[one.timeline].logical_bytes or 0 for one in found.branches.values() if one.timeline in sizes)
-    figures = {
-        "logical_size": logical or None,
-        "stored_size": sum(one.stored_bytes for one in sizes.values()) if sizes else None,
-        "synthetic_storage_size": usage.synthetic_bytes(found),
-        "active_time": round(usage.total.active_s),
-        "data_storage_bytes_hour": round(usage.byte_hours_at(now)),
-        "consumption_period_start": format_time(found.created_at),
-        "consumption_period_end": format_time(now),
-    }
-    return _counters(usage.total) | {name: value for name, value in figures.items() if value is not None}
+def _without_empty(kind: Any, body: Resource) -> Resource:
+    """Without those optional fields of this TypedDict that are empty or false."""
+    return cast(Resource, {name: value for name, value in body.items() if value or name in kind.__required_keys__})
 
 
-def _branch_usage(branch_id: str, found: Branch, usage: ProjectUsage) -> dict[str, Any]:
-    figures = _counters(usage.branches.get(branch_id, Counters()))
-    if sizes := usage.timelines.get(found.timeline):
-        figures |= {"logical_size": sizes.logical_bytes, "stored_size": sizes.stored_bytes}
-    return {name: value for name, value in figures.items() if value is not None}
+def _time_if(seconds: float | None) -> str:
+    return format_time(seconds) if seconds else ""
 
 
 def _preload(found: Preload) -> dict[str, Any]:
     return {"use_defaults": found.use_defaults, "enabled_libraries": found.libraries}
 
 
-def project(project_id: str, found: Project, front: Front, usage: ProjectUsage | None = None) -> dict[str, Any]:
+def project(project_id: str, found: Project, front: Front, usage: ProjectUsage | None = None) -> resources.Project:
     """A Project. A new one has no ``usage``."""
-    times = {"created_at": format_time(found.created_at), "updated_at": format_time(found.updated_at)}
-    if found.recoverable_until:
-        times["deleted_at"] = format_time(found.recoverable_until - RECOVERY_WINDOW_S)
-        times["recoverable_until"] = format_time(found.recoverable_until)
-    return _project_usage(found, usage or ProjectUsage()) | times | {
+    usage, now = usage or ProjectUsage(), time.time()
+    body: resources.Project = {
+        **_counters(usage.total),
         "id": project_id,
         "name": found.name,
         "platform_id": "self",
@@ -122,14 +111,33 @@ def project(project_id: str, found: Project, front: Front, usage: ProjectUsage |
             "preload_libraries": _preload(found.preload or Preload()),
         },
         "default_endpoint_settings": found.endpoint_defaults,
-    }  # fmt: skip
+        "created_at": format_time(found.created_at),
+        "updated_at": format_time(found.updated_at),
+        "active_time": round(usage.total.active_s),
+        "data_storage_bytes_hour": round(usage.byte_hours_at(now)),
+        "consumption_period_start": format_time(found.created_at),
+        "consumption_period_end": format_time(now),
+    }
+    if found.recoverable_until:
+        body["deleted_at"] = format_time(found.recoverable_until - RECOVERY_WINDOW_S)
+        body["recoverable_until"] = format_time(found.recoverable_until)
+    if sizes := usage.sizes(found):
+        body["stored_size"] = sum(one.stored_bytes for one in sizes.values())
+    if logical := sum(sizes[one.timeline].logical_bytes or 0 for one in found.branches.values() if one.timeline in sizes):
+        body["logical_size"] = logical
+    if (synthetic := usage.synthetic_bytes(found)) is not None:
+        body["synthetic_storage_size"] = synthetic
+    return body
 
 
-def branch(project_id: str, branch_id: str, found: Branch, owner: Project, usage: ProjectUsage | None = None) -> dict[str, Any]:
+def branch(
+    project_id: str, branch_id: str, found: Branch, owner: Project, usage: ProjectUsage | None = None
+) -> resources.Branch:
     """A Branch. ``usage`` is that of its project."""
-    root = owner.copied_root(found.timeline)
+    usage, root = usage or ProjectUsage(), owner.copied_root(found.timeline)
     origin, copied_at = origin_of(owner, found)
-    body = _branch_usage(branch_id, found, usage or ProjectUsage()) | {
+    body: resources.Branch = {
+        **_counters(usage.branches.get(branch_id, Counters())),
         "id": branch_id,
         "project_id": project_id,
         "name": found.name,
@@ -143,30 +151,37 @@ def branch(project_id: str, branch_id: str, found: Branch, owner: Project, usage
         "init_source": "parent-data" if root is None else "schema-only",
         "created_at": format_time(found.created_at),
         "updated_at": format_time(found.updated_at),
-    }
-    optional = {
         "masked": root is not None and root.masking_rules is not None,
         "origin_id": origin,
         "origin_timestamp": (origin and found.parent_time) or format_time(copied_at),
         "parent_id": found.parent,
         "parent_lsn": found.parent_lsn,
         "parent_timestamp": found.parent_time,
-        "expires_at": found.expires_at and format_time(found.expires_at),
-        "last_reset_at": found.last_reset_at and format_time(found.last_reset_at),
+        "expires_at": _time_if(found.expires_at),
+        "last_reset_at": _time_if(found.last_reset_at),
     }
-    return body | {name: value for name, value in optional.items() if value}
+    body = _without_empty(resources.Branch, body)
+    if sizes := usage.timelines.get(found.timeline):  # a size of 0 is shown
+        body["stored_size"] = sizes.stored_bytes
+        if sizes.logical_bytes is not None:
+            body["logical_size"] = sizes.logical_bytes
+    return body
 
 
-def annotation(branch_id: str, found: Branch) -> dict[str, Any]:
+def annotation(branch_id: str, found: Branch) -> resources.Annotation:
     """The Annotation of a branch."""
     return {"object": {"type": "console/branch", "id": branch_id}, "value": found.annotations}
 
 
-def endpoint(project_id: str, endpoint_id: str, found: Endpoint, front: Front, seen: dict[str, Any] | None) -> dict[str, Any]:
+def endpoint(
+    project_id: str, endpoint_id: str, found: Endpoint, front: Front, seen: dict[str, Any] | None
+) -> resources.Endpoint:
     """An Endpoint. ``seen``: what its host says of it."""
     running = {} if seen is None else seen
     preload = {"preload_libraries": _preload(found.preload)} if found.preload else {}
-    body = {
+    pooler_problem = found.pooler_enabled and running.get("pooler_problem")
+    standby_state = running.get("standby_state", "idle") if found.standby_host else "unplaced"
+    body: resources.Endpoint = {
         "id": endpoint_id,
         "host": front.host(endpoint_id),
         "project_id": project_id,
@@ -178,7 +193,7 @@ def endpoint(project_id: str, endpoint_id: str, found: Endpoint, front: Front, s
         "autoscaling_limit_min_cu": found.compute_units_min,
         "has_minimum": found.reserves,
         "autoscaling_limit_max_cu": found.compute_units,
-        "settings": {"pg_settings": found.pg_settings} | preload,
+        "settings": {"pg_settings": found.pg_settings, **preload},
         "pooler_enabled": found.pooler_enabled,
         "pooler_mode": "transaction",
         "disabled": found.disabled,
@@ -189,34 +204,34 @@ def endpoint(project_id: str, endpoint_id: str, found: Endpoint, front: Front, s
         "proxy_host": front.zone,
         "suspend_timeout_seconds": found.suspend_timeout_s,
         "standby": found.standby,
-    }
-    problem = found.pooler_enabled and running.get("pooler_problem")
-    optional = {
-        "standby_state": found.standby and (running.get("standby_state", "idle") if found.standby_host else "unplaced"),
-        "host_unreachable": running.get("host_unreachable"),
-        "pooler_notice": problem and f"the -pooler name connects directly: {problem}",
+        "standby_state": standby_state if found.standby else "",
+        "host_unreachable": running.get("host_unreachable", False),
+        "pooler_notice": f"the -pooler name connects directly: {pooler_problem}" if pooler_problem else "",
         "name": found.name,
-        "last_active": running.get("last_active") and format_time(running["last_active"]),
-        "started_at": running.get("started_at") and format_time(running["started_at"]),
+        "last_active": _time_if(running.get("last_active")),
+        "started_at": _time_if(running.get("started_at")),
     }
-    return body | {name: value for name, value in optional.items() if value}
+    return _without_empty(resources.Endpoint, body)
 
 
-def snapshot(snapshot_id: str, found: Branch) -> dict[str, Any]:
+def snapshot(snapshot_id: str, found: Branch) -> resources.Snapshot:
     """A Snapshot."""
-    body = {"id": snapshot_id, "name": found.name, "created_at": format_time(found.created_at), "manual": not found.scheduled}
-    optional = {
+    body: resources.Snapshot = {
+        "id": snapshot_id,
+        "name": found.name,
+        "created_at": format_time(found.created_at),
+        "manual": not found.scheduled,
         "lsn": found.parent_lsn,
         "timestamp": found.parent_time,
         "source_branch_id": found.parent,
-        "expires_at": found.expires_at and format_time(found.expires_at),
+        "expires_at": _time_if(found.expires_at),
     }
-    return body | {name: value for name, value in optional.items() if value}
+    return _without_empty(resources.Snapshot, body)
 
 
-def role(branch_id: str, name: str, found: Role, password: str | None = None) -> dict[str, Any]:
+def role(branch_id: str, name: str, found: Role, password: str | None = None) -> resources.Role:
     """A Role, with its password only when that is new."""
-    body = {
+    body: resources.Role = {
         "branch_id": branch_id,
         "name": name,
         "protected": found.protected,
@@ -224,10 +239,10 @@ def role(branch_id: str, name: str, found: Role, password: str | None = None) ->
         "created_at": format_time(found.created_at),
         "updated_at": format_time(found.updated_at),
     }
-    return body | ({} if password is None else {"password": password})
+    return body if password is None else body | {"password": password}
 
 
-def database(branch_id: str, name: str, found: Database) -> dict[str, Any]:
+def database(branch_id: str, name: str, found: Database) -> resources.Database:
     """A Database."""
     return {
         "id": found.id,
@@ -239,10 +254,10 @@ def database(branch_id: str, name: str, found: Database) -> dict[str, Any]:
     }
 
 
-def operation(project_id: str, operation_id: str, found: Operation) -> dict[str, Any]:
+def operation(project_id: str, operation_id: str, found: Operation) -> resources.Operation:
     """An Operation."""
     ended = found.finished_at or found.created_at
-    body = {
+    body: resources.Operation = {
         "id": operation_id,
         "project_id": project_id,
         "action": found.action,
@@ -251,6 +266,8 @@ def operation(project_id: str, operation_id: str, found: Operation) -> dict[str,
         "created_at": format_time(found.created_at),
         "updated_at": format_time(ended),
         "total_duration_ms": round((ended - found.created_at) * 1000),
+        "branch_id": found.branch,
+        "endpoint_id": found.endpoint,
+        "error": found.error,
     }
-    optional = {"branch_id": found.branch, "endpoint_id": found.endpoint, "error": found.error}
-    return body | {name: value for name, value in optional.items() if value}
+    return _without_empty(resources.Operation, body)

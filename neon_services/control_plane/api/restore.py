@@ -6,7 +6,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from neon_services.control_plane.api.branches import BranchHandlers, RestoreBody, branch_off, check_free
+from neon_services.control_plane.api.branches import BranchHandlers, BranchResult, RestoreBody, branch_off, check_free
 from neon_services.control_plane.api.copies import Copy, plan_copy
 from neon_services.control_plane.api.middleware import read_body
 from neon_services.control_plane.api.postgres_settings import check_for_timeline
@@ -18,7 +18,7 @@ from neon_services.control_plane.state.history import former_timelines, replace_
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Branch, Project, Refused, State
 from neon_services.control_plane.state.passwords import take_over
-from neon_services.ground.http import json_response
+from neon_services.ground.openapi import route
 
 
 class RestoreHandlers:
@@ -32,8 +32,9 @@ class RestoreHandlers:
         """The one."""
         return [web.post("/projects/{project}/branches/{branch}/restore", self.restore)]
 
-    async def restore(self, request: web.Request) -> web.Response:
-        """Put the state of a branch at some point under this branch's name. What it had can be kept as another branch."""
+    @route(body=RestoreBody, errors=[409, 423])
+    async def restore(self, request: web.Request) -> BranchResult:
+        """Point-in-time restore, or reset from another branch."""
         project_id, branch_id = request.match_info["project"], request.match_info["branch"]
         wish, kept_id = await read_body(request, RestoreBody), new_id("br-")
         source_id, services = wish.source_branch_id, self._services
@@ -70,7 +71,7 @@ class RestoreHandlers:
 
         operation = await services.change(project_id, f"restore branch {branch_id} from {source_id}", restore)
         operations = services.operations(project_id, [operation])
-        return json_response({"branch": self._branches.describe(project_id, branch_id), "operations": operations})
+        return {"branch": self._branches.describe(project_id, branch_id), "operations": operations}
 
 
 def _check(project: Project, branch_id: str, wish: RestoreBody) -> Branch:

@@ -5,22 +5,38 @@ import re
 import subprocess
 import tempfile
 import time
+from typing import Annotated, Literal, Required, TypedDict
 
 from aiohttp import web
 
-from neon_services.control_plane.api.branches import BranchHandlers, BranchWish, NewBranchBody
+from neon_services.control_plane.api.branches import BranchHandlers, BranchWish, NewBranchBody, PastLsn, PastTime
 from neon_services.control_plane.api.endpoints import EndpointWish
 from neon_services.control_plane.api.middleware import API_KEY, format_time
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.reconcile.removal import delete_branch
 from neon_services.control_plane.state.model import Refused
-from neon_services.ground.http import json_response
+from neon_services.ground.openapi import route
+from neon_services.ground.validation import about
 
 _SHORT_LIFE_S = 600  # of a branch that shows the past, should nobody delete it
 
+_QUERY = {"db_name": Required[str], "lsn": PastLsn, "timestamp": PastTime}
+_BASE_QUERY = {
+    "base_branch_id": Annotated[str, about("Defaults to the parent.")],
+    "base_lsn": PastLsn,
+    "base_timestamp": PastTime,
+}
 _DIFF_TIMEOUT_S = 20
 # A lookahead, so that matches may overlap: a stray quote in an earlier function body must not hide the real one.
 _CREDENTIAL = re.compile(r"""(?: CONNECTION|\n    "?\w{0,63}(?:password|secret)\w{0,63}"?) E?(?='([^']*(?:''[^']*)*))""")
+
+
+class Schema(TypedDict):
+    sql: str
+
+
+class SchemaDiff(TypedDict):
+    diff: Annotated[str, about("Unified diff from the base branch to this one.")]
 
 
 def without_credentials(dump: str) -> str:
@@ -60,16 +76,18 @@ class SchemaHandlers:
         branch = "/projects/{project}/branches/{branch}"
         return [web.get(f"{branch}/schema", self.schema), web.get(f"{branch}/compare_schema", self.compare)]
 
-    async def schema(self, request: web.Request) -> web.Response:
-        """A pg_dump without data."""
+    @route(query={**_QUERY, "format": Literal["sql"]}, errors=[422, 423])
+    async def schema(self, request: web.Request) -> Schema:
+        """Dump the schema of a database."""
         query = request.query
         if query.get("format", "sql") != "sql":
             raise Refused(422, f"format: {query['format']!r} is not supported; use sql")
         project, branch = request.match_info["project"], request.match_info["branch"]
-        return json_response({"sql": await self._dump(request, project, branch, query.get("lsn"), query.get("timestamp"))})
+        return {"sql": await self._dump(request, project, branch, query.get("lsn"), query.get("timestamp"))}
 
-    async def compare(self, request: web.Request) -> web.Response:
-        """A unified diff from the base branch, by default the parent, to this one."""
+    @route(query=_QUERY | _BASE_QUERY, errors=[422, 423])
+    async def compare(self, request: web.Request) -> SchemaDiff:
+        """Compare the schemas of a database on two branches."""
         query, project = request.query, request.match_info["project"]
         branch_id = request.match_info["branch"]
         base_id = query.get("base_branch_id") or self._services.log.state.project(project).branch(branch_id).parent
@@ -78,7 +96,7 @@ class SchemaHandlers:
         base = await self._dump(request, project, base_id, query.get("base_lsn"), query.get("base_timestamp"))
         this = await self._dump(request, project, branch_id, query.get("lsn"), query.get("timestamp"))
         async with self._comparing:
-            return json_response({"diff": await asyncio.to_thread(unified_diff, base, this, query["db_name"])})
+            return {"diff": await asyncio.to_thread(unified_diff, base, this, query["db_name"])}
 
     async def _dump(self, request: web.Request, project_id: str, branch_id: str, lsn: str | None, moment: str | None) -> str:
         dump, key = await self._whole_dump(request, project_id, branch_id, lsn, moment), request[API_KEY]

@@ -6,9 +6,9 @@ import time
 import uuid
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from neon_services.control_plane.api import responses
+from neon_services.control_plane.api import resources, responses
 from neon_services.control_plane.api.limits import Limits
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.computes import Computes
@@ -73,7 +73,7 @@ class Services:
         self.reconciler.hurry()
         return result
 
-    def operations(self, project_id: str, ids: list[str]) -> list[dict[str, Any]]:
+    def operations(self, project_id: str, ids: list[str]) -> list[resources.Operation]:
         """The operations of an answer, as they are now."""
         project = self.log.state.projects.get(project_id)
         known = project.operations if project is not None else {}

@@ -7,11 +7,12 @@ harmless is refused: a superuser, whom only an unlimited key makes, sets it by A
 
 import re
 from fnmatch import fnmatchcase
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
 from neon_services.control_plane.state.model import Endpoint, Preload, Project, Refused
+from neon_services.ground.validation import about
 
 _HARMLESS = """
 application_name array_nulls auto_explain.* autovacuum* backend_flush_after backslash_quote bgwriter_* bytea_output
@@ -35,31 +36,37 @@ _NEVER, _DEFAULT, _SUSPEND_MIN_S, _SUSPEND_MAX_S = -1, 0, 60, 604800
 UNITS_MIN, _UNITS_MAX = 0.25, 56
 _ANNOTATIONS_MAX, _ANNOTATION_MAX = 50, 2048
 
+MaximumUnits = Annotated[float, about("CPU and memory limit, in compute units. Defaults to 1.")]
+MinimumUnits = Annotated[
+    float, about("Guaranteed CPU and memory, in compute units. Nothing is reserved until set; 0 removes it.")
+]
+IdleTime = Annotated[int, about("Idle time before scale to zero. 0 means the default, and -1 never.")]
+
 
 class PreloadWish(msgspec.Struct):
     """The libraries that Postgres is to load at its start."""
 
-    use_defaults: bool = True
+    use_defaults: Annotated[bool, about("Also preload the default libraries.")] = True
     enabled_libraries: list[str] = []
 
 
 class PgSettings(msgspec.Struct):
     """The settings of a wish for an endpoint that concern Postgres."""
 
-    pg_settings: dict[str, str | int | float | bool] | None = None
-    preload_libraries: PreloadWish | None = None
-    pgbouncer_settings: dict[str, Any] | None = None
+    pg_settings: Annotated[dict[str, str | int | float | bool] | None, about("By name. Replaced as a whole.")] = None
+    preload_libraries: Annotated[PreloadWish | None, about("Used instead of the project's.")] = None
+    pgbouncer_settings: Annotated[dict[str, Any] | None, about("Must be empty.")] = None
 
 
 class EndpointSettings(msgspec.Struct):
     """What can be set when an endpoint is made or changed, and as a project's default."""
 
-    autoscaling_limit_min_cu: float | None = None
-    autoscaling_limit_max_cu: float | None = None
-    suspend_timeout_seconds: int | None = None
+    autoscaling_limit_min_cu: MinimumUnits | None = None
+    autoscaling_limit_max_cu: MaximumUnits | None = None
+    suspend_timeout_seconds: IdleTime | None = None
     settings: PgSettings | None = None
-    pg_settings: dict[str, str | int | float | bool] | None = None
-    pgbouncer_settings: dict[str, Any] | None = None
+    pg_settings: Annotated[dict[str, str | int | float | bool] | None, about("Used if settings has none.")] = None
+    pgbouncer_settings: Annotated[dict[str, Any] | None, about("Must be empty.")] = None
 
 
 def apply_settings(endpoint: Endpoint, wish: EndpointSettings) -> None:

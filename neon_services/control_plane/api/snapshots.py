@@ -7,12 +7,13 @@ and endpoints.
 
 import re
 import time
+from typing import Annotated, TypedDict
 
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api import responses
-from neon_services.control_plane.api.branches import BranchHandlers, branch_off, check_free
+from neon_services.control_plane.api import resources, responses
+from neon_services.control_plane.api.branches import BranchHandlers, PastLsn, PastTime, RestoredBranch, branch_off, check_free
 from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.copies import Copy, Point, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers
@@ -26,16 +27,17 @@ from neon_services.control_plane.state.history import former_timelines
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Branch, Missing, Project, Refused, State
 from neon_services.control_plane.state.passwords import take_over
-from neon_services.ground.http import json_response
+from neon_services.ground.openapi import route
+from neon_services.ground.validation import about
 
 _REPLACED_BY_OTHER = "it cannot be replaced by data of another branch"
 
 
 class SnapshotChange(msgspec.Struct):
-    """What can be changed. ``expires_at``: null takes the time back."""
+    """What can be changed."""
 
     name: str | None = None
-    expires_at: str | msgspec.UnsetType | None = msgspec.UNSET
+    expires_at: Annotated[resources.Time | msgspec.UnsetType | None, about("Null removes the expiry.")] = msgspec.UNSET
 
 
 class SnapshotBody(msgspec.Struct):
@@ -44,18 +46,31 @@ class SnapshotBody(msgspec.Struct):
     snapshot: SnapshotChange
 
 
-class RestoreBody(msgspec.Struct):
+class SnapshotRestoreBody(msgspec.Struct):
     """Where a snapshot goes."""
 
-    name: str | None = None
-    target_branch_id: str | None = None
-    finalize_restore: bool = False
+    name: Annotated[str | None, about("Of the new branch. Defaults to its ID.")] = None
+    target_branch_id: Annotated[
+        str | None, about("The branch that finalizing replaces. Defaults to the snapshot's source.")
+    ] = None
+    finalize_restore: Annotated[bool, about("Replace the target at once.")] = False
 
 
 class FinalizeBody(msgspec.Struct):
     """How the branch that gives way is called from now on."""
 
-    name: str | None = None
+    name: Annotated[str | None, about("New name of the replaced branch.")] = None
+
+
+RestoreBody = SnapshotRestoreBody  # its released name; the OpenAPI document has that for the restore of a branch
+
+
+class SnapshotList(TypedDict):
+    snapshots: list[resources.Snapshot]
+
+
+class SnapshotResult(resources.Operations):
+    snapshot: resources.Snapshot
 
 
 class SnapshotHandlers:
@@ -78,13 +93,23 @@ class SnapshotHandlers:
             web.post(f"{snapshots}/{{snapshot}}/restore", self.restore),
         ]
 
-    async def list_snapshots(self, request: web.Request) -> web.Response:
-        """Newest first."""
+    @route()
+    async def list_snapshots(self, request: web.Request) -> SnapshotList:
+        """List snapshots, newest first."""
         found = reversed(request[STATE].project(request.match_info["project"]).snapshots.items())
-        return json_response({"snapshots": [responses.snapshot(snapshot_id, snapshot) for snapshot_id, snapshot in found]})
+        return {"snapshots": [responses.snapshot(snapshot_id, snapshot) for snapshot_id, snapshot in found]}
 
-    async def create(self, request: web.Request) -> web.Response:
-        """Keep what a branch is now, or was at an LSN or a time."""
+    @route(
+        query={
+            "name": Annotated[str, about("Defaults to the branch's name and the time.")],
+            "lsn": PastLsn,
+            "timestamp": PastTime,
+            "expires_at": Annotated[resources.Time, about("When to delete the snapshot.")],
+        },
+        errors=[422, 423],
+    )
+    async def create(self, request: web.Request) -> SnapshotResult:
+        """Create a snapshot of a branch."""
         project_id, branch_id, query = request.match_info["project"], request.match_info["branch"], request.query
         if found := re.search(rb'"(lsn|timestamp|expires_at)"\s*:\s*"', await request.read()):
             # Ignoring it would keep another point than the client believes.
@@ -103,13 +128,14 @@ class SnapshotHandlers:
         await self._services.change(project_id, f"snapshot of {branch_id}", create)
         return self._answer(project_id, snapshot_id, [operation])
 
-    def _answer(self, project_id: str, snapshot_id: str, operations: list[str]) -> web.Response:
+    def _answer(self, project_id: str, snapshot_id: str, operations: list[str]) -> SnapshotResult:
         snapshot = _find(self._services.log.state.project(project_id), snapshot_id)
         done = self._services.operations(project_id, operations)
-        return json_response({"snapshot": responses.snapshot(snapshot_id, snapshot), "operations": done})
+        return {"snapshot": responses.snapshot(snapshot_id, snapshot), "operations": done}
 
-    async def rename(self, request: web.Request) -> web.Response:
-        """Give it another name, or another time to live."""
+    @route(body=SnapshotBody)
+    async def rename(self, request: web.Request) -> SnapshotResult:
+        """Rename a snapshot, or set its expiry."""
         project_id, snapshot_id = request.match_info["project"], request.match_info["snapshot"]
         wish = (await read_body(request, SnapshotBody)).snapshot
 
@@ -122,8 +148,12 @@ class SnapshotHandlers:
         await self._services.log.decide(f"change snapshot {snapshot_id}", rename)
         return self._answer(project_id, snapshot_id, [])
 
-    async def delete(self, request: web.Request) -> web.Response:
-        """Forget it; its history goes when nothing begins in it."""
+    @route(status=202)
+    async def delete(self, request: web.Request) -> resources.Operations:
+        """Delete a snapshot.
+
+        Its history is deleted when no branch begins in it.
+        """
         project_id, snapshot_id, operation = request.match_info["project"], request.match_info["snapshot"], ""
 
         def delete(state: State) -> None:
@@ -134,12 +164,13 @@ class SnapshotHandlers:
             operation = add_operation(project, "delete_timeline")
 
         await self._services.change(project_id, f"delete snapshot {snapshot_id}", delete)
-        return json_response({"operations": self._services.operations(project_id, [operation])}, 202)
+        return {"operations": self._services.operations(project_id, [operation])}
 
-    async def restore(self, request: web.Request) -> web.Response:
-        """Make a branch of it, and on request put that in the place of the branch that it came from."""
+    @route(query={"name": Annotated[str, about("Used if the body has no name.")]}, body=SnapshotRestoreBody, errors=[409, 423])
+    async def restore(self, request: web.Request) -> RestoredBranch:
+        """Restore a snapshot to a new branch."""
         project_id, snapshot_id = request.match_info["project"], request.match_info["snapshot"]
-        wish, branch_id, operation = await read_body(request, RestoreBody), new_id("br-"), ""
+        wish, branch_id, operation = await read_body(request, SnapshotRestoreBody), new_id("br-"), ""
         name = wish.name or request.query.get("name")
         ready = _find(request[STATE].project(project_id), snapshot_id)
         if not request[STATE].project(project_id).timelines[ready.timeline].ready:
@@ -168,15 +199,15 @@ class SnapshotHandlers:
 
         await self._services.change(project_id, f"restore snapshot {snapshot_id}", restore)
         endpoints = list(self._services.log.state.project(project_id).endpoints_of(branch_id))
-        answer = {
+        return {
             "branch": self._branches.describe(project_id, branch_id),
             "endpoints": await self._endpoints.describe(project_id, endpoints),
             "operations": self._services.operations(project_id, [operation]),
         }
-        return json_response(answer)
 
-    async def finalize(self, request: web.Request) -> web.Response:
-        """Put a restored branch in the place of the one that it restores."""
+    @route(body=FinalizeBody, errors=[409, 423])
+    async def finalize(self, request: web.Request) -> resources.Operations:
+        """Give a restored branch the name and endpoints of its target."""
         project_id, branch_id, operation = request.match_info["project"], request.match_info["branch"], ""
         wish = await read_body(request, FinalizeBody)
         branch = _check_restores(request[STATE].project(project_id), branch_id)
@@ -191,7 +222,7 @@ class SnapshotHandlers:
             operation = add_operation(project, "apply_config", branch=branch_id)
 
         await self._services.change(project_id, f"finalize the restore of {branch_id}", finalize)
-        return json_response({"operations": self._services.operations(project_id, [operation])})
+        return {"operations": self._services.operations(project_id, [operation])}
 
 
 def add_snapshot(state: State, project: Project, snapshot_id: str, branch_id: str, point: Point, name: str = "") -> Branch:

@@ -4,10 +4,12 @@ import asyncio
 import itertools
 import logging
 import time
+from typing import Annotated, NotRequired
 
 import msgspec
 from aiohttp import web
 
+from neon_services.control_plane.api import resources
 from neon_services.control_plane.api.branches import BranchHandlers, check_free
 from neon_services.control_plane.api.copies import Point, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers, add_endpoint
@@ -23,8 +25,9 @@ from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Branch, Missing, Project, Refused, State, Upgrade
 from neon_services.control_plane.state.placement import upgrade_hosts
 from neon_services.ground.errors import NeonError
-from neon_services.ground.http import json_response
+from neon_services.ground.openapi import route
 from neon_services.ground.supervision import report_failure
+from neon_services.ground.validation import about
 
 log = logging.getLogger(__name__)
 
@@ -32,10 +35,19 @@ log = logging.getLogger(__name__)
 class UpgradeBody(msgspec.Struct, forbid_unknown_fields=True):
     """The body of POST."""
 
-    pg_version: int
-    finalize: bool = False
-    name: str | None = None  #: of the rehearsal
-    preserve_under_name: str | None = None
+    pg_version: Annotated[int, about("The new major.")]
+    finalize: Annotated[bool, about("Upgrade the branch itself. Otherwise the result is a new branch with an endpoint.")] = (
+        False
+    )
+    name: Annotated[str | None, about("Of the new branch, without finalize. Defaults to NAME_pgMAJOR, numbered if taken.")] = (
+        None
+    )
+    preserve_under_name: Annotated[str | None, about("The same for the branch that keeps the old data, with finalize.")] = None
+
+
+class UpgradeResult(resources.Operations):
+    branch: NotRequired[Annotated[resources.Branch, about("Absent while the operation is running.")]]
+    endpoints: NotRequired[list[resources.Endpoint]]
 
 
 class UpgradeHandlers:
@@ -49,8 +61,9 @@ class UpgradeHandlers:
         """The one."""
         return [web.post("/projects/{project}/branches/{branch}/upgrade", self.upgrade)]
 
-    async def upgrade(self, request: web.Request) -> web.Response:
-        """Answer with the upgraded branch, or with a running operation when that takes long."""
+    @route(body=UpgradeBody, errors=[409, 423])
+    async def upgrade(self, request: web.Request) -> UpgradeResult:
+        """Upgrade to a newer Postgres major, as a new branch or in place."""
         project_id, branch_id, services = request.match_info["project"], request.match_info["branch"], self._services
         if request[API_KEY].project:
             raise Refused(403, "pg_upgrade restores the schema as a superuser: use an API key that is not limited to a project")
@@ -60,16 +73,15 @@ class UpgradeHandlers:
         self._running.add(task)
         task.add_done_callback(self._running.discard)
         if not (await asyncio.wait([task], timeout=SETTLE_S))[0]:
-            return json_response({"operations": services.operations(project_id, [operation])})
+            return {"operations": services.operations(project_id, [operation])}
         if refusal := task.result():
             raise refusal
         endpoints = services.log.state.project(project_id).public_endpoints(run.upgraded_id)
-        answer = {
+        return {
             "branch": self._branches.describe(project_id, run.upgraded_id),
             "endpoints": await self._endpoints.describe(project_id, endpoints),
             "operations": services.operations(project_id, [operation]),
         }
-        return json_response(answer)
 
 
 class _Run:

@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any, TypedDict
 from urllib.parse import urlsplit
 
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
@@ -14,7 +14,25 @@ from neon_services.control_plane.state.draining import Node, nodes_of
 from neon_services.control_plane.state.model import ComputeHost, Pageserver, Safekeeper, State
 from neon_services.ground.auth import Scope
 from neon_services.ground.lsn import parse_lsn
+from neon_services.ground.validation import about
 from neon_services.protocols.usage import Disk, DrillResult
+
+
+class NodeScheduling(TypedDict):
+    kind: Annotated[str, about("pageserver, safekeeper or compute_host.")]
+    id: str
+    scheduling: Annotated[str, about("active, pause or draining.")]
+
+
+class NodeHealth(NodeScheduling):
+    host: str
+    zone: str
+    reachable: bool
+    assigned: Annotated[int, about("Its tenants, timelines or endpoints.")]
+    lag_bytes: Annotated[int | None, about("Committed WAL that it lacks. Each figure is null when unknown or not applicable.")]
+    backlog_bytes: Annotated[int | None, about("WAL that it has not stored in the bucket yet.")]
+    disk_free_bytes: int | None
+    disk_total_bytes: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,26 +101,26 @@ def _assignments(state: State) -> tuple[Counter[tuple[str, str]], dict[tuple[str
     return counts, stored
 
 
-async def survey(state: State, client: NodeClient) -> tuple[list[dict[str, Any]], DrillResult | None]:
+async def survey(state: State, client: NodeClient) -> tuple[list[NodeHealth], DrillResult | None]:
     """The nodes as the API shows them, and the last drill. One pageserver's success does not hide another's failure."""
     nodes, (counts, stored) = nodes_of(state), _assignments(state)
     reports = dict(zip(nodes, await asyncio.gather(*(_ask(client, i, node) for (_, i), node in nodes.items())), strict=True))
     committed: dict[str, int] = {}
     for positions in (report.positions or {} for (kind, _), report in reports.items() if kind == "safekeeper"):
         committed |= {i: max(lsn, committed.get(i, 0)) for i, lsn in positions.items()}
-    rows = [
+    rows: list[NodeHealth] = [
         {
             "kind": key[0],
             "id": key[1],
-            "host": urlsplit(node.url).hostname if isinstance(node, ComputeHost) else node.host,
+            "host": (urlsplit(node.url).hostname or "") if isinstance(node, ComputeHost) else node.host,
             "zone": node.zone,
             "reachable": report.reachable,
             "scheduling": node.scheduling,
             "assigned": counts[key],
             "lag_bytes": _lag(report.positions, committed, stored[key]),
             "backlog_bytes": _sum(report.backlogs, stored[key]),
-            "disk_free_bytes": report.disk and report.disk.free_bytes,
-            "disk_total_bytes": report.disk and report.disk.total_bytes,
+            "disk_free_bytes": report.disk.free_bytes if report.disk else None,
+            "disk_total_bytes": report.disk.total_bytes if report.disk else None,
         }
         for (key, node), report in zip(nodes.items(), reports.values(), strict=True)
     ]

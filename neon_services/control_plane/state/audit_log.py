@@ -9,11 +9,13 @@ import itertools
 import logging
 import time
 from pathlib import PurePosixPath
+from typing import Annotated
 
 import msgspec
 
 from neon_services.control_plane.state.log import decode_object, encode_object
 from neon_services.ground.remote_storage import RemoteStorage, RemoteStorageError
+from neon_services.ground.validation import about
 
 log = logging.getLogger(__name__)
 
@@ -31,13 +33,13 @@ class Event(msgspec.Struct, frozen=True):
     id: int  #: when it arrived, in nanoseconds
     key_id: int
     key_name: str
-    via: str
+    via: Annotated[str, about("api or console.")]
     method: str
     path: str
     project_id: str | None
-    subject: str = ""
-    fields: list[str] = []
-    status: int | None = None  #: None while it runs, and when its control plane died first
+    subject: Annotated[str, about("The name that the object had then.")] = ""
+    fields: Annotated[list[str], about("The fields that the request set, with the values of booleans.")] = []
+    status: Annotated[int | None, about("Null while the request runs, and if its control plane failed first.")] = None
 
 
 def _day(seconds: float) -> str:

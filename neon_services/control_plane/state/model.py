@@ -13,11 +13,12 @@ A field with its default value is not stored, so no field is ever null in the lo
 
 import time
 from collections.abc import ItemsView
-from typing import Any, Literal, TypeVar
+from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
 from neon_services.ground.errors import NeonError
+from neon_services.ground.validation import about
 from neon_services.protocols.branch_copy import Rule
 
 T = TypeVar("T")
@@ -170,11 +171,11 @@ class Preload(_Part):
 class ScheduleItem(_Part):
     """One entry of a schedule of snapshots, as the client gave it (backup_schedule.py)."""
 
-    frequency: str
-    hour: int | None = None
-    day: int | None = None
-    month: int | None = None
-    retention_seconds: int | None = None
+    frequency: Annotated[str, about("hourly, daily, weekly, monthly or yearly.")]
+    hour: Annotated[int | None, about("From 0, the default, to 23, in UTC.")] = None
+    day: Annotated[int | None, about("Of the week, from 1 (Monday) to 7, or of the month, from 1 to 31. Defaults to 1.")] = None
+    month: Annotated[int | None, about("From 1, the default, to 12.")] = None
+    retention_seconds: Annotated[int | None, about("Defaults to 35 days.")] = None
 
 
 class Filling(_Part):

@@ -13,12 +13,14 @@ from aiohttp import web
 
 from neon_services.consensus import term_history
 from neon_services.ground.errors import CorruptionError
-from neon_services.ground.http import ApiError, json_response, read_json_object, require_field
+from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, Lsn, format_lsn
+from neon_services.ground.openapi import route
 from neon_services.safekeeper import metrics
+from neon_services.safekeeper.api import bodies
 from neon_services.safekeeper.api.control_patch import patched
-from neon_services.safekeeper.api.http_fields import TIMELINE_PATH, parse_id, parse_lsn_field, ttid_of
+from neon_services.safekeeper.api.http_fields import TIMELINE_PATH, parse_id, parse_lsn_field, read_body, ttid_of
 from neon_services.safekeeper.config import SafekeeperConfig
 from neon_services.safekeeper.copies.snapshot import Snapshot
 from neon_services.safekeeper.copies.snapshot_unpack import SnapshotUnpacker
@@ -57,18 +59,15 @@ class AdminApi:
         router.add_patch(TIMELINE_PATH + "/control_file", self.patch_control_file)
         router.add_post("/v1/tenant/{tenant_id}/timeline/{source_timeline_id}/copy", self.copy)
 
-    async def patch_control_file(self, request: web.Request) -> web.Response:
-        """PATCH control_file: change fields; the timeline is opened anew and its connections end."""
-        body = await read_json_object(request)
-        updates = require_field(body, "updates", dict)
-        names = require_field(body, "apply_fields", list)
-        if not all(isinstance(name, str) for name in names):
-            raise ApiError(400, "field 'apply_fields' must be a list of names")
+    @route(body=bodies.ControlFilePatch, errors=[404])
+    async def patch_control_file(self, request: web.Request) -> bodies.ControlFilePatched:
+        """Change fields of the control file; the timeline is reopened and its connections end."""
+        body = await read_body(request, bodies.ControlFilePatch)
         timeline = self._timelines.get(ttid_of(request))
         async with timeline.residence(), timeline.partial_backup_lock:  # nobody else writes the control file meanwhile
-            return self._patch(timeline, updates, names)
+            return self._patch(timeline, body["updates"], body["apply_fields"])
 
-    def _patch(self, timeline: Timeline, updates: dict[str, Any], names: list[str]) -> web.Response:
+    def _patch(self, timeline: Timeline, updates: dict[str, Any], names: list[str]) -> bodies.ControlFilePatched:
         timeline.run(timeline.acceptor.persist_volatile())
         old = timeline.control
         new = patched(old, updates, names)  # ValueError becomes status 400
@@ -81,15 +80,16 @@ class AdminApi:
         if new != old:
             log.warning("timeline %s: an operator replaces %s in the control file", timeline.ttid, ", ".join(names))
             self._timelines.replace_control(timeline.ttid, new)
-        return json_response({"old_control_file": old.to_json(), "new_control_file": new.to_json()})
+        return {"old_control_file": old.to_json(), "new_control_file": new.to_json()}
 
-    async def copy(self, request: web.Request) -> web.Response:
-        """POST copy: another timeline of the same tenant with the WAL up to a position; an existing one is left as it is."""
+    @route(body=bodies.CopyRequest, errors=[404, 409, 412])
+    async def copy(self, request: web.Request) -> None:
+        """Copy a timeline up to an LSN, within its tenant; an existing target is left as it is."""
         tenant_id = parse_id(TenantId, request.match_info["tenant_id"], "tenant_id")
         source = parse_id(TimelineId, request.match_info["source_timeline_id"], "source_timeline_id")
-        body = await read_json_object(request)
-        target = parse_id(TimelineId, require_field(body, "target_timeline_id", str), "target_timeline_id")
-        until_lsn = parse_lsn_field(require_field(body, "until_lsn", str), "until_lsn")
+        body = await read_body(request, bodies.CopyRequest)
+        target = parse_id(TimelineId, body["target_timeline_id"], "target_timeline_id")
+        until_lsn = parse_lsn_field(body["until_lsn"], "until_lsn")
         timeline = self._timelines.get(TenantTimelineId(tenant_id, source))
         state = timeline.acceptor.state
         if not max(state.local_start_lsn, 1) <= until_lsn <= timeline.acceptor.commit_lsn:
@@ -105,7 +105,6 @@ class AdminApi:
                 raise TimelineAwaited(reason)
             await self._copy(timeline, control, until_lsn)
         metrics.MISC_OPERATION_SECONDS.labels("copy").observe(time.perf_counter() - started)
-        return json_response(None)
 
     async def _copy(self, timeline: Timeline, control: ControlFile, until_lsn: Lsn) -> None:
         staged = self._timelines.stage(control.ttid)

@@ -4,17 +4,19 @@ import asyncio
 import hashlib
 import os
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, Required
 
 from aiohttp import web
 
 from neon_services.consensus.acceptor import AcceptorState, PeerInfo
 from neon_services.ground.errors import Cancelled, StaleGeneration
-from neon_services.ground.http import ApiError, json_response, make_application, optional_field, read_json_object, require_field
+from neon_services.ground.http import ApiError, make_application
 from neon_services.ground.http_access import HttpAccess
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, WAL_SEGMENT_SIZE, Lsn, format_lsn
+from neon_services.ground.openapi import Json, route
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP
+from neon_services.safekeeper.api import bodies
 from neon_services.safekeeper.api.admin_api import AdminApi
 from neon_services.safekeeper.api.http_fields import (
     TIMELINE_PATH,
@@ -23,11 +25,12 @@ from neon_services.safekeeper.api.http_fields import (
     number_field,
     parse_id,
     parse_lsn_field,
+    read_body,
     ttid_field,
     ttid_of,
 )
 from neon_services.safekeeper.api.membership_api import MembershipApi
-from neon_services.safekeeper.api.openapi import document
+from neon_services.safekeeper.api.openapi_document import describe
 from neon_services.safekeeper.api.status import (
     config_dump,
     disk_content,
@@ -48,6 +51,7 @@ from neon_services.safekeeper.offload.remote_deletion import RemoteDeletion
 from neon_services.safekeeper.timeline import Timeline
 from neon_services.safekeeper.timelines import TimelineAwaited, TimelineBroken, TimelineDeleted, TimelineNotFound, Timelines
 
+_DUMP_FLAGS = ("all", "control_file", "memory", "disk_content", "term_history", "wal_last_modified")
 DIGEST_CHUNK_BYTES = 1024 * 1024
 Endpoint = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -110,27 +114,32 @@ class HttpApi:
 
     # -- the process
 
-    async def openapi(self, _: web.Request) -> web.Response:
-        """GET /v1/openapi.json."""
-        return json_response(document())
+    @route()
+    async def openapi(self, request: web.Request) -> Json:
+        """This document."""
+        return describe(request.app.router)
 
-    async def status(self, _: web.Request) -> web.Response:
-        """GET /v1/status."""
-        return json_response({"id": self._config.node_id, "wal_refused": self._timelines.disk_refusal})
+    @route()
+    async def status(self, _: web.Request) -> bodies.Status:
+        """Node id, and the reason if WAL is being refused."""
+        return {"id": self._config.node_id, "wal_refused": self._timelines.disk_refusal}
 
-    async def utilization(self, _: web.Request) -> web.Response:
-        """GET /v1/utilization."""
-        return json_response({"timeline_count": len(self._timelines.all())})
+    @route()
+    async def utilization(self, _: web.Request) -> bodies.Utilization:
+        """Number of timelines."""
+        return {"timeline_count": len(self._timelines.all())}
 
-    async def filesystem_usage(self, _: web.Request) -> web.Response:
-        """GET /v1/debug/filesystem_usage."""
+    @route()
+    async def filesystem_usage(self, _: web.Request) -> bodies.FilesystemUsage:
+        """Capacity and usage of the data directory's file system."""
         found = os.statvfs(self._config.datadir)
         capacity = found.f_blocks * found.f_frsize
         usage = capacity - found.f_bavail * found.f_frsize
-        return json_response({"data_dir": str(self._config.datadir), "capacity_bytes": capacity, "usage_bytes": usage})
+        return {"data_dir": str(self._config.datadir), "capacity_bytes": capacity, "usage_bytes": usage}
 
-    async def debug_dump(self, request: web.Request) -> web.Response:
-        """GET /v1/debug_dump."""
+    @route(query={**{f"dump_{name}": bodies.Flag for name in _DUMP_FLAGS}, "tenant_id": bodies.Id, "timeline_id": bodies.Id})
+    async def debug_dump(self, request: web.Request) -> bodies.DebugDump:
+        """Dump the state of timelines for debugging."""
         query = _DumpQuery(request.query)
         started = now_text()
         found = [t for t in self._timelines.all() if query.wants(t.ttid)]
@@ -151,38 +160,36 @@ class HttpApi:
             if query.wal_last_modified:
                 entry["wal_last_modified"] = await asyncio.to_thread(wal_last_modified, timeline.directory)
             timelines.append(entry)
-        return json_response(
-            {
-                "start_time": started,
-                "finish_time": now_text(),
-                "timelines": timelines,
-                "timelines_count": len(self._timelines.all()),
-                "config": config_dump(self._config),
-            }
-        )
+        return {
+            "start_time": started,
+            "finish_time": now_text(),
+            "timelines": timelines,
+            "timelines_count": len(self._timelines.all()),
+            "config": config_dump(self._config),
+        }
 
     # -- timelines
 
-    async def create_timeline(self, request: web.Request) -> web.Response:
-        """POST /v1/tenant/timeline; an existing timeline is fine."""
-        body = await read_json_object(request)
+    @route(body=bodies.TimelineCreateRequest, errors=[403, 409, 412])
+    async def create_timeline(self, request: web.Request) -> None:
+        """Create a timeline; succeeds if it already exists."""
+        body = await read_body(request, bodies.TimelineCreateRequest)
         ttid = ttid_field(body)
-        mconf = mconf_field(body["mconf"], "mconf") if body.get("mconf") is not None else NO_MEMBERSHIP
+        mconf = mconf_field(body["mconf"], "mconf") if "mconf" in body else NO_MEMBERSHIP
         if mconf.generation and not mconf.contains(self._config.node_id):
             raise ApiError(403, f"mconf: safekeeper {self._config.node_id} is not a member of it")
-        start_lsn = parse_lsn_field(require_field(body, "start_lsn", str), "start_lsn")
-        commit = optional_field(body, "commit_lsn", str)
-        commit_lsn = start_lsn if commit is None else parse_lsn_field(commit, "commit_lsn")
+        start_lsn = parse_lsn_field(body["start_lsn"], "start_lsn")
+        commit_lsn = parse_lsn_field(body.get("commit_lsn", body["start_lsn"]), "commit_lsn")
         if start_lsn == INVALID_LSN:
             raise ApiError(400, "start_lsn: a timeline cannot begin at 0/0")
         if commit_lsn < start_lsn:
             raise ApiError(400, f"commit_lsn: {format_lsn(commit_lsn)} is before start_lsn {format_lsn(start_lsn)}")
-        segment_size = number_field(body, "wal_seg_size", 32, WAL_SEGMENT_SIZE)
+        segment_size = body.get("wal_seg_size", WAL_SEGMENT_SIZE)
         if not 1 << 20 <= segment_size <= 1 << 30 or segment_size & (segment_size - 1):
             raise ApiError(400, f"wal_seg_size: {segment_size} is not a power of two between 1 MiB and 1 GiB")
         state = AcceptorState.create(
             mconf,
-            pg_version=number_field(body, "pg_version", 32),
+            pg_version=body["pg_version"],
             system_id=number_field(body, "system_id", 64, 0),
             wal_seg_size=segment_size,
             start_lsn=start_lsn,
@@ -190,33 +197,40 @@ class HttpApi:
         )
         await self._timelines.look_for_history(ttid, start_lsn, segment_size)
         self._timelines.create(ttid, state)
-        return json_response(None)
 
-    async def list_timelines(self, request: web.Request) -> web.Response:
-        """GET /v1/tenant/timeline; Neon's has no ``commit_lsn`` and no ``backlog``."""
+    @route(query={"backlog": bodies.Flag})
+    async def list_timelines(self, request: web.Request) -> list[bodies.ListedTimeline]:
+        """List all timelines.
+
+        Neon's list has no ``commit_lsn`` and no ``backlog``.
+        """
         with_backlog = flag_parameter(request.query, "backlog")
-        return json_response(
-            [
-                {"tenant_id": str(t.ttid.tenant_id), "timeline_id": str(t.ttid.timeline_id)}
-                | {"commit_lsn": format_lsn(t.acceptor.commit_lsn)}
-                | ({"backlog_bytes": backlog_bytes(t)} if with_backlog else {})
-                for t in sorted(self._timelines.all(), key=lambda timeline: timeline.ttid)
-            ]
-        )
 
-    async def timeline_status(self, request: web.Request) -> web.Response:
-        """GET one timeline."""
-        return json_response(timeline_status(self._timelines.get(ttid_of(request)), self._config.heartbeat_timeout_s))
+        def listed(timeline: Timeline) -> bodies.ListedTimeline:
+            entry: bodies.ListedTimeline = {
+                "tenant_id": str(timeline.ttid.tenant_id),
+                "timeline_id": str(timeline.ttid.timeline_id),
+                "commit_lsn": format_lsn(timeline.acceptor.commit_lsn),
+            }
+            return entry | {"backlog_bytes": backlog_bytes(timeline)} if with_backlog else entry
 
-    async def delete_timeline(self, request: web.Request) -> web.Response:
-        """DELETE one timeline, and unless ``only_local`` its objects, in the background."""
+        return [listed(timeline) for timeline in sorted(self._timelines.all(), key=lambda timeline: timeline.ttid)]
+
+    @route(errors=[404])
+    async def timeline_status(self, request: web.Request) -> bodies.TimelineStatus:
+        """Status of a timeline."""
+        return timeline_status(self._timelines.get(ttid_of(request)), self._config.heartbeat_timeout_s)
+
+    @route(query={"only_local": bodies.Flag})
+    async def delete_timeline(self, request: web.Request) -> bodies.Deleted:
+        """Delete a timeline, and unless only_local its objects in the background."""
         only_local = flag_parameter(request.query, "only_local")
         ttid = ttid_of(request)
         timeline = self._timelines.find(ttid)
         existed = self._timelines.delete(ttid)
         if not only_local:
             self._delete_objects(timeline)
-        return json_response({"dir_existed": existed})
+        return {"dir_existed": existed}
 
     def _delete_objects(self, timeline: Timeline | None) -> None:
         # a safekeeper that never had the timeline, was excluded from it, or only removes a broken copy, must not delete the
@@ -224,8 +238,9 @@ class HttpApi:
         if timeline is not None and self._remote_deletion is not None:
             self._remote_deletion.schedule(timeline.ttid, timeline)
 
-    async def delete_tenant(self, request: web.Request) -> web.Response:
-        """DELETE all timelines of a tenant, and unless ``only_local`` their objects, in the background."""
+    @route(query={"only_local": bodies.Flag})
+    async def delete_tenant(self, request: web.Request) -> dict[str, bodies.Deleted]:
+        """Delete a tenant's timelines, and unless only_local their objects in the background."""
         only_local = flag_parameter(request.query, "only_local")
         tenant_id = parse_id(TenantId, request.match_info["tenant_id"], "tenant_id")
         timelines = [timeline for timeline in self._timelines.all() if timeline.ttid.tenant_id == tenant_id]
@@ -233,18 +248,19 @@ class HttpApi:
         if not only_local:
             for timeline in timelines:
                 self._delete_objects(timeline)
-        return json_response({str(timeline_id): {"dir_existed": existed} for timeline_id, existed in removed.items()})
+        return {str(timeline_id): {"dir_existed": existed} for timeline_id, existed in removed.items()}
 
     # -- one timeline's state
 
-    async def checkpoint(self, request: web.Request) -> web.Response:
-        """POST checkpoint: save the control file."""
+    @route(errors=[404])
+    async def checkpoint(self, request: web.Request) -> None:
+        """Save the control file."""
         timeline = self._timelines.get(ttid_of(request))
         timeline.run(timeline.acceptor.persist_volatile())
-        return json_response(None)
 
-    async def digest(self, request: web.Request) -> web.Response:
-        """GET digest: SHA-256 of the WAL bytes of a range."""
+    @route(query={"from_lsn": Required[bodies.LsnString], "until_lsn": Required[bodies.LsnString]}, errors=[404])
+    async def digest(self, request: web.Request) -> bodies.Digest:
+        """SHA-256 of a range of WAL."""
         timeline = self._timelines.get(ttid_of(request))
         lsns = []
         for name in ("from_lsn", "until_lsn"):
@@ -269,33 +285,30 @@ class HttpApi:
                     position = Lsn(position + len(data))
             finally:
                 reader.close()
-        return json_response({"sha256": digest.hexdigest()})
+        return {"sha256": digest.hexdigest()}
 
-    async def backup_partial_reset(self, request: web.Request) -> web.Response:
-        """POST backup_partial_reset: delete this safekeeper's partial segments from object storage; their names."""
+    @route(errors=[404, 412])
+    async def backup_partial_reset(self, request: web.Request) -> list[str]:
+        """Delete this safekeeper's partial segments in object storage, and list them."""
         timeline = self._timelines.get(ttid_of(request))
         if timeline.remote is None:
             raise ApiError(412, "this safekeeper has no --remote-storage")
         async with timeline.residence():
-            return json_response(await timeline.unbroken(reset_partial_backup(timeline)))
+            return await timeline.unbroken(reset_partial_backup(timeline))
 
-    async def record_safekeeper_info(self, request: web.Request) -> web.Response:
-        """POST record_safekeeper_info: what a peer would say through the broker (for tests)."""
-        body = await read_json_object(request)
-
-        def lsn(name: str) -> Lsn:
-            return parse_lsn_field(require_field(body, name, str), name)
-
+    @route(body=bodies.PeerReport, errors=[404])
+    async def record_safekeeper_info(self, request: web.Request) -> None:
+        """Record a peer's timeline state as if it came from the broker, for tests."""
+        body = await read_body(request, bodies.PeerReport)
         self._timelines.get(ttid_of(request)).learn(
             PeerInfo(
                 last_log_term=number_field(body, "last_log_term", 64, 0),
-                commit_lsn=lsn("commit_lsn"),
-                backup_lsn=lsn("backup_lsn"),
-                remote_consistent_lsn=lsn("remote_consistent_lsn"),
-                peer_horizon_lsn=lsn("peer_horizon_lsn"),
+                commit_lsn=parse_lsn_field(body["commit_lsn"], "commit_lsn"),
+                backup_lsn=parse_lsn_field(body["backup_lsn"], "backup_lsn"),
+                remote_consistent_lsn=parse_lsn_field(body["remote_consistent_lsn"], "remote_consistent_lsn"),
+                peer_horizon_lsn=parse_lsn_field(body["peer_horizon_lsn"], "peer_horizon_lsn"),
             )
         )
-        return json_response(None)
 
 
 class _DumpQuery:

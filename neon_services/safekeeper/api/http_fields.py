@@ -1,16 +1,25 @@
 """Reading what HTTP requests to a safekeeper carry; whatever is wrong becomes status 400 and names its field."""
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 from aiohttp import web
 
-from neon_services.ground.http import ApiError, optional_field, require_field
+from neon_services.ground.http import ApiError, bad_request, optional_field, read_json_object, require_field
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import Lsn, parse_lsn
+from neon_services.ground.validation import convert
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration
 
 TIMELINE_PATH = "/v1/tenant/{tenant_id}/timeline/{timeline_id}"
+
+Body = TypeVar("Body")
+
+
+async def read_body(request: web.Request, kind: type[Body]) -> Body:
+    """The request's body, as one of the types in bodies.py. Raises ApiError 400."""
+    body: Body = convert(await read_json_object(request), kind, error=bad_request)
+    return body
 
 
 def parse_id(kind: Any, text: str, field: str) -> Any:
@@ -29,7 +38,7 @@ def ttid_of(request: web.Request) -> TenantTimelineId:
     )
 
 
-def ttid_field(body: dict[str, Any]) -> TenantTimelineId:
+def ttid_field(body: Mapping[str, Any]) -> TenantTimelineId:
     """The timeline that the body names. Raises ApiError 400."""
     return TenantTimelineId(
         parse_id(TenantId, require_field(body, "tenant_id", str), "tenant_id"),
@@ -45,7 +54,7 @@ def parse_lsn_field(text: str, field: str) -> Lsn:
         raise ApiError(400, f"{field}: {error}") from error
 
 
-def number_field(body: dict[str, Any], name: str, bits: int, default: int | None = None) -> int:
+def number_field(body: Mapping[str, Any], name: str, bits: int, default: int | None = None) -> int:
     """An unsigned number of so many bits. Raises ApiError 400."""
     value = require_field(body, name, int) if default is None else optional_field(body, name, int, default)
     if not 0 <= value < 1 << bits:

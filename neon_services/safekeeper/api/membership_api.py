@@ -8,20 +8,24 @@ import time
 from aiohttp import web
 
 from neon_services.ground.errors import NeonError
-from neon_services.ground.http import ApiError, json_response, optional_field, read_json_object, require_field
+from neon_services.ground.http import ApiError, read_json_object
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, format_lsn
 from neon_services.ground.net import parse_endpoint
+from neon_services.ground.openapi import route
+from neon_services.protocols.safekeeper_messages import MembershipJson
 from neon_services.safekeeper import metrics
+from neon_services.safekeeper.api import bodies
 from neon_services.safekeeper.api.http_fields import (
     TIMELINE_PATH,
     mconf_field,
     number_field,
     parse_lsn_field,
+    read_body,
     ttid_field,
     ttid_of,
 )
 from neon_services.safekeeper.config import SafekeeperConfig
-from neon_services.safekeeper.copies.pull_timeline import MAX_HOSTS, PullRequest, TimelinePuller
+from neon_services.safekeeper.copies.pull_timeline import PullRequest, TimelinePuller
 from neon_services.safekeeper.copies.restore import restore, restore_survivor
 from neon_services.safekeeper.copies.snapshot import Snapshot
 from neon_services.safekeeper.log.remote_wal import Offloaded, RemoteWal
@@ -50,81 +54,82 @@ class MembershipApi:
         router.add_get(TIMELINE_PATH + "/offloaded_wal", self.offloaded_wal)
         router.add_post(TIMELINE_PATH + "/restore", self.restore)
 
-    async def membership(self, request: web.Request) -> web.Response:
-        """PUT membership: follow a newer configuration."""
+    @route(body=MembershipJson, errors=[403, 404, 409])
+    async def membership(self, request: web.Request) -> bodies.MembershipSwitched:
+        """Switch to a newer membership configuration."""
         mconf = mconf_field(await read_json_object(request), "configuration")
         timeline = self._timelines.get(ttid_of(request))
         if not mconf.contains(self._config.node_id):
             raise ApiError(403, f"safekeeper {self._config.node_id} is not a member of generation {mconf.generation}")
         acceptor = timeline.acceptor
         previous = timeline.run(acceptor.membership_switch(mconf))
-        return json_response(
-            {
-                "previous_conf": previous.to_json(),
-                "current_conf": acceptor.state.mconf.to_json(),
-                "last_log_term": acceptor.last_log_term,
-                "flush_lsn": format_lsn(acceptor.flush_lsn),
-            }
-        )
+        return {
+            "previous_conf": previous.to_json(),
+            "current_conf": acceptor.state.mconf.to_json(),
+            "last_log_term": acceptor.last_log_term,
+            "flush_lsn": format_lsn(acceptor.flush_lsn),
+        }
 
-    async def exclude(self, request: web.Request) -> web.Response:
-        """PUT exclude: this node is not in the given configuration: forget the timeline, on this disk only."""
+    @route(body=MembershipJson, errors=[403, 409])
+    async def exclude(self, request: web.Request) -> bodies.Deleted:
+        """Remove the local copy of a timeline of which this safekeeper is no longer a member."""
         mconf = mconf_field(await read_json_object(request), "configuration")
         if not mconf.generation:
             raise ApiError(400, "configuration: an exclusion needs a membership generation above 0")
         if mconf.contains(self._config.node_id):
             raise ApiError(403, f"safekeeper {self._config.node_id} is still a member of generation {mconf.generation}")
-        return json_response({"dir_existed": self._timelines.exclude(ttid_of(request), mconf)})
+        return {"dir_existed": self._timelines.exclude(ttid_of(request), mconf)}
 
-    async def term_bump(self, request: web.Request) -> web.Response:
-        """POST term_bump: depose whoever leads."""
-        body = await read_json_object(request) if request.can_read_body else {}
-        term = number_field(body, "term", 64) if body.get("term") is not None else None
+    @route(body=bodies.TermBumpRequest, errors=[404, 412])
+    async def term_bump(self, request: web.Request) -> bodies.TermBumped:
+        """Raise the term, which deposes the proposer."""
+        body = await read_body(request, bodies.TermBumpRequest) if request.can_read_body else {}
+        term = number_field(body, "term", 64) if "term" in body else None
         timeline = self._timelines.get(ttid_of(request))
         if term is None and timeline.acceptor.term == (1 << 64) - 1:
             raise ApiError(412, f"term {timeline.acceptor.term} is the highest possible")
         previous, current = timeline.run(timeline.acceptor.term_bump(term))
-        return json_response({"previous_term": previous, "current_term": current})
+        return {"previous_term": previous, "current_term": current}
 
-    async def pull_timeline(self, request: web.Request) -> web.Response:
-        """POST pull_timeline: become a copy of the best of the given members."""
-        body = await read_json_object(request)
-        hosts = require_field(body, "http_hosts", list)
-        if not 1 <= len(hosts) <= MAX_HOSTS or not all(isinstance(host, str) for host in hosts):
-            raise ApiError(
-                400, f"field 'http_hosts' must be a list of 1 to {MAX_HOSTS} strings like http://HOST:PORT or https://HOST:PORT"
-            )
+    @route(body=bodies.PullTimelineRequest, errors=[403, 409, 412])
+    async def pull_timeline(self, request: web.Request) -> bodies.Pulled:
+        """Copy a timeline from the best of the given members."""
+        body = await read_body(request, bodies.PullTimelineRequest)
+        hosts = body["http_hosts"]
         if len(set(hosts)) != len(hosts):
             raise ApiError(400, "field 'http_hosts' names a host twice")
         for host in hosts:
             parse_endpoint(host, what="field 'http_hosts'")
-        mconf = mconf_field(body["mconf"], "mconf") if body.get("mconf") is not None else None
-        everybody = optional_field(body, "require_all_hosts", bool, False)
+        mconf = mconf_field(body["mconf"], "mconf") if "mconf" in body else None
+        everybody = body.get("require_all_hosts", False)
         donor = await self._puller.pull(PullRequest(ttid_field(body), tuple(hosts), mconf, everybody))
-        return json_response({"safekeeper_host": donor})
+        return {"safekeeper_host": donor}
 
-    async def offloaded_wal(self, request: web.Request) -> web.Response:
-        """GET offloaded_wal: up to where object storage has WAL of a timeline, whether it is here or not; 0/0: it has none."""
+    @route()
+    async def offloaded_wal(self, request: web.Request) -> bodies.OffloadedWal:
+        """End LSN of a timeline's WAL in object storage, also of one that is not here; 0/0 if there is none."""
         ttid, storage = ttid_of(request), self._timelines.storage
         names = [] if storage is None else await RemoteWal(storage, ttid).names()
-        return json_response({"end_lsn": format_lsn(Offloaded.of(names, WAL_SEGMENT_SIZE).end_lsn)})
+        return {"end_lsn": format_lsn(Offloaded.of(names, WAL_SEGMENT_SIZE).end_lsn)}
 
-    async def restore(self, request: web.Request) -> web.Response:
-        """POST restore: take the timeline back from object storage, when a majority of its members has lost it."""
-        body = await read_json_object(request)
-        mconf = mconf_field(require_field(body, "mconf", dict), "mconf")
+    @route(body=bodies.RestoreRequest, errors=[403, 409, 412])
+    async def restore(self, request: web.Request) -> bodies.Restored:
+        """Restore a timeline from object storage, when a majority of its members has lost it."""
+        body = await read_body(request, bodies.RestoreRequest)
+        mconf = mconf_field(body["mconf"], "mconf")
         if mconf.generation and not mconf.contains(self._config.node_id):
             raise ApiError(403, f"mconf: safekeeper {self._config.node_id} is not a member of it")
-        pageserver_lsn = parse_lsn_field(require_field(body, "pageserver_lsn", str), "pageserver_lsn")
+        pageserver_lsn = parse_lsn_field(body["pageserver_lsn"], "pageserver_lsn")
         ttid, sync = ttid_of(request), self._config.sync
-        if optional_field(body, "survivor", bool, False):
+        if body.get("survivor"):
             replaced = await restore_survivor(self._timelines, ttid, mconf, pageserver_lsn, sync=sync)
-            return json_response({"kept_lsn": format_lsn(self._timelines.get(ttid).acceptor.flush_lsn), "replaced": replaced})
+            return {"kept_lsn": format_lsn(self._timelines.get(ttid).acceptor.flush_lsn), "replaced": replaced}
         kept = await restore(self._timelines, ttid, mconf, pageserver_lsn, sync=sync)
-        return json_response({"kept_lsn": format_lsn(kept), "replaced": False})
+        return {"kept_lsn": format_lsn(kept), "replaced": False}
 
+    @route(returns=str, media_type="application/octet-stream", errors=[404, 412])
     async def snapshot(self, request: web.Request) -> web.StreamResponse:
-        """GET snapshot: the timeline as a tar stream, for the safekeeper with the given id."""
+        """Snapshot of a timeline as a tar stream, for the safekeeper with the given id."""
         destination = request.match_info["destination_id"]
         if not (destination.isascii() and destination.isdecimal() and len(destination) <= 20 and int(destination) < 1 << 64):
             raise ApiError(400, f"destination_id: {destination[:80]!r} is not the id of a safekeeper")

@@ -7,12 +7,13 @@ from pathlib import Path
 from typing import Any
 
 from neon_services.ground.lsn import format_lsn
+from neon_services.safekeeper.api.bodies import TimelineStatus
 from neon_services.safekeeper.config import SafekeeperConfig
 from neon_services.safekeeper.log.control_file import FILE_NAME
 from neon_services.safekeeper.timeline import Timeline
 
 
-def timeline_status(timeline: Timeline, heartbeat_timeout_s: float) -> dict[str, Any]:
+def timeline_status(timeline: Timeline, heartbeat_timeout_s: float) -> TimelineStatus:
     """TimelineStatus. All LSNs are those in memory; peers that fell silent are left out."""
     acceptor = timeline.acceptor
     state = acceptor.state

@@ -16,9 +16,9 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
+from neon_services.compat.safekeeper_openapi import document
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration
 from neon_services.safekeeper.api.http_api import HttpApi
-from neon_services.safekeeper.api.openapi import document
 from neon_services.safekeeper.config import SafekeeperConfig
 from neon_services.safekeeper.diagnostics.debug_http import MAX_SECONDS
 from neon_services.safekeeper.timelines import Timelines

@@ -10,10 +10,10 @@ import schemathesis
 import yaml
 
 from neon_services.control_plane.server import make_server, public_application
+from neon_services.ground.openapi import Schemas
 from tools.reference.pages import DIRECTORY, ROOT
 
 DOCUMENT = yaml.safe_load((DIRECTORY / "openapi.yaml").read_text())
-JSON_TYPES = {"StrType": "string", "IntType": "integer", "FloatType": "number", "BoolType": "boolean", "DictType": "object"}
 
 
 def key(method, path):
@@ -53,31 +53,15 @@ def test_the_query_parameters_are_those_that_handlers_read():
     assert {parameter["name"] for parameter in parameters if parameter["in"] == "query"} == read
 
 
-def assert_same_fields(schema, kind, where):
-    if "$ref" in schema:
-        schema = DOCUMENT["components"]["schemas"][schema["$ref"].rpartition("/")[2]]
-    match kind:
-        case msgspec.inspect.UnionType(types=types):
-            (only,) = (other for other in types if not isinstance(other, msgspec.inspect.NoneType))
-            assert_same_fields(schema, only, where)
-        case msgspec.inspect.ListType(item_type=item):
-            assert_same_fields(schema["items"], item, where)
-        case msgspec.inspect.StructType(fields=fields):
-            assert schema["properties"].keys() == {field.encode_name for field in fields}, where
-            assert {field.encode_name for field in fields if field.required} <= {*schema.get("required", ())}, where
-            for field in fields:
-                assert_same_fields(schema["properties"][field.encode_name], field.type, f"{where}.{field.name}")
-        case msgspec.inspect.LiteralType(values=values):
-            assert all(value in schema["description"] for value in values), where
-        case _:
-            assert JSON_TYPES[type(kind).__name__] in schema["type"], where
-
-
 @pytest.mark.parametrize("route", sorted(HANDLERS), ids=" ".join)
-def test_the_request_body_has_the_fields_that_the_handler_decodes(route):
-    handler = HANDLERS[route]
-    decoded = re.search(r"read_body\(request, (\w+)\)", inspect.getsource(handler))
-    assert ("requestBody" in OPERATIONS[route]) == bool(decoded)
-    if decoded:
-        schema = OPERATIONS[route]["requestBody"]["content"]["application/json"]["schema"]
-        assert_same_fields(schema, msgspec.inspect.type_info(handler.__globals__[decoded[1]]), decoded[1])
+def test_the_request_body_is_the_type_that_the_handler_decodes(route):
+    decoded = re.findall(r"read_body\(request, (\w+)\)", inspect.getsource(HANDLERS[route]))
+    declared = OPERATIONS[route].get("requestBody", {})
+    assert re.findall(r"#/components/schemas/(\w+)", str(declared)) == decoded
+
+
+def test_two_types_cannot_share_a_name():
+    schemas = Schemas()
+    schemas.of(msgspec.defstruct("Body", [("name", str)]))
+    with pytest.raises(TypeError, match="two types of one API are named Body"):
+        schemas.of(msgspec.defstruct("Body", [("size", int)]))

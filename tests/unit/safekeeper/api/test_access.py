@@ -10,6 +10,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from neon_services.compat.safekeeper_openapi import document
 from neon_services.ground.auth import KeyRing, Scope
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import json_response, serve
@@ -18,7 +19,6 @@ from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.safekeeper.access import AccessConfig, read_access
 from neon_services.safekeeper.api.http_access import NEEDS, http_access
 from neon_services.safekeeper.api.http_api import HttpApi
-from neon_services.safekeeper.api.openapi import document
 from neon_services.safekeeper.config import SafekeeperConfig
 from neon_services.safekeeper.listeners import Listeners
 from neon_services.safekeeper.main import make_parser
