@@ -54,6 +54,10 @@ refusal:
   description: The service's error message.
   type: str
   returned: when the status is one of C(accept)
+code:
+  description: The service's error code, such as C(NO_COMPUTE_CAPACITY). Empty when the status says all.
+  type: str
+  returned: when the request has failed or was refused
 """
 
 ARGUMENTS = {
@@ -73,8 +77,8 @@ def main() -> None:
         answer = Api(p["url"], p["timeout_s"], p["token"]).call(p["method"], "", p["body"])
     except ApiError as error:
         if error.status not in p["accept"]:
-            module.fail_json(msg=str(error), status=error.status)
-        module.exit_json(changed=p["method"] != "GET", json={}, refusal=str(error))
+            module.fail_json(msg=str(error), status=error.status, code=error.code)
+        module.exit_json(changed=p["method"] != "GET", json={}, refusal=str(error), code=error.code)
     module.exit_json(changed=p["method"] != "GET", json=answer)
 
 

@@ -12,13 +12,17 @@ import urllib.request
 from collections.abc import Mapping
 from typing import Any
 
+#: Releases up to 0.3.0 send no codes, and a playbook meets them during a rolling upgrade.
+_RELEASED_NO_CAPACITY = "for another running endpoint: suspend one, or add a compute host"
+
 
 class ApiError(Exception):
-    """The service refused (``status`` says how) or could not be reached (``status`` is None)."""
+    """The service refused (``status`` and ``code`` say how) or could not be reached (``status`` is None)."""
 
-    def __init__(self, message: str, status: int | None = None) -> None:
+    def __init__(self, message: str, status: int | None = None, code: str = "") -> None:
         super().__init__(message)
         self.status = status
+        self.code = code
 
 
 class Api:
@@ -41,7 +45,8 @@ class Api:
             with self._opener.open(request, timeout=self._timeout_s) as answer:
                 content = answer.read()
         except urllib.error.HTTPError as error:
-            raise ApiError(f"{method} {self.endpoint}{path}: {error.code} {_message(error.read())}", error.code) from error
+            message, code = _refusal(error.read())
+            raise ApiError(f"{method} {self.endpoint}{path}: {error.code} {message}", error.code, code) from error
         except OSError as error:
             raise ApiError(f"{method} {self.endpoint}{path}: {getattr(error, 'reason', None) or error}") from error
         try:
@@ -97,9 +102,11 @@ def listens(where: tuple[str, int], timeout_s: float = 3) -> bool:
     return True
 
 
-def _message(content: bytes) -> str:
+def _refusal(content: bytes) -> tuple[str, str]:
+    """Text and code (neon_services/ground/error_codes.py)."""
     try:
         body = json.loads(content)
-        return str(body["msg"] if "msg" in body else body["message"])  # /api/v2 has another shape
+        message = str(body["msg"] if "msg" in body else body["message"])  # /api/v2 has another shape
+        return message, str(body.get("code") or ("NO_COMPUTE_CAPACITY" if message.endswith(_RELEASED_NO_CAPACITY) else ""))
     except (ValueError, KeyError, TypeError):
-        return content[:500].decode(errors="replace")
+        return content[:500].decode(errors="replace"), ""

@@ -22,7 +22,7 @@ from neon_services.compute_agent.resting_ports import RestingPorts
 from neon_services.compute_agent.start_precedence import StartPrecedence
 from neon_services.compute_agent.upgrade import Upgrade
 from neon_services.compute_agent.wanted import ENDPOINT_ID, HostSettings, Wanted
-from neon_services.compute_host.postgres_messages import CANNOT_START, NEEDS_PRIMARY
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.http import ApiError
 from neon_services.ground.tls import ServerTls
 from neon_services.protocols.collations import CollationReport
@@ -33,6 +33,7 @@ log = logging.getLogger(__name__)
 PAST_MAX = 4  #: computes at fixed LSNs of one project
 PAST_PORTS_MAX = 1000  #: each leaves a port that rests for an hour, and endpoints need the others
 _PAST_IN_USE_S = 3.0
+_STATUS_OF_FAILURE: dict[str, int] = {ErrorCode.REPLICA_NEEDS_PRIMARY: 424, ErrorCode.POSTGRES_CANNOT_START: 422}
 _START_BYTES = 64 << 20  # of the disk, for a data directory with its first segments of WAL
 
 
@@ -165,10 +166,8 @@ class Agent:
             except (OSError, ComputeFailed) as error:  # only now: a start begins by deleting the files of the last one
                 if self._disk_is_full():
                     raise ApiError(507, f"the disk of {self._directory} on this compute host is full: {error}") from error
-                if str(error).startswith(NEEDS_PRIMARY):
-                    raise ApiError(424, str(error)) from error
-                if str(error).startswith(CANNOT_START):
-                    raise ApiError(422, str(error)) from error
+                if isinstance(error, ComputeFailed) and error.code in _STATUS_OF_FAILURE:
+                    raise ApiError(_STATUS_OF_FAILURE[error.code], str(error), error.code) from error
                 raise
 
     async def _make_room_for_past(self, new: Endpoint, tenant: str) -> None:
@@ -180,7 +179,8 @@ class Agent:
         running = sorted((other for other in others if other.used_at), key=lambda other: other.used_at or 0)
         if len(running) >= PAST_MAX:
             if time.time() - (running[0].used_at or 0) < _PAST_IN_USE_S:
-                raise ApiError(422, f"{PAST_MAX} moments of this project are being read: try again when one is idle")
+                message = f"{PAST_MAX} moments of this project are being read: try again when one is idle"
+                raise ApiError(422, message, ErrorCode.TOO_MANY_PAST_READS)
             await running[0].suspend()
 
     def _disk_is_full(self) -> bool:

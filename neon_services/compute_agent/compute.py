@@ -100,6 +100,7 @@ class Compute:
         self.last_active: float | None = None
         #: What compute_ctl complains about, or why it has ended.
         self.error: str | None = None
+        self._error_code = ""  # of a start that has failed
         #: Of the catalog changes in its specification, as of its last answer.
         self.outcomes: dict[str, Outcome] | None = None
         self.figures: dict[str, float] = {}  #: of its last answer
@@ -112,6 +113,7 @@ class Compute:
 
     def _on_message(self, message: dict[str, str]) -> None:
         self.error = message.get("STATUS") or None
+        self._error_code = self._error_code or message.get("X_ERROR_CODE", "")
         if "STOPPING" in message:
             self._is_stopping = True
             self._was_asked_to_stop |= self.error is None  # by somebody else, such as the kernel when its parent was killed
@@ -129,7 +131,7 @@ class Compute:
             self._process = WatchedProcess(pid)
         except ProcessLookupError:
             self._notifications.receive()
-            raise ComputeFailed(self.error or "compute_ctl ended at once; its log says why") from None
+            raise ComputeFailed(self.error or "compute_ctl ended at once; its log says why", code=self._error_code) from None
         self._process.ended.add_done_callback(self._on_end)
 
     def _on_end(self, _: object) -> None:
@@ -178,7 +180,7 @@ class Compute:
                 f"the compute did not start in {START_TIMEOUT_S:.0f} s; its log says what it waits for"
             ) from None
         if problem is not None or not self._find_postmaster():
-            raise ComputeFailed(problem or self.error or "Postgres ended as soon as it had started")
+            raise ComputeFailed(problem or self.error or "Postgres ended as soon as it had started", code=self._error_code)
 
     def _find_postmaster(self) -> bool:
         try:

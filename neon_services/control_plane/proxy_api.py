@@ -10,6 +10,7 @@ from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import CANNOT_START, HOST_IS_FULL, AgentAway, Computes
 from neon_services.control_plane.state.model import Endpoint, Missing, Project, Refused, State
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.http import ApiError, json_response
 from neon_services.ground.net import Endpoint as Address
 
@@ -82,11 +83,11 @@ class ProxyApi:
         except NodeError as error:
             log.warning("cold start of endpoint %s failed: %s", endpoint_id, error)
             if error.status == HOST_IS_FULL:  # the proxy passes this on, because waiting does not help
-                raise ApiError(
-                    422, "no compute host has capacity for another running endpoint: suspend one, or add a compute host"
-                ) from error
+                # playbooks of earlier releases look for "for another running endpoint"
+                message = "no compute host has capacity for another running endpoint: suspend one, or add a compute host"
+                raise ApiError(422, message, ErrorCode.NO_COMPUTE_CAPACITY) from error
             if error.status == CANNOT_START:
-                raise ApiError(422, f"endpoint {endpoint_id}: {error.reason}") from error
+                raise ApiError(422, f"endpoint {endpoint_id}: {error.reason}", error.code) from error
             raise ApiError(503, f"endpoint {endpoint_id} is temporarily unavailable") from error
         aux: dict[str, object] = {
             "endpoint_id": endpoint_id,

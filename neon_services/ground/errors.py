@@ -4,6 +4,12 @@
 class NeonError(Exception):
     """Base of all errors that this project raises on purpose."""
 
+    code = ""  #: an ``ErrorCode``, where a program must tell this error from others of its class
+
+    def __init__(self, *arguments: object, code: str = "") -> None:
+        super().__init__(*arguments)
+        self.code = code
+
 
 class ConfigError(NeonError):
     """The operator's input is wrong. The text is one line: what is wrong and how to mend it."""

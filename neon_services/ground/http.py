@@ -8,7 +8,7 @@ import json
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 import msgspec
 import prometheus_client
@@ -39,13 +39,14 @@ server_logger.addFilter(_hide_request)
 
 class ErrorBody(TypedDict):
     msg: str
+    code: NotRequired[str]  #: see error_codes.py
 
 
 class ApiError(NeonError):
-    """An error with an HTTP status; its text goes to the client as ``msg``."""
+    """An error with an HTTP status; its text goes to the client as ``msg``, and its code, if it has one, as ``code``."""
 
-    def __init__(self, status: int, message: str) -> None:
-        super().__init__(message)
+    def __init__(self, status: int, message: str, code: str = "") -> None:
+        super().__init__(message, code=code)
         self.status = status
 
 
@@ -76,7 +77,8 @@ async def error_middleware(
             raise ApiError(403, "requests from web pages may not make changes")
         return await handler(request)
     except ApiError as error:
-        return json_response({"msg": str(error)}, error.status)
+        body = ErrorBody(msg=str(error), code=error.code) if error.code else ErrorBody(msg=str(error))
+        return json_response(body, error.status)
     except web.HTTPException as error:
         return json_response({"msg": error.text or error.reason}, error.status)
     except (ConfigError, ValueError) as error:

@@ -82,7 +82,8 @@ class ServerTls(Reloadable):
         try:
             context.load_cert_chain(self._cert_file, self._key_file, password=self._no_password)
         except ssl.SSLError as error:
-            reason = "the key does not belong to the certificate" if "MISMATCH" in str(error) else f"not usable: {error.reason}"
+            is_foreign = error.reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH")
+            reason = "the key does not belong to the certificate" if is_foreign else f"not usable: {error.reason}"
             raise ConfigError(f"{self._cert_file} with {self._key_file}: {reason}") from error
         except OSError as error:
             raise ConfigError(f"{self._cert_file} with {self._key_file}: {error.strerror or error}") from error

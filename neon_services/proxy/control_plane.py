@@ -17,6 +17,7 @@ import aiohttp
 import msgspec
 
 from neon_services.ground.auth import TokenSource
+from neon_services.ground.error_codes import code_of
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.net import parse_host_port
 from neon_services.proxy import refusals
@@ -248,4 +249,4 @@ def _judge(request: str, endpoint: str, status: int, text: str) -> dict[str, Any
         raise NotNow(message or f"status {status}")
     if status in (401, 403):  # ours to mend, not the client's
         log.error("the control plane refuses this proxy's token: status %d: %s", status, message)
-    raise refusals.from_control_plane(status, message)
+    raise refusals.from_control_plane(status, message, code_of(body) if isinstance(body, dict) else "")

@@ -1,13 +1,17 @@
 """What clients are told when they get no session: Neon's words, because people search for them."""
 
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import NeonError
+
+#: Clients see no other code than a SQLSTATE. 53400 is configuration_limit_exceeded.
+SQLSTATE_OF_CODE: dict[str, str] = {ErrorCode.TOO_MANY_PAST_READS: "53400"}
 
 
 class Refusal(NeonError):
     """No session for this client. The text is for the client; ``kind`` labels the metric."""
 
-    def __init__(self, message: str, kind: str, sqlstate: str = "XX000") -> None:
-        super().__init__(message)
+    def __init__(self, message: str, kind: str, sqlstate: str = "XX000", *, code: str = "") -> None:
+        super().__init__(message, code=code)
         self.kind = kind
         self.sqlstate = sqlstate
 
@@ -31,11 +35,12 @@ def insecure() -> Refusal:
     return Refusal("connection is insecure (try using `sslmode=require`)", "insecure")
 
 
-def from_control_plane(status: int, message: str) -> Refusal:
+def from_control_plane(status: int, message: str, code: str = "") -> Refusal:
     """The control plane has an answer, and it is no."""
     known = {404: "endpoint cannot be found", 406: "endpoint is disabled"}
     text = known.get(status) or (message if status in (400, 422, 501) and message else "endpoint is temporarily unavailable")
-    return Refusal(f"Control plane request failed: {text}", "no_endpoint" if status in known else "control_plane")
+    kind, sqlstate = "no_endpoint" if status in known else "control_plane", SQLSTATE_OF_CODE.get(code, "XX000")
+    return Refusal(f"Control plane request failed: {text}", kind, sqlstate, code=code)
 
 
 def wrong_password(role: str) -> Refusal:

@@ -37,6 +37,7 @@ class FakeEndpoint:
     status: int = 200
     allowed_ips: list[str] = field(default_factory=list)
     wake: Callable[[], None] = lambda: None
+    refusal: dict[str, str] = field(default_factory=lambda: {"msg": "not now"})
 
 
 class _Server(ThreadingHTTPServer):
@@ -119,7 +120,7 @@ class FakeControlPlane:
         if request == "get_endpoint_access_control":
             return 200, {"role_secret": "", "project_id": "p", "allowed_ips": found.allowed_ips}
         if found.status != 200:
-            return found.status, {"msg": "not now"}
+            return found.status, found.refusal
         found.wake()
         return 200, {"address": f"127.0.0.1:{found.port}", "server_name": None, "aux": {"cold_start_info": "warm"}}
 

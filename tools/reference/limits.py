@@ -48,7 +48,8 @@ def _objects() -> Rows:
     yield "Projects", f"{limits.projects_limit:,}", "422 `PROJECTS_LIMIT_EXCEEDED`", "`control_plane_projects_limit`"
     branches = f"{limits.branches_limit:,}"
     yield "Branches and snapshots per project", branches, "422 `BRANCHES_LIMIT_EXCEEDED`", "`control_plane_branches_limit`"
-    yield "Endpoints per branch", "1", "409", _FIXED
+    yield "Read-write endpoints per branch", "1", "409", _FIXED
+    yield "Read replicas per branch", str(endpoints.REPLICAS_MAX), "422", _FIXED
     yield "Compute units per endpoint", units, "422", "`control_plane_max_autoscaling_limit` lowers it"
     suspend = f"{_time(settings._SUSPEND_MIN_S)} to {_time(settings._SUSPEND_MAX_S)}, or never"
     suspend += f"; default {_time(wanted.DEFAULT_SUSPEND_TIMEOUT_S)}"
@@ -119,8 +120,7 @@ def _computes() -> Rows:
     unit, capped = f"1 CPU and {_size(cgroups.UNIT_MEMORY_BYTES)}", "CPU throttling; the kernel's OOM killer."
     yield "Resources per compute unit", unit, capped, "`autoscaling_limit_max_cu` sets the units"
     yield "Log of an endpoint", f"2 files of {_size(log_files.FILE_BYTES)}", "The older file is deleted.", _FIXED
-    yield "Read replicas per branch", str(endpoints.REPLICAS_MAX), "422", _FIXED
-    yield "Moments of the past that a project reads at once", str(agent.PAST_MAX), "The connection is refused.", _FIXED
+    yield "Moments of the past that a project reads at once", str(agent.PAST_MAX), "53400; retry later.", _FIXED
     empty = "They are empty after the restart."
     yield "Unlogged tables kept over a clean stop", _size(clean_stop.UNLOGGED_MAX_BYTES), empty, _FIXED
     yield "Statistics kept over a clean stop, per file", _size(clean_stop.STATISTICS_MAX_BYTES), empty, _FIXED

@@ -18,6 +18,7 @@ from neon_services.compute.catalog.privileges import ensure_privileges
 from neon_services.compute.catalog.takeover import pause_jobs, take_over
 from neon_services.compute.sessions import ChangeRefused, Server, Session, column
 from neon_services.compute_host.postgres_messages import CANNOT_START
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import NeonError
 from neon_services.protocols.catalogs import Change, Outcome
 
@@ -61,8 +62,9 @@ class CatalogChanges:
         except (psycopg.Error, ValueError) as error:
             if takes_over:
                 reason = f"the branch cannot be detached from its source: {str(error).strip()}"
-                may_pass = isinstance(error, psycopg.OperationalError)
-                raise NeonError(reason if may_pass else f"{CANNOT_START}: {reason}") from error
+                if isinstance(error, psycopg.OperationalError):  # it may pass
+                    raise NeonError(reason) from error
+                raise NeonError(f"{CANNOT_START}: {reason}", code=ErrorCode.POSTGRES_CANNOT_START) from error
             return str(error).strip()
 
     async def _apply_all(self, session: Session, changes: Sequence[Change]) -> str | None:

@@ -23,6 +23,7 @@ from neon_services.compute.datadir import block_map
 from neon_services.compute.datadir.running_xids import running_xids
 from neon_services.compute.datadir.slru_spool import SLRU_SEGMENT
 from neon_services.compute_host.postgres_messages import NEEDS_PRIMARY
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import NeonError, ProtocolViolation
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import XLOG_BLCKSZ, Lsn, skip_page_header
@@ -178,7 +179,7 @@ def standby_settings(control: ControlFile) -> dict[str, int]:
 
 def _record_before(members: _Members) -> Lsn:
     if members.signal is not None and members.signal.endswith(("none", "invalid")):
-        raise NeonError(f"{NEEDS_PRIMARY}: nothing has been written there yet")
+        raise NeonError(f"{NEEDS_PRIMARY}: nothing has been written there yet", code=ErrorCode.REPLICA_NEEDS_PRIMARY)
     return parse_previous_lsn(members.signal)
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from neon_services.compute_host.postgres_messages import NEEDS_PRIMARY
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import NeonError
 from neon_services.wal.control_data import CheckPoint
 
@@ -33,6 +34,9 @@ def running_xids(pg_xact: Path, checkpoint: CheckPoint) -> list[int]:
         xids = places[(status != _COMMITTED) & (status != _ABORTED)] + segment * _XIDS_PER_SEGMENT
         found += xids[xids >= _FIRST_NORMAL][: RUNNING_MAX + 1].tolist()
         if len(found) > RUNNING_MAX:
-            raise NeonError(f"{NEEDS_PRIMARY}: more than {RUNNING_MAX} transactions and subtransactions may be open there")
+            raise NeonError(
+                f"{NEEDS_PRIMARY}: more than {RUNNING_MAX} transactions and subtransactions may be open there",
+                code=ErrorCode.REPLICA_NEEDS_PRIMARY,
+            )
         at += count
     return found

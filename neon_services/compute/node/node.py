@@ -271,7 +271,7 @@ class ComputeNode:
                 starting.result()
             except (NeonError, OSError) as error:
                 await self._end_early()
-                return self._failed(f"{error}")
+                return self._failed(f"{error}", error.code if isinstance(error, NeonError) else "")
             return await self._serve()
         finally:
             starting.cancel()
@@ -282,13 +282,13 @@ class ComputeNode:
             if not self.finished.done():
                 self.finished.set_result(None)
 
-    def _failed(self, reason: str) -> int:
+    def _failed(self, reason: str, code: str = "") -> int:
         log.error("%s", reason)
         with contextlib.suppress(WrongStatus):
             self.status.change(Status.FAILED, reason)
-        if self.status.current is Status.FAILED:  # the first reason is the cause, and the end of Postgres its consequence
-            reason = self.status.error or reason
-        notify_systemd(f"STOPPING=1\nSTATUS={' '.join(reason.split())}")
+        if self.status.current is Status.FAILED and self.status.error and self.status.error != reason:
+            reason, code = self.status.error, ""  # the first reason is the cause, and the end of Postgres its consequence
+        notify_systemd(f"STOPPING=1\nSTATUS={' '.join(reason.split())}\nX_ERROR_CODE={code}")
         return SUPERSEDED if self._proposer.superseded else 1
 
     async def _interrupted_start(self) -> int:

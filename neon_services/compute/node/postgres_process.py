@@ -14,6 +14,7 @@ from pathlib import Path
 from neon_services.compute.node.children import end_backends
 from neon_services.compute.node.postgres_log import PostgresLog
 from neon_services.compute_host.postgres_messages import CANNOT_START
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.libraries import server_version_text
 from neon_services.ground.process import WatchedProcess
@@ -83,7 +84,7 @@ class PostgresProcess:
         """For a server that has ended while it started."""
         assert self._log is not None
         if reason := self._log.reason():
-            return NeonError(f"{CANNOT_START}: {reason}")
+            return NeonError(f"{CANNOT_START}: {reason}", code=ErrorCode.POSTGRES_CANNOT_START)
         return NeonError(f"Postgres ended with exit code {self.ended.result()} while starting; its log says why")
 
     @property

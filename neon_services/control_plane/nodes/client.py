@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from neon_services.control_plane.nodes import agent_schema
 from neon_services.control_plane.state.model import Project
 from neon_services.ground.auth import Scope, sign_token
+from neon_services.ground.error_codes import ErrorCode, code_of
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import read_at_most
 from neon_services.ground.net import keep_alive
@@ -31,8 +32,8 @@ _SILENCE_MAX_MS = 180_000
 class NodeError(NeonError):
     """A service refused, or did not answer."""
 
-    def __init__(self, message: str, status: int | None = None, reason: str = "") -> None:
-        super().__init__(message)
+    def __init__(self, message: str, status: int | None = None, reason: str = "", code: str = "") -> None:
+        super().__init__(message, code=code)
         self.status = status
         self.reason = reason or message  #: the service's own words, without its address
 
@@ -40,7 +41,7 @@ class NodeError(NeonError):
     def may_pass(self) -> bool:
         """Whether the same request may work later."""
         if self.status == 404:  # a pageserver that has lost its disk is given its tenants again
-            return self.reason.endswith("was not found on this pageserver")
+            return self.code == ErrorCode.TENANT_NOT_ATTACHED
         return self.status is None or self.status in (408, 423, 429) or self.status >= 500
 
 
@@ -119,8 +120,8 @@ class NodeClient:
                 async with request as answer:
                     content = await (read_at_most(answer.content, agent_schema.size_max(url)) if is_agent else answer.read())
             if answer.status >= 400:
-                reason = _message(content)
-                raise NodeError(f"{method} {url}: {answer.status} {reason}", answer.status, reason)
+                reason, code = _refusal(content)
+                raise NodeError(f"{method} {url}: {answer.status} {reason}", answer.status, reason, code)
             if answer.status >= 300 and "Location" in answer.headers:
                 raise NodeError(f"{method} {url}: unexpected HTTP redirect, which no node sends")
             found = json.loads(content) if content.strip() else None
@@ -155,9 +156,10 @@ def _make_socket(address: AddrInfoType) -> socket.socket:
     return connection
 
 
-def _message(content: bytes) -> str:
+def _refusal(content: bytes) -> tuple[str, str]:
+    """Text and code."""
     try:
         body = json.loads(content)
-        return str(body.get("msg") or body["error"])
+        return str(body.get("msg") or body["error"]), code_of(body)
     except (ValueError, KeyError, AttributeError):
-        return content[:500].decode(errors="replace")
+        return content[:500].decode(errors="replace"), ""

@@ -44,9 +44,8 @@ class Refused(NeonError):
     """The request cannot be carried out; the text tells the client's user why, and how to mend it."""
 
     def __init__(self, status: int, message: str, code: str = "") -> None:
-        super().__init__(message)
+        super().__init__(message, code=code)
         self.status = status
-        self.code = code
 
 
 class _Part(msgspec.Struct, omit_defaults=True):

@@ -10,6 +10,7 @@ import msgspec
 from aiohttp import web
 
 from neon_services.ground.auth import KeyRing
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.http import (
     ApiError,
     bad_request,
@@ -223,7 +224,7 @@ class ManagementApi:
     async def _set_overrides(self, tenant_id: TenantId, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
         tenants = self._tenants.shards_of(tenant_id)
         if not tenants:
-            raise ApiError(404, f"tenant {tenant_id} was not found on this pageserver")
+            raise ApiError(404, f"tenant {tenant_id} was not found on this pageserver", ErrorCode.TENANT_NOT_ATTACHED)
         for tenant in tenants:
             await self._tenants.set_overrides(tenant.shard, change(tenant.conf.tenant_conf))
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from neon_services.ground.disk import Disk
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import CorruptionError, StaleGeneration
 from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TenantId
@@ -134,7 +135,7 @@ class TenantManager:
         if tenant is None:
             if self.starting or self.stopping or shard in self._busy:
                 raise ApiError(503, f"tenant {shard} is being changed, or the pageserver is starting or stopping: try again")
-            raise ApiError(404, f"tenant {shard} was not found on this pageserver")
+            raise ApiError(404, f"tenant {shard} was not found on this pageserver", ErrorCode.TENANT_NOT_ATTACHED)
         return tenant
 
     async def active_tenant(self, shard: TenantShardId, timeout_s: float = ACTIVE_TIMEOUT_S) -> Tenant:
@@ -260,7 +261,7 @@ class TenantManager:
         with self._changing(tenant_id):
             tenant = self.tenants.get(tenant_id)
             if tenant is None:
-                raise ApiError(404, f"tenant {tenant_id} was not found on this pageserver")
+                raise ApiError(404, f"tenant {tenant_id} was not found on this pageserver", ErrorCode.TENANT_NOT_ATTACHED)
             await tenant.shutdown(flush=False)
             writes = self._node.environment.writes
             await writes.ended(tenant_prefix(tenant_id))  # or an object would come back

@@ -22,7 +22,7 @@ from neon_services.proxy.https.sql_session import AnswerTooLarge, Result, SqlSes
 from neon_services.proxy.https.sql_values import to_json, to_text
 from neon_services.proxy.metrics import FAILURES
 from neon_services.proxy.naming import endpoint_of_host, read_options, target_of
-from neon_services.proxy.refusals import Refusal
+from neon_services.proxy.refusals import SQLSTATE_OF_CODE, Refusal
 
 log = logging.getLogger(__name__)
 
@@ -189,6 +189,8 @@ class SqlOverHttp:
         except (BadRequest, Refusal) as error:
             kind = error.kind if isinstance(error, Refusal) else "client"
             status, fields = 500 if kind == "compute" else 400, {"M": str(error)}
+            if error.code in SQLSTATE_OF_CODE:
+                fields["C"] = SQLSTATE_OF_CODE[error.code]
         except StatementFailed as error:
             return _failure(400, error.fields)  # a client's own affair
         except ServerError as error:

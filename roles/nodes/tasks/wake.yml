@@ -16,7 +16,7 @@
     timeout_s: 300
   register: __nodes_wake
   # Full hosts say nothing about the build, but have the same status as a Postgres that cannot start.
-  failed_when: __nodes_wake is failed and 'for another running endpoint' not in __nodes_wake.msg
+  failed_when: __nodes_wake is failed and __nodes_wake.code | default('') != 'NO_COMPUTE_CAPACITY'
   delegate_to: "{{ asked.name }}"
   loop: "{{ nodes_woken }}"
   vars:

@@ -4,16 +4,18 @@ import os
 import re
 import signal
 import urllib.error
+import urllib.parse
 import urllib.request
 
 import psycopg
 import pytest
-from psycopg.conninfo import make_conninfo
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.compute_agent.agent import PAST_MAX
+from neon_services.ground.auth import Scope
 from neon_services.local.processes import descendants, kill
-from tests.support.cluster import titled
+from tests.support.cluster import http, titled
 from tests.support.control_plane_support import Project, running_whole
 from tests.support.io_methods import each_io_method
 from tests.waiting import wait_until
@@ -281,6 +283,9 @@ def test_computes_of_the_past_are_few_and_go_with_their_project(whole):
     assert [session.execute("select count(*) from t").fetchone() for session in sessions] == [(1,), (2,), (3,), (4,)]
     with pytest.raises(psycopg.OperationalError, match="moments of this project are being read"):
         psycopg.connect(uris[-1])
+    query = urllib.parse.urlencode({"endpointish": project.main, "options": conninfo_to_dict(uris[-1])["options"]})
+    with pytest.raises(urllib.error.HTTPError, match='"code": "TOO_MANY_PAST_READS"'):
+        http("GET", f"{whole.control.url}/proxy/api/v1/wake_compute?{query}", token=whole.token(Scope.PROXY))
     sessions.pop().close()
     wait_until(lambda: project.query("select count(*) from t", uri=uris[-1]) == [(PAST_MAX + 1,)], "an idle one to give way")
     assert sessions[0].execute("select count(*) from t").fetchone() == (1,)

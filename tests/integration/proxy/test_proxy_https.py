@@ -354,6 +354,22 @@ async def test_a_proxy_that_stops_lets_go_of_everything(front: Front, web: aioht
     assert await asyncio.to_thread(front.psql, "select 1") == "1"
 
 
+@pytest.mark.parametrize(
+    ("name", "refusal", "sqlstate"),
+    [
+        ("ep-busy", {"msg": "in other words", "code": "TOO_MANY_PAST_READS"}, "53400"),
+        ("ep-released", {"msg": "4 moments of this project are being read: try again when one is idle"}, "53400"),
+        ("ep-broken", {"msg": "Postgres cannot start", "code": "POSTGRES_CANNOT_START"}, None),
+    ],
+)
+async def test_the_sqlstate_tells_the_console_when_to_retry(
+    front: Front, web: aiohttp.ClientSession, name: str, refusal: dict[str, str], sqlstate: str | None
+) -> None:
+    front.plane.endpoints[name] = FakeEndpoint(0, 422, refusal=refusal)
+    answer = await Sql(front, web)({"query": "select 1"}, 400, connection_string(name))
+    assert answer["code"] == sqlstate and refusal["msg"] in answer["message"]
+
+
 # -- the control plane's API
 
 

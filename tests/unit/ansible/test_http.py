@@ -67,6 +67,21 @@ def test_a_refusal_carries_the_services_own_words(http: ModuleType, service: Ser
     assert raised.value.status == 409
 
 
+@pytest.mark.parametrize(
+    "body",
+    [
+        {"msg": "in other words", "code": "NO_COMPUTE_CAPACITY"},
+        {"msg": "no compute host has capacity for another running endpoint: suspend one, or add a compute host"},
+    ],
+    ids=["today", "release 0.3.0"],
+)
+def test_a_refusal_carries_its_code(http: ModuleType, service: Service, body: dict[str, str]) -> None:
+    service.answers = [(422, json.dumps(body).encode())]
+    with pytest.raises(http.ApiError) as raised:
+        http.Api(service.url).call("GET", "/wake_compute")
+    assert raised.value.code == "NO_COMPUTE_CAPACITY"
+
+
 def test_absent_is_none_and_other_errors_are_not(http: ModuleType, service: Service) -> None:
     service.answers = [(404, b'{"msg": "no such tenant"}'), (500, b"broken")]
     api = http.Api(service.url)

@@ -205,7 +205,8 @@ async def test_the_playbook_that_updates_postgres_recognises_full_hosts(tmp_path
     with pytest.raises(ApiError) as refusal:
         await ProxyApi(Computes(log, _Full("ch")), None).wake_compute(SimpleNamespace(query={"endpointish": "e"}))
     tasks = (Path(__file__).parents[4] / "roles/nodes/tasks/wake.yml").read_text()
-    assert re.search(r"'([^']+)' not in __nodes_wake.msg", tasks)[1] in str(refusal.value)
+    assert re.search(r"__nodes_wake.code .* != '(\w+)'", tasks)[1] == refusal.value.code
+    assert "for another running endpoint" in str(refusal.value), "the playbook of release 0.3.0 looks for that"
 
 
 class _Reserved(NodeClient):

@@ -17,6 +17,7 @@ const SHORTCUTS = { "1 min ago": 60, "15 min ago": 900, "1 hour ago": 3600, "1 d
 const MISSING = new Set(["42P01", "42703", "42883", "42704", "3F000", "3D000"]);
 /** A database is invalid while it is being dropped. */
 const isMissing = ({ code, routine }) => MISSING.has(code) || (code === "55000" && !routine);
+const TOO_MANY_PAST_READS = "53400"; // the SQLSTATE that the proxy sends for it
 const BUSY_RETRIES = 10;
 const BOILERPLATE =
   /^.?(--|-- (Name:|PostgreSQL database dump) .*|SET default_tablespace = '';|SET default_table_access_method = heap;)?$|^ SET /;
@@ -69,7 +70,7 @@ async function inThePast(connection, time, work) {
     try {
       return await connection.use(work, time);
     } catch (error) {
-      if (attempt === BUSY_RETRIES || !error.message.includes("moments of this project are being read")) throw error;
+      if (attempt === BUSY_RETRIES || error.code !== TOO_MANY_PAST_READS) throw error;
       await delay(1000);
     }
   }

@@ -1,0 +1,30 @@
+"""The codes of errors on which a peer acts, so that it need not read their text.
+
+In an HTTP answer the code is the member ``code`` beside ``msg``. An error that needs only its status has none.
+"""
+
+from collections.abc import Mapping
+from enum import StrEnum
+
+
+class ErrorCode(StrEnum):
+    """The values are on the wire: never change one."""
+
+    TENANT_NOT_ATTACHED = "TENANT_NOT_ATTACHED"  #: this pageserver lacks the tenant, until the reconciler attaches it
+    NO_COMPUTE_CAPACITY = "NO_COMPUTE_CAPACITY"  #: no compute host has room for another running endpoint
+    TOO_MANY_PAST_READS = "TOO_MANY_PAST_READS"  #: the project's computes of the past are all in use; one will become idle
+    POSTGRES_CANNOT_START = "POSTGRES_CANNOT_START"  #: Postgres itself refuses, so a retry does not help
+    REPLICA_NEEDS_PRIMARY = "REPLICA_NEEDS_PRIMARY"  #: the replica can start only after its primary has run
+
+
+#: Releases up to 0.3.0 send no codes, and are peers during a rolling upgrade. These are their texts, which cannot change.
+_RELEASED_ENDINGS = {
+    "was not found on this pageserver": ErrorCode.TENANT_NOT_ATTACHED,
+    "moments of this project are being read: try again when one is idle": ErrorCode.TOO_MANY_PAST_READS,
+}
+
+
+def code_of(body: Mapping[str, object]) -> str:
+    """The code in the body of a peer's error, or the one that its release would send today; else empty."""
+    message = str(body.get("msg"))
+    return str(body.get("code") or next((code for ending, code in _RELEASED_ENDINGS.items() if message.endswith(ending)), ""))
