@@ -59,6 +59,7 @@ MOVED = {
     ".compute.standby_node": ".compute.node.standby_node",
     ".compute.takeover": ".compute.catalog.takeover",
     ".compute.upgrade_job": ".compute.jobs.upgrade_job",
+    ".compute_agent.start_precedence": ".compat.start_precedence",
     ".compute.walproposer": ".walproposer.walproposer",
     ".compute.walproposer_config": ".walproposer.config",
     ".compute.walproposer_lanes": ".walproposer.lanes",

@@ -19,7 +19,6 @@ from neon_services.compute_agent.log_files import read_page
 from neon_services.compute_agent.metering import INTERVAL_S, Metering
 from neon_services.compute_agent.parking import Parking
 from neon_services.compute_agent.resting_ports import RestingPorts
-from neon_services.compute_agent.start_precedence import StartPrecedence
 from neon_services.compute_agent.upgrade import Upgrade
 from neon_services.compute_agent.wanted import ENDPOINT_ID, HostSettings, Wanted
 from neon_services.ground.error_codes import ErrorCode
@@ -74,7 +73,6 @@ class Agent:
             left_ports=left,
             parking=self._parking if settings.warm_wake else None,
             metering=self._metering,
-            precedence=StartPrecedence(directory),
         )
         self._endpoints: dict[str, Endpoint] = {}
         self._past_starts = asyncio.Lock()

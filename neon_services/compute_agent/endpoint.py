@@ -7,7 +7,6 @@ endpoint only when all its processes were killed and no proxy remembers the addr
 """
 
 import asyncio
-import contextlib
 import logging
 import shutil
 import socket
@@ -28,7 +27,6 @@ from neon_services.compute_agent.parking import Parking
 from neon_services.compute_agent.resting_ports import RestingPorts
 from neon_services.compute_agent.schema import dump_schema
 from neon_services.compute_agent.sizing import outgrows
-from neon_services.compute_agent.start_precedence import StartPrecedence
 from neon_services.compute_agent.template import Start
 from neon_services.compute_agent.wanted import (
     PORTS_PER_ENDPOINT,
@@ -75,7 +73,7 @@ class Place:
     reserved: dict[str, float] = field(default_factory=dict)
     parking: Parking | None = None
     metering: Metering | None = None
-    precedence: StartPrecedence | None = None
+    precedence: object = None  #: ignored; release 0.3.0 took it
 
     def free_units(self, but: str = "") -> float:
         """What is not reserved by other endpoints than this one."""
@@ -166,7 +164,7 @@ class Endpoint:
             self._place.running.add(self.id)
             self._place.reserved[self.id] = self.file.reserved_units
             if compute.serves and self._directory.owner == self._place.launcher.user(self.file.first_port):
-                self._limit(self.file.wanted.compute_units, self.file.reserved_units)
+                self._place.launcher.limit(self.id, self.file.wanted.compute_units, self.file.reserved_units)
                 self.reload()
             else:
                 compute.ask_to_stop()  # nobody waits for it, except who wakes it
@@ -184,8 +182,7 @@ class Endpoint:
             if cold:
                 self._repeat_failure(wanted, since=asked_at)
                 await self._stop()  # waits for one that is ending
-                with self._place.precedence.taken() if self._place.precedence else contextlib.nullcontext():
-                    await self._start(wanted)
+                await self._start(wanted)
             assert self._compute is not None
             if cold and wanted.change_ids:
                 await self._compute.ask_outcomes()
@@ -383,11 +380,6 @@ class Endpoint:
         if self._place.parking is not None:
             self._place.parking.drop(self.id)
 
-    def _limit(self, compute_units: float, reserved_units: float) -> None:
-        self._place.launcher.limit(self.id, compute_units, reserved_units)
-        if self._place.precedence is not None:
-            self._place.precedence.enrol(self._directory.path, reserved_units)
-
     def _reservable(self, wanted: Wanted) -> float:
         """Its minimum if that fits; else what it has."""
         fits = wanted.min_compute_units <= self._place.free_units(but=self.id)
@@ -424,7 +416,7 @@ class Endpoint:
             postgres = self._postgres(wanted.pg_version)
             start = Start(str(self._directory.path), str(postgres), self._arguments(postgres), compute.environment())
             compute.watch(await place.launcher.launch(start))
-            self._limit(wanted.compute_units, reserved)
+            self._place.launcher.limit(self.id, wanted.compute_units, reserved)
             await compute.wait_ready()
         except BaseException as error:
             if compute is not None:
@@ -506,7 +498,7 @@ class Endpoint:
             log.info("%s: its compute_ctl is of an earlier release, and restarts for a change of roles or databases", self.id)
             await self._stop()
             return
-        self._limit(wanted.compute_units, reserved)
+        self._place.launcher.limit(self.id, wanted.compute_units, reserved)
         self._save(file)  # only now: what could not be applied is tried again by the next agent, too
         self._watch(compute)  # the timeout may be another
 

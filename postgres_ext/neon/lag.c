@@ -9,18 +9,13 @@
  * whenever it makes a relation longer, and before each call of the server's
  * functions that write, which a SELECT may call a million times.  It never waits
  * while it holds what others need to make the lag smaller.
- *
- * At the same places a bulk write pauses for the start of another endpoint: see
- * compute_agent/start_precedence.py.
  */
 #include "neon.h"
 
 #include <fcntl.h>
 #include <sys/mman.h>
-#include <sys/stat.h>
 #include <unistd.h>
 
-#include "access/xact.h"
 #include "access/xlog.h"
 #include "executor/executor.h"
 #include "executor/instrument.h"
@@ -33,13 +28,10 @@
 #include "tcop/utility.h"
 #include "utils/fmgrprotos.h"
 #include "utils/guc.h"
-#include "utils/timestamp.h"
 #include "utils/wait_event.h"
 
 #define POLL_MS		10
-#define BULK_WAL_BYTES	(8 << 20)	/* of one transaction */
 #define LOOK_WAL_BYTES	(128 << 10)
-#define PAUSE_MAX_MS	2000	/* an end that is further away means that the clock was set back */
 
 /* Written by the walproposer; zero means that no pageserver has told. */
 typedef struct Positions
@@ -69,33 +61,6 @@ storage_lags(void)
 		exceeds(written, positions->remote_consistent_lsn, neon_max_apply_lag);
 }
 
-static bool
-bulk_write_pauses(void)
-{
-	static TimestampTz transaction = 0;
-	static uint64 look_at = BULK_WAL_BYTES; /* by this process's count of WAL; a worker may have no transaction */
-	char		path[MAXPGPATH];
-	struct stat file;
-
-	if (transaction != GetCurrentTransactionStartTimestamp())
-	{
-		transaction = GetCurrentTransactionStartTimestamp();
-		look_at = pgWalUsage.wal_bytes + BULK_WAL_BYTES;
-	}
-	if (pgWalUsage.wal_bytes < look_at)
-		return false;
-	snprintf(path, sizeof(path), "%s.pause", DataDir);
-	if (stat(path, &file) == 0)
-	{
-		int64		left_us = time_t_to_timestamptz(file.st_mtime) + file.st_mtim.tv_nsec / 1000 - GetCurrentTimestamp();
-
-		if (left_us > 0 && left_us <= PAUSE_MAX_MS * 1000)
-			return true;
-	}
-	look_at = pgWalUsage.wal_bytes + LOOK_WAL_BYTES;
-	return false;
-}
-
 /* Wait while the storage lags too far behind, if this process may wait here. */
 void
 neon_wait_for_storage(void)
@@ -106,7 +71,7 @@ neon_wait_for_storage(void)
 	if (MyProcPort != NULL && MyProcPort->raddr.addr.ss_family == AF_UNIX && strcmp(application_name, "compute_ctl") == 0)
 		return;
 	/* with a lock of the buffer manager or the WAL in hand, waiting would stop those whom we wait for */
-	while (InterruptHoldoffCount == 0 && CritSectionCount == 0 && (storage_lags() || bulk_write_pauses()))
+	while (InterruptHoldoffCount == 0 && CritSectionCount == 0 && storage_lags())
 	{
 		CHECK_FOR_INTERRUPTS();
 		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, POLL_MS, PG_WAIT_EXTENSION);

@@ -6,16 +6,14 @@ import signal
 import struct
 import subprocess
 import threading
-import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psycopg
 import pytest
 
 from neon_services.ground.lsn import format_lsn, parse_lsn
-from tests.support.cluster import USER, Cluster, Compute, make_directory, temporary_cluster, wait_until
+from tests.support.cluster import USER, Cluster, Compute, temporary_cluster, wait_until
 from tests.support.compute_fixture import build_compute, running_source
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -131,33 +129,3 @@ def test_what_pageservers_have_in_memory_only_is_bounded() -> None:
         assert plan["Plan"]["Plans"][0]["Actual Rows"] == 4_000
         compute.stop()
     subprocess.run(["rm", "-rf", str(base)], check=True)
-
-
-def test_only_bulk_writes_pause_for_the_start_of_a_neighbour() -> None:
-    with temporary_cluster("neon-lag-") as cluster, ThreadPoolExecutor(2) as threads:
-        compute = cluster.make_compute()
-        pause, started = Path(f"{compute.pgdata}.pause"), threading.Event()
-        make_directory(pause.parent)
-        pause.touch()
-
-        def keep_pausing() -> None:
-            while not started.wait(0.01):
-                os.utime(pause, (0, time.time() + 1.9))
-
-        pausing = threads.submit(keep_pausing)
-        try:
-            compute.start()
-            wait_until(lambda: "made the files of" in compute.process.tail(), "the worker of the self-test to go on", 30)
-            compute.query("create table t (id int, filler text)")
-            with compute.connect() as session:
-                session.execute("set statement_timeout = '60s'")
-                for _ in range(4):  # together they would be a bulk write
-                    session.execute(LOAD.format(rows=4000))
-            before, load = inserted(compute), threads.submit(compute.query, LOAD.format(rows=30_000))
-            wait_until(lambda: inserted(compute) > before + (8 << 20) and throttled(compute), "the load to pause", 60)
-            assert compute.query("select count(*) from t") == [(16_000,)] and not load.done()
-        finally:
-            started.set()
-        pausing.result()
-        os.utime(pause, (0, time.time() + 3600))  # as if the clock was set back
-        load.result(120)
