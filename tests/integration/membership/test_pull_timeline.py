@@ -272,6 +272,7 @@ async def test_the_best_donor_is_chosen_and_bad_requests_are_refused(fleet: Flee
     assert pull(joiner, ttid, hosts, joint(fleet)) == hosts[2]
     assert joiner.lsn(ttid, "flush_lsn") == wal.end
     assert joiner.status(ttid)["acceptor_state"]["term"] == 77
+    ids = {"tenant_id": str(ttid.tenant_id), "timeline_id": str(ttid.timeline_id)}
     for body, part in (
         ({"http_hosts": []}, "http_hosts"),
         ({"http_hosts": ["ftp://x"]}, "http_hosts"),
@@ -279,7 +280,7 @@ async def test_the_best_donor_is_chosen_and_bad_requests_are_refused(fleet: Flee
         ({"http_hosts": hosts[:1], "tenant_id": "x"}, "tenant_id"),
         ({"http_hosts": hosts[:1], "mconf": {"generation": -1}}, "generation"),
     ):
-        code, message = refusal(lambda body=body: http("POST", joiner.url("/v1/pull_timeline"), body))  # type: ignore[misc]
+        code, message = refusal(lambda body=body: http("POST", joiner.url("/v1/pull_timeline"), ids | body))  # type: ignore[misc]
         assert code == 400 and part in message
     assert refusal(lambda: http("GET", joiner.timeline_url(ttid, "/snapshot/x")))[0] == 400
     assert refusal(lambda: http("GET", joiner.timeline_url(new_ttid(), "/snapshot/1")))[0] == 404
