@@ -17,7 +17,6 @@
 #define XLOG_FRAME 30			/* CopyData with XLogData: 'd', length, 'w', start, end, time */
 #define XLOG_START 6
 #define XLOG_MOST (1 << 20)		/* a longer message is Python's */
-#define ANSWER_WEIGHT 16
 #define QUICK_S 0.001			/* as in window.py */
 #define BURST_BYTES (1024 * 1024)	/* that go to one member at once: the others wait meanwhile */
 
@@ -115,15 +114,14 @@ advance(ProposerLane *proposer)
 static void
 set_due(ProposerLane *proposer)
 {
-	proposer->lane.due_ns = lane_earlier(proposer->lazy_due_ns, proposer->broadcast_due_ns);
+	proposer->lane.due_ns = proposer->broadcast_due_ns;
 	lane_touch(&proposer->lane);
 }
 
-/* What Python had timers for is the lanes' to do, at these times (0: there was none). */
+/* The broadcast that Python had a timer for is the lanes' to do, at this time. */
 void
-proposer_lane_arm(ProposerLane *proposer, int64_t lazy_due_ns, int64_t broadcast_due_ns)
+proposer_lane_arm(ProposerLane *proposer, int64_t broadcast_due_ns)
 {
-	proposer->lazy_due_ns = lane_earlier(proposer->lazy_due_ns, lazy_due_ns);
 	proposer->broadcast_due_ns = lane_earlier(proposer->broadcast_due_ns, broadcast_due_ns);
 	set_due(proposer);
 }
@@ -160,11 +158,7 @@ send_append(ProposerMember *member, uint64_t end_lsn, int64_t now_ns)
 	member->sent_lsn = end_lsn;
 	member->told_commit_lsn = proposer->commit_lsn;
 	member->last_sent_ns = now_ns;
-	if (!member->awaiting)
-	{
-		member->awaiting = 1;
-		member->sent_at_ns = now_ns;
-	}
+	member->awaiting = 1;
 	if (member->timed_lsn == 0)
 	{
 		member->timed_lsn = begin_lsn;
@@ -194,7 +188,7 @@ window_has_room(const ProposerMember *member)
 
 /* As WalProposer.pump(): send what is due. */
 static void
-pump(ProposerLane *proposer, uint32_t slot, bool now, int64_t now_ns)
+pump(ProposerLane *proposer, uint32_t slot, int64_t now_ns)
 {
 	ProposerMember *member = proposer->member[slot];
 	uint64_t	pending,
@@ -202,23 +196,8 @@ pump(ProposerLane *proposer, uint32_t slot, bool now, int64_t now_ns)
 
 	while ((pending = proposer->ring_end - member->sent_lsn) > 0 && member->mode != MEMBER_CLOSED)
 	{
-		if (!now)
-		{
-			if (slot == proposer->lazy)
-			{
-				if (pending < proposer->lazy_bytes)
-				{
-					if (proposer->lazy_due_ns == 0)
-					{
-						proposer->lazy_due_ns = now_ns + proposer->lazy_ns;
-						set_due(proposer);
-					}
-					return;
-				}
-			}
-			else if (member->awaiting && pending < APPEND_MOST_BYTES && !window_has_room(member))
-				return;
-		}
+		if (member->awaiting && pending < APPEND_MOST_BYTES && !window_has_room(member))
+			return;
 		if (member->mode != MEMBER_DIRECT || !lane_sends_directly(&member->lane) || member->sent_lsn < proposer->ring_start ||
 			pending > proposer->ring_size || member->sent_lsn >= burst_end)
 		{
@@ -299,7 +278,7 @@ proposer_lane_take_wal(ProposerLane *proposer, const uint8_t *bytes, size_t coun
 		now_ns = lane_now_ns();
 		lane_touch(&proposer->lane);
 		for (uint32_t slot = 0; slot < proposer->members; slot++)
-			pump(proposer, slot, false, now_ns);
+			pump(proposer, slot, now_ns);
 	}
 	return at;
 }
@@ -358,7 +337,6 @@ acknowledged(ProposerMember *member, uint64_t flush_lsn, uint64_t commit_lsn)
 
 		member->timed_lsn = 0;
 		member->slow_s = took_s < QUICK_S ? 0 : member->slow_s + took_s;
-		member->answer_s += (took_s - member->answer_s) / ANSWER_WEIGHT;
 	}
 	if (moved)
 	{
@@ -371,7 +349,7 @@ acknowledged(ProposerMember *member, uint64_t flush_lsn, uint64_t commit_lsn)
 		if (proposer->paused)
 			wake_python(proposer);
 	}
-	pump(proposer, member->slot, false, now_ns);
+	pump(proposer, member->slot, now_ns);
 }
 
 /* Take the acknowledgements at the beginning of these bytes; how many bytes they were. */
@@ -417,18 +395,12 @@ proposer_lane_member_readable(Lane *lane)
 	return is_part_of_answer(lane->buffer, lane->filled) ? LANE_TOOK : LANE_LEAVES;
 }
 
-/* The lazy member's turn has come, or commits have paused and not all members know how far they came. */
+/* Commits have paused, and not all members know how far they came. */
 void
 proposer_lane_due(Lane *lane, int64_t now_ns)
 {
 	ProposerLane *proposer = (ProposerLane *) lane;
 
-	if (proposer->lazy_due_ns != 0 && proposer->lazy_due_ns <= now_ns)
-	{
-		proposer->lazy_due_ns = 0;
-		if (proposer->lazy < proposer->members)
-			pump(proposer, proposer->lazy, true, now_ns);
-	}
 	if (proposer->broadcast_due_ns != 0 && proposer->broadcast_due_ns <= now_ns)
 	{
 		proposer->broadcast_due_ns = 0;

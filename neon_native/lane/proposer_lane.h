@@ -27,8 +27,6 @@ typedef struct ProposerMember
 	uint64_t	told_commit_lsn;	/* the highest commit_lsn that it was sent */
 	uint64_t	persisted_commit_lsn;
 	int64_t		last_sent_ns;
-	int64_t		sent_at_ns;		/* since when an answer is awaited */
-	double		answer_s;		/* smoothed round trip of the timed appends */
 	uint64_t	window_bytes;	/* small appends are pipelined while less WAL is unacknowledged; 0: never */
 	uint64_t	timed_lsn;		/* where the append begins whose round trip is being timed; 0: none */
 	double		timed_at_s;		/* when that was sent */
@@ -60,15 +58,11 @@ struct ProposerLane
 	uint64_t	statuses;		/* sent to Postgres since Python collected the results */
 	uint64_t	applied_lsn;	/* what pageservers have; UINT64_MAX when none has reported */
 	int64_t		postgres_epoch_us;	/* of CLOCK_REALTIME */
-	int64_t		lazy_ns;		/* the greatest delay of WAL for the lazy member */
-	uint64_t	lazy_bytes;		/* when so much waits for it, it is sent at once */
-	int64_t		lazy_due_ns;
 	int64_t		broadcast_ns;	/* after this time without a commit all members are sent commit_lsn */
 	int64_t		broadcast_due_ns;
 	int64_t		commit_moved_ns;
 	uint32_t	generation;
 	uint32_t	members;
-	uint32_t	lazy;			/* the member that no quorum needs and that is sent WAL late; `members` for none */
 	uint32_t	voters[2];		/* size of each set; 0: there is no second */
 	uint32_t	pump;			/* a bit for each member to which Python has to send WAL */
 	uint32_t	status_due;		/* Python has to send Postgres the status */
@@ -83,7 +77,7 @@ struct ProposerLane
 extern uint64_t proposer_lane_quorum_lsn(const ProposerLane *proposer);
 extern size_t proposer_lane_take_wal(ProposerLane *proposer, const uint8_t *bytes, size_t count);
 extern size_t proposer_lane_take_answers(ProposerMember *member, const uint8_t *bytes, size_t count);
-extern void proposer_lane_arm(ProposerLane *proposer, int64_t lazy_due_ns, int64_t broadcast_due_ns);
+extern void proposer_lane_arm(ProposerLane *proposer, int64_t broadcast_due_ns);
 extern LaneResult proposer_lane_postgres_readable(Lane *lane);
 extern LaneResult proposer_lane_member_readable(Lane *lane);
 extern void proposer_lane_due(Lane *lane, int64_t now_ns);

@@ -254,6 +254,7 @@ MOVED = {
     ".storage_broker.client": ".protocols.broker_client",
     ".wal.interpret_metadata": ".wal.meaning",
     ".wal.libraries": ".ground.libraries",
+    ".walproposer.lazy_member": ".compat.lazy_member",
     "simulation.controller": "simulation.consensus.controller",
     "simulation.lane_calls": "simulation.consensus.lane_calls",
     "simulation.model_storage": "simulation.consensus.model_storage",

@@ -25,7 +25,7 @@ class LaneState:
         self.c = CProposerLane()
         self.members = [CProposerMember() for _ in core.members]
         self._standby: list[HotStandbyFeedback | None] = [None] * len(self.members)
-        self.c.members = self.c.lazy = len(self.members)
+        self.c.members = len(self.members)
         for slot, member in enumerate(self.members):
             member.slot, member.proposer = slot, ctypes.addressof(self.c)
             self.c.member[slot] = ctypes.addressof(member)

@@ -30,18 +30,17 @@ class Owner(Protocol):
     links: list[SafekeeperLink]
     postgres: PostgresLink | None
     ended: asyncio.Future[None]
-    lazy_slot: int
 
-    def stop_timers(self) -> tuple[float, float, float] | None:
-        """Stop the timers, because the C code has its own; when each was due, and when commit_lsn moved last."""
+    def stop_broadcast_timer(self) -> tuple[float, float] | None:
+        """Stop the timer, because the C code has its own; when it was due, and when commit_lsn moved last."""
 
-    def start_timers(self, *, lazy: bool, broadcast: bool) -> None:
-        """Start these timers, because the C code stops."""
+    def arm_broadcast(self) -> None:
+        """Start that timer, because the C code stops."""
 
     def lanes_worked(self, commit_moved_s: float | None) -> None:
         """The results of the C code are in the ring, the links and the state machine."""
 
-    def pump(self, slot: int, *, now: bool = False) -> None:
+    def pump(self, slot: int) -> None:
         """Send this member the WAL that is due."""
 
     def broadcast_commit(self) -> None:
@@ -86,9 +85,7 @@ class _PostgresLane(Lane):
 class ProposerLanes:
     """The lanes of one proposer: one for Postgres's connection and one for each safekeeper's."""
 
-    def __init__(
-        self, owner: Owner, loop: LaneEventLoop, *, lazy_s: float, lazy_bytes: int, broadcast_s: float, reserve_bytes: int
-    ) -> None:
+    def __init__(self, owner: Owner, loop: LaneEventLoop, *, broadcast_s: float, reserve_bytes: int) -> None:
         compiled = library()
         self._owner = owner
         self._reserve_bytes = reserve_bytes
@@ -99,7 +96,7 @@ class ProposerLanes:
         c = self.c = self.state.c
         self.postgres.base.readable = function_address(compiled.proposer_lane_postgres_readable)
         self.postgres.base.due = function_address(compiled.proposer_lane_due)
-        c.lazy_ns, c.lazy_bytes, c.broadcast_ns = int(lazy_s * 1e9), lazy_bytes, int(broadcast_s * 1e9)
+        c.broadcast_ns = int(broadcast_s * 1e9)
         c.postgres_epoch_us = -to_postgres_us(0)
         for link, lane in zip(owner.links, self.members, strict=True):
             lane.base.readable = function_address(compiled.proposer_lane_member_readable)
@@ -131,33 +128,29 @@ class ProposerLanes:
         # what the safekeepers' lanes leave to Python is noted in Postgres's lane
         streams = connection is not None and not connection.closed and not owner.ended.done()
         if ring is None or connection is None or not streams or not self.state.grant(ring):
-            self._return_timers()
+            self._return_timer()
             return
         self._granted = True
         c.room_bytes = max(0, ring.size - self._reserve_bytes)
-        c.lazy = c.members if owner.lazy_slot < 0 else owner.lazy_slot
         c.paused = owner.postgres is not None and owner.postgres.paused
         for link, lane in zip(owner.links, self.members, strict=True):
             self._grant_member(link, lane)
-        if (timers := owner.stop_timers()) is not None:
-            lazy_ns, broadcast_ns, moved_ns = (int(at_s * 1e9) for at_s in timers)
+        if (times := owner.stop_broadcast_timer()) is not None:
+            due_ns, moved_ns = (int(at_s * 1e9) for at_s in times)
             c.commit_moved_ns = max(c.commit_moved_ns, moved_ns)
-            self._arm(self.postgres.address, lazy_ns, broadcast_ns)
+            self._arm(self.postgres.address, due_ns)
         self.postgres.base.granted = connection.idle and not c.paused
 
-    def _return_timers(self) -> None:
-        c = self.c
-        lazy, broadcast = c.lazy_due_ns != 0, c.broadcast_due_ns != 0
-        if lazy or broadcast:
-            c.lazy_due_ns = c.broadcast_due_ns = self.postgres.base.due_ns = 0
-            self._owner.start_timers(lazy=lazy, broadcast=broadcast)
+    def _return_timer(self) -> None:
+        if self.c.broadcast_due_ns:
+            self.c.broadcast_due_ns = self.postgres.base.due_ns = 0
+            self._owner.arm_broadcast()
 
     def _grant_member(self, link: SafekeeperLink, lane: _MemberLane) -> None:
         c, connection, window = lane.c, lane.connection, link.window
-        c.awaiting, c.answer_s = link.awaiting, link.answer_s
+        c.awaiting, c.last_sent_ns = link.awaiting, 0
         c.window_bytes, c.slow_s = window.open_bytes, window.slow_s
         c.timed_lsn, c.timed_at_s = window.timed_lsn, window.timed_at_s
-        c.last_sent_ns, c.sent_at_ns = 0, int(link.sent_at_s * 1e9)
         if link.feeding or not link.writable:
             c.mode = _CLOSED
         else:
@@ -190,10 +183,10 @@ class ProposerLanes:
     def _collect_member(self, link: SafekeeperLink, lane: _MemberLane) -> None:
         c, window = lane.c, link.window
         if c.last_sent_ns:
-            link.last_sent_s, link.sent_at_s = c.last_sent_ns / 1e9, c.sent_at_ns / 1e9
+            link.last_sent_s = c.last_sent_ns / 1e9
         if c.heard:
             link.heard()
-        link.awaiting, link.answer_s = bool(c.awaiting), c.answer_s
+        link.awaiting = bool(c.awaiting)
         window.slow_s, window.timed_lsn, window.timed_at_s = c.slow_s, Lsn(c.timed_lsn), c.timed_at_s
         if c.unsent:
             unsent, c.unsent = c.unsent, 0
@@ -213,5 +206,5 @@ class ProposerLanes:
             owner.broadcast_commit()
         for slot in range(len(self.members)):
             if pump >> slot & 1:
-                owner.pump(slot, now=slot == owner.lazy_slot)
+                owner.pump(slot)
         owner.check_room()

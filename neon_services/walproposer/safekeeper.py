@@ -5,7 +5,6 @@ Invariant: what is written to the connection is, in order and without a gap, wha
 
 import asyncio
 import logging
-import math
 import struct
 from collections.abc import Callable
 from typing import Protocol
@@ -100,13 +99,7 @@ class SafekeeperLink:
         self.window = AppendWindow(pipeline_after_s)
         #: A donor feeds this member; the ring must not.
         self.feeding = False
-        #: Smoothed round trip of the appends that the window times, seconds.
-        self.answer_s = 0.0
         self.last_sent_s = 0.0
-        #: When it told of a pageserver that reads there.
-        self.pageserver_at_s = -math.inf
-        #: Since when an answer is awaited.
-        self.sent_at_s = 0.0
         self._client: _Client | None = None
         self._last_heard_s = 0.0
         self._wake = asyncio.Event()
@@ -210,10 +203,6 @@ class SafekeeperLink:
         elif now_s - self._last_heard_s > self.owner.config.connect_timeout_s:
             self.reconnect(f"silent for {self.owner.config.connect_timeout_s:.0f} s")
 
-    def lag_s(self, now_s: float) -> float:
-        """How slowly it answers: smoothed, or the time that an answer is overdue by now."""
-        return max(self.answer_s, now_s - self.sent_at_s) if self.awaiting else self.answer_s
-
     # -- receiving
 
     def heard(self) -> None:
@@ -222,12 +211,9 @@ class SafekeeperLink:
             self._client.heard = True
 
     def _acknowledged(self, response: AppendResponse) -> None:
-        if response.pageserver_feedback is not None:
-            self.pageserver_at_s = self._loop.time()
         moved = self.owner.core.append_response(self.slot, response)
         self.awaiting = False
-        if (took_s := self.window.answered(self.member, response.flush_lsn, self._loop.time())) is not None:
-            self.answer_s += (took_s - self.answer_s) / 16
+        self.window.answered(self.member, response.flush_lsn, self._loop.time())
         self.owner.acknowledged(self, moved)
 
     def _break(self, error: NeonError) -> None:
@@ -299,9 +285,7 @@ class SafekeeperLink:
 
     def _mark_sent(self) -> None:
         self.last_sent_s = self._loop.time()
-        if not self.awaiting:
-            self.awaiting = True
-            self.sent_at_s = self.last_sent_s
+        self.awaiting = True
 
     def _on_room(self) -> None:
         if not self.feeding:

@@ -5,7 +5,6 @@ Invariants:
 * Postgres is told a position only when it is committed: fsynced by a quorum in our own term.
 * WAL is forgotten (overwritten in the ring) only below commit_lsn: a quorum has it, and a safekeeper that lags gets it from
   another safekeeper. Above, reading from Postgres stops when the ring is full, and Postgres's slot keeps the rest.
-* Only one member that the quorum does not need is sent WAL late, by at most ``lazy_s``, and only while all are healthy.
 
 Speed: small appends to a near safekeeper wait for the answer to the one before and then go as one (group commit at the
 proposer); to a distant one they are pipelined (window.py). Full appends never wait for an answer. Every commit waits for what
@@ -31,7 +30,6 @@ from neon_services.protocols.safekeeper_messages import (
 from neon_services.walproposer.catch_up import catch_up
 from neon_services.walproposer.config import WalProposerConfig
 from neon_services.walproposer.lanes import ProposerLanes
-from neon_services.walproposer.lazy_member import choose_lazy
 from neon_services.walproposer.positions_file import PositionsFile
 from neon_services.walproposer.postgres import PostgresAddress, PostgresLink
 from neon_services.walproposer.ring import WalRing
@@ -43,20 +41,11 @@ log = logging.getLogger(__name__)
 # of the ring; the half of it takes the one read that may come before reading stops
 RING_RESERVE = 2 * (LARGEST_BUFFER + 512 * 1024)
 RING_MAX = 4 * 1024 * 1024 * 1024
-LAZY_BYTES = 256 * 1024
 COMMIT_BROADCAST_S = 0.003
 TICK_S = 0.1
 REATTACH_S = 0.2
 SETTLED_S = 1.0
 Emit = Callable[[dict[str, Any]], None]
-
-
-def _stopped(timer: asyncio.TimerHandle | None) -> float:
-    """Stop this timer; when it was due by the loop's clock, 0 without one."""
-    if timer is None:
-        return 0.0
-    timer.cancel()
-    return timer.when()
 
 
 class WalProposer:
@@ -74,9 +63,6 @@ class WalProposer:
         self.ended: asyncio.Future[None] = self._loop.create_future()
         self.postgres: PostgresLink | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        #: The member that is fed late; -1 when all are fed at once.
-        self.lazy_slot = -1
-        self._lazy_timer: asyncio.TimerHandle | None = None
         self._broadcast_timer: asyncio.TimerHandle | None = None
         self._commit_moved_s = 0.0
         self._announced_elected = self._announced_ready = False
@@ -91,14 +77,7 @@ class WalProposer:
     def _make_lanes(self) -> ProposerLanes | None:
         if not isinstance(self._loop, LaneEventLoop) or len(self.links) > MAX_MEMBERS:
             return None
-        return ProposerLanes(
-            self,
-            self._loop,
-            lazy_s=self.config.lazy_s,
-            lazy_bytes=LAZY_BYTES,
-            broadcast_s=COMMIT_BROADCAST_S,
-            reserve_bytes=RING_RESERVE,
-        )
+        return ProposerLanes(self, self._loop, broadcast_s=COMMIT_BROADCAST_S, reserve_bytes=RING_RESERVE)
 
     # -- life
 
@@ -194,7 +173,7 @@ class WalProposer:
                     await self._postgres_done.wait()
                 await self._until(self._settled)
                 for link in self.links:
-                    # the next start finds all healthy ones, the lazy too, with the same WAL and commit_lsn
+                    # the next start finds all healthy ones with the same WAL and commit_lsn
                     self.pump(link.slot, now=True)
                     link.heartbeat()
                 await self._until(lambda: not any(link.awaiting for link in self.links))
@@ -224,7 +203,7 @@ class WalProposer:
     # -- SafekeeperLink's owner
 
     def member_changed(self, link: SafekeeperLink) -> None:
-        """Follow the election; when a member is lost, send no WAL late any more."""
+        """Follow the election."""
         core = self.core
         for slot in core.must_reconnect():
             self.links[slot].reconnect("it has an older membership configuration: greeting it again")
@@ -240,7 +219,6 @@ class WalProposer:
             self._emit(event | {"donor_term": core.donor_term})
             if self.config.term_file is not None:
                 self._spawn(asyncio.to_thread(remember, self.config.term_file, core.term))
-        self._choose_lazy()
         for other in self.links:
             self.pump(other.slot)
 
@@ -252,7 +230,7 @@ class WalProposer:
                 self.postgres.send_status()
                 if self.postgres.paused:
                     self.check_room()
-            self._arm_broadcast()
+            self.arm_broadcast()
             if not self._announced_ready and self.core.ready:
                 self._announced_ready = True
                 truncate_lsn = format_lsn(self.core.truncate_lsn)
@@ -261,7 +239,7 @@ class WalProposer:
             self.pump(link.slot)
 
     def pump(self, slot: int, *, now: bool = False) -> None:
-        """Send this member the WAL that is due; ``now``: all there is, without waiting for an answer or for more WAL."""
+        """Send this member the WAL that is due; ``now``: all there is, without waiting for an answer."""
         ring, link = self.ring, self.links[slot]
         if ring is None:
             return
@@ -269,13 +247,9 @@ class WalProposer:
         pending = ring.end - sent_lsn
         if pending <= 0:
             return
-        if not now:
-            if slot == self.lazy_slot:
-                if pending < LAZY_BYTES:
-                    self._arm_lazy()
-                    return
-            elif link.awaiting and pending < MAX_APPEND_BYTES and not link.window.has_room(link.member):
-                return
+        waits_for_answer = link.awaiting and pending < MAX_APPEND_BYTES and not link.window.has_room(link.member)
+        if waits_for_answer and not now:
+            return
         if link.feeding or not link.writable:
             return
         if sent_lsn < ring.start:
@@ -298,22 +272,13 @@ class WalProposer:
         if commit_moved_s is not None:
             self._commit_moved_s = commit_moved_s
 
-    def stop_timers(self) -> tuple[float, float, float] | None:
-        """Leave our timers to the C code: when the lazy member is due, when commit_lsn is to be sent to all (0: no such timer),
-        and when commit_lsn moved last, by the loop's clock. None when no timer runs.
-        """
-        lazy, broadcast = self._lazy_timer, self._broadcast_timer
-        if lazy is None and broadcast is None:
+    def stop_broadcast_timer(self) -> tuple[float, float] | None:
+        """Leave the timer to the C code: when it is due and when commit_lsn moved last. None without a timer."""
+        timer, self._broadcast_timer = self._broadcast_timer, None
+        if timer is None:
             return None
-        self._lazy_timer = self._broadcast_timer = None
-        return _stopped(lazy), _stopped(broadcast), self._commit_moved_s
-
-    def start_timers(self, *, lazy: bool, broadcast: bool) -> None:
-        """The C code stops, and what it had timers for is ours to do."""
-        if lazy:
-            self._arm_lazy()
-        if broadcast:
-            self._arm_broadcast()
+        timer.cancel()
+        return timer.when(), self._commit_moved_s
 
     def _positions(self) -> tuple[Lsn, Lsn]:
         """commit_lsn, and up to where every pageserver shard has received WAL (commit_lsn when none has told)."""
@@ -349,34 +314,15 @@ class WalProposer:
 
     # -- timers
 
-    def _arm_lazy(self) -> None:
-        if self._lazy_timer is None:
-            self._lazy_timer = self._loop.call_later(self.config.lazy_s, self._feed_lazy)
-
-    def _feed_lazy(self) -> None:
-        self._lazy_timer = None
-        if self.lazy_slot >= 0:
-            self.pump(self.lazy_slot, now=True)
-
-    def _choose_lazy(self) -> None:
-        """One member may be sent WAL late: with one set of voters, all healthy, and more of them than the quorum needs."""
-        before = self.lazy_slot
-        healthy = all(link.member.phase is MemberPhase.ACTIVE and not link.feeding for link in self.links)
-        if not self.config.lazy_s or not healthy or len(self.links) < 3 or self.core.mconf.new_members is not None:
-            self.lazy_slot = -1
-        else:
-            self.lazy_slot = choose_lazy(self.links, before, self._loop.time())
-        if before >= 0 and self.lazy_slot != before:
-            self.pump(before, now=True)
-
-    def _arm_broadcast(self) -> None:
+    def arm_broadcast(self) -> None:
+        """Have commit_lsn sent to all members when commits pause."""
         if self._broadcast_timer is None:
             self._broadcast_timer = self._loop.call_later(COMMIT_BROADCAST_S, self._broadcast_later)
 
     def _broadcast_later(self) -> None:
         self._broadcast_timer = None
         if self._loop.time() - self._commit_moved_s < COMMIT_BROADCAST_S:
-            self._arm_broadcast()  # not the exact rest: the loop's clock counts milliseconds, and less would make it spin
+            self.arm_broadcast()  # not the exact rest: the loop's clock counts milliseconds, and less would make it spin
         else:
             self.broadcast_commit()
 
@@ -387,7 +333,7 @@ class WalProposer:
                 link.heartbeat()
 
     async def _tick(self) -> None:
-        """Heartbeats, silence, choice of the lazy member, reports."""
+        """Heartbeats, silence, reports."""
         last_second_s = self._loop.time()
         while True:
             await asyncio.sleep(min(TICK_S, self.config.reconnect_timeout_s))
@@ -396,7 +342,6 @@ class WalProposer:
                 link.check_silence(now_s)
                 if now_s - link.last_sent_s >= self.config.reconnect_timeout_s:
                     link.heartbeat()
-            self._choose_lazy()
             self._check_giant_record()
             if self._positions_file is not None:
                 self._positions_file.write(self.core.pageserver_feedback.values())

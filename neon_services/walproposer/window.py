@@ -4,6 +4,10 @@ Waiting makes one append of many commits, which saves CPU time on both sides, an
 So the window is closed while the safekeeper answers quickly, and open when it has not done so for a while. One quick answer
 closes it again: load on a host delays most answers, but only distance or a slow disk delays all.
 
+A small append is pipelined after ``pipeline_after_ms`` (200) of round trips in a row of 1 ms or more, the safekeeper's write
+included; the safekeeper then writes and answers all that arrived together. Full appends never wait for an answer: the ring and
+the socket's send buffer bound them (docs/operate/sizing.md).
+
 Invariant: the window decides when WAL is sent, never what is committed. There is no socket and no clock here.
 """
 

@@ -111,7 +111,7 @@ async def compare(world: World, options: argparse.Namespace, round_trip_ms: floa
         if round_trip_ms:
             relays = [delaying_relay(member.pg_port, round_trip_ms / 2000) for member in world.safekeepers]
             ports = [await stack.enter_async_context(relay) for relay in relays]
-            settings = {"safekeepers": [f"127.0.0.1:{port}" for port in ports], "lazy_ms": 0}  # as on several hosts
+            settings = {"safekeepers": [f"127.0.0.1:{port}" for port in ports]}
         ours, our_bulk = await measure(world, options, round_trip_ms, settings)
         base, base_bulk = await measure(world, options, round_trip_ms, settings | NO_PIPELINING)
     where = f"{round_trip_ms:g} ms round trip" if round_trip_ms else "loopback"

@@ -5,7 +5,7 @@
  *   chain_proposer SOCKET USER APPLICATION_NAME START_LSN PORT PORT PORT
  *
  * SOCKET is Postgres's Unix socket, START_LSN a decimal number.  As ours, it sends a small append to a server only when the one
- * before was acknowledged, and feeds the third server at most 10 ms late.  Prints "ready" when Postgres streams; ends with it.
+ * before was acknowledged.  Prints "ready" when Postgres streams; ends with it.
  */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
@@ -24,9 +24,6 @@
 #include <unistd.h>
 
 #define SERVERS 3
-#define LAZY 2					/* the server that is fed late */
-#define LAZY_S 0.010
-#define LAZY_BYTES (256 << 10)
 #define RING_BYTES (64 << 20)
 #define MOST_BYTES (128 << 10)	/* of one append */
 #define FRAME_BYTES 5			/* a message's tag and length */
@@ -47,22 +44,12 @@ typedef struct Server
 static char ring[RING_BYTES];
 static uint64_t end_lsn;
 static Server servers[SERVERS];
-static double lazy_due_s;		/* 0: nothing waits */
 
 static void
 fail(const char *what)
 {
 	perror(what);
 	exit(1);
-}
-
-static double
-now_s(void)
-{
-	struct timespec now;
-
-	clock_gettime(CLOCK_MONOTONIC, &now);
-	return (double) now.tv_sec + (double) now.tv_nsec / 1e9;
 }
 
 static void
@@ -306,10 +293,7 @@ read_postgres(int postgres)
 	filled -= at;
 	memmove(buffer, buffer + at, filled);
 	for (int i = 0; i < SERVERS; i++)
-		if (i != LAZY || end_lsn - servers[i].sent >= LAZY_BYTES)
-			pump(&servers[i]);
-	if (lazy_due_s == 0 && servers[LAZY].sent != end_lsn)
-		lazy_due_s = now_s() + LAZY_S;
+		pump(&servers[i]);
 	return true;
 }
 
@@ -332,8 +316,7 @@ read_server(Server *server, int postgres)
 		told = committed();
 		send_status(postgres);
 	}
-	if (server != &servers[LAZY] || end_lsn - server->sent >= LAZY_BYTES)
-		pump(server);
+	pump(server);
 }
 
 int
@@ -366,15 +349,8 @@ main(int argc, char **argv)
 	for (;;)
 	{
 		struct epoll_event events[SERVERS + 1];
-		double		left_s = lazy_due_s - now_s();
-		int			count = epoll_wait(poll, events, SERVERS + 1, lazy_due_s == 0 ? -1 : left_s > 0 ? (int) (left_s * 1000) + 1 : 0);
+		int			count = epoll_wait(poll, events, SERVERS + 1, -1);
 
-		if (lazy_due_s != 0 && now_s() >= lazy_due_s)
-		{
-			lazy_due_s = 0;
-			servers[LAZY].awaiting = false;
-			pump(&servers[LAZY]);
-		}
 		for (int i = 0; i < count; i++)
 		{
 			if (events[i].data.u32 < SERVERS)

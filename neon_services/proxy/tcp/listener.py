@@ -4,6 +4,9 @@ TLS goes through to the compute where that is possible, untouched. It ends here 
 it, is only said inside; for those that begin with TLS at once, which Postgres understands since 17 only; for clients of a
 pooler; and to tell of errors. Where computes have the same certificate, the password exchange can be bound to it either way.
 
+While an endpoint's Postgres starts or stops, it closes new connections unanswered (tcp_gate.c in postgres_ext). So a
+proxy with a cached address asks the control plane again, and its client waits instead of getting an error.
+
 Invariants: nobody waits for a client for longer than the handshake timeout before it has a session. Whatever ends a connection,
 both its sockets are closed and its places in the limits are free again.
 """

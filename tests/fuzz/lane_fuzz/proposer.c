@@ -60,18 +60,16 @@ check_state(Proposal *run, uint64_t before_end_lsn, uint64_t before_commit_lsn)
 				"an append counts as one that told of less");
 		require(proposer->ring_end == before_end_lsn || member->sent_lsn == proposer->ring_end ||
 				(member->awaiting && member->sent_lsn - member->flush_lsn >= member->window_bytes) ||
-				member->mode == MEMBER_CLOSED || (proposer->lazy == i && proposer->lazy_due_ns != 0) ||
-				proposer->pump >> i & 1,
+				member->mode == MEMBER_CLOSED || proposer->pump >> i & 1,
 				"nobody will send a member what has come");
-		if (run->safekeepers[i].unanswered && proposer->lazy != i)
+		if (run->safekeepers[i].unanswered)
 			check_window(&run->safekeepers[i], proposer->ring_end != before_end_lsn);
 		require(member->told_commit_lsn <= proposer->commit_lsn, "a member was told of more than is committed");
 	}
 	require(proposer->commit_lsn == max_u64(before_commit_lsn, sorted_quorum_lsn(proposer, flush_lsns)),
 			"another commit_lsn than the acknowledgements say");
 	seen.commits += proposer->commit_lsn > before_commit_lsn;
-	require((uint64_t) proposer->lane.due_ns == min_u64(U(proposer->lazy_due_ns) - 1, U(proposer->broadcast_due_ns) - 1) + 1,
-			"another time is due than the first");
+	require(proposer->lane.due_ns == proposer->broadcast_due_ns, "another time is due than that of the broadcast");
 	if (proposer->commit_lsn > before_commit_lsn)
 		require(proposer->broadcast_due_ns != 0 || proposer->broadcast_due, "commit_lsn moved, and nobody will tell the members");
 	if (proposer->commit_lsn > before_commit_lsn)
@@ -186,10 +184,7 @@ begin_proposal(Proposal *run)
 	proposer->term_start_lsn = proposer->commit_lsn = proposer->truncate_lsn = run->first_lsn;
 	proposer->applied_lsn = one_in(2) ? UINT64_MAX : run->first_lsn + below(proposer->ring_size);
 	proposer->postgres_epoch_us = EPOCH_US;
-	proposer->lazy_ns = 1 + below(2000000);
-	proposer->lazy_bytes = one_in(3) ? 1000 : 50000;
 	proposer->broadcast_ns = 1 + below(1000000);
-	proposer->lazy = one_in(2) ? proposer->members : below(proposer->members);
 	run->told_lsn = run->first_lsn;
 	open_link(&run->postgres, run->loop, run->epoll_fd, &proposer->lane, proposer_lane_postgres_readable, proposer_lane_due,
 			  run->buffer_bytes);

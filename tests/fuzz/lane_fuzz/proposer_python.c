@@ -114,7 +114,7 @@ python_takes_wal(Proposal *run)
 	{
 		lose_wire(&run->xlog, &run->postgres);
 		/* as ProposerLanes.grant() without Postgres */
-		proposer->lazy_due_ns = proposer->broadcast_due_ns = 0;
+		proposer->broadcast_due_ns = 0;
 		run->next_lsn = run->model_end_lsn = proposer->ring_end;
 		run->progress = true;
 	}
@@ -168,8 +168,6 @@ grant(Proposal *run)
 
 	proposer->ring_start = ring_start(run);
 	proposer->paused = run->postgres.paused;
-	if (one_in(30))
-		proposer->lazy = one_in(2) ? proposer->members : below(proposer->members);
 	proposer->lane.granted = run->postgres.held.size == 0 && !run->postgres.paused;
 	for (uint32_t i = 0; i < proposer->members; i++)
 	{
@@ -185,13 +183,9 @@ grant(Proposal *run)
 			member->window_bytes = one_in(3) ? 0 : some(2 * proposer->room_bytes);
 		member->lane.granted = member->active && keeper->link.held.size == 0;
 	}
-	/* timers that Python had: both, one of them, or none after all */
+	/* the timer that Python had */
 	if (one_in(20))
-	{
-		int64_t		at_ns = (int64_t) clock_ns + below(3000000) - 1000000;
-
-		proposer_lane_arm(proposer, one_in(2) ? at_ns : 0, one_in(2) ? at_ns + below(3000000) : 0);
-	}
+		proposer_lane_arm(proposer, (int64_t) clock_ns + below(6000000) - 1000000);
 }
 
 /* What the lanes left to Python, but for bytes. */

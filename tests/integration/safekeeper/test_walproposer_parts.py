@@ -57,10 +57,10 @@ def test_ring_refuses_what_it_has_not() -> None:
 def test_config_and_its_defaults() -> None:
     config = parse_config(GOOD)
     assert config.safekeepers[2] == ("10.0.0.3", 5454)
-    assert (config.reconnect_timeout_s, config.connect_timeout_s, config.lazy_s) == (1.0, 10.0, 0.0)
+    assert (config.reconnect_timeout_s, config.connect_timeout_s) == (1.0, 10.0)
     assert config.membership == NO_MEMBERSHIP and config.proposer().use_generations
-    one_host = parse_config({**GOOD, "safekeepers": ["h:1", "h:2", "h:3"], "generation": 0})
-    assert one_host.lazy_s == 0.01 and not one_host.proposer().use_generations
+    assert not parse_config({**GOOD, "generation": 0}).proposer().use_generations
+    assert parse_config({**GOOD, "lazy_ms": 10}) == config, "a released key is accepted, and changes nothing"
     members = [{"id": 1, "host": "a", "pg_port": 1}]
     assert parse_config({**GOOD, "membership": {"generation": 4, "members": members}}).proposer().mconf.generation == 4
 

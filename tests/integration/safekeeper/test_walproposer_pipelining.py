@@ -35,7 +35,7 @@ async def test_commits_reach_safekeepers_of_every_release_while_no_answer_arrive
         addresses = [f"127.0.0.1:{link.port}" for link in links]
         # with these timeouts, no reconnection brings the WAL instead
         timeouts = {"connect_timeout_ms": 600_000, "reconnect_timeout_ms": 600_000}
-        proposer = await world.attached(safekeepers=addresses, lazy_ms=0, pipeline_after_ms=0, **timeouts)
+        proposer = await world.attached(safekeepers=addresses, pipeline_after_ms=0, **timeouts)
         sessions = [await psycopg.AsyncConnection.connect(world.postgres.dsn, autocommit=True) for _ in range(COMMITS + 1)]
         observer = sessions.pop()
         await observer.execute("create table t (n int)")

@@ -199,7 +199,7 @@ async def test_a_long_lost_safekeeper_catches_up_from_another(world: World) -> N
 
 async def test_a_safekeeper_that_hangs_does_not_hold_commits_up(world: World) -> None:
     """Each in turn is stopped in its tracks, its sockets open: the others take its part at once."""
-    await world.attached(connect_timeout_ms=2000, lazy_ms=10)
+    await world.attached(connect_timeout_ms=2000)
     async with await psycopg.AsyncConnection.connect(world.postgres.dsn, autocommit=True) as connection:
         await connection.execute("create table t (a int)")
         for safekeeper in world.safekeepers:

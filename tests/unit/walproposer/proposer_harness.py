@@ -41,7 +41,6 @@ class ProposerHarness:
         self,
         members: int = 3,
         mconf: MembershipConfiguration = NO_MEMBERSHIP,
-        lazy_ms: int = 0,
         pipeline_after_ms: int = NEVER_MS,
     ) -> None:
         self.generation = mconf.generation
@@ -53,7 +52,6 @@ class ProposerHarness:
                 "generation": mconf.generation,
                 "pg_version": 150020,
                 "system_id": None,
-                "lazy_ms": lazy_ms,
                 "pipeline_after_ms": pipeline_after_ms,
             }
         )

@@ -94,7 +94,7 @@ class ProposerHarness:
         assert core.ready
         ring = self.proposer.ring = WalRing(8 << 20, START)
         self.proposer._announced_elected = True
-        self.proposer._arm_broadcast = lambda: None  # nothing is sent by a clock
+        self.proposer.arm_broadcast = lambda: None  # nothing is sent by a clock
         self.transports = []
         for link in self.proposer.links:
             link._client = _Client()

@@ -22,7 +22,6 @@ from neon_services.protocols.safekeeper_messages import (
     SafekeeperId,
 )
 from neon_services.walproposer import walproposer
-from neon_services.walproposer.lazy_member import PAGESERVER_READS_S
 from neon_services.walproposer.walproposer import WalProposer
 from tests.unit.walproposer.proposer_harness import NEVER_MS, NO_FEEDBACK, RING, START, TERM, ProposerHarness, available, run
 from tests.waiting import eventually
@@ -44,7 +43,7 @@ def test_a_commit_takes_no_step_of_python(monkeypatch: pytest.MonkeyPatch) -> No
             assert harness.core.commit_lsn == harness.ring.end == position
             await harness.answer(2, position)
         assert harness.statuses() == [START + 300 * n for n in range(1, 51)]
-        assert [link.answer_s > 0 for link in harness.proposer.links] == [True] * 3
+        assert [link.window.timed_at_s > 0 for link in harness.proposer.links] == [True] * 3
         monkeypatch.undo()
         await harness.close()
 
@@ -59,8 +58,7 @@ def test_whatever_comes(seed: int, pipeline_after_ms: int) -> None:
     async def scenario() -> None:
         rng = random.Random(seed)
         members = rng.choice((3, 3, 5))
-        harness = await ProposerHarness(members, lazy_ms=rng.choice((0, 10)), pipeline_after_ms=pipeline_after_ms).connect()
-        harness.proposer._choose_lazy()
+        harness = await ProposerHarness(members, pipeline_after_ms=pipeline_after_ms).connect()
         acknowledged = [int(START)] * members
         feedback = [NO_FEEDBACK] * members
         while len(harness.wal) < 2 * RING:
@@ -238,17 +236,14 @@ def test_members_hear_of_a_commit_that_no_append_tells() -> None:
     run(scenario())
 
 
-def test_what_python_has_timers_for_is_done_by_the_lanes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_python_has_a_timer_for_is_done_by_the_lanes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Or each commit would keep Python's timer alive, and every round of it costs as much as half a commit."""
     fired: list[str] = []
-    for name in ("_feed_lazy", "_broadcast_later"):
-        monkeypatch.setattr(WalProposer, name, lambda _, name=name: fired.append(name))
+    monkeypatch.setattr(WalProposer, "_broadcast_later", lambda _: fired.append("broadcast"))
 
     async def scenario() -> None:
-        harness = await ProposerHarness(lazy_ms=200).connect()
-        harness.proposer._choose_lazy()
-        lazy = harness.proposer.lazy_slot
-        first, second = (slot for slot in range(3) if slot != lazy)
+        harness = await ProposerHarness().connect()
+        first, second = 0, 1
         c = harness.lanes.c
         broadcast_ns, c.broadcast_ns = c.broadcast_ns, 3600 * 10**9  # the test answers no heartbeats between commits
         for number in range(1, 4):
@@ -261,12 +256,10 @@ def test_what_python_has_timers_for_is_done_by_the_lanes(monkeypatch: pytest.Mon
             await harness.answer(second, end, pageserver_feedback=PageserverFeedback(last_received_lsn=START))
             await eventually(lambda end=end: harness.statuses()[-1:] == [end], "the commit", interval=0)
         c.broadcast_ns = broadcast_ns
-        c.lazy_due_ns = c.broadcast_due_ns = 0  # what the lanes saw to by themselves
-        harness.proposer._arm_lazy()
-        harness.proposer._arm_broadcast()
+        c.broadcast_due_ns = 0  # what the lanes saw to by themselves
+        harness.proposer.arm_broadcast()
         for slot in range(3):
             await eventually(lambda slot=slot: any(a.commit_lsn == end for a in harness.appends(slot)), "a heartbeat")
-        await eventually(lambda: harness.member_has(lazy) == end, "the lazy member's turn")
         assert fired == []
         await harness.close()
 
@@ -387,33 +380,6 @@ def test_a_member_that_came_back_with_less_wal_is_no_reason_to_end() -> None:
         assert (core.members[0].flush_lsn, core.commit_lsn) == (end, START)
         await harness.answer(1, end)
         await eventually(lambda: harness.statuses() == [end], "the commit")
-        await harness.close()
-
-    run(scenario())
-
-
-def test_the_lazy_member_is_the_slowest_or_else_one_with_a_pageserver() -> None:
-    async def scenario() -> None:
-        harness = await ProposerHarness(lazy_ms=10).connect()
-        proposer, links = harness.proposer, harness.proposer.links
-
-        def chosen() -> int:
-            proposer._choose_lazy()
-            return proposer.lazy_slot
-
-        assert chosen() == 2
-        for slot in (0, 1):
-            await harness.answer(slot, START, pageserver_feedback=PageserverFeedback(last_received_lsn=START))
-            await eventually(lambda slot=slot: links[slot].pageserver_at_s > 0, "the feedback", interval=0)
-            assert [chosen() for _ in range(3)] == [0] * 3, "it does not change between equals"
-        links[0].pageserver_at_s -= PAGESERVER_READS_S
-        assert chosen() == 1
-        links[2].answer_s = 1.0
-        assert [chosen() for _ in range(3)] == [2] * 3, "a slow one is not waited for, whoever reads elsewhere"
-        links[2].answer_s = links[1].answer_s
-        assert chosen() == 1
-        links[1].pageserver_at_s -= PAGESERVER_READS_S
-        assert chosen() == 1, "nobody is better than who it is"
         await harness.close()
 
     run(scenario())
