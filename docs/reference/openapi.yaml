@@ -44,6 +44,7 @@ paths:
       tags: [Projects]
       summary: Create a project with a branch, an endpoint, a role and a database
       operationId: post_projects
+      parameters: []
       requestBody:
         required: false
         content:
@@ -1687,6 +1688,7 @@ paths:
       tags: [Cluster]
       summary: Get the nodes and the last recovery drill; not with a project-scoped key
       operationId: get_cluster
+      parameters: []
       responses:
         '200':
           description: OK
@@ -1750,6 +1752,7 @@ paths:
       tags: [API keys]
       summary: List API keys, without their secrets
       operationId: get_api_keys
+      parameters: []
       responses:
         '200':
           description: OK
@@ -1765,6 +1768,7 @@ paths:
       tags: [API keys]
       summary: Create an API key
       operationId: post_api_keys
+      parameters: []
       requestBody:
         required: true
         content:
@@ -1836,6 +1840,7 @@ paths:
       tags: [Sessions]
       summary: Exchange an API key for a session cookie of the same scope
       operationId: post_session
+      parameters: []
       responses:
         '200':
           description: OK
@@ -1849,6 +1854,7 @@ paths:
       tags: [Sessions]
       summary: Get the caller's key and scope
       operationId: get_session
+      parameters: []
       responses:
         '200':
           description: OK
@@ -1862,6 +1868,7 @@ paths:
       tags: [Sessions]
       summary: Log out
       operationId: delete_session
+      parameters: []
       responses:
         '200':
           description: OK
@@ -1876,6 +1883,7 @@ paths:
       tags: [Compatibility]
       summary: List shared projects (always empty)
       operationId: get_projects_shared
+      parameters: []
       responses:
         '200':
           description: OK
@@ -1890,6 +1898,7 @@ paths:
       tags: [Compatibility]
       summary: List organizations (always empty)
       operationId: get_users_me_organizations
+      parameters: []
       responses:
         '200':
           description: OK
@@ -1976,6 +1985,7 @@ paths:
       tags: [Compatibility]
       summary: Check an API key
       operationId: get_auth
+      parameters: []
       responses:
         '200':
           description: OK
@@ -1990,6 +2000,7 @@ paths:
       tags: [Compatibility]
       summary: List the one region
       operationId: get_regions
+      parameters: []
       responses:
         '200':
           description: OK
@@ -2004,6 +2015,7 @@ paths:
       tags: [Compatibility]
       summary: Get the cluster's limits, with a placeholder user
       operationId: get_users_me
+      parameters: []
       responses:
         '200':
           description: OK

@@ -98,8 +98,7 @@ class Schemas:
         ]
         parameters += [self._parameter(name, "query", kind) for name, kind in route.query.items()]
         found: Json = {"summary": route.summary, "operationId": "_".join(re.findall(r"\w+", f"{method.lower()} {path}"))}
-        if parameters:
-            found["parameters"] = parameters
+        found["parameters"] = parameters
         if route.body is not None:
             name = self.of(route.body).get("$ref", "").rpartition("/")[2]
             may_be_absent = name in self.named and "required" not in self.named[name]

@@ -41,6 +41,7 @@ log = logging.getLogger(__name__)
 # of the ring; the half of it takes the one read that may come before reading stops
 RING_RESERVE = 2 * (LARGEST_BUFFER + 512 * 1024)
 RING_MAX = 4 * 1024 * 1024 * 1024
+LAZY_BYTES = 256 * 1024  # unused; a released name
 COMMIT_BROADCAST_S = 0.003
 TICK_S = 0.1
 REATTACH_S = 0.2
