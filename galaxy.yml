@@ -17,6 +17,7 @@ build_ignore:
   - lab
   - lab.mk
   - libraries.mk
+  - libraries.mk
   - Makefile
   - molecule
   - simulation
