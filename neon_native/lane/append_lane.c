@@ -131,6 +131,9 @@ append_lane_take(AppendLane *lane, const uint8_t *bytes, size_t count)
 			size > APPEND_MOST_BYTES || network_u32(append + AT_LENGTH) != APPEND_FRAME - 1 + size ||
 			count - at < APPEND_FRAME + size || end_lsn + size > lane->plain_end)
 			break;
+		/* these bytes go to the open segment, right behind what has been validated */
+		INVARIANT(lane->scanner->position == end_lsn && end_lsn >= lane->segment_lsn);
+		INVARIANT(lane->plain_end - lane->segment_lsn <= lane->scanner->segment_size);
 		if (walscan_feed(lane->scanner, append + APPEND_FRAME, size) != 0)
 		{
 			fail(lane, APPEND_NOT_WAL);
@@ -164,6 +167,8 @@ append_lane_take(AppendLane *lane, const uint8_t *bytes, size_t count)
 		fail(lane, error);
 		return 0;
 	}
+	/* the answer acknowledges no less than the last one, and nothing that was not written */
+	INVARIANT(lane->flush_lsn <= lane->scanner->record_end_lsn && lane->scanner->record_end_lsn <= end_lsn);
 	lane->sizes[lane->writes] = end_lsn - begin_lsn;
 	lane->took_ns[lane->writes++] = lane_now_ns() - began_ns;
 	lane->write_lsn = end_lsn;

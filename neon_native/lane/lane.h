@@ -6,7 +6,8 @@
  * Python copies its state into the structure and sets `granted`; after the wait it collects the results of each lane that is
  * listed by lane_loop_touched(), before any other Python code runs.
  *
- * All structures of this file are mirrored in Python with ctypes; lane_layout() lets it check that both mean the same.
+ * All structures of this file are mirrored in Python with ctypes, which tests/unit/test_c_declarations.py has the compiler check.
+ * lane_layout() lets Python refuse a library of another version.
  */
 #ifndef NEON_LANE_H
 #define NEON_LANE_H
@@ -15,6 +16,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "invariant.h"
 #include "network_order.h"
 
 typedef struct Lane Lane;

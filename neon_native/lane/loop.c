@@ -156,6 +156,7 @@ lane_touch(Lane *lane)
 {
 	if (!lane->touched && lane->loop != NULL)
 	{
+		INVARIANT(lane->loop->touched < lane->loop->lanes);
 		lane->touched = 1;
 		lane->loop->list[lane->loop->touched++] = lane;
 	}
@@ -292,6 +293,7 @@ lane_loop_wait(LaneLoop *loop, int64_t timeout_ns, LaneEvent *found, int most)
 			Watched    *watched = &loop->watched[fd];
 			Lane	   *lane = watched->lane;
 
+			ASSERT(lane == NULL || (lane->fd == fd && lane->loop == loop));
 			if (lane != NULL && lane->granted && events[i].events == EPOLLIN && watched->events == EPOLLIN &&
 				lane->readable(lane) == LANE_TOOK)
 				continue;
@@ -326,8 +328,10 @@ lane_sends_directly(const Lane *lane)
 bool
 lane_receive(Lane *lane)
 {
-	ssize_t		got = recv(lane->fd, lane->buffer + lane->filled, lane->size - lane->filled, MSG_DONTWAIT);
+	ssize_t		got;
 
+	INVARIANT(lane->filled <= lane->size);
+	got = recv(lane->fd, lane->buffer + lane->filled, lane->size - lane->filled, MSG_DONTWAIT);
 	if (got <= 0)
 		return false;
 	lane->filled += (size_t) got;
@@ -339,6 +343,7 @@ lane_receive(Lane *lane)
 void
 lane_drop(Lane *lane, size_t taken)
 {
+	INVARIANT(taken <= lane->filled);
 	lane->filled -= taken;
 	if (taken > 0 && lane->filled > 0)
 		memmove(lane->buffer, lane->buffer + taken, lane->filled);

@@ -146,6 +146,9 @@ send_append(ProposerMember *member, uint64_t end_lsn, int64_t now_ns)
 				first = proposer->ring_size - at < size ? proposer->ring_size - at : size,
 				sent;
 
+	/* the ring has these bytes, and no part of an earlier append is still to be sent */
+	INVARIANT(proposer->ring_start <= begin_lsn && end_lsn <= proposer->ring_end && size <= APPEND_MOST_BYTES);
+	INVARIANT(member->unsent == 0);
 	head[0] = COPY_DATA;
 	network_put_u32(head + AT_LENGTH, (uint32_t) (APPEND_FRAME - 1 + size));
 	head[AT_KIND] = APPEND;
@@ -225,6 +228,8 @@ send_status(ProposerLane *proposer)
 		wake_python(proposer);
 		return;
 	}
+	/* Postgres acknowledges commits up to here */
+	INVARIANT(proposer->commit_lsn <= proposer->ring_end);
 	clock_gettime(CLOCK_REALTIME, &now);
 	status[0] = COPY_DATA;
 	network_put_u32(status + 1, PROPOSER_STATUS_BYTES - 1);
@@ -247,6 +252,7 @@ append_to_ring(ProposerLane *proposer, const uint8_t *data, size_t size)
 	size_t		at = proposer->ring_end % proposer->ring_size,
 				first = proposer->ring_size - at < size ? proposer->ring_size - at : size;
 
+	INVARIANT(proposer->ring_end + size - proposer->commit_lsn <= proposer->ring_size);	/* no uncommitted WAL is overwritten */
 	memcpy(proposer->ring + at, data, first);
 	memcpy(proposer->ring, data + first, size - first);
 	proposer->ring_end += size;

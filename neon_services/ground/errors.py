@@ -33,3 +33,13 @@ class Cancelled(NeonError):
 
 class ClusterTakenOver(NeonError):
     """The cluster of this process was recovered on other hosts. What is left of it must not go on."""
+
+
+class InvariantViolated(AssertionError):
+    """Our own mistake. It is no NeonError, so code that handles the world's errors does not go on after it."""
+
+
+def invariant(holds: object, what: str) -> None:
+    """An assertion that guards data: ``python -O`` does not remove it."""
+    if not holds:
+        raise InvariantViolated(what)

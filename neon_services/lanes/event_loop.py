@@ -5,6 +5,10 @@ it is granted: it works on a copy of the state that Python made for it. Before a
 called ``collect`` of every lane that did something, which brings the results back. Python code that changes the original state
 revokes the grant first.
 
+There are three: a proposer's connection at a safekeeper (safekeeper/streams/append_lane.py), and at the walproposer those of
+Postgres and of each safekeeper (walproposer/lanes.py). Every message also has a path in Python, which defines its meaning and
+handles unusual messages, connections with unsent bytes, TLS, and a missing library.
+
 Costs: a message that a lane handles takes no step of Python, where a callback of the event loop takes 20 to 50 us in a process
 that sleeps between commits.
 """
@@ -20,7 +24,7 @@ from typing import Any
 
 import uvloop
 
-from neon_services.ground.errors import ConfigError
+from neon_services.ground.errors import ConfigError, InvariantViolated
 from neon_services.lanes.structures import CLane, library
 from neon_services.protocols.pgframe import FrameConnection
 
@@ -181,6 +185,8 @@ class LaneSelector(selectors.EpollSelector):
             try:
                 if lane.collect():
                     loop.call_soon(lane.follow_up)
+            except InvariantViolated:
+                raise  # ends the event loop and the process: Python's state cannot be trusted any more
             except Exception as error:
                 self._fail(lane, error)
 

@@ -1,6 +1,7 @@
 """The C structures of the lanes (neon_native/lane) and its functions, as Python sees them.
 
-Invariant: both sides mean the same: the compiled library tells the sizes of its structures, and one that differs is refused.
+Invariant: both sides mean the same. The compiler checks each field (tests/unit/test_c_declarations.py), and a library that
+tells other sizes of its structures is refused.
 """
 
 import ctypes

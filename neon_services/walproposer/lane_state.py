@@ -8,7 +8,7 @@ run the same code.
 import ctypes
 
 from neon_services.consensus.proposer import MemberPhase, Proposer
-from neon_services.ground.errors import NeonError
+from neon_services.ground.errors import NeonError, invariant
 from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.lanes.structures import STANDBY_BYTES, CProposerLane, CProposerMember
 from neon_services.protocols.safekeeper_messages import FRAMED_APPEND_RESPONSE, AppendResponse, HotStandbyFeedback
@@ -56,6 +56,7 @@ class LaneState:
     def collect(self, ring: WalRing) -> None:
         """Take over what the C code did since grant(). Raises NeonError when Postgres was told another commit_lsn than ours."""
         core, c = self.core, self.c
+        invariant(ring.end <= c.ring_end, "only the lane has added WAL to the ring since the grant")
         ring.extended_to(Lsn(c.ring_end))
         for slot, granted in enumerate(self.members):
             member = core.members[slot]

@@ -83,7 +83,7 @@ def library_with(name: str) -> ctypes.CDLL:
         changed.write_text(source.replace(change.old, change.new))
         others = [path for path in CHANGED.parent.glob("*.c") if path != CHANGED]
         others += SOURCES.glob("wal/*.c")
-        options = ["-shared", "-fPIC", "-O1", "-std=gnu11", "-D_GNU_SOURCE"]
+        options = ["-shared", "-fPIC", "-O1", "-std=gnu11", "-D_GNU_SOURCE", "-DINVARIANT(condition)="]
         options += [f"-I{SOURCES / folder}" for folder in (".", "lane", "wal")]
         subprocess.run(["cc", *options, "-o", built, changed, *others], check=True)
         return bind(ctypes.CDLL(str(built)))

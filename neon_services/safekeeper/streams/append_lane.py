@@ -17,7 +17,7 @@ from typing import NoReturn
 
 from neon_services.consensus.acceptor import Acceptor, ProposerConnection
 from neon_services.ground.disk import REAL_DISK, Views, write_all
-from neon_services.ground.errors import NeonError
+from neon_services.ground.errors import NeonError, invariant
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.lanes.event_loop import Lane
 from neon_services.lanes.structures import WRITER, CAppendLane, function_address, library
@@ -91,6 +91,10 @@ class AppendLane(Lane):
         writes = store.plain_writes()
         if writes is None or self._refused() or not acceptor.takes(self._proposer, state.mconf.generation, state.term):
             return False
+        invariant(not c.appends, "the last appends were collected before the lane gets the log's state again")
+        invariant(
+            writes.segment_lsn <= store.write_lsn and store.flush_lsn <= store.write_lsn, "the log ends in the open segment"
+        )
         c.scanner, c.file, c.segment_lsn, c.plain_end = writes.scanner, writes.descriptor, writes.segment_lsn, writes.end
         c.generation, c.term = state.mconf.generation, state.term
         c.write_lsn, c.flush_lsn, c.timeline_start_lsn = store.write_lsn, store.flush_lsn, state.timeline_start_lsn
@@ -131,9 +135,15 @@ class AppendLane(Lane):
         if count := c.appends:
             c.appends = 0
             flush_lsn = Lsn(c.flush_lsn)
+            store, state = self._store, self._acceptor.state
+            invariant(
+                (c.term, c.generation) == (state.term, state.mconf.generation), "a new term or membership revokes the lane"
+            )
+            invariant(store.write_lsn + sum(c.sizes[: c.writes]) == c.write_lsn, "only the lane has written since the grant")
+            invariant(store.flush_lsn <= flush_lsn <= c.write_lsn, "the lane acknowledged only what it wrote")
             sizes, seconds = c.sizes[: c.writes], [ns / 1e9 for ns in c.took_ns[: c.writes]]
             c.writes = 0
-            self._store.appended(Lsn(c.write_lsn), flush_lsn, sizes, seconds)
+            store.appended(Lsn(c.write_lsn), flush_lsn, sizes, seconds)
             self._acceptor.appended(self._proposer, flush_lsn, Lsn(c.commit_lsn), Lsn(c.truncate_lsn))
             if c.unsent and self.connection is not None:
                 self.connection.write(bytes(c.answer)[-c.unsent :])

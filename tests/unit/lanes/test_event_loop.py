@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from neon_services.ground.errors import ConfigError
+from neon_services.ground.errors import ConfigError, InvariantViolated, invariant
 from neon_services.lanes import event_loop, structures
 from neon_services.lanes.event_loop import Lane, LaneEventLoop
 from neon_services.lanes.structures import CProposerLane, CProposerMember, function_address, library
@@ -255,3 +255,15 @@ def test_a_tls_connection_that_its_peer_has_ended_can_be_closed_and_aborted(tmp_
 
     with asyncio.Runner(loop_factory=LaneEventLoop if selector else uvloop.new_event_loop) as runner:
         runner.run(scenario())
+
+
+def test_a_violated_invariant_ends_the_event_loop() -> None:
+    async def scenario() -> None:
+        served = await Served().connect()
+        served.lane.collect = lambda: invariant(False, "planted")
+        with contextlib.closing(served.theirs), contextlib.closing(served.client.transport):
+            await served.loop.sock_sendall(served.theirs, acknowledgement(5) + b"d\0\0\0\x08ping")
+            await asyncio.wait_for(served.client.lost, 30)
+
+    with pytest.raises(InvariantViolated, match="planted"):
+        run(scenario())

@@ -1,8 +1,11 @@
 """The C code does with appends what the plain path does, or nothing at all."""
 
 import errno
+import faulthandler
 import os
 import random
+import resource
+import signal
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise
@@ -13,7 +16,7 @@ import pytest
 
 from neon_services.consensus.acceptor import Acceptor, AcceptorState, ProposerConnection, run
 from neon_services.ground.disk import Disk, Views
-from neon_services.ground.errors import ProtocolViolation
+from neon_services.ground.errors import InvariantViolated, ProtocolViolation
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols import pgwire
 from neon_services.protocols.safekeeper_messages import (
@@ -332,3 +335,27 @@ def test_a_short_write_is_completed(tmp_path: Path) -> None:
     node.store.close()
     again = TimelineStorage.load(node.directory)
     assert again.store.flush_lsn == wal.end
+
+
+def test_python_refuses_results_of_a_lane_that_kept_its_grant_too_long(tmp_path: Path) -> None:
+    node, wal = Node(tmp_path / "node").open_lane(), WalMaker(START, SEGMENT).record(100)
+    assert node.lane.grant()
+    node.store.revoke_lane = lambda: None  # the bug
+    node.acceptor.state = replace(node.acceptor.state, term=2)
+    with pytest.raises(InvariantViolated, match="a new term or membership revokes the lane"):
+        node.in_c(AppendRequest(0, 1, START, wal.end, START, START, wal.slice(START, wal.end)))
+
+
+def test_the_c_code_ends_the_process_before_it_writes_to_a_wrong_place(tmp_path: Path) -> None:
+    node, wal = Node(tmp_path / "node").open_lane(), WalMaker(START, SEGMENT).record(100)
+    before = node.content()
+    assert node.lane.grant()
+    node.lane.c.write_lsn += 8  # the bug
+    if not (child := os.fork()):
+        faulthandler.disable()
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        try:
+            node.in_c(AppendRequest(0, 1, START + 8, wal.end + 8, START, START, wal.slice(START, wal.end)))
+        finally:
+            os._exit(0)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == -signal.SIGABRT and node.content() == before
