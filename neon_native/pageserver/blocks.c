@@ -55,23 +55,32 @@ checksum(uint32_t number, const uint8_t *stored, size_t bytes)
 	return crc32c_finish(crc32c_extend(crc32c_finish(number), stored, bytes));
 }
 
-/* The contents of the block; in "out", if that is where all of it is wanted.  NULL when it is damaged. */
+/* Check a stored block, and write its raw bytes to "out".  False when it is damaged. */
+bool
+block_unpack(const struct neon_block *block, uint32_t number, const uint8_t *stored, bool compressed, uint8_t *out)
+{
+	if (checksum(number, stored, block->stored) != block->crc)
+		return false;
+	if (!compressed)
+	{
+		memcpy(out, stored, block->stored);
+		return true;
+	}
+	if (context == NULL)
+		context = ZSTD_createDCtx();
+	return context != NULL && ZSTD_decompressDCtx(context, out, block->raw, stored, block->stored) == block->raw;
+}
+
+/* The contents of the value's data block; in "out", if that is where all of it is wanted.  NULL when it is damaged. */
 static const uint8_t *
 unpack(const struct neon_value *value, uint8_t *out)
 {
+	struct neon_block block = {value->stored, value->raw, value->crc};
 	const uint8_t *stored = (const uint8_t *) (uintptr_t) value->block;
 
-	if (checksum(value->number, stored, value->stored) != value->crc)
+	if (value->length != value->raw && (out = scratch_of(value->raw)) == NULL)
 		return NULL;
-	if (value->stored == value->raw)
-		return stored;
-	if (value->length != value->raw)
-		out = scratch_of(value->raw);
-	if (context == NULL)
-		context = ZSTD_createDCtx();
-	if (out == NULL || context == NULL || ZSTD_decompressDCtx(context, out, value->raw, stored, value->stored) != value->raw)
-		return NULL;
-	return out;
+	return block_unpack(&block, value->number, stored, block.stored != block.raw, out) ? out : NULL;
 }
 
 /* Copy all values; the number of the first one whose block is damaged, or "count". */

@@ -105,11 +105,14 @@ unlist(Shard *shard, CacheEntry *entry)
 static void
 list_and_hold(Shard *shard, CacheEntry *entry)
 {
+	uint32_t	holders;
+
 	entry->newer = NULL;
 	entry->older = shard->newest;
 	*(shard->newest ? &shard->newest->newer : &shard->oldest) = entry;
 	shard->newest = entry;
-	__atomic_add_fetch(&entry->holders, 1, __ATOMIC_RELAXED);
+	holders = __atomic_add_fetch(&entry->holders, 1, __ATOMIC_RELAXED);
+	INVARIANT(holders > 1);		/* the cache or the caller had it: it was not freed */
 }
 
 static void
@@ -117,6 +120,7 @@ drop(Shard *shard, CacheEntry **link)
 {
 	CacheEntry *entry = *link;
 
+	ASSERT(shard->statistics.bytes >= sizeof(CacheEntry) + entry->size);
 	*link = entry->next;
 	unlist(shard, entry);
 	shard->statistics.bytes -= sizeof(CacheEntry) + entry->size;
@@ -159,6 +163,7 @@ cache_put(Cache *cache, CacheEntry *entry)
 	Shard	   *shard;
 	CacheEntry **link;
 
+	ASSERT(entry->holders == 1);	/* no other thread has it yet */
 	if (bytes > cache->shard_bytes)
 		return;
 	shard = lock_shard(cache, entry->owner, entry->key);

@@ -3,6 +3,8 @@
 #include <pthread.h>
 #include <stddef.h>
 
+#include "invariant.h"
+
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 static EpochMember *members;
 static uint64_t epoch = 1;
@@ -22,6 +24,7 @@ epoch_resign(EpochMember *member)
 {
 	EpochMember **link = &members;
 
+	INVARIANT(member->entered == 0);
 	pthread_mutex_lock(&lock);
 	while (*link != member)
 		link = &(*link)->next;
@@ -32,12 +35,14 @@ epoch_resign(EpochMember *member)
 void
 epoch_enter(EpochMember *member)
 {
+	INVARIANT(member->entered == 0);	/* a newer epoch would let Python free what this thread still has */
 	__atomic_store_n(&member->entered, PUBLISHED(epoch), __ATOMIC_SEQ_CST);
 }
 
 void
 epoch_leave(EpochMember *member)
 {
+	INVARIANT(member->entered != 0);
 	__atomic_store_n(&member->entered, 0, __ATOMIC_RELEASE);
 }
 

@@ -8,11 +8,12 @@
 #include <stdint.h>
 #include <stdlib.h>
 
+#include "invariant.h"
 #include "network_order.h"
 
 #define PAGE_BYTES 8192
 
-/* The Python route applies a longer history in pieces. */
+/* A longer history of a page is read whole, and read/reconstruct.py applies it in pieces. */
 #define HISTORY_ROWS_MAX (1 << 18)
 #define HISTORY_BYTES_MAX (16 << 20)
 
@@ -27,13 +28,14 @@ typedef enum Found
 {
 	FOUND_NO_BASE,				/* older layers have the rest */
 	FOUND_BASE,					/* the history is complete */
-	FOUND_FAILURE				/* the Python route must read this key */
+	FOUND_FAILURE				/* something is lacking, or the history is not one for this read */
 } Found;
 
 typedef struct Row
 {
 	const struct LayerFile *file;	/* NULL: the value is in memory */
 	uint64_t	place;			/* its address, or the number of the data block and, below that, the offset */
+	uint64_t	lsn;
 	uint32_t	length;
 	uint8_t		kind;
 } Row;
@@ -44,10 +46,10 @@ typedef struct History
 	uint32_t	count;
 	uint32_t	capacity;
 	uint64_t	bytes;
-	uint64_t	newest_lsn;		/* of the first row */
-	uint64_t	era;			/* of the oldest WAL record: see layers/eras.py */
+	uint64_t	era;			/* of the oldest WAL record: see read/eras.py */
 	uint64_t	era_last_lsn;	/* up to where that era was searched */
 	uint32_t	later_rows;		/* those of later eras */
+	bool		whole;			/* it takes rows of any kind and number, not only what threads can apply */
 } History;
 
 static inline Key
@@ -92,10 +94,12 @@ hash_key(Key key)
 
 /* Add the next older row. */
 static inline Found
-history_add(History *history, Row row, uint64_t lsn)
+history_add(History *history, Row row)
 {
-	if (row.kind == KIND_NATIVE || row.kind > KIND_TOMBSTONE || history->count == HISTORY_ROWS_MAX ||
-		history->bytes + row.length > HISTORY_BYTES_MAX)
+	bool		too_long = history->count == HISTORY_ROWS_MAX || history->bytes + row.length > HISTORY_BYTES_MAX;
+
+	INVARIANT(history->count == 0 || row.lsn <= history->rows[history->count - 1].lsn);
+	if (!history->whole && (row.kind == KIND_NATIVE || too_long))
 		return FOUND_FAILURE;
 	if (history->count == history->capacity)
 	{
@@ -107,11 +111,9 @@ history_add(History *history, Row row, uint64_t lsn)
 		history->rows = rows;
 		history->capacity = capacity;
 	}
-	if (history->count == 0)
-		history->newest_lsn = lsn;
 	history->rows[history->count++] = row;
 	history->bytes += row.length;
-	return row.kind == KIND_WAL ? FOUND_NO_BASE : FOUND_BASE;
+	return row.kind == KIND_WAL || row.kind == KIND_NATIVE ? FOUND_NO_BASE : FOUND_BASE;
 }
 
 #endif

@@ -1,6 +1,6 @@
 /*
- * Invariant: nothing of a block that fails its checksum is used or cached.  Every failure leaves the key to the Python route,
- * which reports the damage and replaces the file.
+ * Invariant: nothing of a block that fails its checksum is used or cached.  A block that cannot be read is asked for like one in
+ * the bucket: Python then finds the damage, and replaces the file or reports it.
  */
 #include "layer_file.h"
 
@@ -12,14 +12,9 @@
 #include "blocks.h"
 
 #define INDEX_ROW_BYTES 37
-#define BLOCK_BYTES_MAX (2 * HISTORY_BYTES_MAX)
+#define NEWEST_BLOCKS 4			/* of a key's index blocks in the bucket are asked for first: a base is mostly among them */
 #define WINDOW_BYTES (64 * 1024)
 #define AROUND_BYTES (64 * 1024)
-
-enum BlockKind
-{
-	DATA_BLOCK, INDEX_BLOCK
-};
 
 void
 file_reader_end(FileReader *reader)
@@ -82,22 +77,56 @@ fill_window(Window *window, const LayerFile *file, uint64_t offset, size_t bytes
 	return true;
 }
 
-/*
- * Read and check a block.  "length" is its raw length to decompress it, or its stored length to copy it as it is.  Up to
- * "ahead" blocks behind it come with the same read.
- */
-static bool
-read_block(FileReader *reader, const LayerFile *file, const BlockTable *table, uint32_t number, uint32_t ahead, uint8_t *out,
-		   uint32_t length)
+/* Ask for a block.  What the list has no room for is asked for by the next call. */
+void
+file_reader_lacks(FileReader *reader, uint64_t slot, enum BlockKind kind, uint32_t number)
 {
+	Supply	   *supply = reader->supply;
+	Block		block = {slot, kind, number, NULL};
+
+	if (supply == NULL || supply->lacking_count == supply->lacking_room)
+		return;
+	if (supply->lacking_count == 0 || memcmp(&supply->lacking[supply->lacking_count - 1], &block, sizeof(block)) != 0)
+		supply->lacking[supply->lacking_count++] = block;
+}
+
+static int
+compare_blocks(const void *one, const void *other)
+{
+	const Block *a = one,
+			   *b = other;
+	Key			first = make_key(a->slot, (uint64_t) a->kind << 32 | a->number),
+				second = make_key(b->slot, (uint64_t) b->kind << 32 | b->number);
+
+	return (first > second) - (first < second);
+}
+
+static const BlockTable *
+table_of(const LayerFile *file, enum BlockKind kind)
+{
+	return kind == INDEX_BLOCK ? &file->index : &file->data;
+}
+
+/* The bytes of a block as the file has them, or NULL.  Up to "ahead" blocks behind it come with the same read. */
+static const uint8_t *
+stored_bytes(FileReader *reader, const LayerFile *file, enum BlockKind kind, uint32_t number, uint32_t ahead)
+{
+	const BlockTable *table = table_of(file, kind);
+	const Supply *supply = reader->supply;
 	uint64_t	offset = table->offset[number],
 				bytes = table->stored[number];
 	Window	   *window = &place_of(reader, file)->ahead;
-	struct neon_value value = {.out = (uintptr_t) out,.number = number,.stored = table->stored[number],
-	.raw = length,.crc = table->crc[number],.length = length};
 
-	if (bytes == 0 || bytes > BLOCK_BYTES_MAX)
-		return false;
+	if (supply != NULL && supply->given_count > 0)
+	{
+		Block		wanted = {file->slot, kind, number, NULL};
+		const Block *given = bsearch(&wanted, supply->given, supply->given_count, sizeof(Block), compare_blocks);
+
+		if (given != NULL)
+			return given->stored;
+	}
+	if (file->descriptor == NO_DESCRIPTOR || bytes == 0)
+		return NULL;
 	if (!window_has(window, file, offset, bytes))
 	{
 		if (ahead == 0)
@@ -105,30 +134,45 @@ read_block(FileReader *reader, const LayerFile *file, const BlockTable *table, u
 		for (uint64_t next = number + UINT64_C(1); ahead-- > 0 && next < table->count && bytes + table->stored[next] <= WINDOW_BYTES;)
 			bytes += table->stored[next++];
 		if (!fill_window(window, file, offset, bytes))
-			return false;
+			return NULL;
 	}
-	value.block = (uintptr_t) (window->data + (offset - window->offset));
-	return neon_copy_values(&value, 1) == 1;
+	return window->data + (offset - window->offset);
+}
+
+/* Read and check a block, or ask for it.  "out" gets its raw bytes, or with "as_stored" the stored ones. */
+static bool
+read_block(FileReader *reader, const LayerFile *file, enum BlockKind kind, uint32_t number, uint32_t ahead, bool as_stored,
+		   uint8_t *out)
+{
+	const BlockTable *table = table_of(file, kind);
+	struct neon_block block = {table->stored[number], table->raw[number], table->crc[number]};
+	const uint8_t *stored = stored_bytes(reader, file, kind, number, ahead);
+
+	/* an index block is a zstd frame even if that is exactly as long as its rows */
+	bool		compressed = kind == INDEX_BLOCK || block.stored != block.raw;
+
+	if (stored != NULL && block_unpack(&block, number, stored, compressed && !as_stored, out))
+		return true;
+	file_reader_lacks(reader, file->slot, kind, number);
+	return false;
 }
 
 /* The decompressed block; valid until the next call.  One that "passes" stays out of the cache, and is read with its neighbours. */
 static const CacheEntry *
 get_block(FileReader *reader, const LayerFile *file, enum BlockKind kind, uint32_t number, bool passes)
 {
-	const BlockTable *table = kind == INDEX_BLOCK ? &file->index : &file->data;
 	Key			key = make_key(kind, number);
 	CacheEntry **held = &place_of(reader, file)->held[kind],
 			   *block = *held;
 
+	INVARIANT(number < table_of(file, kind)->count);
 	if (block != NULL && block->owner == file->number && block->key == key)
 		return block;
 	block = cache_get(reader->blocks, file->number, key);
 	if (block == NULL)
 	{
-		if (table->raw[number] > BLOCK_BYTES_MAX)
-			return NULL;
-		block = cache_entry_new(file->number, key, table->raw[number]);
-		if (block == NULL || !read_block(reader, file, table, number, passes ? reader->neighbours : 0, block->data, block->size))
+		block = cache_entry_new(file->number, key, table_of(file, kind)->raw[number]);
+		if (block == NULL || !read_block(reader, file, kind, number, passes ? reader->neighbours : 0, false, block->data))
 		{
 			cache_release(block);
 			return NULL;
@@ -136,12 +180,22 @@ get_block(FileReader *reader, const LayerFile *file, enum BlockKind kind, uint32
 		if (!passes)
 			cache_put(reader->blocks, block);
 	}
+	INVARIANT(block->size == table_of(file, kind)->raw[number]);	/* no two files have one number */
 	cache_release(*held);
 	return *held = block;
 }
 
+/* Rows that make no sense count as a block that cannot be read. */
 static Found
-collect_in_block(const LayerFile *file, const CacheEntry *index, Key key, uint64_t floor, uint64_t ceiling, History *history)
+malformed(FileReader *reader, const LayerFile *file, const CacheEntry *index)
+{
+	file_reader_lacks(reader, file->slot, INDEX_BLOCK, (uint32_t) index->key);
+	return FOUND_FAILURE;
+}
+
+static Found
+collect_in_block(FileReader *reader, const LayerFile *file, const CacheEntry *index, Key key, uint64_t floor, uint64_t ceiling,
+				 History *history)
 {
 	uint32_t	rows = index->size / INDEX_ROW_BYTES,
 				end = 0;
@@ -155,7 +209,7 @@ collect_in_block(const LayerFile *file, const CacheEntry *index, Key key, uint64
 	Found		found = FOUND_NO_BASE;
 
 	if (index->size % INDEX_ROW_BYTES != 0)
-		return FOUND_FAILURE;
+		return malformed(reader, file, index);
 	for (uint32_t high = rows; end < high;)
 	{
 		uint32_t	middle = end + (high - end) / 2;
@@ -167,7 +221,15 @@ collect_in_block(const LayerFile *file, const CacheEntry *index, Key key, uint64
 			high = middle;
 	}
 	while (found == FOUND_NO_BASE && end-- > 0 && make_key(hi[end], lo[end]) == key && lsn[end] >= floor)
-		found = history_add(history, (Row) {file, (uint64_t) block[end] << 32 | offset[end], length[end], kind[end]}, lsn[end]);
+	{
+		bool		in_order = lsn[end] < ceiling && (history->count == 0 || lsn[end] <= history->rows[history->count - 1].lsn);
+		bool		in_file = length[end] == 0 ||
+			(block[end] < file->data.count && (uint64_t) offset[end] + length[end] <= file->data.raw[block[end]]);
+
+		if (!in_order || !in_file || kind[end] > KIND_TOMBSTONE)
+			return malformed(reader, file, index);
+		found = history_add(history, (Row) {file, (uint64_t) block[end] << 32 | offset[end], lsn[end], length[end], kind[end]});
+	}
 	return found;
 }
 
@@ -175,14 +237,22 @@ collect_in_block(const LayerFile *file, const CacheEntry *index, Key key, uint64
 Found
 layer_file_collect(FileReader *reader, const LayerFile *file, Key key, uint64_t floor, uint64_t ceiling, History *history)
 {
-	uint32_t	number = keys_up_to(file->first_keys, (uint32_t) file->index.count, key);
+	uint32_t	end = keys_up_to(file->first_keys, (uint32_t) file->index.count, key),
+				number = end;
 	Found		found = FOUND_NO_BASE;
 
 	while (found == FOUND_NO_BASE && number-- > 0 && key_at(file->last_keys, number) >= key)
 	{
 		const CacheEntry *index = get_block(reader, file, INDEX_BLOCK, number, false);
 
-		found = index ? collect_in_block(file, index, key, floor, ceiling, history) : FOUND_FAILURE;
+		found = index ? collect_in_block(reader, file, index, key, floor, ceiling, history) : FOUND_FAILURE;
+		if (index == NULL && file->descriptor == NO_DESCRIPTOR)
+		{
+			uint32_t	first = end - number <= NEWEST_BLOCKS && end > NEWEST_BLOCKS ? end - NEWEST_BLOCKS : 0;
+
+			while (number-- > first && key_at(file->last_keys, number) >= key)
+				file_reader_lacks(reader, file->slot, INDEX_BLOCK, number);
+		}
 	}
 	return found;
 }
@@ -195,10 +265,10 @@ layer_file_copy_stored(FileReader *reader, const Row *row, uint8_t *out)
 	uint32_t	number = (uint32_t) (row->place >> 32),
 				stored;
 
-	if (file == NULL || number >= file->data.count || (uint32_t) row->place != 0 || row->length != PAGE_BYTES ||
+	if (file == NULL || file->descriptor == NO_DESCRIPTOR || (uint32_t) row->place != 0 || row->length != PAGE_BYTES ||
 		file->data.raw[number] != PAGE_BYTES || (stored = file->data.stored[number]) > PAGE_BYTES)
 		return 0;
-	return read_block(reader, file, &file->data, number, reader->neighbours, out, stored) ? stored : 0;
+	return read_block(reader, file, DATA_BLOCK, number, reader->neighbours, true, out) ? stored : 0;
 }
 
 /* Copy the value of a row that a search of a file has found. */
@@ -208,14 +278,14 @@ layer_file_copy(FileReader *reader, const Row *row, uint8_t *out)
 	const LayerFile *file = row->file;
 	uint32_t	number = (uint32_t) (row->place >> 32),
 				offset = (uint32_t) row->place;
+	bool		is_near = file->descriptor != NO_DESCRIPTOR;	/* what takes a request to the bucket is cached in any case */
 	const CacheEntry *block;
 
-	if (number >= file->data.count || (uint64_t) offset + row->length > file->data.raw[number])
-		return false;
+	INVARIANT(number < file->data.count && (uint64_t) offset + row->length <= file->data.raw[number]);
 	/* a block with one page serves no other key, and the compute keeps the page */
-	if (row->length == PAGE_BYTES && file->data.raw[number] == PAGE_BYTES)
-		return read_block(reader, file, &file->data, number, reader->neighbours, out, PAGE_BYTES);
-	block = get_block(reader, file, DATA_BLOCK, number, reader->single_pass);
+	if (is_near && row->length == PAGE_BYTES && file->data.raw[number] == PAGE_BYTES)
+		return read_block(reader, file, DATA_BLOCK, number, reader->neighbours, false, out);
+	block = get_block(reader, file, DATA_BLOCK, number, is_near && reader->single_pass);
 	if (block != NULL)
 		memcpy(out, block->data + offset, row->length);
 	return block != NULL;

@@ -129,6 +129,7 @@ add_rows(MemoryIndex *index, uint64_t rows)
 		Slot	   *slot;
 		uint32_t   *link;
 
+		INVARIANT(lsn[row - 1] >= index->start_lsn);	/* or a search would pass the row by */
 		if (index->keys >= index->slot_count / 2 && !grow_slots(index))
 			return false;
 		slot = slot_of(index, key, hash);
@@ -148,6 +149,7 @@ void
 memory_index_extend(MemoryIndex *index, const MemoryColumns *columns, uint64_t rows)
 {
 	pthread_rwlock_wrlock(&index->lock);
+	INVARIANT(rows >= index->rows);
 	index->columns = *columns;
 	index->incomplete = index->incomplete || !add_rows(index, rows);
 	pthread_rwlock_unlock(&index->lock);
@@ -169,10 +171,10 @@ memory_index_collect(MemoryIndex *index, Key key, uint64_t floor, uint64_t ceili
 		if (columns->lsn[row - 1] < ceiling)
 		{
 			uint64_t	position = columns->position[row - 1];
-			Row			value = {NULL, columns->segments[position >> 32] + (uint32_t) position, columns->length[row - 1],
-			columns->kind[row - 1]};
+			Row			value = {NULL, columns->segments[position >> 32] + (uint32_t) position, columns->lsn[row - 1],
+			columns->length[row - 1], columns->kind[row - 1]};
 
-			found = history_add(history, value, columns->lsn[row - 1]);
+			found = history_add(history, value);
 		}
 	pthread_rwlock_unlock(&index->lock);
 	return found;

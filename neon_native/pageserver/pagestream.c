@@ -246,10 +246,11 @@ pagestream_serve(const Timeline *timeline, int socket, int version, int idle_ms,
 
 	stream.request_bytes = FRAME_HEAD + 1 + (version >= 3 ? REQUEST_ID : 0) + FIELDS;
 	stream.answer_head = version >= 3 ? stream.request_bytes : FRAME_HEAD + 1;
+	INVARIANT(filled <= PAGESTREAM_INPUT_BYTES);
 	stream.answers = malloc(PAGESTREAM_BATCH * (stream.answer_head + PAGE_BYTES));
 	if (stream.answers != NULL)
 	{
-		reader_begin(&stream.reader, timeline, true);
+		reader_begin(&stream.reader, timeline, NULL, true);
 		left = serve(&stream, idle_ms, input, filled);
 		reader_end(&stream.reader);
 	}

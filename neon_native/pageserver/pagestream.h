@@ -1,5 +1,5 @@
 /*
- * Answers the GetPage requests of one connection, without a step of Python: see timeline/thread_stream.py.
+ * Answers the GetPage requests of one connection, without a step of Python: see read/thread_stream.py.
  */
 #ifndef NEON_PAGESTREAM_H
 #define NEON_PAGESTREAM_H

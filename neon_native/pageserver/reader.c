@@ -26,9 +26,17 @@ is_compaction(const Reader *reader)
 }
 
 void
-reader_begin(Reader *reader, const Timeline *timeline, bool remembers)
+reader_begin(Reader *reader, const Timeline *timeline, Call *call, bool remembers)
 {
-	*reader = (Reader) {.timeline = timeline,.remembers = remembers,.files.blocks = timeline->blocks};
+	*reader = (Reader) {.timeline = timeline,.remembers = remembers,.call = call,.files.blocks = timeline->blocks};
+	reader->snapshot = call ? &call->snapshot : &reader->own;
+	if (call != NULL)
+	{
+		INVARIANT(call->snapshot.levels > 0 && call->snapshot.views[0]->era == timeline->era);
+		reader->files.supply = &call->supply;
+		call->snapshot.needs_more = call->supply.lacking_count = 0;
+		call->no_helper = NULL;
+	}
 	epoch_join(&reader->epoch);
 }
 
@@ -47,7 +55,7 @@ reader_keeps(Reader *reader, uint64_t lsn)
 	bool		keeps;
 
 	epoch_enter(&reader->epoch);
-	keeps = snapshot_take(&reader->snapshot, reader->timeline) && snapshot_keeps(&reader->snapshot, lsn);
+	keeps = snapshot_take(&reader->own, reader->timeline, reader->views) && snapshot_keeps(&reader->own, lsn);
 	epoch_leave(&reader->epoch);
 	return keeps;
 }
@@ -60,6 +68,7 @@ copy_value(const Timeline *timeline, const Read *read, uint64_t first_lsn, uint6
 
 	if (entry == NULL)
 		return NULL;
+	INVARIANT(first_lsn <= last_lsn);
 	entry->first_lsn = first_lsn;
 	entry->last_lsn = last_lsn;
 	memcpy(entry->data, read->out, entry->size);
@@ -72,6 +81,8 @@ timeline_remember(const Timeline *timeline, const Read *read, uint64_t first_lsn
 {
 	CacheEntry *entry = copy_value(timeline, read, first_lsn, read->lsn);
 
+	/* cached values are never invalidated, so no WAL may still arrive for their LSNs */
+	INVARIANT(read->status == READ_DONE && read->lsn <= PUBLISHED(timeline->last_record_lsn));
 	if (entry == NULL)
 		return;
 	cache_put(timeline->values, entry);
@@ -81,10 +92,24 @@ timeline_remember(const Timeline *timeline, const Read *read, uint64_t first_lsn
 static bool
 copy_row(Reader *reader, const Row *row, uint8_t *out)
 {
+	if (row->length == 0)
+		return true;
 	if (row->file != NULL)
 		return layer_file_copy(&reader->files, row, out);
 	memcpy(out, (const void *) (uintptr_t) row->place, row->length);
 	return true;
+}
+
+/* Copy the history's rows down to "newest", oldest first.  It goes on after a failure, so that all lacking blocks are asked for. */
+static bool
+copy_rows(Reader *reader, uint32_t newest, uint8_t *out)
+{
+	const History *history = &reader->history;
+	bool		copied = true;
+
+	for (uint32_t i = history->count; i-- > newest; out += history->rows[i].length)
+		copied &= copy_row(reader, &history->rows[i], out);
+	return copied;
 }
 
 static bool
@@ -160,24 +185,25 @@ request_redo(Reader *reader, Read *read, const CacheEntry *base)
 	at = body = mempcpy(at, &request, sizeof(request));
 	if (base != NULL)
 		at = mempcpy(at, base->data, PAGE_BYTES);
-	for (uint32_t i = history->count; i-- > history->later_rows; at += history->rows[i].length)
-		if (!copy_row(reader, &history->rows[i], at))
-			return;
+	if (!copy_rows(reader, history->later_rows, at))
+		return;
 	if (history->later_rows == 0 && redo_pool_apply_inline(redo_of(reader), &request, body, read->out))
 	{
 		read->status = READ_DONE;
 		if (reader->remembers && request.records > CHEAP_RECORDS)
-			timeline_remember(reader->timeline, read, history->newest_lsn);
+			timeline_remember(reader->timeline, read, history->rows[0].lsn);
 		return;
 	}
 	if (reader->waiting == 0 && !redo_pool_has_helper(redo_of(reader)))
 	{
-		reader->needs_helper = redo_of(reader);
+		if (reader->call != NULL)
+			reader->call->no_helper = redo_of(reader);
 		return;
 	}
+	INVARIANT(reader->waiting < REDO_FRAME_PAGES);
 	reader->frame_bytes += bytes;
 	reader->unfinished[reader->waiting] = history->later_rows > 0;
-	reader->first_lsns[reader->waiting] = history->later_rows > 0 ? history->era_last_lsn : history->newest_lsn;
+	reader->first_lsns[reader->waiting] = history->later_rows > 0 ? history->era_last_lsn : history->rows[0].lsn;
 	reader->reads[reader->waiting++] = read;
 }
 
@@ -186,10 +212,11 @@ static void
 begin_read(Reader *reader, Read *read, const CacheEntry *cached)
 {
 	History    *history = &reader->history;
-	Found		found = snapshot_search(&reader->snapshot, &reader->files, key_of(read), cached ? cached->last_lsn + 1 : 0,
+	Found		found = snapshot_search(reader->snapshot, &reader->files, key_of(read), true, cached ? cached->last_lsn + 1 : 0,
 										read->lsn, history);
 	const Row  *oldest = history->count ? &history->rows[history->count - 1] : NULL;
 
+	INVARIANT(cached == NULL || (cached->key == key_of(read) && cached->size == length_of(read) && cached->first_lsn <= read->lsn));
 	if (found == FOUND_FAILURE)
 		return;
 	if (oldest == NULL && cached != NULL)
@@ -205,7 +232,7 @@ begin_read(Reader *reader, Read *read, const CacheEntry *cached)
 			return;
 		read->status = READ_DONE;
 		if (length_of(read) != PAGE_BYTES)
-			timeline_remember(reader->timeline, read, history->newest_lsn);
+			timeline_remember(reader->timeline, read, history->rows[0].lsn);
 	}
 	else if (found == FOUND_BASE || cached != NULL)
 		request_redo(reader, read, found == FOUND_BASE ? NULL : cached);
@@ -240,7 +267,7 @@ finish_redo(Reader *reader)
 
 /* Begin reads until the frame is full; how many. */
 static size_t
-begin_reads(Reader *reader, Read *reads, size_t count)
+begin_reads(Reader *reader, Read *reads, size_t count, uint64_t last_record_lsn)
 {
 	size_t		i = 0,
 				run_end = 0;
@@ -253,8 +280,9 @@ begin_reads(Reader *reader, Read *reads, size_t count)
 		for (run_end = run_end > i ? run_end : i + 1; run_end < count && key_of(&reads[run_end]) == key_of(&reads[run_end - 1]) + 1;)
 			run_end++;
 		reader->files.neighbours = (uint32_t) (run_end - i - 1);
-		if (read->status != READ_LEFT || read->key_hi >> 56 != 0 || read->lsn > reader->snapshot.last_record_lsn ||
-			!snapshot_keeps(&reader->snapshot, read->lsn))
+		if (read->status != READ_LEFT || read->key_hi >> 56 != 0)
+			continue;
+		if (reader->call == NULL && (read->lsn > last_record_lsn || !snapshot_keeps(&reader->own, read->lsn)))
 			continue;
 		if (reader->bases != NULL && reader->bases[read - reader->first] != NULL)
 		{
@@ -275,11 +303,14 @@ read_era(Reader *reader, Read *reads, size_t count, uint64_t era)
 	reader->era = era;
 	for (size_t begun = 0; begun < count;)
 	{
+		/* before the views: an LSN is published after the view that has its rows */
+		uint64_t	last_record_lsn = PUBLISHED(reader->timeline->last_record_lsn);
+
 		reader->waiting = 0;
 		reader->frame_bytes = sizeof(RedoHeader);
 		epoch_enter(&reader->epoch);
-		if (snapshot_take(&reader->snapshot, reader->timeline))
-			begun += begin_reads(reader, reads + begun, count - begun);
+		if (reader->call != NULL || snapshot_take(&reader->own, reader->timeline, reader->views))
+			begun += begin_reads(reader, reads + begun, count - begun, last_record_lsn);
 		else
 			begun = count;
 		/* before the redo, so that one tenant's hung helper does not keep the old layers of all tenants in memory */
@@ -317,55 +348,67 @@ reader_read(Reader *reader, Read *reads, size_t count)
 }
 
 void
-timeline_read(const Timeline *timeline, Read *reads, size_t count, bool remembers, uint32_t *stored, Obstacles *obstacles)
+timeline_read(const Timeline *timeline, Call *call, Read *reads, size_t count, bool remembers, uint32_t *stored)
 {
 	Reader		reader;
 
-	reader_begin(&reader, timeline, remembers);
+	reader_begin(&reader, timeline, call, remembers);
 	reader.stored = stored;
 	reader_read(&reader, reads, count);
-	*obstacles = (Obstacles) {reader.snapshot.closed, reader.needs_helper};
 	reader_end(&reader);
 }
 
-/* Finish the read if its key is missing or its newest row is an image that fits; how many bytes that took. */
+/* Finish the read if its history can be had and fits in from "offset" on; where the next one begins, whether or not it fits. */
 static size_t
-read_value(Reader *reader, ValueRead *read, uint64_t lsn, uint8_t *out, size_t offset, size_t room)
+read_history(Reader *reader, HistoryRead *read, uint64_t lsn, uint8_t *out, size_t offset, size_t room)
 {
 	History    *history = &reader->history;
 	Key			key = make_key(read->key_hi, read->key_lo);
+	size_t		end;
 
-	if (snapshot_search(&reader->snapshot, &reader->files, key, 0, lsn, history) == FOUND_FAILURE || history->count > 1)
-		return 0;
+	if (snapshot_search(reader->snapshot, &reader->files, key, read->inherited, 0, lsn, history) == FOUND_FAILURE)
+		return offset;
 	if (history->count == 0 || history->rows[0].kind == KIND_TOMBSTONE)
+	{
 		read->status = READ_MISSING;
-	else if (history->rows[0].kind == KIND_IMAGE && history->rows[0].length <= room - offset &&
-			 copy_row(reader, &history->rows[0], out + offset))
-		*read = (ValueRead) {read->key_hi, read->key_lo, offset, history->rows[0].length, READ_DONE};
-	return read->length;
+		return offset;
+	}
+	read->offset = offset;
+	read->bytes = history->bytes;
+	read->rows_offset = (offset + history->bytes + 7) & ~(size_t) 7;
+	read->rows = history->rows[0].kind == KIND_IMAGE ? 0 : history->count;
+	end = read->rows_offset + read->rows * sizeof(HistoryRow);
+	if (end > room || !copy_rows(reader, 0, out + offset))
+		return end;
+	for (uint64_t i = 0; i < read->rows; i++)
+	{
+		const Row  *row = &history->rows[read->rows - 1 - i];
+
+		((HistoryRow *) (out + read->rows_offset))[i] = (HistoryRow) {row->lsn, row->length, row->kind};
+	}
+	read->status = READ_DONE;
+	return end;
 }
 
-/* Carry out the reads whose status is READ_LEFT.  Their values go behind those that an earlier call has put into "out". */
-void
-timeline_read_values(const Timeline *timeline, ValueRead *reads, size_t count, uint64_t lsn, uint8_t *out, size_t room,
-					 Obstacles *obstacles)
+/* Carry out the reads whose status is READ_LEFT; how much room they need.  "out" is aligned. */
+size_t
+timeline_read_histories(const Timeline *timeline, Call *call, HistoryRead *reads, size_t count, uint64_t lsn, uint8_t *out,
+						size_t room)
 {
 	Reader		reader;
 	size_t		used = 0;
 
-	for (size_t i = 0; i < count; i++)
-		used += reads[i].length;
-	reader_begin(&reader, timeline, false);
-	reader.files.single_pass = true;
+	reader_begin(&reader, timeline, call, false);
+	reader.history.whole = true;
 	epoch_enter(&reader.epoch);
-	if (snapshot_take(&reader.snapshot, timeline) && lsn <= reader.snapshot.last_record_lsn && snapshot_keeps(&reader.snapshot, lsn))
-		for (size_t i = 0; i < count; i++)
-			if (reads[i].status == READ_LEFT)
-			{
-				reader.files.neighbours = i + 1 < count && reads[i + 1].key_lo == reads[i].key_lo + 1 ? VALUES_AHEAD : 0;
-				used += read_value(&reader, &reads[i], lsn, out, used, room);
-			}
+	for (size_t i = 0; i < count; i++)
+		if (reads[i].status == READ_LEFT)
+		{
+			reader.files.single_pass = i + 1 < count && reads[i + 1].key_lo == reads[i].key_lo + 1;
+			reader.files.neighbours = reader.files.single_pass ? VALUES_AHEAD : 0;
+			used = read_history(&reader, &reads[i], lsn, out, used, room);
+		}
 	epoch_leave(&reader.epoch);
-	*obstacles = (Obstacles) {reader.snapshot.closed, NULL};
 	reader_end(&reader);
+	return used;
 }

@@ -1,8 +1,9 @@
 /*
- * Reads pages of relations at any LSN, in any thread: see timeline/thread_reads.py.
+ * Reads pages of relations, and the histories of any keys, at any LSN and in any thread: see read/thread_reads.py.
  *
- * Invariant: a page that is read here is the one that layers/read_path.py and reconstruct.py give.  Whatever is unusual (a layer
- * in the bucket, damage, a failed redo, forgotten history) is left to those, which also word the errors.
+ * Invariant: what is read here is what read/oracle.py finds.  A read that lacks something (an open layer, a block in the bucket,
+ * a redo helper, an ancestor's WAL) is left, and the call says what it lacks.  A page whose records a thread cannot apply is
+ * left, too; Python then asks for its history.
  */
 #ifndef NEON_READER_H
 #define NEON_READER_H
@@ -27,36 +28,49 @@ typedef struct Read
 	uint64_t	status;
 } Read;
 
-/* The read of a key that is no page of a relation. */
-typedef struct ValueRead
+/* The read of the history of any key.  Its values come to the caller's buffer, oldest first, and a HistoryRow for each. */
+typedef struct HistoryRead
 {
 	uint64_t	key_hi;
 	uint64_t	key_lo;
-	uint64_t	offset;			/* of the value in the caller's buffer */
-	uint64_t	length;
+	uint64_t	inherited;		/* a branch has its ancestor's value */
+	uint64_t	offset;			/* of the values */
+	uint64_t	bytes;
+	uint64_t	rows_offset;
+	uint64_t	rows;			/* 0: the history is one image */
 	uint64_t	status;
-} ValueRead;
+} HistoryRead;
 
-/* What Python can do so that reads which were left succeed. */
-typedef struct Obstacles
+typedef struct HistoryRow
 {
-	const LayerSlot *closed;	/* open this layer */
+	uint64_t	lsn;
+	uint32_t	length;
+	uint32_t	kind;
+} HistoryRow;
+
+/* What Python gives to a call and keeps alive, and what it hears that the call lacked: see read/pinned_read.py. */
+typedef struct Call
+{
+	Snapshot	snapshot;		/* it has the history at the LSN of the reads */
+	Supply		supply;
 	const RedoPool *no_helper;	/* start a redo helper there */
-} Obstacles;
+} Call;
 
 /* One thread's buffers. */
 typedef struct Reader
 {
 	const Timeline *timeline;
 	bool		remembers;		/* reconstructed pages go into the cache */
-	const RedoPool *needs_helper;
+	Call	   *call;			/* NULL: the thread takes its own snapshots, and asks for nothing */
 	uint64_t	era;			/* whose records this pass applies */
 	uint64_t	oldest_era;		/* that a read has needed */
 	const Read *first;
 	CacheEntry **bases;			/* for each read from "first" on, its page at the end of an earlier era; or NULL */
 	uint32_t   *stored;			/* the same for its length, if it was copied as a file stores it; NULL: decompress all */
 	EpochMember epoch;
-	Snapshot	snapshot;
+	Snapshot   *snapshot;		/* the call's, or this one: */
+	Snapshot	own;
+	const View *views[LEVELS_MAX];
 	FileReader	files;
 	History		history;
 	uint8_t    *frame;			/* for a redo helper */
@@ -68,15 +82,14 @@ typedef struct Reader
 	bool		unfinished[REDO_FRAME_PAGES];	/* a later era has records, too */
 } Reader;
 
-extern void reader_begin(Reader *reader, const Timeline *timeline, bool remembers);
+extern void reader_begin(Reader *reader, const Timeline *timeline, Call *call, bool remembers);
 extern void reader_end(Reader *reader);
 extern bool reader_keeps(Reader *reader, uint64_t lsn);
 extern void reader_read(Reader *reader, Read *reads, size_t count);
 
-extern void timeline_read(const Timeline *timeline, Read *reads, size_t count, bool remembers, uint32_t *stored,
-						  Obstacles *obstacles);
-extern void timeline_read_values(const Timeline *timeline, ValueRead *reads, size_t count, uint64_t lsn, uint8_t *out,
-								 size_t room, Obstacles *obstacles);
+extern void timeline_read(const Timeline *timeline, Call *call, Read *reads, size_t count, bool remembers, uint32_t *stored);
+extern size_t timeline_read_histories(const Timeline *timeline, Call *call, HistoryRead *reads, size_t count, uint64_t lsn,
+									  uint8_t *out, size_t room);
 extern void timeline_remember(const Timeline *timeline, const Read *read, uint64_t first_lsn);
 
 #endif

@@ -82,6 +82,7 @@ void
 redo_pool_free(RedoPool *pool)
 {
 	redo_pool_remove_all(pool);
+	INVARIANT(pool->busy == 0);
 	pthread_cond_destroy(&pool->changed);
 	pthread_mutex_destroy(&pool->lock);
 	pthread_mutex_destroy(&pool->background);
@@ -154,6 +155,7 @@ static void
 return_helper(RedoPool *pool, int number, bool works)
 {
 	pthread_mutex_lock(&pool->lock);
+	INVARIANT(pool->busy & BIT(number));
 	pool->busy &= ~BIT(number);
 	if (works && pool->statistics.helpers & BIT(number))
 		pthread_cond_signal(&pool->changed);

@@ -7,18 +7,18 @@
 
 /* False when a timeline has stopped, an ancestor has not reached the branch point, or a view changed meanwhile. */
 bool
-snapshot_take(Snapshot *snapshot, const Timeline *timeline)
+snapshot_take(Snapshot *snapshot, const Timeline *timeline, const View *views[LEVELS_MAX])
 {
 	const Timeline *level = timeline;
 
-	snapshot->last_record_lsn = PUBLISHED(timeline->last_record_lsn);
+	snapshot->views = views;
 	for (snapshot->levels = 0; level != NULL; snapshot->levels++)
 	{
 		const View *view = PUBLISHED(level->view);
 
 		if (view == NULL || snapshot->levels == LEVELS_MAX)
 			return false;
-		snapshot->views[snapshot->levels] = view;
+		views[snapshot->levels] = view;
 		level = view->ancestor;
 		if (level != NULL && PUBLISHED(level->last_record_lsn) < view->ancestor_lsn)
 			return false;
@@ -66,7 +66,7 @@ newest_below(const View *view, uint64_t list, uint64_t ceiling)
 }
 
 static Found
-visit(Snapshot *snapshot, FileReader *files, LayerSlot *slot, Key key, uint64_t floor, uint64_t ceiling, History *history)
+visit(FileReader *files, LayerSlot *slot, Key key, uint64_t floor, uint64_t ceiling, History *history)
 {
 	const LayerFile *file = PUBLISHED(slot->file);
 	uint32_t	before = history->count;
@@ -74,22 +74,23 @@ visit(Snapshot *snapshot, FileReader *files, LayerSlot *slot, Key key, uint64_t 
 
 	if (file == NULL)
 	{
-		snapshot->closed = slot;
+		file_reader_lacks(files, (uintptr_t) slot, DIRECTORY, 0);
 		return FOUND_FAILURE;
 	}
+	INVARIANT(file->slot == (uintptr_t) slot);
 	found = layer_file_collect(files, file, key, floor, ceiling, history);
 	if (__atomic_load_n(&slot->visited, __ATOMIC_RELAXED) == 0)
 		__atomic_store_n(&slot->visited, 1, __ATOMIC_RELAXED);
 	before += found == FOUND_BASE;
-	if (history->count > before)
+	/* the count brings compaction forward, which would not spare a read its requests to the bucket */
+	if (history->count > before && !history->whole && file->descriptor != NO_DESCRIPTOR)
 		__atomic_add_fetch(&slot->records, history->count - before, __ATOMIC_RELAXED);
 	return found;
 }
 
 /* Search the layer files of one view, as _Interval.choose() in layer_map.py picks them, and lower the ceiling. */
 static Found
-search_files(Snapshot *snapshot, FileReader *files, const View *view, Key key, uint64_t floor, uint64_t *ceiling,
-			 History *history)
+search_files(FileReader *files, const View *view, Key key, uint64_t floor, uint64_t *ceiling, History *history)
 {
 	uint64_t	interval = keys_up_to(view->edges, (uint32_t) view->edge_count, key);
 	Found		found = FOUND_NO_BASE;
@@ -108,32 +109,34 @@ search_files(Snapshot *snapshot, FileReader *files, const View *view, Key key, u
 				*ceiling = floor;
 				break;
 			}
-			found = visit(snapshot, files, image->slot, key, image->lsn_start, *ceiling, history);
+			found = visit(files, image->slot, key, image->lsn_start, *ceiling, history);
 			/* what an image of the range does not have does not exist */
-			return found != FOUND_NO_BASE ? found : history_add(history, (Row) {.kind = KIND_TOMBSTONE}, image->lsn_start);
+			return found != FOUND_NO_BASE ? found : history_add(history, (Row) {.lsn = image->lsn_start,.kind = KIND_TOMBSTONE});
 		}
 		if (delta == NULL)
 			break;
 		lowest = MAX(floor, MAX(delta->lsn_start, above_image));
+		INVARIANT(lowest < *ceiling);
 		if (delta->lsn_end > floor)
-			found = visit(snapshot, files, delta->slot, key, lowest, *ceiling, history);
+			found = visit(files, delta->slot, key, lowest, *ceiling, history);
 		*ceiling = lowest;
 	}
 	return found;
 }
 
-/* Collect the rows of a key that branches inherit, with floor <= their LSN <= lsn, from the newest one down to a base. */
+/* Collect the rows of a key with floor <= their LSN <= lsn, from the newest one down to a base; of ancestors if it is "inherited". */
 Found
-snapshot_search(Snapshot *snapshot, FileReader *files, Key key, uint64_t floor, uint64_t lsn, History *history)
+snapshot_search(Snapshot *snapshot, FileReader *files, Key key, bool inherited, uint64_t floor, uint64_t lsn, History *history)
 {
-	uint64_t	ceiling = lsn + 1;
+	uint64_t	ceiling = lsn + 1,
+				levels = inherited ? snapshot->levels : 1;
 	Found		found = FOUND_NO_BASE;
 
 	history->count = 0;
 	history->bytes = 0;
 	history->era = snapshot->views[0]->era;
 	history->later_rows = 0;
-	for (uint32_t level = 0; level < snapshot->levels && found == FOUND_NO_BASE && ceiling > floor; level++)
+	for (uint32_t level = 0; level < levels && found == FOUND_NO_BASE && ceiling > floor; level++)
 	{
 		const View *view = snapshot->views[level];
 		uint32_t	before = history->count;
@@ -146,7 +149,7 @@ snapshot_search(Snapshot *snapshot, FileReader *files, Key key, uint64_t floor, 
 				ceiling = memory_index_start(view->memory[i]);
 			}
 		if (found == FOUND_NO_BASE)
-			found = search_files(snapshot, files, view, key, floor, &ceiling, history);
+			found = search_files(files, view, key, floor, &ceiling, history);
 		if (view->era != history->era && history->count > before && history->rows[before].kind != KIND_IMAGE)
 		{
 			history->era = view->era;
@@ -155,5 +158,11 @@ snapshot_search(Snapshot *snapshot, FileReader *files, Key key, uint64_t floor, 
 		}
 		ceiling = MIN(ceiling, view->ancestor_lsn + 1);
 	}
+	if (found == FOUND_NO_BASE && ceiling > floor && inherited && snapshot->has_more)
+	{
+		snapshot->needs_more = true;
+		return FOUND_FAILURE;
+	}
+	INVARIANT(history->count == 0 || (history->rows[0].lsn <= lsn && history->rows[history->count - 1].lsn >= floor));
 	return found;
 }

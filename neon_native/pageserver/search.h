@@ -1,7 +1,7 @@
 /*
- * Collects the history of a key from the layers of a timeline and its ancestors, as layers/read_path.py does.
+ * Collects the history of a key from the layers of a timeline and its ancestors, as read/oracle.py does.
  *
- * Python fills these structures and owns their memory: see timeline/published_view.py.  All calls are made inside an epoch.
+ * Python fills these structures and owns their memory: see read/published_view.py.  All calls are made inside an epoch.
  */
 #ifndef NEON_SEARCH_H
 #define NEON_SEARCH_H
@@ -9,7 +9,7 @@
 #include "layer_file.h"
 #include "memory_index.h"
 
-#define LEVELS_MAX 256			/* a timeline and its ancestors */
+#define LEVELS_MAX 256			/* a timeline and its ancestors, of a snapshot that a thread takes itself */
 
 /* What threads know of one layer for as long as it exists. */
 typedef struct LayerSlot
@@ -58,14 +58,15 @@ typedef struct Timeline
 /* The views of a timeline and its ancestors as they all were at one moment. */
 typedef struct Snapshot
 {
-	uint64_t	last_record_lsn;
-	uint32_t	levels;
-	const View *views[LEVELS_MAX];
-	const LayerSlot *closed;	/* a layer that a search needed and did not find open */
+	const View *const *views;
+	uint64_t	levels;
+	uint64_t	has_more;		/* ancestors, which have not reached their branch point yet */
+	uint64_t	needs_more;		/* a search has come that far */
 } Snapshot;
 
-extern bool snapshot_take(Snapshot *snapshot, const Timeline *timeline);
+extern bool snapshot_take(Snapshot *snapshot, const Timeline *timeline, const View *views[LEVELS_MAX]);
 extern bool snapshot_keeps(const Snapshot *snapshot, uint64_t lsn);
-extern Found snapshot_search(Snapshot *snapshot, FileReader *files, Key key, uint64_t floor, uint64_t lsn, History *history);
+extern Found snapshot_search(Snapshot *snapshot, FileReader *files, Key key, bool inherited, uint64_t floor, uint64_t lsn,
+							 History *history);
 
 #endif

@@ -13,6 +13,9 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, resolve_name
 from types import CodeType, ModuleType
+from typing import Any, TypeVar
+
+_Class = TypeVar("_Class", bound=type)
 
 #: Former path: current path. No line is ever removed.
 MOVED = {
@@ -134,7 +137,12 @@ MOVED = {
     ".pageserver.ingest_tip": ".pageserver.ingest.tip",
     ".pageserver.ingest_xact": ".pageserver.ingest.xact",
     ".pageserver.key_words": ".pageserver.maintenance.describe_loss",
-    ".pageserver.layers.at_once": ".pageserver.layers.fast_read",
+    ".pageserver.layers.at_once": ".compat.fast_read",
+    ".pageserver.layers.eras": ".pageserver.read.eras",
+    ".pageserver.layers.fast_read": ".compat.fast_read",
+    ".pageserver.layers.page_copies": ".compat.page_copies",
+    ".pageserver.layers.read_path": ".pageserver.read.oracle",
+    ".pageserver.layers.reconstruct": ".pageserver.read.reconstruct",
     ".pageserver.lsn_waiters": ".pageserver.timeline.lsn_waiters",
     ".pageserver.mending": ".pageserver.maintenance.repair",
     ".pageserver.native_records": ".pageserver.layers.native_records",
@@ -145,8 +153,8 @@ MOVED = {
     ".pageserver.page_requests": ".pageserver.page_service.requests",
     ".pageserver.page_service": ".pageserver.page_service.server",
     ".pageserver.page_threads": ".pageserver.page_service.threads",
-    ".pageserver.read_path": ".pageserver.layers.read_path",
-    ".pageserver.reconstruct": ".pageserver.layers.reconstruct",
+    ".pageserver.read_path": ".pageserver.read.oracle",
+    ".pageserver.reconstruct": ".pageserver.read.reconstruct",
     ".pageserver.relations": ".pageserver.timeline.relations",
     ".pageserver.remote_layout": ".pageserver.layers.remote_layout",
     ".pageserver.remote_writes": ".pageserver.layers.remote_writes",
@@ -163,12 +171,16 @@ MOVED = {
     ".pageserver.shared_catalogs": ".pageserver.catalogs.shared_catalogs",
     ".pageserver.slru": ".pageserver.timeline.slru",
     ".pageserver.slru_repair": ".pageserver.page_service.slru_repair",
-    ".pageserver.stored_pages": ".pageserver.timeline.stored_pages",
+    ".pageserver.stored_pages": ".compat.stored_pages",
     ".pageserver.takeover": ".pageserver.remote.takeover",
     ".pageserver.tenant": ".pageserver.tenants.tenant",
     ".pageserver.tenant_manager": ".pageserver.tenants.manager",
     ".pageserver.tenant_timelines": ".pageserver.tenants.timelines",
     ".pageserver.timeline": ".pageserver.timeline.timeline",
+    ".pageserver.timeline.published_view": ".pageserver.read.published_view",
+    ".pageserver.timeline.stored_pages": ".compat.stored_pages",
+    ".pageserver.timeline.thread_reads": ".pageserver.read.thread_reads",
+    ".pageserver.timeline.thread_stream": ".pageserver.read.thread_stream",
     ".pageserver.timeline_creation": ".pageserver.tenants.timeline_creation",
     ".pageserver.timeline_info": ".pageserver.api.timeline_info",
     ".pageserver.timeline_uploads": ".pageserver.timeline.uploads",
@@ -308,3 +320,40 @@ def forward_names(package: str) -> Callable[[str], object]:
         return getattr(import_module(ALIASES[package]), name)
 
     return attribute
+
+
+def _former(*path: str) -> Any:
+    found = import_module(".page_reads", __package__)
+    for name in path:
+        found = vars(found)[name]
+    return found
+
+
+def former_names(*names: str) -> Callable[[str], Any]:
+    """``__getattr__`` for a module that used to have these names. They are in page_reads.py."""
+
+    def attribute(name: str) -> Any:
+        if name not in names:
+            raise AttributeError(name)
+        return _former(name)
+
+    return attribute
+
+
+class _FormerMethod:
+    def __init__(self, *path: str) -> None:
+        self._path = path
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        return _former(*self._path).__get__(instance, owner)
+
+
+def former_methods(*names: str) -> Callable[[_Class], _Class]:
+    """Decorates a class that used to have these methods. They are in the class of the same name in page_reads.py."""
+
+    def decorate(owner: _Class) -> _Class:
+        for name in names:
+            setattr(owner, name, _FormerMethod(owner.__name__, name))
+        return owner
+
+    return decorate

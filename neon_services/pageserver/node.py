@@ -33,7 +33,6 @@ from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.memory import LayerMemory
-from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.thread_resources import ThreadResources
 from neon_services.pageserver.layers.values import SPARSE_FIELD1
@@ -44,6 +43,7 @@ from neon_services.pageserver.maintenance.scheduler import STEPS_AT_ONCE, Housek
 from neon_services.pageserver.maintenance.scrubber import Pace, Scrubber
 from neon_services.pageserver.metrics import EngineCollector
 from neon_services.pageserver.page_service.server import PageService
+from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.settings import Settings
 from neon_services.pageserver.tenants.bootstrap import bootstrap_timeline
 from neon_services.pageserver.tenants.import_cluster import import_basebackup
@@ -65,7 +65,7 @@ _WRITER_THREADS = LAYERS_AT_A_TIME + 1  # the flushes of one timeline do not tak
 _WRITER_NICENESS = 10  # on Linux, of the calling thread alone: reads and ingest go first
 _REDO_HELPERS = 2  # per tenant; started when first needed
 _THREAD_REDO_TIMEOUT_S = 5.0  # then the pages go to the event loop's helpers, which get all of wal_redo_timeout
-_PYTHON_CACHE_SHARE = 4  # of page_cache_size; the rest is for threads
+_PYTHON_CACHE_SHARE = 4  # of page_cache_size, for the index blocks of scans of keys; the rest is for threads
 _IDLE_HELPERS_INTERVAL_S = 1.0
 _FREEZE_INTERVAL_S = 1.0
 _TRIM_INTERVAL_S = 10.0

@@ -83,7 +83,10 @@ class WalDecoder:
         verify_crc: bool = True,
         blank_headers: bool = False,
     ) -> None:
-        """With ``blank_headers`` the records come without ``xl_prev`` and ``xl_crc``, as layers store them."""
+        """With ``blank_headers`` the records come without ``xl_prev`` and ``xl_crc``, as layers store them.
+
+        The decoder has validated both, they would not compress, and every block of a layer has a checksum of its own.
+        """
         check_segment_size(segment_size)
         self._library = declare(load_waldec(pg_major), _FUNCTIONS)
         self._handle: int | None = self._library.waldec_new(start_lsn, segment_size, int(verify_crc))

@@ -1,7 +1,8 @@
 """The pages of records that are full-page images and nothing else (postgres_ext/waldec/full_pages.c).
 
 Index builds, table rewrites and CREATE DATABASE write such records, with up to 32 pages each. A page that is stored on its own
-needs no redo, and a read does not unpack the 31 others.
+needs no redo, and a read does not unpack the 31 others. Records that are compressed, or whose pages are on average less than a
+quarter full, stay records.
 """
 
 from ctypes import c_size_t, c_void_p

@@ -1,7 +1,8 @@
 """Redo helpers that threads in C talk to (neon_native/pageserver/redo_pool.h). This module starts and ends the processes.
 
 Invariant: a helper sees the bytes of one tenant only, as in redo.py. A thread does not retry: when its helper fails, the pages
-go to ``RedoPool``, which finds the one to blame.
+go to ``RedoPool``, which finds the one to blame. A tenant gets up to one helper per core here and two there;
+they end after an idle minute.
 """
 
 import asyncio

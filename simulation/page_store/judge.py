@@ -85,10 +85,6 @@ class Judge:
         for key, answer in zip(keys, answers, strict=True):
             found = None if isinstance(answer, MissingKey) else answer
             expected = history.value(key, lsn)
-            at_once = timeline.page_now(*split_key(key), lsn)
-            if at_once is not None:
-                world.stats.at_once += 1
-                found = found if at_once == found else at_once
             if found != expected:
                 text = "%s reads %r of key %s of %s at %x, and not %r"
                 world.fail("reads are right", text, process.node, found, format_key(key), history, lsn, expected)

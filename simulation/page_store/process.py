@@ -18,11 +18,11 @@ from neon_services.ground.supervision import supervise
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.memory import LayerMemory
-from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.values import ValueBatch
 from neon_services.pageserver.maintenance.eviction import evict_when_due
 from neon_services.pageserver.maintenance.scheduler import Housekeeper
+from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.settings import DiskLimits
 from neon_services.pageserver.tenants.manager import TenantManager
 from neon_services.pageserver.tenants.tenant import Tenant

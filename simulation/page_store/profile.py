@@ -99,7 +99,6 @@ class Stats:
     records: int = 0
     reads: int = 0
     values: int = 0
-    at_once: int = 0  #: of them those that need no waiting
     reads_failed: int = 0
     scans: int = 0
     branches: int = 0

@@ -29,8 +29,6 @@ from neon_services.pageserver import keys
 from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
-from neon_services.pageserver.layers.read_path import search_timeline
-from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.remote_layout import timeline_prefix
 from neon_services.pageserver.layers.rows import RECORDS_PER_IMAGE
 from neon_services.pageserver.layers.shard import TenantShardId
@@ -38,6 +36,8 @@ from neon_services.pageserver.location_config import TENANT_CONF, LocationConf, 
 from neon_services.pageserver.maintenance import scheduler
 from neon_services.pageserver.maintenance.eviction import evict_when_due
 from neon_services.pageserver.maintenance.scheduler import Housekeeper
+from neon_services.pageserver.read.oracle import search_timeline
+from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.settings import DiskLimits
 from neon_services.pageserver.tenants.manager import TenantManager
 from neon_services.pageserver.tenants.timelines import NodeResources, TimelineFactory

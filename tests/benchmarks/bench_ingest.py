@@ -18,7 +18,7 @@ from pathlib import Path
 
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.pageserver.layers import native_records
-from neon_services.pageserver.layers.reconstruct import Reconstructor
+from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.tenants.bootstrap import import_stopped_cluster, run_initdb
 from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline
 from neon_services.wal.decoder import WalDecodeError, WalDecoder

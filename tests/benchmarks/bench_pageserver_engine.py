@@ -20,9 +20,9 @@ from neon_services.pageserver.compaction.image_creation import create_image_laye
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.owner import LayerOwner
-from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.values import IMAGE, WAL, ValueBatch
+from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.remote.index_part import IndexPart
 from neon_services.pageserver.timeline.timeline import Timeline, TimelineResources
 from neon_services.wal.redo import RedoRequest, RedoResult, RedoStatus

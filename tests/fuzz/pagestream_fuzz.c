@@ -140,26 +140,55 @@ make_input(uint8_t *input)
 	return size > 0 && rand() % 4 == 0 ? (size_t) rand() % size : size;
 }
 
-/* Values of any length go into a buffer of any size, one after another. */
-static void
-read_values(const Timeline *timeline, bool sound)
+static Call
+call_of(const Timeline *timeline, Block *lacking, size_t room)
 {
-	ValueRead	reads[ROWS];
-	size_t		room = (size_t) rand() % (ROWS * PAGE),
-				used = 0;
-	uint8_t    *out = malloc(room + 1);
-	Obstacles	obstacles;
+	return (Call) {.snapshot = {&timeline->view, 1, 0, 0},.supply = {.lacking = lacking,.lacking_room = room}};
+}
 
+/* Histories go into a buffer of any size, one after another.  Of a file in the bucket, each block is given when it is asked for. */
+static void
+read_histories(const Timeline *timeline, bool sound)
+{
+	static uint8_t content[ROWS * 2 * PAGE];
+	HistoryRead reads[ROWS];
+	Block		lacking[ROWS],
+				given[ROWS + 1];
+	Call		call = call_of(timeline, lacking, 1 + (size_t) rand() % ROWS);
+	bool		asked[ROWS + 1] = {0},
+				is_new = true;
+	uint64_t	descriptor = layer.file.descriptor;
+	size_t		room = (size_t) rand() % (2 * ROWS * PAGE);
+	uint8_t    *out = malloc(room + 1);
+
+	check(pread((int) descriptor, content, sizeof(content), 0) > 0, "cannot read the file");
+	layer.file.descriptor = rand() % 4 ? descriptor : NO_DESCRIPTOR;
 	for (int i = 0; i < ROWS; i++)
-		reads[i] = (ValueRead) {.key_hi = rows.hi[i],.key_lo = rows.lo[i]};
-	timeline_read_values(timeline, reads, ROWS, LSN, out, room, &obstacles);
-	for (int i = 0; i < ROWS; used += reads[i++].length)
+		reads[i] = (HistoryRead) {.key_hi = rows.hi[i],.key_lo = rows.lo[i]};
+	for (call.supply.given = given; is_new;)
+	{
+		timeline_read_histories(timeline, &call, reads, ROWS, LSN, out, room);
+		is_new = false;
+		for (const Block *block = lacking; block < lacking + call.supply.lacking_count; block++)
+		{
+			check(block->slot == layer.file.slot && block->number < (block->kind == INDEX_BLOCK ? 1 : ROWS), "no such block");
+			is_new |= !asked[block->kind == INDEX_BLOCK ? ROWS : block->number];
+			asked[block->kind == INDEX_BLOCK ? ROWS : block->number] = true;
+		}
+		call.supply.given_count = 0;
+		for (uint32_t i = 0; i <= ROWS; i++)
+			if (asked[i])
+				given[call.supply.given_count++] = (Block) {layer.file.slot, i == ROWS, i % ROWS, content + layer.offset[i]};
+	}
+	for (int i = 0; i < ROWS; i++)
 		if (reads[i].status == READ_DONE)
 		{
-			check(reads[i].offset == used && used + reads[i].length <= room, "a value outside of its place");
-			check(!sound || reads[i].length == rows.length[i], "another value");
+			check(reads[i].offset + reads[i].bytes <= reads[i].rows_offset &&
+				  reads[i].rows_offset + reads[i].rows * sizeof(HistoryRow) <= room, "a history outside of its place");
+			check(!sound || reads[i].bytes == (reads[i].rows ? PAGE + 16 : rows.length[i]), "another history");
 		}
-	check(!sound || room < PAGE || reads[0].status == READ_DONE, "a value that fits is left");
+	check(!sound || room < PAGE || reads[0].status == READ_DONE, "a history that fits is left");
+	layer.file.descriptor = descriptor;
 	free(out);
 }
 
@@ -172,9 +201,9 @@ read_stored(const Timeline *timeline, bool sound)
 		uint8_t		page[PAGE];
 		Read		read = {rows.hi[row], rows.lo[row], LSN, page, READ_LEFT};
 		uint32_t	stored = 0;
-		Obstacles	obstacles;
+		Call		call = call_of(timeline, NULL, 0);
 
-		timeline_read(timeline, &read, 1, false, &stored, &obstacles);
+		timeline_read(timeline, &call, &read, 1, false, &stored);
 		check(stored <= PAGE && (!sound || stored == layer.stored[row]), "another stored length");
 	}
 }
@@ -199,6 +228,7 @@ main(int argc, char **argv)
 	srand(argc > 1 ? (unsigned) atol(argv[1]) : 1);
 	unlink(name);
 	make_layer(file);
+	layer.file.slot = (uintptr_t) &slot;
 	for (long i = 0; i < iterations; i++)
 	{
 		size_t		size = make_input(input);
@@ -210,7 +240,7 @@ main(int argc, char **argv)
 
 		write_index(sound ? 0 : 1 + rand() % 200);
 		timeline.number++;
-		read_values(&timeline, sound);
+		read_histories(&timeline, sound);
 		read_stored(&timeline, sound);
 		add_helper(timeline.redo, sink);
 		check(socketpair(AF_UNIX, SOCK_STREAM, 0, ends) == 0, "no sockets");

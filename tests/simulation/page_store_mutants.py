@@ -13,11 +13,11 @@ import numpy as np
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.pageserver.compaction import detach, image_creation
 from neon_services.pageserver.compaction.image_creation import partitions_of, write_images
-from neon_services.pageserver.layers import read_path
 from neon_services.pageserver.layers.layer import Layer
 from neon_services.pageserver.layers.remote_layout import index_key
 from neon_services.pageserver.layers.remote_writes import RemoteWrites
 from neon_services.pageserver.layers.rows import Rows
+from neon_services.pageserver.read import ancestry
 from neon_services.pageserver.remote import takeover
 from neon_services.pageserver.remote.index_part import IndexPart, find_indexes
 from neon_services.pageserver.remote.upload_queue import UploadQueue
@@ -185,7 +185,7 @@ async def images_of_own_keys(timeline: Timeline, start: Any, end: Any, lsn: Lsn)
     found = [layer.scan(start, end, INVALID_LSN, Lsn(lsn + 1)) for layer in timeline.in_memory_layers()]
     found += await timeline.layer_map.view.keys_in_range(start, end, lsn)
     none = np.empty(0, np.uint64)
-    return read_path.unique_keys(*(np.concatenate([none, *(part[half] for part in found)]) for half in (0, 1)))
+    return ancestry.unique_keys(*(np.concatenate([none, *(part[half] for part in found)]) for half in (0, 1)))
 
 
 @_replaces((Layer, "evict"), within=30)
@@ -207,7 +207,7 @@ def loses_the_order(self: Rows) -> Rows:
     return _sorted(self.take(slice(None, None, -1)))
 
 
-@_replaces((read_path, "_receives"), within=2000)
+@_replaces((ancestry, "reaches"), within=2000)
 async def does_not_wait_for_the_ancestor(ancestor: Timeline, branch_lsn: Lsn) -> None:
     """Reads what a branch inherits before it has been received again."""
 

@@ -11,8 +11,8 @@ from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, format_lsn, parse_segment_file_name
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.pageserver.layers import native_records
-from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.values import ValueBatch
+from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.tenants.bootstrap import import_stopped_cluster, run_initdb
 from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline
 from neon_services.protocols import pgclient

@@ -26,11 +26,11 @@ from neon_services.pageserver.layers.block_packing import pack_blocks
 from neon_services.pageserver.layers.image import ImageLayerWriter
 from neon_services.pageserver.layers.layer import Layer, run_to_end
 from neon_services.pageserver.layers.names import LayerName
-from neon_services.pageserver.layers.read_path import keys_in_range
-from neon_services.pageserver.layers.reconstruct import RedoFailed
 from neon_services.pageserver.layers.values import MissingKey, U64Array, split_key
+from neon_services.pageserver.read.ancestry import keys_in_range
+from neon_services.pageserver.read.reconstruct import RedoFailed
+from neon_services.pageserver.read.thread_reads import are_pages
 from neon_services.pageserver.timeline.metrics import STORAGE_OPERATIONS
-from neon_services.pageserver.timeline.thread_reads import are_pages
 from neon_services.pageserver.timeline.timeline import Timeline
 
 log = logging.getLogger(__name__)

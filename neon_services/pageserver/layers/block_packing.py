@@ -8,6 +8,7 @@ import numpy as np
 from neon_services.ground.libraries import bind_native
 from neon_services.pageserver.layers.values import U8Array, U32Array
 
+_BLOCK_DTYPE = np.dtype([("stored", np.uint32), ("raw", np.uint32), ("crc", np.uint32)])
 _library = bind_native(
     neon_pack_blocks=(c_size_t, c_void_p, c_void_p, c_size_t, c_bool, c_void_p),
     neon_checksum_blocks=(None, c_void_p, c_void_p, c_void_p, c_size_t),
@@ -38,7 +39,7 @@ def pack_blocks(data: bytes | memoryview, lengths: np.ndarray, stored: U32Array 
     """
     source = np.frombuffer(data, np.uint8)
     assert lengths.sum() == len(source) and (lengths >= stored).all()
-    table, out = np.zeros((len(lengths), 3), np.uint32), np.empty_like(source)
-    table[:, 0], table[:, 1] = stored, lengths
+    table, out = np.zeros(len(lengths), _BLOCK_DTYPE), np.empty_like(source)
+    table["stored"], table["raw"] = stored, lengths
     used = _library().neon_pack_blocks(source.ctypes.data, table.ctypes.data, len(table), fast, out.ctypes.data)
-    return StoredBlocks(out[:used], table[:, 0], table[:, 1])
+    return StoredBlocks(out[:used], table["stored"], table["raw"])

@@ -7,6 +7,7 @@ from ctypes import c_size_t, c_void_p
 
 import numpy as np
 
+from neon_services.compat.former_paths import former_names
 from neon_services.ground.libraries import bind_native
 
 #: ``struct neon_value`` of blocks.h.
@@ -22,10 +23,7 @@ VALUE_DTYPE = np.dtype(
         ("length", np.uint32),
     ]
 )
-#: ``PagePlace`` of stored_pages.h.
-PLACE_DTYPE = np.dtype(
-    [("offset", np.uint64), ("number", np.uint32), ("stored", np.uint32), ("crc", np.uint32), ("pad", np.uint32)]
-)
+__getattr__ = former_names("PLACE_DTYPE")
 
 _library = bind_native(neon_copy_values=(c_size_t, c_void_p, c_size_t))
 

@@ -8,6 +8,7 @@ import numpy as np
 from neon_services.ground.libraries import bind_native
 from neon_services.pageserver.layers.values import IndexArray, U8Array, U32Array, U64Array
 
+_BUFFER_DTYPE = np.dtype([("address", np.uint64), ("size", np.uint64)])
 _library = bind_native(neon_gather_from=(c_bool, c_void_p, c_size_t, c_void_p, c_void_p, c_void_p, c_size_t, c_void_p))
 
 
@@ -16,7 +17,7 @@ class Buffers:
 
     def __init__(self, buffers: Sequence[U8Array]) -> None:
         self._buffers = tuple(buffers)  # keeps the addresses valid
-        self._places = np.array([(item.ctypes.data, len(item)) for item in buffers], np.uint64)
+        self._places = np.array([(item.ctypes.data, len(item)) for item in buffers], _BUFFER_DTYPE)
 
     def gather(self, buffer: np.ndarray, offset: U64Array, length: U32Array) -> U8Array:
         """As the function ``gather``."""

@@ -10,6 +10,8 @@ as it is while it is short.
 
 import numpy as np
 
+from neon_services.compat.former_paths import former_methods
+from neon_services.ground.errors import invariant
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.hits import Hits
 from neon_services.pageserver.layers.memory_index import ROW_BYTES, MemoryIndex
@@ -60,6 +62,7 @@ class _Columns:
             setattr(self, name, new)
 
 
+@former_methods("may_have")
 class InMemoryLayer:
     """Values of one LSN range that are not in a file yet."""
 
@@ -94,11 +97,11 @@ class InMemoryLayer:
 
     def append(self, batch: ValueBatch) -> None:
         """Add rows. The batch's arrays and mutable data are copied: the producer may reuse its buffers."""
-        assert self.end_lsn is None, "a frozen layer takes no more rows"
+        invariant(self.end_lsn is None, "a frozen layer takes no more rows")
         rows = len(batch)
         if rows == 0:
             return
-        assert int(batch.lsn.min()) >= self.start_lsn, "a value below the start of the open layer"
+        invariant(int(batch.lsn.min()) >= self.start_lsn, "a value below the start of the open layer")
         columns = self._columns
         columns.reserve(rows)
         new = slice(columns.n, columns.n + rows)
@@ -187,19 +190,6 @@ class InMemoryLayer:
             order = np.lexsort((row, lsn, owner))
             owner, row, lsn = owner[order], row[order], lsn[order]
         return Hits(owner, lsn, columns.kind[row], columns.position[row], columns.length[row])
-
-    def may_have(self, key_hi: int, key_lo: int, count: int) -> bool:
-        """False only when there is no row of any of these neighbouring keys."""
-        columns = self._columns
-        if not columns.n:
-            return False
-        wanted = key_hash(np.array([key_hi], np.uint64), np.arange(key_lo, key_lo + count, dtype=np.uint64))
-        if columns.n - self._indexed > _TAIL_ROWS_MAX or (count > 1 and columns.n > self._indexed):
-            self._index_tail()
-        for run_hash, _ in self._runs:
-            if (run_hash.take(run_hash.searchsorted(wanted), mode="clip") == wanted).any():
-                return True
-        return columns.n > self._indexed and bool((self._tail_hashes() == wanted).any())
 
     def scan(self, start: tuple[int, int], end: tuple[int, int], floor: Lsn, ceiling: Lsn) -> tuple[U64Array, U64Array]:
         """The distinct keys (unordered halves) with ``start <= key < end`` that have rows with ``floor <= lsn < ceiling``."""

@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from neon_services.compat.former_paths import former_methods
 from neon_services.ground.disk import REAL_DISK, Disk
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import Lsn
@@ -39,7 +40,7 @@ from neon_services.pageserver.layers.remote_reader import RemoteLayerFile
 from neon_services.pageserver.layers.remote_writes import RemoteWrites
 from neon_services.pageserver.layers.shared_file import SharedFile
 from neon_services.pageserver.layers.thread_resources import ThreadResources
-from neon_services.pageserver.layers.values import U32Array, U64Array
+from neon_services.pageserver.layers.values import U64Array
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +91,7 @@ class LayerEnvironment:
     remote_reads: int = 0  #: that remote storage has answered
     request_bytes: int = 1 << 20  #: what remote storage delivers in the time that a request takes
     short_of_disk: bool = False  #: layers are downloaded only where that cannot be avoided
-    thread_resources: ThreadResources | None = None  #: without them, and a real disk, Python reads every page
+    thread_resources: ThreadResources | None = None  #: None in the simulation, whose timelines read with read/oracle.py
     precedence: Precedence = field(default_factory=Precedence)
     retired: "weakref.WeakSet[Layer]" = field(default_factory=weakref.WeakSet)  #: deleted when their last reference goes
 
@@ -100,6 +101,7 @@ def _call_on(loop: asyncio.AbstractEventLoop, call: Callable[..., None], *argume
         loop.call_soon_threadsafe(call, *arguments)  # the last reference may go in any thread
 
 
+@former_methods("copy", "file_now")
 class Layer:
     """One delta or image layer of a timeline."""
 
@@ -147,17 +149,13 @@ class Layer:
         self._opening.add_done_callback(self._opened)
         return self._opening
 
-    def file_now(self) -> LayerFile | None:
-        """The file if it is open."""
-        self.access_time = time.time()
-        return self._file
-
     def _opened(self, task: asyncio.Task[LayerFile]) -> None:
         self._opening = None
         if task.cancelled():
             return
         if task.exception() is None:
             self._file = task.result()
+            self.shared.close()  # threads had the object in the bucket, and are to take the local copy
         elif self._file is not None:  # nobody waits: reads go on in remote storage
             log.warning("%s", task.exception())
 
@@ -319,10 +317,15 @@ class Layer:
         self.shared.close()
 
     async def open_for_threads(self) -> bool:
-        """Let threads read the local copy; False when there is none. Raises CorruptionError, OSError."""
-        file = await self.file() if self.resident else None
-        if file is not None and self.resident and not file.far and not self.shared.is_open:
-            self.shared.open(file)
+        """Let threads read the layer; False when it was closed again meanwhile. Raises as ``file``, or OSError."""
+        file, resources = await self.file(), self._environment.thread_resources
+        if file is self._file and not self.shared.has_descriptor:
+            with_descriptor = not file.far and (resources is None or resources.admit(self.shared))
+            try:
+                if with_descriptor or not self.shared.is_open:
+                    self.shared.open(file, with_descriptor=with_descriptor)
+            except CorruptionError as error:
+                self._give_up_local_copy(error)
         return self.shared.is_open
 
     def note_thread_reads(self) -> None:
@@ -341,6 +344,10 @@ class Layer:
         weakref.finalize(self, _call_on, asyncio.get_running_loop(), call, self.remote_key, self.path).atexit = False
 
     # -- reading
+
+    async def stored_blocks(self, kind: int, numbers: list[int]) -> list[bytes | memoryview]:
+        """Blocks as they are stored, checked, from the local copy or the bucket; ``numbers`` ascend."""
+        return await self._attempt(lambda file: file.stored_blocks(kind, numbers, self._environment.threads))
 
     async def find(self, key_hi: U64Array, key_lo: U64Array, floor: U64Array, ceiling: U64Array) -> Hits:
         """Rows of the keys with ``floor <= lsn < ceiling`` (per key), oldest first within a key."""
@@ -365,10 +372,6 @@ class Layer:
     async def fetch(self, position: U64Array, length: np.ndarray) -> list[bytes]:
         """The bytes of rows that ``find`` named."""
         return await self._attempt(lambda file: file.fetch(position, length, self._environment.threads))
-
-    async def copy(self, position: U64Array, length: U32Array, out: U64Array) -> None:
-        """Write the bytes of rows that ``find`` named to these addresses, which must stay valid."""
-        await self._attempt(lambda file: file.copy(position, length, out, self._environment.threads))
 
 
 @contextlib.asynccontextmanager

@@ -9,16 +9,16 @@ boundaries; within one interval all keys have the same candidates, which are wor
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 
 import numpy as np
 
+from neon_services.compat.former_paths import former_methods
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
-from neon_services.pageserver.layers.read_path import Search
 from neon_services.pageserver.layers.values import IndexArray, U64Array, in_key_order, split_key
 
 
@@ -49,6 +49,7 @@ class _Interval:
         return delta, max(delta.name.lsn_start, above_image)
 
 
+@former_methods("collect", "next_layer")
 class LayerView:
     """An unchanging set of layers."""
 
@@ -75,15 +76,9 @@ class LayerView:
         """The edges that cut the key space, as ``in_key_order`` gives them; and the first and the last edge of each layer."""
         return self._edge_keys, self._first, self._last
 
-    def next_layer(self, first: int, last: int, ceiling: Lsn) -> tuple[Layer, Lsn] | None:
-        """The layer to read below an LSN for the keys from ``first`` to ``last``, and the lowest LSN to take from it.
-
-        None when there is none, or not one for all of them.
-        """
-        number = bisect_right(self._edges, first)
-        if first != last and bisect_right(self._edges, last) != number:
-            return None
-        return self._interval(number).choose(ceiling)
+    def choose(self, interval: int, ceiling: Lsn) -> tuple[Layer, Lsn] | None:
+        """The layer to read below an LSN in the interval above so many edges, and the lowest LSN to take from it."""
+        return self._interval(interval).choose(ceiling)
 
     def unreachable(self, cutoff_lsn: Lsn, kept_lsns: Iterable[Lsn]) -> list[Layer]:
         """Layers that no read at or above the cutoff, or at one of the other LSNs, looks into.
@@ -108,40 +103,6 @@ class LayerView:
             for name, layer in sorted(self.layers.items())
             if name not in needed and not (name.is_l0 and oldest is not None and name.lsn_start > oldest)
         ]
-
-    def _by_interval(self, search: Search, keys: IndexArray) -> Iterator[tuple[int, Lsn, IndexArray]]:
-        """Keys with the same interval and ceiling, and so with the same next layer."""
-        key_hi, key_lo, ceiling = search.key_hi[keys], search.key_lo[keys], search.ceiling[keys]
-        number = self._edge_keys.searchsorted(in_key_order(key_hi, key_lo), "right")
-        order = np.lexsort((ceiling, number))
-        number, ceiling = number[order], ceiling[order]
-        begin = np.flatnonzero((number[1:] != number[:-1]) | (ceiling[1:] != ceiling[:-1])) + 1
-        for members, at in zip(np.split(keys[order], begin), [0, *begin.tolist()], strict=True):
-            yield int(number[at]), Lsn(int(ceiling[at])), members
-
-    async def collect(self, search: Search) -> None:
-        """Look for the search's open keys, newest layer first; what stays open was not found down to the oldest layer."""
-        keys, exhausted = search.open, [search.open[:0]]
-        while len(keys):
-            reads: dict[LayerName, tuple[Layer, list[IndexArray], list[U64Array]]] = {}
-            for number, ceiling, members in self._by_interval(search, keys):
-                chosen = self._interval(number).choose(ceiling)
-                if chosen is None:
-                    exhausted.append(members)
-                    continue
-                layer, floor = chosen
-                _, asked, floors = reads.setdefault(layer.name, (layer, [], []))
-                asked.append(members)
-                floors.append(np.full(len(members), floor, np.uint64))
-            open_keys = [keys[:0]]
-            for layer, asked, floors in reads.values():
-                numbers, floor_column = np.concatenate(asked), np.concatenate(floors)
-                hits = await layer.find(search.key_hi[numbers], search.key_lo[numbers], floor_column, search.ceiling[numbers])
-                left = search.visit(layer, numbers, floor_column, hits)
-                if not layer.name.is_image:  # what an image of the range does not have does not exist
-                    open_keys.append(left)
-            keys = np.concatenate(open_keys)
-        search.open = np.concatenate(exhausted)
 
     async def keys_in_range(self, start: tuple[int, int], end: tuple[int, int], lsn: Lsn) -> list[tuple[U64Array, U64Array]]:
         """A superset of the keys in ``[start, end)`` that exist at an LSN, as far as these layers know; with repetitions."""

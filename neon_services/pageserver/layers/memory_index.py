@@ -7,11 +7,17 @@ from ctypes import c_uint64, c_void_p
 
 import numpy as np
 
+from neon_services.ground.errors import invariant
 from neon_services.ground.libraries import bind_native
 from neon_services.ground.lsn import Lsn
+from neon_services.pageserver.layers.published import fields
 from neon_services.pageserver.layers.values import U8Array
 
 ROW_BYTES = 24  #: of memory, when about every second row has a new key
+
+
+class _Columns(ctypes.Structure):
+    _fields_ = fields("key_hi key_lo lsn kind position length segments")
 
 
 _library = bind_native(
@@ -36,6 +42,7 @@ class MemoryIndex:
         """Index the rows up to this number. ``columns`` are in the order of ``MemoryColumns``."""
         if len(segments) != len(self._segments):
             self._segments = np.array([segment.ctypes.data for segment in segments], np.uint64)
+        invariant(all(len(column) >= rows for column in columns), "the columns have all rows that threads may read")
         arrays = (*columns, self._segments)
-        _library().memory_index_extend(self.address, (ctypes.c_uint64 * len(arrays))(*(x.ctypes.data for x in arrays)), rows)
+        _library().memory_index_extend(self.address, ctypes.byref(_Columns(*(x.ctypes.data for x in arrays))), rows)
         self._arrays = arrays

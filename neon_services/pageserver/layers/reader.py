@@ -10,21 +10,21 @@ files read last are kept in a cache that all share, and a read holds on to its o
 import asyncio
 import itertools
 import os
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor
-from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 import zstandard
 from crc32c import crc32c
 
+from neon_services.compat.former_paths import former_methods, former_names
 from neon_services.ground.disk import REAL_DISK, Disk
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.block_packing import StoredBlocks
-from neon_services.pageserver.layers.block_values import PLACE_DTYPE, VALUE_DTYPE, copy_values
+from neon_services.pageserver.layers.block_values import VALUE_DTYPE, copy_values
 from neon_services.pageserver.layers.format import (
     COLUMNS,
     FOOTER_SIZE,
@@ -51,32 +51,16 @@ from neon_services.pageserver.layers.values import (
     without_repeats,
 )
 
-_DATA, _INDEX = 0, 1
+_DATA, _INDEX = 0, 1  # as BlockKind in layer_file.h
+_STORED_INDEX = 2  # in the cache
 _NEWEST_BLOCKS = 4  # of a key's index blocks are looked through before the others
 _SCANNED_BLOCKS = 8  # then other tenants get the event loop: the index of a large delta is slow to decompress
 _SCANNED_FAR_BLOCKS = 128  # each step waits for the bucket
 _READ_BYTES_MAX = 1 << 20  # neighbouring blocks are read together up to this
-_LOW_HALF = 0xFFFF_FFFF_FFFF_FFFF
-_LOW_32 = 0xFFFF_FFFF
 _file_numbers = itertools.count()
 
 IndexBlock = dict[str, np.ndarray]
-
-
-@dataclass(slots=True)
-class RowRange:
-    """Neighbouring rows of an index block."""
-
-    block: IndexBlock
-    begin: int
-    end: int
-
-    def __len__(self) -> int:
-        return self.end - self.begin
-
-    def column(self, name: str) -> np.ndarray:
-        """One column of these rows."""
-        return self.block[name][self.begin : self.end]
+__getattr__ = former_names("RowRange")
 
 
 class OpenFile:
@@ -95,6 +79,7 @@ class OpenFile:
             self._disk.close(self.number)
 
 
+@former_methods("copy", "copy_now", "places_now", "rows_now", "value_now")
 class LayerFile:
     """A layer file whose directory is in memory."""
 
@@ -228,85 +213,6 @@ class LayerFile:
             for number, offset, size in zip(block.tolist(), offsets, length.tolist(), strict=True)
         ]
 
-    async def copy(self, position: U64Array, length: U32Array, out: U64Array, threads: Executor) -> None:
-        """Write the bytes of rows that ``find`` named to these addresses: for values that fill most of their blocks."""
-        order = np.argsort(position)
-        position, length, out = position[order], length[order], out[order]
-        block, offset = (position >> np.uint64(32)).astype(np.int64), position & np.uint64(0xFFFF_FFFF)
-        for group, start, size in self._runs(_DATA, np.unique(block).tolist()):
-            content = await self._read(start, size, threads)
-            these = slice(*np.searchsorted(block, (group[0], group[-1] + 1)).tolist())
-            damaged = self._copy(content, start, block[these], offset[these], length[these], out[these])
-            if damaged is not None:
-                raise corrupt(str(self.path), f"data block {damaged} fails its checksum")
-
-    def _copy(
-        self, content: bytearray, start: int, block: np.ndarray, offset: np.ndarray, length: np.ndarray, out: U64Array
-    ) -> int | None:
-        """Copy values out of blocks that have been read from ``start`` on; the number of a damaged one, or None."""
-        values = np.empty(len(block), VALUE_DTYPE)
-        places, values["stored"], values["raw"], values["crc"] = (column[block] for column in self._places(_DATA))
-        values["block"] = places - np.uint64(start) + np.uint64(np.frombuffer(content, np.uint8).ctypes.data)
-        values["number"], values["offset"], values["length"], values["out"] = block, offset, length, out
-        return copy_values(values)
-
-    # -- neighbouring keys, without waiting; for programs written against 0.2.0, as is fast_read.py
-
-    def rows_now(self, first: int, last: int) -> RowRange | None:
-        """All rows of the keys from ``first`` to ``last``, which differ in the low half; None when they must be waited for."""
-        holders = range(bisect_left(self._directory.last_key, first), bisect_right(self._directory.first_key, last))
-        if not holders:
-            return RowRange({}, 0, 0)
-        block = self._cache.get((self.number, _INDEX, holders[0]))
-        if block is None or len(holders) > 1:
-            return None
-        hi, lo, key_hi = block["key_hi"], block["key_lo"], np.uint64(first >> 64)
-        begin, end = 0, len(hi)
-        if hi[0] != key_hi or hi[-1] != key_hi:
-            begin, end = int(hi.searchsorted(key_hi, "left")), int(hi.searchsorted(key_hi, "right"))
-        part = lo[begin:end]
-        at = int(part.searchsorted(np.uint64(first & _LOW_HALF), "left"))
-        return RowRange(block, begin + at, begin + int(part.searchsorted(np.uint64(last & _LOW_HALF), "right")))
-
-    def value_now(self, rows: RowRange) -> bytes | None:
-        """The bytes of a single row; None when they must be waited for. Raises CorruptionError."""
-        number, offset, length = (int(rows.block[name][rows.begin]) for name in ("block", "offset", "length"))
-        start = int(self._directory.data_offset[number])
-        content = self._read_now(start, int(self._directory.data_stored[number]))
-        if content is None:
-            return None
-        (data,) = self._unpack(_DATA, [number], start, content)
-        return data if len(data) == length else data[offset : offset + length]
-
-    def copy_now(self, rows: RowRange, out: U8Array) -> bool:
-        """Copy the bytes of rows to the rows of ``out``; False when that would take waiting, or not all of it is good."""
-        block, length = rows.column("block"), rows.column("length")
-        first, last = int(block[0]), int(block[-1])
-        start = int(self._directory.data_offset[first])
-        size = int(self._directory.data_offset[last]) + int(self._directory.data_stored[last]) - start
-        if not 0 < size <= 2 * out.size or (length != out.shape[1]).any():
-            return False
-        content = self._read_now(start, size)
-        if content is None:
-            return False
-        address = np.arange(len(out), dtype=np.uint64) * np.uint64(out.strides[0]) + np.uint64(out.ctypes.data)
-        return self._copy(content, start, block, rows.column("offset"), length, address) is None
-
-    def places_now(self, position: U64Array, length: int) -> tuple[OpenFile, np.ndarray] | None:
-        """The open file, and where in it the values are that ``find`` named; None when it is not open, or not a file here.
-
-        Of PLACE_DTYPE; ``stored`` is 0 for a value that is not a block of its own, of this length.
-        """
-        file: OpenFile | None = self._descriptors.get(self.number)
-        if self.far or file is None or self._disk is not REAL_DISK:
-            return None
-        block = (position >> np.uint64(32)).astype(np.int64)
-        places = np.zeros(len(block), PLACE_DTYPE)
-        places["offset"], stored, raw, places["crc"] = (column[block] for column in self._places(_DATA))
-        places["number"] = block
-        places["stored"] = np.where((raw == length) & (position & np.uint64(_LOW_32) == 0), stored, 0)
-        return file, places
-
     async def verify(self, threads: Executor) -> None:
         """Read every block. Raises CorruptionError naming the first bad one."""
         for number in range(len(self._directory.index_offset)):
@@ -364,7 +270,7 @@ class LayerFile:
         answer: list[bytes] = []
         file = OpenFile(self.path, self._disk)
         for group, start, size in self._runs(kind, numbers):
-            answer += self._unpack(kind, group, start, self._disk.pread(file.number, size, start))
+            answer += self._unpack(kind, group, self._checked(kind, group, start, self._disk.pread(file.number, size, start)))
         return answer
 
     # -- blocks
@@ -408,12 +314,20 @@ class LayerFile:
 
     async def _load(self, kind: int, numbers: list[int], threads: Executor) -> list[bytes]:
         """Read, check and decompress blocks; ``numbers`` ascend."""
-        runs = list(self._runs(kind, numbers))
+        return self._unpack(kind, numbers, await self.stored_blocks(kind, numbers, threads))
+
+    async def stored_blocks(self, kind: int, numbers: list[int], threads: Executor) -> list[bytes | memoryview]:
+        """Blocks as they are stored, checked; ``numbers`` ascend."""
+        keep = self.far and kind == _INDEX  # a scan of keys and the read of their values need the same ones
+        found = {number: self._cache.get((self.number, _STORED_INDEX, number)) if keep else None for number in numbers}
+        runs = list(self._runs(kind, [number for number in numbers if found[number] is None]))
         contents = await self._read_all([(start, size) for _, start, size in runs], threads)
-        answer: list[bytes] = []
         for (group, start, _), content in zip(runs, contents, strict=True):
-            answer += self._unpack(kind, group, start, content)
-        return answer
+            for number, block in zip(group, self._checked(kind, group, start, content), strict=True):
+                found[number] = block
+                if keep:
+                    self._cache.put((self.number, _STORED_INDEX, number), bytes(block), len(block))
+        return [block for block in found.values() if block is not None]
 
     async def _read_all(self, places: list[tuple[int, int]], threads: Executor) -> list[bytes | bytearray]:
         """The bytes at these places, each a start and a length."""
@@ -434,20 +348,23 @@ class LayerFile:
             start = int(offset[group[0]])
             yield group, start, int(offset[group[-1]]) + int(stored[group[-1]]) - start
 
-    def _unpack(self, kind: int, group: list[int], start: int, content: bytes | bytearray) -> list[bytes]:
-        """Check and decompress blocks that have been read from ``start`` on."""
-        offset, stored, raw, crc = self._places(kind)
+    def _checked(self, kind: int, group: list[int], start: int, content: bytes | bytearray) -> list[memoryview]:
+        """Cut what has been read from ``start`` on into these blocks, and check them."""
+        offset, stored, _, crc = (column[group].tolist() for column in self._places(kind))
         data = memoryview(content)
-        answer: list[bytes] = []
-        for number in group:
-            at = int(offset[number]) - start
-            piece = data[at : at + int(stored[number])]
-            if crc32c(piece, number) != crc[number]:
+        blocks = [data[at - start : at - start + size] for at, size in zip(offset, stored, strict=True)]
+        for number, block, at, expected in zip(group, blocks, offset, crc, strict=True):
+            if crc32c(block, number) != expected:
                 what = "data" if kind == _DATA else "index"
-                raise corrupt(str(self.path), f"{what} block {number} at byte {int(offset[number])} fails its checksum")
-            plain = kind == _DATA and len(piece) == raw[number]
-            answer.append(bytes(piece) if plain else self._decompressor.decompress(piece, max_output_size=int(raw[number])))
-        return answer
+                raise corrupt(str(self.path), f"{what} block {number} at byte {at} fails its checksum")
+        return blocks
+
+    def _unpack(self, kind: int, numbers: list[int], blocks: Sequence[bytes | memoryview]) -> list[bytes]:
+        """Decompress blocks that have been checked."""
+        return [
+            bytes(block) if kind == _DATA and len(block) == raw else self._decompressor.decompress(block, max_output_size=raw)
+            for block, raw in zip(blocks, self._places(kind)[2][numbers].tolist(), strict=True)
+        ]
 
     def _read_now(self, start: int, size: int) -> bytearray | None:
         """What is in the page cache."""

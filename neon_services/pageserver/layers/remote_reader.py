@@ -1,10 +1,9 @@
 """Reading a layer in remote storage without fetching all of it: the directory once, then the blocks that are asked for.
 
-Every block is checked as on disk, and kept in the cache. Neighbouring blocks come with one request, others at the same time.
+Every block is checked as on disk. Neighbouring blocks come with one request, others at the same time.
 """
 
 import asyncio
-import ctypes
 from concurrent.futures import Executor
 from pathlib import Path
 
@@ -15,7 +14,6 @@ from neon_services.pageserver.layers.format import FOOTER_SIZE, HEADER_SIZE, Dir
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.reader import LayerFile
-from neon_services.pageserver.layers.values import U32Array, U64Array
 
 _TAIL_MIN = 64 * 1024
 _TAIL_SHARE = 512  # the directory of a large layer is rarely longer than this part of it
@@ -47,11 +45,6 @@ class RemoteLayerFile(LayerFile):
         start, end = footer.directory_offset, footer.directory_offset + footer.directory_stored
         stored = tail[start - tail_start : end - tail_start] if start >= tail_start else await remote.get(key, start, end)
         return cls(remote, key, name, Directory.unpack(stored, footer, key), footer.rows, cache)
-
-    async def copy(self, position: U64Array, length: U32Array, out: U64Array, threads: Executor) -> None:
-        """As from a local file, but by way of the cache."""
-        for address, value in zip(out.tolist(), await self.fetch(position, length, threads), strict=True):
-            ctypes.memmove(address, value, len(value))
 
     async def _read_all(self, places: list[tuple[int, int]], threads: Executor) -> list[bytes | bytearray]:
         answers = await asyncio.gather(*(self._remote.get(self._key, start, start + size) for start, size in places))

@@ -70,7 +70,7 @@ class ThreadResources:
         """Whether threads may have one more file open; if so, this one counts from now on."""
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _DESCRIPTORS_SHARE
         if len(self._files) >= most:
-            self._files = weakref.WeakSet(other for other in self._files if other.is_open)
+            self._files = weakref.WeakSet(other for other in self._files if other.has_descriptor)
         if len(self._files) < most:
             self._files.add(file)
         return file in self._files

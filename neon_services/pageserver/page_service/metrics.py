@@ -4,7 +4,8 @@ from collections.abc import Mapping
 
 from prometheus_client import Counter, Histogram
 
-from neon_services.pageserver.timeline.thread_stream import ThreadStream
+from neon_services.compat.former_paths import former_names
+from neon_services.pageserver.read.thread_stream import ThreadStream
 from neon_services.protocols import pagestream
 
 SECONDS_BOUNDS = (0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1, 3, 10, 30)
@@ -22,9 +23,7 @@ QUERY_TYPES = {
     pagestream.DB_SIZE: _REQUESTS.labels("get_db_size"),
     pagestream.GET_SLRU_SEGMENT: _REQUESTS.labels("get_slru_segment"),
 }
-PYTHON_PAGES = Counter(
-    "pageserver_slow_path_pages", "Requested pages that threads left to the event loop, such as those of layers in the bucket"
-)
+__getattr__ = former_names("PYTHON_PAGES")
 
 
 def _observe_many(histogram: Histogram, counts: Mapping[float, int], total: float) -> None:

@@ -10,16 +10,15 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from neon_services.compat.former_paths import former_methods
 from neon_services.ground.errors import Cancelled, NeonError
 from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.pageserver import keys
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag
-from neon_services.pageserver.layers.values import U8Array, U64Array
-from neon_services.pageserver.page_service.metrics import PYTHON_PAGES
+from neon_services.pageserver.layers.values import U8Array
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.relations import UNKNOWN
 from neon_services.pageserver.timeline.retention import GarbageCollected
-from neon_services.pageserver.timeline.stored_pages import PagesAtLsn
 from neon_services.pageserver.timeline.timeline import LsnTimeout, MissingKey, Timeline
 from neon_services.protocols import pagestream
 from neon_services.protocols.page_keys import TABLESPACE_MAX
@@ -29,7 +28,6 @@ from neon_services.protocols.pgwire import copy_data
 log = logging.getLogger(__name__)
 
 _ALIKE = struct.Struct("!QQIIIB")  # of a GetPage request: all but its identity and the block
-_ALIKE_AND_BLOCK = struct.Struct("!QQIIIBI")
 
 
 class BadRequest(NeonError):
@@ -40,6 +38,7 @@ class NotFound(NeonError):
     """What was asked for is not there at this LSN."""
 
 
+@former_methods("page_now", "stored_pages")
 class PageRequests:
     """Answers the requests of one connection about one timeline."""
 
@@ -74,27 +73,6 @@ class PageRequests:
         elif isinstance(error, LsnTimeout):
             prefix = "LSN timeout: "
         return pagestream.error_response(request, f"{prefix}{error}", self._version)
-
-    # -- for programs written against release 0.2.0
-
-    def page_now(self, request: bytes) -> bytes | None:
-        """What ``get_pages`` answers to one request, if that needs no waiting and is a page."""
-        wanted, since, *relation, block = _ALIKE_AND_BLOCK.unpack_from(request, len(request) - _ALIKE_AND_BLOCK.size)
-        tag, tip = RelTag(*relation), self._timeline.last_record_lsn
-        if not 0 < wanted >= since <= tip:
-            return None
-        lsn = min(tip, Lsn(wanted))
-        size = self._relations.cached_size(tag, lsn)
-        if size is None or not block < size or tag.rel == 0:
-            return None
-        page = self._timeline.page_now(*keys.relation_block(tag, block), lsn)
-        return None if page is None else pagestream.page_response(request, page, self._version)
-
-    def stored_pages(self, request: bytes) -> PagesAtLsn | None:
-        """What a thread can go on with after this request."""
-        wanted, _, *relation, block = _ALIKE_AND_BLOCK.unpack_from(request, len(request) - _ALIKE_AND_BLOCK.size)
-        pages = self._timeline.stored_pages.at(Lsn(wanted))
-        return pages if 0 < wanted <= self._timeline.last_record_lsn and pages.asked_for(RelTag(*relation), block) else None
 
     # -- pages
 
@@ -153,7 +131,7 @@ class PageRequests:
         room = pages if everything else np.empty((len(numbers), PAGE_SIZE), np.uint8)
         key_hi, key_lo = keys.block_keys(some["spc"], some["db"], some["rel"], some["fork"], some["block"])
         try:
-            errors = await self._read_by_either_route(key_hi, key_lo, lsn, room)
+            errors = await self._timeline.read_pages(key_hi, key_lo, lsn, room)
         except Cancelled:
             raise
         except NeonError as error:
@@ -162,18 +140,6 @@ class PageRequests:
         if not everything:
             pages[numbers] = room
         return {numbers[number]: error for number, error in errors.items()}
-
-    async def _read_by_either_route(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn, pages: U8Array) -> dict[int, NeonError]:
-        timeline, left = self._timeline, np.arange(len(pages))
-        if timeline.thread_reads is not None:
-            left = await timeline.thread_reads.read_pages(key_hi, key_lo, lsn, pages)
-        if not len(left):
-            return {}
-        PYTHON_PAGES.inc(len(left))
-        room = np.empty((len(left), PAGE_SIZE), np.uint8)
-        errors = await timeline.read_pages(key_hi[left], key_lo[left], lsn, room)
-        pages[left] = room
-        return {int(left[number]): error for number, error in errors.items()}
 
     # -- everything else
 

@@ -26,7 +26,7 @@ from neon_services.pageserver.page_service.basebackup import BasebackupOptions, 
 from neon_services.pageserver.page_service.metrics import BATCH_SIZE, QUERY_TYPES, REQUEST_SECONDS, SECONDS_BOUNDS, count_thread
 from neon_services.pageserver.page_service.requests import PageRequests
 from neon_services.pageserver.page_service.threads import PageThreads
-from neon_services.pageserver.timeline.thread_stream import INPUT_BYTES, ThreadStream
+from neon_services.pageserver.read.thread_stream import INPUT_BYTES, ThreadStream
 from neon_services.pageserver.timeline.timeline import DEFAULT_WAIT_LSN_TIMEOUT_S, Timeline
 from neon_services.protocols import pagestream, pg_access
 from neon_services.protocols.packed_statistics import PACKED_STATISTICS

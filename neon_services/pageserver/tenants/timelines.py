@@ -14,9 +14,9 @@ from neon_services.ground.lsn import Lsn
 from neon_services.ground.remote_storage import RemoteStorage
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.owner import LayerOwner
-from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.location_config import LocationConf, TenantConf
+from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.remote.index_part import IndexPart
 from neon_services.pageserver.timeline.timeline import Timeline, TimelineResources
 

@@ -22,23 +22,25 @@ from typing import Any, Protocol, TypeVar
 
 import numpy as np
 
-from neon_services.ground.errors import Cancelled, NeonError
+from neon_services.compat.former_paths import former_methods
+from neon_services.ground.errors import Cancelled, NeonError, invariant
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, Lsn
-from neon_services.pageserver.layers import fast_read
-from neon_services.pageserver.layers.eras import Era, reconstruct_across
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment
 from neon_services.pageserver.layers.layer_map import LayerMap
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
-from neon_services.pageserver.layers.page_copies import copy_images
-from neon_services.pageserver.layers.read_path import keys_in_range, search_timeline
-from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.values import MissingKey, U8Array, U64Array, ValueBatch
 from neon_services.pageserver.location_config import TenantConf
+from neon_services.pageserver.read.ancestry import keys_in_range
+from neon_services.pageserver.read.eras import Era, reconstruct_across
+from neon_services.pageserver.read.oracle import search_timeline
+from neon_services.pageserver.read.published_view import PublishedView
+from neon_services.pageserver.read.reconstruct import History, Reconstructor
+from neon_services.pageserver.read.thread_reads import ThreadReads
 from neon_services.pageserver.remote.index_part import IndexPart, layer_metadata, listed_layers, naive_now
 from neon_services.pageserver.remote.upload_queue import UploadTimeout
 from neon_services.pageserver.timeline.flush import Flusher
@@ -47,8 +49,6 @@ from neon_services.pageserver.timeline.open_layer import OpenLayer
 from neon_services.pageserver.timeline.page_images import make_images
 from neon_services.pageserver.timeline.relations import Relations
 from neon_services.pageserver.timeline.retention import Retention
-from neon_services.pageserver.timeline.stored_pages import StoredPages
-from neon_services.pageserver.timeline.thread_reads import ThreadReads
 from neon_services.pageserver.timeline.uploads import TimelineUploads
 from neon_services.pageserver.timeline.wal_arrivals import WalArrivals
 
@@ -83,6 +83,7 @@ class TimelineResources:
     needs_validation: bool = False  #: a control plane may have given the tenant to another node
 
 
+@former_methods("page_now", "pages_now", "stored_pages")
 class Timeline:
     """One timeline of one tenant shard on this node."""
 
@@ -114,12 +115,10 @@ class Timeline:
         )
         self.tidied_lsns: tuple[Lsn, ...] = ()  #: what was forgotten, received and flushed when housekeeping last read pages
         self.relations = Relations(self)
-        self.stored_pages = StoredPages(self)
         self.wal_source: WalSource | None = None
         #: Called when somebody begins to wait for WAL while there is no source.
         self.on_wal_wanted: Callable[[], None] = lambda: None
         self._reconstructor: Reconstructor = resources.reconstructor
-        self._reconstruct = partial(reconstruct_across, self.eras, self._reconstructor)
         self._index = index
         self._last_record = LsnWaiters(index.disk_consistent_lsn, self._lsn_is_awaited)
         #: All WAL up to here was taken in; last_record_lsn may be lower, in front of an incomplete record.
@@ -175,7 +174,6 @@ class Timeline:
     async def shutdown(self, *, flush: bool, upload_timeout_s: float = 5.0) -> None:
         """Stop. With ``flush`` everything is first written to layer files and, if there is time, uploaded."""
         self.state = "Stopping"
-        self.stored_pages.close()
         if self.thread_reads is not None:
             self.thread_reads.stop()
         if self._rewrite is not None:
@@ -248,7 +246,7 @@ class Timeline:
         if self.state == "Stopping":
             raise self._stopped()
         if len(batch):
-            assert int(batch.lsn.max()) <= last_record_lsn, "a value above the batch's last record"
+            invariant(int(batch.lsn.max()) <= last_record_lsn, "a value above the batch's last record")
             if (
                 self._open.layer is not None
                 and int(batch.lsn.min()) > self.last_record_lsn  # a layer never ends inside one LSN
@@ -380,49 +378,33 @@ class Timeline:
 
     async def values_at(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> list[Any]:
         """The same for those who write and rewrite layers: whatever is kept, and while the timeline stops, too."""
-        if self.thread_reads is None:
-            return await self._values_in_python(key_hi, key_lo, lsn)
-        values: list[Any] = await self.thread_reads.values(key_hi, key_lo, lsn)
-        left = [number for number, value in enumerate(values) if value is None]
-        if left:
-            for number, value in zip(left, await self._values_in_python(key_hi[left], key_lo[left], lsn), strict=True):
-                values[number] = value
-        return values
-
-    async def _values_in_python(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> list[Any]:
+        if self.thread_reads is not None:
+            return await self.thread_reads.values(key_hi, key_lo, lsn)
         search = await search_timeline(self, key_hi, key_lo, lsn)
-        return await self._reconstruct(key_hi.tolist(), key_lo.tolist(), await search.histories(), lsn)
+        return await self.reconstruct(key_hi.tolist(), key_lo.tolist(), await search.histories(), lsn)
 
     async def read_pages(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn, pages: U8Array) -> dict[int, NeonError]:
-        """Pages by the Python route alone, to the rows of ``pages``; the errors of those that cannot be had, by number."""
+        """Pages to the rows of ``pages``; the errors of those that cannot be had, by number. Raises as ``get_many``."""
         if self.state == "Stopping":
             raise self._stopped()
         with self.retention_at(lsn).reading(lsn):
-            search = await search_timeline(self, key_hi, key_lo, lsn)
-            left = await copy_images(search, pages)
-            if not len(left):
-                return {}
-            found = await search.histories()
-            histories = [found[number] for number in left.tolist()]
-            values = await self._reconstruct(key_hi[left].tolist(), key_lo[left].tolist(), histories, lsn)
-        errors: dict[int, NeonError] = {}
-        for number, value in zip(left.tolist(), values, strict=True):
+            if self.thread_reads is not None:
+                left = await self.thread_reads.fill_pages(key_hi, key_lo, lsn, pages)
+            else:
+                left = dict(enumerate(await self.values_at(key_hi, key_lo, lsn)))
+        for number, value in left.items():
             if isinstance(value, bytes):
                 pages[number] = np.frombuffer(value, np.uint8)
-            else:
-                errors[number] = value
-        return errors
+        return {number: value for number, value in left.items() if not isinstance(value, bytes)}
 
-    def page_now(self, key_hi: int, key_lo: int, lsn: Lsn) -> bytes | None:
-        """One page if it can be had at once; ``read_pages`` says more about those that cannot."""
-        return fast_read.page_now(self, key_hi, key_lo, lsn) if self._can_read(lsn) else None
+    async def reconstruct(self, key_hi: Sequence[int], key_lo: Sequence[int], histories: list[History], lsn: Lsn) -> list[Any]:
+        """Apply each record by the major that wrote it; the items are those of ``get_many``."""
+        return await reconstruct_across(self.eras, self._reconstructor, key_hi, key_lo, histories, lsn)
 
-    def pages_now(self, key_hi: int, key_lo: int, lsn: Lsn, pages: U8Array) -> bool:
-        """The pages of neighbouring keys to the rows of ``pages``, if they can be had at once."""
-        return self._can_read(lsn) and fast_read.pages_now(self, key_hi, key_lo, lsn, pages)
-
-    def _can_read(self, lsn: Lsn) -> bool:
-        return self.state != "Stopping" and self.retention_at(lsn).keeps(lsn)
+    def view_for_threads(self) -> PublishedView:
+        """The layers of now, for a read in C."""
+        assert self.thread_reads is not None
+        return self.thread_reads.view()
 
     async def get(self, key_hi: int, key_lo: int, lsn: Lsn) -> bytes:
         """One value. Raises MissingKey or RedoFailed."""

@@ -17,8 +17,8 @@ from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.tip import decode_prepared
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.pageserver.layers import native_records
-from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.page_service.basebackup import BasebackupOptions, basebackup
+from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.tenants.bootstrap import import_stopped_cluster, run_initdb
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.relations import Relations

@@ -25,9 +25,9 @@ from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.layers import native_records
-from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.remote_layout import initdb_key
 from neon_services.pageserver.page_service.server import PageService
+from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.tenants.bootstrap import bootstrap_timeline
 from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout
 from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline

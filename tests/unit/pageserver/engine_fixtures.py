@@ -3,17 +3,18 @@
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.remote_storage import LocalFsStorage, RemoteStorage
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
-from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.thread_resources import ThreadResources
 from neon_services.pageserver.layers.values import IMAGE, ValueBatch
 from neon_services.pageserver.location_config import LocationConf
+from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.tenants.manager import TenantManager
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.tenants.timelines import NodeResources
@@ -21,6 +22,8 @@ from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.wal.redo import RedoRequest, RedoResult, RedoStatus
 
 INITDB_LSN = 1000
+#: Threads find the histories, and leave all records to the fake redo.
+NO_HELPERS = SimpleNamespace(of=lambda tenant, major: SimpleNamespace(address=0))
 
 
 class ConcatenatingRedo:
@@ -75,6 +78,8 @@ class Engine:
         remote: RemoteStorage | None = None,
         node_conf: dict[str, Any] | None = None,
         threads: ThreadResources | None = None,
+        *,
+        by_oracle: bool = False,
     ) -> None:
         self.base = base
         self.remote = remote or LocalFsStorage(base / "remote")
@@ -83,7 +88,8 @@ class Engine:
         self.environment = LayerEnvironment(
             LruCache(1 << 20), ThreadPoolExecutor(2), ThreadPoolExecutor(2), ThreadPoolExecutor(2), self.remote, sync=False
         )
-        self.environment.thread_resources = threads
+        if not by_oracle:
+            self.environment.thread_resources = threads or ThreadResources(1 << 20, NO_HELPERS)
         reconstructor = Reconstructor(self.redo, concatenate)
         self.node = NodeResources(self.environment, lambda *_: reconstructor, self.remote, self.services, node_conf or {})
         self.tenants = TenantManager(self.node, base / "tenants")

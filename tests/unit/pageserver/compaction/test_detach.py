@@ -2,7 +2,6 @@
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -11,7 +10,6 @@ from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.compaction.detach import detach_from_ancestor
 from neon_services.pageserver.compaction.image_creation import create_image_layers
-from neon_services.pageserver.layers.hits import Hits
 from neon_services.pageserver.layers.values import IMAGE, WAL
 from neon_services.pageserver.timeline.retention import GarbageCollected, Retention
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
@@ -75,23 +73,28 @@ async def test_what_goes_through_a_branch_finds_what_is_inherited(tmp_path: Path
     branch = await tenant.create_timeline(TimelineId.generate(), pg_version=15, ancestor=middle.timeline_id)
 
     (slow,) = middle.layer_map.layers
-    reached, go_on, find, reads_ended = asyncio.Event(), asyncio.Event(), slow.find, branch.retention.reads_of_now_ended
+    reached, go_on, opens, reads_ended = (
+        asyncio.Event(),
+        asyncio.Event(),
+        slow.open_for_threads,
+        branch.retention.reads_of_now_ended,
+    )
 
-    async def find_late(*arguments: Any) -> Hits:
+    async def open_late() -> bool:
         reached.set()
         await go_on.wait()
-        return await find(*arguments)
+        return await opens()
 
     async def wait_for_reads() -> None:
         if reader == "client":
             go_on.set()
         await reads_ended()
 
-    monkeypatch.setattr(slow, "find", find_late)
+    monkeypatch.setattr(slow, "open_for_threads", open_late)
     monkeypatch.setattr(branch.retention, "reads_of_now_ended", wait_for_reads)
     reading = asyncio.create_task(branch.get(0, 5, Lsn(3000)) if reader == "client" else create_image_layers(branch))
     await reached.wait()
-    monkeypatch.setattr(slow, "find", find)
+    monkeypatch.setattr(slow, "open_for_threads", opens)
     await detach_from_ancestor(middle)
     assert reading.done() == (reader == "client"), "a client may need the ancestor"
     go_on.set()

@@ -13,7 +13,7 @@ from neon_services.pageserver.ingest.clog import ClogTip, CommitTsTip
 from neon_services.pageserver.ingest.tip import decode_prepared
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.pageserver.keys import RelTag
-from neon_services.pageserver.layers.read_path import search_timeline
+from neon_services.pageserver.read.oracle import search_timeline
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.relations import Relations
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline

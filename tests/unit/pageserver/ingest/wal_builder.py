@@ -12,7 +12,7 @@ from neon_services.pageserver.ingest.rows import RowBuilder
 from neon_services.pageserver.ingest.tip import encode_prepared
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.pageserver.layers.native_records import ZERO_PAGE, apply
-from neon_services.pageserver.layers.reconstruct import Reconstructor
+from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.timeline.relations import encode_databases
 from neon_services.pageserver.timeline.slru import encode_segments
 from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline

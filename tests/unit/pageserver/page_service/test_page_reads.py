@@ -8,12 +8,17 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from neon_services.compat.page_copies import copy_images
 from neon_services.ground.ids import TimelineId
 from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag, relation_block
-from neon_services.pageserver.layers.reconstruct import RedoFailed
+from neon_services.pageserver.layers import block_values
 from neon_services.pageserver.layers.values import IMAGE, WAL, ValueBatch
+from neon_services.pageserver.page_service.requests import PageRequests
+from neon_services.pageserver.read import oracle
+from neon_services.pageserver.read.reconstruct import RedoFailed
 from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.protocols import pagestream
 from neon_services.wal.redo import RedoRequest, RedoResult, RedoStatus
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
 from tests.waiting import eventually
@@ -68,7 +73,7 @@ async def _compare(timeline: Timeline, blocks: Sequence[int], lsn: int) -> tuple
 
 async def test_all_ways_to_a_page_lead_to_the_same(tmp_path: Path):
     rng = random.Random(1)
-    engine = Engine(tmp_path)
+    engine = Engine(tmp_path, by_oracle=True)
     timeline = await make_timeline(engine)
     write_pages(timeline, rng, range(BLOCKS - 10))  # ten blocks are missing
     first, at_once = timeline.last_record_lsn, np.zeros(2, int)
@@ -125,7 +130,7 @@ async def test_a_page_that_cannot_be_rebuilt_is_not_left_out_of_images(tmp_path:
 
 
 async def test_a_damaged_page_is_never_served(tmp_path: Path):
-    engine = Engine(tmp_path)
+    engine = Engine(tmp_path, by_oracle=True)
     timeline = await make_timeline(engine)
     write_pages(timeline, random.Random(2), range(BLOCKS))
     (layer, *_) = await create_image_layers(timeline)
@@ -190,3 +195,28 @@ async def test_a_layer_that_was_damaged_before_its_upload_leaves_the_wal_to_safe
     assert timeline.last_record_lsn == uploaded and not newest.path.exists(), "from there WAL is received again"
     assert await timeline.get(HI, FIRST_LO, uploaded)
     await again.crash()
+
+
+async def test_the_methods_of_earlier_releases_still_read(tmp_path: Path):
+    engine = Engine(tmp_path, by_oracle=True)
+    timeline = await make_timeline(engine)
+    write_pages(timeline, random.Random(5), range(BLOCKS))
+    assert timeline.in_memory_layers()[0].may_have(HI, FIRST_LO + BLOCKS - 1, 2)
+    assert not timeline.in_memory_layers()[0].may_have(HI, FIRST_LO + BLOCKS, 2)
+    layer, *_ = await create_image_layers(timeline)
+    lsn, key_hi, key_lo = (
+        timeline.last_record_lsn,
+        np.full(4, HI, np.uint64),
+        np.arange(FIRST_LO, FIRST_LO + 4, dtype=np.uint64),
+    )
+    expected, search = await timeline.get_many(key_hi, key_lo, lsn), oracle.Search(key_hi, key_lo, lsn)
+    await timeline.layer_map.view.collect(search)
+    pages = np.zeros((4, PAGE_SIZE), np.uint8)
+    assert not len(await copy_images(search, pages)) and [page.tobytes() for page in pages] == expected
+    _, places = layer.file_now().places_now(search.pieces[0].hits.position, PAGE_SIZE)
+    assert places.dtype == block_values.PLACE_DTYPE and places["stored"].all()
+    assert len((await oracle.keys_in_range(timeline, (HI, FIRST_LO), (HI, FIRST_LO + 4), lsn))[0]) == 4
+    request = pagestream.encode_request(pagestream.Request(pagestream.GET_PAGE, lsn, lsn, (1663, 5, 16384, 0, 2), 1), 3)
+    await timeline.relations.size(RelTag(1663, 5, 16384, 0), lsn)
+    assert PageRequests(timeline, 3, 1).page_now(request).endswith(expected[2])
+    await engine.crash()

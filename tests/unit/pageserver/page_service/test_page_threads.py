@@ -18,7 +18,7 @@ from neon_services.pageserver.keys import PAGE_SIZE, RelTag
 from neon_services.pageserver.layers.values import WAL
 from neon_services.pageserver.page_service.requests import PageRequests
 from neon_services.pageserver.page_service.server import PageService
-from neon_services.pageserver.timeline.thread_stream import ThreadStream
+from neon_services.pageserver.read.thread_stream import ThreadStream
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols import pagestream
 from neon_services.protocols.pagestream import GET_PAGE, V2, V3, Request
@@ -165,7 +165,7 @@ def _counts() -> list[float]:
     return [REGISTRY.get_sample_value(name) for name in names]
 
 
-async def test_python_reads_only_the_pages_of_layers_in_the_bucket(tmp_path: Path):
+async def test_threads_read_all_pages_also_those_of_layers_in_the_bucket(tmp_path: Path):
     rng = random.Random(7)
     async with thread_engine(tmp_path) as engine:
         engine.environment.short_of_disk = True
@@ -182,7 +182,7 @@ async def test_python_reads_only_the_pages_of_layers_in_the_bucket(tmp_path: Pat
             assert _counts()[1] == in_python
             assert image.evict()
             assert await asyncio.to_thread(client.read, [40, 41], lsn) == await by_python(timeline, [40, 41], lsn)
-        assert _counts() == [pages + 1002, in_python + 2]
+        assert _counts() == [pages + 1002, in_python]
 
 
 async def test_a_thread_whose_client_does_not_read_ends_with_the_service(tmp_path: Path):

@@ -1,4 +1,4 @@
-"""Threads in C read what the Python route reads, from any layers and while those change; what they cannot read, they leave."""
+"""Threads in C read what the oracle reads, from any layers and while those change; what they cannot apply, they leave."""
 
 import asyncio
 import gc
@@ -19,8 +19,7 @@ from neon_services.pageserver.compaction.detach import detach_from_ancestor
 from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.layers import format as layer_format
-from neon_services.pageserver.layers.read_path import search_timeline
-from neon_services.pageserver.layers.values import IMAGE, NATIVE, TOMBSTONE, WAL, WAL_INIT, MissingKey
+from neon_services.pageserver.layers.values import IMAGE, NATIVE, TOMBSTONE, WAL, WAL_INIT
 from neon_services.pageserver.maintenance.scheduler import Housekeeper
 from neon_services.pageserver.timeline.retention import GarbageCollected
 from tests import seeds
@@ -32,6 +31,7 @@ from tests.unit.pageserver.page_service.thread_fixtures import (
     block_keys,
     by_python,
     by_threads,
+    oracle_values,
     record,
     row,
     size_row,
@@ -54,8 +54,8 @@ def change(timeline, rng: random.Random, gone: set) -> int:
         (gone.add if kind == TOMBSTONE else gone.discard)(page)
         rows.append((step, row(rng, *page, kind)))
     for step in range(1, 6):
-        kind = rng.choices((IMAGE, TOMBSTONE), (8, 1))[0]
-        value = b"" if kind == TOMBSTONE else rng.randbytes(rng.choice((0, 4, 8200, 70_000)))
+        kind = rng.choices((IMAGE, NATIVE, TOMBSTONE), (8, 8, 1))[0]
+        value = b"" if kind == TOMBSTONE else rng.randbytes(rng.choice((0, 4, 8200, 70_000) if kind == IMAGE else (4, 20)))
         rows.append((step, (*rng.choice(NO_PAGES), kind, value)))
     order = {step: rng.random() for step in range(1, 6)}
     rows.sort(key=lambda x: order[x[0]])
@@ -76,15 +76,13 @@ async def compare(timeline, rng: random.Random, lsn: int) -> int:
 
 
 async def compare_values(timeline, lsn: int) -> int:
-    """How many values of other keys threads gave; each is the one that Python finds."""
+    """How many values of other keys there are; each is the one that the oracle finds."""
     hi, lo = np.array(NO_PAGES, np.uint64).T.copy()
-    found = await timeline.thread_reads.values(hi, lo, lsn)
-    histories = await (await search_timeline(timeline, hi, lo, lsn)).histories() if any(x is not None for x in found) else []
-    for value, history in zip(found, histories, strict=False):
-        if isinstance(value, MissingKey):
-            assert history.kinds in ([], [TOMBSTONE])
-        elif value is not None:
-            assert (history.kinds, history.values) == ([IMAGE], [value])
+    if not timeline.retention_at(lsn).keeps(lsn):
+        return 0
+    found, expected = await timeline.get_many(hi, lo, lsn), await oracle_values(timeline, hi, lo, lsn)
+    for one, other in zip(found, expected, strict=True):
+        assert one == other if isinstance(other, bytes) else type(one) is type(other)
     return sum(isinstance(value, bytes) for value in found)
 
 
@@ -102,9 +100,14 @@ async def test_both_routes_agree_on_random_histories(tmp_path: Path, monkeypatch
             timeline = rng.choice(list(gone))
             change(timeline, rng, gone[timeline])
             match rng.choices(
-                ("", "freeze", "flush", "compact", "image", "forget", "branch", "detach", "upgrade"),
-                (20, 3, 8, 6, 1, 1, 1, 1, 1),
+                ("", "freeze", "flush", "compact", "image", "forget", "branch", "detach", "upgrade", "evict"),
+                (20, 3, 8, 6, 1, 1, 1, 1, 1, 6),
             ):
+                case ["evict"]:
+                    engine.environment.request_bytes = rng.choice((100, 1 << 20))  # single blocks, or whole layers
+                    await timeline.uploads.wait()
+                    for layer in timeline.layer_map.layers:
+                        layer.evict()
                 case ["freeze"]:
                     timeline.freeze()
                 case ["flush"]:
@@ -134,7 +137,7 @@ async def test_both_routes_agree_on_random_histories(tmp_path: Path, monkeypatch
             ):
                 pages += await compare(timeline, rng, lsn)
                 values += await compare_values(timeline, lsn)
-        assert pages > 3000 and values > 500
+        assert pages > 3000 and values > 500 and engine.environment.remote_reads > 50
         used = engine.resources.cache_statistics()
         assert used.bytes <= cache_bytes and (used.hits > 0) == (cache_bytes > 0)
 
@@ -237,7 +240,7 @@ async def test_tenants_share_no_helper_and_idle_helpers_end(tmp_path: Path):
         assert None not in await by_threads(timelines[0], [1], timelines[0].last_record_lsn)
 
 
-async def test_a_corrupt_block_is_never_served_and_python_repairs_the_layer(tmp_path: Path):
+async def test_a_corrupt_block_is_never_served_and_the_layer_is_repaired(tmp_path: Path):
     async with thread_engine(tmp_path) as engine:
         timeline = await engine.make_timeline(random.Random(5))
         layer, *_ = await create_image_layers(timeline)
@@ -247,9 +250,8 @@ async def test_a_corrupt_block_is_never_served_and_python_repairs_the_layer(tmp_
         content = bytearray(layer.path.read_bytes())
         content[len(content) // 2] ^= 1
         layer.path.write_bytes(content)
-        found = await by_threads(timeline, ALL, lsn)
-        assert [page for page, good in zip(found, expected, strict=True) if page != good] == [None]
-        assert await timeline.get_many(*block_keys(ALL), lsn) == expected and engine.environment.damaged == 1
+        assert await by_threads(timeline, ALL, lsn) == expected and engine.environment.damaged == 1
+        assert await timeline.get_many(*block_keys(ALL), lsn) == expected
         assert await by_threads(timeline, ALL, lsn) == expected
 
 
@@ -311,7 +313,7 @@ async def test_threads_keep_neither_evicted_files_nor_flushed_memory(tmp_path: P
         assert not layer.shared.is_open
         assert None not in await by_threads(timeline, ALL, lsn)
         assert layer.evict() and not deleted_files(tmp_path)
-        assert await by_threads(timeline, [1], lsn) == [None]
+        assert await by_threads(timeline, [1], lsn) == await by_python(timeline, [1], lsn)
 
 
 async def test_threads_take_a_bounded_share_of_the_descriptors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -322,8 +324,8 @@ async def test_threads_take_a_bounded_share_of_the_descriptors(tmp_path: Path, m
             lsn = write(timeline, [row(rng, TAG, 1, WAL)])
             await timeline.freeze_and_flush()
         monkeypatch.setattr(resource, "getrlimit", lambda _: (24, 24))
-        assert await by_threads(timeline, [1], lsn) == [None]
-        assert sum(layer.shared.is_open for layer in timeline.layer_map.layers) == 3
+        assert await by_threads(timeline, [1], lsn) == await by_python(timeline, [1], lsn)
+        assert sum(layer.shared.has_descriptor for layer in timeline.layer_map.layers) == 3
         assert await timeline.get_many(*block_keys([1]), lsn) == await by_python(timeline, [1], lsn)
 
 

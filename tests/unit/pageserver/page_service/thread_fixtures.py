@@ -13,9 +13,10 @@ import numpy as np
 
 from neon_services.ground.ids import TimelineId
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag, relation_block, relation_size
-from neon_services.pageserver.layers.reconstruct import Reconstructor
 from neon_services.pageserver.layers.thread_resources import ThreadResources
 from neon_services.pageserver.layers.values import IMAGE, TOMBSTONE, ValueBatch
+from neon_services.pageserver.read.oracle import search_timeline
+from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.wal.redo import RedoHelper, RedoRequest, RedoResult, RedoStatus
 from neon_services.wal.redo_for_threads import ThreadRedoPools
@@ -107,11 +108,16 @@ def block_keys(blocks: Sequence[int], tag: RelTag = TAG) -> tuple[np.ndarray, np
     return hi.copy(), lo.copy()
 
 
+async def oracle_values(timeline: Timeline, hi: np.ndarray, lo: np.ndarray, lsn: int) -> list:
+    with timeline.retention_at(lsn).reading(lsn):
+        histories = await (await search_timeline(timeline, hi, lo, lsn)).histories()
+        return await timeline.reconstruct(hi.tolist(), lo.tolist(), histories, lsn)
+
+
 async def by_python(timeline: Timeline, blocks: Sequence[int], lsn: int, tag: RelTag = TAG) -> list[bytes | None]:
     """The oracle's pages; None where it gives an error."""
-    pages = np.zeros((len(blocks), PAGE_SIZE), np.uint8)
-    errors = await timeline.read_pages(*block_keys(blocks, tag), lsn, pages)
-    return [None if number in errors else page.tobytes() for number, page in enumerate(pages)]
+    values = await oracle_values(timeline, *block_keys(blocks, tag), lsn)
+    return [value if isinstance(value, bytes) else None for value in values]
 
 
 async def by_threads(timeline: Timeline, blocks: Sequence[int], lsn: int, tag: RelTag = TAG) -> list[bytes | None]:

@@ -6,15 +6,30 @@ keeps its layers alive, and has the cutoff and the leases that go with them.
 
 import ctypes
 from collections.abc import Sequence
+from typing import Protocol
 
 import numpy as np
 
+from neon_services.ground.errors import invariant
 from neon_services.ground.lsn import XLOG_BLCKSZ, Lsn, skip_page_header
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.layer_map import LayerView
 from neon_services.pageserver.layers.published import fields
 from neon_services.pageserver.layers.values import expand_ranges
-from neon_services.pageserver.timeline.retention import Retention
+
+
+class Retention(Protocol):
+    """Which LSNs of a timeline can be read: see timeline/retention.py."""
+
+    cutoff_lsn: Lsn
+
+    def leased_lsns(self) -> list[Lsn]: ...
+
+    def keeps(self, lsn: Lsn) -> bool: ...
+
+
+class _Entry(ctypes.Structure):
+    _fields_ = fields("lsn_start lsn_end slot")
 
 
 class _View(ctypes.Structure):
@@ -35,7 +50,7 @@ class FileTable:
         table = np.array(rows, np.uint64).reshape(-1, 4)[layer]
         lists = 2 * interval + table[:, 3].astype(np.int64)
         order = np.lexsort((table[:, 1], table[:, 0], lists))
-        self.entries = np.ascontiguousarray(table[order, :3])
+        self.entries = np.ascontiguousarray(table[order, : len(_Entry._fields_)])
         self.starts = lists[order].searchsorted(np.arange(2 * len(self.edges) + 3)).astype(np.uint64)
 
 
@@ -52,6 +67,8 @@ class PublishedView:
         era: int = 0,
     ) -> None:
         """``in_memory`` is newest first; ``ancestor`` is the ``Timeline`` of search.h."""
+        starts = [layer.start_lsn for layer in in_memory]
+        invariant(starts == sorted(starts, reverse=True), "threads search in-memory layers from the newest to the oldest")
         self.table = table
         leased = retention.leased_lsns()
         # a lease on the first record of a WAL page covers the start of that page, too

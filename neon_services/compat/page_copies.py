@@ -4,13 +4,14 @@ Invariant: a page is copied only when the newest image is all of its history up 
 """
 
 from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
 
 from neon_services.pageserver.layers.hits import Hits
 from neon_services.pageserver.layers.layer import Layer
-from neon_services.pageserver.layers.read_path import Search
 from neon_services.pageserver.layers.values import IMAGE, IndexArray, U8Array
+from neon_services.pageserver.read.oracle import Search
 
 
 def whole_images(search: Search, length: int) -> Iterator[tuple[Layer, Hits]]:
@@ -32,6 +33,7 @@ def whole_images(search: Search, length: int) -> Iterator[tuple[Layer, Hits]]:
 async def copy_images(search: Search, pages: U8Array) -> IndexArray:
     """Fill the rows of ``pages`` whose keys are found in image layers; the numbers of all other keys."""
     left = np.ones(len(search.key_hi), bool)
+    layer: Any  # ``copy`` is a former method
     for layer, hits in whole_images(search, pages.shape[1]):
         out = np.uint64(pages.ctypes.data) + hits.owner.astype(np.uint64) * np.uint64(pages.strides[0])
         await layer.copy(hits.position, hits.length, out)

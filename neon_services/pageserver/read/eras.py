@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from neon_services.ground.lsn import Lsn
-from neon_services.pageserver.layers.reconstruct import History, Reconstructor, RedoFailed
 from neon_services.pageserver.layers.values import IMAGE
+from neon_services.pageserver.read.reconstruct import History, Reconstructor, RedoFailed
 
 
 class Era(NamedTuple):

@@ -1,31 +1,11 @@
-"""The shortest way to one page, or to pages in a row: no waiting, and one layer file.
+"""One page, or pages in a row, if an image layer has them and that takes no waiting. Damaged blocks are left to a full read."""
 
-For programs written against release 0.2.0. The pageserver reads in C instead (timeline/thread_reads.py).
-
-Invariant: what it finds is what the vectored read finds (read_path.py). Damaged blocks are left to that one, which has them
-replaced.
-"""
-
-from typing import Protocol
-
-import numpy as np
+from typing import Any
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn
-from neon_services.pageserver.layers.in_memory import InMemoryLayer
-from neon_services.pageserver.layers.layer_map import LayerMap
-from neon_services.pageserver.layers.reader import LayerFile, RowRange
 from neon_services.pageserver.layers.values import IMAGE, U8Array
-
-
-class Readable(Protocol):
-    """What this needs of a timeline."""
-
-    @property
-    def layer_map(self) -> LayerMap: ...
-
-    def in_memory_layers(self) -> list[InMemoryLayer]:
-        """Open and frozen layers, newest first."""
+from neon_services.pageserver.read.ancestry import Readable
 
 
 def page_now(timeline: Readable, key_hi: int, key_lo: int, lsn: Lsn) -> bytes | None:
@@ -39,17 +19,11 @@ def page_now(timeline: Readable, key_hi: int, key_lo: int, lsn: Lsn) -> bytes | 
 
 def pages_now(timeline: Readable, key_hi: int, key_lo: int, lsn: Lsn, pages: U8Array) -> bool:
     """The same for neighbouring keys, from this one on: fill the rows of ``pages``, or return False."""
-    if len(pages) == 1:
-        page = page_now(timeline, key_hi, key_lo, lsn)
-        if page is None or len(page) != pages.shape[1]:
-            return False
-        pages[0] = np.frombuffer(page, np.uint8)
-        return True
     found = _images_now(timeline, key_hi, key_lo, len(pages), lsn)
     return found is not None and found[0].copy_now(found[1], pages)
 
 
-def _images_now(timeline: Readable, key_hi: int, key_lo: int, count: int, lsn: Lsn) -> tuple[LayerFile, RowRange] | None:
+def _images_now(timeline: Any, key_hi: int, key_lo: int, count: int, lsn: Lsn) -> tuple[Any, Any] | None:
     if any(layer.start_lsn <= lsn and layer.may_have(key_hi, key_lo, count) for layer in timeline.in_memory_layers()):
         return None
     first, ceiling = key_hi << 64 | key_lo, Lsn(lsn + 1)

@@ -1,4 +1,4 @@
-"""The interface of release 0.2.0 to page threads, for programs that use it. The pageserver uses thread_reads.py directly."""
+"""The interface of release 0.2.0 to page threads, for programs that use it."""
 
 import asyncio
 import ctypes
@@ -6,8 +6,8 @@ import socket
 
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.keys import RelTag
-from neon_services.pageserver.timeline.thread_reads import Source
-from neon_services.pageserver.timeline.thread_stream import ThreadStream
+from neon_services.pageserver.read.thread_reads import Source
+from neon_services.pageserver.read.thread_stream import ThreadStream
 from neon_services.protocols.pagestream import V3
 
 __all__ = ["RUN_BLOCKS", "PagesAtLsn", "Source", "StoredPages"]
@@ -57,7 +57,7 @@ class StoredPages:
     def at(self, lsn: Lsn) -> PagesAtLsn:
         """For an LSN that has been ingested."""
         pages = PagesAtLsn(self._timeline, lsn)
-        if not self._open:
+        if not self._open or getattr(self._timeline, "state", None) == "Stopping":
             pages.close()
         return pages
 

@@ -7,7 +7,7 @@ from ctypes import c_int, c_int64, c_size_t, c_void_p
 
 from neon_services.ground.errors import NeonError
 from neon_services.ground.libraries import bind_native
-from neon_services.pageserver.timeline.thread_reads import ThreadReads
+from neon_services.pageserver.read.thread_reads import ThreadReads
 
 INPUT_BYTES = 16 * 1024
 _BATCH = 32

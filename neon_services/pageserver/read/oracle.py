@@ -1,4 +1,7 @@
-"""The vectored read: for a set of keys at one LSN, find the rows that rebuild each of them.
+"""The search through the layers in Python: for a set of keys at one LSN, find the rows that rebuild each of them.
+
+No pageserver reads this way. It defines what neon_native/pageserver/search.c must find, and tests compare the two. A timeline
+without ``ThreadResources`` uses it, as in the simulation, which has neither threads nor a real disk.
 
 Invariant: a read at LSN L takes, per key, exactly the newest base at or before L and every row after that base up to L. Each
 layer is asked only for the LSNs that newer layers have not already covered for that key (``ceiling``), and not below the newest
@@ -10,58 +13,25 @@ detached from it meanwhile has what it inherits in layers that this read does no
 """
 
 import asyncio
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Protocol
 
 import numpy as np
 
-from neon_services.ground.lsn import INVALID_LSN, Lsn
-from neon_services.pageserver.keys import aux_file
+from neon_services.compat.former_paths import former_names
+from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.hits import Hits, ValueSource
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
-from neon_services.pageserver.layers.reconstruct import History
-from neon_services.pageserver.layers.values import NOT_INHERITED_FIELD1, IndexArray, U64Array, unique_keys
-from neon_services.protocols.aux_files import ALTER_SYSTEM
+from neon_services.pageserver.layers.layer import Layer
+from neon_services.pageserver.layers.layer_map import LayerView
+from neon_services.pageserver.layers.names import LayerName
+from neon_services.pageserver.layers.values import IndexArray, U64Array, in_key_order
+from neon_services.pageserver.read import ancestry
+from neon_services.pageserver.read.ancestry import Readable, inherited
+from neon_services.pageserver.read.reconstruct import History
 
-_ALTER_SYSTEM_HI = np.uint64(aux_file(ALTER_SYSTEM)[0])  #: the one aux file that a branch inherits
+__getattr__ = former_names("HistoricLayers", "HistoricView", "keys_in_range")
 _ROWS_AT_A_TIME = 4096  #: then others get their turn: a page may have a million records
-
-
-class HistoricView(Protocol):
-    """An unchanging snapshot of the layer files of a timeline."""
-
-    async def collect(self, search: "Search") -> None:
-        """Look for the open keys of the search in the layer files, newest first."""
-
-    async def keys_in_range(self, start: tuple[int, int], end: tuple[int, int], lsn: Lsn) -> list[tuple[U64Array, U64Array]]:
-        """A superset of the keys in ``[start, end)`` that exist at an LSN, as far as these files know."""
-
-
-class HistoricLayers(Protocol):
-    """The layer files of a timeline, which change."""
-
-    @property
-    def view(self) -> HistoricView:
-        """Those of now."""
-
-
-class Readable(Protocol):
-    """What the read path needs of a timeline."""
-
-    ancestor_lsn: Lsn
-
-    @property
-    def ancestor(self) -> "Readable | None":
-        """The timeline this one branched from."""
-
-    @property
-    def layer_map(self) -> HistoricLayers: ...
-
-    def in_memory_layers(self) -> list[InMemoryLayer]:
-        """Open and frozen layers, newest first."""
-
-    async def wait_lsn(self, lsn: Lsn) -> None:
-        """Return when everything up to the LSN is there."""
 
 
 @dataclass(slots=True)
@@ -129,12 +99,40 @@ class Search:
         return found
 
 
-async def _receives(ancestor: Readable, branch_lsn: Lsn) -> None:
-    """Return when the ancestor has everything up to the branch point.
+def _by_interval(view: LayerView, search: Search, keys: IndexArray) -> Iterator[tuple[int, Lsn, IndexArray]]:
+    """Keys with the same interval and ceiling, and so with the same next layer."""
+    key_hi, key_lo, ceiling = search.key_hi[keys], search.key_lo[keys], search.ceiling[keys]
+    number = view.intervals()[0].searchsorted(in_key_order(key_hi, key_lo), "right")
+    order = np.lexsort((ceiling, number))
+    number, ceiling = number[order], ceiling[order]
+    begin = np.flatnonzero((number[1:] != number[:-1]) | (ceiling[1:] != ceiling[:-1])) + 1
+    for members, at in zip(np.split(keys[order], begin), [0, *begin.tolist()], strict=True):
+        yield int(number[at]), Lsn(int(ceiling[at])), members
 
-    After a crash it may have to receive some of that from safekeepers again.
-    """
-    await ancestor.wait_lsn(branch_lsn)
+
+async def collect(view: LayerView, search: Search) -> None:
+    """Look for the search's open keys, newest layer first; what stays open was not found down to the oldest layer."""
+    keys, exhausted = search.open, [search.open[:0]]
+    while len(keys):
+        reads: dict[LayerName, tuple[Layer, list[IndexArray], list[U64Array]]] = {}
+        for number, ceiling, members in _by_interval(view, search, keys):
+            chosen = view.choose(number, ceiling)
+            if chosen is None:
+                exhausted.append(members)
+                continue
+            layer, floor = chosen
+            _, asked, floors = reads.setdefault(layer.name, (layer, [], []))
+            asked.append(members)
+            floors.append(np.full(len(members), floor, np.uint64))
+        open_keys = [keys[:0]]
+        for layer, asked, floors in reads.values():
+            numbers, floor_column = np.concatenate(asked), np.concatenate(floors)
+            hits = await layer.find(search.key_hi[numbers], search.key_lo[numbers], floor_column, search.ceiling[numbers])
+            left = search.visit(layer, numbers, floor_column, hits)
+            if not layer.name.is_image:  # what an image of the range does not have does not exist
+                open_keys.append(left)
+        keys = np.concatenate(open_keys)
+    search.open = np.concatenate(exhausted)
 
 
 async def search_timeline(timeline: Readable, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> Search:
@@ -148,30 +146,11 @@ async def search_timeline(timeline: Readable, key_hi: U64Array, key_lo: U64Array
                 break
             search.visit_in_memory(layer)
         if len(search.open):
-            await historic.collect(search)
+            await collect(historic, search)
         if not len(search.open) or ancestor is None:
             break
-        inherited = ~np.isin(key_hi[search.open] >> np.uint64(56), NOT_INHERITED_FIELD1)
-        inherited |= key_hi[search.open] == _ALTER_SYSTEM_HI
-        search.open = search.open[inherited]
+        search.open = search.open[inherited(key_hi[search.open])]
         np.minimum(search.ceiling, np.uint64(level.ancestor_lsn + 1), out=search.ceiling)
-        await _receives(ancestor, level.ancestor_lsn)
+        await ancestry.reaches(ancestor, level.ancestor_lsn)
         level = ancestor
     return search
-
-
-async def keys_in_range(
-    timeline: Readable, start: tuple[int, int], end: tuple[int, int], lsn: Lsn
-) -> tuple[U64Array, U64Array]:
-    """A superset of the keys that exist in ``[start, end)`` at the LSN, distinct and sorted."""
-    found = [(np.empty(0, np.uint64), np.empty(0, np.uint64))]
-    level: Readable | None = timeline
-    while level is not None:
-        historic, ancestor = level.layer_map.view, level.ancestor
-        found += [layer.scan(start, end, INVALID_LSN, Lsn(lsn + 1)) for layer in level.in_memory_layers()]
-        found += await historic.keys_in_range(start, end, lsn)
-        if ancestor is not None:
-            lsn = min(lsn, level.ancestor_lsn)
-            await _receives(ancestor, level.ancestor_lsn)
-        level = ancestor
-    return unique_keys(np.concatenate([hi for hi, _ in found]), np.concatenate([lo for _, lo in found]))
