@@ -1,7 +1,7 @@
 """The files of replication slots in a basebackup.
 
 The library logs a slot's state as Postgres writes it, and behind it, in the same file, the snapshot that decoding begins from:
-its LSN and its content (``postgres_ext/neon/slots.c``).
+its LSN and its content (``postgres_ext/neon/commit/slots.c``).
 """
 
 import re

@@ -3,13 +3,10 @@ PG_CONFIG ?= pg_config
 OUT ?= ../../build/lib/pg$(shell $(PG_CONFIG) --version | sed 's/^PostgreSQL \([0-9]*\).*/\1/')
 CC ?= cc
 OBJECTS_DIR := $(OUT)/neon.o.d
-MODULES := neon settings smgr_override block_map hydrate pagestream readahead guard utility worker quorum decoding commit slots sizes lag catalogs hold \
-	essentials roles replication publications extensions scripts cron foreign secrets writeback write_behind xact_status \
-	cache evict horizon map_growth command_ids prewarm standby tcp_gate aio traffic
-OBJECTS := $(MODULES:%=$(OBJECTS_DIR)/%.o)
+OBJECTS := $(patsubst %.c,$(OBJECTS_DIR)/%.o,$(wildcard *.c */*.c))
 
 # the server's headers are not ours to lint: -isystem keeps -Wextra to this directory
-CPPFLAGS += -D_GNU_SOURCE -isystem $(shell $(PG_CONFIG) --includedir-server) -isystem $(shell $(PG_CONFIG) --includedir)
+CPPFLAGS += -D_GNU_SOURCE -iquote . -isystem $(shell $(PG_CONFIG) --includedir-server) -isystem $(shell $(PG_CONFIG) --includedir)
 CFLAGS += -std=gnu11 -O2 -g -fPIC -fno-strict-aliasing -fwrapv -fstack-protector-strong \
 	-Wall -Wextra -Werror=incompatible-pointer-types -Werror=implicit-function-declaration \
 	-Wmissing-prototypes -Wpointer-arith -Wno-unused-parameter $(NEON_EXTRA_CFLAGS)
@@ -21,7 +18,7 @@ $(OUT)/neon.so: $(OBJECTS)
 	$(CC) $(LDFLAGS) -o $@.new $^ -lpq
 	mv -f $@.new $@
 
-$(OBJECTS_DIR)/%.o: %.c $(wildcard *.h) Makefile
+$(OBJECTS_DIR)/%.o: %.c $(wildcard *.h */*.h) Makefile
 	@mkdir -p $(@D)
 	$(CC) $(CPPFLAGS) $(CFLAGS) -c -o $@ $<
 

@@ -17,16 +17,12 @@
 #include "fmgr.h"
 #include "miscadmin.h"
 #include "storage/ipc.h"
-#include "storage/shmem.h"
 #include "utils/builtins.h"
 #include "utils/fmgrprotos.h"
 
 PG_MODULE_MAGIC;
 
 extern PGDLLEXPORT void _PG_init(void);
-
-NeonShared *neon_shared = NULL;
-LWLockPadded *neon_locks = NULL;
 
 static shmem_request_hook_type previous_shmem_request = NULL;
 static shmem_startup_hook_type previous_shmem_startup = NULL;
@@ -63,74 +59,15 @@ neon_shmem_request(void)
 	neon_hold_workers();
 	if (previous_shmem_request)
 		previous_shmem_request();
-	RequestAddinShmemSpace(MAXALIGN(sizeof(NeonShared)));
-	RequestNamedLWLockTranche("neon", NEON_LOCKS + 1);
+	neon_request_shared_memory();
 }
 
 static void
 neon_shmem_startup(void)
 {
-	bool		found;
-
 	if (previous_shmem_startup)
 		previous_shmem_startup();
-	neon_locks = GetNamedLWLockTranche("neon");
-	LWLockAcquire(AddinShmemInitLock, LW_EXCLUSIVE);
-	neon_shared = ShmemInitStruct("neon", sizeof(NeonShared), &found);
-	if (!found)
-	{
-		memset(neon_shared, 0, sizeof(NeonShared));
-		pg_atomic_init_u32(&neon_shared->selftest_passed, 0);
-		pg_atomic_init_u32(&neon_shared->files_made, 0);
-		pg_atomic_init_u32(&neon_shared->writeback_failed, 0);
-		pg_atomic_init_u32(&neon_shared->round, 1);
-		pg_atomic_init_u64(&neon_shared->futile_passes, 0);
-		pg_atomic_init_u32(&neon_shared->awaits_replay, 0);
-		pg_atomic_init_u64(&neon_shared->connstring_begun, 0);
-		pg_atomic_init_u64(&neon_shared->connstring_done, 0);
-		neon_publish_connstring(neon_pageserver_connstring);
-	}
-	LWLockRelease(AddinShmemInitLock);
-}
-
-/*
- * Make the pageserver's address visible to all processes.  A backend that waits
- * for a page does not read the configuration, so the postmaster, which does,
- * tells it through shared memory.
- */
-void
-neon_publish_connstring(const char *connstring)
-{
-	if (neon_shared == NULL || (IsUnderPostmaster && MyProcPid != PostmasterPid))
-		return;
-	pg_atomic_fetch_add_u64(&neon_shared->connstring_begun, 1);
-	pg_write_barrier();
-	strlcpy(neon_shared->connstring, connstring ? connstring : "", NEON_CONNSTRING_SIZE);
-	pg_write_barrier();
-	pg_atomic_fetch_add_u64(&neon_shared->connstring_done, 1);
-}
-
-uint64
-neon_connstring_generation(void)
-{
-	return pg_atomic_read_u64(&neon_shared->connstring_done);
-}
-
-/* Copy the address (NEON_CONNSTRING_SIZE bytes) and return its generation. */
-uint64
-neon_copy_connstring(char *copy)
-{
-	for (;;)
-	{
-		uint64		done = pg_atomic_read_u64(&neon_shared->connstring_done);
-
-		pg_read_barrier();
-		memcpy(copy, neon_shared->connstring, NEON_CONNSTRING_SIZE);
-		pg_read_barrier();
-		if (pg_atomic_read_u64(&neon_shared->connstring_begun) == done)
-			return done;
-		pg_usleep(10);			/* the postmaster is in the middle of a copy of 4 kB */
-	}
+	neon_attach_shared_memory();
 }
 
 /*
@@ -188,7 +125,10 @@ _PG_init(void)
 	neon_define_settings();
 	neon_guard_check();
 	neon_map_open();
-	neon_install_overrides();
+	neon_install_overrides(neon_overrides, neon_overrides_count);
+#if NEON_AIO
+	neon_set_up_aio();
+#endif
 	previous_shmem_request = shmem_request_hook;
 	shmem_request_hook = neon_shmem_request;
 	previous_shmem_startup = shmem_startup_hook;

@@ -26,8 +26,6 @@
 #define VERIFIERS_FILE	"neon.verifiers"	/* pairs of a role's name and its verifier, each ended by a zero */
 #define FLUSH_FILE		"neon.flush"
 
-bool		neon_is_standby = false;
-
 static ClientAuthentication_hook_type previous_client_authentication = NULL;
 
 /* NULL when the role may not log in today. */

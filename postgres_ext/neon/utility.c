@@ -22,18 +22,6 @@
 
 #define SETTINGS_PREFIX		"neon-file:neon.alter_system"	/* as compute_ctl and pageservers know it */
 
-struct NeonUtility
-{
-	PlannedStmt *plan;
-	const char *query;
-	bool		read_only_tree;
-	ProcessUtilityContext context;
-	ParamListInfo params;
-	QueryEnvironment *environment;
-	DestReceiver *dest;
-	QueryCompletion *completion;
-};
-
 static ProcessUtility_hook_type previous_process_utility = NULL;
 
 static void
@@ -155,26 +143,11 @@ check_nesting(Node *statement, ProcessUtilityContext context)
 				 errmsg("a function cannot run DDL while \"neon.forbid_nested_ddl\" is on")));
 }
 
-/* Let the server run the statement of the call, or another one in its place. */
-void
-neon_run_utility(const NeonUtility *call, Node *statement)
-{
-	ProcessUtility_hook_type run = previous_process_utility ? previous_process_utility : standard_ProcessUtility;
-	PlannedStmt *plan = call->plan;
-
-	if (statement != plan->utilityStmt)
-	{
-		plan = memcpy(palloc(sizeof(PlannedStmt)), plan, sizeof(PlannedStmt));
-		plan->utilityStmt = statement;
-	}
-	run(plan, call->query, call->read_only_tree, call->context, call->params, call->environment, call->dest, call->completion);
-}
-
 static void
 neon_process_utility(PlannedStmt *pstmt, const char *query, bool read_only_tree, ProcessUtilityContext context,
 					 ParamListInfo params, QueryEnvironment *environment, DestReceiver *dest, QueryCompletion *completion)
 {
-	NeonUtility call = {pstmt, query, read_only_tree, context, params, environment, dest, completion};
+	NeonUtility call = {previous_process_utility, pstmt, query, read_only_tree, context, params, environment, dest, completion};
 	Node	   *statement = pstmt->utilityStmt;
 	bool		alters_system = IsA(statement, AlterSystemStmt);
 
@@ -206,6 +179,6 @@ neon_process_utility(PlannedStmt *pstmt, const char *query, bool read_only_tree,
 void
 neon_install_utility_hook(void)
 {
-	previous_process_utility = ProcessUtility_hook;
+	previous_process_utility = ProcessUtility_hook ? ProcessUtility_hook : standard_ProcessUtility;
 	ProcessUtility_hook = neon_process_utility;
 }

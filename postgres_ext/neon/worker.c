@@ -13,7 +13,6 @@
  */
 #include "neon.h"
 
-#include <dlfcn.h>
 #include <signal.h>
 #include <unistd.h>
 
@@ -168,30 +167,6 @@ wait_ms(long delay_ms)
 	return !ShutdownRequestPending;
 }
 
-/* Make the files of one database, or of all (InvalidOid); returns of how many forks there were none yet. */
-uint64
-neon_make_files(Oid database)
-{
-	uint64		made = 0;
-
-	for (uint64 i = 0; i < neon_map->nslots; i++)
-	{
-		NeonMapEntry *entry = &neon_entries[i];
-
-		if (__atomic_load_n(&entry->state, __ATOMIC_ACQUIRE) != NEON_ENTRY_NO_FILE ||
-			(OidIsValid(database) && entry->db != database))
-			continue;
-		if (neon_entry_ensure_files(entry, true))	/* false: its database was dropped meanwhile */
-			made++;
-		CHECK_FOR_INTERRUPTS();
-		if (ShutdownRequestPending)
-			return made;
-	}
-	if (!OidIsValid(database))
-		pg_atomic_write_u32(&neon_shared->files_made, 1);
-	return made;
-}
-
 void
 neon_worker_main(Datum arg)
 {
@@ -226,19 +201,6 @@ neon_worker_main(Datum arg)
 	else
 		neon_save_slots();
 	proc_exit(0);
-}
-
-/* Let a worker begin with a function of this library. */
-void
-neon_set_worker_function(BackgroundWorker *worker, const char *function)
-{
-	Dl_info		library;
-
-	/* the worker's process finds the function in the file that is loaded already */
-	if (dladdr((void *) neon_worker_main, &library) == 0 || strlen(library.dli_fname) >= sizeof(worker->bgw_library_name))
-		ereport(FATAL, (errmsg("the path of library \"neon\" is longer than %zu bytes", sizeof(worker->bgw_library_name) - 1)));
-	strlcpy(worker->bgw_library_name, library.dli_fname, sizeof(worker->bgw_library_name));
-	strlcpy(worker->bgw_function_name, function, BGW_MAXLEN);
 }
 
 void

@@ -67,7 +67,7 @@ def page() -> str:
     """The whole page."""
     defaults = TenantConf().values
     tenant = ((f"`{name}`", f"`{_toml(defaults[name])}`", _TENANT_SETTINGS[name]) for name in sorted(TENANT_CONF_IN_EFFECT))
-    source = "".join(path.read_text() for path in sorted(ROOT.glob("postgres_ext/neon/*.c")))
+    source = "".join(path.read_text() for path in sorted(ROOT.glob("postgres_ext/neon/**/*.c")))
     extensions = source.partition("#define DEFAULT_EXTENSIONS")[2].partition("\n\n")[0]
     compute_ctl = "".join(path.read_text() for path in ROOT.glob("neon_services/compute/**/*.py"))
     ignored = {*re.findall(r'\.name = "(neon\.\w+)"', source)} - {*_USED_BY_COMPUTE_CTL.findall(compute_ctl)}

@@ -1,7 +1,7 @@
 """The roles of a project's owners: members of the privileged role, which may do much, but are no superusers.
 
 Invariant: a role gets REPLICATION from here only together with membership of ``LOGICAL_ROLE``, in one transaction. The ``neon``
-library keeps physical WAL from the members of that role, and CREATEROLE from the host (``postgres_ext/neon/roles.c``).
+library keeps physical WAL from the members of that role, and CREATEROLE from the host (``postgres_ext/neon/privileges``).
 """
 
 import logging

@@ -1,8 +1,8 @@
 """Write the block map (``neon.map``) that the ``neon`` library maps into all processes of a compute.
 
-Layout, little-endian, as in ``postgres_ext/neon/neon.h``: a header of 4096 bytes, an open-addressed table of 32-byte entries,
-the presence bitmaps. Invariant: every relation fork that exists at the base LSN has an entry, because a fork without one is
-taken for a local one.
+Layout, little-endian, as in ``postgres_ext/neon/cache/block_map.h``: a header of 4096 bytes, an open-addressed table of
+32-byte entries, the presence bitmaps. Invariant: every relation fork that exists at the base LSN has an entry, because a fork
+without one is taken for a local one.
 """
 
 import os

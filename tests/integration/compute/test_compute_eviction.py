@@ -168,7 +168,7 @@ def read_while_it_is_evicted(make):
 
 
 SLOW_READ = (
-    "hydrate.c",
+    "cache/hydrate.c",
     "\tmd_read(reln, fork, block, buffers, present);",
     """extern char *application_name;
     while (block == 1 && NeonRelNumber(NeonRelFileOf(reln)) > 16383 && !strcmp(application_name, "slow") && access("go", F_OK))
@@ -177,15 +177,15 @@ SLOW_READ = (
 )
 PLANTED = {
     "no command ids": (
-        [("command_ids.c", "return has_one_command_id(page, cid);", "return true;")],
+        [("cache/command_ids.c", "return has_one_command_id(page, cid);", "return true;")],
         test_a_cursor_does_not_see_a_later_statement_of_its_transaction,
     ),
     "no stamp in the ring": (
-        [("neon.h", "&neon_chunk_at(entry->db, entry->rel, block)->stamp, __ATOMIC", "&(uint32) {0}, __ATOMIC")],
+        [("cache/block_map.h", "&neon_chunk_at(entry->db, entry->rel, block)->stamp, __ATOMIC", "&(uint32) {0}, __ATOMIC")],
         test_pages_that_were_read_ahead_before_a_change_are_not_used_after_its_eviction,
     ),
     "no stamp after a read": (
-        [SLOW_READ, ("hydrate.c", "== stamp ? present : 0;", "== stamp ? present : present;")],
+        [SLOW_READ, ("cache/hydrate.c", "== stamp ? present : 0;", "== stamp ? present : present;")],
         read_while_it_is_evicted,
     ),
 }

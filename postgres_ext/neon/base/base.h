@@ -1,0 +1,68 @@
+/*
+ * base.h
+ *		What every part of the library needs: settings and shared memory.
+ */
+#ifndef NEON_BASE_H
+#define NEON_BASE_H
+
+#include "base/pgcompat.h"
+
+#include "access/xlogdefs.h"
+#include "fmgr.h"
+#include "nodes/pg_list.h"
+#include "port/atomics.h"
+#include "postmaster/bgworker.h"
+#include "storage/lwlock.h"
+
+/* ---- settings.c: what the operator may choose */
+extern char *neon_tenant_id;
+extern char *neon_timeline_id;
+extern char *neon_pageserver_connstring;
+extern int	neon_max_reconnect_attempts;
+extern int	neon_pageserver_retry_timeout;	/* ms */
+extern int	neon_pageserver_response_log_timeout;	/* ms */
+extern int	neon_pageserver_response_disconnect_timeout;	/* ms */
+extern int	neon_readahead_buffer_size; /* blocks */
+extern int	neon_fill_delay;	/* ms, -1 = never */
+extern int	neon_max_write_lag; /* MB; 0 or less: no limit */
+extern int	neon_max_flush_lag;
+extern int	neon_max_apply_lag;
+extern int	neon_cache_limit;	/* MB; 0: the disk */
+extern char *neon_positions_file;
+extern bool neon_regress_test_mode;
+extern bool neon_forbid_nested_ddl;
+extern char *neon_privileged_role;
+extern char *neon_allowed_extensions;
+extern void neon_define_settings(void);
+extern struct config_generic *neon_find_setting(const char *name);
+
+/* ---- shared.c: what all processes share */
+#define NEON_CONNSTRING_SIZE 4096
+
+typedef struct NeonShared
+{
+	pg_atomic_uint32 selftest_passed;	/* the wrappers were seen to be called */
+	pg_atomic_uint32 files_made;	/* no relation is without its files */
+	pg_atomic_uint32 writeback_failed;	/* a process is about to stop the server for that */
+	pg_atomic_uint32 round;		/* the cache's clock, from 1 */
+	pg_atomic_uint64 futile_passes; /* of eviction, in which nothing could go */
+	pg_atomic_uint32 awaits_replay; /* the worker does, so nothing that replay needs may wait for the worker */
+	Latch	   *cache_latch;	/* of the worker, while it runs */
+	pg_atomic_uint64 connstring_begun;	/* a reader's copy is good when both */
+	pg_atomic_uint64 connstring_done;	/* are equal before and after copying */
+	char		connstring[NEON_CONNSTRING_SIZE];
+} NeonShared;
+
+#define NEON_LOCKS			128 /* one process can hold all of them */
+
+extern bool neon_is_standby;
+extern NeonShared *neon_shared;
+extern LWLockPadded *neon_locks;
+extern void neon_request_shared_memory(void);
+extern void neon_attach_shared_memory(void);
+extern void neon_set_worker_function(BackgroundWorker *worker, const char *function);
+extern void neon_publish_connstring(const char *connstring);
+extern uint64 neon_connstring_generation(void);
+extern uint64 neon_copy_connstring(char *copy);
+
+#endif							/* NEON_BASE_H */

@@ -1,0 +1,286 @@
+/*
+ * cache.c
+ *		The size of the local cache: the worker that keeps it in bounds, and writers that wait for it.
+ *
+ * Two things bound the cache: neon.cache_limit, and the free space of the disk, which
+ * WAL, temporary files and other computes share.  The worker evicts before either is
+ * reached.  When one is, writers wait for it, and get an ERROR if nothing can be evicted.
+ * That leaves room for WAL, whose failure would be a PANIC.
+ */
+#include "cache/cache.h"
+
+#include <sys/mman.h>
+#include <sys/statvfs.h>
+#include <unistd.h>
+
+#include "access/xact.h"
+#include "access/xlog.h"
+#include "miscadmin.h"
+#include "postmaster/bgwriter.h"
+#include "postmaster/interrupt.h"
+#include "replication/walsender.h"
+#include "storage/ipc.h"
+#include "storage/pmsignal.h"
+#include "tcop/tcopprot.h"
+#include "utils/guc.h"
+#include "utils/memutils.h"
+#include "utils/timestamp.h"
+#include "utils/wait_event.h"
+
+#define BLOCKS_PER_MB		((1 << 20) / BLCKSZ)
+#define KEPT_BLOCKS_MIN		(8 * BLOCKS_PER_MB) /* however short the disk is */
+#define SMALL_WRITE_BLOCKS	(2 * BLOCKS_PER_MB) /* a transaction that drops a table must still work in a full cache */
+#define DISK_LOOK_BLOCKS	64
+#define ROUND_MS			1000
+#define FUTILE_ROUND_MS		10000
+#define FUTILE_PAUSE_MS		250
+#define FUTILE_PASSES_MAX	12	/* time for a checkpoint to remove WAL, and for short transactions to end */
+#define POLL_MS				5
+
+NeonChunk  *neon_chunks = NULL;
+
+static bool is_cache_worker = false;
+
+/* In blocks. */
+typedef struct Disk
+{
+	int64		free;
+	int64		floor;			/* below so much, writers wait */
+	int64		reserve;		/* below so much, fetched pages are not kept */
+} Disk;
+
+static Disk
+look_at_disk(void)
+{
+	struct statvfs disk;
+	int64		total,
+				floor;
+
+	if (statvfs(".", &disk) != 0)
+		return (Disk) {.free = PG_INT64_MAX / 2};
+	total = (int64) disk.f_blocks * disk.f_frsize / BLCKSZ;
+	floor = Min(Max(total / 16, Min(total / 5, 64 * BLOCKS_PER_MB)), 1024 * BLOCKS_PER_MB);
+	return (Disk) {(int64) disk.f_bavail * disk.f_frsize / BLCKSZ, floor, Min(total / 4, 4096 * BLOCKS_PER_MB)};
+}
+
+/* So many percent of neon.cache_limit, in blocks. */
+static int64
+of_limit(int percent)
+{
+	return neon_cache_limit > 0 ? (int64) neon_cache_limit * BLOCKS_PER_MB * percent / 100 : PG_INT64_MAX;
+}
+
+/* How large the cache may be, with so many percent of its limit, and so many of the disk's reserve free. */
+static int64
+size_for(int limit_percent, int reserve_percent)
+{
+	Disk		disk = look_at_disk();
+
+	return Min(of_limit(limit_percent), Max(neon_cached_blocks() + disk.free - disk.reserve * reserve_percent / 100, KEPT_BLOCKS_MIN));
+}
+
+static bool
+is_due(void)
+{
+	return neon_cached_blocks() > size_for(90, 110);
+}
+
+static int64
+goal(void)
+{
+	return size_for(80, 130);
+}
+
+/* False when it does not run, as during a shutdown. */
+static bool
+wake_worker(void)
+{
+	Latch	   *latch = __atomic_load_n(&neon_shared->cache_latch, __ATOMIC_ACQUIRE);
+
+	if (latch != NULL)
+		SetLatch(latch);
+	return latch != NULL;
+}
+
+/* Is what is left for WAL and for changed pages?  They have nowhere else to go; a page that was only read can be fetched again. */
+bool
+neon_cache_is_short(void)
+{
+	Disk		disk = look_at_disk();
+
+	if (neon_cached_blocks() > of_limit(90))
+		wake_worker();
+	return disk.free < disk.reserve || neon_cached_blocks() >= of_limit(100);
+}
+
+/* On a disk that others have filled, even one record of the worker would be a PANIC. */
+bool
+neon_may_write_wal(void)
+{
+	return look_at_disk().free >= BLOCKS_PER_MB;
+}
+
+static bool
+is_full(bool counts, bool is_small)
+{
+	Disk		disk = look_at_disk();
+
+	return disk.free < (is_small ? disk.floor / 2 : disk.floor) || (counts && neon_cached_blocks() >= of_limit(is_small ? 125 : 100));
+}
+
+/* Wait until so many more blocks fit, if this process may wait; false when they never will.  counts: they are part of the cache. */
+static bool
+wait_for_room(int blocks, bool counts)
+{
+	static TimestampTz transaction = 0;
+	static int64 added = 0;		/* by that transaction */
+	static int	unchecked = 0;
+	uint64		futile;
+
+	/* the worker waits for the walsender of the walproposer, whose login may have to write a buffer */
+	if (CritSectionCount > 0 || is_cache_worker || !IsUnderPostmaster || (am_walsender && !am_db_walsender))
+		return true;
+	if (transaction != GetCurrentTransactionStartTimestamp())
+		transaction = GetCurrentTransactionStartTimestamp(), added = 0;
+	added += blocks;
+	if ((unchecked += blocks) < DISK_LOOK_BLOCKS && neon_cached_blocks() < of_limit(100))
+		return true;
+	unchecked = 0;
+	if (is_due())
+		wake_worker();
+	futile = pg_atomic_read_u64(&neon_shared->futile_passes);
+	/* The worker needs no lock that a writer may hold.  An interrupt cannot be served with one, so it ends the wait. */
+	while (is_full(counts, added <= SMALL_WRITE_BLOCKS) && !QueryCancelPending && !ProcDiePending && !ShutdownRequestPending &&
+		   wake_worker())
+	{
+		/* the record that it waits for may need this write, or the buffer that this process holds */
+		if (pg_atomic_read_u32(&neon_shared->awaits_replay))
+			break;
+		if (pg_atomic_read_u64(&neon_shared->futile_passes) - futile >= FUTILE_PASSES_MAX)
+			return false;
+		pg_usleep(POLL_MS * 1000L);
+		if (!PostmasterIsAlive())
+			_exit(2);
+	}
+	return true;
+}
+
+/*
+ * Before a relation file gets so many more blocks on the disk.  When they cannot fit, that is an
+ * ERROR if may_fail.  Readers, replay and checkpoints go on instead, and for a while do not wait again.
+ */
+void
+neon_need_room(SMgrRelation reln, int blocks, bool may_fail)
+{
+	static TimestampTz gave_up = 0;
+
+	if (!may_fail && gave_up != 0 && !TimestampDifferenceExceeds(gave_up, GetCurrentTimestamp(), FUTILE_ROUND_MS))
+		return;
+	if (wait_for_room(blocks, !NeonIsTemp(NeonRelFileOf(reln))))
+		return;
+	gave_up = GetCurrentTimestamp();
+	if (may_fail)
+		ereport(ERROR,
+				(errcode(ERRCODE_DISK_FULL),
+				 errmsg("the local cache of this compute is full, and nothing in it can be evicted"),
+				 errdetail("It has %d MB, its limit is %s, and its disk has %d MB free.", (int) (neon_cached_blocks() / BLOCKS_PER_MB),
+						   neon_cache_limit > 0 ? psprintf("%d MB", neon_cache_limit) : "the disk",
+						   (int) (look_at_disk().free / BLOCKS_PER_MB)),
+				 errhint("Temporary and unlogged tables, builds of GIN, GiST and similar indexes, and pages that several statements "
+						 "of a running transaction have changed must fit. Use smaller transactions, or a larger cache.")));
+}
+
+/* Sorts, hashes and the WAL write their files past the storage manager. */
+static ssize_t
+neon_pwrite(int fd, const void *buffer, size_t size, off_t offset)
+{
+	ssize_t		written;
+
+	if (*my_wait_event_info == WAIT_EVENT_BUFFILE_WRITE && !wait_for_room(1, false))
+	{
+		errno = ENOSPC;
+		return -1;
+	}
+	if ((written = pwrite(fd, buffer, size, offset)) > 0)
+		neon_write_behind(fd, offset, (size_t) written);
+	return written;
+}
+
+/* How long to wait before the next one. */
+static long
+pass(void)
+{
+	Disk		disk = look_at_disk();
+
+	neon_next_round();
+	if (!is_due() && disk.free >= disk.floor)
+		return neon_prewarm_some(goal()) ? 0 : ROUND_MS;
+	if (neon_evict(goal) > 0 || (!is_due() && look_at_disk().free >= disk.floor))
+		return 0;
+	if (disk.free < disk.floor && neon_may_write_wal())
+		RequestCheckpoint(CHECKPOINT_IMMEDIATE);
+	pg_atomic_fetch_add_u64(&neon_shared->futile_passes, 1);
+	pg_usleep(FUTILE_PAUSE_MS * 1000L); /* waiting writers would end a wait on the latch */
+	return FUTILE_ROUND_MS;
+}
+
+static void
+forget_latch(int code, Datum arg)
+{
+	__atomic_store_n(&neon_shared->cache_latch, NULL, __ATOMIC_RELEASE);
+	pg_atomic_write_u32(&neon_shared->awaits_replay, 0);
+}
+
+void
+neon_cache_worker_main(Datum arg)
+{
+	MemoryContext context = AllocSetContextCreate(TopMemoryContext, "neon cache", ALLOCSET_DEFAULT_SIZES);
+	long		pause_ms = ROUND_MS;
+	TimestampTz started = GetCurrentTimestamp();
+
+	is_cache_worker = true;
+	pqsignal(SIGTERM, die);
+	pqsignal(SIGHUP, SignalHandlerForConfigReload);
+	BackgroundWorkerUnblockSignals();
+	on_shmem_exit(forget_latch, 0);
+	__atomic_store_n(&neon_shared->cache_latch, MyLatch, __ATOMIC_RELEASE);
+	MemoryContextSwitchTo(context);
+	for (bool measured = false;;)
+	{
+		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, pause_ms, PG_WAIT_EXTENSION);
+		ResetLatch(MyLatch);
+		CHECK_FOR_INTERRUPTS();
+		if (ConfigReloadPending)
+		{
+			ConfigReloadPending = false;
+			ProcessConfigFile(PGC_SIGHUP);
+		}
+		/* not during the start: it looks at every file, and compute_ctl has counted the blocks of most */
+		if (!measured && TimestampDifferenceExceeds(started, GetCurrentTimestamp(), ROUND_MS))
+		{
+			neon_measure_cache();
+			measured = true;
+		}
+		pause_ms = pass();
+		MemoryContextReset(context);
+	}
+}
+
+void
+neon_bound_cache(void)
+{
+	BackgroundWorker worker = {0};
+
+	/* not of the server's shared memory, whose users are expected to clear it: most of this is never touched */
+	neon_chunks = mmap(NULL, NEON_CHUNK_SLOTS * sizeof(NeonChunk), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+	if (neon_chunks == MAP_FAILED)
+		ereport(FATAL, (errcode(ERRCODE_OUT_OF_MEMORY), errmsg("could not allocate the state of the local cache: %m")));
+	neon_replace_import(pwrite, neon_pwrite, "pwrite");
+	strlcpy(worker.bgw_name, "neon cache", BGW_MAXLEN);
+	strlcpy(worker.bgw_type, "neon cache", BGW_MAXLEN);
+	neon_set_worker_function(&worker, "neon_cache_worker_main");
+	worker.bgw_flags = BGWORKER_SHMEM_ACCESS;
+	worker.bgw_start_time = BgWorkerStart_PostmasterStart;
+	worker.bgw_restart_time = 1;
+	RegisterBackgroundWorker(&worker);
+}

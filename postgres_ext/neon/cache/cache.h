@@ -1,0 +1,119 @@
+/*
+ * cache.h
+ *		The local files as a cache of the pageserver.
+ *
+ * Local relation files are a sparse, correctly sized cache of the database.  The
+ * block map says which blocks are present; an absent block is fetched from the
+ * pageserver as of one LSN, the horizon.  That is the base LSN, at which the server
+ * started, until blocks that were written since are evicted (evict.c).
+ *
+ * Invariant: no block is ever used from a local file unless the map said that it was
+ * present throughout the read, and the map never says so before the file holds it.
+ */
+#ifndef NEON_CACHE_H
+#define NEON_CACHE_H
+
+#include "cache/block_map.h"
+#include "commit/commit.h"
+
+/* ---- write_behind.c: bulk writes leave few dirty pages */
+extern void neon_write_behind(int fd, off_t offset, size_t size);
+
+/* ---- writeback.c: writes that the kernel has lost */
+extern int	neon_open_descriptor(SMgrRelation reln, ForkNumber fork, BlockNumber segment);
+extern void neon_check_writeback(SMgrRelation reln, ForkNumber fork, BlockNumber block, BlockNumber nblocks);
+extern void neon_check_descriptor(int fd, const char *name);
+
+/* ---- hydrate.c: the wrappers around md.c */
+typedef enum NeonWrapper
+{
+	NEON_CREATE, NEON_EXISTS, NEON_UNLINK, NEON_EXTEND, NEON_PREFETCH, NEON_READ,
+	NEON_WRITE, NEON_NBLOCKS, NEON_TRUNCATE, NEON_ZEROEXTEND, NEON_STARTREAD, NEON_WRAPPERS
+} NeonWrapper;
+
+extern bool neon_disk_is_full;	/* pages that this process fetched last could not be kept */
+extern uint32 neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, uint32 stamp, bool *absent);
+extern uint64 neon_wrapper_calls[NEON_WRAPPERS];	/* of this process */
+
+extern const NeonOverride neon_overrides[];
+extern const int neon_overrides_count;
+
+/* ---- aio.c: reads that the server starts as asynchronous I/O */
+#if NEON_AIO
+extern void neon_set_up_aio(void);
+extern void neon_finish_read(PgAioHandle *handle, SMgrRelation reln, ForkNumber fork, BlockNumber block, BlockNumber nblocks);
+#endif
+
+/* ---- cache.c, evict.c, horizon.c, map_growth.c, command_ids.c, prewarm.c: the cache is bounded */
+extern void neon_bound_cache(void);
+extern bool neon_cache_is_short(void);
+extern bool neon_may_write_wal(void);
+extern void neon_need_room(SMgrRelation reln, int blocks, bool may_fail);
+extern PGDLLEXPORT void neon_cache_worker_main(Datum arg);
+extern void neon_measure_cache(void);
+extern int64 neon_evict(int64 (*goal) (void));
+extern uint32 neon_move_horizon(void);
+extern NeonMapEntry *neon_map_add(const NeonRelFile *file);
+extern bool neon_entry_cover(NeonMapEntry *entry, BlockNumber nblocks);
+extern void neon_forget_transactions(void);
+extern bool neon_page_is_logged(char *page, bool is_new, CommandId *cid);
+extern bool neon_save_command_ids(const NeonMapEntry *entry, BlockNumber first, const bool *chosen, const CommandId *cids);
+extern void neon_restore_command_id(const NeonMapEntry *entry, BlockNumber block, char *page);
+extern void neon_drop_command_ids(const NeonMapEntry *entry);
+extern bool neon_prewarm_some(int64 blocks_max);
+
+/* ---- readahead.c: pages on their way */
+extern uint32 neon_fetch_run(NeonMapEntry *entry, BlockNumber block, char **pages, uint32 *stamp);
+extern void neon_fetched_run_done(BlockNumber block, uint32 count);
+extern void neon_fetched_page_read(void);
+extern void neon_prefetch_block(NeonMapEntry *entry, BlockNumber block);
+extern void neon_abandon_prefetches(void);
+
+/* ---- xact_status.c: old segments of pg_xact */
+extern void neon_fetch_xact_on_demand(void);
+extern bool neon_fetch_all_xact(void);
+
+/* ---- pagestream.c: one connection to the pageserver */
+#define NEON_XACT_BYTES		(32 * BLCKSZ)	/* a full segment of pg_xact */
+#define NEON_XACT_REQUEST	PG_UINT64_MAX	/* the number of every request for one */
+
+typedef struct NeonPageResponse
+{
+	uint64		request_id;
+	const char *error;			/* NULL when the answer is a page */
+	const char *page;			/* valid until the next receive */
+	uint32		spc,
+				db,
+				rel,
+				fork,
+				block;			/* what the pageserver says it answers (pages only) */
+	bool		is_xact;		/* "page" is a segment of pg_xact, and "block" its number */
+} NeonPageResponse;
+
+typedef enum NeonReceived
+{
+	NEON_RECEIVED_BROKEN = -1,	/* neon_pagestream_error() says why */
+	NEON_RECEIVED_NOTHING = 0,
+	NEON_RECEIVED_RESPONSE = 1
+} NeonReceived;
+
+extern bool neon_pagestream_connected(void);
+extern bool neon_pagestream_connect(void);
+extern void neon_pagestream_disconnect(void);
+extern bool neon_pagestream_request(uint64 request_id, const NeonMapEntry *entry, BlockNumber block);
+extern bool neon_pagestream_request_xact(uint32 segment);
+extern bool neon_pagestream_lease(XLogRecPtr lsn);
+extern bool neon_pagestream_flush(void);
+extern NeonReceived neon_pagestream_receive(NeonPageResponse *response);
+extern void neon_pagestream_wait(long timeout_ms);
+extern const char *neon_pagestream_error(void);
+extern const char *neon_pagestream_peer(void);
+
+/* ---- guard.c: the directory is useless without this library */
+extern void neon_guard_check(void);
+
+/* ---- sizes.c: functions that look at files find them */
+extern uint64 neon_make_files(Oid database);
+extern void neon_show_unmade_files(void);
+
+#endif							/* NEON_CACHE_H */

@@ -1,0 +1,312 @@
+/*
+ * evict.c
+ *		One pass of eviction: the chunks that were used least recently become holes.
+ *
+ * Invariant: an absent block that is not dirty in shared buffers equals the
+ * pageserver's page at the horizon, but for hints and for the one command id that is
+ * saved of it.  Three guards keep that:
+ *
+ * 1. A chunk goes only when its last write is before the horizon, and a page of it only
+ *    when no running transaction needs more of it than WAL has (command_ids.c).
+ * 2. The chunk's stamp changes before its blocks become absent.  That voids pages of
+ *    an older horizon in the read-ahead rings (readahead.c).
+ * 3. It changes again before the holes are punched.  That makes a reader repeat a read
+ *    that may have got zeros (hydrate.c).
+ *
+ * Only main forks of logged relations are evicted, and never their block 0, which has
+ * sequences and metapages.  A page of zeros becomes a hole and stays present.
+ */
+#include "cache/cache.h"
+
+#include <dirent.h>
+#include <fcntl.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include "access/xlog.h"
+#include "catalog/pg_tablespace_d.h"
+#include "miscadmin.h"
+#include "storage/bufpage.h"
+#include "storage/fd.h"
+
+#define CHUNK_BYTES		((off_t) NEON_CHUNK_BLOCKS * BLCKSZ)
+
+typedef struct Candidate
+{
+	NeonRelFile file;
+	BlockNumber first;			/* of the chunk */
+	uint32		used;			/* the round of its last use */
+} Candidate;
+
+typedef struct Candidates
+{
+	Candidate  *items;
+	size_t		count,
+				capacity;
+} Candidates;
+
+static void
+add_chunks(Candidates *found, int directory, const char *name, NeonRelFile file, BlockNumber segment)
+{
+	int			fd = openat(directory, name, O_RDONLY | O_CLOEXEC);
+
+	if (fd < 0)
+		return;					/* dropped meanwhile */
+	for (off_t at = segment == 0 ? BLCKSZ : 0; (at = lseek(fd, at, SEEK_DATA)) >= 0; at += CHUNK_BYTES - at % CHUNK_BYTES)
+	{
+		BlockNumber first = segment * RELSEG_SIZE + at / CHUNK_BYTES * NEON_CHUNK_BLOCKS;
+
+		if (found->count == found->capacity)
+			found->items = repalloc_huge(found->items, (found->capacity *= 2) * sizeof(Candidate));
+		found->items[found->count++] = (Candidate) {file, first, neon_chunk(&file, first)->used};
+	}
+	close(fd);
+}
+
+/* The blocks that the relation files of one database take on the disk; with found, also their chunks that have data. */
+static int64
+scan_database(const char *path, Oid tablespace, Oid database, Candidates *found)
+{
+	DIR		   *directory = AllocateDir(path);
+	struct dirent *item;
+	int64		bytes = 0;
+
+	if (directory == NULL && errno == ENOENT)
+		return 0;
+	while ((item = ReadDir(directory, path)) != NULL)
+	{
+		NeonRelFile file = {.backend = NEON_NO_BACKEND};
+		struct stat status;
+		char	   *rest;
+
+		NeonRelNumber(file) = strtoul(item->d_name, &rest, 10);
+		if (rest == item->d_name || fstatat(dirfd(directory), item->d_name, &status, 0) != 0)
+			continue;
+		bytes += (int64) status.st_blocks * 512;
+		NeonSpcOid(file) = tablespace;
+		NeonDbOid(file) = database;
+		if (found != NULL && status.st_blocks > 0 && (*rest == '.' || (*rest == '\0' && status.st_size > BLCKSZ)))
+			add_chunks(found, dirfd(directory), item->d_name, file, *rest == '.' ? strtoul(rest + 1, NULL, 10) : 0);
+	}
+	FreeDir(directory);
+	return bytes / BLCKSZ;
+}
+
+static void
+scan(Candidates *found)
+{
+	int64		counted = neon_cached_blocks();
+	int64		blocks = scan_database("global", GLOBALTABLESPACE_OID, InvalidOid, found);
+	DIR		   *directory = AllocateDir("base");
+	struct dirent *item;
+
+	while ((item = ReadDir(directory, "base")) != NULL)
+		if (atooid(item->d_name) != InvalidOid)
+			blocks += scan_database(psprintf("base/%s", item->d_name), DEFAULTTABLESPACE_OID, atooid(item->d_name), found);
+	FreeDir(directory);
+	neon_count_cached(blocks - counted);
+}
+
+/* Correct the count of cached blocks, which knows nothing of dropped and truncated relations. */
+void
+neon_measure_cache(void)
+{
+	scan(NULL);
+}
+
+static void
+punch(int fd, BlockNumber first, const bool *chosen)
+{
+	for (int from = 0, until; from < NEON_CHUNK_BLOCKS; from = until + 1)
+	{
+		for (until = from; until < NEON_CHUNK_BLOCKS && chosen[until];)
+			until++;
+		if (until > from && fallocate(fd, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE,
+									  (off_t) (first % RELSEG_SIZE + from) * BLCKSZ, (off_t) (until - from) * BLCKSZ) != 0)
+			ereport(ERROR,
+					(errcode_for_file_access(),
+					 errmsg("could not free blocks of the local cache: %m"),
+					 errhint("Keep computes on a file system that can punch holes, such as ext4 or XFS.")));
+	}
+}
+
+/* What eviction does with the blocks of one chunk. */
+typedef struct Choice
+{
+	bool		holes[NEON_CHUNK_BLOCKS];
+	bool		absent[NEON_CHUNK_BLOCKS];	/* of those, all but the pages of zeros */
+	CommandId	cids[NEON_CHUNK_BLOCKS];
+	bool		inspected;
+} Choice;
+
+static bool
+is_zero(const char *page)
+{
+	return page[0] == 0 && memcmp(page, page + 1, BLCKSZ - 1) == 0;
+}
+
+/* A chunk that has only been fetched needs no look at its pages. */
+static void
+choose(Choice *choice, int fd, const char *name, const Candidate *chunk, bool was_written)
+{
+	static PGAlignedBlock pages[NEON_CHUNK_BLOCKS];
+	NeonMapEntry *entry = neon_map_lookup(&chunk->file, MAIN_FORKNUM);
+	bool		is_new = entry == NULL || entry->state == NEON_ENTRY_NEW;
+	ssize_t		bytes;
+
+	*choice = (Choice) {.inspected = was_written || is_new || entry->state == NEON_ENTRY_CUT};
+	/* before the read: a block that is installed meanwhile would look like a page of zeros */
+	for (int i = chunk->first == 0; i < NEON_CHUNK_BLOCKS; i++)
+		choice->holes[i] = choice->absent[i] = !neon_block_absent(entry, chunk->first + i);
+	if (!choice->inspected)
+		return;
+	bytes = pread(fd, pages, CHUNK_BYTES, (off_t) (chunk->first % RELSEG_SIZE) * BLCKSZ);
+	neon_check_descriptor(fd, name);
+	neon_forget_transactions();
+	for (int i = 0; i < NEON_CHUNK_BLOCKS; i++)
+	{
+		bool		is_here = choice->holes[i] && i < bytes / BLCKSZ;
+		bool		is_empty = is_here && is_zero(pages[i].data);
+
+		choice->absent[i] = is_here && !is_empty && neon_page_is_logged(pages[i].data, is_new, &choice->cids[i]);
+		choice->holes[i] = is_empty || choice->absent[i];
+	}
+}
+
+/* How many blocks became absent.  The caller holds the chunk's lock and the resize lock. */
+static int
+carry_out(Choice *choice, int fd, const Candidate *chunk, NeonMapEntry *entry, BlockNumber end)
+{
+	NeonChunk  *state = neon_chunk(&chunk->file, chunk->first);
+	int			count = 0;
+
+	for (int i = 0; i < NEON_CHUNK_BLOCKS; i++)
+		if (chunk->first + i >= end)
+			choice->holes[i] = choice->absent[i] = false;
+	if (choice->inspected && !neon_save_command_ids(entry, chunk->first, choice->absent, choice->cids))
+		return 0;
+	__atomic_fetch_add(&state->stamp, 1, __ATOMIC_SEQ_CST);
+	for (BlockNumber block = chunk->first; block < Min(end, chunk->first + NEON_CHUNK_BLOCKS); block++)
+		if (choice->absent[block - chunk->first])
+		{
+			__atomic_fetch_and(&neon_entry_bitmap(entry)[block >> 3], (uint8) ~(1 << (block & 7)), __ATOMIC_SEQ_CST);
+			count++;
+		}
+	__atomic_fetch_add(&state->stamp, 1, __ATOMIC_SEQ_CST);
+	punch(fd, chunk->first, choice->holes);
+	return count;
+}
+
+/* The round of the chunk's last write, when none of that round is under way any more. */
+static uint32
+last_write(NeonChunk *state)
+{
+	uint32		written;
+
+	LWLockAcquire(neon_chunk_lock(state), LW_EXCLUSIVE);
+	written = state->written;
+	LWLockRelease(neon_chunk_lock(state));
+	return written;
+}
+
+/* How many blocks became absent.  Writes of rounds up to stored_round are before the horizon. */
+static int
+evict_chunk(const Candidate *chunk, uint32 stored_round)
+{
+	char	   *path = NeonRelationPath(NeonDbOid(chunk->file), NeonSpcOid(chunk->file), NeonRelNumber(chunk->file),
+									   NEON_NO_BACKEND, MAIN_FORKNUM);
+	BlockNumber segment = chunk->first / RELSEG_SIZE;
+	NeonChunk  *state = neon_chunk(&chunk->file, chunk->first);
+	const uint32 *resizes = &neon_chunk(&chunk->file, 0)->stamp;
+	uint32		resized = __atomic_load_n(resizes, __ATOMIC_SEQ_CST);
+	uint32		written = last_write(state);
+	char		name[MAXPGPATH],
+				init_fork[MAXPGPATH];
+	Choice		choice;
+	struct stat status;
+	NeonMapEntry *entry;
+	int			fd,
+				count = 0;
+
+	snprintf(name, sizeof(name), segment == 0 ? "%s" : "%s.%u", path, segment);
+	fd = written > stored_round ? -1 : OpenTransientFile(name, O_RDWR | PG_BINARY);
+	snprintf(init_fork, sizeof(init_fork), "%s_init", path);
+	pfree(path);
+	if (fd < 0)
+		return 0;
+	if (stat(init_fork, &status) != 0 && errno == ENOENT)	/* not unlogged */
+	{
+		choose(&choice, fd, name, chunk, written != 0);	/* without a lock: it may have to read pg_xact */
+		LWLockAcquire(NEON_RESIZE_LOCK, LW_EXCLUSIVE);
+		if (*resizes == resized && fstat(fd, &status) == 0 && status.st_nlink > 0 && status.st_size > 0 &&
+			(entry = neon_map_add(&chunk->file)) != NULL)
+		{
+			BlockNumber end = segment * RELSEG_SIZE + status.st_size / BLCKSZ;
+
+			if (neon_entry_cover(entry, Min(end, chunk->first + NEON_CHUNK_BLOCKS)))
+			{
+				LWLockAcquire(neon_chunk_lock(state), LW_EXCLUSIVE);
+				if (state->written == written)
+					count = carry_out(&choice, fd, chunk, entry, end);
+				LWLockRelease(neon_chunk_lock(state));
+			}
+		}
+		LWLockRelease(NEON_RESIZE_LOCK);
+	}
+	CloseTransientFile(fd);
+	/* what has to stay is not looked at again before all else */
+	state->used = neon_round();
+	return count;
+}
+
+static int
+compare_use(const void *a, const void *b)
+{
+	const Candidate *one = a,
+			   *other = b;
+
+	if (one->used != other->used)
+		return one->used < other->used ? -1 : 1;
+	return one->first < other->first ? -1 : one->first > other->first;
+}
+
+/*
+ * Evict until no more than goal() blocks are cached, or nothing else can go; how many
+ * went.  The horizon moves only when the next chunk was written since it moved last.
+ */
+int64
+neon_evict(int64 (*goal) (void))
+{
+	static uint32 stored_round = 0;
+	Candidates	found = {.capacity = 1024,.items = palloc(1024 * sizeof(Candidate))};
+	bool		moved = false;
+	int64		evicted = 0,
+				wanted;
+
+	/* a primary that is starting cannot move the horizon behind the writes of an earlier server yet */
+	if (!neon_is_standby && RecoveryInProgress())
+		return 0;
+	scan(&found);
+	wanted = neon_cached_blocks() - goal();
+	qsort(found.items, found.count, sizeof(Candidate), compare_use);
+	for (Candidate *chunk = found.items; chunk < found.items + found.count && evicted < wanted; chunk++)
+	{
+		/* an earlier server on this directory may have written any chunk */
+		bool		is_unsure = stored_round == 0 && neon_map->starts > 1;
+		int			count;
+
+		CHECK_FOR_INTERRUPTS();
+		if (!moved && neon_may_write_wal() && (is_unsure || neon_chunk(&chunk->file, chunk->first)->written > stored_round))
+		{
+			stored_round = neon_move_horizon();
+			moved = true;
+		}
+		else if (is_unsure)
+			break;
+		count = evict_chunk(chunk, stored_round);
+		neon_count(NEON_PAGES_EVICTED, count);
+		neon_count_cached(-count);
+		evicted += count;
+	}
+	return evicted;
+}

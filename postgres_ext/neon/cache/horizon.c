@@ -1,0 +1,79 @@
+/*
+ * horizon.c
+ *		The LSN at which pages are fetched.  It starts as the base LSN, and eviction moves it.
+ *
+ * Invariant: the horizon is committed, the pageserver has its WAL or will get it, and its
+ * history is leased.  compute_ctl reads it from the block map, and renews the lease.
+ */
+#include "cache/cache.h"
+
+#include "access/xlog.h"
+#include "access/xloginsert.h"
+#include "access/xlogrecovery.h"
+#include "catalog/pg_control.h"
+#include "miscadmin.h"
+#include "replication/syncrep.h"
+#include "replication/walsender_private.h"
+#include "utils/wait_event.h"
+
+#define POLL_MS			5
+#define LEASE_RETRY_US	1000000L
+
+static void
+pause_briefly(void)
+{
+	(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, POLL_MS, PG_WAIT_EXTENSION);
+	ResetLatch(MyLatch);
+	CHECK_FOR_INTERRUPTS();
+}
+
+/* The end of a new record, when pageservers have received it: reads at an LSN that they lack would wait. */
+static XLogRecPtr
+received_end_of_wal(void)
+{
+	uint64		nothing = 0;
+	XLogRecPtr	lsn;
+
+	XLogBeginInsert();
+	XLogRegisterData((char *) &nothing, sizeof(nothing));
+	lsn = XLogInsert(RM_XLOG_ID, XLOG_NOOP);
+	XLogFlush(lsn);
+	while (((volatile WalSndCtlData *) WalSndCtl)->lsn[SYNC_REP_WAIT_APPLY] < lsn)
+		pause_briefly();
+	return lsn;
+}
+
+/* The end of the record that is being replayed, when that is done: some of its pages may be written already. */
+static XLogRecPtr
+replayed_end_of_wal(void)
+{
+	XLogRecPtr	lsn = GetCurrentReplayRecPtr(NULL);
+
+	pg_atomic_write_u32(&neon_shared->awaits_replay, 1);
+	while (GetXLogReplayRecPtr(NULL) < lsn)
+		pause_briefly();
+	pg_atomic_write_u32(&neon_shared->awaits_replay, 0);
+	return lsn;
+}
+
+/* Begin a round, and move the horizon behind all writes of earlier rounds; the last of those.  Waits for the storage. */
+uint32
+neon_move_horizon(void)
+{
+	uint32		stored_round = neon_next_round() - 1;
+	XLogRecPtr	lsn;
+
+	for (bool complained = false;; complained = true)
+	{
+		lsn = RecoveryInProgress() ? replayed_end_of_wal() : received_end_of_wal();
+		if (lsn <= neon_horizon() || neon_pagestream_lease(lsn))
+			break;
+		if (!complained)
+			ereport(LOG, (errmsg("eviction waits for pageserver %s: %s", neon_pagestream_peer(), neon_pagestream_error())));
+		pg_usleep(LEASE_RETRY_US);	/* waiting writers would end a wait on the latch */
+		CHECK_FOR_INTERRUPTS();
+	}
+	if (lsn > neon_horizon())
+		pg_atomic_exchange_u64(&neon_map->horizon, lsn);
+	return stored_round;
+}

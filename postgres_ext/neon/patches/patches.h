@@ -1,0 +1,25 @@
+/*
+ * patches.h
+ *		The only code that writes to the server's read-only memory.
+ *
+ * docs/internals/server-changes.md lists everything that is replaced through it.
+ */
+#ifndef NEON_PATCHES_H
+#define NEON_PATCHES_H
+
+#include "base/base.h"
+
+/* ---- smgr_override.c */
+typedef struct NeonOverride
+{
+	void	   *original;		/* a function of md.c */
+	void	   *wrapper;
+	const char *name;
+	int			kind;			/* NeonWrapper */
+} NeonOverride;
+
+extern void neon_install_overrides(const NeonOverride *overrides, int count);
+extern void neon_replace_import(void *original, void *replacement, const char *name);
+extern void neon_replace_function(PGFunction original, PGFunction replacement, const char *name);
+
+#endif							/* NEON_PATCHES_H */

@@ -1,0 +1,238 @@
+/*
+ * smgr_override.c
+ *		Put the wrappers into the server's own table of storage manager functions.
+ *
+ * Two installers behind one table of overrides: a build that exports a storage
+ * manager hook would get them through the hook; a stock build has none, and its
+ * private "static const f_smgr smgrsw[]" is found in the executable's RELRO
+ * segment by the exact run of addresses it must consist of.  Anything that is
+ * not exactly as verified is FATAL.
+ */
+#include "patches/patches.h"
+
+#include <dlfcn.h>
+#include <link.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include "storage/md.h"
+#include "utils/elog.h"
+#include "utils/fmgrtab.h"
+
+/* The order of f_smgr's members; NULL must be NULL. */
+static void *const smgr_table[] = {
+	(void *) mdinit,
+	NULL,						/* smgr_shutdown */
+	(void *) mdopen,
+	(void *) mdclose,
+	(void *) mdcreate,
+	(void *) mdexists,
+	(void *) mdunlink,
+	(void *) mdextend,
+#if PG_VERSION_NUM >= 160000
+	(void *) mdzeroextend,
+#endif
+	(void *) mdprefetch,
+#if NEON_AIO
+	(void *) mdmaxcombine,
+	(void *) mdreadv,
+	(void *) mdstartreadv,
+	(void *) mdwritev,
+#elif NEON_VECTORED
+	(void *) mdreadv,
+	(void *) mdwritev,
+#else
+	(void *) mdread,
+	(void *) mdwrite,
+#endif
+	(void *) mdwriteback,
+	(void *) mdnblocks,
+	(void *) mdtruncate,
+	(void *) mdimmedsync,
+#if PG_VERSION_NUM >= 170000
+	(void *) mdregistersync,
+#endif
+#if NEON_AIO
+	(void *) mdfd,
+#endif
+};
+
+typedef struct PointerSearch
+{
+	const void *wanted;
+	size_t		size;
+	void	  **found;
+	int			matches;
+	int			segments;
+} PointerSearch;
+
+static int
+search_program(struct dl_phdr_info *info, size_t size, void *arg)
+{
+	PointerSearch *search = arg;
+
+	for (int i = 0; i < info->dlpi_phnum; i++)
+	{
+		const		ElfW(Phdr) *segment = &info->dlpi_phdr[i];
+		uintptr_t	start,
+					end;
+
+		if (segment->p_type != PT_GNU_RELRO)
+			continue;
+		search->segments++;
+		start = TYPEALIGN(sizeof(void *), info->dlpi_addr + segment->p_vaddr);
+		end = info->dlpi_addr + segment->p_vaddr + segment->p_memsz;
+		for (uintptr_t at = start; at + search->size <= end; at += sizeof(void *))
+			if (memcmp((void *) at, search->wanted, search->size) == 0)
+			{
+				search->found = (void **) at;
+				search->matches++;
+			}
+	}
+	return 1;					/* the first object is the program itself: stop */
+}
+
+/* Where the server's read-only data has exactly this run of pointers; FATAL unless it is there once. */
+static void **
+find_pointers(const void *wanted, size_t size, const char *what)
+{
+	PointerSearch search = {.wanted = wanted,.size = size};
+
+	dl_iterate_phdr(search_program, &search);
+	if (search.matches != 1)
+		ereport(FATAL,
+				(errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				 errmsg("%s was found %d times, expected once", what, search.matches),
+				 errdetail("Searched %d read-only segments of the server. Build: %s.", search.segments, PG_VERSION_STR),
+				 errhint("\"neon\" must be the first of shared_preload_libraries.")));
+	return search.found;
+}
+
+/* Change one pointer of the server's read-only data. */
+static void
+replace_pointer(void **place, void *value)
+{
+	size_t		page_size = (size_t) sysconf(_SC_PAGESIZE);
+	void	   *page = (void *) TYPEALIGN_DOWN(page_size, (uintptr_t) place);
+
+	if (mprotect(page, page_size, PROT_READ | PROT_WRITE) != 0)
+		ereport(FATAL, (errmsg("could not make the server's table of functions writable: %m")));
+	*place = value;
+	if (mprotect(page, page_size, PROT_READ) != 0)
+		ereport(FATAL, (errmsg("could not make the server's table of functions read-only again: %m")));
+}
+
+/* Let the server's calls of a function of the C library go to another one; libraries still reach the original. */
+void
+neon_replace_import(void *original, void *replacement, const char *name)
+{
+	replace_pointer(find_pointers(&original, sizeof(original), psprintf("the server's reference to %s()", name)), replacement);
+}
+
+/* Let all calls by SQL of one of the server's own functions go to another one. */
+void
+neon_replace_function(PGFunction original, PGFunction replacement, const char *name)
+{
+	int			at = 0;
+
+	while (at < fmgr_nbuiltins && fmgr_builtins[at].func != original)
+		at++;
+	if (at == fmgr_nbuiltins)
+		ereport(FATAL,
+				(errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				 errmsg("%s() is not in the server's table of functions", name)));
+	replace_pointer((void **) &fmgr_builtins[at].func, (void *) replacement);
+}
+
+/*
+ * Did the compiler turn a call through the table into a direct one?  Look for
+ * direct calls and jumps from smgr.c's code to the function of md.c.
+ */
+static bool
+called_directly(void *function)
+{
+	uintptr_t	low = (uintptr_t) smgrinit;
+	uintptr_t	high = (uintptr_t) AtEOXact_SMgr;
+
+	if (high <= low || high - low > 65536)
+		ereport(FATAL,
+				(errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				 errmsg("the functions of smgr.c are not in source order in this build of the server"),
+				 errdetail("Build: %s.", PG_VERSION_STR)));
+#if defined(__x86_64__)
+	for (uintptr_t at = low; at + 5 <= high; at++)
+	{
+		uint8		opcode = *(uint8 *) at;
+		int32		relative;
+
+		if (opcode != 0xE8 && opcode != 0xE9)	/* CALL, JMP rel32 */
+			continue;
+		memcpy(&relative, (void *) (at + 1), sizeof(relative));
+		if (at + 5 + (intptr_t) relative == (uintptr_t) function)
+			return true;
+	}
+#elif defined(__aarch64__)
+	for (uintptr_t at = low; at < high; at += 4)
+	{
+		uint32		instruction = *(uint32 *) at;
+
+		if ((instruction & 0x7C000000) != 0x14000000)	/* B, BL imm26 */
+			continue;
+		if (at + ((intptr_t) ((int32) (instruction << 6) >> 4)) == (uintptr_t) function)
+			return true;
+	}
+#else
+#error "the check for direct calls knows x86-64 and aarch64 only"
+#endif
+	return false;
+}
+
+static void
+replace(void **table, const NeonOverride *override)
+{
+	int			hits = 0;
+
+	if (called_directly(override->original))
+		ereport(FATAL,
+				(errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				 errmsg("smgr.c calls %s() directly in this build of the server", override->name),
+				 errdetail("The storage manager table would be bypassed. Build: %s.", PG_VERSION_STR)));
+	for (size_t i = 0; i < lengthof(smgr_table); i++)
+		if (table[i] == override->original)
+		{
+			replace_pointer(&table[i], override->wrapper);
+			hits++;
+		}
+	if (hits != 1)
+		ereport(FATAL,
+				(errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				 errmsg("%s() is %d times in the storage manager table, expected once", override->name, hits)));
+}
+
+static void
+install_in_table(const NeonOverride *overrides, int count)
+{
+	void	  **table = find_pointers(smgr_table, sizeof(smgr_table), "the storage manager table");
+
+	for (int i = 0; i < count; i++)
+	{
+#ifdef NEON_TEST_SKIP_OVERRIDE
+		/* planted fault: one function keeps bypassing the library, which the self-test must find */
+		if (strcmp(overrides[i].name, NEON_TEST_SKIP_OVERRIDE) == 0)
+			continue;
+#endif
+		replace(table, &overrides[i]);
+	}
+}
+
+void
+neon_install_overrides(const NeonOverride *overrides, int count)
+{
+	/* a build with a hook has another table; its installer has not been written, so it must not fall through */
+	if (dlsym(RTLD_DEFAULT, "smgr_hook") != NULL)
+		ereport(FATAL,
+				(errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				 errmsg("this build of the server has a storage manager hook, which is not supported yet"),
+				 errhint("Use the distribution's unmodified server package.")));
+	install_in_table(overrides, count);
+}
