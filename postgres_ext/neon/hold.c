@@ -24,7 +24,6 @@
 #include "postmaster/bgworker_internals.h"
 #include "replication/logicallauncher.h"
 #include "utils/memutils.h"
-#include "utils/wait_event.h"
 
 #define HOLD_FILE	"neon.hold"
 #define POLL_MS		20
@@ -75,8 +74,7 @@ wait_for_release(void)
 	sigprocmask(SIG_UNBLOCK, &signals, NULL);
 	while (hold_file >= 0)
 	{
-		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, POLL_MS, PG_WAIT_EXTENSION);
-		ResetLatch(MyLatch);
+		neon_wait_on_latch(POLL_MS, NEON_WAIT_HOLD);
 		CHECK_FOR_INTERRUPTS();
 		notice_release();
 	}

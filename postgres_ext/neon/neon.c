@@ -68,6 +68,7 @@ neon_shmem_startup(void)
 	if (previous_shmem_startup)
 		previous_shmem_startup();
 	neon_attach_shared_memory();
+	neon_register_wait_events();
 }
 
 /*

@@ -28,7 +28,6 @@
 #include "storage/ipc.h"
 #include "storage/latch.h"
 #include "utils/timestamp.h"
-#include "utils/wait_event.h"
 
 #define SCRATCH_DATABASE	1	/* template1 */
 #define SCRATCH_RELATION	0xFFFFFFF0U
@@ -160,9 +159,7 @@ wait_ms(long delay_ms)
 
 	while (!ShutdownRequestPending && (now = GetCurrentTimestamp()) < until)
 	{
-		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH,
-						 TimestampDifferenceMilliseconds(now, until), PG_WAIT_EXTENSION);
-		ResetLatch(MyLatch);
+		neon_wait_on_latch(TimestampDifferenceMilliseconds(now, until), NEON_WAIT_FILLER_MAIN);
 	}
 	return !ShutdownRequestPending;
 }

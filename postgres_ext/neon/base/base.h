@@ -1,6 +1,6 @@
 /*
  * base.h
- *		What every part of the library needs: settings and shared memory.
+ *		What every part of the library needs: assertions, waits, settings and shared memory.
  */
 #ifndef NEON_BASE_H
 #define NEON_BASE_H
@@ -13,6 +13,37 @@
 #include "port/atomics.h"
 #include "postmaster/bgworker.h"
 #include "storage/lwlock.h"
+
+/*
+ * An invariant that guards data, checked in every build.  The server ends at once, and the
+ * next start uses none of its files.  Assert() is for the rest, and needs --enable-cassert.
+ */
+#define NeonEnsure(condition) \
+	do { \
+		if (unlikely(!(condition))) \
+			elog(PANIC, "invariant of library \"neon\" is violated in %s(): %s", __func__, #condition); \
+	} while (0)
+
+/* ---- waits.c: what a process waits for, as docs/use/monitoring.md explains it */
+typedef enum NeonWait
+{
+	NEON_WAIT_BACKPRESSURE,
+	NEON_WAIT_CACHE_ROOM,
+	NEON_WAIT_CACHE_WORKER_MAIN,
+	NEON_WAIT_FILLER_MAIN,
+	NEON_WAIT_HOLD,
+	NEON_WAIT_HORIZON,
+	NEON_WAIT_PAGESERVER_CONNECT,
+	NEON_WAIT_PAGESERVER_READ,
+	NEON_WAIT_PAGESERVER_RETRY,
+	NEON_WAIT_QUORUM,
+	NEON_WAITS
+} NeonWait;
+
+extern uint32 neon_wait_events[NEON_WAITS];
+extern void neon_register_wait_events(void);
+extern void neon_wait_on_latch(long timeout_ms, NeonWait wait);
+extern void neon_sleep(long time_ms, NeonWait wait);
 
 /* ---- settings.c: what the operator may choose */
 extern char *neon_tenant_id;

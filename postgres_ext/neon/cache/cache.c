@@ -158,7 +158,7 @@ wait_for_room(int blocks, bool counts)
 			break;
 		if (pg_atomic_read_u64(&neon_shared->futile_passes) - futile >= FUTILE_PASSES_MAX)
 			return false;
-		pg_usleep(POLL_MS * 1000L);
+		neon_sleep(POLL_MS, NEON_WAIT_CACHE_ROOM);
 		if (!PostmasterIsAlive())
 			_exit(2);
 	}
@@ -220,7 +220,7 @@ pass(void)
 	if (disk.free < disk.floor && neon_may_write_wal())
 		RequestCheckpoint(CHECKPOINT_IMMEDIATE);
 	pg_atomic_fetch_add_u64(&neon_shared->futile_passes, 1);
-	pg_usleep(FUTILE_PAUSE_MS * 1000L); /* waiting writers would end a wait on the latch */
+	neon_sleep(FUTILE_PAUSE_MS, NEON_WAIT_CACHE_ROOM);	/* waiting writers would end a wait on the latch */
 	return FUTILE_ROUND_MS;
 }
 
@@ -247,8 +247,7 @@ neon_cache_worker_main(Datum arg)
 	MemoryContextSwitchTo(context);
 	for (bool measured = false;;)
 	{
-		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, pause_ms, PG_WAIT_EXTENSION);
-		ResetLatch(MyLatch);
+		neon_wait_on_latch(pause_ms, NEON_WAIT_CACHE_WORKER_MAIN);
 		CHECK_FOR_INTERRUPTS();
 		if (ConfigReloadPending)
 		{

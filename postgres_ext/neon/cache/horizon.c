@@ -14,16 +14,14 @@
 #include "miscadmin.h"
 #include "replication/syncrep.h"
 #include "replication/walsender_private.h"
-#include "utils/wait_event.h"
 
 #define POLL_MS			5
-#define LEASE_RETRY_US	1000000L
+#define LEASE_RETRY_MS	1000
 
 static void
 pause_briefly(void)
 {
-	(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, POLL_MS, PG_WAIT_EXTENSION);
-	ResetLatch(MyLatch);
+	neon_wait_on_latch(POLL_MS, NEON_WAIT_HORIZON);
 	CHECK_FOR_INTERRUPTS();
 }
 
@@ -70,7 +68,7 @@ neon_move_horizon(void)
 			break;
 		if (!complained)
 			ereport(LOG, (errmsg("eviction waits for pageserver %s: %s", neon_pagestream_peer(), neon_pagestream_error())));
-		pg_usleep(LEASE_RETRY_US);	/* waiting writers would end a wait on the latch */
+		neon_sleep(LEASE_RETRY_MS, NEON_WAIT_PAGESERVER_RETRY);	/* waiting writers would end a wait on the latch */
 		CHECK_FOR_INTERRUPTS();
 	}
 	if (lsn > neon_horizon())

@@ -20,7 +20,6 @@
 #include "storage/bufpage.h"
 #include "storage/fd.h"
 #include "storage/md.h"
-#include "utils/wait_event.h"
 
 uint64		neon_wrapper_calls[NEON_WRAPPERS];
 

@@ -19,7 +19,6 @@
 #include "storage/latch.h"
 #include "utils/memutils.h"
 #include "utils/timestamp.h"
-#include "utils/wait_event.h"
 
 #define CONNECT_TIMEOUT_MS	10000
 #define TAG_GETPAGE			2
@@ -111,7 +110,7 @@ wait_while_connecting(int socket_events, TimestampTz deadline)
 {
 	long		left = TimestampDifferenceMilliseconds(GetCurrentTimestamp(), deadline);
 	int			events = WaitLatchOrSocket(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH | socket_events,
-										   PQsocket(connection), left, PG_WAIT_EXTENSION);
+										   PQsocket(connection), left, neon_wait_events[NEON_WAIT_PAGESERVER_CONNECT]);
 
 	if (events & WL_LATCH_SET)
 		ResetLatch(MyLatch);
@@ -447,7 +446,7 @@ neon_pagestream_wait(long timeout_ms)
 	if (wait_latch != MyLatch)
 		make_wait_set();
 	ModifyWaitEvent(wait_set, socket_event, WL_SOCKET_READABLE | (unsent ? WL_SOCKET_WRITEABLE : 0), NULL);
-	if (WaitEventSetWait(wait_set, timeout_ms, &event, 1, PG_WAIT_EXTENSION) == 1)
+	if (WaitEventSetWait(wait_set, timeout_ms, &event, 1, neon_wait_events[NEON_WAIT_PAGESERVER_READ]) == 1)
 	{
 		if (event.events & WL_LATCH_SET)
 			ResetLatch(MyLatch);

@@ -19,7 +19,6 @@
 #include "storage/bufpage.h"
 #include "storage/latch.h"
 #include "utils/timestamp.h"
-#include "utils/wait_event.h"
 
 #define STREAMS			8		/* sequential scans that one process is followed in */
 #define WAIT_SLICE_MS	500		/* how often a waiting process looks for a moved pageserver */
@@ -473,9 +472,7 @@ back_off(Retry *retry, const NeonMapEntry *entry, BlockNumber block)
 	retry->backoff_ms = Min(retry->backoff_ms * 2, BACKOFF_MS_MAX);
 	while ((now = GetCurrentTimestamp()) < until)
 	{
-		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH,
-						 TimestampDifferenceMilliseconds(now, until), PG_WAIT_EXTENSION);
-		ResetLatch(MyLatch);
+		neon_wait_on_latch(TimestampDifferenceMilliseconds(now, until), NEON_WAIT_PAGESERVER_RETRY);
 		CHECK_FOR_INTERRUPTS();
 	}
 }

@@ -28,7 +28,6 @@
 #include "postmaster/interrupt.h"
 #include "storage/latch.h"
 #include "utils/timestamp.h"
-#include "utils/wait_event.h"
 
 #define WAIT_SLICE_MS	100
 #define SEGMENTS		4096
@@ -95,9 +94,8 @@ fetch_segment(uint32 segment, int level)
 			deadline = TimestampTzPlusMilliseconds(GetCurrentTimestamp(), neon_pageserver_retry_timeout);
 		else if (GetCurrentTimestamp() >= deadline || attempts > neon_max_reconnect_attempts)
 			break;
-		else if (WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, Min(5L << Min(attempts, 8), 1000),
-						   PG_WAIT_EXTENSION) & WL_LATCH_SET)
-			ResetLatch(MyLatch);
+		else
+			neon_wait_on_latch(Min(5L << Min(attempts, 8), 1000), NEON_WAIT_PAGESERVER_RETRY);
 	}
 	ereport(level,
 			(errcode(ERRCODE_CONNECTION_FAILURE),

@@ -28,7 +28,6 @@
 #include "tcop/utility.h"
 #include "utils/fmgrprotos.h"
 #include "utils/guc.h"
-#include "utils/wait_event.h"
 
 #define POLL_MS		10
 #define LOOK_WAL_BYTES	(128 << 10)
@@ -74,8 +73,7 @@ neon_wait_for_storage(void)
 	while (InterruptHoldoffCount == 0 && CritSectionCount == 0 && storage_lags())
 	{
 		CHECK_FOR_INTERRUPTS();
-		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, POLL_MS, PG_WAIT_EXTENSION);
-		ResetLatch(MyLatch);
+		neon_wait_on_latch(POLL_MS, NEON_WAIT_BACKPRESSURE);
 	}
 }
 

@@ -20,7 +20,6 @@
 #include "replication/syncrep.h"
 #include "replication/walsender.h"
 #include "replication/walsender_private.h"
-#include "utils/wait_event.h"
 
 #define WALPROPOSER			"walproposer"	/* its application_name */
 #define XLOGDATA_HEADER		25	/* 'w', start of the WAL, end of all WAL, time */
@@ -53,8 +52,7 @@ neon_wait_for_quorum(XLogRecPtr lsn)
 		return reached;
 	while ((reached = quorum_lsn()) < lsn)
 	{
-		(void) WaitLatch(MyLatch, WL_LATCH_SET | WL_TIMEOUT | WL_EXIT_ON_PM_DEATH, poll_ms, PG_WAIT_EXTENSION);
-		ResetLatch(MyLatch);
+		neon_wait_on_latch(poll_ms, NEON_WAIT_QUORUM);
 		CHECK_FOR_INTERRUPTS();
 		poll_ms = Min(poll_ms * 2, POLL_MS_MAX);
 	}

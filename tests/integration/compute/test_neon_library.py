@@ -313,7 +313,8 @@ def test_terminate_while_waiting(ground: Ground, compute: Database) -> None:
     compute.start()
     session, monitor = compute.connect(), compute.connect()
     pid = session.info.backend_pid
-    waits = f"select wait_event_type from pg_stat_activity where pid = {pid}"
+    waits = f"select wait_event_type, wait_event from pg_stat_activity where pid = {pid}"
+    retrying = [("Extension", "NeonPageserverRetry" if compute.major >= 17 else "Extension")]
     for warm in (session, monitor):  # catalogs that the statements need
         warm.execute("select count(*) from small")
         warm.execute(waits)  # type: ignore[call-overload]
@@ -328,7 +329,7 @@ def test_terminate_while_waiting(ground: Ground, compute: Database) -> None:
 
     thread = threading.Thread(target=wait)
     thread.start()
-    wait_until(lambda: monitor.execute(waits).fetchall() == [("Extension",)], "the backend to wait for a page", 20)  # type: ignore[call-overload]
+    wait_until(lambda: monitor.execute(waits).fetchall() == retrying, "the backend to wait for a page", 20)  # type: ignore[call-overload]
     os.kill(pid, signal.SIGTERM)  # what pg_terminate_backend does
     thread.join(5)
     assert isinstance(errors[0], psycopg.errors.AdminShutdown)
