@@ -228,7 +228,7 @@ neon_define_settings(void)
 	DefineCustomBoolVariable("neon.forbid_nested_ddl", "Refuses DDL inside functions, for the sessions that copy a branch.",
 							 NULL, &neon_forbid_nested_ddl, false, PGC_BACKEND, 0, NULL, NULL, NULL);
 	DefineCustomBoolVariable("neon.regress_test_mode",
-							 "Allow what the regression tests need and the storage does not keep, such as tablespaces.", NULL,
+							 "Allow tablespaces, which the regression tests need and the storage does not keep.", NULL,
 							 &neon_regress_test_mode, false, PGC_SUSET, 0, NULL, NULL, NULL);
 	DefineCustomStringVariable("neon.privileged_role_name", "Role whose members are the owners of the project.", NULL,
 							   &neon_privileged_role, "neon_superuser", PGC_POSTMASTER, 0, NULL, NULL, NULL);

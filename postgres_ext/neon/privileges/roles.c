@@ -349,13 +349,13 @@ is_about_roles(const Node *statement)
 		(IsA(statement, RenameStmt) && ((const RenameStmt *) statement)->renameType == OBJECT_ROLE);
 }
 
-/* Check and run a statement about roles; false if it is none.  (Postgres's own tests expect the stock rules.) */
+/* Check and run a statement about roles; false if it is none. */
 bool
 neon_run_role_statement(const NeonUtility *call, Node *statement)
 {
 	bool		is_superuser;
 
-	if (!is_about_roles(statement) || neon_regress_test_mode)
+	if (!is_about_roles(statement))
 		return false;
 	if (!(is_superuser = superuser()))
 		check_statement(statement);
