@@ -150,6 +150,7 @@ neon_process_utility(PlannedStmt *pstmt, const char *query, bool read_only_tree,
 	NeonUtility call = {previous_process_utility, pstmt, query, read_only_tree, context, params, environment, dest, completion};
 	Node	   *statement = pstmt->utilityStmt;
 	bool		alters_system = IsA(statement, AlterSystemStmt);
+	bool		is_commit_prepared = commits_prepared(statement);
 
 	if (synchronous_commit == SYNCHRONOUS_COMMIT_OFF && is_always_durable(statement))
 		set_config_option("synchronous_commit", "on", PGC_USERSET, PGC_S_SESSION, GUC_ACTION_LOCAL, true, 0, false);
@@ -165,13 +166,15 @@ neon_process_utility(PlannedStmt *pstmt, const char *query, bool read_only_tree,
 		prepare_dropdb((DropdbStmt *) statement);
 	else if (IsA(statement, LockStmt))
 		neon_check_locks((LockStmt *) statement);
-	else if (commits_prepared(statement))
+	else if (is_commit_prepared)
 		neon_hold_signals();	/* the end of this statement's own transaction releases them */
 	else if (IsA(statement, CreateTableSpaceStmt) && !neon_regress_test_mode)
 		refuse("CREATE TABLESPACE", "Data of a compute lives in the storage, not in directories.");
 	if (!neon_run_role_statement(&call, statement) && !neon_run_publication_statement(&call, statement) &&
 		!neon_run_extension_statement(&call, statement))
 		neon_run_utility(&call, statement);
+	if (is_commit_prepared)
+		neon_check_acknowledgement(XactLastRecEnd);
 	if (alters_system)
 		keep_system_settings();
 }

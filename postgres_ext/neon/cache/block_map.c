@@ -219,9 +219,10 @@ neon_entry_ensure_files(NeonMapEntry *entry, bool missing_ok)
 void
 neon_entry_cut(NeonMapEntry *entry, BlockNumber nblocks)
 {
+	Assert(LWLockHeldByMe(NEON_RESIZE_LOCK));
 	if (entry == NULL || entry->base_nblocks <= nblocks)
 		return;
-	neon_entry_limit(entry, nblocks);
+	__atomic_store_n(&entry->base_nblocks, nblocks, __ATOMIC_RELEASE);
 	for (int i = 0; i < NEON_LOCKS; i++)
 	{
 		LWLockAcquire(&neon_locks[i].lock, LW_EXCLUSIVE);

@@ -217,17 +217,10 @@ neon_block_mark(NeonMapEntry *entry, BlockNumber block)
 
 	if (entry == NULL || block >= __atomic_load_n(&entry->base_nblocks, __ATOMIC_ACQUIRE))
 		return;
+	Assert(LWLockHeldByMe(neon_entry_lock(entry, block)));
 	byte = &neon_entry_bitmap(entry)[block >> 3];
 	if (!(__atomic_load_n(byte, __ATOMIC_RELAXED) & bit))
 		__atomic_fetch_or(byte, bit, __ATOMIC_RELEASE);
-}
-
-/* Blocks from nblocks on do not come from the pageserver any more.  entry may be NULL. */
-static inline void
-neon_entry_limit(NeonMapEntry *entry, BlockNumber nblocks)
-{
-	if (entry && __atomic_load_n(&entry->base_nblocks, __ATOMIC_RELAXED) > nblocks)
-		__atomic_store_n(&entry->base_nblocks, nblocks, __ATOMIC_RELEASE);
 }
 
 #endif							/* NEON_BLOCK_MAP_H */

@@ -137,6 +137,7 @@ typedef struct Choice
 	bool		absent[NEON_CHUNK_BLOCKS];	/* of those, all but the pages of zeros */
 	CommandId	cids[NEON_CHUNK_BLOCKS];
 	bool		inspected;
+	XLogRecPtr	newest_lsn;		/* of the inspected pages that become absent */
 } Choice;
 
 static bool
@@ -170,6 +171,8 @@ choose(Choice *choice, int fd, const char *name, const Candidate *chunk, bool wa
 
 		choice->absent[i] = is_here && !is_empty && neon_page_is_logged(pages[i].data, is_new, &choice->cids[i]);
 		choice->holes[i] = is_empty || choice->absent[i];
+		if (choice->absent[i])
+			choice->newest_lsn = Max(choice->newest_lsn, PageGetLSN(pages[i].data));
 	}
 }
 
@@ -180,6 +183,18 @@ carry_out(Choice *choice, int fd, const Candidate *chunk, NeonMapEntry *entry, B
 	NeonChunk  *state = neon_chunk(&chunk->file, chunk->first);
 	int			count = 0;
 
+	Assert(LWLockHeldByMeInMode(NEON_RESIZE_LOCK, LW_EXCLUSIVE));
+	Assert(LWLockHeldByMeInMode(neon_chunk_lock(state), LW_EXCLUSIVE));
+	NeonEnsure(chunk->first % NEON_CHUNK_BLOCKS == 0 && !(chunk->first == 0 && choice->holes[0]));
+	NeonEnsure(choice->inspected || state->written == 0);
+	/* The pageserver would return an older page.  No PANIC, because the pages of an imported cluster can have any LSN. */
+	if (choice->newest_lsn > neon_horizon())
+	{
+		elog(WARNING, "chunk at block %u of relation %u/%u is not evicted: it has LSN %X/%X, which is after the horizon",
+			 chunk->first, entry->db, entry->rel, LSN_FORMAT_ARGS(choice->newest_lsn));
+		Assert(false);
+		return 0;
+	}
 	for (int i = 0; i < NEON_CHUNK_BLOCKS; i++)
 		if (chunk->first + i >= end)
 			choice->holes[i] = choice->absent[i] = false;
@@ -190,6 +205,7 @@ carry_out(Choice *choice, int fd, const Candidate *chunk, NeonMapEntry *entry, B
 		if (choice->absent[block - chunk->first])
 		{
 			__atomic_fetch_and(&neon_entry_bitmap(entry)[block >> 3], (uint8) ~(1 << (block & 7)), __ATOMIC_SEQ_CST);
+			NeonEnsure(neon_block_absent(entry, block));	/* or its hole would be read as a page of zeros */
 			count++;
 		}
 	__atomic_fetch_add(&state->stamp, 1, __ATOMIC_SEQ_CST);

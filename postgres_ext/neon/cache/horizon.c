@@ -38,6 +38,7 @@ received_end_of_wal(void)
 	XLogFlush(lsn);
 	while (((volatile WalSndCtlData *) WalSndCtl)->lsn[SYNC_REP_WAIT_APPLY] < lsn)
 		pause_briefly();
+	NeonEnsure(neon_is_committed(lsn));
 	return lsn;
 }
 
@@ -61,6 +62,7 @@ neon_move_horizon(void)
 	uint32		stored_round = neon_next_round() - 1;
 	XLogRecPtr	lsn;
 
+	Assert(CritSectionCount == 0 && !LWLockHeldByMe(NEON_RESIZE_LOCK));
 	for (bool complained = false;; complained = true)
 	{
 		lsn = RecoveryInProgress() ? replayed_end_of_wal() : received_end_of_wal();

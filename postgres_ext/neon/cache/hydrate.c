@@ -137,22 +137,23 @@ begin_write(SMgrRelation reln, ForkNumber fork, BlockNumber block)
 	return neon_map_lookup(&NeonRelFileOf(reln), fork);
 }
 
-/* The file has these blocks of one chunk now, of which so many are new on the disk. */
-static void
-end_write(SMgrRelation reln, NeonMapEntry *entry, BlockNumber block, int count, int added)
-{
-	for (int i = 0; i < count; i++)
-		neon_block_mark(entry, block + i);
-	LWLockRelease(neon_chunk_lock(neon_chunk(&NeonRelFileOf(reln), block)));
-	if (added > 0 && !NeonIsTemp(NeonRelFileOf(reln)))
-		neon_count_cached(added);
-}
-
 /* How many of so many blocks are in the chunk of the first. */
 static inline int
 in_chunk(BlockNumber block, int count)
 {
 	return Min(count, (int) (NEON_CHUNK_BLOCKS - block % NEON_CHUNK_BLOCKS));
+}
+
+/* The file has these blocks of one chunk now, of which so many are new on the disk. */
+static void
+end_write(SMgrRelation reln, NeonMapEntry *entry, BlockNumber block, int count, int added)
+{
+	NeonEnsure(count == in_chunk(block, count));	/* or the lock has not covered the write */
+	for (int i = 0; i < count; i++)
+		neon_block_mark(entry, block + i);
+	LWLockRelease(neon_chunk_lock(neon_chunk(&NeonRelFileOf(reln), block)));
+	if (added > 0 && !NeonIsTemp(NeonRelFileOf(reln)))
+		neon_count_cached(added);
 }
 
 static void
@@ -216,6 +217,11 @@ write_run(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count)
 	ssize_t		written;
 	int			fd = -1;
 
+	/* a block that is present may be newer than the fetched page */
+	Assert(LWLockHeldByMeInMode(neon_entry_lock(entry, block), LW_EXCLUSIVE));
+	for (uint32 i = 0; i < count; i++)
+		NeonEnsure((neon_entry_bitmap(entry)[(block + i) >> 3] & 1 << ((block + i) & 7)) == 0);
+
 	/* Opening the file costs as much as writing a page.  A session's own descriptors are current, because it gets invalidations. */
 	if (OidIsValid(MyDatabaseId) && entry->db == MyDatabaseId)
 		fd = neon_open_descriptor(smgropen((NeonLocator) {entry->spc, entry->db, entry->rel}, NEON_NO_BACKEND),
@@ -254,6 +260,8 @@ neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, 
 	uint32		install = 0;
 	LWLock	   *lock = neon_entry_lock(entry, block);
 
+	NeonEnsure(count > 0 && (int) count == in_chunk(block, count));
+	Assert(entry->state != NEON_ENTRY_NO_FILE);
 	LWLockAcquire(lock, LW_EXCLUSIVE);
 	while (install < count && neon_block_absent(entry, block + install))
 		install++;

@@ -50,6 +50,7 @@ neon_map_add(const NeonRelFile *file)
 	NeonMapEntry *entry = neon_map_lookup(file, MAIN_FORKNUM);
 	uint64		table = neon_map->later_table;
 
+	Assert(LWLockHeldByMeInMode(NEON_RESIZE_LOCK, LW_EXCLUSIVE));
 	if (entry != NULL || neon_map->later_entries == NEON_LATER_ENTRIES_MAX)
 		return entry;
 	if (table == 0 && (table = allocate(NEON_LATER_SLOTS * sizeof(NeonMapEntry))) == 0)
@@ -58,6 +59,7 @@ neon_map_add(const NeonRelFile *file)
 	entry = (NeonMapEntry *) ((char *) neon_map + table) + neon_fork_hash(file, MAIN_FORKNUM) % NEON_LATER_HOMES;
 	while (entry->state != NEON_ENTRY_EMPTY)
 		entry++;
+	NeonEnsure(entry + 1 < (NeonMapEntry *) ((char *) neon_map + table) + NEON_LATER_SLOTS);	/* searches must end */
 	*entry = (NeonMapEntry) {.spc = NeonSpcOid(*file),.db = NeonDbOid(*file),.rel = NeonRelNumber(*file),.fork = MAIN_FORKNUM};
 	__atomic_store_n(&entry->state, NEON_ENTRY_NEW, __ATOMIC_RELEASE);
 	neon_map->later_entries++;
@@ -94,10 +96,12 @@ move_bitmap(NeonMapEntry *entry, uint64 capacity)
 bool
 neon_entry_cover(NeonMapEntry *entry, BlockNumber nblocks)
 {
+	Assert(LWLockHeldByMeInMode(NEON_RESIZE_LOCK, LW_EXCLUSIVE));
 	if (nblocks <= entry->base_nblocks)
 		return true;
 	if (nblocks > capacity_of(entry) && !move_bitmap(entry, TYPEALIGN(NEON_CHUNK_BLOCKS, 2 * (uint64) nblocks)))
 		return false;
+	NeonEnsure(nblocks <= capacity_of(entry));
 	for (BlockNumber block = entry->base_nblocks; block < nblocks; block++)
 		__atomic_fetch_or(&neon_entry_bitmap(entry)[block >> 3], (uint8) (1 << (block & 7)), __ATOMIC_RELAXED);
 	__atomic_store_n(&entry->base_nblocks, nblocks, __ATOMIC_RELEASE);

@@ -124,6 +124,8 @@ take_response(const NeonPageResponse *response)
 			response->spc != slot->entry->spc || response->fork != slot->entry->fork)
 			return false;
 		memcpy(PAGE(ring_received), response->page, BLCKSZ);
+		/* not in production: the pages of an imported cluster can have any LSN */
+		Assert(slot->entry->fork != MAIN_FORKNUM || PageGetLSN(PAGE(ring_received)) <= neon_horizon());
 		neon_restore_command_id(slot->entry, slot->block, PAGE(ring_received));
 		/* pages rebuilt from WAL carry no checksum; the buffer manager verifies it if the cluster has them */
 		PageSetChecksumInplace(PAGE(ring_received), slot->block);
@@ -312,6 +314,8 @@ request_run(NeonMapEntry *entry, BlockNumber block, uint32 count, BlockNumber wa
 		if (ring_head - ring_tail == ring_size && !free_oldest())
 			return false;
 		slot = SLOT(ring_head);
+		Assert(ring_tail <= ring_received && ring_received <= ring_head && ring_head - ring_tail < ring_size);
+		NeonEnsure(slot->state == SLOT_EMPTY);
 		slot->stamp = neon_entry_stamp(entry, block + n);	/* before the horizon is read */
 		if (!neon_pagestream_request(ring_head, entry, block + n))
 			return lost();
@@ -529,7 +533,8 @@ neon_fetch_run(NeonMapEntry *entry, BlockNumber block, char **pages, uint32 *sta
 							LSN_FORMAT_ARGS(neon_horizon())),
 					 errdetail("%s", message)));
 		}
-		Assert(SLOT(slot)->state == SLOT_PAGE || SLOT(slot)->state == SLOT_READ);
+		NeonEnsure(SLOT(slot)->state == SLOT_PAGE || SLOT(slot)->state == SLOT_READ);
+		NeonEnsure(SLOT(slot)->entry == entry && SLOT(slot)->block == block);
 		*pages = PAGE(slot);
 		*stamp = SLOT(slot)->stamp;
 		if (retry.deadline == 0)
@@ -545,6 +550,7 @@ neon_fetch_run(NeonMapEntry *entry, BlockNumber block, char **pages, uint32 *sta
 void
 neon_fetched_run_done(BlockNumber block, uint32 count)
 {
+	Assert(SLOT(current_run)->block == block && current_run + count <= ring_received);
 	for (uint32 n = 0; n < count; n++)
 		SLOT(current_run + n)->state = SLOT_EMPTY;
 	free_empty_places();

@@ -23,6 +23,7 @@
 #include "utils/guc_tables.h"
 
 static bool signals_held = false;
+static bool wrote_wal = false;	/* with an xid: only then does the server wait for a commit */
 
 static void
 set_signals(int how)
@@ -44,11 +45,19 @@ neon_hold_signals(void)
 	CHECK_FOR_INTERRUPTS();
 }
 
-void
-neon_release_signals(void)
+static void
+release_signals(void)
 {
 	if (signals_held)
 		set_signals(SIG_UNBLOCK);
+}
+
+/* The server has ended its wait for the record before lsn, and will tell the client next. */
+void
+neon_check_acknowledgement(XLogRecPtr lsn)
+{
+	Assert(signals_held);
+	NeonEnsure(synchronous_commit == SYNCHRONOUS_COMMIT_OFF || neon_is_committed(lsn));
 }
 
 /*
@@ -89,6 +98,7 @@ neon_transaction_event(XactEvent event, void *arg)
 	{
 		case XACT_EVENT_PRE_COMMIT:
 			neon_wait_for_slots();
+			wrote_wal = TransactionIdIsValid(GetTopTransactionIdIfAny()) && XactLastRecEnd != InvalidXLogRecPtr;
 			if (!TransactionIdIsValid(GetTopTransactionIdIfAny()))
 			{
 				if (IsLogicalWorker())
@@ -100,9 +110,16 @@ neon_transaction_event(XactEvent event, void *arg)
 			neon_hold_signals();
 			break;
 		case XACT_EVENT_COMMIT:
+			if (wrote_wal)
+				neon_check_acknowledgement(XactLastCommitEnd);
+			release_signals();
+			break;
 		case XACT_EVENT_PREPARE:
+			neon_check_acknowledgement(ProcLastRecPtr + 1); /* the server has forgotten the record's end */
+			release_signals();
+			break;
 		case XACT_EVENT_ABORT:
-			neon_release_signals();
+			release_signals();
 			break;
 		default:
 			break;

@@ -34,6 +34,7 @@ read_committed_page(XLogReaderState *reader, XLogRecPtr page, int wanted, XLogRe
 		return count;
 	/* the reader takes a page that ends with its header for a broken one */
 	committed = neon_wait_for_quorum(page + Min(count, Max(wanted, (int) SizeOfXLogLongPHD + 1)));
+	NeonEnsure(committed > page);
 	return (int) Min((uint64) count, committed - page);
 }
 

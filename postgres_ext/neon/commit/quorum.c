@@ -36,6 +36,27 @@ quorum_lsn(void)
 	return ((volatile WalSndCtlData *) WalSndCtl)->lsn[SYNC_REP_WAIT_FLUSH];
 }
 
+static bool
+has_safekeepers(void)
+{
+	return !neon_is_standby && SyncRepStandbyNames != NULL && SyncRepStandbyNames[0] != '\0';
+}
+
+/* For assertions: has a quorum the WAL before lsn? */
+bool
+neon_is_committed(XLogRecPtr lsn)
+{
+	bool		committed;
+
+	if (!has_safekeepers() || quorum_lsn() >= lsn)
+		return true;
+	/* the walsender may be between its stores of the three positions */
+	LWLockAcquire(SyncRepLock, LW_SHARED);
+	committed = quorum_lsn() >= lsn;
+	LWLockRelease(SyncRepLock);
+	return committed;
+}
+
 /*
  * Wait until a quorum has the WAL before lsn; returns up to where it has it.
  * Where nothing is proposed to safekeepers, everything may be told.
@@ -46,10 +67,11 @@ neon_wait_for_quorum(XLogRecPtr lsn)
 	XLogRecPtr	reached;
 	long		poll_ms = 1;
 
-	if (neon_is_standby || SyncRepStandbyNames == NULL || SyncRepStandbyNames[0] == '\0')
+	if (!has_safekeepers())
 		return PG_UINT64_MAX;
 	if ((reached = quorum_lsn()) >= lsn)
 		return reached;
+	Assert(!neon_is_walproposer());	/* it would wait for itself */
 	while ((reached = quorum_lsn()) < lsn)
 	{
 		neon_wait_on_latch(poll_ms, NEON_WAIT_QUORUM);
