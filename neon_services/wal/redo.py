@@ -133,7 +133,8 @@ class RedoPool:
             if not self._closed:
                 self.restarts += 1
                 log.warning("%s; starting another", error)
-        await helper.kill()
+        if complaint := await helper.kill():
+            log.warning("the WAL redo helper's last output: %r", complaint[-1000:])
 
     async def close(self) -> None:
         """End the helpers. Calls under way fail with Cancelled. Idempotent."""

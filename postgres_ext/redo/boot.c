@@ -93,9 +93,12 @@ apply_settings(void)
 static void
 become_backend(void)
 {
-	MyProc = calloc(1, sizeof(PGPROC)); /* condition variables look at it */
-	if (MyProc == NULL)
-		die("neon_redo: out of memory");
+	/* condition variables find this process by its number */
+	static PGPROC process;
+	static PROC_HDR processes = {.allProcs = &process,.allProcCount = 1};
+
+	ProcGlobal = &processes;
+	MyProc = &process;
 #if PG_VERSION_NUM >= 170000
 	MyProcNumber = 0;
 #endif
