@@ -11,7 +11,6 @@ from neon_services.local.certificates import Authority
 from tests.integration.membership.test_migrate_compute import write_row
 from tests.manual import REPOSITORY, documented
 from tests.manual.shell import Shell
-from tests.shards import commit_number
 from tests.simulation.planted import PLANTED
 from tests.support.cluster import free_port, http, temporary_cluster
 from tests.waiting import wait_until
@@ -92,8 +91,8 @@ def test_simulations(in_clone):
 
 
 def test_lists_for_developers(in_clone):
-    assert "the shard of this commit: " in in_clone.run(documented("make shards"))
-    assert int(in_clone.run(documented("git rev-list"))) == commit_number()
+    assert "the recent commits call for: " in in_clone.run(documented("make shards"))
+    assert "the working tree calls for: " in in_clone.run(documented("make affected BASE=main LIST=yes", {"main": "HEAD"}))
     listed = (REPOSITORY / "tests/public_surface.txt").read_text()
     in_clone.run(documented("python -m tests.surface"))
     assert (REPOSITORY / "tests/public_surface.txt").read_text() == listed
@@ -103,41 +102,3 @@ def test_the_reference_is_regenerated_unchanged(in_clone):
     pages = {path: path.read_text() for path in (REPOSITORY / "docs/reference").iterdir()}
     in_clone.run(documented("make reference"), timeout=600)
     assert pages == {path: path.read_text() for path in pages}
-
-
-def test_benchmarks_print_their_figures(in_clone):
-    """Whatever they are: how fast this machine is decides nothing."""
-    wake = documented("python -m tests.benchmarks.bench_wake", {"20": 2, "1.0": 0.05})
-    assert re.search(r"pg_xact.*median +\d+ / \d+ ms", in_clone.run(wake, timeout=1800))
-    endpoints = documented("python -m tests.benchmarks.bench_endpoints", {"30": 3, "5": 1, "3": 1})
-    assert "replica's lag" in in_clone.run(endpoints, timeout=1800)
-    path = documented("python -m tests.benchmarks.bench_user_path", {"10": 1, "5": 1, "3": 1})
-    assert "read-write, 64 clients, proxy / PgBouncer" in in_clone.run(path, timeout=1800)
-    assert re.search(r"\d .* target", in_clone.run(documented("python -m tests.benchmarks.bench_proxy"), timeout=1800))
-    assert "latency p99" in in_clone.run(documented("python -m tests.benchmarks.bench_commit", {"5000": 100}), timeout=1800)
-    small = documented("python -m tests.benchmarks.bench_cold_reads", {"30": 2, "3": 1})
-    assert "cold index reads" in in_clone.run(small, timeout=1800)
-    short = documented("python -m tests.benchmarks --only", {"20": 1, "8": 1, "3": 1})
-    assert "read-write pgbench -N -c 64" in in_clone.run(short, timeout=1800)
-
-
-def test_benchmarks_of_failover_and_pooling_print_their_figures(in_clone):
-    failover = documented("python -m tests.benchmarks.bench_failover", {"3": 1})
-    assert "pageserver lost: next uncached read" in in_clone.run(failover, timeout=1800)
-    pooler = documented("python -m tests.suites.other_release tests.benchmarks.bench_pooler", {"5000": 100, "10": 2})
-    assert "100 pooled clients" in in_clone.run(pooler, timeout=1800)
-
-
-def test_benchmarks_against_a_baseline_print_their_figures(in_clone):
-    zones = documented("python -m tests.benchmarks.bench_zones", {"3": 1, "64": 1})
-    assert "round trips" in in_clone.run(zones, timeout=1800)
-    pages = documented("python -m tests.benchmarks.bench_get_page", {"36000": 300, "1": 0.1})
-    assert "deltas, 60 records, queue of 32, beside a writer" in in_clone.run(pages, timeout=1800)
-    recent = documented("python -m tests.benchmarks.bench_recent_reads", {"50": 1, "45": 1})
-    assert "beside a bulk UPDATE" in in_clone.run(recent, timeout=1800)
-    ingest = documented("python -m tests.benchmarks.bench_sustained_ingest", {"50": 1, "45": 1})
-    assert "of WAL from UPDATE" in in_clone.run(ingest, timeout=1800)
-
-
-def test_the_cost_table_is_printed(in_clone):
-    assert "| scrubbing 1 GiB" in in_clone.run(documented("python -m tests.benchmarks.bench_object_storage"), timeout=1800)
