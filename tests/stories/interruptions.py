@@ -9,11 +9,10 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.stories.cluster import Cluster, Failed, Groups, say
+from tests.stories.cluster import Cluster, Failed, Groups, Log, say
 
 GROUPS: Groups = {
     "storage_broker": {"one": {}},
@@ -36,9 +35,9 @@ State = dict[str, dict[str, Any]]  # by host, then by what it is
 
 
 @contextmanager
-def deployed(*, killed: bool = False) -> Iterator[tuple[Cluster, State]]:
+def deployed(name: str, *, killed: bool = False) -> Iterator[tuple[Cluster, State]]:
     """A cluster, and how its hosts are after a run that nobody killed."""
-    with Cluster("interruptions", GROUPS, kills=3, killed_with=_OTHER_SETTINGS) as cluster:
+    with Cluster(name, GROUPS, kills=3, killed_with=_OTHER_SETTINGS) as cluster:
         cluster.make_hosts(*_HOSTS)
         (cluster.play if killed else cluster.play_once)("site.yml")
         if killed and re.search(r"changed=[1-9]", cluster.play_once("site.yml")):
@@ -46,26 +45,31 @@ def deployed(*, killed: bool = False) -> Iterator[tuple[Cluster, State]]:
         yield cluster, look(cluster)
 
 
-def operate(*playbooks: list[str], killed_deploy: bool = False) -> None:
-    """Run these under load."""
-    with deployed(killed=killed_deploy) as (cluster, expected):
-        faults = []
-        with cluster.clients() as log:
-            for playbook in playbooks:
-                log.goes_on()
-                cluster.play(*playbook)
-                faults += judge(cluster, expected, ["four"] if "remove_host=four" in playbook else [])
+def operate(cluster: Cluster, expected: State, *playbooks: list[str]) -> tuple[Log, list[str]]:
+    """Run these under load; the clients' log, and what was not as expected."""
+    faults = []
+    with cluster.clients() as log:
+        for playbook in playbooks:
             log.goes_on()
-        log.judge(cluster)
+            cluster.play(*playbook)
+            faults += judge(cluster, expected, ["four"] if "remove_host=four" in playbook else [])
+        log.goes_on()
+    log.judge(cluster)
+    return log, faults
+
+
+def removal() -> None:
+    with deployed("removal", killed=True) as (cluster, expected):
+        _, faults = operate(cluster, expected, ["playbooks/remove_host.yml", "-e", "remove_host=four"], ["site.yml"])
         expect_none(faults)
 
 
-def uninstall() -> None:
-    with deployed() as (cluster, expected):
-        with cluster.clients() as log:
-            log.goes_on()
+def restarts() -> None:
+    with deployed("restarts") as (cluster, expected):
+        playbooks = ["playbooks/reboot.yml", "--limit", "two,three"], ["playbooks/update_postgres.yml"]
+        log, faults = operate(cluster, expected, *playbooks)
         cluster.play("playbooks/uninstall.yml", "-e", f"uninstall={','.join(_HOSTS)}")
-        faults = judge(cluster, expected, _HOSTS)
+        faults += judge(cluster, expected, _HOSTS)
         cluster.play("site.yml")
         faults += judge(cluster, expected, [])
         log.judge(cluster)
@@ -73,12 +77,8 @@ def uninstall() -> None:
 
 
 PARTS = {
-    "interruptions-deploy": partial(operate, killed_deploy=True),
-    "interruptions-removal": partial(operate, ["playbooks/remove_host.yml", "-e", "remove_host=four"], ["site.yml"]),
-    "interruptions-restarts": partial(
-        operate, ["playbooks/reboot.yml", "--limit", "two,three"], ["playbooks/update_postgres.yml"]
-    ),
-    "interruptions-uninstall": uninstall,
+    "interrupted-removal": removal,
+    "interrupted-restarts": restarts,
 }
 
 

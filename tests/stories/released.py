@@ -73,16 +73,26 @@ def from_0_2_0() -> None:
         cluster.variables["cluster_secrets_dir"] = str(secrets)
         _deploy(cluster, "0.2.0")
         shown = certificate(cluster)
-        _fill(cluster, cluster.connection)
-        cluster.variables["neon_projects"][0]["branches"].append({"name": "filled", "endpoint": {"suspend_after_s": 60}})
-        cluster.play("site.yml", "--tags", "projects")
-        branch = cluster.home / "branch"
-        branch.write_text(_branch_uri(cluster, "filled"))
-        with cluster.clients() as log:
-            _upgrade(cluster, branch, log)
-        log.judge(cluster)
+        _upgrade_projects(cluster)
         if certificate(cluster) != shown or not (secrets / "certificates/db.test/ca-private.key").exists():
             raise Failed("the upgrade has not taken over the private CA")
+
+
+def from_0_3_0() -> None:
+    with Cluster("from-0-3-0", GROUPS) as cluster:
+        _deploy(cluster, "0.3.0")
+        _upgrade_projects(cluster)
+
+
+def _upgrade_projects(cluster: Cluster) -> None:
+    _fill(cluster, cluster.connection)
+    cluster.variables["neon_projects"][0]["branches"].append({"name": "filled", "endpoint": {"suspend_after_s": 60}})
+    cluster.play("site.yml", "--tags", "projects")
+    branch = cluster.home / "branch"
+    branch.write_text(_branch_uri(cluster, "filled"))
+    with cluster.clients() as log:
+        _upgrade(cluster, branch, log)
+    log.judge(cluster)
 
 
 def _deploy(cluster: Cluster, version: str) -> None:
@@ -151,4 +161,5 @@ def _expect_status(cluster: Cluster, status: int) -> None:
 PARTS = {
     "from-0.1.0": from_0_1_0,
     "from-0.2.0": from_0_2_0,
+    "from-0.3.0": from_0_3_0,
 }
