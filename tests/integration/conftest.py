@@ -1,6 +1,8 @@
 import pytest
 
 from tests.support.api_support import ApiProject
+from tests.support.shared_clusters import cluster, shared_storage, shared_whole  # noqa: F401 - fixtures
+from tests.support.shared_clusters import whole as whole
 
 
 @pytest.fixture

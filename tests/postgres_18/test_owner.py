@@ -5,6 +5,7 @@ import pytest
 
 from neon_services.local.services import SUPERUSER
 from tests.support.owner_support import Project, Session, owner_fixture, project_fixture  # noqa: F401 - fixtures
+from tests.support.shared_clusters import cluster, shared_storage  # noqa: F401 - fixtures
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 

@@ -26,9 +26,11 @@ def refusal_of(error):
 
 class ApiProject(Project):
     def __init__(self, whole: Whole, **wish):
-        self.whole = whole
-        self.id = whole.control.call("POST", "/projects", {"project": wish})["project"]["id"]
-        self._open(whole, self.id)
+        self._open(whole, whole.control.call("POST", "/projects", {"project": wish})["project"]["id"])
+
+    def _open(self, whole, project_id):
+        self.whole, self.id = whole, project_id
+        super()._open(whole, project_id)
 
     def of(self, branch=None):
         return f"{self.path}/branches/{branch or self.main}"

@@ -188,12 +188,15 @@ class Cluster(LocalCluster):
         assert len(digests) == 1, f"WAL differs between safekeepers in {start}..{end}"
         return end
 
-    def close(self) -> None:
-        """End every process that this cluster started."""
+    def kill_computes(self) -> None:
         for compute in self.computes:
             started = compute.process.popen is not None
             if started and (compute.process.running or (compute.pgdata / "postmaster.pid").exists()):
                 compute.kill_everything()
+
+    def close(self) -> None:
+        """End every process that this cluster started."""
+        self.kill_computes()
         for process in reversed(self.services):
             process.kill()
 

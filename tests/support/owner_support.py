@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from neon_services.local.services import SUPERUSER, password_hash
-from tests.support.cluster import PASSWORD, Compute, temporary_cluster
+from tests.support.cluster import PASSWORD, Cluster, Compute
 
 SETTINGS = {
     "wal_level": "logical",
@@ -75,20 +75,19 @@ class Project:
 
 
 @pytest.fixture(name="project", scope="module")
-def project_fixture() -> Iterator[Project]:
+def project_fixture(cluster: Cluster) -> Project:
     """The role ``follower`` of its specification has the option REPLICATION."""
-    with temporary_cluster("neon-owner-") as cluster:
-        compute = cluster.make_compute("compute1", None, safekeeper_ports=None, **SETTINGS)
-        path = cluster.base / f"{compute.name}.json"
-        document = json.loads(path.read_text())
-        replication = [{"name": "REPLICATION", "value": "", "vartype": "bool"}]
-        for name, options in (("owner", None), ("colleague", None), ("follower", replication)):
-            role = {"name": name, "encrypted_password": password_hash("pw", name), "options": options}
-            document["spec"]["cluster"]["roles"].append(role)
-        document["spec"]["cluster"]["databases"].append({"name": "app", "owner": "owner", "options": None})
-        path.write_text(json.dumps(document))
-        compute.start()
-        yield Project(compute)
+    compute = cluster.make_compute("compute1", None, safekeeper_ports=None, **SETTINGS)
+    path = cluster.base / f"{compute.name}.json"
+    document = json.loads(path.read_text())
+    replication = [{"name": "REPLICATION", "value": "", "vartype": "bool"}]
+    for name, options in (("owner", None), ("colleague", None), ("follower", replication)):
+        role = {"name": name, "encrypted_password": password_hash("pw", name), "options": options}
+        document["spec"]["cluster"]["roles"].append(role)
+    document["spec"]["cluster"]["databases"].append({"name": "app", "owner": "owner", "options": None})
+    path.write_text(json.dumps(document))
+    compute.start()
+    return Project(compute)
 
 
 @pytest.fixture(name="owner")

@@ -6,15 +6,8 @@ import psycopg
 import pytest
 
 from tests.support.api_support import OWNER, now
-from tests.support.control_plane_support import running_whole
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
-
-
-@pytest.fixture(scope="module")
-def whole():
-    with running_whole("api-catalog") as running:
-        yield running
 
 
 def test_lists_have_what_sql_has_committed_and_wake_nothing(new_project):

@@ -16,7 +16,6 @@ from neon_services.ground.errors import ConfigError
 from neon_services.local.services import http
 from neon_services.protocols.pgwire import ServerError
 from tests.support.api_support import OWNER, ApiProject, now
-from tests.support.control_plane_support import running_whole
 from tests.support.masking_support import KEEP_THE_REST, ask_storage, copy, pages_and_wal, rule, schema_dump, specs_on_host
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -58,12 +57,6 @@ create function on_ddl() returns event_trigger language plpgsql as 'begin perfor
 create event trigger watch on ddl_command_start execute function on_ddl();
 alter event trigger watch enable always;
 """
-
-
-@pytest.fixture(scope="module")
-def whole():
-    with running_whole("api-masking") as running:
-        yield running
 
 
 @pytest.fixture(scope="module")

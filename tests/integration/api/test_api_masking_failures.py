@@ -9,11 +9,10 @@ import pytest
 from neon_services.control_plane.reconcile.removal import forget_compute_host
 from tests.ports import free_port
 from tests.support.api_support import ApiProject, now
-from tests.support.control_plane_support import running_whole
 from tests.support.masking_support import KEEP_THE_REST, CopyFailed, await_copy, begin_copy, copy, rule, specs_on_host
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long, pytest.mark.own_cluster]
 
 SETUP = """
 create table t (n int, secret text unique);
@@ -25,12 +24,6 @@ create function alters(int) returns boolean language plpgsql as $$
 create table u (n int check (alters(n)));
 insert into u values (1);
 """
-
-
-@pytest.fixture(scope="module")
-def whole():
-    with running_whole("api-masking-failures") as running:
-        yield running
 
 
 @pytest.fixture(scope="module")

@@ -8,22 +8,15 @@ import pytest
 
 from neon_services.ground.lsn import parse_lsn
 from neon_services.local import services
-from tests.support.control_plane_support import running_whole
 from tests.support.failover_support import Machine
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster(agent_options=())]
 
 COUNTERS = ("active_time_seconds", "compute_time_seconds", "cpu_used_sec", "data_transfer_bytes", "written_data_bytes")
 TABLE = "create table {} as select g, repeat('x', 500) as pad from generate_series(1, 20000) g"
 #: Until the backend has used so many hundredths of a CPU second, however busy the machine is.
 BURN = "do $$ begin while split_part(pg_read_file('/proc/self/stat'), ' ', 14)::int < {} loop end loop; end $$"
-
-
-@pytest.fixture(scope="module")
-def whole():
-    with running_whole("api-monitoring", agent_options=()) as running:
-        yield running
 
 
 def endpoint_path(project):

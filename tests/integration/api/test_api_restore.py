@@ -5,16 +5,9 @@ import pytest
 
 from neon_services.ground.lsn import format_lsn, parse_lsn
 from tests.support.api_support import OWNER, ApiProject, now
-from tests.support.control_plane_support import running_whole
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
-
-
-@pytest.fixture(scope="module")
-def whole():
-    with running_whole("api-restore") as running:
-        yield running
 
 
 def rows(project, branch=None):

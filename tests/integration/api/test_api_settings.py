@@ -8,18 +8,11 @@ import pytest
 
 from tests.support.api_support import ApiProject, now
 from tests.support.compute_fixture import Database, run
-from tests.support.control_plane_support import running_whole
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
 DIFFERENCES = Path(__file__).parents[3] / "docs/use/differences.md"
-
-
-@pytest.fixture(scope="module")
-def whole():
-    with running_whole("api-settings") as running:
-        yield running
 
 
 def show(project, *names, branch=None):

@@ -9,7 +9,6 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Iterator
 
 import psycopg
 import pytest
@@ -18,17 +17,11 @@ from neon_services.ground.lsn import parse_lsn
 from neon_services.local import services
 from neon_services.local.processes import kill
 from tests.support.cluster import descendants, free_port, wait_until
-from tests.support.control_plane_support import Project, Whole, running_whole
+from tests.support.control_plane_support import Project, Whole
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
 
 DEAD_PAGESERVER_S = 30.0  # until the first page comes from another one
-
-
-@pytest.fixture(scope="module")
-def whole() -> Iterator[Whole]:
-    with running_whole("whole") as running:
-        yield running
 
 
 def test_a_branch_has_every_commit_that_was_acknowledged_before(whole: Whole) -> None:

@@ -6,7 +6,6 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import MagicMock
@@ -36,12 +35,6 @@ CLI, OLD_CLI, API_DOCUMENT = "neon@6.2.3", "neonctl@2.22.0", "@neondatabase/api-
 EXAMPLES = 10
 #: The CLI expects this class to be global, as it is from Node.js 20 on. Debian 12 has Node.js 18.
 _FILE_CLASS = "data:text/javascript,import { File } from 'node:buffer'; Object.assign(globalThis, { File })"
-
-
-@pytest.fixture(scope="module")
-def whole() -> Iterator[Whole]:
-    with running_whole("clients") as running:
-        yield running
 
 
 @pytest.fixture(scope="module")

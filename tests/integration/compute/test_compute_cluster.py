@@ -1,11 +1,7 @@
 """Computes on real safekeepers and a real pageserver: rebuilt anywhere, fenced by the newer one, branched."""
 
-import os
 import random
-import subprocess
 import threading
-from collections.abc import Iterator
-from pathlib import Path
 
 import psycopg
 import pytest
@@ -14,17 +10,9 @@ from neon_services.compute.node.node import SUPERSEDED
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import XLOG_BLCKSZ, parse_lsn
 from tests import seeds
-from tests.support.cluster import Cluster, Compute, http, running_cluster, wait_until
+from tests.support.cluster import Cluster, Compute, http, wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    base = Path(f"/tmp/neon-compute-cluster-{os.getpid()}")
-    with running_cluster(base) as running:
-        yield running
-    subprocess.run(["rm", "-rf", str(base)], check=True)
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
 
 
 def branch(cluster: Cluster, name: str, lsn: str | None = None) -> Compute:

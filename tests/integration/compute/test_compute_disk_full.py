@@ -1,27 +1,17 @@
 """A compute whose disk is small or full: it reads on, and the next start finds room."""
 
-import os
 import subprocess
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from tests.integration.safekeeper.test_safekeeper_disk_full import fill, mount
-from tests.support.cluster import Cluster, Compute, make_directory, running_cluster, wait_until
+from tests.support.cluster import Cluster, Compute, make_directory, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 
 DISK_MB = 96
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    base = Path(f"/tmp/neon-compute-disk-{os.getpid()}")
-    with running_cluster(base) as running:
-        yield running
-    subprocess.run(["rm", "-rf", str(base)], check=True)
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import parse_lsn
 from tests.integration.safekeeper.test_safekeeper_disk_full import mount
-from tests.support.cluster import LIBRARIES, REPOSITORY, client_environment, make_directory, temporary_cluster, wait_until
+from tests.support.cluster import LIBRARIES, REPOSITORY, client_environment, make_directory, wait_until
 from tests.support.io_methods import each_io_method
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -23,12 +23,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 LIMIT_MB = 16
 SMALL = {"neon.cache_limit": f"{LIMIT_MB}MB", "shared_buffers": "1MB", "autovacuum": "off"}
 ROWS = "select g as id, 0 as n, repeat(md5(g::text), 28) as filler from generate_series(1, {}) g"  # 8 to a page
-
-
-@pytest.fixture(scope="module")
-def cluster():
-    with temporary_cluster("neon-evict-") as running:
-        yield running
 
 
 @pytest.fixture

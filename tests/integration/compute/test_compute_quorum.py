@@ -7,29 +7,20 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import psycopg
 import pytest
 
 from neon_services.ground.ids import TimelineId
-from tests.support.cluster import PASSWORD, USER, Cluster, Compute, running_cluster, wait_until
+from tests.support.cluster import PASSWORD, USER, Cluster, Compute, wait_until
 from tests.support.compute_fixture import SUPERUSER, Database, run, running_stock
 from tests.waiting import is_running
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
 
 UNHEARD_S = 2.0  # how long nothing must come; without the wait it comes in milliseconds
 TIMEOUT_S = 3  # enough to reach the wait for the quorum on a busy machine
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    base = Path(f"/tmp/neon-compute-quorum-{os.getpid()}")
-    with running_cluster(base) as running:
-        yield running
-    subprocess.run(["rm", "-rf", str(base)], check=True)
 
 
 @pytest.fixture

@@ -6,7 +6,6 @@ import signal
 import struct
 import subprocess
 import threading
-from collections.abc import Iterator
 from pathlib import Path
 
 import psycopg
@@ -16,16 +15,10 @@ from neon_services.ground.lsn import format_lsn, parse_lsn
 from tests.support.cluster import USER, Cluster, Compute, temporary_cluster, wait_until
 from tests.support.compute_fixture import build_compute, running_source
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
 
 LIMIT_MB = 16
 LOAD = "insert into t select g, repeat('x', 1000) from generate_series(1, {rows}) g"
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    with temporary_cluster("neon-lag-") as running:
-        yield running
 
 
 def inserted(compute: Compute) -> int:

@@ -16,19 +16,13 @@ from neon_services.compute_agent.agent import PAST_MAX
 from neon_services.ground.auth import Scope
 from neon_services.local.processes import descendants, kill
 from tests.support.cluster import http, titled
-from tests.support.control_plane_support import Project, running_whole
+from tests.support.control_plane_support import Project
 from tests.support.io_methods import each_io_method
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster(agent_options=("--cache-limit-mb", "24"))]
 
 ROWS = "select g as id, 0 as n, repeat(md5(g::text), 28) as filler from generate_series(1, {}) g"  # 8 to a page
-
-
-@pytest.fixture(scope="module")
-def whole():
-    with running_whole("read-only", agent_options=("--cache-limit-mb", "24")) as running:
-        yield running
 
 
 @pytest.fixture

@@ -2,8 +2,6 @@
 
 import asyncio
 import dataclasses
-import os
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Protocol
@@ -15,7 +13,7 @@ from neon_services.compute.datadir.datadir import BASE_DIRECTORY, CONTROL_FILE, 
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, format_lsn, segment_file_name, segment_number
 from neon_services.wal.control_data import ControlFile, DBState
 from tests.history.pages import fullbackup, members
-from tests.support.cluster import Cluster, Compute, make_directory, running_cluster, wait_until
+from tests.support.cluster import Cluster, Compute, make_directory, wait_until
 from tests.support.compute_fixture import Database, run
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -39,14 +37,6 @@ class Stock(Database):
         with (self.pgdata / "postgresql.conf").open("a") as conf:
             conf.writelines(f"{name} = '{value}'\n" for name, value in lines.items())
         self.start()
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    base = Path(f"/tmp/neon-restarts-{os.getpid()}")
-    with running_cluster(base) as running:
-        yield running
-    subprocess.run(["rm", "-rf", str(base)], check=True)
 
 
 @pytest.fixture(scope="module")

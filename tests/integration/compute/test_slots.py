@@ -15,20 +15,12 @@ import pytest
 
 from neon_services.ground.ids import TimelineId
 from neon_services.local.processes import descendants
-from tests.support.cluster import Cluster, Compute, running_cluster, wait_until
+from tests.support.cluster import Cluster, Compute, wait_until
 from tests.support.compute_fixture import running_stock
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
 
 OURS = "slot_name !~ '^wal_proposer_'"
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    base = Path(f"/tmp/neon-slots-{os.getpid()}")
-    with running_cluster(base) as running:
-        yield running
-    subprocess.run(["rm", "-rf", str(base)], check=True)
 
 
 @pytest.fixture

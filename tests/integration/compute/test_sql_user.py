@@ -2,20 +2,15 @@
 
 import json
 import threading
-from collections.abc import Iterator
 
 import psycopg
 import pytest
 
 from neon_services.local.services import password_hash
-from tests.support.cluster import Cluster, Compute, http, temporary_cluster
+from tests.support.cluster import Cluster, Compute, http
 from tests.waiting import wait_until
 
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    with temporary_cluster("neon-sql-user-") as running:
-        yield running
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
 
 
 @pytest.fixture(scope="module")

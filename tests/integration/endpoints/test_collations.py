@@ -7,7 +7,6 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.compute_fixture import generate_english_locale
-from tests.support.control_plane_support import running_whole
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
@@ -31,12 +30,6 @@ SCHEMA = """
     create table part partition of parts for values with (modulus 1, remainder 0);
     create index on parts (name);
 """
-
-
-@pytest.fixture(scope="module")
-def whole():
-    with running_whole("collations") as running:
-        yield running
 
 
 def check(project):

@@ -22,7 +22,7 @@ from neon_services.local import services
 from neon_services.local.processes import give_to_services, make_directory
 from tests.credentials import Authority, TokenKey
 from tests.ports import first_agent_port
-from tests.support.cluster import PASSWORD, Cluster, Process, descendants, free_port, http, temporary_cluster, wait_until
+from tests.support.cluster import PASSWORD, Cluster, Process, descendants, free_port, http, wait_until
 from tests.waiting import is_running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -82,12 +82,6 @@ def query(endpoint: dict[str, Any], sql: str) -> list[tuple[Any, ...]]:
     ) as session:  # fmt: skip
         cursor = session.execute(sql)  # type: ignore[call-overload]
         return cursor.fetchall() if cursor.description else []
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    with temporary_cluster("neon-agent-") as running:
-        yield running
 
 
 @pytest.fixture(scope="module")

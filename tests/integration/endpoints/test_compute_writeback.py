@@ -17,7 +17,6 @@ from neon_services.ground.durable import sync_filesystem
 from neon_services.ground.errors import NeonError
 from neon_services.local.processes import USER, make_directory
 from tests.integration.endpoints.test_compute_agent import Agent, query
-from tests.integration.endpoints.test_compute_agent import cluster as cluster
 from tests.support.cluster import wait_until
 from tests.support.io_methods import each_io_method
 from tests.waiting import is_running

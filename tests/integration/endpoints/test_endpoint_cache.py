@@ -9,18 +9,16 @@ import pytest
 from neon_services.compute.catalog.privileges import LOGICAL_ROLE
 from neon_services.compute_agent.log_files import START
 from tests.support.api_support import ApiProject
-from tests.support.control_plane_support import Project, running_whole
+from tests.support.control_plane_support import Project
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.postgres,
+    pytest.mark.own_cluster(agent_options=("--compute-units", "0.75", "--cache-limit-mb", "48")),
+]
 
 ROWS = "select g as id, 0 as n, repeat(md5(g::text), 28) as filler from generate_series(1, {}) g"  # 8 to a page
-
-
-@pytest.fixture(scope="module")
-def whole():
-    with running_whole("cache", agent_options=("--compute-units", "0.75", "--cache-limit-mb", "48")) as running:
-        yield running
 
 
 class Endpoint:

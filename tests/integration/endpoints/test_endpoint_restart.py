@@ -8,16 +8,10 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 
 from neon_services.protocols import pgwire
-from tests.support.control_plane_support import Project, running_whole
+from tests.support.control_plane_support import Project
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
-
-
-@pytest.fixture(scope="module")
-def whole():
-    with running_whole("restart") as running:
-        yield running
 
 
 def answers_tls_request(port):

@@ -21,16 +21,10 @@ from neon_services.compute_host.pgbouncer import POOLER_OFFSET
 from neon_services.ground.auth import Scope
 from neon_services.local import services
 from tests.support.cluster import wait_until
-from tests.support.control_plane_support import Project, running_whole
+from tests.support.control_plane_support import Project
 
 HAS_POOLER = platform.freedesktop_os_release()["VERSION_CODENAME"] != "bookworm"
 _IS_POOLED = "select inet_client_addr() is null"  # PgBouncer comes by the Unix socket
-
-
-@pytest.fixture(scope="module")
-def whole():
-    with running_whole("pooler") as running:
-        yield running
 
 
 class Pooled(Project):

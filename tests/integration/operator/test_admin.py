@@ -17,16 +17,10 @@ from tests.manual import documented
 from tests.manual.shell import Shell
 from tests.support.cluster import free_port, http
 from tests.support.compute_fixture import running_stock
-from tests.support.control_plane_support import Project, running_whole
+from tests.support.control_plane_support import Project
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
-
-
-@pytest.fixture(scope="module")
-def whole():
-    with running_whole("admin") as running:
-        yield running
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
 
 
 @pytest.fixture(scope="module")

@@ -4,24 +4,14 @@ import os
 import subprocess
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from neon_services.ground.ids import TimelineId
-from tests.support.cluster import Cluster, Compute, running_cluster
+from tests.support.cluster import Cluster, Compute
 from tests.support.compute_fixture import SOURCE_SQL, Database, run, running_stock
 from tests.waiting import wait_until
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    base = Path(f"/tmp/neon-import-{os.getpid()}")
-    with running_cluster(base) as running:
-        yield running
-    subprocess.run(["rm", "-rf", str(base)], check=True)
 
 
 def put(cluster: Cluster, timeline: TimelineId, content: Any) -> None:

@@ -1,32 +1,22 @@
 """A tenant moves between two pageservers under load, there and back: clients see no error, and no statement waits for long."""
 
 import json
-import os
 import random
-import subprocess
 import threading
 import time
-from collections.abc import Iterator
-from pathlib import Path
 
 import psycopg
 import pytest
 
 from neon_services.ground.lsn import parse_lsn
 from neon_services.local import services
-from tests.support.cluster import Cluster, Compute, free_port, http, running_cluster
+from tests.support.cluster import Cluster, Compute, free_port, http
 from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
 
 ROWS = 200_000
 STALL_MAX_S = 5.0  # 2 when the machine has nothing else to do
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
-    base = Path(f"/tmp/neon-move-{os.getpid()}")
-    with running_cluster(base) as running:
-        yield running
-    subprocess.run(["rm", "-rf", str(base)], check=True)
 
 
 class Pageserver:

@@ -1,6 +1,6 @@
 """Real safekeepers under a stream of faults, and a judge of what the clients saw.
 
-For NEON_TORTURE_SECONDS (default 40, in `make test-all` 180) three safekeepers on loopback are killed, stopped with SIGSTOP,
+For NEON_TORTURE_SECONDS (default 90) three safekeepers on loopback are killed, stopped with SIGSTOP,
 and cut off or stalled one way or both ways by a proxy, one at a time and two at a time; now and then the compute or the
 broker is killed, too. Clients make transfers and append to lists throughout. Afterwards nothing that was acknowledged is
 lost, what was seen stays true, and all safekeepers hold the same bytes. NEON_SEED repeats the faults of a run (their
@@ -24,7 +24,7 @@ from tests.support.link_proxy import LinkProxy, Way, proxies
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 
-SECONDS = float(os.environ.get("NEON_TORTURE_SECONDS", "40"))
+SECONDS = float(os.environ.get("NEON_TORTURE_SECONDS", "90"))
 #: After a fault is over, work must go on within this time: an election, a catch-up and a slow machine.
 RECOVERY_S = 90.0
 

@@ -1,15 +1,15 @@
-"""The console's main story, in a real browser against ``make local``. The shard ``console`` has its other tests."""
+"""The console's main story, in a real browser against ``make local``."""
 
 import pytest
 from playwright.sync_api import expect
 
-from tests.support.console_support import LOCAL_TIME, new_tab, running_browser, running_site
+from tests.support.console_support import LOCAL_TIME, new_tab, running_site
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 
 
-def test_a_dropped_table_is_found_previewed_and_restored():
-    with running_site() as site, running_browser() as browser, new_tab(browser, site) as tab:
+def test_a_dropped_table_is_found_previewed_and_restored(browser):
+    with running_site() as site, new_tab(browser, site) as tab:
         page, rows = tab.page, ["1", "tea", "2", "coffee"]
         page.goto(site.link)
         page.get_by_role("link", name="local", exact=True).click()
