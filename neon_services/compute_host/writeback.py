@@ -1,7 +1,7 @@
 """Finds writes to local files that the kernel has lost. Postgres runs with fsync=off, so nothing else would report them.
 
 Invariant: nothing here is on the path of a write or a commit. Relation files are checked at each read, in
-postgres_ext/neon/cache/writeback.c; docs/internals/architecture.md says what remains.
+postgres_ext/neon/cache/writeback.c; docs/operate/corruption.md says what remains.
 """
 
 import asyncio

@@ -1,6 +1,8 @@
 """The life of one compute: election, basebackup, data directory, Postgres, and an end with one reason.
 
-Invariants: the walproposer has won the election before the basebackup is taken, so no other compute can commit behind it;
+The basebackup is taken during the election, at the pageserver's latest LSN, and again if the election gives another.
+
+Invariants: Postgres starts only at the LSN at which the walproposer won, so no other compute can commit behind it;
 Postgres never runs on a directory of an earlier run; when either process ends, the other one is ended too.
 """
 
