@@ -2,11 +2,9 @@
 SHELL := /bin/bash
 PYTHON ?= /usr/bin/python3
 VENV := .venv
-# How long real safekeepers are tortured in the test run.
-TORTURE_SECONDS ?= 90
 # Two files of tests at a time. The tests of a file share what it has started, so they stay together.
 PARALLEL := -n 2 --dist loadfile --no-loadscope-reorder
-# What runs on the other Postgres major in every CI run: the tests of what differs most between majors.
+# What runs on the other Debian release's Postgres: the tests of what differs most between majors.
 OTHER_MAJOR_TESTS := $(addprefix tests/integration/,api/test_owner.py api/test_owner_extensions.py api/test_api_catalog.py \
   $(addprefix compute/test_,restarts.py compute_eviction.py read_only.py) \
   $(addprefix endpoints/test_,pooler.py failover.py endpoint_restart.py collations.py))
@@ -56,40 +54,52 @@ lint-python:
 	mypy
 	mypy --explicit-package-bases --follow-imports=silent $(TYPED_PLUGINS)
 
+lint-javascript:
+	tools/javascript/check
+
 lint-playbooks:
 	ansible-lint --offline --strict
 
-lint: venv lint-python lint-playbooks ## Check style, types and playbooks
+lint: venv lint-python lint-javascript lint-playbooks ## Check style, types and playbooks
 
 # Two unit tests need root. Only this target lets another user skip them.
-check: venv ext ## Style, types, unit tests and 1,000 schedules of the simulation: under 3 minutes, run it all the time
+check: venv ext ## Style, types, unit tests and a short simulation (4 minutes): run it all the time
 	@rm -f build/costs
 	@[ "$$(id -u)" = 0 ] || export NEON_ALLOW_SKIPS=yes; $(MAKE) --no-print-directory check-parts
 	@tools/part --table
 
+# The unit tests use both cores; the other parts use one each.
 check-parts:
-	@tools/part "style and types" $(MAKE) --no-print-directory lint-python
-	@tools/part "unit tests" pytest -q $(PARALLEL) -m "not long" tests/unit
-	@NEON_SIM_SEEDS=1000 tools/part "simulation, 1,000 schedules" pytest -q -m "not long" tests/simulation
+	@tools/beside "$(MAKE) --no-print-directory check-unit" "$(MAKE) --no-print-directory check-simulation" "$(MAKE) --no-print-directory check-style"
 
-test: packages ## All that a change should pass: the above, a real cluster of processes, and one of hosts (under 15 minutes)
+check-unit:
+	@tools/part "unit tests" pytest -q $(PARALLEL) -m "not long" tests/unit
+
+check-simulation:
+	@NEON_SIM_SEEDS=250 tools/part "simulation" pytest -q -m "not long" tests/simulation
+
+check-style:
+	@tools/part "style and types; the fuzzers compile" $(MAKE) --no-print-directory lint-python lint-javascript fuzzers
+
+test: packages ## All that a change should pass: the above, real processes, and a cluster of hosts (15 minutes)
 	@setpriv --reuid nobody --regid nogroup --clear-groups test -r $(CURDIR)/Makefile || { \
 	  echo "error: $(CURDIR) is in a directory that other users may not enter, and tests run Postgres as the user postgres:" \
 	    "clone the repository elsewhere, for example below /srv" >&2; exit 2; }
 	@rm -f build/costs
 	@tools/part "virtual environment, compiled libraries" $(MAKE) --no-print-directory venv ext
 	@$(MAKE) --no-print-directory check-parts
-	@tools/beside "$(MAKE) --no-print-directory test-processes" "nice $(MAKE) --no-print-directory test-playbooks"
+	@tools/beside "$(MAKE) --no-print-directory "{test-hosts,test-processes,test-playbooks}
+	@tools/part --table
+
+test-hosts:
 	@CLUSTER_SEQUENCE="[destroy, create, prepare, converge, idempotence, verify, destroy]" \
 	  $(MAKE) --no-print-directory molecule MOLECULE_SCENARIOS=cluster
-	@tools/part --table
+
+test-processes:
+	@tools/part "real processes on loopback" pytest -q -m smoke --durations=5 tests/integration
 
 test-playbooks:
 	@tools/part "playbooks" $(MAKE) --no-print-directory lint-playbooks
-	@tools/part "playbooks with the oldest and newest ansible-core" python -m tests.control_node
-
-test-processes:
-	@tools/part "real processes on loopback" pytest -q $(PARALLEL) -m "not long" --durations=10 tests/integration tests/fuzz
 
 test-other-major: lab-check packages venv ## Owner, API, restart and differential tests on the other Debian release's Postgres (17 on Debian 12)
 	@tools/part "other major: real processes" python -m tests.suites.other_release pytest -q $(PARALLEL) -m "not long" $(OTHER_MAJOR_TESTS)
@@ -102,17 +112,16 @@ test-major: venv ## Owner, API, restart and library tests on any Postgres major:
 test-differential:
 	@tools/part "differential" $(MAKE) --no-print-directory differential SEED=$(NEON_SEED) SHRINK=0
 
-shard: lab-check packages venv ext ## One shard of the remaining tests: SHARD=name, or the one that CI runs for this commit
-	@python -m tests.shards $(SHARD)
+shard: lab-check packages venv ext ## Shards of the remaining tests, or parts of them: SHARD="name ...", or what CI runs for this commit
+	@python -m tests.shards $(SHARD) $(if $(BESIDE),--beside "$(BESIDE)")
 
-shards: venv ## List the shards
+shards: venv ## List the shards, and what CI runs for this commit
 	@python -m tests.shards --list
 
-long-tests:
-	NEON_TORTURE_SECONDS=$(TORTURE_SECONDS) pytest -q $(PARALLEL) -m long --durations=15 $(FILES)
+affected: $(if $(LIST),venv,lab-check packages venv ext) ## List and run the shards that the working tree's changes call for (BASE=commit, LIST=yes)
+	@python -m tests.shards --affected $(if $(BASE),--base "$(BASE)") $(if $(LIST),--list)
 
-test-all: test ## Everything: make test, the other Postgres major, the differential test and every shard (hours)
-	@$(MAKE) --no-print-directory test-other-major test-differential
+test-all: test ## Everything: make test and every shard (hours)
 	@python -m tests.shards --all; status=$$?; tools/part --table; exit $$status
 
 suites: lab-check packages venv ext ## Postgres's own regression and isolation tests on a compute: none may fail that stock Postgres passes
@@ -148,5 +157,6 @@ reference: venv ## Regenerate the tables and the OpenAPI document in docs/refere
 	python -m tools.reference
 
 include libraries.mk lab.mk
-.PHONY: help venv packages lint lint-python lint-playbooks check check-parts test test-playbooks test-processes
-.PHONY: test-major test-other-major test-differential shard shards long-tests test-all suites history stories bench simulate soak mutations reference
+.PHONY: help venv packages lint lint-python lint-javascript lint-playbooks check check-parts check-unit check-simulation check-style
+.PHONY: test test-hosts test-playbooks test-processes
+.PHONY: test-major test-other-major test-differential shard shards affected test-all suites history stories bench simulate soak mutations reference

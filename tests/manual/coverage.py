@@ -6,17 +6,18 @@ import re
 from collections import defaultdict
 
 from tests.manual import REPOSITORY, commands, find
-from tests.shards import SHARDS
+from tests.shards import PARTS
 
 #: Developers' commands that CI or a shard runs in other words, or in parts: these words.
 RUN_AS = {
     "make check": "check-parts",
     "make test-all": "python -m tests.shards",
+    "make affected": "python -m tests.shards",
     "make suites": "python -m tests.suites",
     "make history": "python -m tests.history",
     "make stories": "python -m tests.stories",
     "NEON_SEED=... python -m tests.stories PART": "python -m tests.stories",
-    "pytest tests/differential": "tests/differential/test_regressions.py",
+    "pytest tests/differential": "pytest -q tests/differential",
     "tools/part --table": "tools/part --table",
 }
 #: Text that looks like a command and tells nobody to run it, with what it is.
@@ -31,6 +32,8 @@ NOT_RUN = {
     "make mutations": "it rewrites docs/internals/mutations.md; the shard `simulation` finds the same planted bugs",
     "make soak": "the shard `simulation` runs six days of its four weeks",
 }
+#: A benchmark proves nothing by running, and needs a quiet machine. test_docs.py only imports it.
+BENCHMARK = re.compile(r"python -m .*\b(tests\.benchmarks[\w.]*).*")
 _MAKE = re.compile(r"(?:\bmake|\$\(MAKE\))((?: +(?:--[\w-]+|[a-z][a-z-]*(?![\w=-])))+)")
 
 
@@ -58,8 +61,8 @@ def run_by_ci() -> tuple[set[str], str]:
     """The make targets that .ci/run and the shards reach, and all the text that they run."""
     makefiles = "".join(path.read_text() for path in (REPOSITORY / "Makefile", *REPOSITORY.glob("*.mk")))
     rules = {name: rest for name, *rest in re.findall(r"(?m)^([a-z-]+):([^#\n]*).*\n((?:\t.*\n)*)", makefiles)}
-    script = re.sub(r'"\{([\w,-]+)\}', lambda names: names[1].replace(",", " "), (REPOSITORY / ".ci/run").read_text())
-    text = "\n".join([re.sub(r"(?m)^ *#.*", "", script), *(line for shard in SHARDS.values() for line in shard.commands())])
+    script = re.sub(r"(?m)^ *#.*", "", (REPOSITORY / ".ci/run").read_text())
+    text = "\n".join([script, *(part.command for part in PARTS.values())])
     reached: set[str] = set()
     due = _targets(text)
     while due:

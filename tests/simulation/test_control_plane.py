@@ -6,6 +6,8 @@ A failing seed is replayed with a trace by ``python -m simulation.control_plane 
 
 import os
 
+import pytest
+
 from simulation.campaign import run_campaign
 from simulation.control_plane.campaign import CONTROL_PLANE
 from simulation.control_plane.profile import Stats
@@ -26,6 +28,7 @@ def test_schedules() -> None:
     assert not outcome.too_little(), "\n".join(outcome.too_little())
 
 
+@pytest.mark.long
 def test_a_seed_is_the_whole_reproduction() -> None:
     def trace(seed: int) -> tuple[Stats, list[str]]:
         lines: list[str] = []

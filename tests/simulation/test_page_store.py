@@ -6,6 +6,8 @@ A failing seed is replayed with a trace by ``python -m simulation.page_store SEE
 
 import os
 
+import pytest
+
 from simulation.campaign import run_campaign
 from simulation.page_store.campaign import PAGE_STORE
 from simulation.page_store.profile import Stats
@@ -26,6 +28,7 @@ def test_schedules() -> None:
     assert not outcome.too_little(), "\n".join(outcome.too_little())
 
 
+@pytest.mark.long
 def test_a_seed_is_the_whole_reproduction() -> None:
     def trace(seed: int) -> tuple[Stats, list[str]]:
         lines: list[str] = []

@@ -1,6 +1,7 @@
 """The documents name files that exist, and tests run their commands."""
 
 import re
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -35,9 +36,20 @@ def test_links_lead_to_headings(document: Path) -> None:
     ]
 
 
+def test_everything_that_the_library_replaces_is_listed() -> None:
+    source = "".join(path.read_text() for path in REPOSITORY.glob("postgres_ext/neon/**/*.c"))
+    patterns = (r'neon_replace_\w+\(.*"(\w+)"\);', r"\tOVERRIDE\((\w+)", r"\teach\((\w+)\)", r"\t(\w+_hook) = ")
+    found = [set(re.findall(pattern, source)) for pattern in patterns]
+    listed = set(re.findall(r"`(\w+)`", (REPOSITORY / "docs/internals/server-changes.md").read_text()))
+    assert all(found) and set().union(*found) - listed == set()
+
+
 def test_every_command_is_run_by_a_test() -> None:
     known = coverage.runners().keys() | coverage.MENTIONED.keys() | coverage.NOT_RUN.keys()
     missing = {command: pages for command, pages in manual.commands().items() if command not in known}
+    for benchmark in filter(None, map(coverage.BENCHMARK.fullmatch, list(missing))):
+        import_module(benchmark[1])
+        del missing[benchmark[0]]
     assert not missing, "run each in a test, which takes it with tests.manual.documented(); mark a block of output as ```text"
 
 

@@ -1,63 +1,138 @@
-"""No test is outside of what CI runs."""
+"""Every test is in ``make test`` or in a shard, and a change brings the shards of its subject."""
 
+import os
 import re
+import shlex
+import subprocess
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
-from tests import shards
-from tests.shards import REPOSITORY, SHARDS
-from tests.stories.__main__ import PARTS, STORIES
+from tests.shards import PARTS, REPOSITORY, SHARDS, Part, Shard, choice
+from tests.shards import __main__ as command
+from tests.stories import __main__ as stories
 
 TESTS = REPOSITORY / "tests"
-#: Where the Makefile looks for tests without the mark ``long``.
-_ALWAYS_RUN = {"unit", "simulation", "integration", "fuzz"}
+COMMANDS = "\n".join(part.command for part in PARTS.values())
+FILES = subprocess.check_output(["git", "ls-files"], cwd=REPOSITORY, text=True).splitlines()
+PATTERNS = {pattern for shard in SHARDS.values() for pattern in shard.paths.split()}
+TURNS = range(14)
 
 
-def test_every_long_test_is_in_one_shard() -> None:
-    homes = Counter(path for shard in SHARDS.values() for path in shard.files())
-    folders = [found for shard in SHARDS.values() for found in re.findall(r"(?m)pytest -q tests/(\w+)$", shard.command)]
-    homes.update(path for folder in folders for path in (TESTS / folder).glob("test_*.py"))
-    marked = [path for path in TESTS.rglob("*.py") if re.search(r"\bmark\.long\b", path.read_text())]
-    assert len(marked) > 30
-    assert {path: homes[path] for path in marked if homes[path] != 1} == {}, "list each once in tests/shards.py"
+def example_of(pattern: str) -> str | None:
+    return next(filter(Shard(pattern, []).covers, FILES), None)
 
 
-def test_tests_that_make_test_does_not_find_are_long() -> None:
-    elsewhere = [path for path in TESTS.rglob("test_*.py") if path.relative_to(TESTS).parts[0] not in _ALWAYS_RUN]
-    assert [path for path in elsewhere if not re.search(r"(?m)^pytestmark = .*\.long\b", path.read_text())] == []
+def test_there_are_few_shards_and_names_are_unambiguous() -> None:
+    assert len(SHARDS) <= 25
+    assert len(PARTS) == sum(len(shard.parts) for shard in SHARDS.values()) and not SHARDS.keys() & PARTS.keys()
+
+
+def test_every_test_that_make_check_leaves_out_is_in_a_shard() -> None:
+    patterns = [word for part in PARTS.values() if "pytest" in part.command for word in shlex.split(part.command)]
+    places = {path for word in patterns if word.startswith("tests/") for path in REPOSITORY.glob(word)}
+    left_out = [
+        path
+        for path in TESTS.rglob("test_*.py")
+        if path.relative_to(TESTS).parts[0] not in ("unit", "simulation") or re.search(r"\bmark\.long\b", path.read_text())
+    ]
+    assert len(left_out) > 100
+    assert [path for path in left_out if not places & {path, *path.parents}] == []
 
 
 def test_every_scenario_is_in_one_shard() -> None:
     scenarios = sorted(path.parent.name for path in REPOSITORY.glob("molecule/*/molecule.yml"))
-    listed = [name for shard in SHARDS.values() for name in shard.scenarios.split()]
-    assert sorted([*listed, "cluster"]) == scenarios
+    assert sorted([*" ".join(re.findall(r"MOLECULE_SCENARIOS='(.*)'", COMMANDS)).split(), "cluster"]) == scenarios
 
 
 def test_every_step_of_the_cluster_scenario_is_in_make_test_or_in_a_shard() -> None:
     def steps(text: str) -> set[str]:
         return {step for found in re.findall(r"CLUSTER_SEQUENCE\W+\[([^]]*)\]", text) for step in found.split(", ")}
 
-    run = (REPOSITORY / "Makefile").read_text() + " ".join(shard.command for shard in SHARDS.values())
+    run = (REPOSITORY / "Makefile").read_text() + COMMANDS
     assert steps(run) == steps((REPOSITORY / "molecule/cluster/molecule.yml").read_text()) != set()
 
 
 def test_every_part_of_every_story_is_in_one_shard() -> None:
     written = [path.stem for path in TESTS.glob("stories/*.py") if re.search(r"(?m)^(NAME =|PARTS = \{$)", path.read_text())]
-    assert sorted(written) == sorted(STORIES)
-    assert sorted(name for shard in SHARDS.values() for name in shard.stories.split()) == sorted(PARTS)
+    assert sorted(written) == sorted(stories.STORIES)
+    assert Counter(re.findall(r"tests\.stories (\S+)", COMMANDS)) == Counter(stories.PARTS.keys())
 
 
-def test_consecutive_commits_go_through_all_shards() -> None:
-    assert sorted(shards.shard_of_commit(number) for number in range(700, 700 + len(SHARDS))) == sorted(SHARDS)
+def test_every_source_file_calls_for_a_shard() -> None:
+    product = ("neon_services/", "neon_native/", "postgres_ext/", "roles/", "playbooks/", "library/", "module_utils/")
+    assert [path for path in FILES if path.startswith(product) and not choice.called_for([path])] == []
 
 
-def test_a_failing_command_fails_its_shard_and_nothing_follows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_pattern_names_a_file() -> None:
+    assert [pattern for pattern in PATTERNS if example_of(pattern) is None] == []
+
+
+@pytest.mark.parametrize(
+    ("path", "expected"),
+    [
+        ("neon_services/pageserver/ingest/records.py", "suites|suites-evicting|history"),
+        ("neon_services/wal/redo.py", "suites|suites-evicting|history"),
+        ("postgres_ext/neon/cache/evict.c", "suites|suites-evicting|history"),
+        ("neon_native/lane/loop.c", "suites|suites-evicting|history"),
+        ("roles/mesh/tasks/main.yml", "story-.*"),
+        ("neon_services/control_plane/console/static/app.js", "browser"),
+    ],
+)
+def test_a_change_brings_its_kind_of_test_however_much_else_changed(path: str, expected: str) -> None:
+    assert path in FILES
+    for paths in ([path], [path, *["neon_services/proxy/main.py", "README.md"] * 20], [path, *FILES[::25]]):
+        for turn in range(7):
+            parts = choice.for_ci(paths, turn)
+            assert any(re.fullmatch(expected, part.name) for part in parts)
+            assert sum(part.cost for part in parts) <= choice.CI_COST_MAX
+
+
+def test_ci_runs_nothing_that_the_change_does_not_call_for() -> None:
+    assert choice.for_ci(["LICENSE"], 3) == []
+    for turn in TURNS:
+        assert set(choice.for_ci(["neon_services/consensus/acceptor.py"], turn)) <= {
+            *SHARDS["safekeepers"].parts,
+            *SHARDS["simulation"].parts,
+        }
+
+
+def test_ci_can_reach_every_part() -> None:
+    paths = set(map(example_of, PATTERNS))
+    reached = {part.name for path in paths for turn in TURNS for part in choice.for_ci([path], turn)}
+    assert PARTS.keys() - reached == set()
+
+
+def test_changes_are_read_from_the_history_and_the_working_tree(tmp_path: Path) -> None:
+    def git(*arguments: str, hour: int = 0) -> None:
+        when = f"2020-01-01T{hour:02}:00:00Z"
+        environment = {"PATH": os.environ["PATH"], "GIT_COMMITTER_DATE": when}
+        author = ["-c", "user.name=a", "-c", "user.email=a@b"]
+        subprocess.run(["git", *author, *arguments], cwd=tmp_path, env=environment, check=True)
+
+    git("init", "-q", "-b", "main")
+    for hour, name in ((1, "old"), (9, "recent é"), (11, "newest")):
+        (tmp_path / name).write_text(name)
+        git("add", name)
+        git("commit", "-qm", name, hour=hour)
+    assert choice.recent_paths(tmp_path) == ["newest", "recent é"]
+    assert choice.working_paths(tmp_path, None) == []
+    git("mv", "old", "moved")
+    (tmp_path / "untracked").touch()
+    assert sorted(choice.working_paths(tmp_path, None)) == ["moved", "old", "untracked"]
+    git("branch", "upstream", "HEAD~")
+    git("branch", "--set-upstream-to=upstream")
+    assert "newest" in choice.working_paths(tmp_path, None)
+    git("checkout", "-q", "--detach")
+    assert sorted(choice.working_paths(tmp_path, None)) == ["moved", "old", "untracked"]
+    assert "recent é" in choice.working_paths(tmp_path, "HEAD~2")
+
+
+def test_a_failing_command_fails_the_run_and_ends_only_its_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "tools").mkdir()
-    (tmp_path / "tools/part").symlink_to(REPOSITORY / "tools/part")
-    monkeypatch.setattr(shards, "REPOSITORY", tmp_path)
-    monkeypatch.setenv("CI", "true")
-    monkeypatch.setitem(SHARDS, "broken", shards.Shard(command="echo ran >> log\nfalse\necho went on >> log"))
-    assert not shards.run("broken")
-    assert (tmp_path / "log").read_text() == "ran\n"
+    for tool in ("tools/part", "tools/beside"):
+        (tmp_path / tool).symlink_to(REPOSITORY / tool)
+    monkeypatch.setattr(command, "REPOSITORY", tmp_path)
+    assert command.run([Part("broken", 2, "echo ran >> log\nfalse\necho went on >> log"), Part("other", 1, "touch other")])
+    assert (tmp_path / "log").read_text() == "ran\n" and (tmp_path / "other").exists()

@@ -46,12 +46,14 @@ def run_pytest(place: Path, source: str, kept: str = "", **variables: str) -> su
     return subprocess.run(command, cwd=place, env=environment, text=True, capture_output=True, timeout=120, check=False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", _SOURCES)
 def test_a_test_that_is_skipped_or_expected_to_fail_fails_the_run(tmp_path: Path, kind: str) -> None:
     done = run_pytest(tmp_path, _SOURCES[kind])
     assert done.returncode in (1, 2) and "counts as a failure" in done.stdout, done.stdout
 
 
+@pytest.mark.long
 def test_seeds_are_fixed_unless_fresh_ones_are_requested(tmp_path: Path) -> None:
     def drawn(**variables: str) -> list[str]:
         return re.findall(r"<[^>]*>|NEON_SEED=\d+", run_pytest(tmp_path, _SHOWS_SEEDS, **variables).stdout)

@@ -21,6 +21,7 @@ def test_the_tree_offers_exactly_what_is_listed():
     assert offered - listed() == set(), "run python -m tests.surface"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("version", RELEASES)
 def test_everything_of_a_release_is_listed(version):
     offered = surface(released_tree(RELEASES[version]))
@@ -37,6 +38,7 @@ def test_each_version_has_a_section_with_upgrade_steps():
     assert f"\nversion: {__version__}\n" in (REPOSITORY / "galaxy.yml").read_text()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", PROJECT["scripts"])
 def test_every_command_says_its_version(command):
     assert __version__ in subprocess.check_output([Path(sys.executable).with_name(command), "--version"], text=True).split()

@@ -150,6 +150,7 @@ def promtool(action: str, content: Any, directory: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "fault"), [*FAULTS.items(), ("RecoveryDrillFails", NO_DRILL)])
 def test_it_fires_when_it_should_and_not_before(name: str, fault: Fault, tmp_path: Path) -> None:
     firing = f"count(ALERTS{{alertname='{name}', alertstate='firing'}})"

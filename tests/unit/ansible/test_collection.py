@@ -32,6 +32,7 @@ def shell(tmp_path_factory):
     return shell
 
 
+@pytest.mark.long
 def test_the_tarball_has_no_inventory_and_nothing_hidden(shell):
     names = shell("tar --list --file neon_services-cluster-*.tar.gz").split()
     assert "site.yml" in names and not [name for name in names if name.startswith((".", "inventory"))]
@@ -55,6 +56,7 @@ def test_every_module_has_valid_examples_and_return_values(shell, load):
             assert ArgumentSpecValidator(known).validate(task[name]).error_messages == [], name
 
 
+@pytest.mark.long
 def test_init_writes_the_shipped_example_once(shell, tmp_path):
     init = "ansible-playbook neon_services.cluster.init --vault-password-file $PASSWORD"
     shell(init, tmp_path, **KEYS)
@@ -69,6 +71,7 @@ def test_init_writes_the_shipped_example_once(shell, tmp_path):
     assert files == {path: path.read_text() for path in tmp_path.rglob("*") if path.is_file()}
 
 
+@pytest.mark.long
 def test_init_names_every_bad_answer_and_writes_nothing(shell, tmp_path):
     answers = "-e servers=a,A,b:22,999.1.1.1 -e zone=../DB -e s3_endpoint=s3.example.org -e s3_bucket=s3://b -e s3_region="
     said = shell(f"ansible-playbook neon_services.cluster.init {answers}", tmp_path, status=2)

@@ -130,6 +130,7 @@ def evaluate(inventory, asked):
     return {host: json.loads(base64.b64decode(text)) for host, text in re.findall(r"ANSWER (\w+) ([\w+/=]+)", done.stdout)}
 
 
+@pytest.mark.long
 def test_ini_means_what_yaml_does(tmp_path):
     (tmp_path / "hosts.ini").write_text(INI + "".join(f"[{group}:children]\nservers\n" for group in GROUPS))
     hosts = {

@@ -41,6 +41,7 @@ def is_locked(tmp_path):
     return subprocess.run(["flock", "--nonblock", tmp_path / "lock", "true"]).returncode == 1
 
 
+@pytest.mark.long
 def test_the_second_run_is_told_who_has_the_lock_and_a_killed_run_frees_it(start, tmp_path):
     with start(stay=True) as (first, said):
         assert "<mine>" in said

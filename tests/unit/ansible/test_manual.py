@@ -31,6 +31,7 @@ def run(command, mine):
     return json.loads(said.partition("=>")[2])["msg"]
 
 
+@pytest.mark.long
 def test_the_example_finds_its_secrets_and_has_no_problems(mine):
     asked = "[remote_storage_secret_key, groups | neon_misspelled(hostvars), groups | neon_problems(hostvars)]"
     assert run(f"ansible localhost -i inventory/mine -m debug -a 'msg={{{{ {asked} }}}}'", mine) == [KEY, [], []]

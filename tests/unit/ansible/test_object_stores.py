@@ -94,6 +94,7 @@ def test_preflight_with_temporary_credentials(load, store):
         assert "remote_storage_credential_process" in repair and "never shown" not in fault
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("quirk", "value", "said"),
     [
@@ -136,6 +137,7 @@ def run_module(tmp_path, **arguments):
     return json.loads(done.stdout)
 
 
+@pytest.mark.long
 def test_the_module_proves_a_store_with_every_quirk_at_once(tmp_path, private):
     private.listable = private.writable = "ours/"
     private.write_interval_s, private.sessions = 1.0, {"P": "token"}

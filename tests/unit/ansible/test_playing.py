@@ -5,6 +5,8 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.unit.ansible.conftest import ROOT
 
 _INTRUDER = """\
@@ -25,6 +27,7 @@ def say(directory: Path, inventory: dict[str, Any], expression: str, **play: Any
     return done.stdout
 
 
+@pytest.mark.long
 def test_what_a_host_says_replaces_no_variable(tmp_path: Path) -> None:
     """Somebody may have taken the host over: such a variable is the name of a file that it gets."""
     python = tmp_path / "python3"
@@ -36,6 +39,7 @@ def test_what_a_host_says_replaces_no_variable(tmp_path: Path) -> None:
     assert "db.example.org Debian" in said
 
 
+@pytest.mark.long
 def test_a_run_limited_to_other_hosts_asks_the_control_plane_where_it_is(tmp_path: Path) -> None:
     hosts = {name: {"mesh_network": "10.213.0.0/16", "mesh_address": f"10.213.0.{n}"} for n, name in enumerate(("c1", "k1"), 1)}
     inventory = {"control_plane": {"hosts": {"c1": hosts["c1"]}}, "computes": {"hosts": {"k1": hosts["k1"]}}}

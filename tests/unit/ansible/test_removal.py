@@ -125,6 +125,7 @@ def test_the_bucket_is_never_purged(uninstall: ModuleType) -> None:
     assert uninstall.plan(found, None, purge=True, keep=[store]) == ([*found], [pages], [store / "pageserver"])
 
 
+@pytest.mark.long
 def test_a_host_that_the_cluster_cannot_do_without_stays() -> None:
     """Its other services would go, too: with the broker, the store or the only control plane the whole cluster stops."""
     options = ["--inventory=molecule/operations/inventory/groups.yml", "--extra-vars=neon_address=10.0.0.1 remove_host=one"]
@@ -134,6 +135,7 @@ def test_a_host_that_the_cluster_cannot_do_without_stays() -> None:
     assert "one is the only host of storage_broker, control_plane, proxies, object_store" in said, done.stdout
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "argv",
     [

@@ -93,6 +93,7 @@ def test_every_prefix_and_every_changed_character_is_refused() -> None:
         refused(token + tail)
 
 
+@pytest.mark.long
 @given(st.text(max_size=300))
 def test_arbitrary_text(text: str) -> None:
     refused(text)

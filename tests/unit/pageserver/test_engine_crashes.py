@@ -75,6 +75,7 @@ def expected_value(lsn: int) -> bytes:
     return b"initdb" + b"".join(value for at, value in HISTORY if at <= lsn)
 
 
+@pytest.mark.long
 async def test_crash_between_any_two_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     base, shard, timeline_id = tmp_path / "node", new_shard(), TimelineId.generate()
     base.mkdir()

@@ -205,6 +205,7 @@ class Run:
             timeline.ingest(ValueBatch.build([(*split_key(k), lsn, kind, v) for lsn, _, k, kind, v in lost]), model.last, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 async def test_engine_equals_dictionary(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(rows, "RECORDS_PER_IMAGE", 3 if seed % 2 else 64)

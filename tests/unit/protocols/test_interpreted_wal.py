@@ -181,6 +181,7 @@ def test_every_prefix(payload_format: str, level: int | None) -> None:
             decode(payload + b"\0", payload_format, compressed=level is not None)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("payload_format", "level"), [(PROTOBUF, None), (BINCODE, None), (BINCODE, 1)])
 def test_damage_and_noise_never_surprise(payload_format: str, level: int | None) -> None:
     seed = seeds.current()

@@ -29,6 +29,7 @@ OPERATIONS = {key(method, path): found for path, item in DOCUMENT["paths"].items
 HANDLERS = handlers(public_application(MagicMock()))
 
 
+@pytest.mark.long
 def test_the_document_is_valid_openapi():
     schemathesis.openapi.from_dict(DOCUMENT).validate()
     assert len({operation["operationId"] for operation in OPERATIONS.values()}) == len(OPERATIONS)

@@ -246,6 +246,7 @@ def test_malformed_record_with_a_right_crc(problem: str) -> None:
             make(wal.start, 15, segment_size=SMALL_SEGMENT).feed(data)
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 def test_real_wal_equals_the_oracle_at_any_chunking(real_wal: RealWal) -> None:
     seed = seeds.current()
@@ -280,6 +281,7 @@ def wal_end(wal: RealWal) -> Lsn:
     return find_end_of_wal(read, wal.start_lsn)
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 def test_pg_waldump_agrees(real_wal: RealWal) -> None:
     end = wal_end(real_wal)

@@ -85,6 +85,7 @@ def test_the_record_is_found_and_right(base_lsn: int) -> None:
     assert stored.unlogged_lsn == position, "later than the LSN of any page that is there"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("base_lsn", POSITIONS)
 def test_safekeepers_get_what_is_in_the_files(base_lsn: int) -> None:
     made = make_first_checkpoint(CONTROL.to_bytes(), Lsn(base_lsn), Lsn(0), 15)

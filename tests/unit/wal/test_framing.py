@@ -149,6 +149,7 @@ def test_control_file_round_trip(version: int, signedness: bool | None, crc_at: 
             ControlFile.parse(data[:length])
 
 
+@pytest.mark.long
 @pytest.mark.postgres
 def test_control_file_of_a_server(real_wal: RealWal) -> None:
     data = (real_wal.server.data / "global" / "pg_control").read_bytes()

@@ -133,6 +133,7 @@ def clears_on(what: Any, shard: ShardIdentity) -> Any:
     return None if kept.new_heap_block is None and kept.old_heap_block is None else kept
 
 
+@pytest.mark.long
 def test_columns_are_written_as_the_codec_writes_records() -> None:
     seed = seeds.current()
     print(f"seed {seed}")

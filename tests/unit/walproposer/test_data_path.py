@@ -153,6 +153,7 @@ def at_once(count: int) -> int:
     return count
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pipeline_after_ms", [0, NEVER_MS])
 @pytest.mark.parametrize("seed", range(5))
 async def test_reads_that_cut_messages_change_nothing(seed: int, pipeline_after_ms: int) -> None:

@@ -50,6 +50,7 @@ def test_a_commit_takes_no_step_of_python(monkeypatch: pytest.MonkeyPatch) -> No
     run(scenario())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("seed", "pipeline_after_ms"), [*((seed, NEVER_MS) for seed in range(6)), (6, 0), (7, 0), (8, 0)])
 def test_whatever_comes(seed: int, pipeline_after_ms: int) -> None:
     """Any sizes, cuts, members that read nothing for a while, feedback, keepalives; the ring comes round several times."""

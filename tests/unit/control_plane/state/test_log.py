@@ -23,6 +23,7 @@ _values = st.recursive(
 _documents = st.dictionaries(st.text(max_size=2), _values, max_size=4)
 
 
+@pytest.mark.long
 @given(_documents, _documents)
 def test_a_patch_makes_the_new_document_of_the_old_one(old: dict[str, object], new: dict[str, object]) -> None:
     patch = make_patch(old, new)

@@ -302,6 +302,7 @@ class Clocks:
         return int(self._shown("compute")) - 946_684_800
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pageserver", [0, -8, 8])
 @pytest.mark.parametrize("compute", [0, -8, 8])
 async def test_history_is_kept_for_its_interval_though_clocks_were_wrong(

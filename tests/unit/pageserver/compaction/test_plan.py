@@ -77,6 +77,7 @@ class Store:
         assert len(found) <= 20 + 20 * size // TARGET, "partitions in proportion to the data"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(100))
 def test_plan_comes_to_an_end_within_its_bounds(seed: int):
     rng = random.Random(seed)

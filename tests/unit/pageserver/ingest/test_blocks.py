@@ -193,6 +193,7 @@ def random_wal(rng: random.Random, records: int) -> tuple[Wal, dict[int, dict[Re
     return wal, history
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(8))
 async def test_random_wal_in_random_batches_against_a_model(seed: int) -> None:
     rng = random.Random(seed)

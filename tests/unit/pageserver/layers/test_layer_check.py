@@ -48,6 +48,7 @@ async def test_an_object_that_was_swapped_is_found(tmp_path: Path) -> None:
     assert str(OWNER.timeline_id) in found.what
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 async def test_what_is_not_reported_as_lost_can_be_read(tmp_path: Path, seed: int) -> None:
     """Some bytes go bad; every value is either read as it was written or covered by what the check says."""

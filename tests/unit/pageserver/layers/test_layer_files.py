@@ -48,6 +48,7 @@ def random_layer(rng: random.Random, rows: int, keys: int) -> tuple[InMemoryLaye
     return layer, everything
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("seed", "rows", "keys"), [(1, 40, 5), (2, 12_000, 900), (3, 9000, 1), (4, 70_000, 20_000)])
 async def test_delta_layer_answers_as_the_memory_it_was_made_from(tmp_path: Path, seed: int, rows: int, keys: int):
     rng = random.Random(seed)
@@ -165,6 +166,7 @@ def small_files(tmp_path: Path) -> list[tuple[LayerName, Path]]:
     return [(name, tmp_path / name.local(1)) for name in (delta, image)]
 
 
+@pytest.mark.long
 async def test_every_flipped_bit_is_found_and_the_file_named(tmp_path: Path):
     for name, path in small_files(tmp_path):
         good = path.read_bytes()

@@ -53,6 +53,7 @@ def read_layer(path: Path, name: LayerName, owner: LayerOwner) -> list[Row]:
     return found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(80))
 def test_all_rows_come_in_order(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     rng = random.Random(seed)

@@ -71,6 +71,7 @@ async def _compare(timeline: Timeline, blocks: Sequence[int], lsn: int) -> tuple
     return one_by_one, together
 
 
+@pytest.mark.long
 async def test_all_ways_to_a_page_lead_to_the_same(tmp_path: Path):
     rng = random.Random(1)
     engine = Engine(tmp_path, by_oracle=True)

@@ -86,6 +86,7 @@ async def compare_values(timeline, lsn: int) -> int:
     return sum(isinstance(value, bytes) for value in found)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cache_bytes", [0, 1 << 20, 64 << 20])
 async def test_both_routes_agree_on_random_histories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cache_bytes: int):
     monkeypatch.setattr(layer_format, "INDEX_BLOCK_ROWS", 16)  # so that a history spans several

@@ -43,6 +43,7 @@ async def rewrite(timeline: Timeline) -> int:
     return len(await forget_history(timeline))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 async def test_what_the_older_one_deletes_the_newer_one_does_not_need(tmp_path: Path, seed: int):
     rng, shard, main = random.Random(seed), new_shard(), TimelineId.generate()

@@ -55,6 +55,7 @@ def test_results(text: str | None, oid: int, value: Any) -> None:
     assert to_json(text, oid) == value
 
 
+@pytest.mark.long
 @given(st.recursive(st.lists(st.none() | st.text(), min_size=1), lambda inner: st.lists(inner, min_size=1), max_leaves=20))
 def test_arrays_of_any_text_come_back(value: Any) -> None:
     assert to_json(to_text(value), TEXT_ARRAY) == value

@@ -74,6 +74,7 @@ def paths(world: World) -> list[str]:
     return [f"/b/ours/{timeline_prefix(TTID)}{part.name}" for part in world.timeline.control.partial_backup]
 
 
+@pytest.mark.long
 async def test_a_day_of_small_writes_costs_what_its_wal_does(world: World, store: Store) -> None:
     """The endpoint wakes before each write, so every piece has a term of its own."""
     before, began = store.bytes_in, world.wal.end
@@ -85,6 +86,7 @@ async def test_a_day_of_small_writes_costs_what_its_wal_does(world: World, store
     await check_restore(world)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("sizes", [(100, 101), (1, 10_000), (1, 1_000_000)])
 def test_chain_and_bytes_stay_bounded_through_a_whole_segment(sizes: tuple[int, int]) -> None:
     rng, size = random.Random(1), 16 << 20
@@ -152,6 +154,7 @@ async def test_an_evicted_timeline_has_one_object_as_earlier_releases_expect(tmp
         assert await wal_of(world.timeline, 5 * SEGMENT, world.wal.end) == world.wal.slice(5 * SEGMENT, world.wal.end)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["denied", "stalled"])
 async def test_uploads_go_on_while_nothing_can_be_deleted(world: World, store: Store, fault: str) -> None:
     setattr(store, fault, {"DeleteObjects"})
@@ -200,6 +203,7 @@ asyncio.run(upload(Path(sys.argv[1])))
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("commit", RELEASES.values())
 async def test_an_upgrade_continues_the_object_of_a_release_and_a_rollback_replaces_the_pieces(
     tmp_path: Path, commit: str

@@ -1,0 +1,211 @@
+"""The tests that ``make test`` leaves out, by subject, and the paths that call for them: ``python -m tests.shards --help``.
+
+Invariant: every test, Molecule scenario and story is in ``make test`` or in a shard, and every source file calls for a shard.
+tests/unit/test_shards.py checks both.
+"""
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+REPOSITORY = Path(__file__).resolve().parents[2]
+
+
+@dataclass(frozen=True)
+class Part:
+    """A shell command, for the top directory."""
+
+    name: str
+    cost: int  #: minutes of one core of a 2 GHz Xeon, with nothing cached
+    command: str
+
+
+@dataclass(frozen=True)
+class Shard:
+    #: Beginnings of paths, from the top directory or from neon_services/. A * stands for any text.
+    paths: str
+    parts: list[Part]
+    #: CI runs a part of each kind that a change calls for before any other.
+    kind: str = ""
+
+    def covers(self, path: str) -> bool:
+        patterns = "|".join(map(re.escape, self.paths.split())).replace(r"\*", ".*")
+        return bool(re.match(f"(neon_services/)?({patterns})", path))
+
+
+_MAKE = "make --no-print-directory"
+_PYTEST = "pytest -q --durations=5 -n 2 --dist loadfile --no-loadscope-reorder"
+
+
+def _folder(name: str, cost: int) -> Part:
+    return Part(name, cost, f"{_PYTEST} -m 'not smoke' tests/integration/{name}")
+
+
+def _slow_units(name: str, cost: int, folders: str) -> Part:
+    return Part(f"{name}-units", cost, f"{_PYTEST} -m long " + " ".join(f"tests/unit/{folder}" for folder in folders.split()))
+
+
+def _molecule(name: str, cost: int, scenarios: str) -> Part:
+    return Part(name, cost, f"{_MAKE} molecule MOLECULE_SCENARIOS='{scenarios}'")
+
+
+def _stories(paths: str, costs: dict[str, int]) -> Shard:
+    parts = [Part(f"story-{name}", cost, f"python -m tests.stories {name}") for name, cost in costs.items()]
+    return Shard(f"{paths} tests/stories/", parts, kind="story")
+
+
+def _on_conda(major: int, *more: Part) -> Shard:
+    run = f"python -m tests.majors {major}"
+    parts = [
+        Part(f"suites-{major}", 10, f"{run} tests.suites"),
+        Part(f"history-{major}", 14, f"{run} tests.history"),
+        Part(f"differential-{major}", 12, f"{run} tests.differential --shrink 0"),
+        Part(f"processes-{major}", 24, f"{_MAKE} test-major MAJOR={major}"),
+    ]
+    return Shard(f"{_DIFFERS_BY_MAJOR} tests/majors.py tests/postgres_", [*parts, *more])
+
+
+_DIFFERS_BY_MAJOR = "postgres_ext/ ground/postgres_majors.py wal/ compute/catalog/ compute/datadir/"
+_PAGES = "postgres_ext/ neon_native/ wal/ pageserver/ingest/ pageserver/read/ pageserver/layers/ pageserver/compaction/"
+_DEPLOYMENT = "site.yml roles/ library/ module_utils/ *_plugins/ plugins/ playbooks/ inventory/ ansible.cfg"
+_GROWTH = "CLUSTER_SEQUENCE='[destroy, create, check, converge, side_effect, destroy]'"
+_WITH_ASSERTIONS = "python -m tests.majors cassert"
+_WITH_MAJORS = "python -m tests.majors --conda 15,17,18"
+_MORE_SCHEDULES = "NEON_SIM_SEEDS=3000 pytest -q " + " ".join(
+    f"tests/simulation/test_{world}.py::test_schedules" for world in ("consensus", "page_store", "control_plane")
+)
+
+SHARDS = {
+    "pages": Shard(
+        f"{_PAGES} pageserver/timeline/ pageserver/maintenance/eviction.py compute/datadir/ tests/suites/ tests/history/",
+        [
+            Part("suites", 7, "python -m tests.suites"),
+            Part("suites-evicting", 8, "python -m tests.suites --evicting"),
+            Part("history", 12, "python -m tests.history"),
+        ],
+        kind="oracle",
+    ),
+    "console": Shard(
+        "control_plane/console/ proxy/https/ tests/console/ tests/support/console_support.py tools/javascript/",
+        [Part("browser", 6, "pytest -q tests/console")],
+        kind="browser",
+    ),
+    "safekeepers": Shard(
+        "safekeeper/ walproposer/ consensus/ lanes/ storage_broker/ protocols/ ground/ neon_native/lane/ neon_native/wal/"
+        " wal/ tests/*/safekeeper/ tests/integration/membership/ tests/unit/wal tests/unit/protocols/",
+        [
+            _folder("safekeeper", 24),
+            _folder("membership", 14),
+            _slow_units("safekeeper", 2, "safekeeper wal walproposer protocols"),
+        ],
+    ),
+    "storage": Shard(
+        "pageserver/ storage_scrubber/ wal/ ground/ protocols/ neon_native/pageserver/ postgres_ext/*redo/ postgres_ext/waldec/"
+        " tests/*/pageserver/ tests/integration/recovery/ tests/unit/ground/ tests/releases.py",
+        [
+            _folder("pageserver", 14),
+            _folder("recovery", 18),
+            _slow_units("pageserver", 6, "pageserver ground"),
+            Part("history-short", 3, "pytest -q tests/history"),
+        ],
+    ),
+    "computes": Shard(
+        "compute/ compute_host/ walproposer/ postgres_ext/neon/ tests/integration/compute/", [_folder("compute", 20)]
+    ),
+    "connections": Shard(
+        "compute_agent/ compute_host/ proxy/ neon_native/proxy/ compute/node/ control_plane/reconcile/ control_plane/nodes/"
+        " tests/integration/endpoints/ tests/*/proxy/",
+        [
+            _folder("endpoints", 20),
+            _folder("proxy", 4),
+            _slow_units("proxy", 1, "proxy"),
+            Part("failover", 10, "python -m tests.differential --standbys --shrink 0"),
+        ],
+    ),
+    "control-plane": Shard(
+        "control_plane/ compute/catalog/ compute/jobs/ postgres_ext/neon/privileges/ tests/integration/api/"
+        " tests/unit/control_plane/ tests/unit/reference/",
+        [_folder("api", 24), _slow_units("control-plane", 1, "control_plane reference")],
+    ),
+    "manual": Shard(
+        "admin/ local/ compat/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"
+        " tools/ tests/integration/operator/ tests/manual/ tests/public_surface.txt tests/unit/test_",
+        [_folder("operator", 24), _slow_units("release", 2, "test_*.py")],
+    ),
+    "simulation": Shard(
+        "consensus/ lanes/ neon_native/lane/ safekeeper/log/ pageserver/ control_plane/state/ control_plane/reconcile/"
+        " simulation/ tests/simulation/",
+        [Part("planted-bugs", 14, f"{_PYTEST} -m long tests/simulation"), Part("schedules", 18, _MORE_SCHEDULES)],
+    ),
+    "differential": Shard(
+        "compute/ compute_agent/ pageserver/ingest/ pageserver/page_service/ control_plane/api/ postgres_ext/neon/"
+        " tests/differential/ tests/support/",
+        [
+            Part("differential-seeds", 8, f"{_MAKE} test-differential"),
+            Part("differential-readers", 10, "python -m tests.differential --readers 12 --shrink 0"),
+            Part("differential-regressions", 4, "pytest -q tests/differential"),
+        ],
+    ),
+    "assertions": Shard(
+        "postgres_ext/ compute/datadir/ compute/node/ wal/first_checkpoint.py wal/standby_start.py tests/support/cassert",
+        [
+            Part("suites-cassert", 18, f"{_WITH_ASSERTIONS} tests.suites --evicting"),
+            Part("replicas-cassert", 12, f"{_WITH_ASSERTIONS} pytest -q tests/integration/compute/test_read_only.py"),
+            Part("differential-cassert", 20, f"{_WITH_ASSERTIONS} tests.differential --readers 12 --shrink 0"),
+        ],
+    ),
+    "sanitizers": Shard(
+        "neon_native/ postgres_ext/waldec/ pageserver/read/ tests/fuzz/", [Part("fuzzers", 4, "pytest -q tests/fuzz")]
+    ),
+    "postgres-16": _on_conda(16),
+    "other-major": Shard(
+        f"{_DIFFERS_BY_MAJOR} compute/node/pooler tests/suites/ tests/pgvector/",
+        [
+            Part("suites-other-major", 12, "python -m tests.suites --other-release"),
+            Part("history-other-major", 16, "python -m tests.history --other-release"),
+            Part("processes-other-major", 26, f"{_MAKE} test-other-major"),
+            Part("pgvector", 5, "python -m tests.majors 17 pytest -q tests/pgvector"),
+        ],
+    ),
+    "postgres-18": _on_conda(18, Part("features-18", 4, "python -m tests.majors 18 pytest -q tests/postgres_18")),
+    "major-upgrades": Shard(
+        "*upgrade* pageserver/layers/eras.py ground/postgres_majors.py",
+        [
+            Part("major-upgrade", 16, f"{_WITH_MAJORS} pytest -q tests/major_upgrade"),
+            Part("differential-upgrade", 14, f"{_WITH_MAJORS} tests.differential --upgrades --shrink 0"),
+        ],
+    ),
+    "molecule": Shard(
+        f"{_DEPLOYMENT} galaxy.yml meta/ molecule/ .config/ tests/unit/ansible/ tests/control_node.py tests/darwin.py",
+        [
+            _slow_units("ansible", 2, "ansible"),
+            Part("control-node", 3, "python -m tests.control_node"),
+            _molecule("roles", 20, "object_store postgres storage_broker safekeeper firewall"),
+            _molecule("single-host", 14, "single_node compute_agent"),
+            _molecule("operations", 16, "operations"),
+            Part("cluster", 24, f"{_GROWTH} make hosts-cluster"),
+        ],
+    ),
+    "deployment": _stories(
+        _DEPLOYMENT,
+        {"typed": 14, "three-servers": 22, "runbooks-first-cluster": 14}
+        | {"interrupted-deploy": 36, "interrupted-removal": 26, "interrupted-restarts": 26},
+    ),
+    "upgrades": _stories(
+        "roles/neon_services/ roles/postgres/ playbooks/update_postgres.yml */neon_artifact */neon_libraries */neon_install"
+        " */neon_service */neon_sources compat/ tests/releases.py",
+        {"from-0.1.0": 22, "from-0.2.0": 18, "from-0.3.0": 18, "upgrade": 18, "postgres": 18, "majors": 22, "debian": 26},
+    ),
+    "disasters": _stories(
+        "roles/safekeeper/ roles/pageserver/ roles/nodes/ roles/compute_agent/ playbooks/recover.yml playbooks/remove_"
+        " control_plane/reconcile/ safekeeper/copies/ *disk_",
+        {"recover": 18, "safekeepers": 18, "failover": 18, "servers": 24, "disks": 12},
+    ),
+    "runbooks": _stories(
+        "roles/monitoring/ roles/tokens/ roles/endpoint_certificate/ roles/remote_storage/ playbooks/*port.yml admin/"
+        " docs/operate/ *metrics.py ground/auth.py ground/reload.py",
+        {"alerts-storage": 20, "alerts-endpoints": 18, "runbooks-hosts": 20, "runbooks-transfer": 12}
+        | {"secrets-s3": 12, "secrets-tokens": 16, "secrets-certificate": 12},
+    ),
+}
+PARTS = {part.name: part for shard in SHARDS.values() for part in shard.parts}

@@ -1,0 +1,48 @@
+"""Run shards, or parts of them. Without names: what CI runs for this commit."""
+
+import argparse
+import shlex
+import subprocess
+import sys
+from collections.abc import Sequence
+
+from tests.shards import PARTS, REPOSITORY, SHARDS, Part, choice
+
+
+def run(parts: Sequence[Part], beside: Sequence[str] = ()) -> int:
+    """Two at a time, the longest first, because hardly any part keeps two cores busy. The exit status."""
+    longest_first = sorted(parts, key=lambda part: -part.cost)
+    commands = [shlex.join(["tools/part", f"shard {part.name}", "bash", "-ec", part.command]) for part in longest_first]
+    return subprocess.run(["tools/beside", *beside, *commands], cwd=REPOSITORY, check=False).returncode
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.shards", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="SHARD", help="a shard, or a part of one")
+    parser.add_argument("--all", action="store_true", help="every shard")
+    parser.add_argument("--affected", action="store_true", help="every shard that the working tree's changes call for")
+    parser.add_argument("--base", metavar="COMMIT", help="with --affected: what the changes are compared with")
+    parser.add_argument("--list", action="store_true", help="only say what would run; alone, list the shards too")
+    parser.add_argument("--beside", action="append", default=[], metavar="COMMAND", help="run this as one more part, first")
+    arguments = parser.parse_args()
+    if unknown := [name for name in arguments.names if name not in SHARDS | PARTS]:
+        parser.error(f"there is no shard or part {', '.join(unknown)}: `make shards` lists them")
+    try:
+        if arguments.affected:
+            names = choice.called_for(choice.working_paths(REPOSITORY, arguments.base))
+            print(f"the working tree calls for: {', '.join(names) or 'no shard'}")
+        elif not (names := list(SHARDS) if arguments.all else arguments.names):
+            for name, shard in SHARDS.items() if arguments.list else ():
+                print(f"{name:15} {', '.join(f'{part.name} ({part.cost})' for part in shard.parts)}")
+            paths, turn = choice.recent_paths(REPOSITORY), choice.commit_number(REPOSITORY)
+            print(f"the recent commits call for: {', '.join(choice.called_for(paths, turn)) or 'no shard'}")
+            names = [part.name for part in choice.for_ci(paths, turn)]
+    except subprocess.CalledProcessError:
+        parser.error("git could not list the changes, for the reason above")
+    parts = list(dict.fromkeys(part for name in names for part in (SHARDS[name].parts if name in SHARDS else [PARTS[name]])))
+    print(f"to run, about {sum(part.cost for part in parts)} minutes of one core:", *(part.name for part in parts), flush=True)
+    return 0 if arguments.list else run(parts, arguments.beside)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
