@@ -101,7 +101,8 @@ SHARDS = {
     ),
     "storage": Shard(
         "pageserver/ storage_scrubber/ wal/ ground/ protocols/ neon_native/pageserver/ postgres_ext/*redo/ postgres_ext/waldec/"
-        " tests/*/pageserver/ tests/integration/recovery/ tests/unit/ground/ tests/releases.py",
+        " tests/*/pageserver/ tests/integration/recovery/ tests/unit/ground/ tests/releases.py safekeeper/log/"
+        " control_plane/state/ local/state.py",
         [
             _folder("pageserver", 14),
             _folder("recovery", 18),

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.api_support import OWNER, now
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.smoke]
 
 
 def test_lists_have_what_sql_has_committed_and_wake_nothing(new_project):

@@ -11,7 +11,7 @@ from neon_services.protocols import pgwire
 from tests.support.control_plane_support import Project
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.smoke]
 
 
 def answers_tls_request(port):

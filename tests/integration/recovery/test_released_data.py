@@ -103,7 +103,8 @@ def stop(local):
     assert local.wait() == 0
 
 
-def test_local_directory_of_d8bc684(local, monkeypatch):
+@pytest.mark.parametrize("commit", ["d8bc684", "f87d9489"])
+def test_local_directory(local, monkeypatch, commit):
     def rows(branch=None):
         return [n for (n,) in project.sql("select n from t order by n", branch=branch)]
 
@@ -111,7 +112,7 @@ def test_local_directory_of_d8bc684(local, monkeypatch):
     with monkeypatch.context() as release:
         release.delenv("NEON_LIB_DIR")
         release.chdir("/")
-        release.setattr(local, "argv", [released_python("d8bc684"), *local.argv[1:]])
+        release.setattr(local, "argv", [released_python(commit), *local.argv[1:]])
         project = ApiProject(start(local), settings={"enable_logical_replication": True})
     passwords = {OWNER: project.password(), "root": project.add_role("root", superuser=True)}
     project.sql("create role by_sql login password 'its own'", role="root")

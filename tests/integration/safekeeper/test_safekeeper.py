@@ -30,7 +30,7 @@ from tests.support.safekeeper_support import Fleet, dead, new_ttid, read_stream,
 from tests.support.scripted_wal import START, error_of, proposer
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.smoke]
 
 
 @pytest.fixture(scope="module")
