@@ -5,7 +5,9 @@ tests/unit/test_shards.py checks both.
 """
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -28,9 +30,10 @@ class Shard:
     #: CI runs a part of each kind that a change calls for before any other.
     kind: str = ""
 
-    def covers(self, path: str) -> bool:
+    @cached_property
+    def covers(self) -> Callable[[str], object]:
         patterns = "|".join(map(re.escape, self.paths.split())).replace(r"\*", ".*")
-        return bool(re.match(f"(neon_services/)?({patterns})", path))
+        return re.compile(f"(neon_services/)?({patterns})").match
 
 
 _MAKE = "make --no-print-directory"
@@ -130,7 +133,7 @@ SHARDS = {
     ),
     "manual": Shard(
         "admin/ local/ compat/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"
-        " tools/ tests/integration/operator/ tests/manual/ tests/public_surface.txt tests/unit/test_",
+        " tools/ tests/integration/operator/ tests/manual/ tests/benchmarks/ tests/public_surface.txt tests/unit/test_",
         [_folder("operator", 24), _slow_units("release", 2, "test_*.py")],
     ),
     "simulation": Shard(

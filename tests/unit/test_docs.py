@@ -46,11 +46,15 @@ def test_everything_that_the_library_replaces_is_listed() -> None:
 
 def test_every_command_is_run_by_a_test() -> None:
     known = coverage.runners().keys() | coverage.MENTIONED.keys() | coverage.NOT_RUN.keys()
+    known |= set(filter(coverage.BENCHMARK.fullmatch, manual.commands()))
     missing = {command: pages for command, pages in manual.commands().items() if command not in known}
-    for benchmark in filter(None, map(coverage.BENCHMARK.fullmatch, list(missing))):
-        import_module(benchmark[1])
-        del missing[benchmark[0]]
     assert not missing, "run each in a test, which takes it with tests.manual.documented(); mark a block of output as ```text"
+
+
+@pytest.mark.long
+def test_the_benchmarks_of_the_manual_can_be_imported() -> None:
+    names = {found[1] for found in map(coverage.BENCHMARK.fullmatch, manual.commands()) if found}
+    assert len(list(map(import_module, names))) > 5
 
 
 def test_no_exception_is_out_of_date() -> None:

@@ -12,7 +12,7 @@ import psycopg
 import pytest
 
 from neon_services.ground.lsn import format_lsn, parse_lsn
-from tests.support.cluster import USER, Cluster, Compute, temporary_cluster, wait_until
+from tests.support.cluster import USER, Cluster, Compute, wait_until
 from tests.support.compute_fixture import build_compute, running_source
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
