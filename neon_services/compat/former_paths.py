@@ -62,7 +62,6 @@ MOVED = {
     ".compute.standby_node": ".compute.node.standby_node",
     ".compute.takeover": ".compute.catalog.takeover",
     ".compute.upgrade_job": ".compute.jobs.upgrade_job",
-    ".compute_agent.start_precedence": ".compat.start_precedence",
     ".compute.walproposer": ".walproposer.walproposer",
     ".compute.walproposer_config": ".walproposer.config",
     ".compute.walproposer_lanes": ".walproposer.lanes",
@@ -70,6 +69,7 @@ MOVED = {
     ".compute.walproposer_postgres": ".walproposer.postgres",
     ".compute.walproposer_ring": ".walproposer.ring",
     ".compute.walproposer_safekeeper": ".walproposer.safekeeper",
+    ".compute_agent.start_precedence": ".compat.start_precedence",
     ".control_plane.adoption": ".control_plane.reconcile.adoption",
     ".control_plane.agent_answers": ".control_plane.nodes.agent_schema",
     ".control_plane.api.objects": ".control_plane.api.responses",
@@ -105,6 +105,7 @@ MOVED = {
     ".ground.failpoints": ".safekeeper.diagnostics.failpoints",
     ".ground.forking": ".compute_host.forking",
     ".ground.histogram": ".safekeeper.diagnostics.histogram",
+    ".ground.host_load": ".pageserver.layers.host_load",
     ".ground.metrics_cache": ".safekeeper.diagnostics.metrics_cache",
     ".ground.moved": ".compat.moved",
     ".ground.pgbouncer": ".compute_host.pgbouncer",
@@ -210,6 +211,7 @@ MOVED = {
     ".proxy.sql_values": ".proxy.https.sql_values",
     ".proxy.websocket": ".proxy.https.websocket",
     ".safekeeper.admin_api": ".safekeeper.api.admin_api",
+    ".safekeeper.api.openapi": ".compat.safekeeper_openapi",
     ".safekeeper.append_lane": ".safekeeper.streams.append_lane",
     ".safekeeper.control_file": ".safekeeper.log.control_file",
     ".safekeeper.control_patch": ".safekeeper.api.control_patch",
@@ -223,7 +225,6 @@ MOVED = {
     ".safekeeper.offload": ".safekeeper.offload.tasks",
     ".safekeeper.offloaded_segment": ".safekeeper.log.offloaded_segment",
     ".safekeeper.openapi": ".compat.safekeeper_openapi",
-    ".safekeeper.api.openapi": ".compat.safekeeper_openapi",
     ".safekeeper.partial_backup": ".safekeeper.offload.partial_backup",
     ".safekeeper.peer_recovery": ".safekeeper.copies.peer_recovery",
     ".safekeeper.pg_access": ".protocols.pg_access",
@@ -322,8 +323,8 @@ def forward_names(package: str) -> Callable[[str], object]:
     return attribute
 
 
-def _former(*path: str) -> Any:
-    found = import_module(".page_reads", __package__)
+def _former(module: str, *path: str) -> Any:
+    found = import_module(f".{module}", __package__)
     for name in path:
         found = vars(found)[name]
     return found
@@ -335,7 +336,7 @@ def former_names(*names: str) -> Callable[[str], Any]:
     def attribute(name: str) -> Any:
         if name not in names:
             raise AttributeError(name)
-        return _former(name)
+        return _former("page_reads", name)
 
     return attribute
 
@@ -348,12 +349,12 @@ class _FormerMethod:
         return _former(*self._path).__get__(instance, owner)
 
 
-def former_methods(*names: str) -> Callable[[_Class], _Class]:
-    """Decorates a class that used to have these methods. They are in the class of the same name in page_reads.py."""
+def former_methods(*names: str, module: str = "page_reads") -> Callable[[_Class], _Class]:
+    """Decorates a class that used to have these methods. They are in the class of the same name in that module."""
 
     def decorate(owner: _Class) -> _Class:
         for name in names:
-            setattr(owner, name, _FormerMethod(owner.__name__, name))
+            setattr(owner, name, _FormerMethod(module, owner.__name__, name))
         return owner
 
     return decorate

@@ -159,7 +159,8 @@ SHARDS = {
         ],
     ),
     "sanitizers": Shard(
-        "neon_native/ postgres_ext/waldec/ pageserver/read/ tests/fuzz/", [Part("fuzzers", 4, "pytest -q tests/fuzz")]
+        "neon_native/ postgres_ext/waldec/ pageserver/read/ pageserver/layers/ pageserver/timeline/ tests/fuzz/ tests/races/",
+        [Part("fuzzers", 4, "pytest -q tests/fuzz"), Part("races", 2, "pytest -q tests/races")],
     ),
     "postgres-16": _on_conda(16),
     "other-major": Shard(

@@ -1,5 +1,6 @@
 """The module paths of released commits still import, and the working tree itself uses none of the former ones."""
 
+import ast
 import os
 import pickle
 import subprocess
@@ -27,6 +28,28 @@ def test_every_released_module_imports_in_a_new_process(commit):
     names = sorted(set(modules_of(released_tree(commit), "neon_services", "simulation")) - WITHOUT_SUCCESSOR)
     assert len(names) > 200
     subprocess.run([sys.executable, "-c", f"import {', '.join(names)}"], cwd=REPOSITORY, check=True)
+
+
+def public_names(node):
+    """Of the functions, classes and constants that a module or class defines, each with its definition."""
+    for child in node.body:
+        names = [child.name] if hasattr(child, "name") else [getattr(name, "id", "_") for name in getattr(child, "targets", ())]
+        yield from ((name, child) for name in names if not name.startswith("_") and name != "log")
+
+
+@pytest.mark.long
+def test_the_names_of_the_last_release_that_offered_modules_exist():
+    tree, missing = released_tree(RELEASES["0.3.0"]), []
+    for module in modules_of(tree, "neon_services"):
+        source = tree.joinpath(*module.split("."))
+        source = source / "__init__.py" if source.is_dir() else source.with_suffix(".py")
+        for name, definition in public_names(ast.parse(source.read_text())):
+            if not hasattr(import_module(module), name):
+                missing.append(f"{module}.{name}")
+            elif isinstance(definition, ast.ClassDef) and "Protocol" not in map(ast.unparse, definition.bases):
+                today = getattr(import_module(module), name)
+                missing += [f"{module}.{name}.{inner}" for inner, _ in public_names(definition) if not hasattr(today, inner)]
+    assert not missing, "keep these in neon_services/compat:\n" + "\n".join(missing)
 
 
 def test_a_former_path_gives_the_same_objects():

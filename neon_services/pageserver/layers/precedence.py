@@ -11,7 +11,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator
 
-from neon_services.ground.host_load import cpus_are_busy
+from neon_services.pageserver.layers.host_load import cpus_are_busy
 
 WINDOW_S = 0.8  #: from the beginning of a basebackup, but no longer than ingest has run since the last window
 _LOOK_EVERY_S = 0.01
