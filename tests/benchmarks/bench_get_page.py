@@ -1,4 +1,4 @@
-"""GetPage for uniformly random pages, by where their history lies, against the pageserver of release 0.2.0.
+"""GetPage for uniformly random pages, by where their history lies. Stock Postgres has no such request.
 
 Run as root: ``python -m tests.benchmarks.bench_get_page [--pages 36000] [--seconds 2] [--only SUBSTRING] [--fixed-lsn]``
 
@@ -12,14 +12,13 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from tests.benchmarks.pageserver_work import checkpoint, pageserver_cpu_s, wait_for_ingest
 from tests.benchmarks.table import row
-from tests.benchmarks.with_baseline import BASELINE, checkpoint, cluster_of, pageserver_cpu_s, wait_for_ingest
-from tests.support.cluster import Cluster, Compute, client_environment
+from tests.support.cluster import Cluster, Compute, client_environment, temporary_cluster
 
 _ROWS_PER_PAGE = 111  # of 44 bytes, at a fillfactor of 60: there is room for 70 more versions
 _LATEST = (1 << 64) - 1
 _LOADS = {"1 client": (1, 1), "8 clients": (8, 1), "queue of 32": (1, 32)}
-_TARGETS = {"deltas, 8 records": (5.2, 10, 3.8), "images": (1.0, 1.75, 1.4)}
 _QUIET = {"compaction_period": "0s", "gc_period": "0s", "checkpoint_timeout": "1 day", "compaction_threshold": 2}
 
 
@@ -111,28 +110,25 @@ def main() -> None:
     parser.add_argument("--only", default="", help="measure only the states whose name contains this")
     parser.add_argument("--fixed-lsn", action="store_true", help="ask as our computes do; by default as Neon's, for the latest")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as scratch, cluster_of(None) as ours, cluster_of(BASELINE) as baseline:
+    with (
+        tempfile.TemporaryDirectory() as scratch,
+        temporary_cluster("neon-bench-", safekeepers=1, safekeeper_options=()) as cluster,
+    ):
         program = Path(scratch, "page_load")
         subprocess.run(["cc", "-O2", "-Wall", "-Wextra", "-o", program, Path(__file__).with_name("page_load.c")], check=True)
-        computes = [load(cluster, options.pages) for cluster in (ours, baseline)]
+        compute = load(cluster, options.pages)
         states = list(_STATES.items())
         for state, make in states[: max(n for n, (name, _) in enumerate(states) if options.only in name) + 1]:
-            for compute in computes:
-                make(compute)
+            make(compute)
             if options.only not in state:
                 continue
-            for compute in computes:
-                measure(program, compute, (2, 32), options.seconds, options.fixed_lsn)  # opens layers, starts helpers
+            measure(program, compute, (2, 32), options.seconds, options.fixed_lsn)  # opens layers, starts helpers
             for writing in (False, True):
-                for number, (name, shape) in enumerate(_LOADS.items()):
-                    results = []
-                    for compute in computes:
-                        with writer(compute) if writing else contextlib.nullcontext():
-                            results.append(measure(program, compute, shape, options.seconds, options.fixed_lsn))
-                    (rate, cpu), (base_rate, base_cpu) = results
-                    figure = f"{rate / base_rate:5.1f} x  {rate:,.0f} / {base_rate:,.0f} pages/s, {cpu:.0f} / {base_cpu:.0f} us"
-                    target = f">= {_TARGETS[state][number]} x" if state in _TARGETS and not writing else "(stated)"
-                    row(f"{state}, {name}{', beside a writer' if writing else ''}", figure, target)
+                for name, shape in _LOADS.items():
+                    with writer(compute) if writing else contextlib.nullcontext():
+                        rate, cpu = measure(program, compute, shape, options.seconds, options.fixed_lsn)
+                    what = f"{state}, {name}{', beside a writer' if writing else ''}"
+                    row(what, f"{rate:,.0f} pages/s, {cpu:.0f} us of CPU each", "(stated)")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""SQL through the proxy right after a cold start, on data that was just written, against the pageserver of release 0.2.0.
+"""SQL through the proxy right after a cold start, on data that was just written, against stock Postgres with a cold cache.
 
 Run as root: ``python -m tests.benchmarks.bench_recent_reads [--scale 50] [--update-seconds 45]``
 
@@ -9,6 +9,7 @@ import argparse
 import random
 import statistics
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
@@ -16,11 +17,11 @@ import psycopg
 from neon_services.ground.auth import Scope
 from tests.benchmarks import pgbench
 from tests.benchmarks.bench_cold_reads import cold_stock
+from tests.benchmarks.pageserver_work import pageserver_cpu_s
 from tests.benchmarks.stock import StockServer
 from tests.benchmarks.table import row
-from tests.benchmarks.with_baseline import BASELINE, cluster_of, pageserver_cpu_s
 from tests.support.cluster import make_directory
-from tests.support.control_plane_support import Project, Whole
+from tests.support.control_plane_support import Project, Whole, running_whole
 
 _SCAN = "select sum(abalance) from pgbench_accounts"
 _ONE_BY_ONE = "set max_parallel_workers_per_gather = 0; set enable_hashjoin = off; set enable_mergejoin = off"
@@ -70,26 +71,29 @@ def basebackup_ms(endpoint: Endpoint) -> float:
     return statistics.median(times)
 
 
-def after_cold_starts(when: str, endpoint: Endpoint, stock: StockServer, scale: int) -> dict[str, float]:
-    whole, uri, figures, pairs = endpoint.whole, endpoint.uri, {}, []
-    for seed in range(_TIMES):  # other rows each time, or the pageserver would have them cached
-        cold_stock(stock)
-        endpoint.suspend()
-        pairs.append([seconds(server, random_rows(scale, seed)) for server in (uri, stock.uri)])
-    figures["5,000 random rows, s"] = statistics.median(ours for ours, _ in pairs)
-    figures["5,000 random rows / stock with a cold cache"] = statistics.median(ours / theirs for ours, theirs in pairs)
-    endpoint.suspend()
+def after_cold_starts(when: str, endpoint: Endpoint, stock: StockServer, scale: int) -> None:
+    whole, servers = endpoint.whole, (endpoint.uri, stock.uri)
+
+    def compare(what: str, measure: Callable[[str, int], float], target: str = "(stated)") -> None:
+        pairs = []
+        for number in range(_TIMES):
+            cold_stock(stock)
+            endpoint.suspend()
+            pairs.append([measure(server, number) for server in servers])
+        ours, theirs = map(statistics.median, zip(*pairs, strict=True))
+        ratio = statistics.median(mine / other for mine, other in pairs)
+        row(f"{when}: {what} / stock", f"{ratio:.2f}  ({ours:,.2f} / {theirs:,.2f})", target)
+
+    # other rows each time, or the pageserver would have them cached
+    compare("5,000 random rows, s", lambda server, seed: seconds(server, random_rows(scale, seed)), "<= 1.5")
     used = pageserver_cpu_s(whole)
-    cold = figures["scan, s"] = seconds(uri, _SCAN)
-    figures["pageserver CPU for that, s"] = pageserver_cpu_s(whole) - used
-    figures["scan / warm scan"] = cold / statistics.median(seconds(uri, _SCAN) for _ in range(_TIMES))
-    figures["gzip basebackup, ms"] = basebackup_ms(endpoint)
-    endpoint.suspend()
-    figures["pgbench -S -c 4 for 5 s, tps"] = pgbench.tps(whole.major, uri, ["-S", "-c", "4"], 5)
-    return {f"{when}: {what}": figure for what, figure in figures.items()}
+    compare("scan, s", lambda server, _: seconds(server, _SCAN))
+    row(f"{when}: pageserver CPU for a start and that scan", f"{(pageserver_cpu_s(whole) - used) / _TIMES:.2f} s", "(stated)")
+    compare("pgbench -S -c 4 for 2 s, tps", lambda server, _: pgbench.tps(whole.major, server, ["-S", "-c", "4"], 2))
+    row(f"{when}: gzip basebackup", f"{basebackup_ms(endpoint):.0f} ms", "(stated)")
 
 
-def beside_bulk_update(endpoint: Endpoint) -> dict[str, float]:
+def beside_bulk_update(endpoint: Endpoint) -> None:
     """Another project of the same pageserver starts and scans a table of 13 MB."""
     neighbour = Endpoint(endpoint.whole, "neighbour", 1)
 
@@ -106,14 +110,13 @@ def beside_bulk_update(endpoint: Endpoint) -> dict[str, float]:
         while not beside or not update.done():
             beside.append(start_and_scan())
         update.result()
-    return {
-        "neighbour's cold start and scan, s": alone,
-        "the median beside a bulk UPDATE / alone": statistics.median(beside) / alone,
-        "the slowest of those / alone": max(beside) / alone,
-    }
+    figure = (
+        f"{statistics.median(beside) / alone:.2f}, slowest of {len(beside)} {max(beside) / alone:.2f}  (alone {alone:.2f} s)"
+    )
+    row("neighbour's cold start and scan, beside a bulk UPDATE / alone", figure, "(stated)")
 
 
-def measure(whole: Whole, scale: int, update_seconds: int) -> dict[str, float]:
+def measure(whole: Whole, scale: int, update_seconds: int) -> None:
     make_directory(whole.base / "stock")
     stock = StockServer(whole.base / "stock" / "server", whole.major)
     try:
@@ -121,13 +124,13 @@ def measure(whole: Whole, scale: int, update_seconds: int) -> dict[str, float]:
         stock.start()
         pgbench.load(whole.major, stock.port, scale)
         endpoint = Endpoint(whole, "recent", scale)
-        figures = after_cold_starts("after loading", endpoint, stock, scale)
+        after_cold_starts("after loading", endpoint, stock, scale)
         for server in (stock.uri, endpoint.uri):
             pgbench.tps(whole.major, server, ["-N", "-c", "4"], update_seconds)
-        figures |= after_cold_starts("after updates", endpoint, stock, scale)
+        after_cold_starts("after updates", endpoint, stock, scale)
     finally:
         stock.destroy()
-    return figures | beside_bulk_update(endpoint)
+    beside_bulk_update(endpoint)
 
 
 def main() -> None:
@@ -135,16 +138,8 @@ def main() -> None:
     parser.add_argument("--scale", type=int, default=50, help="of pgbench (default 50: 650 MB)")
     parser.add_argument("--update-seconds", type=int, default=45)
     options = parser.parse_args()
-    results = []
-    for commit in (None, BASELINE):
-        with cluster_of(commit, whole=True) as whole:
-            results.append(measure(whole, options.scale, options.update_seconds))
-    ours, baseline = results
-    targets = {"basebackup": "<= 0.25 x", "warm scan": "<= 5", "bulk UPDATE": "<= 2", "cold cache": "<= 1.5"}
-    for what, figure in ours.items():
-        target = next((text for word, text in targets.items() if word in what), "(stated)")
-        ratio = f" = {figure / baseline[what]:.2f} x" if baseline[what] else ""  # CPU time comes in ticks
-        row(what, f"{figure:,.2f} / {baseline[what]:,.2f}{ratio}", target)
+    with running_whole("recent") as whole:
+        measure(whole, options.scale, options.update_seconds)
 
 
 if __name__ == "__main__":

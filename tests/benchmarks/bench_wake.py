@@ -2,7 +2,7 @@
 
 Run as root: ``python -m tests.benchmarks.bench_wake [--times 20] [--scale 1] [--cold]``. The whole system runs on
 loopback, and the client connects through the proxy. The cases take turns, so that a noisy machine disturbs all alike. The
-baseline is an empty database with the control plane, compute host and pageserver of release 0.2.0.
+baseline is a stock Postgres that was shut down cleanly, from ``pg_ctl start`` to the first row, without TLS and passwords.
 """
 
 import argparse
@@ -18,12 +18,12 @@ import psycopg
 
 from neon_services.local.processes import AS_USER, give_to_services, make_directory
 from neon_services.pageserver.tenants.bootstrap import run_initdb
+from tests.benchmarks.stock import StockServer
 from tests.benchmarks.table import row
-from tests.benchmarks.with_baseline import BASELINE, cluster_of
 from tests.support.control_plane_support import Project, Whole, import_project, running_whole
 
 _XIDS_PER_SEGMENT = 1 << 20
-_BASELINE = "empty, release 0.2.0"
+_BASELINE = "stock Postgres, empty"
 _PAUSE_S = 0.3  # in which the files of the last compute are deleted, and the pageserver ingests its last WAL
 _ONE_ROW = "create table t (id int primary key, text text); insert into t values (1, 'a')"
 
@@ -41,6 +41,34 @@ class Case:
 
     def read(self) -> None:
         assert self._project.query("select text from t where id = 1", uri=self._uri) == [("a",)]
+
+
+class StockCase:
+    """The same on a stock server, which its client has to start."""
+
+    def __init__(self, server: StockServer) -> None:
+        self._server, self._runs = server, True
+        server.initialise()
+        server.start()
+        server.query(_ONE_ROW)
+
+    def suspend(self) -> None:
+        self._server.stop()
+        self._runs = False
+
+    def read(self) -> None:
+        if not self._runs:
+            self._server.start(wait=False)  # pg_ctl would look only every 100 ms
+            self._runs = True
+        deadline = time.monotonic() + 60
+        while True:
+            try:
+                assert self._server.query("select text from t where id = 1") == [("a",)]
+                return
+            except psycopg.OperationalError:
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(0.005)
 
 
 def empty(whole: Whole) -> Case:
@@ -110,7 +138,7 @@ def make_cases(whole: Whole, scale: float) -> dict[str, Case]:
     }
 
 
-def measure(cases: dict[str, Case], times: int) -> None:
+def measure(cases: dict[str, Case | StockCase], times: int) -> None:
     taken: dict[tuple[str, str], list[float]] = defaultdict(list)
     for name, case in cases.items():
         began = time.perf_counter()
@@ -138,11 +166,12 @@ def main() -> None:
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the sizes of all cases")
     parser.add_argument("--cold", action="store_true", help="as on another host: without the cache of the last run")
     options = parser.parse_args()
-    with (
-        running_whole("wake", agent_options=["--no-warm-wake"] * options.cold) as whole,
-        cluster_of(BASELINE, whole=True, computes=True) as released,
-    ):
-        measure(make_cases(whole, options.scale) | {_BASELINE: empty(released)}, options.times)
+    with running_whole("wake", agent_options=["--no-warm-wake"] * options.cold) as whole:
+        stock = StockServer(whole.base / "stock", whole.major)
+        try:
+            measure(make_cases(whole, options.scale) | {_BASELINE: StockCase(stock)}, options.times)
+        finally:
+            stock.destroy()
 
 
 if __name__ == "__main__":

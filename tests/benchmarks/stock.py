@@ -44,9 +44,11 @@ class StockServer:
         with (self.data / "postgresql.conf").open("a") as file:
             file.write("\n".join([*lines, f"port = {self.port}", f"unix_socket_directories = '{self.directory}'", ""]))
 
-    def start(self) -> None:
-        """Start and wait until SQL answers."""
-        self._run(str(self.bin / "pg_ctl"), "-D", str(self.data), "-l", str(self.directory / "log"), "-w", "start")
+    def start(self, *, wait: bool = True) -> None:
+        """Start, and wait until SQL answers."""
+        self._run(
+            str(self.bin / "pg_ctl"), "-D", str(self.data), "-l", str(self.directory / "log"), "-w" if wait else "-W", "start"
+        )
 
     def stop(self) -> None:
         """Stop fast; no error when it is not running."""
