@@ -145,7 +145,7 @@ async def test_an_index_block_as_long_as_its_rows_is_still_decompressed(tmp_path
         timeline = await engine.make_timeline(rng)
         await timeline.freeze_and_flush()
         lsn, compress = timeline.last_record_lsn + 8, zstandard.ZstdCompressor(level=1).compress
-        some_keys = ((rng.getrandbits(rng.randrange(56)) | 1 << 56, rng.getrandbits(rng.randrange(64))) for _ in range(10_000))
+        some_keys = ((rng.getrandbits(rng.randrange(56)) | 1 << 56, rng.getrandbits(rng.randrange(64))) for _ in range(200_000))
         key = next(key for key in some_keys if len(compress(struct.pack("<3Q3IB", *key, lsn, 0, 0, 5, IMAGE))) == 37)
         write(timeline, [(*key, IMAGE, b"value")])
         await timeline.freeze_and_flush()
