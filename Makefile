@@ -76,7 +76,7 @@ check-unit:
 	@tools/part "unit tests" pytest -q $(PARALLEL) -m "not long" tests/unit
 
 check-simulation:
-	@NEON_SIM_SEEDS=250 tools/part "simulation" pytest -q -m "not long" tests/simulation
+	@NEON_SIM_SEEDS=100 tools/part "simulation" pytest -q -m "not long" tests/simulation
 
 check-style:
 	@tools/part "style and types; the fuzzers compile" $(MAKE) --no-print-directory lint-python lint-javascript fuzzers

@@ -44,6 +44,7 @@ def test_every_command_says_its_version(command):
     assert __version__ in subprocess.check_output([Path(sys.executable).with_name(command), "--version"], text=True).split()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("module", "arguments", "answer"),
     [("simulation", ["--quiet", "1"], "commit"), ("compute.walproposer_main", ["--version"], f"walproposer {__version__}")],

@@ -64,6 +64,7 @@ def test_a_worker_that_outlives_its_killed_run_does_not_keep_the_lock(tmp_path):
     wait_until(lambda: not is_locked(tmp_path), "the lock to be free")
 
 
+@pytest.mark.long
 def test_the_lock_expires_when_the_control_node_is_silent_and_is_taken_again(start, tmp_path):
     with start(stay=True, expires_s=4):
         (shell,) = subprocess.check_output(["pgrep", "--full", f"neon-lock {tmp_path}/lock"], text=True).split()
@@ -76,6 +77,7 @@ def test_the_lock_expires_when_the_control_node_is_silent_and_is_taken_again(sta
         wait_until(lambda: is_locked(tmp_path), "the keeper to take the lock again")
 
 
+@pytest.mark.long
 def test_a_safekeeper_that_is_down_does_not_end_the_run(tmp_path):
     hosts = {"down": {"ansible_host": "127.0.0.1", "ansible_port": free_port()}}
     tasks = [{"import_role": {"name": "cluster", "tasks_from": "lock"}}]

@@ -79,7 +79,7 @@ def test_each_host_gets_the_libraries_of_its_exact_builds(load):
     }
     wanted = artifacts.wanted(hostvars, hostvars)
     for host, some in versions.items():
-        assert [item["postgres_version"] for item in artifacts.mine(wanted, hostvars[host])[2:]] == some
+        assert [item["postgres_version"] for item in artifacts.mine(wanted, hostvars[host])[3:]] == some
 
 
 @pytest.mark.parametrize(

@@ -24,6 +24,7 @@ SCALAR = TEXT | st.booleans() | st.integers(-(2**63), 2**63 - 1)
 VALUE = st.recursive(SCALAR, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(TEXT, inner, max_size=3), max_leaves=8)
 
 
+@pytest.mark.long
 @given(document=st.dictionaries(TEXT, VALUE, max_size=4))
 def test_toml_comes_back(values: ModuleType, document: dict[str, Any]) -> None:
     assert tomllib.loads(values.toml_document(document)) == document

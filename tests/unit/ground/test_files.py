@@ -232,6 +232,7 @@ async def test_a_prefix_ends_with_its_last_object(storage, tmp_path):
     assert list((tmp_path / "bucket").iterdir()) == []
 
 
+@pytest.mark.long
 async def test_writes_and_lists_succeed_while_their_directory_comes_and_goes(storage, tmp_path):
     source = tmp_path / "source"
     source.write_bytes(b"whole")

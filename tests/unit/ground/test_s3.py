@@ -135,6 +135,7 @@ def epoch(monkeypatch: pytest.MonkeyPatch) -> Callable[[int], None]:
     return set_epoch
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("write", WRITES)
 async def test_a_cluster_that_was_recovered_elsewhere_changes_nothing(
     store: Store, tmp_path: Path, epoch: Callable[[int], None], write: str
@@ -152,6 +153,7 @@ async def test_a_cluster_that_was_recovered_elsewhere_changes_nothing(
     await storage.close()
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("epoch")
 @pytest.mark.parametrize("write", WRITES)
 async def test_what_a_machine_was_writing_when_it_stood_still_does_not_land_later(

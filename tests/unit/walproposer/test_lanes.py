@@ -267,6 +267,7 @@ def test_what_python_has_a_timer_for_is_done_by_the_lanes(monkeypatch: pytest.Mo
     run(scenario())
 
 
+@pytest.mark.long
 def test_reading_stops_when_nothing_is_committed_and_goes_on_afterwards() -> None:
     async def scenario() -> None:
         harness = await ProposerHarness().connect()

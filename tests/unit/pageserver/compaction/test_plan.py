@@ -93,6 +93,7 @@ def test_plan_comes_to_an_end_within_its_bounds(seed: int):
         store.maintain()
 
 
+@pytest.mark.long
 def test_a_year_of_updates_is_written_a_few_times():
     """Evenly spread updates, a fifth of the data between two merges: nothing is so hard on images."""
     store = Store(random.Random(1), 20_000)

@@ -66,6 +66,7 @@ def newest(timeline: Timeline) -> list[Layer]:
     return sorted(timeline.layer_map.layers, key=lambda layer: layer.name.lsn_end)[-2:]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", DAMAGES)
 async def test_one_damaged_copy_is_mended_from_the_other(tmp_path: Path, kind: str) -> None:
     engine = Engine(tmp_path)

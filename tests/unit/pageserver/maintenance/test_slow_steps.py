@@ -37,6 +37,7 @@ def is_merged(timeline):
     return sum(layer.name.is_l0 for layer in timeline.layer_map.layers) < 3
 
 
+@pytest.mark.long
 async def test_other_timelines_pass_a_merge_that_hangs(tenant, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(compact_and_gc, "_OWN_PROCESS_BYTES", 0)

@@ -104,6 +104,7 @@ async def test_a_tenant_is_taken_over_on_a_store_that_takes_one_write_a_second_t
         await second.crash()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_the_scrub_keeps_to_its_budget_and_covers_everything(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool

@@ -488,6 +488,7 @@ async def test_damaged_local_layer_is_taken_from_remote_storage_again(tmp_path: 
     await engine.crash()
 
 
+@pytest.mark.long
 async def test_more_layers_than_descriptors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("resource.getrlimit", lambda _: (0, 0))  # threads get none of their own, and ask for each block
     engine, shard, main = Engine(tmp_path), new_shard(), TimelineId.generate()

@@ -113,6 +113,7 @@ def check_finished(world: World) -> None:
     assert set(world.bucket.objects()) == {part.name for part in parts}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("goes_on", [False, True], ids=["the same log", "the log went on"])
 @pytest.mark.parametrize("merges", [False, True], ids=["a piece is added", "pieces are replaced"])
 async def test_a_crash_at_every_step(tmp_path: Path, goes_on: bool, merges: bool, monkeypatch: pytest.MonkeyPatch) -> None:

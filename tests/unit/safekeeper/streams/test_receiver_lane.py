@@ -392,6 +392,7 @@ def test_the_connection_ends_behind_appends(tmp_path: Path, rest: bytes | str) -
     run(scenario())
 
 
+@pytest.mark.long
 def test_a_leader_that_reads_nothing_loses_nothing(tmp_path: Path) -> None:
     """Answers that the socket does not take are sent later, whole and in order, behind what Python has queued."""
 
