@@ -205,22 +205,26 @@ asyncio.run(upload(Path(sys.argv[1])))
 
 @pytest.mark.long
 @pytest.mark.parametrize("commit", RELEASES.values())
-async def test_an_upgrade_continues_the_object_of_a_release_and_a_rollback_replaces_the_pieces(
+async def test_an_upgrade_continues_the_objects_of_a_release_and_a_rollback_replaces_or_continues_the_pieces(
     tmp_path: Path, commit: str
 ) -> None:
     world = World(tmp_path, 0)
     world.append(world.wal.records(20).end)
+    ours: set = set()
     for term in (2, 3):
         world.save()
         released = await asyncio.create_subprocess_exec(
             sys.executable, "-c", RELEASED_UPLOAD, tmp_path, cwd=released_tree(commit)
         )
         assert await released.wait() == 0
-        (theirs,) = world.bucket.objects()
+        theirs = set(world.bucket.objects())
+        knows_pieces = commit not in (RELEASES["0.1.0"], RELEASES["0.2.0"])
+        assert ours <= theirs if knows_pieces else len(theirs) == 1
         await check_restore(world, f"from the release {term}")
         world.reboot()
         world.lead(term)
         for _ in range(2):
             await write(world)
-        assert len(world.bucket.objects()) == 3 and theirs in world.bucket.objects()
+        ours = set(world.bucket.objects())
+        assert theirs <= ours and len(ours) == len(theirs) + 2
         await check_restore(world, f"from both {term}")
