@@ -13,6 +13,7 @@ import psycopg
 import pytest
 
 from neon_services.ground.ids import TimelineId
+from tests.integration.compute.test_compute_eviction import built_with
 from tests.support.cluster import PASSWORD, USER, Cluster, Compute, wait_until
 from tests.support.compute_fixture import SUPERUSER, Database, run, running_stock
 from tests.waiting import is_running
@@ -153,6 +154,23 @@ def test_a_cancelled_commit_is_neither_acknowledged_nor_seen(cluster: Cluster, c
     assert compute.query("select count(*) from t") == [(4,)]
     with pytest.raises(psycopg.OperationalError):
         terminated.session.execute("select 1")
+
+
+@pytest.mark.long
+def test_a_commit_that_escapes_the_guard_ends_the_server_instead_of_being_acknowledged(cluster: Cluster) -> None:
+    libraries = built_with(cluster, [("commit/commit.c", "\tsigaddset(&signals, SIGINT);\n", "")])
+    cluster.create_timeline(timeline := TimelineId.generate(), ancestor=cluster.timeline)
+    compute = cluster.make_compute("planted", timeline)
+    compute.process.environment["NEON_LIB_DIR"] = str(libraries)
+    compute.start()
+    compute.query("create table t (i int)")
+    with no_quorum(cluster):
+        insert = Statement(compute, "insert into t values (1)")
+        wait_for_quorum(compute, insert)
+        os.kill(insert.pid, signal.SIGINT)
+        insert.join(60)
+        assert insert.rows is None and 'invariant of library "neon" is violated' in str(insert.error)
+        compute.kill_everything()
 
 
 def test_a_publication_sends_what_a_quorum_has(cluster: Cluster, compute: Compute, stock: Database) -> None:

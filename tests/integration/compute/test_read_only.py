@@ -287,3 +287,12 @@ def test_computes_of_the_past_are_few_and_go_with_their_project(whole):
     wait_until(lambda: not running_pasts(whole), "them to go")
     for session in sessions:
         session.close()
+
+
+def test_not_even_a_superuser_promotes_a_replica(new_project):
+    project = new_project()
+    replica = Replica(project)
+    as_root = make_conninfo(replica.uri, user="root", password=project.password("root"))
+    with pytest.raises(psycopg.errors.FeatureNotSupported, match="cannot be promoted"):
+        project.query("select pg_promote()", uri=as_root)
+    assert replica.query("select pg_is_in_recovery()") == [(True,)]
