@@ -60,6 +60,8 @@ def to_compile(artifacts: Iterable[Artifact], host: str, hosts: Iterable[str], h
     Hosts with Postgres come first, so that as few hosts as possible need a compiler from their apt.
     """
     missing = [artifact for artifact in artifacts if artifact["kind"] in ("native", "libraries") and artifact["missing"]]
+    if not missing:  # each lookup in hostvars costs Ansible much time, and every host calls this
+        return []
     in_order = sorted(hosts, key=lambda name: not hostvars[name].get("postgres_builds"))
     needed = {name: mine(missing, hostvars[name]) for name in in_order}
     return [artifact for artifact in missing if next((name for name in needed if artifact in needed[name]), None) == host]
