@@ -81,7 +81,7 @@ check-simulation:
 check-style:
 	@tools/part "style and types; the fuzzers compile" $(MAKE) --no-print-directory lint-python lint-javascript fuzzers
 
-test: packages ## All that a change should pass: the above, real processes, and a cluster of hosts (15 minutes)
+test: packages ## All that a change should pass: the above, real processes, and a cluster of hosts
 	@setpriv --reuid nobody --regid nogroup --clear-groups test -r $(CURDIR)/Makefile || { \
 	  echo "error: $(CURDIR) is in a directory that other users may not enter, and tests run Postgres as the user postgres:" \
 	    "clone the repository elsewhere, for example below /srv" >&2; exit 2; }

@@ -1,4 +1,4 @@
-"""Major upgrades with real processes. They need several majors: see the shard ``major-upgrade``."""
+"""Major upgrades with real processes. They need several majors: see the shard ``major-upgrades``."""
 
 import asyncio
 import json

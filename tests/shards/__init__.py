@@ -18,7 +18,7 @@ class Part:
     """A shell command, for the top directory."""
 
     name: str
-    cost: int  #: minutes of one core of a 2 GHz Xeon, with nothing cached
+    cost: int  #: an estimate in minutes of one core, with nothing cached
     command: str
 
 
