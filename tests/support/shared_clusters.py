@@ -5,6 +5,7 @@ marked ``own_cluster(**options)``, and gets services of its own.
 """
 
 import copy
+import itertools
 
 import pytest
 
@@ -14,6 +15,8 @@ from tests.support.api_support import ApiProject
 from tests.support.cluster import http, temporary_cluster
 from tests.support.control_plane_support import running_whole
 
+_DIRECTORIES = itertools.count()
+
 
 def _name(request):
     """Short, because the path of a Unix socket is limited."""
@@ -22,7 +25,7 @@ def _name(request):
 
 @pytest.fixture(scope="session")
 def shared_storage():
-    with temporary_cluster("neon-shared-") as running:
+    with temporary_cluster("neon-") as running:
         yield running
 
 
@@ -35,7 +38,7 @@ def cluster(request):
         return
     view = copy.copy(request.getfixturevalue("shared_storage"))
     view.tenant, view.timeline, view.computes = TenantId.generate(), TimelineId.generate(), []
-    view.base = view.base / _name(request)
+    view.base = view.base.with_name(str(next(_DIRECTORIES)))  # the compute agent needs a still shorter path
     make_directory(view.base)
     view.attach_tenant()
     view.create_timeline(view.timeline)
