@@ -19,6 +19,7 @@ ansible.module_utils.__path__.append(str(Path(__file__).resolve().parents[1] / "
 
 from ansible.module_utils import neon_formats  # noqa: E402
 from ansible.module_utils import neon_topology as cluster  # noqa: E402
+from ansible.module_utils.neon_hostvars import caching_hostvars  # noqa: E402
 from ansible.module_utils.neon_topology import Groups, HostVars  # noqa: E402
 
 _ID = re.compile(r"[0-9a-f]{32}")
@@ -291,7 +292,7 @@ class FilterModule:
     """Gives Ansible ``groups | neon_topology(hostvars)`` and its siblings."""
 
     def filters(self) -> dict[str, Any]:
-        return {
+        filters = {
             "neon_topology": cluster.topology,
             "neon_machine": cluster.machine_of,
             "neon_units": cluster.units,
@@ -309,3 +310,4 @@ class FilterModule:
             "neon_problems": problems,
             "neon_warnings": warnings,
         }
+        return caching_hostvars(filters)

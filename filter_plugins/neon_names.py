@@ -15,6 +15,7 @@ import yaml
 # Ansible itself looks there for modules only.
 ansible.module_utils.__path__.append(str(Path(__file__).resolve().parents[1] / "module_utils"))
 
+from ansible.module_utils.neon_hostvars import caching_hostvars  # noqa: E402
 from ansible.module_utils.neon_topology import GROUPS, Groups, HostVars  # noqa: E402
 
 _ROLES = Path(__file__).resolve().parents[1] / "roles"
@@ -121,4 +122,5 @@ class FilterModule:
     """Gives Ansible the filters by name."""
 
     def filters(self) -> dict[str, Any]:
-        return {"neon_misspelled": misspelled, "neon_deprecated": deprecated}
+        filters: dict[str, Any] = {"neon_misspelled": misspelled, "neon_deprecated": deprecated}
+        return caching_hostvars(filters)

@@ -13,6 +13,7 @@ import ansible.module_utils
 # Ansible itself looks there for modules only.
 ansible.module_utils.__path__.append(str(Path(__file__).resolve().parents[1] / "module_utils"))
 
+from ansible.module_utils.neon_hostvars import caching_hostvars  # noqa: E402
 from ansible.module_utils.neon_majors import SUPPORTED, listed  # noqa: E402
 from ansible.module_utils.neon_topology import Groups, HostVars, compute_agents, machine, machine_of  # noqa: E402
 
@@ -115,9 +116,10 @@ class FilterModule:
     """Gives Ansible the filters by name."""
 
     def filters(self) -> dict[str, Any]:
-        return {
+        filters: dict[str, Any] = {
             "neon_majors": listed,
             "neon_major_of": major_of,
             "neon_pageserver_majors": on_all_pageservers,
             "neon_postgres_problems": problems,
         }
+        return caching_hostvars(filters)

@@ -20,7 +20,7 @@ ansible:
       callback_plugins: ${MOLECULE_PROJECT_DIRECTORY}/callback_plugins
       forks: 20
       gathering: smart
-      gather_subset: "!all,!min,distribution,platform,python"
+      inject_facts_as_vars: false
       interpreter_python: /usr/bin/python3
       display_skipped_hosts: false
     ssh_connection:
