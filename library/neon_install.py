@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
@@ -84,8 +84,8 @@ def unpack(archive: str, dest: Path) -> None:
     if dest.exists():
         shutil.rmtree(dest)
     dest.mkdir(parents=True)
-    with tarfile.open(archive) as packed:
-        packed.extractall(dest)
+    # Python's tarfile takes twice as long. The mark comes below, after the bytecode.
+    subprocess.run(["tar", "-xzf", archive, "-C", dest, "--anchored", "--exclude=.complete"], capture_output=True, check=True)
     missing_bytecode = next(dest.rglob("*.py"), None) and not next(dest.rglob("*.pyc"), None)
     if missing_bytecode:  # the control node has another Python than this host
         import compileall
@@ -153,8 +153,9 @@ def main() -> None:
                 unpack(module.params["sent"][artifact["dest"]], dest)
             if link:
                 point(link, dest)
-        except (OSError, tarfile.TarError) as error:
-            module.fail_json(msg=f"cannot unpack {artifact['archive']} to {dest}: {error}", python=sys.executable)
+        except (OSError, subprocess.CalledProcessError) as error:
+            cause = error if isinstance(error, OSError) else error.stderr.decode(errors="replace")[-1000:]
+            module.fail_json(msg=f"cannot unpack {artifact['archive']} to {dest}: {cause}", python=sys.executable)
     current = [Path(artifact["dest"]) for artifact in module.params["artifacts"] if not artifact["link"]]
     old = [] if missing else [path for dest in current for path in superfluous(dest)]
     for path in [] if module.check_mode else old:
