@@ -137,13 +137,18 @@ def test_an_update_does_not_meet_its_own_rows_again_in_any_session(make):
 def test_pages_that_were_read_ahead_before_a_change_are_not_used_after_its_eviction(make):
     compute = make()
     compute.query(f"create table t with (fillfactor = 50) as {ROWS.format(8000)}")
-    press = f"drop table if exists pressure; create table pressure as {ROWS.format(40_000)}"
-    compute.query(press)
+    file = compute.pgdata / compute.query("select pg_relation_filepath('t')")[0][0].replace("base", "base.neon")
+
+    def evicted_under_pressure():
+        compute.query(f"drop table if exists pressure; create table pressure as {ROWS.format(40_000)}")
+        return file.stat().st_blocks * 512 < 16 * 8192  # block 0 stays, and the file system's own blocks count
+
+    wait_until(evicted_under_pressure, "the eviction of t")
     with compute.connect() as reader:
         reader.execute("set max_parallel_workers_per_gather = 0; set synchronize_seqscans = off")
         reader.execute("select count(*) from (select * from t limit 2500) begun")  # leaves the next pages in its ring
         compute.query("update t set n = 1")
-        compute.query(press)
+        wait_until(evicted_under_pressure, "the eviction of t")
         assert reader.execute("select count(*), sum(n) from t").fetchall() == [(8000, 8000)]
 
 
@@ -197,7 +202,7 @@ def built_with(cluster, changes):
         assert text.count(old) == 1, old
         (sources / name).write_text(text.replace(old, new))
     build = ["make", "-s", "-j2", f"OUT={directory}/pg{cluster.major}", f"PG_CONFIG={cluster.binary('pg_config')}", "CC=cc -w"]
-    subprocess.run(build, cwd=sources, check=True)
+    subprocess.run([*build, "NEON_EXTRA_CFLAGS=-O0 -g0"], cwd=sources, check=True)
     return directory
 
 
