@@ -15,7 +15,7 @@ MAJOR_TESTS := $(OTHER_MAJOR_TESTS) $(addprefix tests/integration/,endpoints/tes
 NO_POSTGIS := -k "not (postgis or does_not_execute_the_search_path or from_the_owners_text)"
 # The other plugins are older than the checks of style and types.
 TYPED_PLUGINS := $(addprefix action_plugins/neon_,admin.py lock.py secrets.py) $(addprefix filter_plugins/neon_,init.py names.py postgres.py) \
-  $(addprefix module_utils/neon_,authority.py formats.py lock_keeper.py majors.py vault.py)
+  $(addprefix module_utils/neon_,authority.py formats.py hostvars.py lock_keeper.py majors.py vault.py)
 PYTHON_PLACES := neon_services simulation tests lab debian_images library module_utils tools $(TYPED_PLUGINS)
 export PATH := $(CURDIR)/$(VENV)/bin:$(PATH)
 export NEON_LIB_DIR := $(CURDIR)/build/lib
@@ -87,12 +87,11 @@ test: packages ## All that a change should pass: the above, real processes, and 
 	    "clone the repository elsewhere, for example below /srv" >&2; exit 2; }
 	@rm -f build/costs
 	@tools/part "virtual environment, compiled libraries" $(MAKE) --no-print-directory venv ext
-	@$(MAKE) --no-print-directory check-parts
-	@tools/beside "$(MAKE) --no-print-directory "{test-hosts,test-processes,test-playbooks}
+	@tools/beside "$(MAKE) --no-print-directory "{check-parts,test-hosts,test-processes,test-playbooks}
 	@tools/part --table
 
 test-hosts:
-	@CLUSTER_SEQUENCE="[destroy, create, prepare, converge, idempotence, verify, destroy]" \
+	@CLUSTER_SEQUENCE="[destroy, create, converge, idempotence, destroy]" \
 	  $(MAKE) --no-print-directory molecule MOLECULE_SCENARIOS=cluster
 
 test-processes:

@@ -71,6 +71,7 @@ def _on_conda(major: int, *more: Part) -> Shard:
 _DIFFERS_BY_MAJOR = "postgres_ext/ ground/postgres_majors.py wal/ compute/catalog/ compute/datadir/"
 _PAGES = "postgres_ext/ neon_native/ wal/ pageserver/ingest/ pageserver/read/ pageserver/layers/ pageserver/compaction/"
 _DEPLOYMENT = "site.yml roles/ library/ module_utils/ *_plugins/ plugins/ playbooks/ inventory/ ansible.cfg"
+_GUARDS = "CLUSTER_SEQUENCE='[destroy, create, prepare, converge, idempotence, verify, destroy]'"
 _GROWTH = "CLUSTER_SEQUENCE='[destroy, create, check, converge, side_effect, destroy]'"
 _WITH_ASSERTIONS = "python -m tests.majors cassert"
 _WITH_MAJORS = "python -m tests.majors --conda 15,17,18"
@@ -188,6 +189,7 @@ SHARDS = {
             _molecule("roles", 20, "object_store postgres storage_broker safekeeper firewall"),
             _molecule("single-host", 14, "single_node compute_agent"),
             _molecule("operations", 16, "operations"),
+            Part("cluster-guards", 15, f"{_GUARDS} make hosts-cluster"),
             Part("cluster", 24, f"{_GROWTH} make hosts-cluster"),
         ],
     ),
