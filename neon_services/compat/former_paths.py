@@ -330,13 +330,13 @@ def _former(module: str, *path: str) -> Any:
     return found
 
 
-def former_names(*names: str) -> Callable[[str], Any]:
-    """``__getattr__`` for a module that used to have these names. They are in page_reads.py."""
+def former_names(*names: str, module: str = "page_reads") -> Callable[[str], Any]:
+    """``__getattr__`` for a module that used to have these names. They are in that module of this package."""
 
     def attribute(name: str) -> Any:
         if name not in names:
             raise AttributeError(name)
-        return _former("page_reads", name)
+        return _former(module, name)
 
     return attribute
 

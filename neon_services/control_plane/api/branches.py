@@ -18,12 +18,12 @@ from neon_services.control_plane.api.middleware import (
     API_KEY,
     STATE,
     format_time,
-    page_after,
     page_query,
     query_number,
     read_body,
     read_time,
 )
+from neon_services.control_plane.api.paging import page_of
 from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.root_copies import RootCopy
 from neon_services.control_plane.api.services import Services, add_operation
@@ -222,22 +222,18 @@ class BranchHandlers:
         """List branches."""
         project_id, search = request.match_info["project"], request.query.get("search", "").lower()
         project = request[STATE].project(project_id)
-        found = [
-            responses.branch(project_id, branch_id, branch, project, self._services.usage.of(project_id))
-            for branch_id, branch in project.branches.items()
-            if search in f"{branch.name} {branch_id}".lower()
-        ]
         by, descending = request.query.get("sort_by", "created_at"), request.query.get("sort_order", "desc") != "asc"
         if by not in ("name", "created_at", "updated_at"):
             raise Refused(422, f"sort_by must be name, created_at or updated_at, not {by!r}")
-        found.sort(key=lambda branch: str(branch.get(by)), reverse=descending)
-        page = page_after(found, request.query.get("cursor"), query_number(request, "limit", _LIMIT, _LIMIT))
+        keys = {i: getattr(branch, by) for i, branch in project.branches.items() if search in f"{branch.name} {i}".lower()}
+        page = page_of(keys, request.query.get("cursor"), query_number(request, "limit", _LIMIT, _LIMIT), descending=descending)
         pagination: BranchPagination = {"sort_by": by, "sort_order": "desc" if descending else "asc"}
-        if page and page[-1] is not found[-1]:
-            pagination["next"] = page[-1]["id"]
-        shown = {branch["id"]: project.branches[branch["id"]] for branch in page}
+        if not page.is_last:
+            pagination["next"] = page.cursor
+        shown, usage = {i: project.branches[i] for i in page.ids}, self._services.usage.of(project_id)
+        branches = [responses.branch(project_id, i, branch, project, usage) for i, branch in shown.items()]
         annotations = {i: responses.annotation(i, branch) for i, branch in shown.items() if branch.annotations}
-        return {"branches": page, "annotations": annotations, "pagination": pagination}
+        return {"branches": branches, "annotations": annotations, "pagination": pagination}
 
     @route(query={"search": Annotated[str, about("Part of a name, in any case.")]})
     async def count(self, request: web.Request) -> BranchCount:

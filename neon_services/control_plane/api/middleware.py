@@ -9,13 +9,14 @@ import logging
 import re
 import time
 import uuid
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from typing import Annotated, Any, TypedDict, TypeVar
 
 import msgspec
 from aiohttp import web
 
+from neon_services.compat.former_paths import former_names
 from neon_services.control_plane.api.auditing import BODY, Auditing
 from neon_services.control_plane.api.authentication import authenticate, check_scope
 from neon_services.control_plane.nodes.client import NodeError
@@ -29,9 +30,9 @@ from neon_services.ground.remote_storage import RemoteStorageError
 from neon_services.ground.validation import about
 
 log = logging.getLogger(__name__)
+__getattr__ = former_names("Item", "page_after", module="paging")
 
 B = TypeVar("B", bound=msgspec.Struct)
-Item = TypeVar("Item", bound=Mapping[str, Any])
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 STATE: web.RequestKey[State] = web.RequestKey("state", State)
@@ -128,13 +129,6 @@ def page_query(default: int, maximum: int) -> dict[str, Any]:
         "cursor": Annotated[str, about("From the pagination of the previous page.")],
         "limit": Annotated[int, about(f"Page size, from 1 to {maximum}. Defaults to {default}.")],
     }
-
-
-def page_after(items: list[Item], cursor: str | None, limit: int) -> list[Item]:
-    """The items that follow the one whose id is the cursor: what was added or deleted meanwhile does no harm."""
-    ids = [item["id"] for item in items]
-    start = ids.index(cursor) + 1 if cursor in ids else (len(items) if cursor else 0)
-    return items[start : start + limit]
 
 
 def format_time(seconds: float) -> str:

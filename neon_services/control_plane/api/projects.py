@@ -10,7 +10,8 @@ from aiohttp import web
 from neon_services.control_plane.api import resources, responses
 from neon_services.control_plane.api.catalog import add_database, add_role, check_identifier, check_name
 from neon_services.control_plane.api.endpoints import add_endpoint
-from neon_services.control_plane.api.middleware import API_KEY, STATE, page_after, page_query, query_number, read_body
+from neon_services.control_plane.api.middleware import API_KEY, STATE, page_query, query_number, read_body
+from neon_services.control_plane.api.paging import page_of
 from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.api.settings import (
@@ -217,16 +218,19 @@ class ProjectHandlers:
         """List projects, newest first."""
         search, only, known = request.query.get("search", "").lower(), request[API_KEY].project, request[STATE].projects
         deleted = request.query.get("recoverable", "").lower() == "true"
-        found = [
-            {"id": project_id}
-            for project_id, project in reversed(known.items())
+        keys = {
+            project_id: project.created_at
+            for project_id, project in known.items()
             if not project.deleting and bool(project.recoverable_until) == deleted
             if search in f"{project.name} {project_id}".lower() and only in ("", project_id)
-        ]
-        shown = page_after(found, request.query.get("cursor"), query_number(request, "limit", *_PROJECT_PAGE))
-        page = [self._describe(item["id"], known[item["id"]]) for item in shown]
-        body: ProjectList = {"projects": page, "applications": {}, "integrations": {}}
-        return body | {"pagination": {"cursor": page[-1]["id"]}} if page else body
+        }
+        page = page_of(keys, request.query.get("cursor"), query_number(request, "limit", *_PROJECT_PAGE))
+        body: ProjectList = {
+            "projects": [self._describe(i, known[i]) for i in page.ids],
+            "applications": {},
+            "integrations": {},
+        }
+        return body | {"pagination": {"cursor": page.cursor}} if page.ids else body
 
     @route()
     async def shared(self, _: web.Request) -> SharedProjects:
@@ -368,10 +372,11 @@ class ProjectHandlers:
     async def operations(self, request: web.Request) -> OperationList:
         """List recent operations, newest first."""
         project_id = request.match_info["project"]
-        known = reversed(request[STATE].project(project_id).operations.items())
-        found = [responses.operation(project_id, operation_id, operation) for operation_id, operation in known]
-        page = page_after(found, request.query.get("cursor"), query_number(request, "limit", *_OPERATION_PAGE))
-        return {"operations": page, "pagination": {"cursor": page[-1]["id"]}} if page else {"operations": page}
+        known = request[STATE].project(project_id).operations
+        keys = {i: operation.created_at for i, operation in known.items()}
+        page = page_of(keys, request.query.get("cursor"), query_number(request, "limit", *_OPERATION_PAGE))
+        found = [responses.operation(project_id, i, known[i]) for i in page.ids]
+        return {"operations": found, "pagination": {"cursor": page.cursor}} if found else {"operations": found}
 
     @route()
     async def operation(self, request: web.Request) -> OneOperation:

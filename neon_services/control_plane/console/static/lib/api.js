@@ -52,10 +52,11 @@ export const get = (path, query = {}) => request("GET", `${path}?${search(query)
 /** All pages of a list. @param {string} path @param {string} field @param {{limit: number}} query */
 export async function getAll(path, field, query) {
   const found = [];
-  for (;;) {
-    const page = (await get(path, { ...query, cursor: found.at(-1)?.id }))[field];
-    found.push(...page);
-    if (page.length < query.limit) return found;
+  for (let cursor; ; ) {
+    const answer = await get(path, { ...query, cursor });
+    found.push(...answer[field]);
+    cursor = answer.pagination?.cursor ?? answer.pagination?.next;
+    if (!cursor || answer[field].length < query.limit) return found;
   }
 }
 
