@@ -122,16 +122,20 @@ def request(method: str, url: str, store: Mapping[str, str], body: bytes = b"", 
     parts = urllib.parse.urlsplit(url)
     digest = hashlib.sha256(body).hexdigest()
     signed = {"host": parts.netloc, "x-amz-content-sha256": digest, "x-amz-date": moment}
+    if body:  # urllib would add one, and Ceph refuses a Content-Type that is not signed
+        signed["content-type"] = "application/octet-stream"
+    signed |= {name.lower(): value for name, value in headers.items()}
     access_key, secret_key, token = keys(store)
     if token:
         signed["x-amz-security-token"] = token
+    signed = dict(sorted(signed.items()))
     names = ";".join(signed)
     lines = [method, parts.path or "/", parts.query, *(f"{name}:{value}" for name, value in signed.items()), "", names, digest]
     scope = f"{moment[:8]}/{store['region']}/s3/aws4_request"
     text = "\n".join(["AWS4-HMAC-SHA256", moment, scope, hashlib.sha256("\n".join(lines).encode()).hexdigest()])
     credential = f"Credential={access_key}/{scope}, SignedHeaders={names}"
     signed["authorization"] = f"AWS4-HMAC-SHA256 {credential}, Signature={signature(secret_key, scope, text)}"
-    return urllib.request.Request(url, data=body or None, headers={**signed, **headers}, method=method)
+    return urllib.request.Request(url, data=body or None, headers=signed, method=method)
 
 
 def ask(asked: urllib.request.Request, timeout_s: float = 10, ca_certificate: str = "") -> Answer:

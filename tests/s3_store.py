@@ -134,8 +134,13 @@ class Handler(BaseHTTPRequestHandler):
         store = self.server
         if store.unavailable:
             return _error(503, "SlowDown")
+        signed = "".join(re.findall(r"SignedHeaders=(.*?),", self.headers["Authorization"] or ""))
+        if signed and "Content-Type" in self.headers and "content-type" not in signed:
+            return _error(403, "AccessDenied")  # as Ceph does
+        if "Content-MD5" in self.headers and any(name.lower().startswith("x-amz-checksum-") for name in self.headers):
+            return _error(400, "InvalidRequest")  # as R2 does
         if store.sessions is not None:
-            access_key, signed = re.findall(r"Credential=(.*?)/.*SignedHeaders=(.*?),", self.headers["Authorization"])[0]
+            access_key = re.findall(r"Credential=(.*?)/", self.headers["Authorization"])[0]
             if access_key not in store.sessions:
                 return _error(400, "ExpiredToken")
             if self.headers["X-Amz-Security-Token"] != store.sessions[access_key] or "x-amz-security-token" not in signed:

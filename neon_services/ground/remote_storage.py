@@ -514,7 +514,8 @@ def _wait_when_throttled(response: Any, attempts: int, **_: Any) -> float | None
 
 
 def _add_content_md5(params: dict[str, Any], **_: Any) -> None:
-    """botocore sends only a CRC32, and stores that know no such checksum refuse the request without this one."""
+    """In place of botocore's CRC32: some stores know no such checksum, and R2 refuses two at once."""
+    params["context"]["checksum"] = {}
     params["headers"]["Content-MD5"] = base64.b64encode(hashlib.md5(params["body"], usedforsecurity=False).digest()).decode()
 
 
