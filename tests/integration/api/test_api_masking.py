@@ -124,6 +124,24 @@ def test_rows_follow_the_rules(project, masked):
         assert project.sql("table t", branch=masked, database=LATIN) == rows("select who, 'café' from events where n = 1")
 
 
+def test_no_sequence_reveals_a_masked_value_and_views_use_the_databases_settings(whole):
+    project, sequences = ApiProject(whole), ["of_child", "by_function", "by_rule", "of_kept"]
+    project.sql("alter database neondb set timezone = 'Asia/Tokyo'")
+    project.sql(
+        *(f"create sequence {name}; select setval('{name}', 7700)" for name in sequences),
+        "create table accounts (no bigint); create table savings () inherits (accounts)",
+        "alter table savings alter no set default nextval('of_child')",
+        "create table sales (id bigint default nextval('of_kept'), paid timestamptz default '2024-03-01 08:00')",
+        "insert into sales (id) values (1)",
+        "create materialized view daily as select paid::date::text as day from sales",
+    )
+    project.work("suspend")  # for the exact positions
+    branch = copy(project, [KEEP_THE_REST, rule("accounts.no", masking_value="0"), rule("by_rule.last_value", keep=True)])
+    positions = ", ".join(f"(select last_value from {name})" for name in sequences)
+    assert project.sql(f"select {positions}", branch=branch) == [(1, 1, 7700, 7700)]
+    assert project.sql("table daily", branch=branch) == [("2024-03-01",)]
+
+
 def test_a_schema_only_branch_has_no_rows(project, bare):
     assert project.sql("select count(*), nextval('orders_id_seq') from orders", branch=bare) == [(0, 1)]
 

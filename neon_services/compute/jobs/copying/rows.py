@@ -44,10 +44,12 @@ WHERE relkind = 'r' AND pg_relation_size(oid) > 0 ORDER BY 1, 2
 _SEQUENCES = f"""{_COPIED}, feeds(sequence, relation, number) AS (
     SELECT objid, refobjid, refobjsubid FROM pg_depend WHERE classid = 'pg_class'::regclass AND refclassid = classid
     UNION SELECT refobjid, adrelid, adnum FROM pg_depend JOIN pg_attrdef d ON (d.tableoid, d.oid) = (classid, objid))
-SELECT s.oid::regclass::text, json_agg(json_build_array(t.nspname, t.relname, attname))
+SELECT s.oid::regclass::text, s.nspname, s.relname,
+    json_agg(json_build_array(t.nspname, t.relname, attname)) FILTER (WHERE attname IS NOT NULL)
 FROM copied s LEFT JOIN feeds ON sequence = s.oid LEFT JOIN copied t ON t.oid = relation
-LEFT JOIN pg_attribute ON (attrelid, attnum) = (relation, number) WHERE s.relkind = 'S' GROUP BY 1
+LEFT JOIN pg_attribute ON (attrelid, attnum) = (relation, number) WHERE s.relkind = 'S' GROUP BY 1, 2, 3
 """
+_POSITION = "last_value"  # the column by which a rule names a sequence
 # Rules may call them, and so does the planner for index expressions. None lends its caller any right.
 _CLOSED_ROUTINES = """
 SELECT p.oid::regprocedure::text FROM pg_proc p JOIN pg_language l ON l.oid = prolang
@@ -63,12 +65,17 @@ class Rows:
         self._masked = {rule.path: rule for rule in rules if not rule.keep}
         self._options = f"-c default_transaction_read_only=on -c {KEY_SETTING}={secrets.token_hex(16)}"
         self._expressions: dict[Path, dict[str, sql.Composable]] = defaultdict(dict)  # by table and column
+        self._hidden: set[Path] = set()  # columns that are masked, in their own table or in a descendant
 
     async def prepare(self, admin: Session, databases: Sequence[str]) -> None:
         """Check the rules. This alters the source, so its schema must have been read. Raises CopyRefused."""
         columns = [column for database in databases for column in await self._columns(database)]
-        for path, rule in assign_rules(self._rules, columns).items():
+        assigned = assign_rules(self._rules, columns)
+        for path, rule in assigned.items():
             self._expressions[path[:3]][path[3]] = sql.Identifier(path[3]) if rule.keep else _expression(rule)
+        for one in columns:
+            if one.path in self._masked or (one.path in assigned and not assigned[one.path].keep):
+                self._hidden |= {one.path, *one.inherits}
         # Both servers must write and read values in the same formats, and without timeouts.
         await admin.execute("DELETE FROM pg_db_role_setting; UPDATE pg_database SET datconnlimit = -1 WHERE datconnlimit >= 0")
         await self._source.create_role(admin)
@@ -88,7 +95,8 @@ class Rows:
     async def _columns(self, database: str) -> list[Column]:
         async with await self._source.server.connect(database) as admin:
             found = await (await admin.execute(_COLUMNS)).fetchall()
-        return [
+            sequences = await (await admin.execute(_SEQUENCES)).fetchall()
+        return [Column((database, schema, name, _POSITION), {}, is_stored=False) for _, schema, name, _ in sequences] + [
             Column((database, schema, table, name), {(database, s, t, name): n for s, t, n in lineage if n}, generated, stored)
             for schema, table, name, generated, stored, lineage in found
         ]
@@ -98,10 +106,15 @@ class Rows:
         async with await self._source.server.connect(database) as admin:
             for schema, table, root, encoding in await (await admin.execute(_TABLES)).fetchall():
                 await self._copy_table((database, schema, table), root, encoding)
-            for name, fed in await (await admin.execute(_SEQUENCES)).fetchall():
-                if not any((database, *column) in self._masked for column in fed):  # else it holds a value of that column
+            for name, schema, sequence, fed in await (await admin.execute(_SEQUENCES)).fetchall():
+                if self._keeps((database, schema, sequence, _POSITION), [(database, *column) for column in fed or ()]):
                     (state,) = await (await admin.execute(f"SELECT last_value, is_called FROM {name}".encode())).fetchall()
                     await loader.execute("SELECT pg_catalog.setval(%s, %s, %s)", (name, *state))
+
+    def _keeps(self, sequence: Path, fed: list[Path]) -> bool:
+        """A sequence holds a value of the columns that it feeds. If none is known, it may feed any."""
+        own = next((rule for rule in self._rules if rule.path == sequence), None)
+        return own.keep if own is not None else bool(fed) and self._hidden.isdisjoint(fed)
 
     async def _copy_table(self, table: Path, root: str, encoding: str) -> None:
         columns, comma = self._expressions[table], sql.SQL(", ")

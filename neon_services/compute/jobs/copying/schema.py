@@ -41,6 +41,13 @@ WHERE p.oid >= 16384 AND (NOT lanpltrusted OR proleakproof OR prosupport <> 0 OR
 """
 _INSTALLERS = "SELECT e.oid, rolname, rolsuper FROM pg_extension e JOIN pg_roles r ON r.oid = extowner"
 _POPULATED = "SELECT oid, oid::regclass::text FROM pg_class WHERE relkind = 'm' AND relispopulated"
+# What ALTER DATABASE has set and any user may set, but for what pg_restore overrides or what would stop a statement.
+_SETTINGS = """
+SELECT setting FROM pg_db_role_setting, unnest(setconfig) setting, lower(split_part(setting, '=', 1)) AS key
+WHERE setrole = 0 AND setdatabase = (SELECT oid FROM pg_database WHERE datname = current_database())
+    AND coalesce((SELECT context = 'user' FROM pg_settings WHERE lower(name) = key), key ~ '[.]' AND key !~ '^neon[.]')
+    AND key !~ '^(search_path|client_encoding|standard_conforming_strings|row_security|exit_on_error)$|_timeout$|transaction_'
+"""
 #: The server's messages with these SQLSTATEs are about objects, and quote values only in their detail.
 _NAMES_ONLY = ("0A", "23", "42501", "427", "428", "42P", "53", "55", "58")
 # Users' code may have changed how the next statement is parsed.
@@ -58,6 +65,7 @@ class Schema:
     installers: dict[int, tuple[str, bool]]  #: the owner of each extension, and whether it is a superuser
     populated: dict[int, str]  #: materialized views
     has_public: bool
+    settings: tuple[str, ...] = ()  #: of the database, as name=value: a materialized view's rows can depend on them
 
 
 async def read_schema(source: Clients, database: str) -> Schema:
@@ -74,6 +82,7 @@ async def read_schema(source: Clients, database: str) -> Schema:
             {oid: (name, is_superuser) for oid, name, is_superuser in await (await admin.execute(_INSTALLERS)).fetchall()},
             dict(await (await admin.execute(_POPULATED)).fetchall()),
             await exists(admin, "FROM pg_namespace WHERE nspname = 'public'"),
+            tuple(await column(admin, _SETTINGS)),
         )
 
 
@@ -104,13 +113,15 @@ class Restore:
     async def refresh(self) -> None:
         """Compute statistics and materialized views, except those that would fetch unmasked rows from a foreign table."""
         await self._as_loader("statistics", "SET search_path = public; ANALYZE")
+        pairs = (map(sql.Literal, setting.split("=", 1)) for setting in self._schema.settings)
+        settings = "".join(sql.SQL("SELECT set_config({}, {}, false); ").format(*pair).as_string() for pair in pairs)
         unreadable: set[int] = set()
         for entry in self._schema.entries:
             is_view, name = entry.kind == "MATERIALIZED VIEW", self._schema.populated.get(entry.oid)
             if entry.kind == "FOREIGN TABLE" or entry.needs & unreadable or (is_view and name is None):
                 unreadable.add(entry.id)
             elif is_view:
-                await self._as_loader(_title(entry), f"SET search_path = public; REFRESH MATERIALIZED VIEW {name}")
+                await self._as_loader(_title(entry), f"{settings}SET search_path = public; REFRESH MATERIALIZED VIEW {name}")
 
     async def hand_over(self) -> None:
         """Owners, privileges, settings and event triggers."""
