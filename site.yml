@@ -12,7 +12,7 @@
 # compute, compute_agent, endpoint_certificate, proxy, projects, firewall, monitoring, verify.
 
 - name: Run preflight checks before the first change
-  hosts: all
+  hosts: "{{ 'all' if groups.all else undef('No host was read from the inventory: see the warnings above, and check -i') }}"
   gather_facts: false
   tasks:
     - name: Run preflight checks

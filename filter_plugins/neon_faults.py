@@ -103,8 +103,22 @@ def faults(answers: Mapping[str, Mapping[str, Any]], ansible_version: str, now: 
     return [f"{', '.join(hosts)}: {fault}" for fault, hosts in found.items()] + list(clocks)
 
 
+def mixed_architectures(answers: Mapping[str, Mapping[str, Any]], computes: Iterable[str]) -> list[str]:
+    """Endpoints move between compute hosts, and Postgres's files depend on the architecture, as in the sign of ``char``."""
+    found = {answers[host]["architecture"]: host for host in computes if "architecture" in answers.get(host, {})}
+    if len(found) < 2:
+        return []
+    hosts = " and ".join(f"{host} is {architecture}" for architecture, host in sorted(found.items()))
+    return [f"the compute host {hosts}: use one architecture, or an endpoint that moves may read its indexes wrongly"]
+
+
 class FilterModule:
     """Gives Ansible the filters by name."""
 
     def filters(self) -> dict[str, Any]:
-        return {"neon_questions": questions, "neon_faults": faults, "neon_known_nodes": known_nodes}
+        return {
+            "neon_questions": questions,
+            "neon_faults": faults,
+            "neon_known_nodes": known_nodes,
+            "neon_mixed_architectures": mixed_architectures,
+        }

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import pwd
 import re
 import shutil
@@ -204,6 +205,10 @@ pg_removed:
   description: The other majors that the host was deployed with.
   returned: always
   type: list
+architecture:
+  description: The host's processor architecture, as C(uname -m) prints it.
+  returned: always
+  type: str
 has_user:
   description: Whether O(user) exists.
   returned: always
@@ -518,7 +523,7 @@ def main() -> None:
     keys = "".join(path.read_text() for path in Path(p["config_dir"]).glob("tokens/keys.pem"))
     chains = [path.read_text() for path in sorted(Path(p["config_dir"]).glob("endpoints-*.crt"))]
     found = {"faults": faults, "stores": stores, "busy": busy, "token_keys": keys, "chains": chains}
-    found |= {"runs": any(map(OURS.fullmatch, units)), "resolved": resolve(p["peers"])}
+    found |= {"runs": any(map(OURS.fullmatch, units)), "resolved": resolve(p["peers"]), "architecture": os.uname().machine}
     # A default that the operator has not chosen would be reported again, as a major that every other host lacks.
     found |= {"pg_versions": [], "pg_removed": []} if left_out else majors(p["pg_versions"], codename)
     module.exit_json(ahead_s=ahead_s, asked_at=p["asked_at"], has_user=has_user(p["user"]), **found)

@@ -9,7 +9,7 @@
 # More: docs/use/import-export.md
 
 - name: Validate the request
-  hosts: all
+  hosts: "{{ 'all' if groups.all else undef('No host was read from the inventory: see the warnings above, and check -i') }}"
   gather_facts: false
   any_errors_fatal: true
   run_once: true

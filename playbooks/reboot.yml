@@ -11,7 +11,7 @@
 # More: docs/operate/reboot.md
 
 - name: Lock the cluster
-  hosts: all
+  hosts: "{{ 'all' if groups.all else undef('No host was read from the inventory: see the warnings above, and check -i') }}"
   gather_facts: false
   tasks:
     - name: Lock the cluster

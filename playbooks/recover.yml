@@ -12,7 +12,7 @@
 # More: docs/operate/recover.md
 
 - name: Validate the request
-  hosts: all
+  hosts: "{{ 'all' if groups.all else undef('No host was read from the inventory: see the warnings above, and check -i') }}"
   gather_facts: false
   tasks:
     # Otherwise the bucket could be taken over without asking who has it.

@@ -12,7 +12,7 @@
 # More: docs/operate/update-postgres.md
 
 - name: Validate the inventory
-  hosts: all
+  hosts: "{{ 'all' if groups.all else undef('No host was read from the inventory: see the warnings above, and check -i') }}"
   gather_facts: false
   run_once: true
   tasks:

@@ -6,7 +6,7 @@
 # site.yml ends with the same SQL check.
 
 - name: Validate the inventory
-  hosts: all
+  hosts: "{{ 'all' if groups.all else undef('No host was read from the inventory: see the warnings above, and check -i') }}"
   gather_facts: false
   run_once: true
   tasks:

@@ -40,7 +40,7 @@
     __cluster_questions: "{{ cluster_machine | neon_questions(cluster_topology, hostvars) }}"
   tags: [always]
 
-- name: List the projects before a Postgres major is removed
+- name: List the projects, if a Postgres major is removed or a branch has an unlisted parent
   neon_api:
     url: "{{ __cluster_control_plane.url }}/control/v1/project"
     token: "{{ __cluster_control_plane.token }}"
@@ -51,6 +51,7 @@
   when:
     - cluster_machine.leader and __cluster_asks and __cluster_seen is not failed
     - __cluster_answers.values() | map(attribute='pg_removed', default=[]) | flatten | length > 0
+      or (__cluster_runs and neon_projects | default([]) | neon_parent_problems([]) | length > 0)
   vars: *questions
   tags: [always]
 
@@ -79,6 +80,8 @@
     __cluster_faults: >-
       {{ groups | neon_misspelled(hostvars) + groups | neon_problems(hostvars, __cluster_runs, __cluster_keys | length == 0)
          + groups | neon_certificate_problems(hostvars) + groups | neon_postgres_problems(hostvars, __cluster_answers) + __cluster_secrets.faults
+         + __cluster_wanted_projects | neon_project_problems(__cluster_listed_projects if __cluster_runs else [])
+         + ([] if __cluster_runs else __cluster_mixed)
          + __cluster_answers | dict2items | rejectattr('value.skipped', 'defined') | items2dict | neon_faults(ansible_version.full, now().timestamp()) }}
     __cluster_away: >-
       {{ ansible_play_hosts_all | difference(ansible_play_hosts)
@@ -102,7 +105,7 @@
   vars:
     __cluster_warnings: >-
       {{ groups | neon_warnings(hostvars) + groups | neon_deprecated(hostvars, ansible_run_tags + ansible_skip_tags)
-         + __cluster_secrets.notes
+         + __cluster_secrets.notes + __cluster_mixed
          + ([__cluster_injected] if lookup('ansible.builtin.config', 'INJECT_FACTS_AS_VARS') else []) }}
     __cluster_injected: >-
       a compromised host could override variables of the inventory: set inject_facts_as_vars = false under [defaults] in ansible.cfg

@@ -16,6 +16,12 @@ cluster_artifacts: "{{ cluster_project ~ '/.cache' if cluster_in_clone else '~/.
 # What preflight has found on all hosts.
 __cluster_answers: "{{ dict(ansible_play_hosts | zip(ansible_play_hosts | map('extract', hostvars, '__cluster_seen'))) }}"
 __cluster_runs: "{{ __cluster_answers.values() | map(attribute='runs', default=false) | select | list | length > 0 }}"
+__cluster_mixed: "{{ __cluster_answers | neon_mixed_architectures(groups.computes | default([])) }}"
+__cluster_wanted_projects: >-
+  {{ groups.control_plane | default([]) | map('extract', hostvars) | map(attribute='neon_projects', default=[]) | first | default([]) }}
+__cluster_listed_projects: >-
+  {{ groups.all | map('extract', hostvars) | selectattr('__cluster_projects.json', 'defined')
+     | map(attribute='__cluster_projects.json') | first | default(none) }}
 __cluster_keys: >-
   {{ __cluster_answers.values() | map(attribute='token_keys', default='') | select | reject('eq', cluster_open_keys) | list }}
 

@@ -1,0 +1,122 @@
+"""Checks ``neon_projects`` before the first change. The modules that apply it come last in a run."""
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from ansible.module_utils.common import validation
+
+Entry = Mapping[str, Any]
+
+
+def _state(value: Any) -> None:
+    if value not in ("present", "absent"):
+        raise ValueError(value)
+
+
+def _entries(value: Any) -> None:
+    if not isinstance(value, list) or not all(isinstance(entry, Mapping) and "name" in entry for entry in value):
+        raise TypeError(value)
+
+
+# Ansible's own conversions, so that exactly what a module would refuse is refused.
+_Kind = tuple[Callable[[Any], object], str]
+_TEXT: _Kind = validation.check_type_str, "a text"
+_SWITCH: _Kind = validation.check_type_bool, "true or false"
+_SECONDS: _Kind = validation.check_type_int, "a whole number of seconds, such as 300"
+_UNITS: _Kind = validation.check_type_float, "a number with a decimal point, such as 0.5"
+_LIST: _Kind = validation.check_type_list, "a list"
+_MAPPING: _Kind = validation.check_type_dict, "a mapping"
+_ENTRIES: _Kind = _entries, "a list whose entries have a name"
+_NAMED: dict[str, _Kind] = {"name": _TEXT, "state": (_state, "present or absent")}
+_MAJOR: dict[str, _Kind] = {"pg_version": (validation.check_type_int, "a major such as 17"), "upgrade": _SWITCH}
+_COMPUTE: dict[str, _Kind] = {
+    "compute_units": _UNITS,
+    "min_compute_units": _UNITS,
+    "suspend_after_s": _SECONDS,
+    "pooler_enabled": _SWITCH,
+    "pg_settings": _MAPPING,
+}
+KEYS: dict[str, dict[str, _Kind]] = {
+    "a project": {
+        **_NAMED,
+        **_MAJOR,
+        "database": _TEXT,
+        "history_retention_s": _SECONDS,
+        "allowed_ips": _LIST,
+        "branches": _ENTRIES,
+    },
+    "a branch": {
+        **_NAMED,
+        **_MAJOR,
+        "parent": _TEXT,
+        "as_of": _TEXT,
+        "schema_only": _SWITCH,
+        "masking_rules": _LIST,
+        "protected": _SWITCH,
+        "endpoint": _MAPPING,
+        "replicas": _ENTRIES,
+    },
+    "a branch's endpoint": {**_COMPUTE, "standby": _SWITCH},
+    "a replica": {**_NAMED, **_COMPUTE},
+}
+
+
+def _named(entries: Any) -> list[Entry]:
+    return [entry for entry in entries if isinstance(entry, Mapping) and "name" in entry] if isinstance(entries, list) else []
+
+
+def _present(entries: Any) -> list[Entry]:
+    return [entry for entry in _named(entries) if entry.get("state") != "absent"]
+
+
+def _check(entry: Entry, level: str, where: str) -> Iterator[str]:
+    """Keys that are not ours anywhere are the operator's own notes."""
+    for key, value in entry.items():
+        if key in KEYS[level]:
+            convert, wanted = KEYS[level][key]
+            try:
+                if value is not None:
+                    convert(value)
+            except (TypeError, ValueError, ArithmeticError):
+                yield f"{key} of {where} in neon_projects is {value!r}: use {wanted}"
+        elif levels := [other for other, keys in KEYS.items() if key in keys]:
+            yield f"{key} of {where} in neon_projects would have no effect there: it belongs to {' or '.join(levels)}"
+
+
+def value_problems(projects: Any) -> Iterator[str]:
+    for project in _present(projects):
+        yield from _check(project, "a project", f"project {project['name']}")
+        for branch in _named(project.get("branches")):
+            where = f"branch {project['name']}/{branch['name']}"
+            yield from _check(branch, "a branch", where)
+            if isinstance(branch.get("endpoint"), Mapping):
+                yield from _check(branch["endpoint"], "a branch's endpoint", f"the endpoint of {where}")
+            for replica in _named(branch.get("replicas")):
+                yield from _check(replica, "a replica", f"replica {replica['name']} of {where}")
+
+
+def parent_problems(projects: Any, listing: list[Entry]) -> list[str]:
+    """``listing``: the projects that the control plane has. Branches that the inventory does not list may be parents."""
+    found = []
+    for project in _present(projects):
+        same = [other for other in listing if str(project["name"]) in (other["name"], other["project_id"])]
+        known = {"main", *(timeline["branch"] for other in same for timeline in other["placement"])}
+        for branch in _present(project.get("branches")):
+            name, parent = str(branch["name"]), branch.get("parent")
+            if name not in known and parent is not None and str(parent) not in known and not str(parent).startswith("br-"):
+                found.append(
+                    f"parent of branch {project['name']}/{name} in neon_projects is {parent!r}: name a branch that exists, or "
+                    "that is listed before it"
+                )
+            known.add(name)
+    return found
+
+
+def problems(projects: Any, listing: list[Entry] | None) -> list[str]:
+    """``listing`` is None when the cluster runs and its control plane has not answered: then any parent may exist."""
+    return [*value_problems(projects), *(() if listing is None else parent_problems(projects, listing))]
+
+
+class FilterModule:
+    def filters(self) -> dict[str, Any]:
+        return {"neon_project_problems": problems, "neon_parent_problems": parent_problems}

@@ -1,0 +1,71 @@
+"""Mistakes in an inventory that used to show late in a run, or never."""
+
+import os
+import subprocess
+
+import pytest
+
+from tests.unit.ansible.conftest import ROOT
+
+
+@pytest.fixture
+def check(load):
+    return load("filter_plugins/neon_projects.py").problems
+
+
+def shop(**branch):
+    return [{"name": "shop", "owner": "a note of the operator", "branches": [{"name": "dev", **branch}]}]
+
+
+@pytest.mark.parametrize(
+    ("projects", "said"),
+    [
+        (
+            shop(endpoint={"suspend_after_s": "5m"}),
+            "suspend_after_s of the endpoint of branch shop/dev in neon_projects is '5m'",
+        ),
+        (shop(endpoint={"compute_units": "0,5"}), "is '0,5': use a number with a decimal point"),
+        (shop(replicas=[{"name": "r", "pooler_enabled": "ja"}]), "of replica r of branch shop/dev"),
+        (shop(replicas=["r"]), "use a list whose entries have a name"),
+        (shop(state="deleted"), "use present or absent"),
+        (shop(compute_units=2), "would have no effect there: it belongs to a branch's endpoint or a replica"),
+        ([{"name": "shop", "protected": True}], "it belongs to a branch"),
+        (shop(parent="staging"), "parent of branch shop/dev in neon_projects is 'staging'"),
+    ],
+)
+def test_a_mistake_is_named(check, projects, said):
+    (problem,) = check(projects, [])
+    assert said in problem
+
+
+def test_what_the_modules_understand_is_accepted(check):
+    assert check(shop(parent="main", protected="yes", endpoint={"suspend_after_s": "300", "compute_units": "0.5"}), []) == []
+    assert check(shop(endpoint=None), []) == []
+
+
+@pytest.mark.parametrize("existing", ["staging", "dev"])
+def test_a_parent_need_not_be_in_the_inventory(check, existing):
+    listing = [{"name": "shop", "project_id": "p", "placement": [{"branch": existing}]}]
+    assert check(shop(parent="staging"), listing) == check(shop(parent="staging"), None) == []
+
+
+def test_the_check_knows_every_key(load):
+    levels = load("filter_plugins/neon_projects.py").KEYS
+    assert {key for keys in levels.values() for key in keys} == set(load("filter_plugins/neon_names.py")._PROJECT_KEYS)
+
+
+def test_only_compute_hosts_need_one_architecture(load):
+    mixed = load("filter_plugins/neon_faults.py").mixed_architectures
+    answers = {"a": {"architecture": "x86_64"}, "b": {"architecture": "aarch64"}, "skipped": {}}
+    assert mixed(answers, ["a", "skipped", "unreachable"]) == []
+    assert "b is aarch64 and a is x86_64" in mixed(answers, ["a", "b"])[0]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("our_settings", "said"), [(True, "Completely failed to parse"), (False, "No host was read")])
+def test_an_inventory_that_does_not_parse_fails_the_run(tmp_path, our_settings, said):
+    (tmp_path / "hosts.yml").write_text("all:\n\thosts: {db1: {}}\n")
+    environment = os.environ | ({} if our_settings else {"ANSIBLE_INVENTORY_ANY_UNPARSED_IS_FAILED": "false"})
+    argv = ["ansible-playbook", "site.yml", f"--inventory={tmp_path}/hosts.yml"]
+    done = subprocess.run(argv, cwd=ROOT, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    assert done.returncode != 0 and said in done.stderr + done.stdout
