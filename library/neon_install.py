@@ -91,6 +91,7 @@ def unpack(archive: str, dest: Path) -> None:
         import compileall
 
         compileall.compile_dir(str(dest), quiet=2, workers=1)
+    os.sync()  # or a power cut could leave the mark beside empty files
     Path(dest, ".complete").touch()
     os.sync()
 

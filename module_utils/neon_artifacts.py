@@ -93,6 +93,8 @@ def once(target: Path, build: Callable[[Path], None]) -> bool:
             build(tree)
             packed = Path(scratch, "packed")
             pack(tree, packed)
+            with packed.open("rb") as file:  # an archive that exists is never built again
+                os.fsync(file.fileno())
             packed.rename(target)
         return True
 

@@ -1,4 +1,4 @@
-"""Files that are replaced whole: who reads one sees the old text or the new one, and nobody else sees a secret on its way."""
+"""Files that are replaced whole and durably: who reads one sees the old text or the new one, and nobody else sees a secret."""
 
 import os
 import shutil
@@ -11,6 +11,13 @@ def write(path: Path, text: str, *, owner: str = "root", group: str = "", mode: 
     staged.unlink(missing_ok=True)
     with open(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
         file.write(text)
-    shutil.chown(staged, owner, group or owner)
-    staged.chmod(mode)
+        file.flush()
+        shutil.chown(staged, owner, group or owner)
+        staged.chmod(mode)
+        os.fsync(file.fileno())
     staged.rename(path)
+    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)

@@ -36,7 +36,7 @@ from neon_services.local.processes import (
     give_to_services,
     kill_descendants,
 )
-from neon_services.local.state import choose_ports, read_state
+from neon_services.local.state import choose_ports, claim, read_state
 from neon_services.local.tokens import Tokens
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -101,7 +101,7 @@ class LocalCluster(Cluster):
     def __init__(self, data: Path, majors: list[int], cache_limit_mb: int = 0) -> None:
         """Read the state, or make a new one. Raises ConfigError."""
         self.state = read_state(data / "state.json", majors)
-        self.state.ports = choose_ports(self.state.ports)
+        self.state.ports = choose_ports(self.state.ports, claim)
         self.state.save(data / "state.json")
         ports, tokens = self.state.ports, Tokens(data)
         super().__init__(

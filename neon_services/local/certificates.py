@@ -25,6 +25,16 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import NameOID
 
 
+def _write(path: Path, content: bytes) -> None:
+    """Whole or absent after a power cut. Not with ground/durable.py: Ansible loads this file without the package."""
+    staged = path.with_name(f".{path.name}.new")
+    with staged.open("wb") as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    staged.rename(path)
+
+
 def _name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
 
@@ -112,7 +122,7 @@ class Authority:
             (x509.SubjectKeyIdentifier.from_public_key(self.key.public_key()), False),
         )
         self.ca_file = directory / f"ca-{name}.pem"
-        self.ca_file.write_bytes(self.certificate.public_bytes(Encoding.PEM))
+        _write(self.ca_file, self.certificate.public_bytes(Encoding.PEM))
 
     def issue(self, *names: str) -> tuple[bytes, bytes, int]:
         """Key and certificate, PEM, for these host names and addresses, and its serial number."""
@@ -131,7 +141,7 @@ class Authority:
 def make(directory: Path) -> None:
     """Write a private authority for ten years into a directory that exists."""
     secret = _private_pem(Authority(directory, "private", days=3650).key)
-    (directory / "ca-private.key").write_bytes(secret)  # last, so that a key never lacks its certificate
+    _write(directory / "ca-private.key", secret)  # last, so that a key never lacks its certificate
 
 
 def sign(chain: bytes, key: bytes, public_key: bytes, names: list[str]) -> str:

@@ -10,6 +10,7 @@ from typing import Any
 from urllib.parse import quote, urlsplit
 
 from neon_services.ground.auth import Scope
+from neon_services.ground.durable import replace_durably
 from neon_services.ground.errors import NeonError
 from neon_services.local import services
 from neon_services.local.certificates import Authority
@@ -70,12 +71,12 @@ class ControlPlane:
 
     def _make_certificate(self) -> None:
         directory = self.base / "tls"
-        if not (directory / "server.crt").exists():
+        if not (directory / "server.crt").exists() or not (directory / "server.crt").stat().st_size:
             make_directory(directory)
-            Authority(directory, "local", days=_DAYS).install(directory, f"*.{ZONE}", services.HOST)
-            (directory / "server.key").chmod(0o600)
-            for path in directory.iterdir():
-                give_to_services(path)
+            key, certificate, _ = Authority(directory, "local", days=_DAYS).issue(f"*.{ZONE}", services.HOST)
+            give_to_services(directory / "ca-local.pem")
+            write_private(directory / "server.key", key.decode())
+            replace_durably(directory / "server.crt", certificate)  # last: it says that the others are there
 
     def start(self, start: Callable[[Process], None] = Process.start) -> None:
         """Start the three processes. Raises ServiceFailed when one does not get ready."""

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from neon_services.ground.durable import sync_filesystem
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.libraries import server_version_text
 from neon_services.ground.postgres_majors import postgres_major
@@ -70,5 +71,6 @@ def _compile(sources: Path, out: Path, programs: Path | None = None) -> bool:
     done = subprocess.run(make, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
     if done.returncode:
         raise NeonError(f"the libraries for {what} do not compile:\n{done.stdout[-3000:]}")
+    sync_filesystem(out)  # or a power cut could leave the stamp beside empty libraries
     stamp.write_text(wanted)
     return True

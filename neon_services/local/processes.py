@@ -17,6 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from neon_services.ground.durable import sync_directory
 from neon_services.ground.errors import NeonError
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -124,6 +125,7 @@ def make_directory(path: Path) -> None:
         if not part.exists():
             part.mkdir(mode=0o755)
             give_to_services(part)
+            sync_directory(part.parent)
 
 
 def give_to_services(path: Path) -> None:
@@ -133,11 +135,16 @@ def give_to_services(path: Path) -> None:
 
 
 def write_private(path: Path, text: str) -> None:
-    """Write a file that only the user of the services can read."""
-    path.unlink(missing_ok=True)
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+    """Write a file that only the user of the services can read. After a power cut it is whole, or as it was."""
+    staged = path.with_name(f".{path.name}.new")
+    staged.unlink(missing_ok=True)
+    with open(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+        give_to_services(staged)
         file.write(text)
-    give_to_services(path)
+        file.flush()
+        os.fsync(file.fileno())
+    staged.rename(path)
+    sync_directory(path.parent)
 
 
 def descendants(pid: int) -> list[int]:

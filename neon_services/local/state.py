@@ -3,6 +3,7 @@
 Invariant: the state is written before anything is made by its ids, so a start that was cut off is finished by the next one.
 """
 
+import errno
 import json
 import socket
 from collections.abc import Callable, Mapping, Sequence
@@ -28,6 +29,7 @@ PORTS = {
     "proxy https": 4443,
     "console": 4480,
 }
+_claims: list[socket.socket] = []
 
 
 def is_free(port: int) -> bool:
@@ -39,6 +41,25 @@ def is_free(port: int) -> bool:
         except OSError:
             return False
     return True
+
+
+def claim(port: int) -> bool:
+    """Whether the port is free, and is now ours until this process ends.
+
+    The service binds it seconds later. Meanwhile an abstract Unix socket of its name keeps another neon-local from choosing it.
+    """
+    mark = socket.socket(socket.AF_UNIX)
+    if is_free(port):
+        try:
+            mark.bind(f"\0neon-local.port.{port}")
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+        else:
+            _claims.append(mark)
+            return True
+    mark.close()
+    return False
 
 
 def choose_ports(wanted: Mapping[str, int], free: Callable[[int], bool] = is_free) -> dict[str, int]:

@@ -46,7 +46,7 @@ class Tokens(TokenKey):
         self._directory = base / "tokens"
         self.signing_key, self.keys = self._directory / "signing.pem", self._directory / "keys.pem"
         make_directory(self._directory)
-        if self.signing_key.exists():
+        if self.signing_key.exists() and self.signing_key.stat().st_size:  # earlier releases did not sync it
             key = load_pem_private_key(self.signing_key.read_bytes(), None)
             if not isinstance(key, Ed25519PrivateKey):
                 raise ConfigError(f"{self.signing_key} is not an Ed25519 key: delete it, and a new one is generated")

@@ -8,6 +8,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psycopg
@@ -112,6 +113,19 @@ def test_data_and_address_outlive_every_way_to_stop(local: Local) -> None:
     assert execute(first, "select how from t") == [("Ctrl-C",), ("a power cut",), ("Ctrl-C twice",)]
     local.signal(signal.SIGTERM)
     assert local.wait() == 0, local.text
+
+
+@pytest.mark.long
+def test_two_that_start_at_once_both_work(local):
+    other = Local(local.data.with_name("other"))
+    try:
+        with ThreadPoolExecutor(2) as threads:
+            started = list(threads.map(lambda one: one.start(180), (local, other)))
+        assert [execute(connstr, "select 1") for connstr in started] == [[(1,)]] * 2
+    finally:
+        other.popen.kill()
+        other.popen.wait()
+        end_leftovers(other.data)
 
 
 def test_a_service_that_dies_is_named_and_the_rest_stopped(local: Local) -> None:
