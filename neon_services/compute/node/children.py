@@ -2,14 +2,18 @@
 
 import contextlib
 import ctypes
+import errno
 import hashlib
 import logging
 import os
+import re
 import signal
+import socket
 import stat
 import time
 from pathlib import Path
 
+from neon_services.compute.postgres_conf import SUPERUSER
 from neon_services.ground.errors import NeonError
 
 log = logging.getLogger(__name__)
@@ -17,6 +21,8 @@ log = logging.getLogger(__name__)
 _IPC_RMID = 0
 _libc = ctypes.CDLL(None, use_errno=True)
 ORPHAN_GRACE_S = 5.0
+# The title may begin with cluster_name. Only the walproposer comes as the superuser by the Unix socket.
+_READER_OF_WAL = re.compile(rf"postgres: (.*?: )??(archiver\b|walsender (?!{SUPERUSER} \[local\]))")
 
 
 def _runs_on(pid: int, pgdata: Path) -> bool:
@@ -48,19 +54,30 @@ def end_backends(pgdata: Path) -> None:
                 os.kill(pid, signal.SIGKILL)
 
 
-def _remove_socket_lock(pgdata: Path) -> None:
-    """Remove the lock of the Unix socket that a dead postmaster has left.
+def end_readers_of_wal(postmaster: int) -> None:
+    """End the archiver and all walsenders but the walproposer's.
 
-    Postgres does so itself, but not while the dead one is still a zombie, which it takes for a living one.
+    A fast shutdown waits for them, and one that has to be cut short is a crash, which empties unlogged tables.
     """
-    try:
-        lines = (pgdata / "postmaster.pid").read_text().split("\n")
-        port, directory = int(lines[3]), lines[4].strip()
-        lock = Path(directory) / f".s.PGSQL.{port}.lock"
-        if directory and lock.read_text().split("\n", 1)[0] == lines[0]:
-            lock.unlink()
-    except (OSError, ValueError, IndexError):
-        return
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+        for pid in Path(f"/proc/{postmaster}/task/{postmaster}/children").read_text().split():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                title = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").rstrip("\0 ")
+                if _READER_OF_WAL.match(title):
+                    log.warning("ending %r, which holds up the shutdown", title)
+                    os.killpg(int(pid), signal.SIGTERM)  # with the archive_command
+
+
+def remove_stale_socket_lock(directory: str, port: int) -> None:
+    """Remove the lock file of a Unix socket on which no server listens.
+
+    Postgres refuses to start when a power cut has emptied the file, or when it names a zombie or a reused pid.
+    """
+    path = Path(directory, f".s.PGSQL.{port}")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
+        is_stale = probe.connect_ex(str(path)) in (errno.ENOENT, errno.ECONNREFUSED)
+    if is_stale:
+        Path(f"{path}.lock").unlink(missing_ok=True)
 
 
 def _remove_shared_memory(pgdata: Path) -> None:
@@ -106,7 +123,6 @@ def fence_orphan(pgdata: Path) -> int | None:
     if pid is not None:
         log.warning("stopping the Postgres (pid %d) that an earlier run has left in %s", pid, pgdata)
         _end(pid, pgdata)
-    _remove_socket_lock(pgdata)
     _remove_shared_memory(pgdata)
     return pid
 

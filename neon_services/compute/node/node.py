@@ -31,7 +31,8 @@ from neon_services.compute.datadir.hot_pages import list_hot_pages
 from neon_services.compute.datadir.parked_files import find_parked, park, retire_parked, take_stock
 from neon_services.compute.datadir.preparation import Preparation
 from neon_services.compute.datadir.slot_wal import drop_former_proposer_slots, fetch_slot_wal
-from neon_services.compute.node.children import fence_orphan, place_dynamic_shared_memory
+from neon_services.compute.node.children import fence_orphan, place_dynamic_shared_memory, remove_stale_socket_lock
+from neon_services.compute.node.hang_watch import wait_for_hang
 from neon_services.compute.node.lease import keep_lease
 from neon_services.compute.node.pooler import Pooler
 from neon_services.compute.node.postgres_process import PostgresProcess, server_version
@@ -491,6 +492,7 @@ class ComputeNode:
         self._write_file("pg_hba.conf", make_pg_hba(user, library_asks=self.spec.verifiers is not None))
         self._write_file("pg_ident.conf", make_pg_ident(user))
         place_dynamic_shared_memory(self.options.pgdata)
+        remove_stale_socket_lock(settings.socket_directory, settings.port)
         return settings
 
     def _write_settings(self) -> PostgresSettings:
@@ -540,6 +542,7 @@ class ComputeNode:
             # ALTER SYSTEM rewrites this file, so taking the bad setting back would lose the others
             (self.options.pgdata / "postgresql.auto.conf").write_bytes(make_system_settings(whole))
         self.times.start_postgres_ms = milliseconds_since(started)
+        self._spawn("the watch of the postmaster", self._watch_postmaster)
 
     async def _attach(self, settings: PostgresSettings, base_lsn: Lsn) -> None:
         attaching = asyncio.get_running_loop().create_task(
@@ -574,6 +577,11 @@ class ComputeNode:
                 self._failed(f"{self.options.pgdata} has filled the disk: the next start frees the space")
                 await self._stop_at_once()
                 return
+
+    async def _watch_postmaster(self) -> None:
+        await wait_for_hang(self._postgres.pid, Path(self.server.socket_directory, f".s.PGSQL.{self.server.port}"))
+        self._failed("Postgres hangs and is killed: the next start has every acknowledged commit")
+        self._postgres.kill()
 
     async def _watch_writeback(self, writeback: WritebackWatch) -> None:
         error = await writeback.failure()
