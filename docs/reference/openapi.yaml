@@ -2373,6 +2373,8 @@ components:
           enum: [parent-data, schema-only]
         last_reset_at: {format: date-time, type: string}
         logical_size: {description: Bytes of all databases' tables and indexes. Absent until it is measured., type: integer}
+        lost_objects: {description: 'Its own and its ancestors'' objects that are missing or corrupt, and could not be repaired.',
+          type: integer}
         masked: {description: True for a masked branch and its descendants., type: boolean}
         name: {type: string}
         origin_id: {description: 'The branch whose history its data begin in; after a restore, maybe not its parent.', type: string}

@@ -35,6 +35,8 @@ class EngineCollector(Collector):
         yield family
         damaged = sum(len(tenant.damaged) for tenant in self._tenants.tenants.values())
         yield GaugeMetricFamily("pageserver_damaged_timelines", "Timelines that cannot be used; the log says why", damaged)
+        lost = sum(len(timeline.uploads.lost) for timeline in self._tenants.timelines())
+        yield GaugeMetricFamily("pageserver_lost_objects", "Objects that are missing or corrupt, and have no good copy", lost)
         memory = self._environment.memory
         in_memory = memory.open_bytes + memory.frozen_bytes
         yield GaugeMetricFamily("pageserver_ephemeral_bytes", "WAL in memory that is not in layer files yet", in_memory)

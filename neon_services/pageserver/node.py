@@ -38,6 +38,7 @@ from neon_services.pageserver.layers.thread_resources import ThreadResources
 from neon_services.pageserver.layers.values import SPARSE_FIELD1
 from neon_services.pageserver.maintenance.abandoned_uploads import abort_abandoned_uploads
 from neon_services.pageserver.maintenance.eviction import evict_when_due
+from neon_services.pageserver.maintenance.presence import PresenceCheck
 from neon_services.pageserver.maintenance.retired_layers import release_retired_layers
 from neon_services.pageserver.maintenance.scheduler import STEPS_AT_ONCE, Housekeeper
 from neon_services.pageserver.maintenance.scrubber import Pace, Scrubber
@@ -178,6 +179,9 @@ class PageserverNode:
             scrubber = Scrubber(self.tenants.timelines, path, self.settings.scrub_period_s, pace)
             scrubber.bytes_per_period = self.settings.scrub_bytes_per_period
             self._tasks.append(supervise("scrub", scrubber.run))
+        validate = None if self._control_plane is None else self._control_plane.validate
+        presence = PresenceCheck(self.remote, self.tenants.timelines, validate)
+        self._tasks.append(supervise("looking for missing objects", presence.run))
         self._tasks.append(supervise("aborting abandoned uploads", partial(abort_abandoned_uploads, self.remote)))
         keys = [keys for keys in {self.settings.pg_keys, self.settings.http_keys} if keys is not None]
         if keys:

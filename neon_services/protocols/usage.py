@@ -105,6 +105,7 @@ class TimelineUsage(Struct, frozen=True):
     stored_bytes: int
     logical_bytes: int | None = None
     logical_lsn: int = 0  #: at which that was measured
+    lost_objects: int = 0  #: missing from the bucket or corrupt there, and not repaired
 
 
 class DrillResult(Struct):

@@ -16,7 +16,7 @@ from neon_services.ground.process import configure_logging, run_service
 from neon_services.ground.remote_storage import RemoteStorage, open_remote_storage, parse_remote_storage_option
 from neon_services.ground.units import parse_duration_ms
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.storage_scrubber.findings import Findings
+from neon_services.storage_scrubber.findings import Damage, Findings
 from neon_services.storage_scrubber.pages import check_shard
 from neon_services.storage_scrubber.unnamed import find_unnamed
 from neon_services.storage_scrubber.wal import check_wal
@@ -33,7 +33,7 @@ the environment variables AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. For examp
 Exit codes: 0 everything is intact, 3 something is corrupt or missing, 1 the check could not be done, 2 wrong options."""
 
 _REPAIR = """\
-A pageserver that has a good copy of a layer on its disk uploads it again within days, or at once by
+A pageserver that has a good copy of a layer on its disk uploads it again in the background, or at once by
 PUT /v1/tenant/TENANT/timeline/TIMELINE/scrub. Restore other objects from an earlier version or a backup of the bucket."""
 
 
@@ -71,6 +71,7 @@ class _Run:
     delete: bool
     damaged: int = 0
     pages_lsns: dict[TenantTimelineId, Lsn] = field(default_factory=dict)
+    with_objects: set[TenantTimelineId] = field(default_factory=set)
 
     async def pages(self, remote: RemoteStorage) -> None:
         """Everything of pageservers."""
@@ -83,6 +84,7 @@ class _Run:
             for shard in mine:
                 found = await check_shard(remote, shard)
                 self._print(f"tenant {shard}: {len(found.indexes)} timelines, {found.objects} indexes and layers", found)
+                self.with_objects |= {TenantTimelineId(tenant, timeline_id) for timeline_id in found.timelines}
                 for timeline_id, index in found.indexes.items():
                     ttid = TenantTimelineId(tenant, timeline_id)
                     self.pages_lsns[ttid] = min(index.disk_consistent_lsn, self.pages_lsns.get(ttid, index.disk_consistent_lsn))
@@ -109,8 +111,9 @@ class _Run:
             for timeline in _parsed(TimelineId.parse, await remote.list_directories(f"{tenant}/")):
                 ttid = TenantTimelineId(tenant, timeline)
                 found = await check_wal(remote, ttid, self.pages_lsns.get(ttid))
-                if pages_are_known and ttid not in self.pages_lsns:
-                    found.notes.append("there are no pages of this timeline: it was deleted, or its index is lost")
+                if pages_are_known and ttid not in self.with_objects:
+                    lost = "the timeline, unless it was created during this check or its tenant is being deleted"
+                    found.damage.append(Damage(f"{ttid}/", "it has WAL, and neither an index nor layers", lost))
                 self._print(f"WAL of {ttid}: {found.objects} segments", found)
 
     def _print(self, title: str, found: Findings) -> None:

@@ -29,6 +29,7 @@ class ShardFindings(Findings):
     """Of one tenant shard; ``indexes`` are those that can be read."""
 
     indexes: dict[TimelineId, IndexPart] = field(default_factory=dict)
+    timelines: set[TimelineId] = field(default_factory=set)  #: all that have an object, if only the mark of their deletion
 
 
 async def check_shard(remote: RemoteStorage, shard: TenantShardId) -> ShardFindings:
@@ -36,13 +37,13 @@ async def check_shard(remote: RemoteStorage, shard: TenantShardId) -> ShardFindi
     findings = ShardFindings()
     names = await remote.list_directories(timelines_prefix(shard))
     for timeline_id in (TimelineId.parse(name) for name in names if len(name) == 32):
+        findings.timelines.add(timeline_id)
         prefix = timeline_prefix(shard, timeline_id)
         try:
             found = await _newest_index(remote, shard, timeline_id)
         except ObjectNotFound:
-            findings.notes.append(
-                f"{prefix} has no index: it is being created, its creation never finished, or its index is lost"
-            )
+            lost = "the timeline, unless it is being created just now or its creation never finished"
+            findings.damage.append(Damage(prefix, "it has no index", lost))
         except CorruptionError as error:
             lost = (
                 "the timeline, until its index is restored: its layers exist, but only the index says which of them are valid"

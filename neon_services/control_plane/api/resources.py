@@ -101,6 +101,9 @@ class Branch(Usage):
     state_changed_at: Time
     logical_size: NotRequired[Annotated[int, about("Bytes of all databases' tables and indexes. Absent until it is measured.")]]
     stored_size: NotRequired[Annotated[int, about("Bytes of its own layer files.")]]
+    lost_objects: NotRequired[
+        Annotated[int, about("Its own and its ancestors' objects that are missing or corrupt, and could not be repaired.")]
+    ]
     init_source: Annotated[
         Literal["parent-data", "schema-only"], about("The latter also for masked branches, and descendants.")
     ]

@@ -165,6 +165,8 @@ def branch(
         body["stored_size"] = sizes.stored_bytes
         if sizes.logical_bytes is not None:
             body["logical_size"] = sizes.logical_bytes
+    if lost := usage.lost_objects(owner, found.timeline):
+        body["lost_objects"] = lost
     return body
 
 

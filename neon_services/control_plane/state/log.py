@@ -14,6 +14,7 @@ import asyncio
 import logging
 import time
 import uuid
+from collections import deque
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -108,6 +109,7 @@ class ControlLog:
         self._reads_begun = self._last_read = 0
         self.number = 0  # of the last entry that is in the state
         self._last_id = ""  # of that entry
+        self.recent: deque[tuple[int, Document]] = deque(maxlen=SNAPSHOT_EVERY)  #: the last entries, for log_repair.py
         #: What all entries so far make. Read only: it is replaced, never changed.
         self.state = State()
         self.listeners: set[Callable[[], None]] = set()  #: called after each entry
@@ -167,7 +169,7 @@ class ControlLog:
                     raise entry
                 if entry.get("after", self._last_id) != self._last_id:
                     raise self._another_log()
-                self._append(self._after(entry))
+                self._append(entry, self._after(entry))
                 if self.number % SNAPSHOT_EVERY == 0:
                     await self._write_snapshot()
             ahead = min(2 * ahead, _READ_AHEAD)
@@ -176,9 +178,10 @@ class ControlLog:
         document = apply_patch(self._document, entry["patch"])
         return document, _state(self.state, document, entry["patch"]), entry["id"]
 
-    def _append(self, following: tuple[Document, State, str]) -> None:
+    def _append(self, entry: Document, following: tuple[Document, State, str]) -> None:
         self._document, self.state, self._last_id = following
         self.number += 1
+        self.recent.append((self.number, entry))
         for listener in list(self.listeners):
             listener()
 
@@ -224,7 +227,7 @@ class ControlLog:
                     ) from error
                 log.warning("%s: %s; retrying", entry["what"], error)
                 await asyncio.sleep(_RETRY_S)
-        self._append(following)
+        self._append(entry, following)
         if number % SNAPSHOT_EVERY == 0:
             await self._write_snapshot()
         return True
@@ -235,18 +238,23 @@ class ControlLog:
         for key in reversed(await self.storage.list_keys(SNAPSHOTS)):
             try:
                 body = decode_object(key, await self.storage.get(key))
-                self._last_id = (await self._entry(body["number"]))["id"]
+                entry = await self._entry(body["number"])
             except (CorruptionError, ObjectNotFound) as error:
                 log.error("%s; reading the log from further back", error)
                 continue
-            self._document, self.number = body["document"], body["number"]
+            self._document, self.number, self._last_id = body["document"], body["number"], entry["id"]
+            self.recent.append((self.number, entry))
             self.state = _state(State(), self._document, dict.fromkeys(self._document))
             return
 
+    async def store_snapshot(self) -> None:
+        """Of the state as it is now. Raises RemoteStorageError."""
+        body: dict[str, Any] = {"number": self.number, "document": self._document}
+        await self.storage.put(f"{SNAPSHOTS}{self.number:012d}.json", encode_object(body))
+
     async def _write_snapshot(self) -> None:
         try:
-            body: dict[str, Any] = {"number": self.number, "document": self._document}
-            await self.storage.put(f"{SNAPSHOTS}{self.number:012d}.json", encode_object(body))
+            await self.store_snapshot()
         except RemoteStorageError as error:
             log.warning("no snapshot of the control log at entry %d: %s", self.number, error)
             return

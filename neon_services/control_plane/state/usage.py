@@ -43,6 +43,14 @@ class ProjectUsage(msgspec.Struct, omit_defaults=True):
         """Of the timelines that exist, as far as known."""
         return {i: self.timelines[i] for i, one in project.timelines.items() if i in self.timelines and not one.deleted_at}
 
+    def lost_objects(self, project: Project, timeline_id: str) -> int:
+        """Of a timeline and its ancestors."""
+        total = 0
+        while timeline_id in project.timelines:
+            total += self.timelines[timeline_id].lost_objects if timeline_id in self.timelines else 0
+            timeline_id = project.timelines[timeline_id].ancestor or ""
+        return total
+
     def synthetic_bytes(self, project: Project) -> int | None:
         """An estimate that does not depend on compression or compaction: the data once, and the retained WAL."""
         total, sizes = 0, self.sizes(project)

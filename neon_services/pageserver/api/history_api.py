@@ -105,7 +105,7 @@ class HistoryApi:
 
     async def scrub(self, request: web.Request) -> web.Response:
         """Check all layers and the index, here and in the bucket, as fast as can be; mend what can be mended."""
-        layers, findings = await scrub_timeline(await self._timeline_of(request))
+        layers, findings = await scrub_timeline(await self._timeline_of(request), is_assigned=True)
         return json_response({"layers": layers, "damage": [asdict(finding) for finding in findings]})
 
     async def lsn_lease(self, request: web.Request) -> web.Response:

@@ -136,7 +136,9 @@ class ManagementApi:
 
     async def status(self, _: web.Request) -> web.Response:
         reason = self._tenants.why_unavailable()
-        return json_response({"id": self._node_id} | ({"unavailable": reason} if reason else {}))
+        lost = sum(len(timeline.uploads.lost) for timeline in self._tenants.timelines())
+        problems = {"unavailable": reason, "lost_objects": lost}
+        return json_response({"id": self._node_id} | {name: value for name, value in problems.items() if value})
 
     async def reload_keys(self, _: web.Request) -> web.Response:
         """Follow the files of public keys at once."""

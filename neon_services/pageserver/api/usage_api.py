@@ -62,7 +62,8 @@ class UsageApi:
         start = timeline.initdb_lsn if timeline.ancestor is None else timeline.ancestor_lsn
         cutoff, uploaded = max(start, timeline.retention.cutoff_lsn), max(start, timeline.uploads.remote_consistent_lsn)
         stored = sum(layer.file_size for layer in timeline.layer_map.layers)
-        return TimelineUsage(start, cutoff, uploaded, timeline.last_record_lsn, stored, *self._logical_size(timeline))
+        logical, lost = self._logical_size(timeline), len(timeline.uploads.lost)
+        return TimelineUsage(start, cutoff, uploaded, timeline.last_record_lsn, stored, *logical, lost)
 
     def _logical_size(self, timeline: Timeline) -> tuple[int | None, int]:
         """The last known one, and its LSN."""

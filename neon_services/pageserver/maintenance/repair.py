@@ -29,6 +29,8 @@ from neon_services.pageserver.timeline.timeline import Timeline
 
 log = logging.getLogger(__name__)
 
+_MISSING = "it is missing"
+_INDEX_UPLOAD_S = 60.0
 _NAMED = 5  # of the damages in one file
 
 _LAYERS = Counter("pageserver_scrub_layers", "Layers checked for corruption, both locally and in the bucket")
@@ -54,32 +56,44 @@ class Finding:
     mended: bool
 
 
-async def scrub_timeline(timeline: Timeline, pace: Pace = at_once) -> tuple[int, list[Finding]]:
+async def scrub_timeline(timeline: Timeline, pace: Pace = at_once, *, is_assigned: bool = False) -> tuple[int, list[Finding]]:
     """Check everything at once; the number of layers, and what was damaged. Raises RemoteStorageError."""
-    findings = await scrub_index(timeline)
+    findings = await scrub_index(timeline, is_assigned=is_assigned)
     names = sorted(timeline.layer_map.view.layers)  # not the layers: holding them would keep them from being deleted
     for name in names:
         findings += await scrub_layer(timeline, name, pace)
     return len(names), findings
 
 
-async def scrub_index(timeline: Timeline) -> list[Finding]:
-    """Check the index in the bucket; write it anew when it is damaged. Raises RemoteStorageError."""
+async def scrub_index(timeline: Timeline, *, is_assigned: bool = False) -> list[Finding]:
+    """Check the index in the bucket; write it anew when it is damaged. Raises RemoteStorageError, UploadTimeout.
+
+    A timeline without any object looks like one that another node has deleted. It is restored only with ``is_assigned``: the
+    control plane or an operator says that it belongs on this node.
+    """
     remote, key = timeline.layer_map.environment.remote, index_key(timeline.owner)
     if remote is None or timeline.uploads.paused:
         return []
     try:
         IndexPart.parse(await remote.get(key), key)
+        timeline.uploads.lost.pop(key, None)
         return []
     except ObjectNotFound:
-        what = "it is missing"
-        if not await remote.list_keys(timeline_prefix(timeline.owner.shard, timeline.timeline_id)):
-            return []  # somebody has deleted the timeline, or the tenant
+        what = _MISSING
+        if not is_assigned and not await remote.list_keys(timeline_prefix(timeline.owner.shard, timeline.timeline_id)):
+            if timeline.state == "Active":
+                timeline.uploads.lost[key] = "missing"
+                log.error(
+                    "timeline %s has no object in the bucket. Unless it was deleted, scrub it to upload it again", timeline
+                )
+            return []
     except CorruptionError as error:
         what = str(error.__cause__ or error)
-    if timeline.state != "Active" or await newest_generation(remote, timeline.owner) > timeline.owner.generation:
+    if await newest_generation(remote, timeline.owner) > timeline.owner.generation or timeline.state != "Active":
         return []
     timeline.uploads.upload([])
+    await timeline.uploads.wait(_INDEX_UPLOAD_S)  # layers are repaired only for an index that is there
+    timeline.uploads.lost.pop(key, None)
     return [_report(timeline, Finding("index", key, what, "it is rewritten", True))]
 
 
@@ -92,6 +106,8 @@ async def scrub_layer(timeline: Timeline, name: LayerName, pace: Pace = at_once)
     in_bucket = await _check(layer, partial(_read_object, remote, layer.remote_key, pace))
     local = await _check(layer, partial(_read_local, layer, environment, pace)) if layer.resident else None
     _LAYERS.inc()
+    if not in_bucket:
+        timeline.uploads.lost.pop(layer.remote_key, None)
     if not in_bucket and not local:
         return []
     is_here = timeline.state == "Active" and timeline.layer_map.get(name) is layer
@@ -106,8 +122,10 @@ async def scrub_layer(timeline: Timeline, name: LayerName, pace: Pace = at_once)
         then = "it is replaced from the bucket" if mended else "it is in use: it is replaced when it is read, or the next time"
         return [_report(timeline, Finding("local", str(layer.path), _text(local), then, mended))]
     if local == [] and await _store_again(timeline, layer):
+        timeline.uploads.lost.pop(layer.remote_key, None)
         then = "it is uploaded again from the local copy"
         return [_report(timeline, Finding("object", layer.remote_key, _text(in_bucket), then, True))]
+    timeline.uploads.lost[layer.remote_key] = "missing" if in_bucket[0].what == _MISSING else "corrupt"
     copy = "there is no local copy" if local is None else f"the local copy {layer.path} is corrupt, too: {_text(local)}"
     lost = "; ".join(dict.fromkeys(describe(damage.lost) for damage in in_bucket[:_NAMED]))
     then = f"{copy}. Lost data: {lost}. Restore the object from an earlier version or a backup of the bucket"
@@ -136,7 +154,7 @@ async def _check(layer: Layer, read: Read) -> list[Damage]:
         try:
             damage = await find_damage(read, layer.name, layer.owner.timeline_id, layer.file_size)
         except (ObjectNotFound, FileNotFoundError):
-            damage = [Damage("it is missing", layer.name)]
+            damage = [Damage(_MISSING, layer.name)]
         if not damage:
             break
     return damage

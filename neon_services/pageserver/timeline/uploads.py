@@ -32,6 +32,8 @@ class TimelineUploads:
         self._queue: UploadQueue | None = None
         self._remote_consistent = LsnWaiters(INVALID_LSN)
         self._validated_lsn = INVALID_LSN
+        #: The keys of objects that a scrub could not repair, each "missing" or "corrupt".
+        self.lost: dict[str, str] = {}
 
     # -- positions
 
@@ -130,6 +132,7 @@ class TimelineUploads:
             self._delete_object(key, self._layer_map.directory / "none")
 
     def _delete_object(self, key: str, path: Path) -> None:
+        self.lost.pop(key, None)
         if self._queue is None:
             self._layer_map.environment.disk.unlink(path)
         else:

@@ -92,6 +92,17 @@ def test_a_damaged_index(bucket: Bucket, damage: Callable[[Path, Path], object],
     assert list(bucket.timeline.glob("0*")), "all that is left"
 
 
+@pytest.mark.parametrize(("gone", "said"), [("index_part*", "it has no index"), ("*", "neither an index nor layers")])
+def test_a_timeline_without_an_index_is_not_intact(bucket, gone, said, capsys):
+    for path in bucket.timeline.glob(gone):
+        path.unlink()
+    if gone == "*":
+        bucket.timeline.rmdir()
+    assert bucket.check() == 3
+    output = capsys.readouterr().out
+    assert len(damages(output)) == 1 and said in output
+
+
 @pytest.mark.parametrize(
     ("damage", "lost_from"),
     [(flip(100_000), None), (flip(30), None), (DAMAGES["truncated"], 2), (DAMAGES["missing"], 2), (DAMAGES["swapped"], None)],

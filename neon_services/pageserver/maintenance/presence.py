@@ -1,0 +1,70 @@
+"""Finds layers and indexes that have vanished from the bucket, and uploads them again while this node still has them.
+
+The scrubber would take days to get there. This only lists keys, which costs one request for 1,000 objects.
+"""
+
+import asyncio
+import os
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+
+from neon_services.ground.errors import NeonError
+from neon_services.ground.remote_storage import RemoteStorage
+from neon_services.ground.supervision import report_failure
+from neon_services.pageserver.layers.names import LayerName
+from neon_services.pageserver.layers.remote_layout import index_key
+from neon_services.pageserver.layers.shard import TenantShardId
+from neon_services.pageserver.maintenance.repair import scrub_index, scrub_layer
+from neon_services.pageserver.timeline.timeline import Timeline
+
+PERIOD_S = 300.0
+
+
+@dataclass(slots=True)
+class PresenceCheck:
+    remote: RemoteStorage
+    timelines: Callable[[], Iterable[Timeline]]
+    #: Which of these generations the control plane confirms; None without one.
+    validate: Callable[[dict[TenantShardId, int]], Awaitable[set[TenantShardId]]] | None = None
+
+    async def run(self) -> None:
+        """For ever."""
+        while True:
+            await asyncio.sleep(PERIOD_S)
+            await self.check()
+
+    async def check(self) -> None:
+        """One pass. Raises RemoteStorageError."""
+        # Sixteen listings at most, however many tenants there are, and only one of them in memory.
+        groups: dict[str, list[Timeline]] = defaultdict(list)
+        for timeline in self.timelines():
+            if timeline.state == "Active" and timeline.uploads.remote_consistent_lsn and not timeline.uploads.paused:
+                groups[str(timeline.tenant_id)[0]].append(timeline)
+        for timelines in groups.values():
+            expected = {timeline: _uploaded_layers(timeline) for timeline in timelines}  # before the listing begins
+            keys = [key for timeline, layers in expected.items() for key in (index_key(timeline.owner), *layers)]
+            present = set(await self.remote.list_keys(os.path.commonprefix(keys)))  # noqa: RUF071
+            for timeline, layers in expected.items():
+                try:
+                    await self._repair(timeline, layers, present)
+                except (NeonError, OSError) as error:
+                    report_failure("repair of missing objects", error, subject=f"timeline {timeline}", then="; retrying")
+
+    async def _repair(self, timeline: Timeline, layers: dict[str, LayerName], present: set[str]) -> None:
+        lost = timeline.uploads.lost
+        if index_key(timeline.owner) not in present or index_key(timeline.owner) in lost:
+            shard = timeline.tenant_shard_id
+            is_assigned = self.validate is not None and shard in await self.validate({shard: timeline.owner.generation})
+            await scrub_index(timeline, is_assigned=is_assigned)
+        if index_key(timeline.owner) in lost:  # no layer is uploaded without it
+            return
+        for key, name in layers.items():
+            was_missing = lost.get(key) == "missing"
+            if (key not in present) != was_missing:  # it has vanished, or an operator has restored it
+                await scrub_layer(timeline, name)
+
+
+def _uploaded_layers(timeline: Timeline) -> dict[str, LayerName]:
+    """By key. Not the layers themselves: holding them would keep them from being deleted."""
+    return {layer.remote_key: layer.name for layer in timeline.layer_map.layers if layer.uploaded}

@@ -1,0 +1,53 @@
+"""After entries of the control log have vanished, a new control plane reads the whole state, or the loss is reported."""
+
+import pytest
+
+from neon_services.control_plane.state import log as control_log
+from neon_services.control_plane.state.log import ControlLog, entry_key
+from neon_services.control_plane.state.log_repair import LogRepair
+from neon_services.ground.errors import CorruptionError
+from neon_services.ground.remote_storage import LocalFsStorage
+from tests.unit.control_plane.state.test_log import _count
+
+
+@pytest.fixture
+async def log(tmp_path, monkeypatch):
+    """With 11 entries, and snapshots at 4 and 8."""
+    monkeypatch.setattr(control_log, "SNAPSHOT_EVERY", 4)
+    made = ControlLog(LocalFsStorage(tmp_path), writer="running")
+    for _ in range(11):
+        await made.decide("count", _count)
+    return made
+
+
+@pytest.mark.parametrize("gone", [["control/"], ["control/log/"], [entry_key(9)], [entry_key(8), entry_key(6)]], ids=str)
+async def test_missing_entries_are_written_again(log, gone):
+    await log.storage.delete([key for prefix in gone for key in await log.storage.list_keys(prefix)])
+    await LogRepair(log).check()
+    assert await ControlLog(log.storage, writer="new").read() == log.state
+    assert await log.decide("count", _count) == 12
+
+
+async def test_a_whole_log_is_left_as_it_is(log, caplog):
+    await ControlLog(log.storage, writer="other").decide("count", _count)
+    before = await log.storage.list_keys("")
+    await LogRepair(log).check()
+    assert await log.storage.list_keys("") == before
+    assert (log.number, caplog.text) == (12, "")
+
+
+async def test_a_shorter_log_is_only_reported(log):
+    await log.storage.delete([entry_key(10), entry_key(11)])
+    repair = LogRepair(log)
+    with pytest.raises(CorruptionError):
+        await repair.run()
+    assert "ends at entry 9, and this control plane has read 11" in repair.problem
+    assert len(await log.storage.list_keys("control/log/")) == 9
+
+
+async def test_a_control_plane_that_starts_before_a_gap_reports_it(log):
+    await log.storage.delete([entry_key(10)])
+    late = ControlLog(log.storage, writer="late")
+    await late.read()
+    with pytest.raises(CorruptionError, match="entry 10 is missing"):
+        await LogRepair(late).check()
