@@ -120,6 +120,10 @@ class Cluster:
         waits = self.control_plane and self.client.find(Scope.ADMIN, self.control_plane, "/control/v1/failover")
         return [f"{wait['subject']} waits for its failover: {wait['reason']}" for wait in waits or ()]
 
+    def control_plane_problems(self) -> list[str]:
+        """What the control plane's own checks have found. One of an earlier release does not say."""
+        return list((self.control_plane and self.client.find(Scope.ADMIN, self.control_plane, "/control/v1/problems")) or ())
+
     def attached_to(self, pageserver: Node) -> list[str]:
         """The ids of the tenants that a pageserver serves."""
         locations = self.client.call(Scope.PAGESERVER_API, "GET", pageserver.http, "/v1/location_config", timeout_s=10)

@@ -26,7 +26,7 @@ def _probe(cluster: Cluster, node: Node) -> _Health:
         raise RequestFailed(f"another service answers at {node.http.url}")
     if node.kind == PAGESERVER:
         tenants = set(cluster.attached_to(node))
-        return _Health(len(tenants), tenants)
+        return _Health(len(tenants), tenants, _lost_objects(cluster, node) if status.get("lost_objects") else [])
     if node.kind == SAFEKEEPER:
         found = cluster.client.call(Scope.SAFEKEEPER_DATA, "GET", node.http, "/v1/tenant/timeline", timeout_s=PROBE_TIMEOUT_S)
         problems = [f"{node} refuses WAL: {status['wal_refused']}"] if status.get("wal_refused") else []
@@ -34,6 +34,16 @@ def _probe(cluster: Cluster, node: Node) -> _Health:
             problems.append(f"{node} has commits that the others lack: see SafekeepersDiverged in docs/operate/alerts.md")
         return _Health(len(found), {timeline["timeline_id"] for timeline in found}, problems)
     return _Health(status.get("running", 0), problems=[f"the disk of {node} is full"] if status.get("max_running") == 0 else [])
+
+
+def _lost_objects(cluster: Cluster, node: Node) -> list[str]:
+    usage = cluster.client.call(Scope.PAGESERVER_API, "POST", node.http, "/v1/usage", {})
+    return [
+        f"timeline {timeline} has lost objects in the bucket ({found['lost_objects']}): see docs/operate/corruption.md"
+        for timelines in usage["tenants"].values()
+        for timeline, found in timelines.items()
+        if found["lost_objects"]
+    ]
 
 
 def _survey(cluster: Cluster) -> tuple[dict[Node, _Health | None], list[str]]:
@@ -66,7 +76,7 @@ def status(cluster: Cluster) -> Result:
     # Without a control plane only the pageservers know their tenants.
     known = cluster.control_plane or all(found for node, found in health.items() if node.kind == PAGESERVER)
     tenants = cluster.tenants() if known else []
-    problems += _missing(tenants, health) + cluster.waiting_failovers()
+    problems += _missing(tenants, health) + cluster.waiting_failovers() + cluster.control_plane_problems()
     rows = [
         {
             "kind": kind,

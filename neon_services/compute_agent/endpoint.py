@@ -48,6 +48,7 @@ log = logging.getLogger(__name__)
 
 CONFIG = "endpoint.json"  # compute_ctl's copy of the endpoint's file
 _LOOK_TIMEOUT_S = 1.5  # a control plane takes a host for silent that does not list its endpoints in twice that time
+_FAILURE_NEWS_S = 600.0  # a failed start that no client has repeated since then says little about the next one
 _ROOM_BYTES = 4 << 30  # with less on the disk, a start waits for the deletion of old files
 _PATIENCE_AT_THE_END_S = 5.0  # its timeline may be deleted already, and without safekeepers it cannot shut down cleanly
 
@@ -140,6 +141,7 @@ class Endpoint:
         self._used_at = 0.0  # somebody asked for it then
         self._failure: _Failure | None = None
         self._error: str | None = None  # of the last compute
+        self._failed_at = 0.0  # of the last start, if that failed
         self._has_adopted = False  # its compute runs on parked files
 
     # -- what others ask for
@@ -317,6 +319,7 @@ class Endpoint:
             "started_at": int(compute.started_at) if active and compute else None,
             "last_active": int(compute.last_active) if active and compute and compute.last_active else None,
             "error": compute.error if compute else self._error,
+            "cannot_start": not active and self._failed_at > time.time() - _FAILURE_NEWS_S,
         }
 
     @property
@@ -423,11 +426,12 @@ class Endpoint:
                 await compute.stop()
             await self._ended(crashed=True)
             self._error = str(error)
+            self._failed_at = time.time() if isinstance(error, Exception) else 0.0  # else its request was cancelled
             if isinstance(error, NeonError):
                 self._failure = _Failure(wanted, time.time(), error)
             raise
         log.info("%s: active after %.0f ms", self.id, 1000 * (time.monotonic() - began))
-        self._compute, self._used_at, self._failure = compute, time.time(), None
+        self._compute, self._used_at, self._failure, self._failed_at = compute, time.time(), None, 0.0
         self._watch(compute)
         self.reload()
 

@@ -38,6 +38,7 @@ from neon_services.control_plane.reconcile.secondaries import Secondaries
 from neon_services.control_plane.server import make_server
 from neon_services.control_plane.state.audit_log import AuditLog
 from neon_services.control_plane.state.log import ControlLog, check_store
+from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.control_plane.state.secrets import PasswordSeal, new_api_key
 from neon_services.ground.auth import KeyRing
 from neon_services.ground.cluster_epoch import wait_for_end
@@ -180,9 +181,11 @@ async def _run(arguments: argparse.Namespace) -> int:
     await services.usage.load(storage)
     audit_log = AuditLog(storage)
     failover = Failover(control_log, probes, computes, reconciler)
-    server: web.AppRunner = await serve(make_server(services, keys, audit_log, failover), host, port)
+    log_repair = LogRepair(control_log)
+    server: web.AppRunner = await serve(make_server(services, keys, audit_log, failover, log_repair), host, port)
     work = [supervise("reconciling", reconciler.run), supervise("noting of commits", partial(keep_notes, storage, watch))]
     work += [supervise("writing the audit log", audit_log.keep_writing), supervise("audit retention", audit_log.keep_pruning)]
+    work.append(supervise("repair of the control log", log_repair.run))
     work.append(supervise("failover", failover.run))
     work.append(supervise("noting of running endpoints", partial(keep_running, storage, probes)))
     work.append(supervise("secondaries", Secondaries(control_log, nodes, watch, enabled=not arguments.no_secondaries).run))

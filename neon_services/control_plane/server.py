@@ -34,6 +34,7 @@ from neon_services.control_plane.proxy_api import ProxyApi
 from neon_services.control_plane.reconcile.failover import Failover
 from neon_services.control_plane.reconcile.recovery import Recovery
 from neon_services.control_plane.state.audit_log import AuditLog
+from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.control_plane.state.model import Refused
 from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application
@@ -79,7 +80,11 @@ def public_application(services: Services, audit_log: AuditLog | None = None) ->
 
 
 def make_server(
-    services: Services, keys: KeyRing | None, audit_log: AuditLog | None = None, failover: Failover | None = None
+    services: Services,
+    keys: KeyRing | None,
+    audit_log: AuditLog | None = None,
+    failover: Failover | None = None,
+    log_repair: LogRepair | None = None,
 ) -> web.Application:
     """Everything on one port. Without keys nobody asks services for tokens."""
     application = make_application()
@@ -106,6 +111,11 @@ def make_server(
         waits = {} if failover is None else failover.waits
         return json_response([{"subject": subject, "reason": reason} for subject, reason in waits.items()])
 
+    async def problems(_: web.Request) -> web.Response:
+        of_log = [log_repair.problem] if log_repair and log_repair.problem else []
+        return json_response(of_log + await services.computes.failed_starts(services.log.state))
+
+    application.router.add_get("/control/v1/problems", problems)
     application.router.add_get("/status", status)
     application.router.add_get("/control/v1/failover", waiting_failovers)
     return application

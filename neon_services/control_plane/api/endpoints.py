@@ -1,5 +1,6 @@
 """Endpoints: computes that may be asleep."""
 
+import logging
 import time
 from typing import Annotated, Literal, TypedDict
 
@@ -12,13 +13,20 @@ from neon_services.control_plane.api.middleware import STATE, read_body
 from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.api.settings import UNITS_MIN, EndpointSettings, apply_settings, defaults_of
+from neon_services.control_plane.nodes.client import NodeError
+from neon_services.control_plane.nodes.computes import check_can_start
 from neon_services.control_plane.reconcile.removal import check_unprotected, delete_endpoint, remove_endpoint
 from neon_services.control_plane.state.configuration import keep_settings
 from neon_services.control_plane.state.ids import new_id
+from neon_services.control_plane.state.log import Undecided
 from neon_services.control_plane.state.model import Action, Endpoint, Project, Refused, State
 from neon_services.control_plane.state.placement import choose_compute_host
+from neon_services.ground.errors import CorruptionError
 from neon_services.ground.openapi import route
+from neon_services.ground.remote_storage import RemoteStorageError
 from neon_services.ground.validation import about
+
+log = logging.getLogger(__name__)
 
 REPLICAS_MAX = 20  #: of a branch
 
@@ -239,11 +247,14 @@ class EndpointHandlers:
         began, endpoint = time.time(), request[STATE].project(project_id).endpoint(endpoint_id)
         if start and endpoint.disabled:
             raise Refused(422, f"endpoint {endpoint_id} is disabled: enable it first")
+        if start:  # all that may refuse a restart comes before the stop
+            await self._services.reconciler.reconcile(project_id)  # its branch may have been begun by somebody who died
+        if start and suspend:
+            check_can_start(self._services.log.state.project(project_id), endpoint_id)
         if suspend:
             await self._services.computes.suspend(request[STATE], endpoint_id, endpoint, keep_cache=not start)
         if start:
-            await self._services.reconciler.reconcile(project_id)  # its branch may have been begun by somebody who died
-            await self._services.computes.wake(project_id, endpoint_id)
+            await self._wake(project_id, endpoint_id, was_stopped=suspend)
 
         def note(state: State) -> None:
             nonlocal operation
@@ -251,5 +262,21 @@ class EndpointHandlers:
                 state.project(project_id), action, branch=endpoint.branch, endpoint=endpoint_id, done_since=began
             )
 
-        await self._services.log.decide(f"{action} {endpoint_id}", note)
+        try:
+            await self._services.log.decide(f"{action} {endpoint_id}", note)
+        except (
+            RemoteStorageError,
+            Undecided,
+            CorruptionError,
+        ) as error:  # an error would tell the client that nothing happened
+            log.warning("%s of endpoint %s is done, but is not among its operations: %s", action, endpoint_id, error)
         return await self._answer(request, endpoint_id, operation)
+
+    async def _wake(self, project_id: str, endpoint_id: str, *, was_stopped: bool) -> None:
+        try:
+            await self._services.computes.wake(project_id, endpoint_id)
+        except NodeError as error:
+            if not was_stopped:
+                raise
+            message = f"endpoint {endpoint_id} was stopped, and has not started again: {error.reason}"
+            raise Refused(503 if error.may_pass else 422, message) from error

@@ -35,6 +35,7 @@ class _Endpoint(Struct):
     started_at: _Time | None = None
     last_active: _Time | None = None
     error: str | None = None
+    cannot_start: bool = False
     catalog_changes: dict[int, Outcome] = {}
 
 

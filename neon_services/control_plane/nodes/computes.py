@@ -49,6 +49,17 @@ def _must_not_be_read(branch: Branch) -> bool:
     return branch.takeover is not None or any(not change.tentative for change in branch.catalog_changes.values())
 
 
+def check_can_start(project: Project, endpoint_id: str) -> None:
+    """Raises NodeError while the state forbids a start."""
+    endpoint = project.endpoint(endpoint_id)
+    if not project.timelines[project.branch(endpoint.branch).timeline].ready:
+        raise NodeError(f"branch {endpoint.branch} is still being created: try again", 423)
+    if project.is_paused(endpoint):
+        raise NodeError(f"branch {endpoint.branch} is being upgraded: try again", 423)
+    if endpoint.leaving_until > time.time():
+        raise NodeError(f"endpoint {endpoint_id} is moving to another compute host: try again", 423)
+
+
 class AgentAway(NodeError):
     """The endpoint serves, but cannot be given orders now."""
 
@@ -193,12 +204,7 @@ class Computes:
         project = state.project(project_id)
         endpoint = project.endpoint(endpoint_id)
         timeline = project.branch(endpoint.branch).timeline
-        if not project.timelines[timeline].ready:
-            raise NodeError(f"branch {endpoint.branch} is still being created: try again", 423)
-        if project.is_paused(endpoint):
-            raise NodeError(f"branch {endpoint.branch} is being upgraded: try again", 423)
-        if endpoint.leaving_until > time.time():
-            raise NodeError(f"endpoint {endpoint_id} is moving to another compute host: try again", 423)
+        check_can_start(project, endpoint_id)
         if (major := project.timeline_major(timeline)) not in state.compute_hosts[endpoint.compute_host].pg_versions:
             raise NodeError(f"compute host {endpoint.compute_host} has no Postgres {major}", HOST_IS_FULL)
         token = self._nodes.tokens.for_branch(project, timeline, _NO_TIMELINE if endpoint.read_only else timeline)
@@ -377,6 +383,14 @@ class Computes:
                 "pooler_problem": host.get("pooler_problem", "its compute host has no pooler yet: upgrade it"),
             }
         return found
+
+    async def failed_starts(self, state: State) -> list[str]:
+        """For operators: each endpoint whose last start on its present host has failed, with the reason."""
+        hosts = {i: one.compute_host for _, project in state.peek() for i, one in project.endpoints.items() if not one.disabled}
+        found = await asyncio.gather(*(self._lists(state, {host}) for host in state.compute_hosts))
+        lists = {host: answer for some in found for host, answer in some.items()}
+        seen = {i: _listed(lists, host, i) for i, host in sorted(hosts.items())}
+        return [f"endpoint {i} cannot start: {one['error']!r}" for i, one in seen.items() if one.get("cannot_start")]
 
     async def _lists(self, state: State, hosts: set[str]) -> dict[str, dict[str, Any]]:
         lists = {}

@@ -1,7 +1,8 @@
 """Fast failure detection for compute hosts and pageservers.
 
 Silence is counted in probes that were sent, not by the clock, so a control plane that was itself stalled accuses no node.
-A kind of node is probed only if there are several: one alone has nowhere to fail over to.
+A kind of node is probed only if there are several: one alone has nowhere to fail over to. The only compute host
+is just asked now and then where its endpoints listen, so that clients reach them while its agent hangs.
 """
 
 import asyncio
@@ -27,6 +28,8 @@ log = logging.getLogger(__name__)
 PERIOD_S = 0.5
 _ENDPOINTS_ASKED = 3  # of a host whose agent does not answer
 _AGENT_AWAY_S = 60.0  # then a new client moves its endpoint: without an agent it takes no new configuration
+_ALONE_EVERY = 4  # periods
+_ALONE_AWAY_S = 1800.0  # well within the hour after which an agent gives a port to another endpoint
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +86,8 @@ class Probes:
         self.patience = patience
         self.hosts: dict[str, Probed] = {}
         self.pageservers: dict[int, Probed] = {}
+        self._alone: dict[str, Probed] = {}  # the only compute host
+        self._rounds = 0
 
     def send(self, state: State, work: asyncio.TaskGroup) -> None:
         """Begin one probe of each node. To be called every ``PERIOD_S``."""
@@ -99,11 +104,15 @@ class Probes:
             work.create_task(self._probe_host(name, hosts[name], host))
         for node_id, node in self.pageservers.items():
             work.create_task(self._probe_pageserver(pageservers[node_id], node))
+        self._alone = {name: self._alone.get(name) or Probed() for name in state.compute_hosts if not hosts}
+        for name, host in self._alone.items() if self._rounds % _ALONE_EVERY == 0 else ():
+            work.create_task(self._ask_agent(name, state.compute_hosts[name], host, lambda _: None))
 
     def count(self) -> None:
         """A period has passed."""
         PROBE_ROUNDS.inc()
-        for node in (*self.hosts.values(), *self.pageservers.values()):
+        self._rounds += 1
+        for node in (*self.hosts.values(), *self.pageservers.values(), *self._alone.values()):
             node.down_s += PERIOD_S
             node.silent_s += PERIOD_S
             node.agent_down_s += PERIOD_S
@@ -139,13 +148,11 @@ class Probes:
 
     async def find_without_agent(self, state: State, name: str, endpoint_id: str) -> Survivor | None:
         """Where an endpoint serves although its agent has not answered, as during a restart of that."""
-        host = self.hosts.get(name)
-        if (
-            host is None
-            or endpoint_id not in host.ports
-            or host.down_s >= self.patience.short_s
-            or host.agent_down_s > _AGENT_AWAY_S
-        ):
+        if host := self._alone.get(name):
+            is_too_long = host.agent_down_s > _ALONE_AWAY_S
+        elif host := self.hosts.get(name):
+            is_too_long = host.down_s >= self.patience.short_s or host.agent_down_s > _AGENT_AWAY_S
+        if host is None or endpoint_id not in host.ports or is_too_long:
             return None
         address, port = urlsplit(state.compute_hosts[name].url).hostname or "", host.ports[endpoint_id]
         serves, pools = await asyncio.gather(
