@@ -18,6 +18,11 @@ def _entries(value: Any) -> None:
         raise TypeError(value)
 
 
+def _mappings(value: Any) -> None:
+    for entry in validation.check_type_list(value):
+        validation.check_type_dict(entry)
+
+
 # Ansible's own conversions, so that exactly what a module would refuse is refused.
 _Kind = tuple[Callable[[Any], object], str]
 _TEXT: _Kind = validation.check_type_str, "a text"
@@ -51,7 +56,7 @@ KEYS: dict[str, dict[str, _Kind]] = {
         "parent": _TEXT,
         "as_of": _TEXT,
         "schema_only": _SWITCH,
-        "masking_rules": _LIST,
+        "masking_rules": (_mappings, "a list of rules, each a mapping"),
         "protected": _SWITCH,
         "endpoint": _MAPPING,
         "replicas": _ENTRIES,
@@ -70,21 +75,22 @@ def _present(entries: Any) -> list[Entry]:
 
 
 def _check(entry: Entry, level: str, where: str) -> Iterator[str]:
-    """Keys that are not ours anywhere are the operator's own notes."""
     for key, value in entry.items():
         if key in KEYS[level]:
             convert, wanted = KEYS[level][key]
             try:
-                if value is not None:
+                if value is not None or key in _NAMED:
                     convert(value)
             except (TypeError, ValueError, ArithmeticError):
                 yield f"{key} of {where} in neon_projects is {value!r}: use {wanted}"
         elif levels := [other for other, keys in KEYS.items() if key in keys]:
             yield f"{key} of {where} in neon_projects would have no effect there: it belongs to {' or '.join(levels)}"
+        else:
+            yield f"{key} of {where} in neon_projects is unknown: {level} has the keys {', '.join(KEYS[level])}"
 
 
 def value_problems(projects: Any) -> Iterator[str]:
-    for project in _present(projects):
+    for project in _named(projects):
         yield from _check(project, "a project", f"project {project['name']}")
         for branch in _named(project.get("branches")):
             where = f"branch {project['name']}/{branch['name']}"
@@ -97,10 +103,12 @@ def value_problems(projects: Any) -> Iterator[str]:
 
 def parent_problems(projects: Any, listing: list[Entry]) -> list[str]:
     """``listing``: the projects that the control plane has. Branches that the inventory does not list may be parents."""
-    found = []
+    found: list[str] = []
+    listed: dict[str, set[str]] = {}  # a project may have several entries
     for project in _present(projects):
         same = [other for other in listing if str(project["name"]) in (other["name"], other["project_id"])]
-        known = {"main", *(timeline["branch"] for other in same for timeline in other["placement"])}
+        known = listed.setdefault(str(project["name"]), {"main"})
+        known |= {timeline["branch"] for other in same for timeline in other["placement"]}
         for branch in _present(project.get("branches")):
             name, parent = str(branch["name"]), branch.get("parent")
             if name not in known and parent is not None and str(parent) not in known and not str(parent).startswith("br-"):
@@ -113,7 +121,7 @@ def parent_problems(projects: Any, listing: list[Entry]) -> list[str]:
 
 
 def problems(projects: Any, listing: list[Entry] | None) -> list[str]:
-    """``listing`` is None when the cluster runs and its control plane has not answered: then any parent may exist."""
+    """``listing`` is None when the bucket may have projects and no control plane has answered: then any parent may exist."""
     return [*value_problems(projects), *(() if listing is None else parent_problems(projects, listing))]
 
 

@@ -20,7 +20,7 @@ from ansible.module_utils.basic import AnsibleModule
 from ..module_utils.neon_disks import absent, repair
 from ..module_utils.neon_http import Api, ApiError, listens, node_address
 from ..module_utils.neon_majors import OF_RELEASE, removed
-from ..module_utils.neon_s3 import STORE, Fault, examine, fetch, other_cluster, read_cluster, sealed_otherwise
+from ..module_utils.neon_s3 import STORE, Fault, examine, fetch, has_pages, other_cluster, read_cluster, sealed_otherwise
 from ..module_utils.neon_topology import first_process, surplus_processes
 from ..module_utils.neon_turns import begun
 
@@ -209,6 +209,10 @@ architecture:
   description: The host's processor architecture, as C(uname -m) prints it.
   returned: always
   type: str
+empty_store:
+  description: Whether this host has no service yet, and has seen that the object store has no data.
+  returned: always
+  type: bool
 has_user:
   description: Whether O(user) exists.
   returned: always
@@ -461,6 +465,14 @@ def other_key(store: Mapping[str, str], fingerprint: str) -> Iterator[Fault]:
         yield f"the bucket {store['bucket']} does not match the inventory", problem
 
 
+def empty_store(store: Mapping[str, str] | None, objects: str) -> bool:
+    """Whether the object store is known to have no data yet. ``objects``: the directory of this host's own store."""
+    try:
+        return not has_pages(store) if store else bool(objects) and not Path(objects, "filerldb2").exists()
+    except OSError:  # as in ``taken_over``; also a bucket that is still to be created
+        return False
+
+
 def left_behind(directory: str, units: Path = Path("/etc/systemd/system")) -> Iterator[Fault]:
     """A store that has run must find its objects: else services add to nothing, and forget the WAL."""
     unit = units / "multi-user.target.wants/object_store.service"  # it is enabled when it has answered
@@ -524,6 +536,7 @@ def main() -> None:
     chains = [path.read_text() for path in sorted(Path(p["config_dir"]).glob("endpoints-*.crt"))]
     found = {"faults": faults, "stores": stores, "busy": busy, "token_keys": keys, "chains": chains}
     found |= {"runs": any(map(OURS.fullmatch, units)), "resolved": resolve(p["peers"]), "architecture": os.uname().machine}
+    found["empty_store"] = not found["runs"] and not unreachable and empty_store(p["store"], p["objects"])
     # A default that the operator has not chosen would be reported again, as a major that every other host lacks.
     found |= {"pg_versions": [], "pg_removed": []} if left_out else majors(p["pg_versions"], codename)
     module.exit_json(ahead_s=ahead_s, asked_at=p["asked_at"], has_user=has_user(p["user"]), **found)

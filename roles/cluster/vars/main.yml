@@ -16,6 +16,10 @@ cluster_artifacts: "{{ cluster_project ~ '/.cache' if cluster_in_clone else '~/.
 # What preflight has found on all hosts.
 __cluster_answers: "{{ dict(ansible_play_hosts | zip(ansible_play_hosts | map('extract', hostvars, '__cluster_seen'))) }}"
 __cluster_runs: "{{ __cluster_answers.values() | map(attribute='runs', default=false) | select | list | length > 0 }}"
+# New hosts do not make a new cluster: a recovery finds its projects in the bucket, and tenants are adopted with their timelines.
+__cluster_is_new: >-
+  {{ not __cluster_runs and __cluster_answers.values() | map(attribute='empty_store', default=false) is any
+     and neon_tenants | default([], true) | length == 0 }}
 __cluster_mixed: "{{ __cluster_answers | neon_mixed_architectures(groups.computes | default([])) }}"
 __cluster_wanted_projects: >-
   {{ groups.control_plane | default([]) | map('extract', hostvars) | map(attribute='neon_projects', default=[]) | first | default([]) }}

@@ -14,7 +14,7 @@ def check(load):
 
 
 def shop(**branch):
-    return [{"name": "shop", "owner": "a note of the operator", "branches": [{"name": "dev", **branch}]}]
+    return [{"name": "shop", "branches": [{"name": "dev", **branch}]}]
 
 
 @pytest.mark.parametrize(
@@ -27,6 +27,8 @@ def shop(**branch):
         (shop(endpoint={"compute_units": "0,5"}), "is '0,5': use a number with a decimal point"),
         (shop(replicas=[{"name": "r", "pooler_enabled": "ja"}]), "of replica r of branch shop/dev"),
         (shop(replicas=["r"]), "use a list whose entries have a name"),
+        (shop(endpoint={"suspend_timeout_seconds": 60}), "is unknown: a branch's endpoint has the keys compute_units, "),
+        (shop(masking_rules=["email"]), "use a list of rules"),
         (shop(state="deleted"), "use present or absent"),
         (shop(compute_units=2), "would have no effect there: it belongs to a branch's endpoint or a replica"),
         ([{"name": "shop", "protected": True}], "it belongs to a branch"),
@@ -47,6 +49,14 @@ def test_what_the_modules_understand_is_accepted(check):
 def test_a_parent_need_not_be_in_the_inventory(check, existing):
     listing = [{"name": "shop", "project_id": "p", "placement": [{"branch": existing}]}]
     assert check(shop(parent="staging"), listing) == check(shop(parent="staging"), None) == []
+
+
+def test_a_store_with_objects_is_no_new_cluster(load, tmp_path):
+    """On new hosts after a disaster, the parents are in the bucket."""
+    empty_store = load("library/neon_preflight.py").empty_store
+    assert empty_store(None, str(tmp_path)) and not empty_store(None, "")
+    (tmp_path / "filerldb2").mkdir()
+    assert not empty_store(None, str(tmp_path))
 
 
 def test_the_check_knows_every_key(load):
