@@ -70,6 +70,7 @@ def _on_conda(major: int, *more: Part) -> Shard:
 
 _DIFFERS_BY_MAJOR = "postgres_ext/ ground/postgres_majors.py wal/ compute/catalog/ compute/datadir/"
 _PAGES = "postgres_ext/ neon_native/ wal/ pageserver/ingest/ pageserver/read/ pageserver/layers/ pageserver/compaction/"
+_HELPERS = "tests/support/ tests/conftest.py tests/integration/conftest.py tests/ports.py tests/waiting.py requirements.lock"
 _DEPLOYMENT = "site.yml roles/ library/ module_utils/ *_plugins/ plugins/ playbooks/ inventory/ ansible.cfg"
 _GUARDS = "CLUSTER_SEQUENCE='[destroy, create, prepare, converge, idempotence, verify, destroy]'"
 _GROWTH = "CLUSTER_SEQUENCE='[destroy, create, check, converge, side_effect, destroy]'"
@@ -81,7 +82,8 @@ _MORE_SCHEDULES = "NEON_SIM_SEEDS=3000 pytest -q " + " ".join(
 
 SHARDS = {
     "pages": Shard(
-        f"{_PAGES} pageserver/timeline/ pageserver/maintenance/eviction.py compute/datadir/ tests/suites/ tests/history/",
+        f"{_PAGES} pageserver/timeline/ pageserver/maintenance/eviction.py pageserver/page_service/ compute/datadir/"
+        " libraries.mk tests/suites/ tests/history/",
         [
             Part("suites", 7, "python -m tests.suites"),
             Part("suites-evicting", 8, "python -m tests.suites --evicting"),
@@ -96,7 +98,7 @@ SHARDS = {
     ),
     "safekeepers": Shard(
         "safekeeper/ walproposer/ consensus/ lanes/ storage_broker/ protocols/ ground/ neon_native/lane/ neon_native/wal/"
-        " wal/ tests/*/safekeeper/ tests/integration/membership/ tests/unit/wal tests/unit/protocols/",
+        f" {_HELPERS} wal/ tests/*/safekeeper/ tests/integration/membership/ tests/unit/wal tests/unit/protocols/",
         [
             _folder("safekeeper", 24),
             _folder("membership", 14),
@@ -106,7 +108,7 @@ SHARDS = {
     "storage": Shard(
         "pageserver/ storage_scrubber/ wal/ ground/ protocols/ neon_native/pageserver/ postgres_ext/*redo/ postgres_ext/waldec/"
         " tests/*/pageserver/ tests/integration/recovery/ tests/unit/ground/ tests/releases.py safekeeper/log/"
-        " control_plane/state/ local/state.py",
+        f" {_HELPERS} control_plane/state/ local/state.py tests/fuzz/inline_redo tests/s3_store.py",
         [
             _folder("pageserver", 14),
             _folder("recovery", 18),
@@ -115,11 +117,13 @@ SHARDS = {
         ],
     ),
     "computes": Shard(
-        "compute/ compute_host/ walproposer/ postgres_ext/neon/ tests/integration/compute/", [_folder("compute", 20)]
+        f"{_HELPERS} compute/ compute_host/ walproposer/ postgres_ext/neon/ pageserver/page_service/"
+        " tests/integration/compute/",
+        [_folder("compute", 20)],
     ),
     "connections": Shard(
         "compute_agent/ compute_host/ proxy/ neon_native/proxy/ compute/node/ control_plane/reconcile/ control_plane/nodes/"
-        " tests/integration/endpoints/ tests/*/proxy/",
+        f" {_HELPERS} tests/integration/endpoints/ tests/*/proxy/",
         [
             _folder("endpoints", 20),
             _folder("proxy", 4),
@@ -129,7 +133,7 @@ SHARDS = {
     ),
     "control-plane": Shard(
         "control_plane/ compute/catalog/ compute/jobs/ postgres_ext/neon/privileges/ tests/integration/api/"
-        " tests/unit/control_plane/ tests/unit/reference/",
+        f" {_HELPERS} tests/unit/control_plane/ tests/unit/reference/",
         [_folder("api", 24), _slow_units("control-plane", 1, "control_plane reference")],
     ),
     "manual": Shard(
@@ -139,7 +143,7 @@ SHARDS = {
     ),
     "simulation": Shard(
         "consensus/ lanes/ neon_native/lane/ safekeeper/log/ pageserver/ control_plane/state/ control_plane/reconcile/"
-        " simulation/ tests/simulation/",
+        " simulation/ tests/simulation/ tests/kept_seeds.toml",
         [Part("planted-bugs", 14, f"{_PYTEST} -m long tests/simulation"), Part("schedules", 18, _MORE_SCHEDULES)],
     ),
     "differential": Shard(
@@ -175,14 +179,16 @@ SHARDS = {
     ),
     "postgres-18": _on_conda(18, Part("features-18", 4, "python -m tests.majors 18 pytest -q tests/postgres_18")),
     "major-upgrades": Shard(
-        "*upgrade* pageserver/read/eras.py ground/postgres_majors.py",
+        "neon_services/*upgrade* tests/major_upgrade/ tests/differential/*upgrade*"
+        " pageserver/read/eras.py ground/postgres_majors.py",
         [
             Part("major-upgrade", 16, f"{_WITH_MAJORS} pytest -q tests/major_upgrade"),
             Part("differential-upgrade", 14, f"{_WITH_MAJORS} tests.differential --upgrades --shrink 0"),
         ],
     ),
     "molecule": Shard(
-        f"{_DEPLOYMENT} galaxy.yml meta/ molecule/ .config/ tests/unit/ansible/ tests/control_node.py tests/darwin.py",
+        f"{_DEPLOYMENT} galaxy.yml meta/ lab/ debian_images/ molecule/ .config/ tests/unit/ansible/"
+        " tests/control_node.py tests/darwin.py",
         [
             _slow_units("ansible", 2, "ansible"),
             Part("control-node", 3, "python -m tests.control_node"),
@@ -194,13 +200,13 @@ SHARDS = {
         ],
     ),
     "deployment": _stories(
-        _DEPLOYMENT,
+        f"{_DEPLOYMENT} docs/start/three-servers.md",
         {"typed": 14, "three-servers": 22, "runbooks-first-cluster": 14}
         | {"interrupted-deploy": 36, "interrupted-removal": 26, "interrupted-restarts": 26},
     ),
     "upgrades": _stories(
         "roles/neon_services/ roles/postgres/ playbooks/update_postgres.yml */neon_artifact */neon_libraries */neon_install"
-        " */neon_service */neon_sources compat/ tests/releases.py",
+        " */neon_service */neon_sources compat/ tests/releases.py docs/operate/upgrade",
         {"from-0.1.0": 22, "from-0.2.0": 18, "from-0.3.0": 18, "upgrade": 18, "postgres": 18, "majors": 22, "debian": 26},
     ),
     "disasters": _stories(

@@ -29,8 +29,9 @@ def main() -> int:
         parser.error(f"there is no shard or part {', '.join(unknown)}: `make shards` lists them")
     try:
         if arguments.affected:
-            names = choice.called_for(choice.working_paths(REPOSITORY, arguments.base))
-            print(f"the working tree calls for: {', '.join(names) or 'no shard'}")
+            base = arguments.base or choice.default_base(REPOSITORY)
+            names = choice.called_for(choice.working_paths(REPOSITORY, base))
+            print(f"compared with {base}, the working tree calls for: {', '.join(names) or 'no shard'}")
         elif not (names := list(SHARDS) if arguments.all else arguments.names):
             for name, shard in SHARDS.items() if arguments.list else ():
                 print(f"{name:15} {', '.join(f'{part.name} ({part.cost})' for part in shard.parts)}")

@@ -1,5 +1,6 @@
 """Which shards a change calls for, and which of their parts CI has time for. A commit gets the same on every machine."""
 
+import re
 import subprocess
 import sys
 from collections import defaultdict
@@ -12,11 +13,12 @@ from tests.shards import SHARDS, Part
 CI_COST_MAX = 40
 #: CI does not know what was pushed together. So the commits of this time before a commit count as its change.
 RECENT_HOURS = 4
+_PATHS = ("--name-only", "--no-renames", "-z")  # a file that moves counts in both places
 
 
 def _git(repository: Path, *arguments: str) -> list[str]:
-    output = subprocess.check_output(["git", "-c", "core.quotePath=false", *arguments], cwd=repository, text=True)
-    return [line for line in output.splitlines() if line]
+    output = subprocess.check_output(["git", *arguments], cwd=repository, text=True)
+    return [line for line in re.split("[\0\n]", output) if line]
 
 
 def commit_number(repository: Path) -> int:
@@ -29,16 +31,21 @@ def commit_number(repository: Path) -> int:
 def recent_paths(repository: Path) -> list[str]:
     """Each path once for each recent commit that changed it."""
     since = int(_git(repository, "log", "-1", "--format=%ct")[0]) - RECENT_HOURS * 3600
-    return _git(repository, "log", f"--max-age={since}", "--format=", "--name-only", "--diff-merges=first-parent")
+    return _git(repository, "log", f"--max-age={since}", "--format=", *_PATHS, "--diff-merges=first-parent")
 
 
 def working_paths(repository: Path, base: str | None) -> list[str]:
-    """What differs from ``base``, new files too. By default that is where the branch left its upstream, or else HEAD."""
-    if base is None:
-        branch = _git(repository, "rev-parse", "--symbolic-full-name", "HEAD")[0]
-        (base,) = _git(repository, "for-each-ref", "--format=%(upstream)", branch) or ["HEAD"]
-    changed = _git(repository, "diff", "--name-only", "--no-renames", "--merge-base", base, "--")
-    return changed + _git(repository, "ls-files", "--others", "--exclude-standard")
+    """What differs from ``base``, new files too."""
+    changed = _git(repository, "diff", *_PATHS, "--merge-base", base or default_base(repository), "--")
+    return changed + _git(repository, "ls-files", "-z", "--others", "--exclude-standard")
+
+
+def default_base(repository: Path) -> str:
+    """A new branch has no upstream until its first push."""
+    for name in ("@{upstream}", "origin/HEAD", "main"):
+        if subprocess.run(["git", "rev-parse", "--verify", name], cwd=repository, capture_output=True).returncode == 0:
+            return name
+    return "HEAD"
 
 
 def _rotated(items: Sequence, turn: int) -> list:

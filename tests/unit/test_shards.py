@@ -127,6 +127,9 @@ def test_changes_are_read_from_the_history_and_the_working_tree(tmp_path: Path) 
     git("checkout", "-q", "--detach")
     assert sorted(choice.working_paths(tmp_path, None)) == ["moved", "old", "untracked"]
     assert "recent é" in choice.working_paths(tmp_path, "HEAD~2")
+    git("commit", "-qm", "a move", hour=20)
+    assert sorted(choice.recent_paths(tmp_path)) == ["moved", "old"]
+    assert sorted(choice.working_paths(tmp_path, None)) == ["moved", "old", "untracked"]
 
 
 def test_a_failing_command_fails_the_run_and_ends_only_its_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
