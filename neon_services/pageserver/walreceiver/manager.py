@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 _TICK_S = 0.5  # how often timeouts are checked; the broker's messages are acted on at once
 _IDLE_S = 600.0  # without WAL for so long, a timeline gives its memory back
-_NORMAL_END = "ending streaming"
+_NORMAL_END = "00000"  # the SQLSTATE with which a safekeeper ends an idle stream
 
 _SWITCHES = Counter("pageserver_walreceiver_switches", "Switches from one safekeeper to another", ["reason"])
 _STARTED = Counter("pageserver_walreceiver_started_connections", "Connections to safekeepers")
@@ -212,7 +212,7 @@ class WalReceiver:
             log.info("timeline %s: safekeeper %d has ended the stream", self._timeline, number)
             self._failed(connection)
         except ServerError as error:
-            if _NORMAL_END in str(error):
+            if error.sqlstate == _NORMAL_END:
                 log.info("timeline %s: safekeeper %d: %s", self._timeline, number, error)
                 self._candidates.made_progress(number)
                 self._candidates.forget(number)
