@@ -85,7 +85,17 @@ class _PostgresLane(Lane):
 class ProposerLanes:
     """The lanes of one proposer: one for Postgres's connection and one for each safekeeper's."""
 
-    def __init__(self, owner: Owner, loop: LaneEventLoop, *, broadcast_s: float, reserve_bytes: int) -> None:
+    def __init__(
+        self,
+        owner: Owner,
+        loop: LaneEventLoop,
+        *,
+        broadcast_s: float,
+        reserve_bytes: int,
+        lazy_s: float = 0,
+        lazy_bytes: int = 0,
+    ) -> None:
+        """``lazy_s`` and ``lazy_bytes`` are ignored; release 0.3.0 took them."""
         compiled = library()
         self._owner = owner
         self._reserve_bytes = reserve_bytes
