@@ -278,5 +278,5 @@ class EndpointHandlers:
         except NodeError as error:
             if not was_stopped:
                 raise
-            message = f"endpoint {endpoint_id} was stopped, and has not started again: {error.reason}"
+            message = f"endpoint {endpoint_id} is stopped, and has not started again: {error.reason}"
             raise Refused(503 if error.may_pass else 422, message) from error

@@ -25,6 +25,7 @@ from neon_services.control_plane.state.audit_log import Event
 from neon_services.control_plane.state.log import Undecided
 from neon_services.control_plane.state.model import ApiKey, Missing, Refused, State
 from neon_services.control_plane.state.placement import NoRoom
+from neon_services.ground.errors import CorruptionError
 from neon_services.ground.http import json_response
 from neon_services.ground.remote_storage import RemoteStorageError
 from neon_services.ground.validation import about
@@ -88,7 +89,7 @@ class Access:
             if error.status == 404 and error.may_pass:
                 return _error(request, 503, "the project is not attached to its pageserver yet: try again in a few seconds")
             return _error(request, 503, str(error)) if error.may_pass else _error(request, 422, error.reason)
-        except (NoRoom, RemoteStorageError, Undecided) as error:
+        except (CorruptionError, NoRoom, RemoteStorageError, Undecided) as error:
             log.error("%s %s: %s", request.method, request.path, error)
             return _error(request, 503, str(error))
         except Exception as error:

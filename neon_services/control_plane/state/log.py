@@ -110,6 +110,7 @@ class ControlLog:
         self.number = 0  # of the last entry that is in the state
         self._last_id = ""  # of that entry
         self.recent: deque[tuple[int, Document]] = deque(maxlen=SNAPSHOT_EVERY)  #: the last entries, for log_repair.py
+        self.differs = asyncio.Event()  #: set when the bucket is found to lack what was read
         #: What all entries so far make. Read only: it is replaced, never changed.
         self.state = State()
         self.listeners: set[Callable[[], None]] = set()  #: called after each entry
@@ -195,9 +196,10 @@ class ControlLog:
             raise self._another_log()
 
     def _another_log(self) -> CorruptionError:
+        self.differs.set()
         return CorruptionError(
-            f"{entry_key(self.number)} has changed unexpectedly: the bucket was replaced. Restart this control plane to "
-            "reload it"
+            f"{entry_key(self.number)} is missing or has changed. Restart this control plane only if the bucket was restored "
+            "from a copy. If objects were deleted by mistake, keep it running: it writes the log again"
         )
 
     async def _entry(self, number: int) -> Document:

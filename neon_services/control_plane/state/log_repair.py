@@ -5,6 +5,7 @@ that is whole but shorter is left alone: it may be a restored copy, or another c
 """
 
 import asyncio
+import contextlib
 import logging
 import os
 
@@ -30,7 +31,10 @@ class LogRepair:
                 self.problem = f"the control log: {error}"
                 raise
             self.problem = None
-            await asyncio.sleep(PERIOD_S)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(PERIOD_S):
+                    await self._log.differs.wait()
+            self._log.differs.clear()
 
     async def check(self) -> None:
         """Raises CorruptionError, RemoteStorageError."""

@@ -19,6 +19,7 @@ from neon_services.pageserver.maintenance.repair import scrub_index, scrub_layer
 from neon_services.pageserver.timeline.timeline import Timeline
 
 PERIOD_S = 300.0
+_FIRST_DELAY_S = 60.0  # until tenants are loaded
 
 
 @dataclass(slots=True)
@@ -30,9 +31,10 @@ class PresenceCheck:
 
     async def run(self) -> None:
         """For ever."""
+        await asyncio.sleep(_FIRST_DELAY_S)
         while True:
-            await asyncio.sleep(PERIOD_S)
             await self.check()
+            await asyncio.sleep(PERIOD_S)
 
     async def check(self) -> None:
         """One pass. Raises RemoteStorageError."""

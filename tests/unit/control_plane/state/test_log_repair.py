@@ -1,5 +1,7 @@
 """After entries of the control log have vanished, a new control plane reads the whole state, or the loss is reported."""
 
+import asyncio
+
 import pytest
 
 from neon_services.control_plane.state import log as control_log
@@ -8,6 +10,7 @@ from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.remote_storage import LocalFsStorage
 from tests.unit.control_plane.state.test_log import _count
+from tests.waiting import eventually
 
 
 @pytest.fixture
@@ -26,6 +29,19 @@ async def test_missing_entries_are_written_again(log, gone):
     await LogRepair(log).check()
     assert await ControlLog(log.storage, writer="new").read() == log.state
     assert await log.decide("count", _count) == 12
+
+
+async def test_a_decision_that_fails_starts_the_repair(log):
+    repair = LogRepair(log)
+    repair.problem = "not checked yet"
+    running = asyncio.create_task(repair.run())
+    await eventually(lambda: repair.problem is None, "the first check")
+    await log.storage.delete(await log.storage.list_keys("control/"))
+    with pytest.raises(CorruptionError, match="keep it running"):
+        await log.decide("count", _count)
+    await eventually(lambda: log.storage.list_keys("control/snapshot/"), "the repair")
+    assert await log.decide("count", _count) == 12
+    running.cancel()
 
 
 async def test_a_whole_log_is_left_as_it_is(log, caplog):
