@@ -152,6 +152,21 @@ def test_pages_that_were_read_ahead_before_a_change_are_not_used_after_its_evict
         assert reader.execute("select count(*), sum(n) from t").fetchall() == [(8000, 8000)]
 
 
+def test_a_page_with_an_lsn_after_the_horizon_stays(make):
+    """An imported cluster can have such a page. The pageserver would return an older one in its place."""
+    compute = make()
+    compute.query(f"create table t as {ROWS.format(800)}")
+    compute.query("checkpoint")
+    file = compute.pgdata / compute.query("select pg_relation_filepath('t')")[0][0].replace("base", "base.neon")
+    with file.open("r+b") as pages:
+        pages.seek(50 * 8192)
+        pages.write(b"\0\0\0\x7f")
+    before = file.read_bytes()
+    compute.query(f"create table pressure as {ROWS.format(30_000)}")
+    wait_until(lambda: "is not evicted: it has LSN 7F000000/" in compute.process.log.read_text(), "the warning")
+    assert file.read_bytes() == before
+
+
 def read_while_it_is_evicted(make):
     """With ``SLOW_READ``."""
     compute = make()

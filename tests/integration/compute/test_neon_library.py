@@ -20,7 +20,7 @@ from tests import seeds
 from tests.support.cluster import LIBRARIES, REPOSITORY, make_directory, wait_until
 from tests.support.compute_fixture import Database, SourceServer, build_compute, make_source, run, running_source
 from tests.support.io_methods import each_io_method
-from tests.unit.compute.source_server import Source
+from tests.unit.compute.source_server import FAULT_FILE, Source
 
 pytestmark = pytest.mark.postgres
 
@@ -306,6 +306,37 @@ def test_pageserver_away_cancel_timeout_error_and_recovery(
         session.execute("reset neon.pageserver_retry_timeout")
         threading.Timer(0.5, server.start).start()
         assert session.execute("select count(*) from big").fetchone() == (20000,)
+
+
+@pytest.mark.parametrize(
+    ("fault", "logged"),
+    [
+        ("error", []),
+        ("silence", ["for 100 ms, still waiting", "for 2000 ms, reconnecting"]),
+        ("wrong page", ["sent a response that does not match the pending request"]),
+    ],
+)
+def test_a_read_is_repeated_after_a_fault_of_the_page_stream(ground, compute, fault, logged):
+    _, source, _ = ground
+    compute.start("-c neon.pageserver_response_log_timeout=100 -c neon.pageserver_response_disconnect_timeout=2000")
+    with compute.connect() as session:
+        first_of_block = "select min(id) from big where ctid = '({},1)'"
+        assert session.execute(first_of_block.format(0)).fetchone() == (1,)
+        (source.pgdata / FAULT_FILE).write_text(fault)
+        assert session.execute(first_of_block.format(200)).fetchone()[0] > 200
+    assert not (source.pgdata / FAULT_FILE).exists()
+    assert [text for text in logged if text not in compute.log_text()] == []
+
+
+def test_a_file_that_cannot_be_created_fails_the_statement_and_not_the_next(compute):
+    compute.start("-c neon.fill_delay=600000")
+    path = compute.pgdata / compute.query("select pg_relation_filepath('changing')")[0][0].replace("base", "base.neon")
+    path.mkdir()
+    with compute.connect() as session:
+        with pytest.raises(psycopg.Error, match="could not create file"):
+            session.execute("select count(*) from changing")
+        path.rmdir()
+        assert session.execute("select count(*) from changing").fetchone() == (5000,)
 
 
 def test_terminate_while_waiting(ground: Ground, compute: Database) -> None:

@@ -91,6 +91,22 @@ def test_slots_are_there_again(compute: Compute) -> None:
     assert [row[0] for row in compute.query(query)] == ["physical"]
 
 
+def test_changes_before_a_rewrite_of_the_catalogs_are_decoded_after_a_crash(compute):
+    """Decoding needs the files that say where VACUUM FULL has moved the catalogs' rows."""
+
+    def mappings():
+        return {path.name: path.read_bytes() for path in (compute.pgdata / "pg_logical/mappings").iterdir()}
+
+    compute.query("select pg_create_logical_replication_slot('logical', 'test_decoding')")
+    compute.query("create table t (a int); insert into t values (1); alter table t rename a to b; insert into t values (2)")
+    compute.query("vacuum full pg_attribute")
+    before = mappings()
+    lose(compute)
+    assert mappings() == before != {}
+    rows = compute.query("select data from pg_logical_slot_get_changes('logical', null, null) where data ~ 'INSERT'")
+    assert rows == [("table public.t: INSERT: a[integer]:1",), ("table public.t: INSERT: b[integer]:2",)]
+
+
 def test_a_slot_that_the_shutdown_checkpoint_saves_writes_no_wal(compute: Compute) -> None:
     """A reader can move its slot after our worker has saved all slots and ended."""
     compute.query("select pg_create_physical_replication_slot('late', true)")

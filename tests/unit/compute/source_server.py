@@ -173,6 +173,7 @@ class Source:
 
 #: While this file is in the source's directory, every fourth block is answered with an error.
 REFUSE_FILE = "refuse_blocks"
+FAULT_FILE = "fault"  # names what goes wrong with the next request
 
 
 class SourceHandler:
@@ -218,8 +219,24 @@ class SourceHandler:
                 requests.append(request)
             if self.delay_s:
                 await asyncio.sleep(self.delay_s)
+            match self._take_fault():
+                case "error":
+                    raise pgwire.ServerError("57P01", "the tenant is being detached")
+                case "silence":
+                    continue
+                case "wrong page":
+                    requests[0] = requests[0][:-4] + bytes(4)
             connection.write(b"".join(pgwire.copy_data(self._answer(request)) for request in requests))
             await connection.drain()
+
+    def _take_fault(self) -> str:
+        """It happens once."""
+        path = self.source.pgdata / FAULT_FILE
+        if not path.exists():
+            return ""
+        fault = path.read_text()
+        path.unlink()
+        return fault
 
     def _answer(self, request: bytes) -> bytes:
         assert request[0] == 2 and len(request) == 42, request

@@ -4,6 +4,8 @@ import asyncio
 import select
 import socket
 import struct
+import subprocess
+import sys
 
 import pytest
 
@@ -92,3 +94,20 @@ async def test_a_compute_that_is_gone_already() -> None:
         await link.end()
         with pytest.raises(ConnectionResetError):
             take_from_loop(link)
+
+
+@pytest.mark.parametrize("room", [0, 1, 2])
+def test_a_relay_without_enough_descriptors_fails_and_keeps_none(room):
+    script = f"""
+import os, resource
+from neon_services.proxy.tcp import native_relay
+native_relay._library()
+free = os.dup(0)
+os.close(free)
+resource.setrlimit(resource.RLIMIT_NOFILE, (free + {room}, free + {room}))
+try:
+    native_relay.Copying(1)
+except MemoryError:
+    print([os.dup(0) - free for _ in range({room})])
+"""
+    assert subprocess.check_output([sys.executable, "-c", script], stdin=subprocess.DEVNULL, text=True) == f"{[*range(room)]}\n"
