@@ -1,12 +1,15 @@
 """Sizes, counters, logs and metrics follow what clients do, and looking at them changes nothing."""
 
+import asyncio
 import time
 from datetime import datetime
 
 import psycopg
 import pytest
 
+from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
 from neon_services.ground.lsn import parse_lsn
+from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.local import services
 from tests.support.failover_support import Machine
 from tests.waiting import wait_until
@@ -90,6 +93,12 @@ def test_counters_survive_restarts_and_count_once(whole, new_project):
     assert abs(before["compute_time_seconds"] - 2 * before["active_time_seconds"]) <= 1
     assert before["data_transfer_bytes"] < 2_010_000
 
+    def is_saved():  # the save above may have come between the two runs, and a kill loses what is not saved
+        ledger = UsageLedger()
+        asyncio.run(ledger.load(LocalFsStorage(whole.base / "remote")))
+        return ledger.of(project.id).total.sent_bytes >= before["data_transfer_bytes"]
+
+    wait_until(is_saved, "a save of both runs", 150)
     entries = services.http("GET", f"{whole.control.url}/status")["decisions"]
     for process in (whole.control.process, whole.control.agent, whole.control.proxy):
         process.kill()

@@ -229,7 +229,11 @@ def test_a_timeline_leaves_a_safekeeper_while_clients_write(whole: Whole) -> Non
     writer = Writer(project)
     writer.start()
     writer.goes_on(60)
-    before = project.endpoint()
+
+    def started_at():  # absent while a busy host does not answer in time
+        return wait_until(lambda: project.endpoint().get("started_at"), "the host to list the endpoint")
+
+    before = started_at()
     tenant, timeline = whole.branch_of(project.path, project.main)
     leaving = whole.members(tenant, timeline)[0]
     path = f"/safekeeper/{leaving}/scheduling_policy"
@@ -244,7 +248,7 @@ def test_a_timeline_leaves_a_safekeeper_while_clients_write(whole: Whole) -> Non
         writer.ended.set()
         writer.join(60)
         assert writer.connections == 1, "the session outlives the change"
-        assert project.endpoint()["started_at"] == before["started_at"]
+        assert started_at() == before
         assert {n for (n,) in project.query("select n from written")} == set(writer.acknowledged)
         print(f"{len(writer.acknowledged)} commits; they went on within {took:.1f} s")
         other.process.start()  # but the one that has left is gone for good
