@@ -100,7 +100,7 @@ SHARDS = {
         "safekeeper/ walproposer/ consensus/ lanes/ storage_broker/ protocols/ ground/ neon_native/lane/ neon_native/wal/"
         f" {_HELPERS} wal/ tests/*/safekeeper/ tests/integration/membership/ tests/unit/wal tests/unit/protocols/",
         [
-            _folder("safekeeper", 24),
+            _folder("safekeeper", 16),
             _folder("membership", 14),
             _slow_units("safekeeper", 2, "safekeeper wal walproposer protocols"),
         ],
@@ -110,7 +110,7 @@ SHARDS = {
         " tests/*/pageserver/ tests/integration/recovery/ tests/unit/ground/ tests/releases.py safekeeper/log/"
         f" {_HELPERS} control_plane/state/ local/state.py tests/fuzz/inline_redo tests/s3_store.py",
         [
-            _folder("pageserver", 14),
+            _folder("pageserver", 6),
             _folder("recovery", 18),
             _slow_units("pageserver", 6, "pageserver ground"),
             Part("history-short", 3, "pytest -q tests/history"),
@@ -119,14 +119,14 @@ SHARDS = {
     "computes": Shard(
         f"{_HELPERS} compute/ compute_host/ walproposer/ postgres_ext/neon/ pageserver/page_service/"
         " tests/integration/compute/",
-        [_folder("compute", 20)],
+        [_folder("compute", 16)],
     ),
     "connections": Shard(
         "compute_agent/ compute_host/ proxy/ neon_native/proxy/ compute/node/ control_plane/reconcile/ control_plane/nodes/"
         f" {_HELPERS} tests/integration/endpoints/ tests/*/proxy/",
         [
-            _folder("endpoints", 20),
-            _folder("proxy", 4),
+            _folder("endpoints", 24),
+            _folder("proxy", 2),
             _slow_units("proxy", 1, "proxy"),
             Part("failover", 10, "python -m tests.differential --standbys --shrink 0"),
         ],
@@ -134,7 +134,7 @@ SHARDS = {
     "control-plane": Shard(
         "control_plane/ compute/catalog/ compute/jobs/ postgres_ext/neon/privileges/ tests/integration/api/"
         f" {_HELPERS} tests/unit/control_plane/ tests/unit/reference/",
-        [_folder("api", 24), _slow_units("control-plane", 1, "control_plane reference")],
+        [_folder("api", 28), _slow_units("control-plane", 1, "control_plane reference")],
     ),
     "manual": Shard(
         "admin/ local/ compat/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"
