@@ -179,8 +179,7 @@ SHARDS = {
     ),
     "postgres-18": _on_conda(18, Part("features-18", 4, "python -m tests.majors 18 pytest -q tests/postgres_18")),
     "major-upgrades": Shard(
-        "neon_services/*upgrade* tests/major_upgrade/ tests/differential/*upgrade*"
-        " pageserver/read/eras.py ground/postgres_majors.py",
+        "neon_services/*upgrade* tests/major_upgrade/ pageserver/read/eras.py ground/postgres_majors.py",
         [
             Part("major-upgrade", 16, f"{_WITH_MAJORS} pytest -q tests/major_upgrade"),
             Part("differential-upgrade", 14, f"{_WITH_MAJORS} tests.differential --upgrades --shrink 0"),
