@@ -73,6 +73,12 @@ def backlog_bytes(timeline: Timeline) -> int:
     return max(0, acceptor.commit_lsn - start - partial)
 
 
+def awaits_full_segment(timeline: Timeline) -> bool:
+    """Whether the next upload would replace pieces that are all that the bucket has of an earlier segment."""
+    acceptor, size, last = timeline.acceptor, timeline.segment_size, uploaded(timeline.control.partial_backup)
+    return last is not None and acceptor.backup_lsn // size <= last.flush_lsn // size < acceptor.flush_lsn // size
+
+
 def is_covered(segments: Segments, wanted: PartialSegment) -> bool:
     """Whether the bucket has this log, in one object or in pieces."""
     last = uploaded(segments)

@@ -17,7 +17,14 @@ from neon_services.ground.supervision import report_failure, supervise
 from neon_services.safekeeper import metrics
 from neon_services.safekeeper.config import OffloadConfig
 from neon_services.safekeeper.offload.eviction import evict, look, may_evict
-from neon_services.safekeeper.offload.partial_backup import collect_garbage, describe, garbage, is_covered, send_partial
+from neon_services.safekeeper.offload.partial_backup import (
+    awaits_full_segment,
+    collect_garbage,
+    describe,
+    garbage,
+    is_covered,
+    send_partial,
+)
 from neon_services.safekeeper.offload.removal import remove_offloaded_wal, remove_wal, unneeded_below
 from neon_services.safekeeper.offload.wal_backup import Candidate, WalBackup, backoff_s, backup_required, elect_offloader
 from neon_services.safekeeper.timeline import Timeline
@@ -186,7 +193,7 @@ class Offload:
             work.partial_segment, work.partial_due = segment, now + wait
         if garbage(timeline.control.partial_backup):
             self._begin(timeline, work, "deleting partial segments", lambda: timeline.unbroken(collect_garbage(timeline)))
-        if timeline.evicted or now < work.partial_due:
+        if timeline.evicted or now < work.partial_due or awaits_full_segment(timeline):
             return
         wanted = describe(timeline)
         if wanted is not None and not is_covered(timeline.control.partial_backup, wanted):

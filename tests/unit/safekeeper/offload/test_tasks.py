@@ -98,6 +98,24 @@ async def test_a_deleted_timeline_is_left_alone(scene: Scene) -> None:
             await asyncio.wait([t for t in asyncio.all_tasks() if t.get_name().startswith("WAL backup")])
 
 
+async def test_the_pieces_of_a_segment_stay_until_all_of_it_is_in_the_bucket(scene):
+    async def after_the_timeout():
+        for _ in range(3):  # the new segment is noticed, its piece is sent, and what that replaces is deleted
+            scene.clock.now += CONFIG.partial_backup_timeout_s
+            scene.tend()
+            await scene.idle()
+        return scene.uploads()
+
+    (piece,) = await after_the_timeout()
+    scene.world.append(scene.world.wal.until(scene.world.wal.end + SEGMENT, 60_000).end)
+    assert await after_the_timeout() == [piece]
+    scene.heard(1)
+    scene.tend()
+    await scene.backed_up()
+    (later,) = (name for name in await after_the_timeout() if name.endswith(".partial"))
+    assert later != piece
+
+
 async def test_the_last_segment_is_sent_when_its_time_has_come_and_then_the_timeline_goes(scene: Scene) -> None:
     world, timeline, clock = scene.world, scene.timeline, scene.clock
     scene.tend()
