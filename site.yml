@@ -11,8 +11,9 @@
 # Tags: postgres, mesh, object_store, remote_storage, storage_broker, safekeeper, control_plane, pageserver, tenants,
 # compute, compute_agent, endpoint_certificate, proxy, projects, firewall, monitoring, verify.
 
+# Ansible only warns of an inventory that does not parse. Without -i, as for --syntax-check, there may be no host.
 - name: Run preflight checks before the first change
-  hosts: "{{ 'all' if groups.all else undef('No host was read from the inventory: see the warnings above, and check -i') }}"
+  hosts: "{{ 'all' if groups.all or '/etc/ansible/hosts' in ansible_inventory_sources else undef('No host was read from -i: see the warnings') }}"
   gather_facts: false
   tasks:
     - name: Run preflight checks

@@ -9,7 +9,7 @@
 # More: docs/use/import-export.md
 
 - name: Validate the request
-  hosts: "{{ 'all' if groups.all else undef('No host was read from the inventory: see the warnings above, and check -i') }}"
+  hosts: "{{ 'all' if groups.all or '/etc/ansible/hosts' in ansible_inventory_sources else undef('No host was read from -i: see the warnings') }}"
   gather_facts: false
   any_errors_fatal: true
   run_once: true

@@ -11,7 +11,7 @@
 # More: docs/operate/remove-host.md
 
 - name: Validate the request
-  hosts: "{{ 'all' if groups.all else undef('No host was read from the inventory: see the warnings above, and check -i') }}"
+  hosts: "{{ 'all' if groups.all or '/etc/ansible/hosts' in ansible_inventory_sources else undef('No host was read from -i: see the warnings') }}"
   gather_facts: false
   run_once: true
   tasks:

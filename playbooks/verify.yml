@@ -6,7 +6,7 @@
 # site.yml ends with the same SQL check.
 
 - name: Validate the inventory
-  hosts: "{{ 'all' if groups.all else undef('No host was read from the inventory: see the warnings above, and check -i') }}"
+  hosts: "{{ 'all' if groups.all or '/etc/ansible/hosts' in ansible_inventory_sources else undef('No host was read from -i: see the warnings') }}"
   gather_facts: false
   run_once: true
   tasks:
