@@ -1,6 +1,7 @@
 """The fast ways to pages give what the vectored read of any values gives, whatever the layers are like."""
 
 import asyncio
+import os
 import random
 from collections.abc import Sequence
 from pathlib import Path
@@ -25,6 +26,12 @@ from tests.waiting import eventually
 
 BLOCKS = 200
 HI, FIRST_LO = relation_block(RelTag(1663, 5, 16384, 0), 0)
+
+
+@pytest.fixture(autouse=True)
+def files_are_in_the_page_cache(monkeypatch):
+    """``page_now`` gives up on a block that the kernel has just evicted, which it may do at any time."""
+    monkeypatch.setattr(os, "RWF_NOWAIT", 0)
 
 
 async def _overwrite(requests: Sequence[RedoRequest]) -> list[RedoResult]:
