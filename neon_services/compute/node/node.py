@@ -13,7 +13,7 @@ import logging
 import os
 import shutil
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -26,16 +26,18 @@ from neon_services.compute.catalog.takeover import ARCHIVE_SETTINGS, store_syste
 from neon_services.compute.datadir.block_map import MAP_FILE, CacheState, LocalForks, read_cache_state
 from neon_services.compute.datadir.clean_stop import keep_local_state, stopped_cleanly
 from neon_services.compute.datadir.datadir import DataDirectory
-from neon_services.compute.datadir.disk_room import delete_retired, has_filled_disk, make_room
+from neon_services.compute.datadir.disk_room import delete_retired, make_room
 from neon_services.compute.datadir.hot_pages import list_hot_pages
 from neon_services.compute.datadir.parked_files import find_parked, park, retire_parked, take_stock
 from neon_services.compute.datadir.preparation import Preparation
 from neon_services.compute.datadir.slot_wal import drop_former_proposer_slots, fetch_slot_wal
 from neon_services.compute.node.children import fence_orphan, place_dynamic_shared_memory, remove_stale_socket_lock
-from neon_services.compute.node.hang_watch import wait_for_hang
-from neon_services.compute.node.lease import keep_lease
 from neon_services.compute.node.pooler import Pooler
 from neon_services.compute.node.postgres_process import PostgresProcess, server_version
+from neon_services.compute.node.watches import DISK_POLL_S as DISK_POLL_S
+from neon_services.compute.node.watches import LEASE_MARGIN_S as LEASE_MARGIN_S
+from neon_services.compute.node.watches import LEASE_RETRY_S as LEASE_RETRY_S
+from neon_services.compute.node.watches import Watches
 from neon_services.compute.postgres_conf import (
     SUPERUSER,
     PostgresSettings,
@@ -57,7 +59,6 @@ from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.libraries import COMPUTE, library_path
 from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.ground.process import notify_systemd
-from neon_services.ground.supervision import supervise
 from neon_services.protocols.aux_files import HOT_PAGES
 from neon_services.protocols.catalogs import Outcome
 
@@ -70,10 +71,7 @@ _HOLD_FILE = "neon.hold"  # while it exists, no client logs in and no background
 SUPERSEDED = 4  #: the exit code of a compute that gave way to another one: it is not to be started again
 STOP_TIMEOUT_S = 30.0
 SHORT_STOP_S = 2.0
-DISK_POLL_S = 5.0
 _SLOTS_PATIENCE_S = 5.0
-LEASE_RETRY_S = 10.0
-LEASE_MARGIN_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,9 +136,9 @@ class ComputeNode:
         self._handover: asyncio.Task[None] | None = None  # the last change of the walproposer
         self._terms: set[int] = set()  # in which our walproposers were elected
         self._attached = False  # commits can be acknowledged from here on
-        self._files_are_stale = False
         self._parks = False
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._watches = Watches(options.pgdata, self._failed, self._stop_at_once)
+        self._spawn = self._watches.spawn
 
     # -- what others ask for
 
@@ -279,8 +277,7 @@ class ComputeNode:
         finally:
             starting.cancel()
             self.pooler.close()
-            for task in self._tasks:
-                task.cancel()
+            self._watches.cancel()
             writeback.close()
             if not self.finished.done():
                 self.finished.set_result(None)
@@ -356,7 +353,7 @@ class ComputeNode:
         # a Postgres that had to be stopped at once leaves nothing to wait for
         self.final_lsn = await self._proposer.stop(STOP_TIMEOUT_S if code == 0 else SHORT_STOP_S)
         log.info("stopped at %s", format_lsn(self.final_lsn) if self.final_lsn else "an unknown LSN")
-        if cache is not None and self.final_lsn and not self._files_are_stale:
+        if cache is not None and self.final_lsn and not self._watches.files_are_stale:
             await asyncio.to_thread(park, self.options.pgdata, cache, self.spec.ttid, self.final_lsn)
         if request.mode == "fast" and code != 0:
             notify_systemd("STATUS=Postgres did not shut down cleanly, so the next start behaves as after a crash")
@@ -366,7 +363,7 @@ class ComputeNode:
         return await asyncio.to_thread(take_stock, self.options.pgdata) if self._parks else None
 
     async def _keep_local_state(self, cache: LocalForks | None = None) -> None:
-        if self.directory is not None and not self._files_are_stale:
+        if self.directory is not None and not self._watches.files_are_stale:
             hot = None if cache is None else list_hot_pages(cache, self.spec.setting("effective_cache_size"))
             await keep_local_state(self.directory, self._proposer, hot)
 
@@ -390,8 +387,8 @@ class ComputeNode:
         await self._start_postgres()
         log.info("Postgres serves on port %d, reading at %s", settings.port, format_lsn(base_lsn))
         await self._attach(settings, base_lsn)
-        self._spawn("the lease on history", self._keep_lease)
-        self._spawn("the watch of writeback", lambda: self._watch_writeback(writeback))
+        self._watches.lease(lambda: self.spec)
+        self._watches.writeback(writeback)
         started = time.monotonic()
         self._changes = CatalogChanges(self.server, self.options.privileged_role)
         new_branch = str(self.spec.ttid.timeline_id) if self.directory.is_branch else ""
@@ -542,7 +539,7 @@ class ComputeNode:
             # ALTER SYSTEM rewrites this file, so taking the bad setting back would lose the others
             (self.options.pgdata / "postgresql.auto.conf").write_bytes(make_system_settings(whole))
         self.times.start_postgres_ms = milliseconds_since(started)
-        self._spawn("the watch of the postmaster", self._watch_postmaster)
+        self._watches.postmaster(self._postgres, self.server)
 
     async def _attach(self, settings: PostgresSettings, base_lsn: Lsn) -> None:
         attaching = asyncio.get_running_loop().create_task(
@@ -559,49 +556,13 @@ class ComputeNode:
 
     # -- in the background
 
-    def _spawn(self, what: str, work: Callable[[], Coroutine[Any, Any, None]]) -> "asyncio.Task[None]":
-        task = supervise(what, work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
-
     def watch_disk(self) -> None:
         """End the compute when it has filled its disk."""
-        self._spawn("the watch of the disk", self._watch_disk)
-
-    async def _watch_disk(self) -> None:
-        """Changed pages that find no room block everybody. The storage has them, too: a new start begins with an empty disk."""
-        while True:
-            await asyncio.sleep(DISK_POLL_S)
-            if await asyncio.to_thread(has_filled_disk, self.options.pgdata):
-                self._failed(f"{self.options.pgdata} has filled the disk: the next start frees the space")
-                await self._stop_at_once()
-                return
-
-    async def _watch_postmaster(self) -> None:
-        await wait_for_hang(self._postgres.pid, Path(self.server.socket_directory, f".s.PGSQL.{self.server.port}"))
-        self._failed("Postgres hangs and is killed: the next start has every acknowledged commit")
-        self._postgres.kill()
-
-    async def _watch_writeback(self, writeback: WritebackWatch) -> None:
-        error = await writeback.failure()
-        self._files_are_stale = True
-        self._failed(
-            f"writeback failed on the file system of {self.options.pgdata}: {error}. Check the disk of this host; "
-            "the next start has every acknowledged commit"
-        )
-        await self._stop_at_once()
+        self._watches.disk()
 
     def cache_state(self) -> CacheState:
         """Raises OSError before there is a data directory."""
         return read_cache_state(self.options.pgdata / MAP_FILE)
-
-    async def _keep_lease(self) -> None:
-        lost = await keep_lease(lambda: self.spec, lambda: self.cache_state().horizon, LEASE_RETRY_S, LEASE_MARGIN_S)
-        self._failed(
-            f"the pageserver has garbage-collected the history at {format_lsn(lost)}: the next start takes a new basebackup"
-        )
-        await self._stop_at_once()
 
     def _committed(self, lsn: Lsn) -> None:
         self.commit_lsn = max(self.commit_lsn, lsn)

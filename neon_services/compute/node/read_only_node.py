@@ -69,8 +69,8 @@ class ReadOnlyNode(ComputeNode):
         await self._start_postgres()
         self._attached = True
         log.info("Postgres serves read-only on port %d, from %s", settings.port, format_lsn(directory.base_lsn))
-        self._spawn("the lease on history", self._keep_lease)
-        self._spawn("the watch of writeback", lambda: self._watch_writeback(writeback))
+        self._watches.lease(lambda: self.spec)
+        self._watches.writeback(writeback)
         self._spawn(
             "the watch of sessions", lambda: self.activity.run(settings.socket_directory, settings.port, self.server.major)
         )

@@ -104,7 +104,9 @@ class StandbyNode(ReadOnlyNode):
                 await super()._stop_in_order(request)
         except TimeoutError:
             await self._stop_at_once()
-        is_whole = self._postgres.ended.result() == 0 and not (pgdata / _FLUSH_FILE).exists() and not self._files_are_stale
+        is_whole = (
+            self._postgres.ended.result() == 0 and not (pgdata / _FLUSH_FILE).exists() and not self._watches.files_are_stale
+        )
         if is_whole and (cache := await asyncio.to_thread(take_stock, pgdata, DBState.SHUTDOWNED_IN_RECOVERY)):
             await asyncio.to_thread(park, pgdata, cache, self.spec.ttid, end)
         else:

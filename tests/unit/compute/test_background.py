@@ -2,20 +2,15 @@
 
 import asyncio
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
-from neon_services.compute.node import node as compute_node
+from neon_services.compute.node import watches
 from neon_services.ground import supervision
 
 
 async def test_a_failure_does_not_end_the_watch_of_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(compute_node.os, "geteuid", lambda: 1000)
-    monkeypatch.setattr(compute_node, "server_version", lambda _: 150020)
-    monkeypatch.setattr(compute_node, "library_path", lambda *_: tmp_path)
-    monkeypatch.setattr(compute_node, "DISK_POLL_S", 0.0)
+    monkeypatch.setattr(watches, "DISK_POLL_S", 0.0)
     monkeypatch.setattr(supervision, "FIRST_DELAY_S", 0.0)
     looks, stopped = iter([OSError("the disk does not answer"), False, True]), asyncio.Event()
 
@@ -25,13 +20,12 @@ async def test_a_failure_does_not_end_the_watch_of_the_disk(tmp_path: Path, monk
             raise found
         return found
 
-    async def stop(_: str) -> None:
+    async def stop() -> None:
         stopped.set()
 
-    monkeypatch.setattr(compute_node, "has_filled_disk", look)
-    options: Any = SimpleNamespace(pgbin=tmp_path, pgdata=tmp_path, pooler_port=None)
-    node = compute_node.ComputeNode(options, options)
-    monkeypatch.setattr(node._postgres, "stop", stop)
-    node.watch_disk()
+    monkeypatch.setattr(watches, "has_filled_disk", look)
+    reasons: list[str] = []
+    watches.Watches(tmp_path, reasons.append, stop).disk()
     async with asyncio.timeout(60):
         await stopped.wait()
+    assert len(reasons) == 1 and "has filled the disk" in reasons[0]

@@ -1,0 +1,85 @@
+"""The background tasks of a compute, and the watches among them that end it when it can no longer serve correctly."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import Any
+
+from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
+from neon_services.compute.datadir.disk_room import has_filled_disk
+from neon_services.compute.node.hang_watch import wait_for_hang
+from neon_services.compute.node.lease import keep_lease
+from neon_services.compute.node.postgres_process import PostgresProcess
+from neon_services.compute.sessions import Server
+from neon_services.compute.spec import ComputeSpec
+from neon_services.compute_host.writeback import WritebackWatch
+from neon_services.ground.lsn import format_lsn
+from neon_services.ground.supervision import supervise
+
+DISK_POLL_S = 5.0
+LEASE_RETRY_S = 10.0
+LEASE_MARGIN_S = 60.0
+
+
+class Watches:
+    """Each watch runs until ``cancel``, and is restarted when it fails."""
+
+    def __init__(self, pgdata: Path, fail: Callable[[str], object], stop: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """``fail`` records why the compute ends; ``stop`` stops Postgres at once."""
+        self._pgdata, self._fail, self._stop = pgdata, fail, stop
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.files_are_stale = False  #: the kernel has lost a write, so no later start may use the local files
+
+    def spawn(self, what: str, work: Callable[[], Coroutine[Any, Any, None]]) -> "asyncio.Task[None]":
+        task = supervise(what, work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def cancel(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    def disk(self) -> None:
+        """Changed pages that find no space block all sessions. The storage has them too, and a new start has an empty disk."""
+
+        async def watch() -> None:
+            while True:
+                await asyncio.sleep(DISK_POLL_S)
+                if await asyncio.to_thread(has_filled_disk, self._pgdata):
+                    return await self._end(f"{self._pgdata} has filled the disk: the next start frees the space")
+
+        self.spawn("the watch of the disk", watch)
+
+    def writeback(self, writeback: WritebackWatch) -> None:
+        async def watch() -> None:
+            error = await writeback.failure()
+            self.files_are_stale = True
+            await self._end(
+                f"writeback failed on the file system of {self._pgdata}: {error}. Check the disk of this host; "
+                "the next start has every acknowledged commit"
+            )
+
+        self.spawn("the watch of writeback", watch)
+
+    def lease(self, spec: Callable[[], ComputeSpec]) -> None:
+        async def watch() -> None:
+            block_map = self._pgdata / MAP_FILE
+            lost = await keep_lease(spec, lambda: read_cache_state(block_map).horizon, LEASE_RETRY_S, LEASE_MARGIN_S)
+            await self._end(
+                f"the pageserver has garbage-collected the history at {format_lsn(lost)}: the next start takes a new basebackup"
+            )
+
+        self.spawn("the lease on history", watch)
+
+    def postmaster(self, postgres: PostgresProcess, server: Server) -> None:
+        async def watch() -> None:
+            await wait_for_hang(postgres.pid, Path(server.socket_directory, f".s.PGSQL.{server.port}"))
+            self._fail("Postgres hangs and is killed: the next start has every acknowledged commit")
+            postgres.kill()
+
+        self.spawn("the watch of the postmaster", watch)
+
+    async def _end(self, reason: str) -> None:
+        self._fail(reason)
+        await self._stop()
