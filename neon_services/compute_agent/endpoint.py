@@ -39,7 +39,7 @@ from neon_services.compute_agent.wanted import (
 )
 from neon_services.compute_host.pgbouncer import POOLER_OFFSET
 from neon_services.ground.durable import replace_durably
-from neon_services.ground.errors import ConfigError, NeonError
+from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import ApiError
 from neon_services.ground.supervision import supervise
 from neon_services.protocols.collations import CollationReport
@@ -85,7 +85,7 @@ class Place:
 class _Failure:
     wanted: Wanted
     at: float
-    error: NeonError
+    error: Exception
 
 
 class _State(Enum):
@@ -139,9 +139,8 @@ class Endpoint:
         self._watcher: asyncio.Task[None] | None = None
         self._tls = b""  # what its compute was given
         self._used_at = 0.0  # somebody asked for it then
-        self._failure: _Failure | None = None
+        self._failure: _Failure | None = None  # of the last start
         self._error: str | None = None  # of the last compute
-        self._failed_at = 0.0  # of the last start, if that failed
         self._has_adopted = False  # its compute runs on parked files
 
     # -- what others ask for
@@ -319,7 +318,7 @@ class Endpoint:
             "started_at": int(compute.started_at) if active and compute else None,
             "last_active": int(compute.last_active) if active and compute and compute.last_active else None,
             "error": compute.error if compute else self._error,
-            "cannot_start": not active and self._failed_at > time.time() - _FAILURE_NEWS_S,
+            "cannot_start": not active and self._failure is not None and self._failure.at > time.time() - _FAILURE_NEWS_S,
         }
 
     @property
@@ -426,12 +425,11 @@ class Endpoint:
                 await compute.stop()
             await self._ended(crashed=True)
             self._error = str(error)
-            self._failed_at = time.time() if isinstance(error, Exception) else 0.0  # else its request was cancelled
-            if isinstance(error, NeonError):
+            if isinstance(error, Exception):  # else its request was cancelled
                 self._failure = _Failure(wanted, time.time(), error)
             raise
         log.info("%s: active after %.0f ms", self.id, 1000 * (time.monotonic() - began))
-        self._compute, self._used_at, self._failure, self._failed_at = compute, time.time(), None, 0.0
+        self._compute, self._used_at, self._failure = compute, time.time(), None
         self._watch(compute)
         self.reload()
 

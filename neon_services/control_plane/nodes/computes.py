@@ -387,20 +387,23 @@ class Computes:
     async def failed_starts(self, state: State) -> list[str]:
         """For operators: each endpoint whose last start on its present host has failed, with the reason."""
         hosts = {i: one.compute_host for _, project in state.peek() for i, one in project.endpoints.items() if not one.disabled}
-        found = await asyncio.gather(*(self._lists(state, {host}) for host in state.compute_hosts))
-        lists = {host: answer for some in found for host, answer in some.items()}
+        lists = await self._lists(state, set(hosts.values()))
         seen = {i: _listed(lists, host, i) for i, host in sorted(hosts.items())}
         return [f"endpoint {i} cannot start: {one['error']!r}" for i, one in seen.items() if one.get("cannot_start")]
 
     async def _lists(self, state: State, hosts: set[str]) -> dict[str, dict[str, Any]]:
+        """Of those hosts that answer. They are asked in parallel, so lost ones cost one timeout."""
         lists = {}
-        for host in sorted(hosts & state.compute_hosts.keys()):
+
+        async def ask(host: str) -> None:
             try:
                 answer = await self._nodes.call_agent(host, "GET", f"{state.compute_hosts[host].url}/v1/endpoint", timeout_s=3)
             except NodeError as error:
                 log.warning("%s", error)
             else:
                 lists[host] = answer | {"endpoints": {seen["endpoint_id"]: seen for seen in answer["endpoints"]}}
+
+        await asyncio.gather(*map(ask, sorted(hosts & state.compute_hosts.keys())))
         return lists
 
     async def start_pooler(self, state: State, endpoint_id: str, endpoint: Endpoint) -> int | None:
