@@ -59,6 +59,7 @@ CONTROL_FILE = make_key(3, 0, 0, 0, 0, 0)
 CHECKPOINT = make_key(3, 0, 0, 0, 0, 1)
 SERVER_PARAMETERS = make_key(3, 0, 0, 0, 0, 2)  # ours: the main data of the last XLOG_PARAMETER_CHANGE
 CLOCK = make_key(3, 0, 0, 0, 0, 3)  # ours: ingest/clock.py
+OPEN_TRANSACTIONS = make_key(3, 0, 0, 0, 0, 4)  # ours: the header of ingest/open_transactions.py
 AUX_FILES_RANGE = (make_key(0x62, 0, 0, 0, 0, 0), make_key(0x63, 0, 0, 0, 0, 0))
 REPLICATION_ORIGINS_RANGE = (make_key(0x63, 0, 0, 0, 0, 0), make_key(0x64, 0, 0, 0, 0, 0))
 
@@ -120,6 +121,11 @@ def slru_segment_size(kind: int, segment: int) -> Halves:
 def twophase_file(xid: int) -> Halves:
     """The state of a prepared transaction; a full xid from Postgres 17 on."""
     return make_key(2, 0, 0, xid >> 40, xid >> 32 & 0xFF, xid & 0xFFFF_FFFF)
+
+
+def open_transaction_slot(number: int) -> Halves:
+    """Ours: locks and subtransactions of one open transaction."""
+    return make_key(3, 0, 0, 0, 1, number)
 
 
 def replication_origin(origin_id: int) -> Halves:

@@ -40,7 +40,7 @@ _COMMIT_TS_ZERO_PAGE, _COMMIT_TS_TRUNCATE = 0x00, 0x10
 _DBASE_CREATE_WAL_LOG, _DBASE_DROP = 0x10, 0x20
 _MULTIXACT_ZERO_OFFSETS_PAGE, _MULTIXACT_ZERO_MEMBERS_PAGE, _MULTIXACT_CREATE, _MULTIXACT_TRUNCATE = 0x00, 0x10, 0x20, 0x30
 _RELMAP_UPDATE = 0x00
-_RUNNING_XACTS = 0x10
+_STANDBY_LOCK, _RUNNING_XACTS = 0x00, 0x10
 _REPLORIGIN_SET, _REPLORIGIN_DROP = 0x00, 0x10
 _LOGICAL_MESSAGE = 0x00
 _XACT_ENDS = {
@@ -92,9 +92,23 @@ class CommitTsTruncate(NamedTuple):
     oldest_xid: int
 
 
+class ExclusiveLocks(NamedTuple):
+    """Transactions hold ACCESS EXCLUSIVE locks; each is an xid, a database and a relation."""
+
+    locks: tuple[tuple[int, int, int], ...]
+
+
+class XidAssignment(NamedTuple):
+    """Subtransactions belong to a top-level transaction. A backend says so after each 64."""
+
+    xid: int
+    subxids: tuple[int, ...]
+
+
 #: What interpreted WAL has no metadata records for.
 _Unsent = Checkpoint | NextOid | SettingsChange | DatabaseCreateEmpty | CommitTsZeroPage | CommitTsTruncate
-Meaning = md.MetadataRecord | _Unsent
+_ForStandbys = ExclusiveLocks | XidAssignment
+Meaning = md.MetadataRecord | _Unsent | _ForStandbys
 
 
 def meaning_of(record: Record) -> Meaning | None:
@@ -108,7 +122,7 @@ def metadata_of(record: Record) -> md.MetadataRecord | None:
     if record.rmid == XLOG:
         return md.XlogRaw(record.opcode, record.end_lsn, record.main)
     meaning = meaning_of(record)
-    return None if isinstance(meaning, _Unsent) else meaning
+    return None if isinstance(meaning, _Unsent | _ForStandbys) else meaning
 
 
 def _xlog(record: Record) -> Meaning | None:
@@ -128,6 +142,9 @@ def _xlog(record: Record) -> Meaning | None:
 def _xact(record: Record) -> Meaning | None:
     if record.opcode == xact.PREPARE:
         return md.Prepare(record.xid, record.main)
+    if record.opcode == xact.ASSIGNMENT:
+        top, count = record.unpack("II")
+        return XidAssignment(top, record.unpack(f"{min(count, len(record.main))}I", 8))
     made = _XACT_ENDS.get(record.opcode)
     if made is None:
         return None
@@ -217,6 +234,9 @@ def _relmap(record: Record) -> Meaning | None:
 
 
 def _standby(record: Record) -> Meaning | None:
+    if record.opcode == _STANDBY_LOCK:
+        flat = record.unpack(f"{3 * min(record.unpack('I')[0], len(record.main))}I", 4)
+        return ExclusiveLocks(tuple(zip(flat[::3], flat[1::3], flat[2::3], strict=True)))
     return md.RunningXacts(*record.unpack("I", 16)) if record.opcode == _RUNNING_XACTS else None
 
 

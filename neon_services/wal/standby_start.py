@@ -1,14 +1,16 @@
 """The start of a hot standby at any LSN X: records that are fabricated *before* X, and a control file that points to them.
 
-The real record at X names the place of the one before it. So a replica gets a checkpoint, the running transactions, and a
-no-op with the place and the length of that record. A standby that stays at X needs only a shutdown checkpoint, after which
-running transactions count as aborted. Invariant: none of these records ever leaves the compute.
+The real record at X names the place of the one before it. So a replica gets a checkpoint, the running transactions with their
+subtransactions and locks, and a no-op with the place and the length of that record. A standby that stays at X needs no no-op,
+and takes no locks, which nothing would release. Invariant: none of these records ever leaves the compute.
 """
 
 import struct
 import time
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+import numpy as np
 
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.lsn import LONG_PAGE_HEADER, SHORT_PAGE_HEADER, TLI, XLOG_BLCKSZ, Lsn, format_lsn, page_header_size
@@ -16,28 +18,56 @@ from neon_services.ground.postgres_majors import COMPUTE_MAJORS, postgres_major
 from neon_services.wal.control_data import ControlFile, DBState
 from neon_services.wal.first_checkpoint import FirstCheckpoint, segments_with
 from neon_services.wal.framing import RECORD_HEADER_SIZE, build_record, place_record, record_end
-from neon_services.wal.record_kinds import STANDBY, XLOG
+from neon_services.wal.record_kinds import STANDBY, XACT, XLOG
+from neon_services.wal.xact import ASSIGNMENT
 
-_CHECKPOINT_SHUTDOWN, _CHECKPOINT_ONLINE, _NOOP, _RUNNING_XACTS = 0x00, 0x10, 0x20, 0x10
+_CHECKPOINT_SHUTDOWN, _CHECKPOINT_ONLINE, _NOOP = 0x00, 0x10, 0x20
+_STANDBY_LOCK, _RUNNING_XACTS = 0x00, 0x10
 _WAL_LEVEL_REPLICA = 1
 _PAGE_BYTES = XLOG_BLCKSZ - SHORT_PAGE_HEADER
 _LONGER = LONG_PAGE_HEADER - SHORT_PAGE_HEADER
 
 
+@dataclass(frozen=True, slots=True)
+class Running:
+    """The open transactions. A standby has a fixed room for ``xids``; ``subxids`` go into pg_subtrans."""
+
+    xids: Sequence[int]  #: oldest first
+    latest_completed: int
+    subxids: Mapping[int, np.ndarray] = field(default_factory=dict)  #: by top-level xid
+    locks: Sequence[tuple[int, int, int]] = ()  #: xid, database, relation
+
+    def records(self, next_xid: int) -> list[tuple[int, int, bytes]]:
+        """The list comes first, because it resets what the standby knows of overflowed subtransactions."""
+        xids, oldest = self.xids, next(iter(self.xids), next_xid)
+        listed = struct.pack(f"<ii?3xIII{len(xids)}I", len(xids), 0, False, next_xid, oldest, self.latest_completed, *xids)
+        records = [(STANDBY, _RUNNING_XACTS, listed)]
+        for top, subxids in self.subxids.items():
+            records.append((XACT, ASSIGNMENT, struct.pack("<Ii", top, len(subxids)) + subxids.astype("<u4").tobytes()))
+        if self.locks:
+            records.append((STANDBY, _STANDBY_LOCK, struct.pack("<i", len(self.locks)) + np.array(self.locks, "<u4").tobytes()))
+        return records
+
+
 def make_standby_start(
-    control: bytes, base_lsn: Lsn, major: int, previous_lsn: Lsn | None = None, running: Sequence[int] = ()
+    control: bytes, base_lsn: Lsn, major: int, previous_lsn: Lsn | None = None, running: Running | Sequence[int] = ()
 ) -> FirstCheckpoint:
-    """With ``previous_lsn`` it can replay from ``base_lsn`` on; ``running`` are then the open transactions, oldest first."""
+    """With ``previous_lsn`` it can replay from ``base_lsn`` on. A plain ``running`` has the open xids, oldest first."""
     postgres_major(major, "computes", COMPUTE_MAJORS)
     stored = ControlFile.parse(control)
     size, next_xid, now = stored.xlog_seg_size, stored.checkpoint.next_full_xid & 0xFFFF_FFFF, int(time.time())
-    oldest = 0 if previous_lsn is None else next(iter(running), next_xid)
-    checkpoint = replace(stored.checkpoint, tli=TLI, prev_tli=TLI, time=now, oldest_active_xid=oldest)
-    records = [(XLOG, _CHECKPOINT_SHUTDOWN if previous_lsn is None else _CHECKPOINT_ONLINE, checkpoint.to_bytes())]
-    if previous_lsn is not None:
-        completed = next_xid - 1 if next_xid > 3 else 0xFFFF_FFFF
-        listed = struct.pack(f"<ii?3xIII{len(running)}I", len(running), 0, False, next_xid, oldest, completed, *running)
-        records += [(STANDBY, _RUNNING_XACTS, listed), (XLOG, _NOOP, _filler(previous_lsn, base_lsn, size))]
+    checkpoint = replace(stored.checkpoint, tli=TLI, prev_tli=TLI, time=now, oldest_active_xid=0)
+    if not isinstance(running, Running) and previous_lsn is not None:
+        running = Running(running, next_xid - 1 if next_xid > 3 else 0xFFFF_FFFF)
+    if isinstance(running, Running):
+        checkpoint = replace(checkpoint, oldest_active_xid=next(iter(running.xids), next_xid))
+        records = [(XLOG, _CHECKPOINT_ONLINE, checkpoint.to_bytes())]
+        if previous_lsn is None:
+            records += replace(running, locks=()).records(next_xid)
+        else:
+            records += [*running.records(next_xid), (XLOG, _NOOP, _filler(previous_lsn, base_lsn, size))]
+    else:  # after a shutdown checkpoint, only prepared transactions are open
+        records = [(XLOG, _CHECKPOINT_SHUTDOWN, checkpoint.to_bytes())]
     lengths = [-(-len(build_record(*record, prev_lsn=0)) // 8) * 8 for record in records]
     first = _lsn_of(_position(base_lsn, size) - sum(lengths), size)
     checkpoint = replace(checkpoint, redo=first)

@@ -11,9 +11,10 @@ from neon_services.ground.errors import CorruptionError
 from neon_services.ground.postgres_majors import postgres_major
 
 COMMIT, PREPARE, ABORT, COMMIT_PREPARED, ABORT_PREPARED, INVALIDATIONS = 0x00, 0x10, 0x20, 0x30, 0x40, 0x60
+ASSIGNMENT = 0x50
 OPCODE_MASK, HAS_INFO = 0x70, 0x80
 HAS_DATABASE, SUBXACTS, RELATIONS, INVALS, _TWOPHASE, _ORIGIN, _GID, DROPPED_STATS = 1, 2, 4, 8, 16, 32, 128, 256
-_PREPARE_HEADER = struct.Struct("<16xq4xI22xHQ8x")  # time, subtransactions, length of the gid, origin's LSN
+_PREPARE_HEADER = struct.Struct("<8xI4xq4xI22xHQ8x")  # xid, time, subtransactions, length of the gid, origin's LSN
 _BLOCK_ID_ORIGIN, _BLOCK_ID_TOPLEVEL_XID = 253, 252
 
 
@@ -76,11 +77,11 @@ def parse_xact(info: int, main: bytes, pg_major: int) -> XactRecord:
 def parse_prepare(main: bytes) -> XactRecord:
     """Parse the head of a prepare record, which is the state file. Raises CorruptionError when it is cut off."""
     try:
-        time_us, count, gid_size, origin_lsn = _PREPARE_HEADER.unpack_from(main)
+        xid, time_us, count, gid_size, origin_lsn = _PREPARE_HEADER.unpack_from(main)
         subxacts = struct.unpack_from(f"<{count}I", main, _PREPARE_HEADER.size + (gid_size + 7) // 8 * 8)
     except struct.error as error:
         raise CorruptionError(f"a prepare record is malformed: {error}") from error
-    return XactRecord(time_us, subxacts, origin_lsn=origin_lsn)
+    return XactRecord(time_us, subxacts, twophase_xid=xid, origin_lsn=origin_lsn)
 
 
 def record_origin(raw: bytes) -> int:

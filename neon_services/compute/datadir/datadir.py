@@ -20,7 +20,7 @@ from pathlib import Path, PurePosixPath
 import numpy as np
 
 from neon_services.compute.datadir import block_map
-from neon_services.compute.datadir.running_xids import running_xids
+from neon_services.compute.datadir.running_xids import running_at_start
 from neon_services.compute.datadir.slru_spool import SLRU_SEGMENT
 from neon_services.compute_host.postgres_messages import NEEDS_PRIMARY
 from neon_services.ground.error_codes import ErrorCode
@@ -29,6 +29,7 @@ from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import XLOG_BLCKSZ, Lsn, skip_page_header
 from neon_services.ground.postgres_majors import postgres_major
 from neon_services.protocols.aux_files import ALTER_SYSTEM, BRANCHED, ORIGIN, ORIGINS_FILE, is_aux_file
+from neon_services.protocols.open_transactions import OPEN_TRANSACTIONS, OpenTransactions
 from neon_services.protocols.packed_statistics import unpack
 from neon_services.protocols.replication_slots import Slot, slots_of, snapshots_of
 from neon_services.protocols.slru_pages import LAZY_XACT
@@ -96,6 +97,7 @@ class _Members:
     lazy_xact: bytes = b""
     system_settings: bytes = b""
     is_branch: bool = False
+    open_transactions: OpenTransactions = field(default_factory=OpenTransactions)
 
 
 def build_data_directory(
@@ -119,12 +121,8 @@ def build_data_directory(
     members = _read_members(basebackup)
     major = _major_of(members)
     base_lsn = _lsn_of(members) if base_lsn is None else base_lsn
-    if follows:
-        assert spool is not None
-        running = running_xids(spool / "pg_xact", ControlFile.parse(members.control).checkpoint)
-        start = make_standby_start(members.control, base_lsn, major, _record_before(members), running)
-    elif standby:
-        start = make_standby_start(members.control, base_lsn, major)
+    if follows or standby:
+        start = _standby_start(members, base_lsn, major, spool, follows=follows)
     else:
         start = make_first_checkpoint(members.control, base_lsn, parse_previous_lsn(members.signal), major)
     sizes, pages = _relations(members, bool(start.control.data_checksum_version))
@@ -175,6 +173,17 @@ def standby_settings(control: ControlFile) -> dict[str, int]:
         "max_prepared_transactions": control.max_prepared_xacts,
         "max_locks_per_transaction": control.max_locks_per_xact,
     }
+
+
+def _standby_start(members: _Members, base_lsn: Lsn, major: int, spool: Path | None, *, follows: bool) -> FirstCheckpoint:
+    known = members.open_transactions
+    if not follows and (spool is None or not known.first_xid):
+        # Older history may have more xids without an outcome than a standby has room for. They count as aborted.
+        return make_standby_start(members.control, base_lsn, major)
+    assert spool is not None
+    prepared = [content for name, content in members.files.items() if name.startswith("pg_twophase/")]
+    running = running_at_start(spool / "pg_xact", ControlFile.parse(members.control), known, prepared)
+    return make_standby_start(members.control, base_lsn, major, _record_before(members) if follows else None, running)
 
 
 def _record_before(members: _Members) -> Lsn:
@@ -240,6 +249,8 @@ def _take_file(members: _Members, name: str, content: bytes) -> None:
         members.signal = members.signal or content.decode("utf-8", "replace")
     elif name == ALTER_SYSTEM:
         members.system_settings = content
+    elif name == OPEN_TRANSACTIONS:
+        members.open_transactions = OpenTransactions.decode(content)
     elif name == BRANCHED:
         members.is_branch = True
     elif _TAKEN.fullmatch(name) or is_aux_file(name):

@@ -1,32 +1,32 @@
 """The checkpoint value: what a compute that starts at an LSN must know (next xid, next oid, ...), kept up to date from WAL.
 
 Layout: Postgres's CheckPoint struct, 88 bytes little-endian, the same offsets in all majors. Some fields mean something else
-than in Postgres: ``nextXid`` is exact after a shutdown checkpoint and otherwise rounded up to a multiple of 1024, so that the
-value changes rarely; ``redo`` is the end of the record after a shutdown checkpoint and 0 after an online one;
+than in Postgres: ``redo`` is the end of the record after a shutdown checkpoint and 0 after an online one;
 ``newestCommitTsXid`` follows ``nextXid``. Commit timestamps are kept exactly when ``oldestCommitTsXid`` is not 0.
 
-Invariant: no counter is lower than in a Postgres that has recovered the same WAL.
+Invariant: no counter is lower than in a Postgres that has recovered the same WAL, and ``nextXid`` is the same. A primary that
+skipped xids would skip SLRU pages without a record, and its replicas would take those xids for open transactions. Releases
+before 0.4.0 rounded it up to a multiple of 1024, except after a shutdown checkpoint.
 """
 
 import struct
 from collections.abc import Iterable
 
+import numpy as np
+import numpy.typing as npt
+
+from neon_services.compat.former_paths import former_names
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn
 from neon_services.wal.control_data import CHECKPOINT_SIZE, CheckPoint
 
-XID_ROUNDING = 1024
+__getattr__ = former_names("XID_ROUNDING", "rounded_next_xid", module="xid_rounding")
 FIRST_NORMAL_XID = 3
 _REDO, _WAL_LEVEL, _NEXT_XID, _NEXT_OID, _NEXT_MULTI, _NEXT_MULTI_OFFSET = 0, 20, 24, 32, 36, 40
 _OLDEST_XID, _OLDEST_XID_DB, _OLDEST_MULTI, _OLDEST_MULTI_DB, _OLDEST_ACTIVE_XID = 44, 48, 52, 56, 80
 _OLDEST_COMMIT_TS_XID, _NEWEST_COMMIT_TS_XID = 72, 76
 _U32, _U64 = struct.Struct("<I"), struct.Struct("<Q")
 _MASK32 = 0xFFFF_FFFF
-
-
-def rounded_next_xid(xid: int) -> int:
-    """The next xid that is stored after this one was used."""
-    return max((xid + XID_ROUNDING) // XID_ROUNDING * XID_ROUNDING & _MASK32, FIRST_NORMAL_XID)
 
 
 class CheckpointState:
@@ -107,7 +107,7 @@ class CheckpointState:
         current = self.next_xid
         if xid == 0 or (xid - current & _MASK32) >= 0x8000_0000:
             return
-        following = rounded_next_xid(xid)
+        following = max(xid + 1 & _MASK32, FIRST_NORMAL_XID)
         epoch = current >> 32
         if following < current & _MASK32:
             epoch += 1
@@ -115,6 +115,20 @@ class CheckpointState:
         if self.oldest_commit_ts_xid:
             self._set_u32(_NEWEST_COMMIT_TS_XID, following)
         self.dirty = True
+
+    def take_after_each(self, xids: npt.NDArray[np.uint32]) -> npt.NDArray[np.uint32]:
+        """``saw_xid`` and ``take`` for ascending xids: a row for each of the last ones, which have changed the value."""
+        current = self.next_xid
+        ahead = (xids - np.uint32(current & _MASK32)).view(np.int32)
+        following = (ahead[ahead >= 0].astype(np.int64) + (current + 1)).astype("<u8").view("<u4").reshape(-1, 2)
+        np.maximum(following[:, 0], FIRST_NORMAL_XID, out=following[:, 0])
+        values = np.tile(np.frombuffer(self._bytes, "<u4"), (len(following), 1))
+        values[:, _NEXT_XID // 4 : _NEXT_XID // 4 + 2] = following
+        if self.oldest_commit_ts_xid:
+            values[:, _NEWEST_COMMIT_TS_XID // 4] = following[:, 0]
+        if len(values):
+            self._bytes, self.dirty = bytearray(values[-1].tobytes()), False
+        return values
 
     def saw_xids(self, xids: Iterable[int]) -> None:
         """Transactions that a record names: a subtransaction without WAL of its own appears nowhere else."""

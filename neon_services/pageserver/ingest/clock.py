@@ -11,7 +11,6 @@ import numpy as np
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.rows import RowBuilder
-from neon_services.pageserver.layers.values import IMAGE
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.wal.record_kinds import I64Array
 
@@ -47,8 +46,4 @@ class Clock:
             first = done + int(corrected[0])
             latest[first:], done = np.maximum.accumulate(times_us[first:]), first + 1
         self._time_us = int(latest[-1])
-        count = len(latest)
-        at = rows.add_data(np.column_stack((latest, end_lsns)).astype("<i8").tobytes())
-        hi, lo = (np.full(count, half, np.uint64) for half in keys.CLOCK)
-        offsets = np.arange(at, at + count * _READING.size, _READING.size, dtype=np.uint64)
-        rows.put_columns(hi, lo, end_lsns.astype(np.uint64), IMAGE, offsets, _READING.size)
+        rows.put_versions(keys.CLOCK, end_lsns.astype(np.uint64), np.column_stack((latest, end_lsns)).astype("<i8"))

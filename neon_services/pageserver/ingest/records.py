@@ -23,7 +23,16 @@ from neon_services.protocols.slru_pages import (
     MULTIXACT_OFFSETS_PER_PAGE,
     SLRU_PAGES_PER_SEGMENT,
 )
-from neon_services.wal.meaning import Checkpoint, CommitTsTruncate, CommitTsZeroPage, Meaning, NextOid, SettingsChange
+from neon_services.wal.meaning import (
+    Checkpoint,
+    CommitTsTruncate,
+    CommitTsZeroPage,
+    ExclusiveLocks,
+    Meaning,
+    NextOid,
+    SettingsChange,
+    XidAssignment,
+)
 
 _TRUNCATE_HEAP, _TRUNCATE_VM, _TRUNCATE_FSM = 1, 2, 4
 _FSM_SLOTS_PER_PAGE = 4069
@@ -62,14 +71,21 @@ def carry_out(tip: TipState, meaning: Meaning | None, lsn: Lsn) -> None:
                 end_lsn=lsn,
                 oldest_prepared_xid=tip.oldest_prepared_xid(),
             )
-            if meaning.is_shutdown and tip.checkpoint.oldest_commit_ts_xid:
-                _start_commit_ts(tip, lsn)
+            if meaning.is_shutdown:
+                tip.open_transactions.restart(tip.rows, tip.checkpoint.next_xid, tip.oldest_prepared_xid(), lsn)
+                if tip.checkpoint.oldest_commit_ts_xid:
+                    _start_commit_ts(tip, lsn)
         case NextOid():
             tip.checkpoint.saw_next_oid(meaning.next_oid)
         case SettingsChange():
             _change_settings(tip, meaning, lsn)
         case md.RunningXacts():
             tip.checkpoint.saw_running_xacts(meaning.oldest_xid)
+            tip.open_transactions.end_before(tip.rows, meaning.oldest_xid, lsn)
+        case ExclusiveLocks():
+            tip.open_transactions.lock(tip.rows, meaning.locks, lsn)
+        case XidAssignment():
+            tip.open_transactions.assign(tip.rows, meaning.xid, meaning.subxids, lsn)
         case md.XactEnd():
             ingest_xact.end_transaction(tip, meaning, lsn)
         case md.Prepare():

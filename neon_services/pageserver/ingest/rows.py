@@ -61,6 +61,13 @@ class RowBuilder:
         lengths = np.full(count, length, np.uint32) if isinstance(length, int) else length
         self._columns.append((hi, lo, lsn, kinds, offset, lengths))
 
+    def put_versions(self, key: Halves, lsn: U64Array, values: np.ndarray) -> None:
+        """Complete values of one key, one row of ``values`` for each LSN."""
+        count, size = len(lsn), values.nbytes // len(lsn)
+        at = self.add_data(values.tobytes())
+        hi, lo = (np.full(count, half, np.uint64) for half in key)
+        self.put_columns(hi, lo, lsn, IMAGE, np.arange(at, at + count * size, size, dtype=np.uint64), size)
+
     def put_zero_pages(self, hi: U64Array, lo: U64Array, lsn: U64Array) -> None:
         """Pages of zeros: all rows share one."""
         self.put_columns(hi, lo, lsn, IMAGE, np.full(len(hi), self._zero_page(), np.uint64), len(ZERO_PAGE))

@@ -16,6 +16,7 @@ from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.checkpoint_state import CheckpointState
 from neon_services.pageserver.ingest.clock import Clock, read_clock
 from neon_services.pageserver.ingest.clog import ClogTip, CommitTsTip
+from neon_services.pageserver.ingest.open_transactions import OpenTransactionsTip
 from neon_services.pageserver.ingest.rows import RowBuilder
 from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.timeline.relations import Databases, decode_databases, encode_databases
@@ -62,6 +63,7 @@ class TipState:
         self.rows = RowBuilder(b"")
         self.checkpoint = CheckpointState(bytes(CHECKPOINT_SIZE))
         self.clock = Clock()
+        self.open_transactions = OpenTransactionsTip()
         self.clog = ClogTip(timeline)
         self.commit_ts = CommitTsTip(timeline)
         self._in_memory = {tip.kind: tip for tip in (self.clog, self.commit_ts)}
@@ -85,6 +87,7 @@ class TipState:
         self.prepared = decode_prepared(await self._timeline.get(*keys.TWOPHASE_DIRECTORY, lsn), self.pg_major)
         self._segments = {kind: dict(await list_segments(self._timeline, kind, lsn)) for kind in _SLRU_KINDS}
         self.clock = Clock(await read_clock(self._timeline, lsn))
+        self.open_transactions = await OpenTransactionsTip.load(self._timeline, lsn)
         self._origins = await replication_origins(self._timeline, lsn)
 
     def publish(self) -> None:

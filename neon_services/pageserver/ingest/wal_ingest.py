@@ -15,18 +15,16 @@ import numpy as np
 
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.ingest.blocks import BlockRefs, group_refs, put_blocks
-from neon_services.pageserver.ingest.checkpoint_state import rounded_next_xid
 from neon_services.pageserver.ingest.database import DatabaseChange, change_database
 from neon_services.pageserver.ingest.records import carry_out, ends_bulk, relations_needed, shrinks_relations
 from neon_services.pageserver.ingest.rows import RowBuilder
 from neon_services.pageserver.ingest.tip import TipState
 from neon_services.pageserver.ingest.xact import follow_prepare, put_plain_xact_ends
-from neon_services.pageserver.keys import RelTag, aux_file
+from neon_services.pageserver.keys import CHECKPOINT, RelTag, aux_file
 from neon_services.pageserver.layers.values import IndexArray, U32Array
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols.aux_files import BRANCHED, encode_aux_file
 from neon_services.protocols.interpreted_metadata import Prepare, SmgrCreate
-from neon_services.wal.control_data import CheckPoint
 from neon_services.wal.meaning import Meaning, meaning_of
 from neon_services.wal.raw_record import Record
 from neon_services.wal.record_kinds import (
@@ -35,13 +33,11 @@ from neon_services.wal.record_kinds import (
     are_dated,
     are_page_images,
     are_plain_xact_ends,
-    are_shutdown_checkpoints,
     are_xact_ends_with_database,
     times_of_plain_xact_ends,
 )
 from neon_services.wal.records import WalBatch
 
-_HALF32 = np.uint32(0x8000_0000)
 _SLICE_S = 0.005  # the longest that a batch holds the event loop, but for one record
 
 
@@ -67,17 +63,11 @@ class WalIngest:
         await _BatchIngest(self._timeline, self._tip, batch).run()
 
 
-def _rows_ahead(xids: U32Array, start: int, next_xid: int) -> list[int]:
-    """The rows from ``start`` on at which the rounded next xid moves."""
-    found: list[int] = []
-    while True:
-        ahead = (xids[start:] != 0) & (xids[start:] - np.uint32(next_xid & 0xFFFF_FFFF) < _HALF32)
-        if not ahead.any():
-            return found
-        start += int(np.argmax(ahead))
-        found.append(start)
-        next_xid = rounded_next_xid(int(xids[start]))
-        start += 1
+def _rows_of_new_xids(xids: U32Array, next_xid: int) -> IndexArray:
+    """The rows whose xid follows all earlier ones of the batch."""
+    rows = np.flatnonzero(xids)
+    highest = np.maximum.accumulate((xids[rows] - np.uint32(next_xid & 0xFFFF_FFFF)).view(np.int32))
+    return np.concatenate((rows[:1], rows[1:][highest[1:] > highest[:-1]]))
 
 
 class _BatchIngest:
@@ -92,6 +82,7 @@ class _BatchIngest:
         self._rare = np.flatnonzero(are_about_more_than_pages(batch.records))
         self._rare_records = batch.records.take(self._rare)
         self._dated = self._rare[are_dated(self._rare_records)]  # those that the clock has not seen yet
+        self._new_xids = _rows_of_new_xids(batch.records["xid"], tip.checkpoint.next_xid)  # those that have no row yet
         self._give_way_at = time.monotonic() + _SLICE_S
         self._blocks_done = self._plain_done = 0  # records below have their rows
 
@@ -119,6 +110,7 @@ class _BatchIngest:
             tip.rows.put_image(aux_file(BRANCHED), Lsn(int(batch.records["end_lsn"][0])), encode_aux_file(BRANCHED, b""))
         for row, record, meaning in looked_at:
             await self._give_way()
+            self._put_next_xids_until(row)
             tip.checkpoint.saw_xid(record.xid)
             if isinstance(meaning, DatabaseChange):
                 self._hand_over(row)
@@ -135,6 +127,7 @@ class _BatchIngest:
                     follow_prepare(tip, record)
             tip.put_checkpoint_if_changed(record.end_lsn)
         await self._give_way()
+        self._put_next_xids_until(len(batch.records))
         self._hand_over(len(batch.records))
 
     async def _give_way(self) -> None:
@@ -149,18 +142,18 @@ class _BatchIngest:
         plain = are_plain_xact_ends(records) | are_xact_ends_with_database(replace(self._batch, records=records))
         looked_at = np.zeros(len(self._batch.records), bool)
         looked_at[self._rare[~are_page_images(records) & ~plain]] = True
-        looked_at[self._first_of_new_xids()] = True
+        self._new_xids = self._new_xids[~looked_at[self._new_xids]]
         return self._rare[plain], np.flatnonzero(looked_at)
 
-    def _first_of_new_xids(self) -> list[int]:
-        """The records that move the checkpoint's next xid: few, as it moves in steps of 1024."""
-        records = self._batch.records
-        found: list[int] = []
-        start, next_xid = 0, self._tip.checkpoint.next_xid
-        for row in self._rare[are_shutdown_checkpoints(self._rare_records)].tolist():  # each takes the rounding back
-            found += _rows_ahead(records["xid"][:row], start, next_xid)
-            start, next_xid = row, CheckPoint.parse(Record.of(self._batch, row, self._tip.pg_major).main).next_full_xid
-        return found + _rows_ahead(records["xid"], start, next_xid)
+    def _put_next_xids_until(self, row: int) -> None:
+        """Put the checkpoint value for each transaction that begins below ``row``, in bulk."""
+        if not len(self._new_xids) or self._new_xids[0] >= row:
+            return
+        count, records = int(self._new_xids.searchsorted(row)), self._batch.records
+        rows, self._new_xids = self._new_xids[:count], self._new_xids[count:]
+        values = self._tip.checkpoint.take_after_each(records["xid"][rows])
+        if len(values):
+            self._tip.rows.put_versions(CHECKPOINT, records["end_lsn"][rows[-len(values) :]].astype(np.uint64), values)
 
     def _refs_until(self, row: int) -> tuple[int, int]:
         """The range of block references from ``blocks_done`` to ``row``."""

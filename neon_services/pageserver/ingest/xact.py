@@ -98,6 +98,7 @@ def end_transaction(tip: TipState, end: md.XactEnd, lsn: Lsn) -> None:
     """A commit or abort, also of a prepared transaction, with all that it carries."""
     committed = isinstance(end, md.Commit | md.CommitPrepared)
     tip.checkpoint.saw_xids(filter(None, (end.xid, *end.subxacts)))
+    tip.open_transactions.end(tip.rows, (end.xid, *end.subxacts), lsn)
     for page, xids in _by_page(end, CLOG_XIDS_PER_PAGE).items():
         tip.ensure_slru_page(keys.CLOG, page, lsn)
         tip.clog.changed(page, xids, XID_COMMITTED if committed else XID_ABORTED, lsn)

@@ -6,7 +6,7 @@ LSN, so the directory is one consistent state.
 With ``--skeleton`` (ours; for a compute that makes its own start from it) two members are added in front of pg_control,
 ``neon.relation_sizes`` (``{u32 spcnode, dbnode, relnode, forknum, nblocks}`` little-endian, for every relation fork) and
 ``neon.catalog_pages`` (see catalog_pages.py), and the WAL segment, 16 MiB of zeros that such a compute replaces, is left out.
-A branch also has the empty member ``neon.branched``.
+A branch also has the empty member ``neon.branched``, and with ``--replica`` there is ``neon.open_transactions``.
 With ``full`` (fullbackup) all relation files are in it, and a shutdown checkpoint: a stock Postgres starts on it.
 """
 
@@ -40,6 +40,7 @@ from neon_services.ground.postgres_majors import postgres_major
 from neon_services.pageserver import keys
 from neon_services.pageserver.catalogs.catalog_pages import catalog_pages
 from neon_services.pageserver.catalogs.dumped_files import dumped_files
+from neon_services.pageserver.ingest.open_transactions import read_open_transactions
 from neon_services.pageserver.ingest.tip import decode_prepared, replication_origins
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag
 from neon_services.pageserver.layers.values import expand_ranges
@@ -58,6 +59,7 @@ from neon_services.protocols.aux_files import (
     is_aux_file,
 )
 from neon_services.protocols.clean_stop import CleanStop
+from neon_services.protocols.open_transactions import OPEN_TRANSACTIONS
 from neon_services.protocols.packed_statistics import unpack
 from neon_services.protocols.slru_pages import CLOG_XIDS_PER_PAGE, LAZY_XACT, SLRU_PAGES_PER_SEGMENT
 from neon_services.wal.control_data import CheckPoint, ControlFile, DBState
@@ -166,6 +168,8 @@ class _Basebackup:
         if self._options.skeleton:
             if BRANCHED in self._files or self._timeline.is_at_branch_point(self._lsn):
                 yield self._file(BRANCHED, b"")
+            if self._options.replica:
+                yield self._file(OPEN_TRANSACTIONS, (await read_open_transactions(self._timeline, self._lsn)).encode())
             yield self._file("neon.relation_sizes", _size_rows(sizes))
             if self._options.catalog_pages:
                 yield self._file("neon.catalog_pages", await catalog_pages(self._timeline, self._lsn, sizes))

@@ -165,7 +165,7 @@ async def test_slrus_and_checkpoint(ingested: Ingested) -> None:
     assert pages >= 5
     checkpoint = await timeline.get(*keys.CHECKPOINT, lsn)
     mine_xid, mine_oid, mine_multi, mine_offset = struct.unpack_from("<QIII", checkpoint, 24)
-    assert next_xid <= mine_xid <= next_xid + 1024
+    assert mine_xid == next_xid
     assert (mine_multi, mine_offset) == (next_multi, next_offset)
     assert mine_oid >= next_oid
 

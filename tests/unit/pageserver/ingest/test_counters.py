@@ -39,7 +39,7 @@ async def test_subtransactions_without_wal_advance_the_next_xid(opcode):
     timeline, wal = empty_timeline(), Wal()
     end = wal.add(1, opcode | HAS_INFO, struct.pack("<qII3I", 1, 2, 3, 2040, 2047, 2055), xid=2039)
     await ingest_all(timeline, wal)
-    assert (await counters(timeline, end)).next_full_xid == 3072
+    assert (await counters(timeline, end)).next_full_xid == 2056
 
 
 @pytest.mark.parametrize("opcode", [COMMIT_PREPARED, ABORT_PREPARED])
@@ -48,7 +48,7 @@ async def test_subtransactions_of_prepared_transactions_advance_the_next_xid(opc
     prepared = wal.add(1, PREPARE, state_file(2039, [2040, 2055]), xid=2039)
     end = wal.add(1, opcode | HAS_INFO, struct.pack("<qIIII", 1, 2 | 16, 1, 4100, 3000))
     await ingest_all(timeline, wal)
-    assert [(await counters(timeline, lsn)).next_full_xid for lsn in (prepared, end)] == [3072, 5120]
+    assert [(await counters(timeline, lsn)).next_full_xid for lsn in (prepared, end)] == [2056, 4101]
 
 
 async def test_an_online_checkpoint_only_advances_counters():
@@ -59,7 +59,7 @@ async def test_an_online_checkpoint_only_advances_counters():
     await ingest_all(timeline, wal)
     for lsn in (first, stale):
         found = await counters(timeline, lsn)
-        assert {name: getattr(found, name) for name in ahead} == ahead | {"next_full_xid": 5120}
+        assert {name: getattr(found, name) for name in ahead} == ahead
         assert found.next_oid == 16384  # only XLOG_NEXTOID says how many are reserved
 
 
@@ -73,12 +73,12 @@ async def test_a_shutdown_checkpoint_sets_counters_exactly():
     await ingest_all(timeline, wal)
     found = await counters(timeline, stopped)
     assert {name: getattr(found, name) for name in exact} == exact
-    assert (await counters(timeline, used)).next_full_xid == 2048
+    assert (await counters(timeline, used)).next_full_xid == 1032
 
 
 @pytest.mark.parametrize("first_xid", [FIRST_XID, (1 << 32) - 3000])
 @pytest.mark.parametrize("seed", range(3))
-async def test_the_next_xid_is_ahead_of_all_used_ones_at_every_record(seed, first_xid):
+async def test_the_next_xid_is_exact_at_every_record(seed, first_xid):
     rng, timeline, wal = random.Random(seed), empty_timeline(), Wal()
     following, ingest = first_xid, WalIngest(timeline)
     expected = {wal.add(0, SHUTDOWN, checkpoint(next_full_xid=following)): following}
@@ -93,12 +93,13 @@ async def test_the_next_xid_is_ahead_of_all_used_ones_at_every_record(seed, firs
 
     for _ in range(300):
         xids = assign(rng.choice([1, 1, 3, 90]))
-        match rng.choice(["commit", "page", "online", "shutdown"]):
+        match rng.choice(["commit", "page", "page", "page", "online", "shutdown"]):
             case "commit":
                 main = struct.pack(f"<qII{len(xids) - 1}I", 1, 2, len(xids) - 1, *xids[1:])
                 end = wal.add(1, COMMIT | HAS_INFO, main, xid=xids[0])
             case "page":
-                end = wal.touch(20000, 0, xid=xids[-1])
+                wal.touch(20000, 0, xid=xids[-1])
+                end = wal.touch(20000, 0, xid=xids[0])
             case kind:
                 end = wal.add(0, ONLINE if kind == "online" else SHUTDOWN, checkpoint(next_full_xid=following))
         expected[end] = following
@@ -106,7 +107,15 @@ async def test_the_next_xid_is_ahead_of_all_used_ones_at_every_record(seed, firs
             await ingest.ingest(wal.batch())
     await ingest.ingest(wal.batch())
     for end, used in expected.items():
-        assert 0 <= (await counters(timeline, end)).next_full_xid - used <= 1024
+        assert (await counters(timeline, end)).next_full_xid == used
+
+
+async def test_the_next_xid_skips_the_special_ones_in_bulk():
+    timeline, wal = empty_timeline(), Wal()
+    wal.add(0, SHUTDOWN, checkpoint(next_full_xid=0xFFFF_FFFE))
+    ends = [wal.touch(20000, 0, xid=xid) for xid in (0xFFFF_FFFE, 0xFFFF_FFFF, 3, 0xFFFF_FFFF, 4)]
+    await ingest_all(timeline, wal)
+    assert [(await counters(timeline, end)).next_full_xid - (1 << 32) for end in ends] == [-1, 3, 4, 4, 5]
 
 
 async def members_page(timeline, number, lsn):

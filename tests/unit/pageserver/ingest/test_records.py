@@ -189,7 +189,7 @@ async def test_commits_of_a_server_with_logical_wal() -> None:
     assert [await clog(timeline, xid, last) for xid in range(1024, 1029)] == [1, 2, 1, 1, 0]
 
 
-async def test_next_xid_moves_in_steps_at_the_record_that_needs_it() -> None:
+async def test_next_xid_moves_at_the_record_that_needs_it() -> None:
     timeline, wal = empty_timeline(), Wal()
     first = wal.touch(20000, 0, xid=FIRST_XID)
     wal.touch(20000, 0, xid=FIRST_XID + 500)
@@ -197,7 +197,7 @@ async def test_next_xid_moves_in_steps_at_the_record_that_needs_it() -> None:
     third = wal.add(1, COMMIT, struct.pack("<q", 1), xid=5000)
     await ingest_all(timeline, wal)
     lsns = [START, first - 1, first, second - 1, second, third]
-    assert [(await checkpoint(timeline, lsn)).next_xid for lsn in lsns] == [1024, 1024, 2048, 2048, 3072, 5120]
+    assert [(await checkpoint(timeline, lsn)).next_xid for lsn in lsns] == [1024, 1024, 1025, 1525, 2049, 5001]
 
 
 def test_next_xid_wraps_around() -> None:
@@ -208,10 +208,10 @@ def test_next_xid_wraps_around() -> None:
     assert not state.dirty
     assert state.full_xid(0xFFFF_0000) == (3 << 32) | 0xFFFF_0000
     assert state.full_xid(50) == (4 << 32) | 50
-    state.saw_xid(0xFFFF_FFF0)
+    state.saw_xid(0xFFFF_FFFF)
     assert state.next_xid == (4 << 32) | 3
     state.saw_xid(7)
-    assert state.next_xid == (4 << 32) | 1024
+    assert state.next_xid == (4 << 32) | 8
     assert state.full_xid(0xFFFF_FFF0) == (3 << 32) | 0xFFFF_FFF0
 
 
@@ -330,7 +330,7 @@ async def test_commit_timestamps_are_cut_and_turned_off_and_on(major: int) -> No
     assert await state(cut) == await state(same) == (33 * 819 + 1, [(1, 32), (2, 1)])
     assert [await commit_ts(timeline, 64 * 819 + xid, kept) for xid in (5, 6)] == [(7, 0), (8, 0)]
     assert await state(off) == await state(untracked) == (0, [])
-    assert await state(again) == (53248, [(2, 2)])
+    assert await state(again) == (64 * 819 + 8, [(2, 1)])
     assert [await commit_ts(timeline, xid, new) for xid in (64 * 819 + 6, 64 * 819 + 7, 53250)] == [(0, 0), (0, 0), (10, 0)]
 
 
@@ -363,7 +363,7 @@ async def test_multixacts(major: int) -> None:
     assert struct.unpack_from("<II", pages, 408 * 20 + 4 + 8) == (1030, 1031)  # the end of the first page
     assert struct.unpack_from("<III", pages, 8192 + 4) == (1032, 1033, 1034)  # and the second
     state = await checkpoint(timeline, made)
-    assert (state.next_multi, state.next_multi_offset, state.next_xid) == (8, 1639, 2048)
+    assert (state.next_multi, state.next_multi_offset, state.next_xid) == (8, 1639, 1035)
     per_segment = 1636 * 32
     wal.add(6, 0x10, struct.pack(number, 32))
     wal.add(6, 0x10, struct.pack(number, 64))
