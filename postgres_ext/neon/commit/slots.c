@@ -204,6 +204,19 @@ check_reserved(const char *slot)
 				 errdetail("The prefix \"%s\" is for slots of the compute itself.", NEON_PROPOSER_SLOT)));
 }
 
+/* A read-only compute writes no WAL, so a slot would be lost with its next stop. */
+static void
+check_temporary(const char *directory)
+{
+	SlotFile	state;
+
+	if (!read_state(psprintf("%s/state", directory), &state) || state.slot.persistency != RS_TEMPORARY)
+		ereport(ERROR,
+				(errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
+				 errmsg("a read-only compute can have only temporary replication slots"),
+				 errhint("Create the slot on the branch's read-write endpoint, or make it temporary.")));
+}
+
 static int
 neon_rename(const char *from, const char *to)
 {
@@ -212,8 +225,16 @@ neon_rename(const char *from, const char *to)
 	int			length = 0;
 
 	/* slots are named with letters, digits and underscores; a directory "<slot>.tmp" is not yet, or no longer, a slot */
-	if (strncmp(to, SLOTS, strlen(SLOTS)) == 0 && may_log() &&
-		sscanf(to + strlen(SLOTS), "%63[a-z0-9_]%n", slot, &length) == 1)
+	if (strncmp(to, SLOTS, strlen(SLOTS)) != 0 || sscanf(to + strlen(SLOTS), "%63[a-z0-9_]%n", slot, &length) != 1)
+		return rename(from, to);
+	if (neon_is_standby)
+	{
+		if (to[strlen(SLOTS) + length] == '\0')
+			check_temporary(from);
+		else if (strcmp(to + strlen(SLOTS) + length, "/state") == 0)
+			neon_check_output_plugin();
+	}
+	else if (may_log())
 	{
 		const char *rest = to + strlen(SLOTS) + length;
 

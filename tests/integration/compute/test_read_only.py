@@ -296,3 +296,15 @@ def test_not_even_a_superuser_promotes_a_replica(new_project):
     with pytest.raises(psycopg.errors.FeatureNotSupported, match="cannot be promoted"):
         project.query("select pg_promote()", uri=as_root)
     assert replica.query("select pg_is_in_recovery()") == [(True,)]
+
+
+def test_a_replica_refuses_a_slot_that_it_would_lose(new_project):
+    project = new_project()
+    as_root = make_conninfo(Replica(project).uri, user="root", password=project.password("root"))
+    with psycopg.connect(as_root, autocommit=True) as session:
+        with pytest.raises(psycopg.errors.FeatureNotSupported, match="only temporary replication slots"):
+            session.execute("select pg_create_physical_replication_slot('kept', true)")
+        session.execute("select pg_create_physical_replication_slot('kept', true, temporary => true)")
+        with pytest.raises(psycopg.errors.FeatureNotSupported, match="only temporary replication slots"):
+            session.execute("select pg_copy_physical_replication_slot('kept', 'copy', temporary => false)")
+        assert session.execute("select slot_name, temporary from pg_replication_slots").fetchall() == [("kept", True)]
