@@ -14,6 +14,7 @@ from tests.differential.counters import Next
 from tests.differential.difference import Both, on_endpoint
 from tests.differential.endpoint import Endpoint, Project
 from tests.differential.publisher import detach_subscriptions
+from tests.differential.replicas import Replicas
 from tests.differential.server import Server
 from tests.differential.stock import WITHOUT_WORKERS, RestorePoint, Stock, StockServers
 from tests.support.control_plane_support import Whole
@@ -46,6 +47,7 @@ class Branches:
         self._stopped: dict[str, Both[Next]] = {}
         self._kept_from: dict[str, str] = {}
         self._name = "main"
+        self._replicas: dict[tuple[Stock, Endpoint], Replicas] = {}
         self.project = on_endpoint("project", lambda: Project(whole, initial if imported else None, _FIRST_SETTINGS))
         cleanup.callback(self.project.delete)
         self._add("main", Branch(stock.launch(initial, _FIRST_SETTINGS), self.project.main, {}, None))
@@ -58,6 +60,18 @@ class Branches:
     @property
     def running(self) -> list[Branch]:
         return [branch for name, branch in self._branches.items() if name not in self._stopped]
+
+    @property
+    def replicas(self) -> Replicas | None:
+        """Those of the current branch, if a step has asked for them."""
+        return self._replicas.get((self.current.stock, self.current.endpoint))
+
+    def with_replicas(self) -> Replicas:
+        """The same, made on first use."""
+        if (replicas := self.replicas) is None:
+            replicas = self._replicas[self.current.stock, self.current.endpoint] = Replicas(self.current, self._stock)
+            self._cleanup.callback(replicas.close)
+        return replicas
 
     def mark(self, name: str, kind: str) -> None:
         """Note the present moment of the current branch, by ``lsn`` or by ``time``."""

@@ -10,10 +10,8 @@ from dataclasses import dataclass, field, replace
 from neon_services.wal.control_data import CheckPoint
 from tests.differential.difference import Difference
 from tests.differential.server import Server
-from tests.differential.xids import NEXT_XID, ordinal, read_status
+from tests.differential.xids import NEXT_XID, ordinal
 
-#: After a crash and on a branch, the next xid may be this much higher than it was.
-XID_ROUNDING = 1024
 _WRAP = 2**32
 _FIRST_USER_OID = 16384
 _NOW = f"""
@@ -89,7 +87,6 @@ class Counters:
         now = Counters.read(server)
         if exact and (returned := self.truncated & now.segments):
             raise Difference("SLRU segments", f"truncated segments have come back: {', '.join(sorted(returned))}")
-        read_status(server, [(max(now.xid - XID_ROUNDING, 0), XID_ROUNDING)])  # skipped xids must have a status, too
         return replace(now, truncated=self.truncated - now.segments, members=self.verified_members(server))
 
     def verified_members(self, server: Server) -> Mapping[int, str]:
@@ -113,7 +110,7 @@ def check_after_shutdown(started: Next, stopped: Next) -> None:
 
 def check_after_recovery(started: Next, earliest: Counters, latest: Counters) -> None:
     """The recovered point lies between two moments, which may be the same. Raises Difference."""
-    if ordinal(started.full_xid) > latest.xid + XID_ROUNDING:
+    if ordinal(started.full_xid) > latest.xid:
         raise Difference("next xid", f"{ordinal(started.full_xid) - latest.xid} xids were skipped")
     multixact = started.multixact or 1
     if distance(earliest.multixact, multixact) < 0 or distance(multixact, latest.multixact) < 0:

@@ -9,7 +9,7 @@ from neon_services.control_plane.state.model import State
 from neon_services.local import services
 from neon_services.local.processes import Process, descendants, kill
 from tests.differential.difference import Difference
-from tests.differential.server import TEST_SETTINGS, Server
+from tests.differential.server import REPLICA_SETTINGS, TEST_SETTINGS, Server
 from tests.differential.sessions import DEADLINE_S, ROLE
 from tests.support.control_plane_support import Whole, import_project
 from tests.support.failover_support import Redundant
@@ -108,7 +108,7 @@ class Endpoint(Server):
         self.own_settings: dict[str, str] = {}
         self.own_password = ""
         self._stops = 0
-        self._replica_host = ""
+        self._replica: dict[str, Any] | None = None
         self._described: dict[str, Any] | None = None
 
     @property
@@ -138,10 +138,14 @@ class Endpoint(Server):
 
     def replica_host(self) -> str:
         """Of the branch's replica, which is created on first use and follows the branch from then on."""
-        if not self._replica_host:
-            wish = {"endpoint": {"branch_id": self.branch_id, "type": "read_only"}}
-            self._replica_host = self._project.call("POST", "/endpoints", wish)["endpoint"]["host"]
-        return self._replica_host
+        if self._replica is None:
+            wish = {"branch_id": self.branch_id, "type": "read_only", "settings": {"pg_settings": REPLICA_SETTINGS}}
+            self._replica = self._project.call("POST", "/endpoints", {"endpoint": wish})["endpoint"]
+        return str(self._replica["host"])
+
+    def suspend_replica(self) -> None:
+        if self._replica is not None:
+            self._project.call("POST", f"/endpoints/{self._replica['id']}/suspend")
 
     def configure(self, settings: dict[str, str]) -> None:
         self.own_settings |= settings
@@ -165,10 +169,14 @@ class Endpoint(Server):
         agents = [host.process for host in whole.hosts.values()] if isinstance(whole, Redundant) else [whole.control.agent]
         return {agent.directory: agent for agent in agents}
 
+    @property
+    def fails_over(self) -> bool:
+        return isinstance(self._project.whole, Redundant)
+
     def crash(self, victim: str) -> None:
         """SIGKILL for one backend, or for compute_ctl with Postgres and the walproposer."""
         whole = self._project.whole
-        fails_over = isinstance(whole, Redundant) and victim == "compute"
+        fails_over = self.fails_over and victim == "compute"
         if fails_over:
             wait_until(lambda: self._call("GET")["endpoint"]["standby_state"] == "active", "the standby", DEADLINE_S)
         self.kill_compute_of(self.sessions.value("select pg_backend_pid()"), backend_only=victim == "backend")

@@ -24,9 +24,10 @@ def generate(seed: int, steps: int) -> Script:
 
 
 def with_readers(script: Script, every: int) -> Script:
-    """The same script, with a step ``readers`` after every so many."""
+    """The same script, with a step ``readers`` after every so many. In turn the replica then stops, or keeps a session open."""
     parts = (script.steps[first : first + every] for first in range(0, len(script.steps), every))
-    return Script(script.start, tuple(step for part in parts for step in (*part, Step("readers", ()))))
+    added = itertools.cycle([Step("readers", ()), Step("replica", (action,))] for action in ("suspend", "hold"))
+    return Script(script.start, tuple(step for part in parts for step in (*part, *next(added))))
 
 
 def with_upgrades(script: Script, majors: list[int]) -> Script:

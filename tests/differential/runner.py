@@ -3,14 +3,16 @@
 from collections import Counter
 from collections.abc import Callable
 
+from neon_services.wal.control_data import CheckPoint
 from tests.differential import publisher
 from tests.differential.branch import Branch, start
 from tests.differential.branches import Branches
 from tests.differential.copies import compare_copy
 from tests.differential.counters import Next
-from tests.differential.difference import Both, on_endpoint
+from tests.differential.difference import Both, Difference, on_endpoint
 from tests.differential.publisher import DATABASE, Publisher
 from tests.differential.readers import compare_readers
+from tests.differential.replicas import Primary, Replicas
 from tests.differential.script import Step
 from tests.differential.server import Server
 from tests.differential.sessions import Outcome
@@ -110,7 +112,39 @@ class Runner:
         branch.compare()
 
     def readers(self) -> None:
-        self._tally["tables read in other ways"] += compare_readers(self._branches.current)
+        replicas, primaries = self._branches.with_replicas(), self._read_primaries()
+        self._compare_replicas(replicas, primaries)
+        self._tally["tables read in other ways"] += compare_readers(self._branches.current, replicas, primaries.endpoint)
+
+    def replica(self, action: str) -> None:
+        replicas = self._branches.with_replicas()
+        if action == "suspend":
+            replicas.suspend()
+            return
+        primaries = self._read_primaries()
+        if action == "hold":
+            self._compare_replicas(replicas, primaries)
+            replicas.hold()
+        elif replicas.is_held:
+            replicas.catch_up(Both(*(side.lsn for side in primaries)))
+            if (found := replicas.conflicts()) != Both(*[action.removeprefix("conflict ")] * 2):
+                raise Difference("conflict", f"both must end with a {action}: {found}")
+
+    def _read_primaries(self) -> Both[Primary]:
+        branch = self._branches.current
+        branch.compare_history()
+        return branch.servers.map("flush", Primary.read)
+
+    def _compare_replicas(self, replicas: Replicas, primaries: Both[Primary]) -> None:
+        self._tally["comparisons of replicas"] += 1
+        self._tally["locks on replicas"] += len(primaries.stock.locks)
+        self._tally["conflicts on replicas"] += replicas.compare(self._branches.current.state, primaries)
+
+    def _compare_without_primary(self, replicas: Replicas, primaries: Both[Primary]) -> None:
+        """Unless it has a session that is to stay open, the replica starts now."""
+        if not replicas.is_held:
+            replicas.suspend()
+        self._compare_replicas(replicas, primaries)
 
     def copy(self) -> None:
         self._tally["databases copied"] += compare_copy(self._branches.project, self._branches.current)
@@ -121,26 +155,38 @@ class Runner:
         self._restart(lambda server: None, warm=cache == "warm")
 
     def configure(self, name: str, value: str) -> None:
+        if replicas := self._branches.replicas:
+            replicas.release()  # the replica stops when a limit is raised
         self._restart(lambda server: server.configure({name: value}), warm=False)
         # a later time then lies behind the record of the changed settings
         self.sql(_SESSION, "postgres", "select pg_current_xact_id() is not null")
 
     def _restart(self, while_stopped: Callable[[Server], None], *, warm: bool) -> None:
-        def stop(server: Server) -> Next:
+        def stop(server: Server) -> CheckPoint:
             with server.shutdown_checkpoint() as checkpoint:
                 server.stop()
             while_stopped(server)
-            return Next.of(*checkpoint)
+            return checkpoint[0]
 
-        branch = self._branches.current
+        branch, replicas = self._branches.current, self._branches.replicas
+        if replicas:
+            self._compare_replicas(replicas, self._read_primaries())
         stopped = branch.servers.map("suspend", stop)
-        branch.resume(branch.servers.map("start", start), stopped)
+        if replicas:
+            self._compare_without_primary(replicas, Both(*map(Primary.stopped_at, stopped)))
+        branch.resume(branch.servers.map("start", start), Both(*map(Next.of, stopped)))
         self._compare_started(branch, warm=warm)
 
     def kill(self, victim: str, cache: str) -> None:
         branch = self._branches.current
-        branch.servers.map("flush", Server.flush)
+        replicas = None if branch.endpoint.fails_over else self._branches.replicas
+        if replicas:
+            self._compare_replicas(replicas, primaries := self._read_primaries())
+        else:
+            branch.servers.map("flush", Server.flush)
         branch.servers.map("kill", lambda server: server.crash(victim))
+        if replicas:  # until the primary starts again, its transactions are open and hold their locks
+            self._compare_without_primary(replicas, primaries)
         branch.recover(branch.servers.map("start", start), branch.point(exact=True))
         self._compare_started(branch, warm=cache == "warm")
 

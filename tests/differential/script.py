@@ -15,6 +15,7 @@ _ARGUMENTS = {
     "subscription": r"(create|enable|disable|drop)",
     "publish": r"(\d+)",
     "readers": r"",
+    "replica": r"(suspend|hold|conflict lock|conflict rows)",
     "copy": r"",
     "configure": r"(\w+) (\w+)",
     "suspend": r"(warm|cold)",

@@ -12,6 +12,8 @@ from tests.waiting import wait_until
 
 #: Both sides run with these. Autovacuum would take xids and locks at moments of its own; the WAL writer ends ``flush``.
 TEST_SETTINGS = {"autovacuum": "off", "wal_writer_delay": "5ms", "shared_buffers": "2MB"}
+#: Replay ends a session that is in its way soon, but lets a comparison finish.
+REPLICA_SETTINGS = TEST_SETTINGS | {"max_standby_streaming_delay": "3s"}
 
 
 class Server(ABC):

@@ -102,6 +102,12 @@ class Stock(Server):
         self.start(" ".join([WITHOUT_WORKERS, *(f"-c {name}='{value}'" for name, value in recovery.items())]))
         wait_until(self._has_recovered, f"recovery to {point.name}", DEADLINE_S)
 
+    def follow(self, primary: "Stock") -> None:
+        """Instead of a first start: become a hot standby, which replays all the WAL that the primary has ever had."""
+        self._write("standby.signal", b"")
+        self.configure({"primary_conninfo": primary.conninfo("postgres"), "wal_retrieve_retry_interval": "50ms"})
+        self.start()
+
     def upgraded_copy(self, major: int) -> Path:
         """What pg_upgrade makes of this stopped server, which stays as it is. The operator carries ALTER SYSTEM over."""
         work = Path(tempfile.mkdtemp(dir=self.directory))
@@ -150,6 +156,12 @@ class StockServers:
         self._made += 1
         stock = Stock(self._directory / str(self._made), initial, major, settings)
         self._cleanup.callback(stock.close)
+        return stock
+
+    def standby(self, primary: Stock, settings: dict[str, str]) -> Stock:
+        """A hot standby that runs."""
+        stock = self.copy(primary.initial, primary.major, settings)
+        stock.follow(primary)
         return stock
 
     def launch(self, initial: Path, settings: dict[str, str]) -> Stock:

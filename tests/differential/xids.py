@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 
 from tests.differential.difference import Both, Difference
 from tests.differential.server import Server
+from tests.differential.sessions import Sessions
 
 _SPECIAL = 3
 _PER_EPOCH = 2**32 - _SPECIAL
@@ -21,11 +22,12 @@ _COMMITTED, _RUNNING, _FROZEN = "c", "r", "-"
 #: A letter for each xid; C is a commit with a timestamp. Postgres may forget what lies before every datfrozenxid.
 _STATUS = f"""
 with bounds as materialized (
-    select next, next - (select max(age(datfrozenxid)) from pg_database) as oldest,
-           current_setting('track_commit_timestamp')::bool as tracked
+    select pg_current_snapshot() as snapshot, next, next - (select max(age(datfrozenxid)) from pg_database) as oldest,
+           coalesce(%s, current_setting('track_commit_timestamp')::bool) as tracked
     from {NEXT_XID.replace("%", "%%")} counter(next))
 select string_agg(case when stamp is null then letter else 'C' end, '' order by full_xid),
-       coalesce(sum(extract(epoch from stamp)), 0)::text
+       coalesce(sum(extract(epoch from stamp)), 0)::text,
+       count(*) filter (where pg_visible_in_snapshot(full_xid::text::xid8, snapshot))
 from bounds, unnest(%s::bigint[], %s::int[]) with ordinality ranges(first, count, number),
      generate_series(first, first + count - 1) ordinal,
      lateral (select ordinal + (ordinal / {_PER_EPOCH} + 1) * {_SPECIAL} offset 0) x(full_xid),
@@ -45,15 +47,16 @@ def ordinal(full_xid: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """Of a range on one side: a letter for each xid, and the sum of the commit timestamps."""
+    """Of a range on one side: a letter for each xid, the sum of the commit timestamps, and how many a snapshot covers."""
 
     letters: str
     times: str
+    visible: int
 
 
-def read_status(server: Server, ranges: list[tuple[int, int]]) -> list[Status]:
-    """The status of ranges, each given by its first ordinal and its length."""
-    rows = server.sessions.query(_STATUS, [[first for first, _ in ranges], [count for _, count in ranges]])
+def read_status(sessions: Sessions, ranges: list[tuple[int, int]], tracked: bool | None = None) -> list[Status]:
+    """The status of ranges, each given by its first ordinal and its length. On a standby, ``tracked`` is its primary's."""
+    rows = sessions.query(_STATUS, [tracked, [first for first, _ in ranges], [count for _, count in ranges]])
     return [Status(*row) for row in rows]
 
 
@@ -107,17 +110,34 @@ class XidMap:
         """Compare the ranges that are new or had running transactions, or all. Raises Difference."""
         due = [span for span in self.ranges if everything or not span.settled]
         seen = {}
-        for span, status in zip(due, _read(servers, due), strict=True):
+        for span, status in zip(due, _read(Both(*(side.sessions for side in servers)), due), strict=True):
             _compare(span, status)
             seen[span] = replace(span, seen=status.endpoint)
         return XidMap(tuple(seen.get(span, span) for span in self.ranges))
 
+    def compare_standbys(self, standbys: Both[Sessions], check: str, *, tracked: bool) -> None:
+        """Compare all ranges on two standbys that have replayed what ``compared`` last saw. Raises Difference."""
+        for span, status in zip(self.ranges, _read(standbys, list(self.ranges), tracked), strict=True):
+            assert span.seen is not None
+            what, primary = f"the xids of step {span.step}", span.seen.letters
+            frozen = max(side.letters.count(_FROZEN) for side in (*status, span.seen))
+            # When a standby learns that an xid without WAL has begun, or that a crash has ended one, depends on timers.
+            letters = Both(*(list(side.letters.replace("f", _RUNNING)) for side in status))
+            crashed = [at for at, letter in enumerate(letters.stock) if letter == _RUNNING and primary[at] == "a"]
+            for at in crashed:
+                letters.endpoint[at] = letters.endpoint[at].replace("a", _RUNNING)
+            Both(*(_runs("".join(side[frozen:])) for side in letters)).same(f"xid status on the {check}", what)
+            if status.endpoint.letters == primary and status.endpoint.times != span.seen.times:
+                raise Difference(f"commit timestamps on the {check}", f"those of step {span.step} are not the primary's")
+            if not crashed:
+                Both(*(side.visible for side in status)).same(f"snapshot on the {check}", f"it covers so many of {what}")
 
-def _read(servers: Both[Server], spans: list[_Range]) -> list[Both[Status]]:
+
+def _read(sessions: Both[Sessions], spans: list[_Range], tracked: bool | None = None) -> list[Both[Status]]:
     if not spans:
         return []
     ranges = Both(*([(span.first[side], span.count) for span in spans] for side in range(2)))
-    return [Both(*pair) for pair in zip(*servers.map("xid status", read_status, ranges), strict=True)]
+    return [Both(*pair) for pair in zip(*sessions.map("xid status", read_status, ranges, Both(tracked, tracked)), strict=True)]
 
 
 def _compare(span: _Range, status: Both[Status]) -> None:
