@@ -2474,6 +2474,7 @@ components:
           enum: [failed, finished, running]
         total_duration_ms: {type: integer}
         updated_at: {format: date-time, type: string}
+        warning: {description: 'What a suspension or restart could not keep, such as large unlogged tables.', type: string}
       required: [action, created_at, failures_count, id, project_id, status, total_duration_ms, updated_at]
     Role:
       type: object

@@ -100,6 +100,7 @@ class Compute:
         self.last_active: float | None = None
         #: What compute_ctl complains about, or why it has ended.
         self.error: str | None = None
+        self.dropped = ""  #: what its clean stop could not keep
         self._error_code = ""  # of a start that has failed
         #: Of the catalog changes in its specification, as of its last answer.
         self.outcomes: dict[str, Outcome] | None = None
@@ -112,6 +113,9 @@ class Compute:
         return {**os.environ, **own, "NEON_BEHIND_PROXY": "1"}  # postgres_ext/neon/tcp_gate.c
 
     def _on_message(self, message: dict[str, str]) -> None:
+        if "X_DROPPED" in message:
+            self.dropped = message["X_DROPPED"]
+            return
         self.error = message.get("STATUS") or None
         self._error_code = self._error_code or message.get("X_ERROR_CODE", "")
         if "STOPPING" in message:

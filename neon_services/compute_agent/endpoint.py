@@ -190,12 +190,14 @@ class Endpoint:
             outcomes = {i: outcome for i, outcome in (self._compute.outcomes or {}).items() if i in wanted.change_ids}
             return {**self.describe(), "cold": cold, "catalog_changes": msgspec.to_builtins(outcomes)}
 
-    async def suspend(self, *, keep_cache: bool = True) -> None:
-        """Stop it in order."""
+    async def suspend(self, *, keep_cache: bool = True) -> str:
+        """Stop it in order; what this stop has dropped."""
         async with self._lock:
+            compute = self._compute
             await self._stop()
             if not keep_cache:
                 self._drop_cache()
+            return "" if compute is None else compute.dropped or compute.error or ""
 
     async def fence(self, version: int) -> None:
         """Stop it in order, and never start it with an earlier configuration: a control plane may act on a stale state."""

@@ -13,6 +13,8 @@ from neon_services.ground.errors import CorruptionError
 #: What ALTER SYSTEM has set, as in postgresql.auto.conf. The name is another one: under that one, timelines may still hold what
 #: SQL sessions put there before their messages were refused.
 ALTER_SYSTEM = "neon.alter_system"
+#: The number of the first WAL segment that is not archived, in decimal (postgres_ext/neon/commit/archive.c).
+ARCHIVE = "neon.archive"
 #: The end of a clean shutdown (clean_stop.py).
 CLEAN_STOP = "neon.clean_stop"
 #: Marks a timeline that began as a branch, so that compute_ctl detaches it from its parent's publishers. Ingest writes it with
@@ -32,7 +34,7 @@ _PATH = re.compile(
     r"|pg_logical/snapshots/[0-9A-F]{1,8}-[0-9A-F]{1,8}\.snap"
     r"|pg_logical/mappings/map(-[0-9a-f]{1,8}){2}-[0-9A-F]{1,8}_[0-9A-F]{1,8}(-[0-9a-f]{1,8}){2}"
     r"|pg_logical/replorigin_checkpoint"
-    r"|" + "|".join(map(re.escape, (*STATISTICS, ALTER_SYSTEM, CLEAN_STOP, HOT_PAGES)))
+    r"|" + "|".join(map(re.escape, (*STATISTICS, ALTER_SYSTEM, ARCHIVE, CLEAN_STOP, HOT_PAGES)))
 )
 
 

@@ -140,6 +140,7 @@ _PG_init(void)
 	neon_guard_replication();
 	neon_guard_commits();
 	neon_keep_slots();
+	neon_guard_archiver();
 	neon_limit_lag();
 	neon_guard_catalogs();
 	neon_replace_import(dlsym, neon_dlsym, "dlsym");

@@ -13,14 +13,13 @@
 #include "commands/extension.h"
 #include "fmgr.h"
 #include "nodes/parsenodes.h"
-#include "replication/message.h"
 #include "tcop/tcopprot.h"
 #include "tcop/utility.h"
 #include "utils/builtins.h"
 #include "utils/fmgrprotos.h"
 #include "utils/guc.h"
 
-#define SETTINGS_PREFIX		"neon-file:neon.alter_system"	/* as compute_ctl and pageservers know it */
+#define SETTINGS_FILE		"neon.alter_system"	/* as compute_ctl and pageservers know it */
 
 static ProcessUtility_hook_type previous_process_utility = NULL;
 
@@ -74,13 +73,11 @@ prepare_dropdb(const DropdbStmt *statement)
 
 /*
  * ALTER SYSTEM has written its file: put it into the WAL, which the next compute
- * starts from, and wait until a quorum has it.  No session can write such a
- * message by SQL, because the server puts the session's database into it.
+ * starts from, and wait until a quorum has it.
  */
 static void
 keep_system_settings(void)
 {
-	xl_logical_message message = {.dbId = InvalidOid,.prefix_size = sizeof(SETTINGS_PREFIX)};
 	bytea	   *content;
 	char	   *stamp;
 	XLogRecPtr	lsn;
@@ -95,13 +92,10 @@ keep_system_settings(void)
 												  CStringGetTextDatum(PG_AUTOCONF_FILENAME)));
 	/* so that a branch's own settings never equal those that it has inherited */
 	stamp = psprintf("# written at %X/%X\n", LSN_FORMAT_ARGS(GetXLogInsertRecPtr()));
-	message.message_size = VARSIZE_ANY_EXHDR(content) + strlen(stamp);
-	XLogBeginInsert();
-	XLogRegisterData((char *) &message, SizeOfLogicalMessage);
-	XLogRegisterData((char *) SETTINGS_PREFIX, sizeof(SETTINGS_PREFIX));
+	neon_begin_file_message(SETTINGS_FILE, VARSIZE_ANY_EXHDR(content) + strlen(stamp));
 	XLogRegisterData(VARDATA_ANY(content), VARSIZE_ANY_EXHDR(content));
 	XLogRegisterData(stamp, strlen(stamp));
-	lsn = XLogInsert(RM_LOGICALMSG_ID, XLOG_LOGICAL_MESSAGE);
+	lsn = neon_end_file_message();
 	LWLockRelease(AutoFileLock);
 	XLogFlush(lsn);
 	neon_wait_for_quorum(lsn);

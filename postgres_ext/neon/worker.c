@@ -9,7 +9,7 @@
  * Afterwards, and late enough not to slow the start, the worker fetches the old
  * segments of pg_xact and makes the sparse files of relations that nobody has
  * opened, so that no statement has to.  Then it waits for the shutdown, to have
- * replication slots saved while there is WAL.
+ * replication slots saved while there is WAL.  While it waits, it follows the archiver.
  */
 #include "neon.h"
 
@@ -32,8 +32,11 @@
 #define SCRATCH_DATABASE	1	/* template1 */
 #define SCRATCH_RELATION	0xFFFFFFF0U
 #define IDLE_WAIT_MS		3600000
+#define ARCHIVER_WAIT_MS	200
 #define RETRY_WAIT_MS		10000
 #define SCRATCH_BACKEND		1	/* a temporary relation's file: no fsync requests, removed at once */
+
+static bool follows_archiver = false;
 
 static SMgrRelation
 open_scratch(void)
@@ -159,7 +162,11 @@ wait_ms(long delay_ms)
 
 	while (!ShutdownRequestPending && (now = GetCurrentTimestamp()) < until)
 	{
-		neon_wait_on_latch(TimestampDifferenceMilliseconds(now, until), NEON_WAIT_FILLER_MAIN);
+		long		left_ms = TimestampDifferenceMilliseconds(now, until);
+
+		neon_wait_on_latch(follows_archiver ? Min(left_ms, ARCHIVER_WAIT_MS) : left_ms, NEON_WAIT_FILLER_MAIN);
+		if (follows_archiver)
+			neon_follow_archiver();
 	}
 	return !ShutdownRequestPending;
 }
@@ -177,7 +184,10 @@ neon_worker_main(Datum arg)
 		if (!wait_ms(100))
 			proc_exit(0);
 	if (!neon_is_standby)
+	{
+		follows_archiver = neon_begin_archiving();
 		neon_invalidate_slots();
+	}
 	if (neon_fill_delay >= 0 && wait_ms(neon_fill_delay))
 	{
 		bool		has_xact = neon_fetch_all_xact();

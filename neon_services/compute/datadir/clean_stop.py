@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 import crc32c
 
+from neon_services.compute.datadir.archive_queue import position_at_stop
 from neon_services.compute.datadir.datadir import (
     BASE_DIRECTORY,
     CONTROL_FILE,
@@ -36,7 +37,7 @@ from neon_services.compute.proposer_child import ProposerChild
 from neon_services.compute_host.writeback import check_file
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import Lsn
-from neon_services.protocols.aux_files import CLEAN_STOP, HOT_PAGES, STATISTICS
+from neon_services.protocols.aux_files import ARCHIVE, CLEAN_STOP, HOT_PAGES, STATISTICS
 from neon_services.protocols.clean_stop import CleanStop
 from neon_services.protocols.packed_statistics import STATISTICS_MAX_BYTES, pack
 from neon_services.protocols.page_keys import FORK_SUFFIXES, FSM_FORK, MAIN_FORK, PAGE_SIZE, RelTag
@@ -87,30 +88,36 @@ def stopped_cleanly(pgdata: Path) -> bool:
     return ControlFile.parse((pgdata / CONTROL_FILE).read_bytes()).state == DBState.SHUTDOWNED
 
 
-async def keep_local_state(directory: DataDirectory, proposer: ProposerChild, hot_pages: bytes | None = None) -> None:
-    """When Postgres has shut down cleanly, put what it kept in files only into the WAL, in a bounded time."""
-    size = 0
+async def keep_local_state(directory: DataDirectory, proposer: ProposerChild, hot_pages: bytes | None = None) -> list[str]:
+    """When Postgres has shut down cleanly, put what it kept in files only into the WAL, in a bounded time; what is dropped."""
+    size, dropped = 0, list[str]()
     try:
         async with asyncio.timeout(KEEP_TIMEOUT_S):
-            pieces = wal_behind_clean_stop(directory, hot_pages)
+            pieces = wal_behind_clean_stop(directory, hot_pages, dropped.append)
             while piece := await asyncio.to_thread(next, pieces, None):
                 await proposer.append(*piece, directory.path)
                 size += len(piece[1])
         if size:
             log.info("kept free space maps, sequences, statistics and unlogged tables: %d KiB of WAL", size >> 10)
     except Exception as error:  # none is worth more than an orderly end
-        expected = isinstance(error, NeonError | OSError)
-        log.warning(
-            "the next start will behave as after a crash: %s", str(error) or type(error).__name__, exc_info=not expected
-        )
+        dropped.append(f"the next start will behave as after a crash: {str(error) or type(error).__name__}")
+        if not isinstance(error, NeonError | OSError):
+            log.exception("could not keep the local state")
+    for text in dropped:
+        log.warning("%s", text)
+    return dropped
 
 
-def wal_behind_clean_stop(directory: DataDirectory, hot_pages: bytes | None = None) -> Iterator[tuple[Lsn, bytes]]:
-    """Pieces of WAL, each with its position; none after anything but a clean shutdown."""
+def wal_behind_clean_stop(
+    directory: DataDirectory, hot_pages: bytes | None = None, drop: Callable[[str], None] = log.warning
+) -> Iterator[tuple[Lsn, bytes]]:
+    """Pieces of WAL, each with its position; none after anything but a clean shutdown. ``drop`` learns what is left out."""
     if not stopped_cleanly(directory.path):
         return
     control = ControlFile.parse((directory.path / CONTROL_FILE).read_bytes())
     wal = WalWriter(control, directory.pg_major)
+    if position := position_at_stop(directory.path, control.checkpoint_lsn):
+        wal.put_file(ARCHIVE, position)
     unlogged = {(fork.tag.db, fork.tag.rel) for fork in _forks(directory.path, "_init")}
     # Most files of a warm wake are as the last stop has seen them. Their times tell, unless the clock was set back.
     since_ns = directory.built_ns if (directory.path / CONTROL_FILE).stat().st_mtime_ns >= directory.built_ns else 0
@@ -126,15 +133,15 @@ def wal_behind_clean_stop(directory: DataDirectory, hot_pages: bytes | None = No
     if hot_pages:
         wal.put_file(HOT_PAGES, hot_pages)
     for name in STATISTICS:
-        wal.put_file(name, pack(name, _statistics(directory.path / name)))
+        wal.put_file(name, pack(name, _statistics(directory.path / name, drop)))
         yield wal.take()
 
     size = sum(fork.size for fork in forks(logged=False))
     kept: list[_Fork] = []
     if size > UNLOGGED_MAX_BYTES:
-        log.warning("unlogged tables will be empty: they have %d MiB, and %d are kept", size >> 20, UNLOGGED_MAX_BYTES >> 20)
+        drop(f"unlogged tables will be empty: they have {size >> 20} MiB, and {UNLOGGED_MAX_BYTES >> 20} are kept")
     elif size and control.data_checksum_version:  # these are read without the library, which computes them for others
-        log.warning("unlogged tables will be empty: the database has data checksums, and pages made from WAL have none")
+        drop("unlogged tables will be empty: the database has data checksums, and pages made from WAL have none")
     else:
         kept = [fork for fork in forks(logged=False) if fork.size]
     yield from _put(wal, wal.put_unlogged_page, itertools.chain.from_iterable(fork.pages() for fork in kept))
@@ -201,10 +208,10 @@ def _free_space(forks: Iterable[_Fork]) -> Iterator[_Page]:
             yield tag, block, page[: _UNUSED_AT.start] + checksum + page[_PAGE_HEADER_SIZE:]
 
 
-def _statistics(path: Path) -> bytes:
+def _statistics(path: Path, drop: Callable[[str], None]) -> bytes:
     """One of the server's files of statistics; nothing when it is missing or too large."""
     size = path.stat().st_size if path.exists() else 0
     if size > STATISTICS_MAX_BYTES:
-        log.warning("%s will be empty: it has %d MiB, and %d are kept", path.name, size >> 20, STATISTICS_MAX_BYTES >> 20)
+        drop(f"{path.name} will be empty: it has {size >> 20} MiB, and {STATISTICS_MAX_BYTES >> 20} are kept")
         return b""
     return path.read_bytes() if size else b""

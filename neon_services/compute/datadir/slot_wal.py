@@ -10,6 +10,7 @@ import logging
 import re
 import shutil
 import struct
+from collections.abc import Iterable
 from pathlib import Path
 
 import numpy as np
@@ -43,8 +44,7 @@ async def fetch_slot_wal(directory: DataDirectory, proposer: ProposerChild, keep
     Raises ProposerFailed, and NeonError when the safekeepers do not even give the last segment.
     """
     end, keep_segments = directory.base_lsn, _segments_kept(keep_size)
-    disk = shutil.disk_usage(directory.path)
-    room_bytes = disk.free - min(disk.total // 4, ROOM_BYTES)
+    room_bytes = room_for_wal(directory)
     by_segment: dict[int, list[str]] = {}
     for slot in directory.slots:
         if slot.restart_lsn:
@@ -69,26 +69,43 @@ async def fetch_slot_wal(directory: DataDirectory, proposer: ProposerChild, keep
             (directory.path / _LOST_FILE).write_text(str(segment + 1))
 
 
-async def _fetch(directory: DataDirectory, proposer: ProposerChild, start: Lsn) -> tuple[str | None, bool]:
+def room_for_wal(directory: DataDirectory) -> int:
+    """How many bytes may be fetched."""
+    disk = shutil.disk_usage(directory.path)
+    return disk.free - min(disk.total // 4, ROOM_BYTES)
+
+
+async def fetch_segments(directory: DataDirectory, proposer: ProposerChild, start: Lsn) -> tuple[str | None, bool]:
     """Get all WAL from a segment's start on; else say why not, and whether it is gone."""
     end, wal = directory.base_lsn, directory.path / WAL_DIRECTORY
+    before = set(wal.glob("0*"))
     reason, is_gone = await proposer.fetch(start, end, wal)
     if reason is None:
         # the first header of a timeline was made by a safekeeper, which did not know the system
         with (wal / segment_file_name(segment_number(start))).open("r+b") as file:
             file.seek(_SYSTEM_IDENTIFIER_AT)
             file.write(struct.pack("<Q", directory.system_id))
+        log.info("fetched WAL from %s to %s", format_lsn(start), format_lsn(end))
+    else:
+        _remove_older(directory, set(wal.glob("0*")) - before)  # part of it may have come
+    return reason, is_gone
+
+
+async def _fetch(directory: DataDirectory, proposer: ProposerChild, start: Lsn) -> tuple[str | None, bool]:
+    reason, is_gone = await fetch_segments(directory, proposer, start)
+    if reason is None:
         try:
             await asyncio.to_thread(restore_mappings, directory, start)
         except (ProtocolViolation, WalDecodeError) as error:
-            reason, is_gone = str(error), True
-        else:
-            log.info("fetched WAL from %s to %s for replication slots", format_lsn(start), format_lsn(end))
-            return None, False
-    for path in wal.glob("0*"):  # part of it may have come
-        if path.name < segment_file_name(segment_number(end)):
-            path.unlink()
+            _remove_older(directory, (directory.path / WAL_DIRECTORY).glob("0*"))
+            return str(error), True
     return reason, is_gone
+
+
+def _remove_older(directory: DataDirectory, segments: Iterable[Path]) -> None:
+    for path in segments:
+        if path.name < segment_file_name(segment_number(directory.base_lsn)):
+            path.unlink()
 
 
 def _segments_kept(keep_size: str | None) -> int | None:

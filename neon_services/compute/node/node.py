@@ -23,6 +23,7 @@ from neon_services.compute.catalog.apply_spec import apply_spec
 from neon_services.compute.catalog.catalog_changes import CatalogChanges
 from neon_services.compute.catalog.collations import Collations
 from neon_services.compute.catalog.takeover import ARCHIVE_SETTINGS, store_system_settings
+from neon_services.compute.datadir.archive_queue import restore_archive_queue
 from neon_services.compute.datadir.block_map import MAP_FILE, CacheState, LocalForks, read_cache_state
 from neon_services.compute.datadir.clean_stop import keep_local_state, stopped_cleanly
 from neon_services.compute.datadir.datadir import DataDirectory
@@ -365,7 +366,8 @@ class ComputeNode:
     async def _keep_local_state(self, cache: LocalForks | None = None) -> None:
         if self.directory is not None and not self._watches.files_are_stale:
             hot = None if cache is None else list_hot_pages(cache, self.spec.setting("effective_cache_size"))
-            await keep_local_state(self.directory, self._proposer, hot)
+            if dropped := await keep_local_state(self.directory, self._proposer, hot):
+                notify_systemd(f"X_DROPPED={' '.join('; '.join(dropped).split())}")
 
     # -- the start
 
@@ -379,6 +381,8 @@ class ComputeNode:
         assert self.directory is not None
         await self._proposer.append(base_lsn, self.directory.first_wal, self.directory.path)
         stops_archiving = self._leave_sources_archive_alone()
+        archive_mode = self._system_settings.get("archive_mode", self.spec.setting("archive_mode"))
+        await restore_archive_queue(self.directory, self._proposer, archive_mode)
         settings = self._configure()
         hold = self.options.pgdata / _HOLD_FILE
         runs_jobs = "pg_cron" in settings.fixed["shared_preload_libraries"]

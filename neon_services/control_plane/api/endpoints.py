@@ -248,11 +248,12 @@ class EndpointHandlers:
         if start and endpoint.disabled:
             raise Refused(422, f"endpoint {endpoint_id} is disabled: enable it first")
         if start:  # all that may refuse a restart comes before the stop
-            await self._services.reconciler.reconcile(project_id)  # its branch may have been begun by somebody who died
+            await self._services.reconciler.reconcile(project_id)  # its branch may be unfinished
         if start and suspend:
             check_can_start(self._services.log.state.project(project_id), endpoint_id)
+        stopped = None
         if suspend:
-            await self._services.computes.suspend(request[STATE], endpoint_id, endpoint, keep_cache=not start)
+            stopped = await self._services.computes.suspend(request[STATE], endpoint_id, endpoint, keep_cache=not start)
         if start:
             await self._wake(project_id, endpoint_id, was_stopped=suspend)
 
@@ -261,6 +262,8 @@ class EndpointHandlers:
             operation = add_operation(
                 state.project(project_id), action, branch=endpoint.branch, endpoint=endpoint_id, done_since=began
             )
+            # a compute runs its owner's code, and so could write a long text into the log
+            state.project(project_id).operations[operation].warning = (stopped or {}).get("warning", "")[:500]
 
         try:
             await self._services.log.decide(f"{action} {endpoint_id}", note)

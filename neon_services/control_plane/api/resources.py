@@ -190,6 +190,7 @@ class Operation(TypedDict):
     action: Action
     status: Literal["running", "finished", "failed"]
     error: NotRequired[Annotated[str, about("Why it failed.")]]
+    warning: NotRequired[Annotated[str, about("What a suspension or restart could not keep, such as large unlogged tables.")]]
     failures_count: Annotated[int, about("Not measured; always 0.")]
     total_duration_ms: int
     created_at: Time

@@ -271,5 +271,6 @@ def operation(project_id: str, operation_id: str, found: Operation) -> resources
         "branch_id": found.branch,
         "endpoint_id": found.endpoint,
         "error": found.error,
+        "warning": found.warning,
     }
     return _without_empty(resources.Operation, body)

@@ -283,6 +283,7 @@ class Operation(_Part):
     finished_at: float = 0
     error: str = ""
     error_status: int = 0
+    warning: str = ""
 
 
 class Upgrade(_Part):

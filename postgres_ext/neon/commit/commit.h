@@ -20,6 +20,15 @@ extern void neon_guard_commits(void);
 extern void neon_hold_signals(void);
 extern void neon_check_acknowledgement(XLogRecPtr lsn);
 
+/* ---- file_message.c: small files in the WAL */
+extern void neon_begin_file_message(const char *path, size_t size);
+extern XLogRecPtr neon_end_file_message(void);
+
+/* ---- archive.c: WAL archiving continues across computes */
+extern void neon_guard_archiver(void);
+extern bool neon_begin_archiving(void);
+extern void neon_follow_archiver(void);
+
 /* ---- slots.c: replication slots outlive the compute */
 extern void neon_keep_slots(void);
 extern void neon_wait_for_slots(void);

@@ -22,7 +22,6 @@
 #include "access/xloginsert.h"
 #include "miscadmin.h"
 #include "postmaster/interrupt.h"
-#include "replication/message.h"
 #include "replication/slot.h"
 #include "storage/fd.h"
 
@@ -116,26 +115,17 @@ read_snapshot(const ReplicationSlotPersistentData *slot, SlotSnapshot *snapshot)
 	return complete;
 }
 
-/*
- * Log the slot's state, or NULL when it is gone.
- *
- * A message of database 0, which no SQL session can write, says what is in a
- * file.  It is no reason for anybody to write more WAL: an idle server stays idle.
- */
+/* Log the slot's state, or NULL when it is gone. */
 static XLogRecPtr
 log_state(const char *slot, const SlotFile *state, const SlotSnapshot *snapshot)
 {
-	char		prefix[MAXPGPATH];
-	xl_logical_message message = {.dbId = InvalidOid};
+	char		path[MAXPGPATH];
+	size_t		size = state ? sizeof(SlotFile) : 0;
 
-	message.prefix_size = snprintf(prefix, sizeof(prefix), "neon-file:" SLOTS "%s/state", slot) + 1;
-	if (state)
-		message.message_size = sizeof(SlotFile);
 	if (state && snapshot->size > 0)
-		message.message_size += sizeof(snapshot->lsn) + snapshot->size;
-	XLogBeginInsert();
-	XLogRegisterData((char *) &message, SizeOfLogicalMessage);
-	XLogRegisterData(prefix, message.prefix_size);
+		size += sizeof(snapshot->lsn) + snapshot->size;
+	snprintf(path, sizeof(path), SLOTS "%s/state", slot);
+	neon_begin_file_message(path, size);
 	if (state)
 		XLogRegisterData((char *) state, sizeof(SlotFile));
 	if (state && snapshot->size > 0)
@@ -143,8 +133,7 @@ log_state(const char *slot, const SlotFile *state, const SlotSnapshot *snapshot)
 		XLogRegisterData((char *) &snapshot->lsn, sizeof(snapshot->lsn));
 		XLogRegisterData(snapshot->content, snapshot->size);
 	}
-	XLogSetRecordFlags(XLOG_MARK_UNIMPORTANT);
-	return XLogInsert(RM_LOGICALMSG_ID, XLOG_LOGICAL_MESSAGE);
+	return neon_end_file_message();
 }
 
 /* The slot gets this state.  False, with errno set, when that cannot be told to the WAL. */

@@ -97,6 +97,16 @@ def test_a_replication_client_that_confirms_nothing_does_not_turn_a_suspension_i
     assert project.sql("table u") == [(1,)]
 
 
+def test_a_suspension_says_what_it_has_dropped(whole):
+    project = ApiProject(whole)
+    path = f"{project.path}/endpoints/{project.endpoint()['id']}/suspend"
+    project.sql("create unlogged table u as select repeat('x', 1000) from generate_series(1, 70000)")
+    (operation,) = whole.control.call("POST", path)["operations"]
+    assert operation["status"] == "finished" and operation["warning"].startswith("unlogged tables will be empty: they have")
+    assert project.sql("select count(*) from u") == [(0,)]
+    assert "warning" not in whole.control.call("POST", path)["operations"][0]
+
+
 def test_an_endpoint_that_cannot_start_is_a_problem_until_it_starts(whole):
     project = ApiProject(whole)
     project.work("start")

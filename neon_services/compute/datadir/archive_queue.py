@@ -1,0 +1,68 @@
+"""The WAL that waits for ``archive_command``, from one compute to the next.
+
+Invariant: the archive gets every segment whole, as the safekeepers have it, or the log names the segments that it misses.
+postgres_ext/neon/commit/archive.c logs how far the archiver has come, and says what the file ``ARCHIVE`` means to it.
+"""
+
+import logging
+from pathlib import Path
+
+from neon_services.compute.datadir.datadir import WAL_DIRECTORY, DataDirectory
+from neon_services.compute.datadir.slot_wal import fetch_segments, room_for_wal
+from neon_services.compute.proposer_child import ProposerChild
+from neon_services.ground.errors import NeonError
+from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, segment_file_name, segment_number
+from neon_services.protocols.aux_files import ARCHIVE
+
+log = logging.getLogger(__name__)
+
+_OFF = ("off", "false", "no", "0", "")
+
+
+async def restore_archive_queue(directory: DataDirectory, proposer: ProposerChild, archive_mode: str | None) -> None:
+    """Before Postgres starts. Raises ProposerFailed, and NeonError when the safekeepers do not even give the last segment."""
+    position, wal = directory.path / ARCHIVE, directory.path / WAL_DIRECTORY
+    if (archive_mode or "").lower() in _OFF:
+        if position.exists():
+            position.write_text("0")
+        return
+    current = segment_number(directory.checkpoint_lsn)
+    first = min(int(position.read_text()), current) if position.exists() else current
+    reason, is_lost = await _fetch(directory, proposer, first)
+    if reason is not None and first < current:
+        what = "is missing from the archive: take a new base backup" if is_lost else "is archived after a later start"
+        log.error("WAL from %s to %s %s: %s", segment_file_name(first), segment_file_name(current - 1), what, reason)
+        stays_due, first = not is_lost, current
+        reason, _ = await _fetch(directory, proposer, first)
+    else:
+        stays_due = False
+    if reason is not None:  # its file has zeros before the start
+        raise NeonError(f"WAL segment {segment_file_name(current)} cannot be read, and so not be archived: {reason}")
+    for segment in wal.glob("0*"):  # slots may have fetched older ones, which a checkpoint would queue
+        if segment.name < segment_file_name(current):
+            status = "done" if segment.name < segment_file_name(first) else "ready"
+            (wal / "archive_status" / f"{segment.name}.{status}").touch()
+    if stays_due:
+        position.unlink()
+    else:
+        position.write_text(str(first))
+
+
+async def _fetch(directory: DataDirectory, proposer: ProposerChild, segment: int) -> tuple[str | None, bool]:
+    start = Lsn(segment * WAL_SEGMENT_SIZE)
+    if start >= directory.base_lsn:
+        return None, False
+    if directory.base_lsn - start > max(room_for_wal(directory), WAL_SEGMENT_SIZE):
+        return f"the disk has no free space for {directory.base_lsn - start >> 20} MB more", False
+    return await fetch_segments(directory, proposer, start)
+
+
+def position_at_stop(pgdata: Path, checkpoint_lsn: Lsn) -> bytes | None:
+    """What ``ARCHIVE`` is to hold after a clean shutdown; None when it stays as it is."""
+    position = pgdata / ARCHIVE
+    if not position.exists() or not (first := int(position.read_text())):
+        return None
+    status = pgdata / WAL_DIRECTORY / "archive_status"
+    segments = range(first, segment_number(checkpoint_lsn))
+    waiting = (segment for segment in segments if (status / f"{segment_file_name(segment)}.ready").exists())
+    return str(next(waiting, segment_number(checkpoint_lsn))).encode()
