@@ -152,7 +152,7 @@ SHARDS = {
         [
             Part("differential-seeds", 8, f"{_MAKE} test-differential"),
             Part("differential-readers", 10, "python -m tests.differential --readers 12 --shrink 0"),
-            Part("differential-regressions", 4, "pytest -q tests/differential"),
+            Part("differential-regressions", 6, "pytest -q tests/differential"),
         ],
     ),
     "assertions": Shard(
