@@ -76,6 +76,8 @@ typedef struct NeonShared
 	pg_atomic_uint32 files_made;	/* no relation is without its files */
 	pg_atomic_uint32 writeback_failed;	/* a process is about to stop the server for that */
 	pg_atomic_uint32 round;		/* the cache's clock, from 1 */
+	pg_atomic_uint32 settled_round; /* see cache/settled.c */
+	pg_atomic_uint64 fixed_blocks;	/* first pages and maps in the cache, as last measured */
 	pg_atomic_uint64 futile_passes; /* of eviction, in which nothing could go */
 	pg_atomic_uint32 awaits_replay; /* the worker does, so nothing that replay needs may wait for the worker */
 	Latch	   *cache_latch;	/* of the worker, while it runs */

@@ -35,6 +35,8 @@ neon_attach_shared_memory(void)
 		pg_atomic_init_u32(&neon_shared->files_made, 0);
 		pg_atomic_init_u32(&neon_shared->writeback_failed, 0);
 		pg_atomic_init_u32(&neon_shared->round, 1);
+		pg_atomic_init_u32(&neon_shared->settled_round, 0);
+		pg_atomic_init_u64(&neon_shared->fixed_blocks, 0);
 		pg_atomic_init_u64(&neon_shared->futile_passes, 0);
 		pg_atomic_init_u32(&neon_shared->awaits_replay, 0);
 		pg_atomic_init_u64(&neon_shared->connstring_begun, 0);

@@ -246,5 +246,4 @@ neon_entry_forget(NeonMapEntry *entry)
 	LWLockAcquire(lock, LW_EXCLUSIVE);
 	__atomic_store_n(&entry->state, NEON_ENTRY_NEW, __ATOMIC_RELEASE);
 	LWLockRelease(lock);
-	neon_drop_command_ids(entry);
 }

@@ -68,7 +68,7 @@ typedef struct NeonMapHeader
 	pg_atomic_uint64 cached_blocks; /* of relation files on the disk; too high after a drop, until the worker measures */
 	uint64		later_table;	/* offset of the entries that map_growth.c adds; 0: none */
 	uint32		later_entries;
-	pg_atomic_uint32 has_command_ids;	/* see command_ids.c */
+	uint32		unused;
 	uint32		starts;			/* of a server on this directory */
 } NeonMapHeader;
 
@@ -91,6 +91,7 @@ typedef struct NeonChunk
 	uint32		stamp;			/* changes with each eviction; that of a file's first chunk also with each resize */
 	uint32		written;		/* the round of the last write; 0: none */
 	uint32		used;			/* the round of the last read or write */
+	uint32		saved;			/* the round in which transient state was last saved; 0: none */
 } NeonChunk;
 
 extern NeonChunk *neon_chunks;

@@ -63,11 +63,17 @@ look_at_disk(void)
 	return (Disk) {(int64) disk.f_bavail * disk.f_frsize / BLCKSZ, floor, Min(total / 4, 4096 * BLOCKS_PER_MB)};
 }
 
-/* So many percent of neon.cache_limit, in blocks. */
+/*
+ * So many percent of neon.cache_limit, in blocks.  First pages and maps are never evicted.  They may take a quarter of the
+ * limit; more of them come on top, so that any number of relations leaves room for the rest.
+ */
 static int64
 of_limit(int percent)
 {
-	return neon_cache_limit > 0 ? (int64) neon_cache_limit * BLOCKS_PER_MB * percent / 100 : PG_INT64_MAX;
+	int64		limit = (int64) neon_cache_limit * BLOCKS_PER_MB;
+	int64		fixed = (int64) pg_atomic_read_u64(&neon_shared->fixed_blocks);
+
+	return limit > 0 ? limit * percent / 100 + Max(fixed - limit / 4, 0) : PG_INT64_MAX;
 }
 
 /* How large the cache may be, with so many percent of its limit, and so many of the disk's reserve free. */
@@ -186,8 +192,8 @@ neon_need_room(SMgrRelation reln, int blocks, bool may_fail)
 				 errdetail("It has %d MB, its limit is %s, and its disk has %d MB free.", (int) (neon_cached_blocks() / BLOCKS_PER_MB),
 						   neon_cache_limit > 0 ? psprintf("%d MB", neon_cache_limit) : "the disk",
 						   (int) (look_at_disk().free / BLOCKS_PER_MB)),
-				 errhint("Temporary and unlogged tables, builds of GIN, GiST and similar indexes, and pages that several statements "
-						 "of a running transaction have changed must fit. Use smaller transactions, or a larger cache.")));
+				 errhint("Temporary and unlogged tables must fit, and so must GIN, GiST and similar indexes while they are built. "
+						 "Use a larger cache.")));
 }
 
 /* Sorts, hashes and the WAL write their files past the storage manager. */
@@ -213,6 +219,8 @@ pass(void)
 	Disk		disk = look_at_disk();
 
 	neon_next_round();
+	if (neon_advance_settled_round())
+		neon_expire_transient_files();
 	if (!is_due() && disk.free >= disk.floor)
 		return neon_prewarm_some(goal()) ? 0 : ROUND_MS;
 	if (neon_evict(goal) > 0 || (!is_due() && look_at_disk().free >= disk.floor))
@@ -274,6 +282,7 @@ neon_bound_cache(void)
 	neon_chunks = mmap(NULL, NEON_CHUNK_SLOTS * sizeof(NeonChunk), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
 	if (neon_chunks == MAP_FAILED)
 		ereport(FATAL, (errcode(ERRCODE_OUT_OF_MEMORY), errmsg("could not allocate the state of the local cache: %m")));
+	neon_reset_transient_files();
 	neon_replace_import(pwrite, neon_pwrite, "pwrite");
 	strlcpy(worker.bgw_name, "neon cache", BGW_MAXLEN);
 	strlcpy(worker.bgw_type, "neon cache", BGW_MAXLEN);

@@ -14,6 +14,7 @@
 #define NEON_CACHE_H
 
 #include "cache/block_map.h"
+#include "cache/transient.h"
 #include "commit/commit.h"
 
 /* ---- write_behind.c: bulk writes leave few dirty pages */
@@ -44,7 +45,7 @@ extern void neon_set_up_aio(void);
 extern void neon_finish_read(PgAioHandle *handle, SMgrRelation reln, ForkNumber fork, BlockNumber block, BlockNumber nblocks);
 #endif
 
-/* ---- cache.c, evict.c, horizon.c, map_growth.c, command_ids.c, prewarm.c: the cache is bounded */
+/* ---- cache.c, evict.c, horizon.c, map_growth.c, prewarm.c: the cache is bounded */
 extern void neon_bound_cache(void);
 extern bool neon_cache_is_short(void);
 extern bool neon_may_write_wal(void);
@@ -55,11 +56,6 @@ extern int64 neon_evict(int64 (*goal) (void));
 extern uint32 neon_move_horizon(void);
 extern NeonMapEntry *neon_map_add(const NeonRelFile *file);
 extern bool neon_entry_cover(NeonMapEntry *entry, BlockNumber nblocks);
-extern void neon_forget_transactions(void);
-extern bool neon_page_is_logged(char *page, bool is_new, CommandId *cid);
-extern bool neon_save_command_ids(const NeonMapEntry *entry, BlockNumber first, const bool *chosen, const CommandId *cids);
-extern void neon_restore_command_id(const NeonMapEntry *entry, BlockNumber block, char *page);
-extern void neon_drop_command_ids(const NeonMapEntry *entry);
 extern bool neon_prewarm_some(int64 blocks_max);
 
 /* ---- readahead.c: pages on their way */

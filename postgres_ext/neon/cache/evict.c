@@ -3,11 +3,11 @@
  *		One pass of eviction: the chunks that were used least recently become holes.
  *
  * Invariant: an absent block that is not dirty in shared buffers equals the
- * pageserver's page at the horizon, but for hints and for the one command id that is
- * saved of it.  Three guards keep that:
+ * pageserver's page at the horizon, but for hints and for the transient state that is
+ * saved of it (transient.c).  Three guards keep that:
  *
  * 1. A chunk goes only when its last write is before the horizon, and a page of it only
- *    when no running transaction needs more of it than WAL has (command_ids.c).
+ *    when it is in WAL: some index builds log their pages only at the end.
  * 2. The chunk's stamp changes before its blocks become absent.  That voids pages of
  *    an older horizon in the read-ahead rings (readahead.c).
  * 3. It changes again before the holes are punched.  That makes a reader repeat a read
@@ -23,6 +23,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "access/gist.h"
 #include "access/xlog.h"
 #include "catalog/pg_tablespace_d.h"
 #include "miscadmin.h"
@@ -45,6 +46,13 @@ typedef struct Candidates
 				capacity;
 } Candidates;
 
+/* What is before the horizon. */
+typedef struct Stored
+{
+	uint32		round;			/* the writes of all rounds up to this one */
+	uint32		settled_round;	/* the ends of all transactions that wrote in rounds up to this one */
+} Stored;
+
 static void
 add_chunks(Candidates *found, int directory, const char *name, NeonRelFile file, BlockNumber segment)
 {
@@ -63,9 +71,12 @@ add_chunks(Candidates *found, int directory, const char *name, NeonRelFile file,
 	close(fd);
 }
 
-/* The blocks that the relation files of one database take on the disk; with found, also their chunks that have data. */
+/*
+ * The blocks that the relation files of one database take on the disk; with found, also their chunks that have data.
+ * Adds those of maps and first pages to *fixed, a first page also if it is absent.
+ */
 static int64
-scan_database(const char *path, Oid tablespace, Oid database, Candidates *found)
+scan_database(const char *path, Oid tablespace, Oid database, Candidates *found, int64 *fixed)
 {
 	DIR		   *directory = AllocateDir(path);
 	struct dirent *item;
@@ -83,6 +94,7 @@ scan_database(const char *path, Oid tablespace, Oid database, Candidates *found)
 		if (rest == item->d_name || fstatat(dirfd(directory), item->d_name, &status, 0) != 0)
 			continue;
 		bytes += (int64) status.st_blocks * 512;
+		*fixed += *rest == '_' ? status.st_blocks * 512 / BLCKSZ : *rest == '\0' && status.st_blocks > 0;
 		NeonSpcOid(file) = tablespace;
 		NeonDbOid(file) = database;
 		if (found != NULL && status.st_blocks > 0 && (*rest == '.' || (*rest == '\0' && status.st_size > BLCKSZ)))
@@ -96,15 +108,17 @@ static void
 scan(Candidates *found)
 {
 	int64		counted = neon_cached_blocks();
-	int64		blocks = scan_database("global", GLOBALTABLESPACE_OID, InvalidOid, found);
+	int64		fixed = 0;
+	int64		blocks = scan_database("global", GLOBALTABLESPACE_OID, InvalidOid, found, &fixed);
 	DIR		   *directory = AllocateDir("base");
 	struct dirent *item;
 
 	while ((item = ReadDir(directory, "base")) != NULL)
 		if (atooid(item->d_name) != InvalidOid)
-			blocks += scan_database(psprintf("base/%s", item->d_name), DEFAULTTABLESPACE_OID, atooid(item->d_name), found);
+			blocks += scan_database(psprintf("base/%s", item->d_name), DEFAULTTABLESPACE_OID, atooid(item->d_name), found, &fixed);
 	FreeDir(directory);
 	neon_count_cached(blocks - counted);
+	pg_atomic_write_u64(&neon_shared->fixed_blocks, fixed);
 }
 
 /* Correct the count of cached blocks, which knows nothing of dropped and truncated relations. */
@@ -135,7 +149,7 @@ typedef struct Choice
 {
 	bool		holes[NEON_CHUNK_BLOCKS];
 	bool		absent[NEON_CHUNK_BLOCKS];	/* of those, all but the pages of zeros */
-	CommandId	cids[NEON_CHUNK_BLOCKS];
+	NeonPacked *transient;		/* of each of those */
 	bool		inspected;
 	XLogRecPtr	newest_lsn;		/* of the inspected pages that become absent */
 } Choice;
@@ -146,16 +160,34 @@ is_zero(const char *page)
 	return page[0] == 0 && memcmp(page, page + 1, BLCKSZ - 1) == 0;
 }
 
+/*
+ * Does WAL have the page?  is_new: the relation was created since the start, so only a page with a later LSN is in WAL.
+ * The exception is a sorted GiST build before Postgres 17, which logs its pages after it has written them.  When the writer
+ * has ended (is_settled), those are logged, or changed in shared buffers, or of an index that has failed.
+ */
+static bool
+is_logged(char *page, bool is_new, bool is_settled)
+{
+	PageHeader	header = (PageHeader) page;
+
+	if (header->pd_lower > header->pd_upper || header->pd_upper > header->pd_special || header->pd_special > BLCKSZ)
+		return false;
+	return !is_new || PageGetLSN(page) > neon_map->base_lsn || (is_settled && PageGetLSN(page) == GistBuildLSN);
+}
+
 /* A chunk that has only been fetched needs no look at its pages. */
 static void
-choose(Choice *choice, int fd, const char *name, const Candidate *chunk, bool was_written)
+choose(Choice *choice, int fd, const char *name, const Candidate *chunk, uint32 written, const Stored *stored)
 {
 	static PGAlignedBlock pages[NEON_CHUNK_BLOCKS];
+	static NeonPacked transient[NEON_CHUNK_BLOCKS];
 	NeonMapEntry *entry = neon_map_lookup(&chunk->file, MAIN_FORKNUM);
 	bool		is_new = entry == NULL || entry->state == NEON_ENTRY_NEW;
 	ssize_t		bytes;
 
-	*choice = (Choice) {.inspected = was_written || is_new || entry->state == NEON_ENTRY_CUT};
+	*choice = (Choice) {.transient = transient,.inspected = written != 0 || is_new || entry->state == NEON_ENTRY_CUT};
+	for (int i = 0; i < NEON_CHUNK_BLOCKS; i++)
+		transient[i].size = 0;
 	/* before the read: a block that is installed meanwhile would look like a page of zeros */
 	for (int i = chunk->first == 0; i < NEON_CHUNK_BLOCKS; i++)
 		choice->holes[i] = choice->absent[i] = !neon_block_absent(entry, chunk->first + i);
@@ -163,16 +195,18 @@ choose(Choice *choice, int fd, const char *name, const Candidate *chunk, bool wa
 		return;
 	bytes = pread(fd, pages, CHUNK_BYTES, (off_t) (chunk->first % RELSEG_SIZE) * BLCKSZ);
 	neon_check_descriptor(fd, name);
-	neon_forget_transactions();
+	neon_note_running_transactions();
 	for (int i = 0; i < NEON_CHUNK_BLOCKS; i++)
 	{
 		bool		is_here = choice->holes[i] && i < bytes / BLCKSZ;
 		bool		is_empty = is_here && is_zero(pages[i].data);
 
-		choice->absent[i] = is_here && !is_empty && neon_page_is_logged(pages[i].data, is_new, &choice->cids[i]);
+		choice->absent[i] = is_here && !is_empty && is_logged(pages[i].data, is_new, written <= stored->settled_round);
 		choice->holes[i] = is_empty || choice->absent[i];
-		if (choice->absent[i])
-			choice->newest_lsn = Max(choice->newest_lsn, PageGetLSN(pages[i].data));
+		if (!choice->absent[i])
+			continue;
+		choice->newest_lsn = Max(choice->newest_lsn, PageGetLSN(pages[i].data));
+		neon_pack_transient(pages[i].data, &transient[i]);
 	}
 }
 
@@ -198,7 +232,7 @@ carry_out(Choice *choice, int fd, const Candidate *chunk, NeonMapEntry *entry, B
 	for (int i = 0; i < NEON_CHUNK_BLOCKS; i++)
 		if (chunk->first + i >= end)
 			choice->holes[i] = choice->absent[i] = false;
-	if (choice->inspected && !neon_save_command_ids(entry, chunk->first, choice->absent, choice->cids))
+	if (!neon_save_transient(entry, chunk->first, choice->absent, choice->transient))
 		return 0;
 	__atomic_fetch_add(&state->stamp, 1, __ATOMIC_SEQ_CST);
 	for (BlockNumber block = chunk->first; block < Min(end, chunk->first + NEON_CHUNK_BLOCKS); block++)
@@ -225,9 +259,9 @@ last_write(NeonChunk *state)
 	return written;
 }
 
-/* How many blocks became absent.  Writes of rounds up to stored_round are before the horizon. */
+/* How many blocks became absent. */
 static int
-evict_chunk(const Candidate *chunk, uint32 stored_round)
+evict_chunk(const Candidate *chunk, const Stored *stored)
 {
 	char	   *path = NeonRelationPath(NeonDbOid(chunk->file), NeonSpcOid(chunk->file), NeonRelNumber(chunk->file),
 									   NEON_NO_BACKEND, MAIN_FORKNUM);
@@ -245,14 +279,14 @@ evict_chunk(const Candidate *chunk, uint32 stored_round)
 				count = 0;
 
 	snprintf(name, sizeof(name), segment == 0 ? "%s" : "%s.%u", path, segment);
-	fd = written > stored_round ? -1 : OpenTransientFile(name, O_RDWR | PG_BINARY);
+	fd = written > stored->round ? -1 : OpenTransientFile(name, O_RDWR | PG_BINARY);
 	snprintf(init_fork, sizeof(init_fork), "%s_init", path);
 	pfree(path);
 	if (fd < 0)
 		return 0;
 	if (stat(init_fork, &status) != 0 && errno == ENOENT)	/* not unlogged */
 	{
-		choose(&choice, fd, name, chunk, written != 0);	/* without a lock: it may have to read pg_xact */
+		choose(&choice, fd, name, chunk, written, stored);	/* without a lock, because it takes long */
 		LWLockAcquire(NEON_RESIZE_LOCK, LW_EXCLUSIVE);
 		if (*resizes == resized && fstat(fd, &status) == 0 && status.st_nlink > 0 && status.st_size > 0 &&
 			(entry = neon_map_add(&chunk->file)) != NULL)
@@ -288,12 +322,12 @@ compare_use(const void *a, const void *b)
 
 /*
  * Evict until no more than goal() blocks are cached, or nothing else can go; how many
- * went.  The horizon moves only when the next chunk was written since it moved last.
+ * went.  The horizon moves only when the next chunk was written, or has settled, since it moved last.
  */
 int64
 neon_evict(int64 (*goal) (void))
 {
-	static uint32 stored_round = 0;
+	static Stored stored = {0};
 	Candidates	found = {.capacity = 1024,.items = palloc(1024 * sizeof(Candidate))};
 	bool		moved = false;
 	int64		evicted = 0,
@@ -308,18 +342,21 @@ neon_evict(int64 (*goal) (void))
 	for (Candidate *chunk = found.items; chunk < found.items + found.count && evicted < wanted; chunk++)
 	{
 		/* an earlier server on this directory may have written any chunk */
-		bool		is_unsure = stored_round == 0 && neon_map->starts > 1;
+		bool		is_unsure = stored.round == 0 && neon_map->starts > 1;
+		uint32		written = neon_chunk(&chunk->file, chunk->first)->written;
+		bool		has_settled = written > stored.settled_round && written <= neon_settled_round();
 		int			count;
 
 		CHECK_FOR_INTERRUPTS();
-		if (!moved && neon_may_write_wal() && (is_unsure || neon_chunk(&chunk->file, chunk->first)->written > stored_round))
+		if (!moved && neon_may_write_wal() && (is_unsure || written > stored.round || has_settled))
 		{
-			stored_round = neon_move_horizon();
+			stored.settled_round = neon_settled_round();
+			stored.round = neon_move_horizon();
 			moved = true;
 		}
 		else if (is_unsure)
 			break;
-		count = evict_chunk(chunk, stored_round);
+		count = evict_chunk(chunk, &stored);
 		neon_count(NEON_PAGES_EVICTED, count);
 		neon_count_cached(-count);
 		evicted += count;

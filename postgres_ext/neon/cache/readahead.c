@@ -110,15 +110,11 @@ static bool
 take_response(const NeonPageResponse *response)
 {
 	Slot	   *slot = SLOT(ring_received);
+	const char *error = response->error;
 
 	if (ring_received == ring_head || response->request_id != ring_received)
 		return false;
-	if (response->error != NULL)
-	{
-		strlcpy(PAGE(ring_received), response->error, BLCKSZ);
-		slot->state = SLOT_ERROR;
-	}
-	else
+	if (error == NULL)
 	{
 		if (response->block != slot->block || response->rel != slot->entry->rel || response->db != slot->entry->db ||
 			response->spc != slot->entry->spc || response->fork != slot->entry->fork)
@@ -126,11 +122,13 @@ take_response(const NeonPageResponse *response)
 		memcpy(PAGE(ring_received), response->page, BLCKSZ);
 		/* not in production: the pages of an imported cluster can have any LSN */
 		Assert(slot->entry->fork != MAIN_FORKNUM || PageGetLSN(PAGE(ring_received)) <= neon_horizon());
-		neon_restore_command_id(slot->entry, slot->block, PAGE(ring_received));
+		error = neon_restore_transient(slot->entry, slot->block, PAGE(ring_received));
 		/* pages rebuilt from WAL carry no checksum; the buffer manager verifies it if the cluster has them */
 		PageSetChecksumInplace(PAGE(ring_received), slot->block);
-		slot->state = SLOT_PAGE;
 	}
+	if (error != NULL)
+		strlcpy(PAGE(ring_received), error, BLCKSZ);
+	slot->state = error != NULL ? SLOT_ERROR : SLOT_PAGE;
 	ring_received++;
 	return true;
 }

@@ -29,7 +29,7 @@ ROWS = "select g as id, 0 as n, repeat(md5(g::text), 28) as filler from generate
 def make(cluster):
     made = []
 
-    def make(disk_mb=0, libraries=LIBRARIES, **settings):
+    def make(disk_mb=0, libraries=LIBRARIES, may_panic=False, **settings):
         timeline = TimelineId.generate()
         cluster.create_timeline(timeline, ancestor=cluster.timeline)
         compute = cluster.make_compute(f"c{str(timeline)[:8]}", timeline, **SMALL | settings)
@@ -38,15 +38,17 @@ def make(cluster):
             assert mount(compute.process.directory, f"size={disk_mb}m")
             subprocess.run(["chown", "postgres:", compute.process.directory], check=True)
         compute.process.environment["NEON_LIB_DIR"] = str(libraries)
-        made.append((compute, disk_mb))
+        made.append((compute, disk_mb, may_panic))
         compute.start()
         return compute
 
     yield make
-    for compute, disk_mb in made:
+    for compute, disk_mb, may_panic in made:
         compute.kill_everything()
         if disk_mb:
             subprocess.run(["umount", "-l", compute.process.directory], check=True)
+        if may_panic:
+            continue
         assert "PANIC" not in compute.process.log.read_text()
         assert 'worker "neon cache"' not in compute.process.log.read_text().split("shutdown request")[0]
 
@@ -191,7 +193,7 @@ SLOW_READ = (
 )
 PLANTED = {
     "no command ids": (
-        [("cache/command_ids.c", "return has_one_command_id(page, cid);", "return true;")],
+        [("cache/transient.c", "return found;", "return false;")],
         test_a_cursor_does_not_see_a_later_statement_of_its_transaction,
     ),
     "no stamp in the ring": (
