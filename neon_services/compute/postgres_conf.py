@@ -161,7 +161,7 @@ def make_postgres_settings(
         if not _NAME.match(name):
             raise ConfigError(f"spec.cluster.settings: {name!r} is not the name of a setting")
         if name == "shared_preload_libraries":
-            preload[:] = _names(value)
+            preload[:] = libraries_in(value)
         if name in _OURS:
             return
         values[name] = value
@@ -185,7 +185,7 @@ def make_postgres_settings(
     if not port.isdecimal() or not 0 < int(port) < 65536:
         raise ConfigError(f"spec.cluster.settings: port {port!r} is not a port number")
     socket_directory = values.get("unix_socket_directories", "").split(",")[0].strip() or str(pgdata)
-    preload = _names(system_settings.get("shared_preload_libraries", ",".join(preload)))
+    preload = libraries_in(system_settings.get("shared_preload_libraries", ",".join(preload)))
     forced = _forced(spec, library, preload, int(port), socket_directory, pgdata)
     forced |= {"neon.privileged_role_name": privileged_role}
     if spec.endpoint_id:  # the proxy is the only way in, also for a superuser who wants to take ALTER SYSTEM back
@@ -208,7 +208,7 @@ def _wal_sizes(disk_bytes: int | None) -> dict[str, str]:
     return {"min_wal_size": "32MB", "max_wal_size": f"{max(32, megabytes)}MB"}
 
 
-def _names(value: str) -> list[str]:
+def libraries_in(value: str) -> list[str]:
     """A list of libraries, without ours."""
     names = [part.strip().strip('"') for part in value.split(",") if part.strip()]
     return [name for name in names if name.rpartition("/")[2].removesuffix(".so") != "neon"]

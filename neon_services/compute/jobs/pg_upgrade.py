@@ -19,25 +19,19 @@ from neon_services.compute.catalog.extension_owners import read_owners, restore_
 from neon_services.compute.catalog.ledger import Ledger, read_ledger, write_ledger
 from neon_services.compute.catalog.privileges import keep_managing_roles
 from neon_services.compute.datadir.datadir import CONTROL_FILE
+from neon_services.compute.jobs.upgrade_settings import Counts, server_settings, taken_settings
 from neon_services.compute.node.postgres_process import server_version
 from neon_services.compute.postgres_conf import make_system_settings, read_system_settings
 from neon_services.compute.sessions import Server, Session, column
 from neon_services.compute_host.admin_session import session_options
 from neon_services.ground.errors import NeonError
 from neon_services.ground.postgres_majors import postgres_major
+from neon_services.protocols.aux_files import ORIGIN, ORIGINS_FILE
 from neon_services.wal.control_data import ControlFile
 
 _PORT = 50432  # only a part of the socket's name
 _JOBS = 4
 _REPORT_CHARACTERS = 3000
-_SETTINGS = {
-    "port": str(_PORT),
-    "listen_addresses": "",
-    "fsync": "off",
-    "jit": "off",
-    "dynamic_shared_memory_type": "mmap",
-    "max_replication_slots": "256",  # it bounds replication origins, too
-}
 #: Stored composite values carry this version, so the option must not be dropped to get past the error.
 _NEWER_COLUMN_OPTION = 'unrecognized parameter "pg_attver"'
 _SUBSCRIPTIONS = "SELECT subname FROM pg_subscription WHERE subenabled OR subslotname IS NOT NULL"
@@ -59,33 +53,36 @@ class PgUpgrade:
         self._work = work
         self.old, self.new = _Cluster(work / "old", old_postgres), _Cluster(work / "new", new_postgres)
 
-    async def run(self, privileged_role: str, *, in_place: bool) -> None:
-        """Make ``new.data``, with hard links to the placeholders. Raises Objection, psycopg.Error, OSError."""
+    async def run(self, privileged_role: str, *, in_place: bool, settings: Mapping[str, str] = {}) -> None:
+        """Make ``new.data``, with hard links to the placeholders. Raises Objection, psycopg.Error, OSError.
+
+        ``settings``: those of the branch's endpoint.
+        """
         old, new = self.old, self.new
         control = ControlFile.parse((old.data / CONTROL_FILE).read_bytes())
         system_settings = read_system_settings((old.data / "postgresql.auto.conf").read_bytes())
         slots = sorted(path.name for path in (old.data / "pg_replslot").iterdir())
         for slot in slots:
             shutil.rmtree(old.data / "pg_replslot" / slot)
-        settings = _SETTINGS | {
-            "unix_socket_directories": f'"{self._work}"',
-            "max_prepared_transactions": str(control.max_prepared_xacts),
-            # pg_dump locks every table of a database at once
-            "max_locks_per_transaction": str(control.max_locks_per_xact + sum(1 for _ in old.data.glob("base/*/*")) // 20),
-        }
-        _configure(old, settings)
+        origins = (old.data / ORIGINS_FILE).stat().st_size // ORIGIN.size if (old.data / ORIGINS_FILE).exists() else 0
+        shared = taken_settings(settings, system_settings) | {"port": str(_PORT), "unix_socket_directories": f'"{self._work}"'}
+        _configure(old, shared | server_settings(old.major, Counts(origins), control))
         async with self._session(old) as session:
             (install_user,) = await column(session, "SELECT rolname FROM pg_authid WHERE oid = 10")
             ledger = await read_ledger(session)
             owners = await read_owners(self._server(old), session)
             collation_versions = await read_versions(self._server(old), session)
+            counts = await _count(self._server(old), session, origins)
             if in_place:
                 _refuse_replication(slots, await column(session, _SUBSCRIPTIONS))
         await self._initdb(install_user)
         _configure(new, system_settings)
         problem = f"Postgres {new.major} does not accept what ALTER SYSTEM has set: reset that first"
         await self._run(problem, new.programs / "postgres", "-C", "port", "-D", new.data)
-        _configure(new, settings)
+        _configure(old, shared | server_settings(old.major, counts, control))
+        _configure(new, shared | server_settings(new.major, counts))
+        problem = f"Postgres {new.major} cannot load the libraries that the branch preloads: install or remove them"
+        await self._run(problem, new.programs / "postgres", "-C", "shared_memory_size", "-D", new.data)
         await self._pg_upgrade(install_user)
         async with self._session(new) as session:
             if ledger != Ledger():  # it is in no dump
@@ -130,7 +127,9 @@ class PgUpgrade:
         await self._run(f"Postgres {cluster.major} does not stop", *pg_ctl, "stop")
 
     async def _run(self, problem: str, *command: str | Path) -> None:
-        environment = {"PATH": os.defpath, "LC_ALL": "C.UTF-8", "TZ": "UTC", "PGOPTIONS": session_options(self.old.major)}
+        # An extension, or the provider of a security label, may need the libraries that a database loads into its sessions.
+        options = session_options(self.old.major).replace("-c session_preload_libraries= ", "")
+        environment = {"PATH": os.defpath, "LC_ALL": "C.UTF-8", "TZ": "UTC", "PGOPTIONS": options}
         output = self._work / "output"  # no pipe: a server that the program leaves running would keep it open
         with output.open("wb") as file:
             process = await asyncio.create_subprocess_exec(
@@ -153,6 +152,14 @@ class PgUpgrade:
 
 def _configure(cluster: _Cluster, settings: Mapping[str, str]) -> None:
     (cluster.data / "postgresql.auto.conf").write_bytes(make_system_settings(settings))
+
+
+async def _count(server: Server, session: Session, origins: int) -> Counts:
+    (subscriptions,), relations = await column(session, "SELECT count(*) FROM pg_subscription"), 0
+    for database in await column(session, "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2"):
+        async with await server.connect(database) as inside:
+            relations += sum(await column(inside, "SELECT count(*) FROM pg_class WHERE oid >= 16384"))
+    return Counts(max(origins, subscriptions), relations)
 
 
 def _refuse_replication(slots: list[str], subscriptions: list[str]) -> None:

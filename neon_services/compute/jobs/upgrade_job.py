@@ -42,7 +42,8 @@ class UpgradeJob:
         try:
             await self._fetch()
             log.info("fetched the catalogs after %.1f s", time.monotonic() - began)
-            await self._upgrade.run(privileged_role, in_place=self._target.in_place)
+            settings = {option.name: option.value for option in self._spec.settings}
+            await self._upgrade.run(privileged_role, in_place=self._target.in_place, settings=settings)
             log.info("pg_upgrade has ended after %.1f s", time.monotonic() - began)
             await self._store()
             log.info("timeline %s is stored after %.1f s", self._target.timeline_id, time.monotonic() - began)

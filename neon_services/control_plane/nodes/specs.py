@@ -68,6 +68,8 @@ def make_upgrade_request(state: State, project_id: str, storage_token: str | Non
     assert upgrade is not None
     units = max([_UPGRADE_UNITS_MIN, *(endpoint.compute_units for endpoint in project.endpoints_of(upgrade.branch).values())])
     like = Endpoint(upgrade.branch, "", 0, 0, compute_units=units, read_only=True)
+    if primary := project.endpoints.get(project.primary_of(upgrade.branch) or ""):  # its libraries, with their settings
+        like.pg_settings, like.preload = primary.pg_settings, primary.preload
     spec = make_spec(with_endpoint(state, project_id, upgrade.job_id, like), project_id, upgrade.job_id, storage_token) | {
         "mode": {"Static": project.timelines[upgrade.timeline].ancestor_lsn},
         "upgrade": {"timeline_id": upgrade.timeline, "in_place": upgrade.finalize},
