@@ -119,7 +119,7 @@ SHARDS = {
     "computes": Shard(
         f"{_HELPERS} compute/ compute_host/ walproposer/ postgres_ext/neon/ pageserver/page_service/"
         " tests/integration/compute/",
-        [_folder("compute", 16)],
+        [_folder("compute", 19)],
     ),
     "connections": Shard(
         "compute_agent/ compute_host/ proxy/ neon_native/proxy/ compute/node/ control_plane/reconcile/ control_plane/nodes/"
@@ -152,7 +152,7 @@ SHARDS = {
         [
             Part("differential-seeds", 8, f"{_MAKE} test-differential"),
             Part("differential-readers", 10, "python -m tests.differential --readers 12 --shrink 0"),
-            Part("differential-regressions", 6, "pytest -q tests/differential"),
+            Part("differential-regressions", 7, "pytest -q tests/differential"),
         ],
     ),
     "assertions": Shard(
@@ -181,7 +181,7 @@ SHARDS = {
     "major-upgrades": Shard(
         "neon_services/*upgrade* tests/major_upgrade/ pageserver/read/eras.py ground/postgres_majors.py",
         [
-            Part("major-upgrade", 16, f"{_WITH_MAJORS} pytest -q tests/major_upgrade"),
+            Part("major-upgrade", 17, f"{_WITH_MAJORS} pytest -q tests/major_upgrade"),
             Part("differential-upgrade", 14, f"{_WITH_MAJORS} tests.differential --upgrades --shrink 0"),
         ],
     ),
