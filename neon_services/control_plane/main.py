@@ -38,6 +38,7 @@ from neon_services.control_plane.reconcile.secondaries import Secondaries
 from neon_services.control_plane.server import make_server
 from neon_services.control_plane.state.audit_log import AuditLog
 from neon_services.control_plane.state.log import ControlLog, check_store
+from neon_services.control_plane.state.log_copy import LogCopy
 from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.control_plane.state.secrets import PasswordSeal, new_api_key
 from neon_services.ground.auth import KeyRing
@@ -95,6 +96,12 @@ def make_parser() -> argparse.ArgumentParser:
         required=True,
         metavar="FILE",
         help="key that encrypts stored passwords; generate it with openssl rand -hex 32",
+    )
+    run.add_argument(
+        "--state-dir",
+        type=Path,
+        metavar="DIR",
+        help="keep a copy of the state here, to restore a lost control log",
     )
     run.add_argument("--auth-private-key-file", type=Path, metavar="FILE", help="Ed25519 key that signs tokens for services")
     run.add_argument(
@@ -159,12 +166,17 @@ def _tokens(path: Path | None) -> Tokens:
 
 async def _run(arguments: argparse.Namespace) -> int:
     host, port = parse_host_port(arguments.listen, what="--listen")
+    if arguments.state_dir is not None and not arguments.state_dir.is_dir():
+        raise ConfigError(f"--state-dir: {arguments.state_dir} is not a directory: create it")
     seal, nodes = PasswordSeal.read(arguments.password_key_file), NodeClient(_tokens(arguments.auth_private_key_file))
     keys = None if arguments.auth_public_key_path is None else KeyRing(arguments.auth_public_key_path, "--auth-public-key-path")
     storage = _open_storage(arguments.remote_storage)
     await check_store(storage)
     control_log = ControlLog(storage, writer=f"{socket.gethostname()}:{port}")
     await control_log.read()
+    copy = None if arguments.state_dir is None else LogCopy(control_log, arguments.state_dir, arguments.remote_storage)
+    if copy is not None:
+        await copy.restore()
     extensions = arguments.allowed_extensions
     offline_s = arguments.max_offline_interval
     probes = Probes(nodes, Patience() if offline_s is None else Patience(*[max(offline_s, _OFFLINE_MIN_S)] * 2))
@@ -188,11 +200,14 @@ async def _run(arguments: argparse.Namespace) -> int:
     work.append(supervise("repair of the control log", log_repair.run))
     work.append(supervise("failover", failover.run))
     work.append(supervise("noting of running endpoints", partial(keep_running, storage, probes)))
-    work.append(supervise("secondaries", Secondaries(control_log, nodes, watch, enabled=not arguments.no_secondaries).run))
-    work.append(supervise("polling of usage", partial(services.usage.keep_polling, control_log, nodes)))
+    secondaries = Secondaries(control_log, nodes, watch, enabled=not arguments.no_secondaries, usage=services.usage)
+    work.append(supervise("secondaries", secondaries.run))
+    work.append(supervise("polling of usage", partial(services.usage.keep_polling, control_log, nodes, watch)))
     work.append(supervise("saving of usage", partial(services.usage.keep_saving, control_log)))
     work.append(supervise("draining of compute hosts", HostDrain(control_log, nodes, computes).run))
     work.append(supervise("scheduled snapshots", partial(keep_schedules, services)))
+    if copy is not None:
+        work.append(supervise("copying the control log to the disk", copy.run))
     if keys is not None:
         work.append(supervise("reloading of keys", partial(watch_files, [keys], _RELOAD_PERIOD_S)))
     log.info("serving on %s, control log at entry %d", arguments.listen, control_log.number)
@@ -210,6 +225,8 @@ async def _run(arguments: argparse.Namespace) -> int:
         await probes.close()
         await nodes.close()
         await storage.close()
+        if copy is not None:
+            await copy.save()
     return 0
 
 

@@ -183,7 +183,8 @@ def control_plane(base: Path, port: int, zone: str, proxy_port: int, *options: s
     if not key.exists():
         write_private(key, secrets.token_hex(32))
     argv = [str(SCRIPTS / "control_plane"), "run", "--listen", f"{HOST}:{port}", "--remote-storage", bucket_option(base)]
-    argv += ["--zone", zone, "--proxy-port", str(proxy_port), "--password-key-file", str(key), *options]
+    argv += ["--zone", zone, "--proxy-port", str(proxy_port), "--password-key-file", str(key)]
+    argv += ["--state-dir", str(directory), *options]
     return Process("control_plane", argv, directory)
 
 

@@ -35,7 +35,7 @@ class EngineCollector(Collector):
         yield family
         damaged = sum(len(tenant.damaged) for tenant in self._tenants.tenants.values())
         yield GaugeMetricFamily("pageserver_damaged_timelines", "Timelines that cannot be used; the log says why", damaged)
-        lost = sum(len(timeline.uploads.lost) for timeline in self._tenants.timelines())
+        lost = self._tenants.lost_objects()
         yield GaugeMetricFamily("pageserver_lost_objects", "Objects that are missing or corrupt, and have no good copy", lost)
         memory = self._environment.memory
         in_memory = memory.open_bytes + memory.frozen_bytes

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import shutil
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from neon_services.safekeeper.copies.startup_recovery import StartupRecovery
 from neon_services.safekeeper.disk_guard import DiskGuard
 from neon_services.safekeeper.listeners import Listeners
 from neon_services.safekeeper.manager import Manager
+from neon_services.safekeeper.offload.presence import keep_present
 from neon_services.safekeeper.offload.remote_deletion import RemoteDeletion
 from neon_services.safekeeper.offload.tasks import Offload
 from neon_services.safekeeper.streams.interpreted_sender import Fanout
@@ -104,6 +106,9 @@ class SafekeeperServer:
             supervise("reloading of keys and certificates", self._listeners.run),
             *(task for of_broker in loops for task in of_broker.start()),
         ]
+        if self.timelines.storage is not None and config.offload.wal_backup:
+            looking = partial(keep_present, self.timelines.storage, self.timelines.all)
+            self._tasks.append(supervise("looking for missing objects", looking))
         if recovery is not None:
             self._tasks.append(supervise("startup recovery", recovery.run))
         if not config.force_metric_collection_on_scrape:

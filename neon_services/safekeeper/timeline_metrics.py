@@ -66,6 +66,8 @@ class TimelineCollector(Collector):
         yield GaugeMetricFamily("safekeeper_broken_timelines", "Timelines whose files are unusable", value=broken)
         diverged = sum(timeline.acceptor.diverged for timeline in everything)
         yield GaugeMetricFamily("safekeeper_diverged_timelines", "Timelines with commits that the leader lacks", value=diverged)
+        lost = sum(len(timeline.lost_objects) for timeline in everything)
+        yield GaugeMetricFamily("safekeeper_lost_objects", "WAL objects that are missing, and have no copy here", value=lost)
         for name, text, value in _GAUGES:
             gauge = GaugeMetricFamily(f"safekeeper_{name}", text, labels=LABELS)
             for timeline in active:

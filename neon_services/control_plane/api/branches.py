@@ -207,7 +207,7 @@ class BranchHandlers:
 
     def describe(self, project_id: str, branch_id: str) -> resources.Branch:
         project = self._services.log.state.project(project_id)
-        return responses.branch(project_id, branch_id, project.branch(branch_id), project, self._services.usage.of(project_id))
+        return self._services.branch(project_id, project, branch_id)
 
     @route(
         query={
@@ -230,8 +230,8 @@ class BranchHandlers:
         pagination: BranchPagination = {"sort_by": by, "sort_order": "desc" if descending else "asc"}
         if not page.is_last:
             pagination["next"] = page.cursor
-        shown, usage = {i: project.branches[i] for i in page.ids}, self._services.usage.of(project_id)
-        branches = [responses.branch(project_id, i, branch, project, usage) for i, branch in shown.items()]
+        shown = {i: project.branches[i] for i in page.ids}
+        branches = [self._services.branch(project_id, project, i) for i in shown]
         annotations = {i: responses.annotation(i, branch) for i, branch in shown.items() if branch.annotations}
         return {"branches": branches, "annotations": annotations, "pagination": pagination}
 
@@ -375,9 +375,7 @@ class BranchHandlers:
             if branch_id not in project.branches:
                 body = None
                 return
-            body = responses.branch(
-                project_id, branch_id, project.branch(branch_id), project, self._services.usage.of(project_id)
-            )
+            body = self._services.branch(project_id, project, branch_id)
             delete_branch(project, branch_id)
             operation = add_operation(project, "delete_timeline", branch=branch_id)
 

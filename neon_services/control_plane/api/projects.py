@@ -346,8 +346,7 @@ class ProjectHandlers:
 
         await self._services.change(project_id, f"recover project {project_id}", recover)
         project = self._services.log.state.project(project_id)
-        usage = self._services.usage.of(project_id)
-        branches = [responses.branch(project_id, i, branch, project, usage) for i, branch in project.branches.items()]
+        branches = [self._services.branch(project_id, project, i) for i in project.branches]
         return {"project": self._describe(project_id, project), "branches": branches}
 
     @route()

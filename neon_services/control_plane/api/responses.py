@@ -131,7 +131,7 @@ def project(project_id: str, found: Project, front: Front, usage: ProjectUsage |
 
 
 def branch(
-    project_id: str, branch_id: str, found: Branch, owner: Project, usage: ProjectUsage | None = None
+    project_id: str, branch_id: str, found: Branch, owner: Project, usage: ProjectUsage | None = None, lost_objects: int = 0
 ) -> resources.Branch:
     """A Branch. ``usage`` is that of its project."""
     usage, root = usage or ProjectUsage(), owner.copied_root(found.timeline)
@@ -165,8 +165,8 @@ def branch(
         body["stored_size"] = sizes.stored_bytes
         if sizes.logical_bytes is not None:
             body["logical_size"] = sizes.logical_bytes
-    if lost := usage.lost_objects(owner, found.timeline):
-        body["lost_objects"] = lost
+    if lost_objects:
+        body["lost_objects"] = lost_objects
     return body
 
 

@@ -81,6 +81,12 @@ class Services:
             responses.operation(project_id, operation_id, known[operation_id]) for operation_id in ids if operation_id in known
         ]
 
+    def branch(self, project_id: str, project: Project, branch_id: str) -> resources.Branch:
+        """As the API shows it, with what the nodes have reported of it."""
+        found = project.branch(branch_id)
+        lost = self.usage.lost_objects(project_id, project, found.timeline)
+        return responses.branch(project_id, branch_id, found, project, self.usage.of(project_id), lost)
+
     async def catalog(self, project_id: str, branch_id: str, state: State | None = None) -> Catalog:
         """The roles and databases that a branch has now. Raises Missing, NodeError."""
         state = state or self.log.state

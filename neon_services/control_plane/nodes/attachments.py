@@ -24,6 +24,7 @@ _CATCH_UP_S = 60.0
 _CATCH_UP_BYTES = 1 << 20
 _POLL_S = 0.2
 _LOOK_TIMEOUT_S = 3.0
+_RESTORE_S = 60.0  # the next attempt goes on where this one has ended
 
 
 def pageserver_url(server: Pageserver) -> str:
@@ -68,6 +69,20 @@ class Attachments:
         """Computes know where the tenant is: from now on it may delete what no one needs."""
         if project.former_pageservers:
             await self._put(state.pageservers[project.pageserver], project, "AttachedSingle", project.generation)
+
+    async def restore_objects(self, state: State, project: Project, node_id: int) -> bool:
+        """Have another pageserver than the tenant's upload what the bucket has lost. Whether an index was among that."""
+        if node_id not in state.pageservers or project.deleting:
+            return False
+        unwanted = project.unwanted_timelines()
+        body = {"generation": project.generation, "timelines": [i for i in project.timelines if i not in unwanted]}
+        url = f"{pageserver_url(state.pageservers[node_id])}/tenant/{project.tenant}/restore_objects"
+        try:
+            return bool((await self._nodes.call(Scope.PAGESERVER_API, "POST", url, body, timeout_s=_RESTORE_S))["indexes"])
+        except NodeError as error:
+            if error.status != 404:  # it is not upgraded yet
+                raise
+            return False
 
     async def detach(self, state: State, project: Project, node_id: int) -> None:
         """Have a former pageserver forget the tenant. Its objects stay."""

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
@@ -30,6 +30,7 @@ class Seen:
     locations: dict[int, dict[str, dict[str, Any]]]  #: by pageserver, then by tenant
     endpoints: dict[str, dict[str, dict[str, Any]]]  #: by compute host, then by id
     timelines: dict[int, dict[str, str]]  #: by safekeeper, the commit LSN of each
+    lost_wal: dict[str, int] = field(default_factory=dict)  #: by timeline, the objects that have vanished from the bucket
 
     @cached_property
     def of_project(self) -> dict[str, list[tuple[str, str, dict[str, Any]]]]:
@@ -80,6 +81,8 @@ class NodeWatch:
             answer = await self._hear(self._nodes.call(Scope.SAFEKEEPER_DATA, "GET", url, timeout_s=_LOOK_TIMEOUT_S))
             if answer is not None:
                 seen.timelines[node_id] = {found["timeline_id"]: found.get("commit_lsn", "0/0") for found in answer}
+                for found in (found for found in answer if "lost_objects" in found):
+                    seen.lost_wal[found["timeline_id"]] = max(found["lost_objects"], seen.lost_wal.get(found["timeline_id"], 0))
 
         await asyncio.gather(
             *(ask_pageserver(node_id, server) for node_id, server in state.pageservers.items()),

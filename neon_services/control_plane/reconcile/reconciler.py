@@ -52,6 +52,11 @@ _PROJECTS_AT_ONCE = 100
 _COMPUTE_STOP_S = 6.0  # a compute agent that answers has killed a deleted endpoint's compute by then
 
 
+def _attach_again(project_id: str, state: State) -> None:
+    """A pageserver reads the indexes only at an attachment."""
+    state.stored_project(project_id).generation += 1
+
+
 class Reconciler:
     """Carries out the plans, one at a time for each project."""
 
@@ -242,6 +247,8 @@ class Reconciler:
             case RemoveEndpoint(endpoint_id, host):
                 await self._computes.remove(state, endpoint_id, host)
             case Detach(pageserver):
+                if await self._attachments.restore_objects(state, project, pageserver):  # its files may be the only copy
+                    await self._log.decide(f"{project_id} has restored timelines", partial(_attach_again, project_id))
                 await self._attachments.detach(state, project, pageserver)
             case DeleteTimeline(timeline):
                 await self._timelines.delete(state, project, timeline)

@@ -1,23 +1,27 @@
 """Secondary locations: another pageserver keeps copies of the layers that a project's running computes use.
 
 The control plane passes the list of those layers, the heatmap, from one pageserver to the other. So it costs no object in the
-bucket, and nothing for a project that sleeps. A secondary only makes failover faster: any pageserver can take over.
+bucket, and nothing for a project that sleeps. A secondary makes failover faster, but any pageserver can take over.
+It also uploads its copies of layers that the bucket and the tenant's pageserver have lost.
 """
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import Set
 from functools import partial
 
-from neon_services.control_plane.nodes.attachments import pageserver_url
+from neon_services.control_plane.nodes.attachments import Attachments, pageserver_url
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.heartbeats import NodeWatch
 from neon_services.control_plane.reconcile.jobs import Jobs
+from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Project, State
 from neon_services.ground.auth import Scope
 
 PERIOD_S = 10.0
+_REPAIR_EVERY_S = 60.0
 
 
 def choose_secondary(state: State, project: Project, answering: Set[int]) -> int | None:
@@ -38,16 +42,30 @@ def choose_secondary(state: State, project: Project, answering: Set[int]) -> int
 class Secondaries:
     """One for the control plane."""
 
-    def __init__(self, control_log: ControlLog, nodes: NodeClient, watch: NodeWatch, *, enabled: bool = True) -> None:
+    def __init__(
+        self,
+        control_log: ControlLog,
+        nodes: NodeClient,
+        watch: NodeWatch,
+        *,
+        enabled: bool = True,
+        usage: UsageLedger | None = None,
+    ) -> None:
+        self._usage, self._attachments = usage or UsageLedger(), Attachments(nodes)
         self._log, self._nodes, self._watch, self._enabled = control_log, nodes, watch, enabled
 
     async def run(self) -> None:
         """Until cancelled."""
         async with asyncio.TaskGroup() as work:
-            jobs = Jobs(work, at_once=4, retry_s=PERIOD_S)
+            jobs, repair_at = Jobs(work, at_once=4, retry_s=PERIOD_S), dict[str, float]()
             while True:
                 state, seen = self._log.state, self._watch.latest[1]
                 for project_id, project in state.peek() if len(state.pageservers) > 1 else ():
+                    if self._can_repair(project_id, project) and time.monotonic() >= repair_at.get(project_id, 0):
+                        assert project.secondary is not None
+                        repair_at[project_id] = time.monotonic() + _REPAIR_EVERY_S
+                        repair = partial(self._attachments.restore_objects, state, project, project.secondary)
+                        jobs.begin(f"repair of project {project_id} from its secondary", repair)
                     runs = any(found["state"] == "active" for _, _, found in seen.of_project.get(project_id, ()))
                     if runs and self._enabled and not project.fixed:
                         jobs.begin(f"secondary of project {project_id}", partial(self._keep, project_id, seen.locations.keys()))
@@ -55,6 +73,11 @@ class Secondaries:
                         drop = partial(_set_secondary, project_id=project_id, answering=None)
                         jobs.begin(f"secondary of project {project_id}", partial(self._log.decide, "no secondary", drop))
                 await asyncio.sleep(PERIOD_S)
+
+    def _can_repair(self, project_id: str, project: Project) -> bool:
+        """Whether the tenant's pageserver has reported objects as lost, of which a secondary may have copies."""
+        sizes = self._usage.of(project_id).timelines
+        return project.secondary is not None and any(found.lost_objects for found in sizes.values())
 
     async def _keep(self, project_id: str, answering: Set[int]) -> None:
         project = self._log.state.stored_project(project_id)

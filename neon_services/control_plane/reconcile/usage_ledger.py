@@ -7,13 +7,15 @@ readings: what one control plane overwrites of another's work is counted again f
 import asyncio
 import logging
 import time
+from collections.abc import Mapping
 
 import msgspec
 
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
+from neon_services.control_plane.nodes.heartbeats import NodeWatch
 from neon_services.control_plane.nodes.usage import ask_compute_host, ask_pageserver
 from neon_services.control_plane.state.log import ControlLog, decode_object, encode_object
-from neon_services.control_plane.state.model import State
+from neon_services.control_plane.state.model import Project, State
 from neon_services.control_plane.state.usage import ProjectUsage
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import parse_lsn
@@ -46,19 +48,27 @@ class UsageLedger:
         self._projects: dict[str, ProjectUsage] = {}
         self._unsaved: dict[tuple[str, str, str], Meter] = {}  # by project, meter and branch: a restore changes that
         self._unsaved_sizes: dict[tuple[str, str], TimelineUsage] = {}  # by project and timeline
+        self._lost_wal: Mapping[str, int] = {}  # by timeline
+        self._absent: dict[str, set[str]] = {}  # by project: the timelines that its pageserver lacked at the last poll
 
     def of(self, project_id: str) -> ProjectUsage:
         """As last known."""
         return self._projects.setdefault(project_id, ProjectUsage())
 
+    def lost_objects(self, project_id: str, project: Project, timeline_id: str) -> int:
+        """Its own WAL objects, and the layers and indexes of it and its ancestors."""
+        lacks_index = timeline_id in self._absent.get(project_id, ())
+        return self.of(project_id).lost_objects(project, timeline_id) + lacks_index + self._lost_wal.get(timeline_id, 0)
+
     async def load(self, storage: RemoteStorage) -> None:
         """At the start. Raises RemoteStorageError."""
         self._projects = await _read(storage) or {}
 
-    async def keep_polling(self, control_log: ControlLog, nodes: NodeClient) -> None:
+    async def keep_polling(self, control_log: ControlLog, nodes: NodeClient, watch: NodeWatch | None = None) -> None:
         """Until cancelled."""
         while True:
             await self.poll(control_log.state, nodes)
+            self._lost_wal = {} if watch is None else watch.latest[1].lost_wal
             await asyncio.sleep(POLL_S)
 
     async def keep_saving(self, control_log: ControlLog) -> None:
@@ -98,6 +108,9 @@ class UsageLedger:
         report, now = await ask_pageserver(nodes, state.pageservers[node_id], stale[-_MEASURED_AT_ONCE:]), time.time()
         for project_id, project in projects.items():
             usage, timelines = self.of(project_id), report.tenants.get(project.tenant, {})
+            if project.tenant in report.tenants:
+                ready = {i for i, timeline in project.timelines.items() if timeline.ready and i not in timelines}
+                self._absent[project_id] = ready and ready.difference(project.unwanted_timelines())
             for timeline_id, sizes in timelines.items():
                 usage.set_sizes(timeline_id, sizes)
                 self._unsaved_sizes[project_id, timeline_id] = usage.timelines[timeline_id]
@@ -119,6 +132,7 @@ class UsageLedger:
             self.of(project_id).add(meter_id, reading)
         for (project_id, timeline_id), found in sizes.items():
             self.of(project_id).set_sizes(timeline_id, found)
+        self._absent = {i: absent for i, absent in self._absent.items() if i in state.projects}
         self._projects = {i: usage for i, usage in self._projects.items() if i in state.projects}
         for project_id, usage in self._projects.items():
             usage.settle(state.projects[project_id], now)

@@ -198,7 +198,7 @@ class ControlLog:
     def _another_log(self) -> CorruptionError:
         self.differs.set()
         return CorruptionError(
-            f"{entry_key(self.number)} is missing or has changed. Restart this control plane only if the bucket was restored "
+            f"{entry_key(self.number)} is missing or has changed. Restart this control plane if the bucket was restored "
             "from a copy. If objects were deleted by mistake, keep it running: it writes the log again"
         )
 
@@ -244,10 +244,19 @@ class ControlLog:
             except (CorruptionError, ObjectNotFound) as error:
                 log.error("%s; reading the log from further back", error)
                 continue
-            self._document, self.number, self._last_id = body["document"], body["number"], entry["id"]
-            self.recent.append((self.number, entry))
-            self.state = _state(State(), self._document, dict.fromkeys(self._document))
+            self.begin_at(body["number"], entry, body["document"])
             return
+
+    @property
+    def document(self) -> Document:
+        """The state as JSON. Read only."""
+        return self._document
+
+    def begin_at(self, number: int, entry: Document, document: Document) -> None:
+        """Take this as the state after that entry, instead of reading up to there. Raises CorruptionError."""
+        self.state = _state(State(), document, dict.fromkeys(document))
+        self._document, self.number, self._last_id = document, number, entry["id"]
+        self.recent.append((number, entry))
 
     async def store_snapshot(self) -> None:
         """Of the state as it is now. Raises RemoteStorageError."""

@@ -38,7 +38,7 @@ class LogRepair:
 
     async def check(self) -> None:
         """Raises CorruptionError, RemoteStorageError."""
-        storage, number, recent = self._log.storage, self._log.number, dict(self._log.recent)
+        number = self._log.number
         snapshots = await self._numbers(SNAPSHOTS)
         first = max((n for n in snapshots if n <= number), default=1)
         present = await self._numbers(os.path.commonprefix([entry_key(first), entry_key(number + SNAPSHOT_EVERY)]))  # noqa: RUF071
@@ -57,8 +57,13 @@ class LogRepair:
                 f"it ends at entry {max(present)}, and this control plane has read {number}. If the bucket was restored from a "
                 "copy, restart the control planes; else restore the missing entries first (docs/operate/corruption.md)"
             )
-        for missing in sorted(recent.keys() - present, reverse=True):
-            await storage.put_new(entry_key(missing), encode_object(recent[missing]))
+        await self.write_back()
+
+    async def write_back(self) -> None:
+        """Write the latest entries where they are missing, and a snapshot. Raises RemoteStorageError."""
+        recent = dict(self._log.recent)
+        for missing in sorted(recent.keys() - await self._numbers(ENTRIES), reverse=True):
+            await self._log.storage.put_new(entry_key(missing), encode_object(recent[missing]))
         await self._log.store_snapshot()
         log.warning("entries of the control log were missing from the bucket: wrote the latest ones and a snapshot again")
 

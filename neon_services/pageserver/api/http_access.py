@@ -28,6 +28,7 @@ NEEDS: Table = {
     ("PUT", _TENANT + "/location_config"): Needs.SERVICE,
     ("GET", _TENANT + "/heatmap"): Needs.SERVICE,
     ("PUT", _TENANT + "/heatmap"): Needs.SERVICE,
+    ("POST", _TENANT + "/restore_objects"): Needs.SERVICE,
     ("GET", _TENANT + "/config"): Needs.TENANT,
     ("GET", _TENANT + "/scan_remote_storage"): Needs.SERVICE,
     ("POST", _TENANT + "/timeline"): Needs.TENANT,

@@ -100,6 +100,7 @@ class ManagementApi:
             ("GET", "/v1/tenant/{shard}/scan_remote_storage", self.scan_remote_storage),
             ("GET", "/v1/tenant/{shard}/heatmap", self.get_heatmap),
             ("PUT", "/v1/tenant/{shard}/heatmap", self.put_heatmap),
+            ("POST", "/v1/tenant/{shard}/restore_objects", self.restore_objects),
             ("GET", "/v1/tenant/{shard}/config", self.get_tenant_config),
             ("POST", "/v1/tenant/{shard}/timeline", self.create_timeline),
             ("GET", "/v1/tenant/{shard}/timeline", self.list_timelines),
@@ -135,9 +136,7 @@ class ManagementApi:
     # -- node
 
     async def status(self, _: web.Request) -> web.Response:
-        reason = self._tenants.why_unavailable()
-        lost = sum(len(timeline.uploads.lost) for timeline in self._tenants.timelines())
-        problems = {"unavailable": reason, "lost_objects": lost}
+        problems = {"unavailable": self._tenants.why_unavailable(), "lost_objects": self._tenants.lost_objects()}
         return json_response({"id": self._node_id} | {name: value for name, value in problems.items() if value})
 
     async def reload_keys(self, _: web.Request) -> web.Response:
@@ -184,6 +183,13 @@ class ManagementApi:
         except ValueError as error:
             raise ApiError(400, str(error)) from None
         return json_response(None, 202)
+
+    async def restore_objects(self, request: web.Request) -> web.Response:
+        """``{"generation": 3, "timelines": [ids]}``: upload what the bucket lacks of these from this node's files."""
+        body = await read_json_object(request)
+        timelines = {TimelineId.parse(str(name)) for name in require_field(body, "timelines", list)}
+        generation: int = require_field(body, "generation", int)
+        return json_response(await self._tenants.restore_objects(_shard(request), generation, timelines))
 
     async def list_tenants(self, _: web.Request) -> web.Response:
         return json_response([tenant_info(tenant) for _, tenant in sorted(self._tenants.tenants.items())])

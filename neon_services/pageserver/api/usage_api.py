@@ -52,7 +52,8 @@ class UsageApi:
             chosen = [timeline for timeline in timelines if str(timeline.timeline_id) in wanted]
             self._measuring = supervise("measuring logical sizes", partial(self._measure, chosen))
             await asyncio.wait([self._measuring], timeout=_MEASURING_S)
-        tenants: dict[str, dict[str, TimelineUsage]] = {}
+        loaded = (shard for shard, tenant in self._tenants.tenants.items() if tenant.state in ("Active", "Broken"))
+        tenants: dict[str, dict[str, TimelineUsage]] = {str(shard): {} for shard in loaded}  # what these lack is lost
         for timeline in timelines:
             tenants.setdefault(str(timeline.tenant_shard_id), {})[str(timeline.timeline_id)] = self._describe(timeline)
         disk = shutil.disk_usage(self._drill_file.parent)

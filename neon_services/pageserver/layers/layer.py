@@ -55,7 +55,7 @@ class NoRoomForLayer(NeonError):
 
 
 async def run_to_end(
-    threads: Executor, call: Callable[..., T], *arguments: Any, give_up: Callable[[], None] = lambda: None
+    threads: Executor | None, call: Callable[..., T], *arguments: Any, give_up: Callable[[], None] = lambda: None
 ) -> T:
     """Run a blocking call in a thread; a cancellation takes effect only when the call has ended, so that nothing is still
     writing when the caller cleans up. ``give_up`` is called then, and may make it end sooner.

@@ -25,6 +25,7 @@ from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.remote_layout import index_key, timeline_prefix
 from neon_services.pageserver.maintenance.describe_loss import describe
 from neon_services.pageserver.remote.index_part import IndexPart, newest_generation
+from neon_services.pageserver.remote.restore import is_intact
 from neon_services.pageserver.timeline.timeline import Timeline
 
 log = logging.getLogger(__name__)
@@ -185,13 +186,10 @@ async def _store_again(timeline: Timeline, layer: Layer) -> bool:
     except FileNotFoundError:
         return False
 
-    async def read(start: int, end: int) -> bytes:
-        return content[start:end]
-
     async def store() -> None:
         await remote.put(layer.remote_key, content)  # holds the layer, also when nobody waits any more
 
-    if await find_damage(read, layer.name, layer.owner.timeline_id, layer.file_size):
+    if not await is_intact(content, layer.name, layer.owner.timeline_id, layer.file_size):
         return False
     await environment.writes.carry_out(layer.remote_key, store())
     return True

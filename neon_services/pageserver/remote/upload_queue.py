@@ -85,6 +85,7 @@ class UploadQueue:
         check: Callable[[Path], Coroutine[Any, Any, None]],
         may_delete: bool = True,
         disk: Disk = REAL_DISK,
+        keep_index: Callable[[bytes], Coroutine[Any, Any, None]] | None = None,
     ) -> None:
         self._remote = remote
         self._disk = disk
@@ -94,6 +95,7 @@ class UploadQueue:
         self._on_index_uploaded = on_index_uploaded
         self._writes = writes
         self._check = check  # raises CorruptionError for a layer file that is not as it was written
+        self._keep_index = keep_index  # is given each index that was uploaded, before anything relies on that
         self._name = str(owner)
         self._may_delete = may_delete
         self._queued = _Round()
@@ -224,6 +226,8 @@ class UploadQueue:
             if current.index is not None:
                 content = current.index.to_json()
                 await self._write("index", lambda: self._remote.put(self._index_key, content))
+                if self._keep_index is not None:
+                    await self._keep_index(content)
                 self._on_index_uploaded(current.index, await self._is_ours())
                 current.index = None
             for key, path in _without(current.deletions, self._queued.layers):

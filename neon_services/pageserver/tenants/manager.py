@@ -10,7 +10,7 @@ import dataclasses
 import logging
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,12 +18,13 @@ from neon_services.ground.disk import Disk
 from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import CorruptionError, StaleGeneration
 from neon_services.ground.http import ApiError
-from neon_services.ground.ids import TenantId
+from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.remote_storage import RemoteStorageError
 from neon_services.pageserver.layers.remote_layout import tenant_prefix
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.location_config import CONFIG_NAME, LocationConf
 from neon_services.pageserver.remote.index_part import find_indexes, newest_indexes
+from neon_services.pageserver.remote.restore import Restore
 from neon_services.pageserver.tenants.secondary import Downloads, Heatmap, Secondary
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.tenants.timelines import NodeResources
@@ -79,19 +80,17 @@ class TenantManager:
                 log.warning("removing %s, which has no %s: its attachment was never finished", path, CONFIG_NAME)
                 self._disk.remove_tree(path, ignore_errors=True)
             else:
-                assigned = conf if assignments is None else self._as_assigned(shard, conf, assignments.get(shard))
-                if assigned is not None:
-                    found[shard] = assigned
+                found[shard] = conf if assignments is None else self._as_assigned(shard, conf, assignments.get(shard))
         self.starting = False
         for shard, conf in found.items():
             self._spawn(shard, conf)
 
-    def _as_assigned(self, shard: TenantShardId, conf: LocationConf, assignment: Assignment | None) -> LocationConf | None:
+    def _as_assigned(self, shard: TenantShardId, conf: LocationConf, assignment: Assignment | None) -> LocationConf:
         directory = self._directory / str(shard)
         if assignment is None:
-            log.info("tenant %s is no longer assigned to this node: removing its local files", shard)
-            self._disk.remove_tree(directory, ignore_errors=True)
-            return None
+            # The files may be the only copy, if the control log or the bucket has lost something.
+            log.info("tenant %s is not assigned to this node: keeping its files until it is detached", shard)
+            assignment = Assignment("Secondary", None)
         if assignment.generation is not None and assignment.generation < (conf.generation or 0):
             log.error(
                 "tenant %s: generation %d is below the one on disk; keeping it as secondary", shard, assignment.generation
@@ -157,6 +156,10 @@ class TenantManager:
     def timelines(self) -> list[Timeline]:
         """All timelines of all tenants."""
         return [timeline for tenant in self.tenants.values() for timeline in tenant.timelines.values()]
+
+    def lost_objects(self) -> int:
+        """Objects that are missing or corrupt, and have no good copy here."""
+        return sum(len(timeline.uploads.lost) for timeline in self.timelines())
 
     async def confirm_generations(self, control_plane: ControlPlane) -> None:
         """Let ``remote_consistent_lsn_visible`` follow where our generation is still the newest. Raises UpcallError."""
@@ -229,6 +232,16 @@ class TenantManager:
         if shard not in self.copies:
             await self.set_location(shard, LocationConf("Secondary", None, warm=True))
         self.copies[shard].follow(heatmap)
+
+    async def restore_objects(self, shard: TenantShardId, generation: int, existing: Collection[TimelineId]) -> dict[str, int]:
+        """Upload what the bucket lacks of these timelines from this node's files; how many indexes and layers that was.
+
+        ``generation`` is the tenant's newest. Raises ApiError 409, 503, RemoteStorageError.
+        """
+        with self._changing(shard):
+            restore = Restore(self._node.remote, self._node.environment, shard, self._directory / str(shard))
+            indexes = await restore.indexes(generation, existing)
+            return {"indexes": indexes, "layers": await restore.layers(generation, existing)}
 
     async def _refuse_stale_generation(self, shard: TenantShardId, conf: LocationConf) -> None:
         """Raise ApiError 400 for a generation older than the bucket's, while nothing has changed yet."""

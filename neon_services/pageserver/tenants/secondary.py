@@ -2,6 +2,7 @@
 
 Invariants: it only reads the bucket. Its files have the names and places of an attached tenant's, so an attachment keeps
 those that its index names, checks them as any others, and deletes the rest. Attached tenants have the disk first.
+The files of an earlier attachment on this node may be the only copy, so they stay until the first heatmap.
 """
 
 import asyncio
@@ -23,6 +24,7 @@ from neon_services.pageserver.layers.names import parse_layer_name
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import layer_key
 from neon_services.pageserver.layers.shard import TenantShardId
+from neon_services.pageserver.remote.index_copies import IndexCopies
 from neon_services.pageserver.timeline.timeline import Timeline
 
 log = logging.getLogger(__name__)
@@ -46,8 +48,13 @@ class Heatmap(Struct):
 
 
 def heatmap_of(timelines: Iterable[Timeline]) -> Heatmap:
-    """Of an attached tenant."""
-    layers = [layer for timeline in timelines for layer in timeline.layer_map.layers if layer.resident and layer.uploaded]
+    """Of an attached tenant. A layer that the bucket has lost stays in it: the secondary may have the last copy."""
+    layers = [
+        layer
+        for timeline in timelines
+        for layer in timeline.layer_map.layers
+        if layer.uploaded and (layer.resident or layer.remote_key in timeline.uploads.lost)
+    ]
     layers.sort(key=lambda layer: -layer.access_time)
     return Heatmap([HotLayer(layer.path.parent.name, layer.path.name, layer.file_size) for layer in layers])
 
@@ -67,6 +74,7 @@ class Secondary:
     def __init__(self, shard: TenantShardId, directory: Path, downloads: Downloads) -> None:
         self._shard, self._directory, self._downloads = shard, directory / "timelines", downloads
         self._wanted: dict[Path, tuple[str, int]] = {}  # key and size of the object, by its place here
+        self._index_copies = IndexCopies(directory, downloads.disk)
         self._task: asyncio.Task[None] | None = None
         self.told_at = time.time()
 
@@ -79,6 +87,7 @@ class Secondary:
                 raise ValueError(f"layer {layer.name} has no generation")
             key = layer_key(LayerOwner(self._shard, timeline_id, generation), name)
             wanted[self._directory / str(timeline_id) / name.local(generation)] = key, layer.size
+        self._index_copies.clear()
         self._wanted, self.told_at = wanted, time.time()
         if self._task is None or self._task.done():
             self._task = supervise("downloads of a secondary location", self._catch_up, subject=str(self._shard))
@@ -99,7 +108,7 @@ class Secondary:
     def evict(self, wanted_bytes: float) -> int:
         """Delete copies until so many bytes are free; how many are."""
         freed, disk = 0, self._downloads.disk
-        for path in self.files() if wanted_bytes > 0 else ():
+        for path in self.files() if wanted_bytes > 0 and self._index_copies.generation() is None else ():
             if freed < wanted_bytes and not path.suffix:
                 freed += disk.size_of(path) or 0
                 self._wanted.pop(path, None)

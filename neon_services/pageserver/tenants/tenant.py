@@ -1,9 +1,10 @@
 """A tenant shard attached to this node: its timelines, how they are loaded, made and deleted.
 
 Invariants: a timeline exists exactly when its index is in remote storage, so creation returns only after the index is there,
-and whatever a crash leaves without an index is removed at the next start; of the local files only those that the index names
-with the right size are kept; ancestors are loaded before their branches. Nothing is read or written before all writes of an
-earlier attachment have ended. A timeline whose index is damaged is refused, and nothing is done that could make it worse.
+and whatever a crash leaves without an index is removed at the next start; an index that has vanished is first restored from
+its local copy. Of the local files only those that the index names with the right size are kept; ancestors are loaded before
+their branches. Nothing is read or written before all writes of an earlier attachment have ended. A timeline whose index is
+damaged is refused, and nothing is done that could make it worse.
 """
 
 import asyncio
@@ -16,12 +17,15 @@ from neon_services.ground.errors import CorruptionError, StaleGeneration
 from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.remote_storage import RemoteStorageError
-from neon_services.ground.supervision import supervise
+from neon_services.ground.supervision import report_failure, supervise
+from neon_services.pageserver.layers.layer import run_to_end
 from neon_services.pageserver.layers.owner import LayerOwner
-from neon_services.pageserver.layers.remote_layout import index_key, tenant_prefix, timeline_prefix
+from neon_services.pageserver.layers.remote_layout import index_key, tenant_prefix, timeline_prefix, timelines_prefix
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.location_config import LocationConf, TenantConf
+from neon_services.pageserver.remote.index_copies import IndexCopies
 from neon_services.pageserver.remote.index_part import IndexPart, find_indexes, newest_generation
+from neon_services.pageserver.remote.restore import Restore
 from neon_services.pageserver.remote.takeover import deletion_mark, read_indexes
 from neon_services.pageserver.tenants.timeline_creation import TimelineCreation
 from neon_services.pageserver.tenants.timelines import NodeResources, TenantTimelines
@@ -46,6 +50,7 @@ class Tenant(TenantTimelines):
         self.upgrade_timeline = self._creation.upgrade
         self._deleting: dict[TimelineId, asyncio.Task[None]] = {}
         self._load_task: asyncio.Task[None] | None = None
+        self._index_copies = IndexCopies(directory, node.environment.disk)
 
     def start(self) -> None:
         """Load in the background."""
@@ -70,6 +75,7 @@ class Tenant(TenantTimelines):
     async def _load(self) -> None:
         remote = self.node.remote
         await self.node.environment.writes.ended(tenant_prefix(self.shard))
+        await self._restore_indexes()
         indexes: dict[TimelineId, IndexPart] = {}
         self.damaged = {}
         known: set[TimelineId] = set()
@@ -85,6 +91,7 @@ class Tenant(TenantTimelines):
         if not known:
             await self._refuse_empty_storage()
         self._remove_unknown_timelines(indexes.keys() | self.damaged.keys())
+        await self._copy_indexes(indexes)
         order = _ancestors_first(indexes)
         for timeline_id in indexes.keys() - set(order):
             ancestor = indexes[timeline_id].ancestor_timeline
@@ -101,6 +108,22 @@ class Tenant(TenantTimelines):
             else:
                 self._activate(timeline)
 
+    async def _restore_indexes(self) -> None:
+        """Without a control plane to say that the tenant belongs here, an empty prefix may be that of a wrong bucket."""
+        remote = self.node.remote
+        restore = Restore(remote, self.node.environment, self.shard, self.directory)
+        if self.conf.mode == "AttachedStale" or self.timelines or not restore.local_timelines():
+            return
+        if self.node.needs_validation or await remote.list_directories(timelines_prefix(self.shard)):
+            await restore.indexes(self.generation)  # the check for missing objects uploads their layers
+
+    async def _copy_indexes(self, indexes: dict[TimelineId, IndexPart]) -> None:
+        if self.conf.mode != "AttachedStale" and not self.timelines:  # loaded timelines write their own
+            try:
+                await run_to_end(None, self._index_copies.renew, self.generation, indexes)
+            except OSError as error:
+                report_failure("copying an index to the disk", error, subject=f"tenant {self.shard}")
+
     async def _refuse_empty_storage(self) -> None:
         """Raise CorruptionError when remote storage has lost everything of a tenant: the files here may be all that is left."""
         parent, disk = self.directory / "timelines", self.node.environment.disk
@@ -109,7 +132,8 @@ class Tenant(TenantTimelines):
         if layers and not await self.node.remote.list_keys(tenant_prefix(self.shard)):
             raise CorruptionError(
                 f"remote storage has nothing under {tenant_prefix(self.shard)}, and {parent / layers[0]} has layers: is it the "
-                "right bucket and prefix? Restore the bucket; or, to give up the data, delete the directory"
+                "right bucket and prefix? Restore the bucket (docs/operate/corruption.md); or, to give up the data, delete the "
+                "directory"
             )
 
     def _remove_unknown_timelines(self, known: set[TimelineId]) -> None:
@@ -217,6 +241,7 @@ class Tenant(TenantTimelines):
 
     async def _delete(self, timeline: Timeline) -> None:
         await timeline.shutdown(flush=False)
+        self._index_copies.remove(timeline.timeline_id)
         directory = self.timeline_directory(timeline.timeline_id)
         await asyncio.to_thread(self.node.environment.disk.remove_tree, directory, ignore_errors=True)
         remote, writes = self.node.remote, self.node.environment.writes

@@ -13,10 +13,12 @@ from pathlib import Path
 
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import INVALID_LSN, Lsn
+from neon_services.ground.supervision import report_failure
 from neon_services.pageserver.layers.check import Damage, find_damage, read_local
-from neon_services.pageserver.layers.layer import Layer
+from neon_services.pageserver.layers.layer import Layer, run_to_end
 from neon_services.pageserver.layers.layer_map import LayerMap
 from neon_services.pageserver.layers.names import parse_layer_name
+from neon_services.pageserver.remote.index_copies import IndexCopies
 from neon_services.pageserver.remote.index_part import IndexPart
 from neon_services.pageserver.remote.upload_queue import UploadQueue
 from neon_services.pageserver.timeline.lsn_waiters import LsnWaiters
@@ -75,6 +77,7 @@ class TimelineUploads:
                 environment.writes,
                 check=self._check,
                 disk=environment.disk,
+                keep_index=self._keep_index,
             )
         self._queue.allow_deletions(may_delete)
         if may_upload:
@@ -137,6 +140,14 @@ class TimelineUploads:
             self._layer_map.environment.disk.unlink(path)
         else:
             self._queue.delete(key, path)
+
+    async def _keep_index(self, content: bytes) -> None:
+        environment, owner = self._layer_map.environment, self._layer_map.owner
+        copies = IndexCopies(self._layer_map.directory.parent.parent, environment.disk)
+        try:
+            await run_to_end(None, partial(copies.write, owner.timeline_id, content, sync=environment.sync))
+        except OSError as error:  # uploads must go on: they are what frees a full disk
+            report_failure("copying an index to the disk", error, subject=f"timeline {owner}")
 
     async def _check(self, path: Path) -> None:
         environment = self._layer_map.environment

@@ -64,6 +64,7 @@ class TimelineCreateRequest(TimelineName):
 class ListedTimeline(TimelineName):
     commit_lsn: LsnString
     backlog_bytes: NotRequired[int]
+    lost_objects: NotRequired[Annotated[int, about("WAL objects that are missing from the bucket, and have no copy here.")]]
 
 
 class TermStart(TypedDict):

@@ -212,6 +212,8 @@ class HttpApi:
                 "timeline_id": str(timeline.ttid.timeline_id),
                 "commit_lsn": format_lsn(timeline.acceptor.commit_lsn),
             }
+            if timeline.lost_objects:
+                entry["lost_objects"] = len(timeline.lost_objects)
             return entry | {"backlog_bytes": backlog_bytes(timeline)} if with_backlog else entry
 
         return [listed(timeline) for timeline in sorted(self._timelines.all(), key=lambda timeline: timeline.ttid)]

@@ -1,3 +1,11 @@
 - name: Install the object storage credentials, the password encryption key and the admin commands
   neon_files:
     files: "{{ remote_storage_files + __control_plane_files }}"
+
+- name: Create the directory for the copy of the control log
+  ansible.builtin.file:
+    path: "{{ __control_plane_state_dir }}"
+    state: directory
+    owner: "{{ cluster_user }}"
+    group: "{{ cluster_user }}"
+    mode: "0700"

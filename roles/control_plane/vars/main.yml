@@ -1,5 +1,6 @@
 __control_plane_key_file: "{{ cluster_config_dir }}/control_plane-passwords.key"
 __control_plane_signing_key: "{{ cluster_token_dir }}/signing.pem"
+__control_plane_state_dir: /var/lib/neon-control-plane
 __control_plane_arguments: >-
   {{ ['run', '--listen', control_plane_listen_address ~ ':' ~ control_plane_port, '--zone', control_plane_zone,
       '--proxy-port', control_plane_proxy_port | string, '--password-key-file', __control_plane_key_file,
@@ -7,7 +8,7 @@ __control_plane_arguments: >-
       '--max-autoscaling-limit', control_plane_max_autoscaling_limit | string,
       '--preload-libraries=' ~ control_plane_preload_libraries | neon_list | join(','),
       '--auth-private-key-file', __control_plane_signing_key, '--auth-public-key-path', cluster_public_keys,
-      '--remote-storage', control_plane_remote_storage | to_toml_value]
+      '--state-dir', __control_plane_state_dir, '--remote-storage', control_plane_remote_storage | to_toml_value]
      + ([] if control_plane_max_offline_interval_s is none else ['--max-offline-interval', control_plane_max_offline_interval_s | string])
      + ([] if control_plane_secondaries | bool else ['--no-secondaries'])
      + ([] if control_plane_allowed_extensions is none

@@ -43,6 +43,7 @@ groups:
       - alert: DataDamaged
         expr: |
           pageserver_damaged_timelines > 0 or pageserver_lost_objects > 0 or safekeeper_broken_timelines > 0
+          or safekeeper_lost_objects > 0
           or (pageserver_scrub_damage_total{mended="false"} unless pageserver_scrub_damage_total offset 1d) > 0
           or increase(pageserver_scrub_damage_total{mended="false"}[1d]) > 0
         labels: {severity: critical}

@@ -139,8 +139,11 @@ def test_generations_come_from_the_control_plane(tmp_path: Path, nodes: list[Nod
     shown = wait_until(lambda: node.call("GET", f"/tenant/{kept}"), "the tenant", 20)
     assert shown["generation"] == 7
     locations = dict(node.call("GET", "/location_config")["tenant_shards"])
-    assert {t: c["mode"] for t, c in locations.items()} == {str(kept): "AttachedSingle", str(lowered): "Secondary"}
-    assert not (node.directory / "tenants" / str(gone)).exists()
+    assert {t: c["mode"] for t, c in locations.items()} == {
+        str(kept): "AttachedSingle",
+        str(lowered): "Secondary",
+        str(gone): "Secondary",  # its files may be the only copy
+    }
     assert "generation = 7" in (node.directory / "tenants" / str(kept) / "config-v1").read_text()
     control.shutdown()
     assert (node.directory / "tenants" / str(lowered)).is_dir()

@@ -6,6 +6,7 @@ import pytest
 
 from neon_services.control_plane.state import log as control_log
 from neon_services.control_plane.state.log import ControlLog, entry_key
+from neon_services.control_plane.state.log_copy import LogCopy
 from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.remote_storage import LocalFsStorage
@@ -67,3 +68,33 @@ async def test_a_control_plane_that_starts_before_a_gap_reports_it(log):
     await late.read()
     with pytest.raises(CorruptionError, match="entry 10 is missing"):
         await LogRepair(late).check()
+
+
+async def started(log, directory, bucket="this"):
+    made = ControlLog(log.storage, writer="restarted")
+    await made.read()
+    await LogCopy(made, directory, bucket).restore()
+    return made
+
+
+@pytest.mark.parametrize("gone", ["control/", "control/log/", entry_key(10)])
+async def test_a_restart_before_the_repair_restores_the_log_from_the_disk(log, tmp_path, gone):
+    await LogCopy(log, tmp_path, "this").save()
+    await log.storage.delete(await log.storage.list_keys(gone))
+    assert (await started(log, tmp_path, "another bucket")).number < 11
+    assert await (await started(log, tmp_path)).decide("count", _count) == 12
+    assert await ControlLog(log.storage, writer="elsewhere").decide("count", _count) == 13
+
+
+async def test_a_restored_bucket_wins_over_the_copy_which_is_kept(log, tmp_path):
+    await LogCopy(log, tmp_path, "this").save()
+    await log.storage.delete([entry_key(10), entry_key(11)])
+    assert (await started(log, tmp_path)).number == 9
+    assert [path.suffixes for path in tmp_path.glob("control-log-*")] == [[".11", ".json"]]
+
+
+async def test_a_torn_copy_stops_no_start(log, tmp_path):
+    await LogCopy(log, tmp_path, "this").save()
+    (copy,) = tmp_path.glob("control-log-*")
+    copy.write_bytes(b"")
+    assert (await started(log, tmp_path)).state == log.state

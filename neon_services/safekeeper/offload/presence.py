@@ -1,0 +1,121 @@
+"""Finds WAL that has vanished from the bucket, and uploads it again where this safekeeper still has it.
+
+Invariant: a finding is confirmed by a second listing, of that timeline alone, because uploads and removals go on meanwhile.
+"""
+
+import asyncio
+import itertools
+import logging
+import os
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
+
+from neon_services.ground.errors import NeonError
+from neon_services.ground.lsn import segment_file_name
+from neon_services.ground.remote_storage import RemoteStorage
+from neon_services.ground.supervision import report_failure
+from neon_services.safekeeper.log.remote_wal import Offloaded, timeline_prefix
+from neon_services.safekeeper.offload.partial_backup import DELETING, UPLOADED, awaits_full_segment, send_partial
+from neon_services.safekeeper.offload.removal import unneeded_below
+from neon_services.safekeeper.offload.wal_backup import upload_segment
+from neon_services.safekeeper.timeline import Timeline
+
+log = logging.getLogger(__name__)
+
+PERIOD_S = 300.0
+_FIRST_DELAY_S = 60.0  # until peers and pageservers have said what is needed
+
+
+async def keep_present(storage: RemoteStorage, timelines: Callable[[], Iterable[Timeline]]) -> None:
+    """Until cancelled. Raises RemoteStorageError."""
+    await asyncio.sleep(_FIRST_DELAY_S)
+    while True:
+        await check_presence(storage, timelines())
+        await asyncio.sleep(PERIOD_S)
+
+
+async def check_presence(storage: RemoteStorage, timelines: Iterable[Timeline]) -> None:
+    """One pass, with sixteen listings at most while nothing is missing. Raises RemoteStorageError."""
+    groups: dict[str, dict[str, Timeline]] = defaultdict(dict)
+    for timeline in timelines:
+        prefix = timeline_prefix(timeline.ttid)
+        groups[prefix[0]][prefix] = timeline
+    for group in groups.values():
+        names: dict[str, set[str]] = defaultdict(set)
+        for key in await storage.list_keys(os.path.commonprefix(list(group))):  # noqa: RUF071
+            directory, _, name = key.rpartition("/")
+            names[f"{directory}/"].add(name)
+        for prefix, timeline in group.items():
+            await asyncio.sleep(0)  # there may be thousands, and commits wait
+            try:
+                suspected = _missing_segments(timeline, names[prefix]), _missing_pieces(timeline, names[prefix])
+                timeline.lost_objects = await _repair(timeline, suspected[0]) if any(suspected) else []
+            except (NeonError, OSError) as error:
+                report_failure("repair of missing WAL", error, subject=str(timeline.ttid), then="; retrying")
+
+
+def _missing_segments(timeline: Timeline, names: Collection[str]) -> list[int]:
+    """Full segments that were uploaded and are still needed."""
+    size, state = timeline.segment_size, timeline.acceptor.state
+    if timeline.cancelled or not size:
+        return []
+    present, end = Offloaded.of(names, size).segments, state.backup_lsn // size
+    first = max(state.timeline_start_lsn // size, min(unneeded_below(timeline), end - 1))  # the last one is never removed
+    if not any(sender.pageserver is not None for sender in timeline.senders.values()):
+        # Only the member that feeds the pageserver knows what is needed now, and it may have removed the oldest segments.
+        first = max(first, min([*present, end - 1, timeline.first_local_segment]))
+    return [segment for segment in range(first, end) if segment not in present]
+
+
+def _missing_pieces(timeline: Timeline, names: Collection[str]) -> list[str]:
+    """Of the last segment. A full segment has replaced those of an earlier one."""
+    chain = [part for part in timeline.control.partial_backup if part.status == UPLOADED]
+    if timeline.cancelled or not chain or chain[-1].flush_lsn < timeline.acceptor.backup_lsn:
+        return []
+    return [part.name for part in chain if part.name not in names]
+
+
+async def _repair(timeline: Timeline, suspected: Collection[int]) -> list[str]:
+    """The names of the objects of which this safekeeper has no copy. Another member's repair shows in the next pass."""
+    assert timeline.remote is not None
+    async with timeline.partial_backup_lock:
+        names = set(await timeline.remote.names())
+        pieces = _missing_pieces(timeline, names)
+    local, lost = timeline.store.segments.existing(), []
+    for segment in sorted(set(suspected).intersection(_missing_segments(timeline, names))):
+        name = segment_file_name(segment, timeline.segment_size)
+        if segment in local and not _joined_within(timeline, segment):
+            with timeline.hold_removal():
+                await upload_segment(timeline, segment)
+            log.warning("timeline %s: WAL segment %s was missing from the bucket: uploaded it again", timeline.ttid, name)
+        else:
+            lost.append(name)
+    if pieces and timeline.evicted and not local:
+        lost += pieces
+    elif pieces:
+        await _send_pieces_again(timeline, pieces)
+    if lost:
+        log.error("timeline %s: %d WAL objects from %s on are missing, and not on this disk", timeline.ttid, len(lost), lost[0])
+    return lost
+
+
+def _joined_within(timeline: Timeline, segment: int) -> bool:
+    """Whether this member lacks the beginning of the segment."""
+    state = timeline.acceptor.state
+    return state.local_start_lsn > max(segment * timeline.segment_size, state.timeline_start_lsn)
+
+
+async def _send_pieces_again(timeline: Timeline, missing: Collection[str]) -> None:
+    async with timeline.residence():
+        async with timeline.partial_backup_lock:
+            if timeline.cancelled or awaits_full_segment(timeline):  # which will replace them
+                return
+            known = timeline.control.partial_backup
+            chain = (part for part in known if part.status == UPLOADED)
+            usable = set(itertools.takewhile(lambda name: name not in missing, (part.name for part in chain)))
+            timeline.save_partial_backup(
+                tuple(part if part.name in usable else replace(part, status=DELETING) for part in known)
+            )
+        await timeline.unbroken(send_partial(timeline))
+    log.warning("timeline %s: its last WAL segment was missing from the bucket: uploaded it again", timeline.ttid)
