@@ -21,6 +21,7 @@ short_description: Join a machine to the WireGuard network of the cluster
 description:
   - The machine generates its own private key, which never leaves it.
   - Peers are added and removed without a restart. Only a change of this machine's address or port restarts the network.
+  - A peer's DNS name is resolved in the background, again and again, so that an unknown name keeps no other peer out.
   - A peer whose key is not given keeps the one that it has here.
 options:
   address:
@@ -70,6 +71,8 @@ ARGUMENTS = {
 CONFIG = Path("/etc/wireguard/neon.conf")
 MTU = Path("/sys/class/net/neon/mtu")
 UNIT = Path("/etc/systemd/system/neon-mesh.service")
+NAMES_UNIT = Path("/etc/systemd/system/neon-mesh-names.service")
+NAMES_SCRIPT = Path("/etc/wireguard/neon-names.sh")
 PUBLIC_KEY = re.compile(r"[A-Za-z0-9+/]{43}=")
 
 # Not wg-quick@neon.service: that waits for network-online.target as the services do, which would start without their address.
@@ -79,16 +82,52 @@ SERVICE = """\
 Description=WireGuard network between the hosts of the cluster
 After=network.target
 Before=network-online.target
+StartLimitIntervalSec=0
 
 [Service]
 Type=oneshot
 RemainAfterExit=yes
+Restart=on-failure
+RestartSec=5
 ExecStart=/usr/bin/wg-quick up neon
 ExecReload=/bin/bash -c 'exec /usr/bin/wg syncconf neon <(exec /usr/bin/wg-quick strip neon)'
 ExecStop=-/usr/bin/wg-quick down neon
 
 [Install]
 WantedBy=multi-user.target
+"""
+
+NAMES_SERVICE = f"""\
+# Managed by Ansible
+[Unit]
+Description=DNS names of the peers in the WireGuard network
+After=neon-mesh.service
+PartOf=neon-mesh.service
+StartLimitIntervalSec=0
+
+[Service]
+ExecStart=/bin/sh {NAMES_SCRIPT} {CONFIG}
+Restart=always
+RestartSec=1
+
+[Install]
+WantedBy=neon-mesh.service
+"""
+# Each peer has a loop of its own, so that a name server which does not answer for one delays no other.
+NAMES = """\
+# Managed by Ansible
+export WG_ENDPOINT_RESOLUTION_RETRIES=0
+follow() {
+    while :; do
+        shaken=$(wg show neon latest-handshakes | awk -v key="$1" '$1 == key { print $2 }')
+        # A peer that talks to us renews its handshake every two minutes, and WireGuard knows its address.
+        if [ $(($(date +%s) - ${shaken:-0})) -lt 135 ] || wg set neon peer "$1" endpoint "$2"; then sleep 30; else sleep 3; fi
+    done
+}
+awk '$1 == "PublicKey" { key = $3 } $1 $2 == "#Endpoint" { print key, $4 }' "$1" | {
+    while read -r key name; do follow "$key" "$name" & done
+    wait
+}
 """
 
 INTERFACE = """\
@@ -103,7 +142,6 @@ PEER = """
 # {name}
 PublicKey = {public_key}
 AllowedIPs = {address}/32
-Endpoint = {endpoint}
 """
 
 
@@ -146,7 +184,10 @@ def render(private_key: str, address: str, port: int, peers: Sequence[Mapping[st
                     f"{owners[public_key]} and {peer['name']} have the same key: delete {CONFIG} on the cloned host"
                 )
             owners[public_key] = peer["name"]
+            # wg refuses the whole file for one name that it cannot resolve, so a name is a comment, which NAMES reads
+            is_address = re.fullmatch(r"([\d.]+|\[.*\]):\d+", peer["endpoint"])
             text += PEER.format(**{**peer, "public_key": public_key})
+            text += f"{'' if is_address else '# '}Endpoint = {peer['endpoint']}\n"
     return text
 
 
@@ -178,6 +219,23 @@ def carry_out(before: str, after: str, address: str) -> None:
         run("systemctl", "daemon-reload")
     run("systemctl", "enable", "--quiet", UNIT.name)
     run("systemctl", "reload" if runs(address) else "restart", UNIT.name)
+    follow_names(after)
+
+
+def follow_names(config: str) -> None:
+    """Have the service run that resolves the names of this configuration, if that has any."""
+    if "\n# Endpoint = " in config:
+        write(NAMES_SCRIPT, NAMES)
+        if not NAMES_UNIT.exists() or NAMES_UNIT.read_text() != NAMES_SERVICE:
+            write(NAMES_UNIT, NAMES_SERVICE)
+            run("systemctl", "daemon-reload")
+        run("systemctl", "enable", "--quiet", NAMES_UNIT.name)
+        run("systemctl", "restart", NAMES_UNIT.name)
+    elif NAMES_UNIT.exists():
+        run("systemctl", "disable", "--now", "--quiet", NAMES_UNIT.name)
+        NAMES_SCRIPT.unlink(missing_ok=True)
+        NAMES_UNIT.unlink()
+        run("systemctl", "daemon-reload")
 
 
 def main() -> None:

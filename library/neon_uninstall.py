@@ -114,6 +114,7 @@ REMOVED = Path("/var/lib/neon-removed")
 _OURS = "Environment=NEON_STARTED_WITH="  # neon_service writes it into each unit
 _OTHERS = (
     "neon-firewall.service",
+    "neon-mesh-names.service",
     "neon-mesh.service",
     "recovery_drill.timer",
     "recovery_drill.service",
@@ -138,6 +139,7 @@ _SHARED = (
     Path("/usr/local/sbin/neon-api-key"),
     Path("/etc/neon-firewall.nft"),
     _MESH,
+    _MESH.with_name("neon-names.sh"),
     _NO_MAIN_CLUSTER,
     Path("/etc/systemd/system/nftables.service.d/neon.conf"),
     Path("/var/lib/neon-recovery-drill"),

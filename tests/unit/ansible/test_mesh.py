@@ -1,10 +1,16 @@
 """The WireGuard network between hosts: who is in it, at which address, and what each host's configuration says."""
 
+import os
+import signal
+import subprocess
 from collections.abc import Callable
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import pytest
+
+from tests.waiting import wait_until
 
 NETWORK = "10.213.0.0/16"
 KEY, OTHER_KEY = f"{'K2' * 21}K=", f"{'K3' * 21}K="
@@ -133,3 +139,27 @@ def test_a_copied_machine_is_named(module: ModuleType) -> None:
     ]
     with pytest.raises(ValueError, match="sk2 and sk3 have the same key"):
         module.render("secret", "10.213.0.1/16", 51820, peers, {})
+
+
+def test_an_unknown_name_keeps_no_peer_out_and_is_tried_again(module: ModuleType, tmp_path: Path) -> None:
+    endpoints = {KEY: "late.invalid:1", OTHER_KEY: "known.invalid:1", f"{'K4' * 21}K=": "[2001:db8::4]:1"}
+    peers = [
+        {"name": f"sk{number}", "address": f"10.213.0.{number}", "endpoint": endpoint, "public_key": key}
+        for number, (key, endpoint) in enumerate(endpoints.items(), 2)
+    ]
+    config = module.render("secret", "10.213.0.1/16", 51820, peers, {})
+    assert [line for line in config.splitlines() if line.startswith("Endpoint")] == ["Endpoint = [2001:db8::4]:1"]
+    assert list(module.keys(config).values()) == list(endpoints)
+    # in the place of wg: it fails for the late name once, and notes what it sets
+    wg = '#!/bin/sh\n[ $1 = set ] || exit 0\n[ $6 = late.invalid:1 ] && mkdir tried 2>/dev/null && exit 1\necho "$4 $6" >>set\n'
+    for name, text in {"wg": wg, "conf": config, "names": module.NAMES, "set": ""}.items():
+        (tmp_path / name).write_text(text)
+    (tmp_path / "wg").chmod(0o755)
+    environment = {"PATH": f"{tmp_path}:/usr/bin:/bin"}
+    with subprocess.Popen(["sh", "names", "conf"], cwd=tmp_path, env=environment, start_new_session=True) as names:
+        try:
+            expected = {f"{key} {endpoints[key]}" for key in (KEY, OTHER_KEY)}
+            wait_until(lambda: set((tmp_path / "set").read_text().splitlines()) == expected, "both names")
+        finally:
+            os.killpg(names.pid, signal.SIGKILL)
+    assert (tmp_path / "tried").exists()
