@@ -4,6 +4,7 @@ Invariant: the archive is there whole or not at all.
 """
 
 import base64
+import os
 import tarfile
 import tempfile
 from pathlib import Path
@@ -36,7 +37,10 @@ class ActionModule(ActionBase):
                 answer = self._execute_module(module_args=arguments, task_vars=task_vars)
                 if not answer.get("failed"):
                     made = Path(scratch, "made")
-                    made.write_bytes(base64.b64decode(answer.pop("content")))
+                    with made.open("wb") as file:
+                        file.write(base64.b64decode(answer.pop("content")))
+                        file.flush()
+                        os.fsync(file.fileno())  # an archive that exists is never built again
                     made.rename(archive)
             return answer
         finally:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
 
+from ..module_utils.neon_files import put_in_place
 from ..module_utils.neon_turns import wait_for_turn
 
 DOCUMENTATION = r"""
@@ -147,7 +148,7 @@ def keep(rules: str, digest: str) -> None:
         raise FirewallError("the new rules were rolled back before a new connection confirmed them: check that they allow ssh")
     staged = KEPT.with_name(f"{KEPT.name}.new")
     staged.write_text(rules)
-    staged.rename(KEPT)
+    put_in_place(staged, KEPT)  # an empty file would leave all ports open after the next boot
 
 
 def main() -> None:

@@ -18,6 +18,7 @@ from typing import Any
 from ansible.module_utils.basic import AnsibleModule
 
 from ..module_utils.neon_disks import absent, lines, repair
+from ..module_utils.neon_files import put_in_place
 from ..module_utils.neon_http import ApiError
 from ..module_utils.neon_quorum import QuorumError, wait_for_others
 from ..module_utils.neon_turns import wait_for_turn
@@ -229,7 +230,7 @@ def write(name: str, unit: str) -> None:
         staged.write_text(unit)
         staged.chmod(0o644)
         run("systemd-analyze", "verify", str(staged))
-        staged.rename(UNITS / name)
+        put_in_place(staged, UNITS / name)  # systemd takes an empty unit for a masked one
 
 
 def carry_out(steps: list[str], name: str, unit: str, *, wait: bool, forget: list[str]) -> None:

@@ -11,13 +11,21 @@ def write(path: Path, text: str, *, owner: str = "root", group: str = "", mode: 
     staged.unlink(missing_ok=True)
     with open(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
         file.write(text)
-        file.flush()
         shutil.chown(staged, owner, group or owner)
         staged.chmod(mode)
-        os.fsync(file.fileno())
+    put_in_place(staged, path)
+
+
+def put_in_place(staged: Path, path: Path) -> None:
+    """Rename a finished file so that a power cut leaves the old file or the whole new one."""
+    _sync(staged)
     staged.rename(path)
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    _sync(path.parent)
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(directory)
+        os.fsync(descriptor)
     finally:
-        os.close(directory)
+        os.close(descriptor)

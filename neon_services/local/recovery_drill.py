@@ -27,6 +27,7 @@ import msgspec
 import tomli_w
 
 from neon_services import __version__
+from neon_services.ground.durable import replace_durably
 from neon_services.ground.errors import NeonError
 from neon_services.ground.net import parse_host_port
 from neon_services.ground.process import configure_logging, run_service
@@ -190,10 +191,9 @@ def _record(living: Pageserver, summary: str, *, passed: bool) -> None:
 
 def report(directory: Path, name: str, value: float) -> None:
     """Write one metric where node_exporter looks for it."""
-    staged = directory / f"{name}.new"
-    staged.write_text(f"{name} {float(value)}\n")
-    staged.chmod(0o644)
-    staged.rename(directory / f"{name}.prom")
+    path = directory / f"{name}.prom"
+    replace_durably(path, f"{name} {float(value)}\n".encode())  # an empty file would hide a failed drill
+    path.chmod(0o644)
 
 
 async def _run(arguments: argparse.Namespace) -> None:

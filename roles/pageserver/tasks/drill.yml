@@ -7,13 +7,12 @@
     mode: "0755" # what reads its metrics is another user
 
 - name: Install the recovery drill's service and timer
-  ansible.builtin.template:
-    src: "{{ item }}.j2"
-    dest: /etc/systemd/system/{{ item }}
-    owner: root
-    group: root
-    mode: "0644"
-  loop: [recovery_drill.service, recovery_drill.timer]
+  neon_files:
+    files:
+      - path: /etc/systemd/system/recovery_drill.service
+        content: "{{ lookup('ansible.builtin.template', 'recovery_drill.service.j2') }}"
+      - path: /etc/systemd/system/recovery_drill.timer
+        content: "{{ lookup('ansible.builtin.template', 'recovery_drill.timer.j2') }}"
 
 - name: Enable the recovery drill's daily timer
   ansible.builtin.systemd_service:

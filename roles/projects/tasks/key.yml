@@ -3,5 +3,5 @@
   ansible.builtin.shell:
     cmd: >-
       umask 077 && /usr/local/sbin/neon-api-key --name 'ansible on {{ inventory_hostname }}' > {{ projects_api_key_file }}.new &&
-      mv {{ projects_api_key_file }}.new {{ projects_api_key_file }}
+      sync {{ projects_api_key_file }}.new && mv {{ projects_api_key_file }}.new {{ projects_api_key_file }}
     creates: "{{ projects_api_key_file }}"
