@@ -18,6 +18,7 @@ from pathlib import Path
 from ansible.module_utils.basic import AnsibleModule
 
 from ..module_utils.neon_artifacts import COMPILER, NATIVE_COMPILER, ArtifactError, build_libraries, pack, run
+from ..module_utils.neon_postgres_packages import KEPT
 
 DOCUMENTATION = r"""
 module: neon_libraries
@@ -70,7 +71,6 @@ ARGUMENTS = {
     "postgres_version": {"type": "str"},
 }
 #: Where the role postgres keeps packages of builds that apt may not have any more.
-KEPT = Path("/var/cache/neon/postgres")
 
 
 def to_install(simulation: str) -> list[str]:

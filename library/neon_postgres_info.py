@@ -9,6 +9,7 @@ from ansible.module_utils.basic import AnsibleModule
 
 from ..module_utils.neon_artifacts import PREFIX, installed_version
 from ..module_utils.neon_majors import removed
+from ..module_utils.neon_postgres_packages import KEPT, Build
 
 DOCUMENTATION = r"""
 module: neon_postgres_info
@@ -58,12 +59,13 @@ ARGUMENTS = {"majors": {"type": "list", "elements": "int", "required": True}}
 def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
     versions = {major: installed_version(f"postgresql-{major}") for major in module.params["majors"]}
-    headers = Path("/var/cache/neon/postgres").glob("postgresql-server-dev-*_*_*.deb")  # they are saved after the server
+    servers = (path.name.split("_") for path in KEPT.glob("postgresql-??_*_*.deb"))
+    saved = [Build.of(version.replace("%3a", ":"), int(name[-2:])) for name, version, _ in servers]
     module.exit_json(
         builds=[{"major": major, "version": version} for major, version in versions.items() if version],
         removed=removed(versions),
         held=module.run_command(["apt-mark", "showhold"], check_rc=True)[1].split(),
-        kept=[path.name.split("_")[1].replace("%3a", ":") for path in headers],
+        kept=[build.version for build in saved if not build.unsaved(KEPT)],
         probed=[str(path) for path in Path(PREFIX).glob("release-*/postgres/*/.probed")],
     )
 

@@ -42,7 +42,9 @@ def run() -> None:
             expect(cluster, old)
 
             on_hosts(cluster, f"umount {library}")
-            cluster.play_once("playbooks/update_postgres.yml", kill_at="Find the package", line=2, late_s=3)  # while dpkg works
+            cluster.play_once(
+                "playbooks/update_postgres.yml", kill_at="Install this build", line=2, late_s=2
+            )  # while dpkg works
             cluster.operate(documented("ansible-playbook playbooks/update_postgres.yml"))
             log.goes_on()
             expect(cluster, new)

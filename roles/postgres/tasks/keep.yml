@@ -8,14 +8,11 @@
 
 # Now, because archives drop a build when they have a newer one. When this one is gone already, the cluster works all the same, and
 # the playbook that needs the package says so. A new release of this project is compiled against the same build's headers.
-- name: Save the Postgres package for rollback, with its headers
-  ansible.builtin.shell: # noqa: command-instead-of-module
-    cmd: |
-      apt-get --quiet download postgresql-{{ item | neon_major_of }}={{ item }} &&
-      apt-get --quiet download postgresql-server-dev-{{ item | neon_major_of }}={{ item }}
-    chdir: "{{ __postgres_packages }}"
+- name: Save the Postgres packages for rollback, with the headers
+  neon_postgres_build:
+    major: "{{ item | neon_major_of }}"
+    version: "{{ item }}"
+    state: saved
   loop: "{{ postgres_kept_builds | neon_list | unique }}"
   when: item not in __postgres_host.kept
   register: __postgres_kept
-  changed_when: __postgres_kept is changed and __postgres_kept.rc == 0
-  failed_when: false

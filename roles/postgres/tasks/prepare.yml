@@ -61,21 +61,17 @@
   vars:
     postgres_kept_builds: "{{ postgres_before + postgres_wanted }}"
 
-- name: Find the downloaded packages
-  ansible.builtin.find:
-    paths: "{{ __postgres_packages }}"
-    patterns: postgresql-??_*.deb
-  register: __postgres_packages_here
-
 - name: Check that the packages for update and rollback are present
   ansible.builtin.assert:
-    that: __postgres_packages_here.files | selectattr('path', 'contains', '_' ~ item | replace(':', '%3a') ~ '_') | list | length == 1
+    that: item.missing | default([]) | length == 0
     fail_msg: >-
-      The package of Postgres {{ item }} must be in {{ __postgres_packages }} for the update or its rollback, and apt does not
-      offer it or its headers (postgresql-server-dev-{{ item | neon_major_of }}).
-      Put postgresql-{{ item | neon_major_of }}_{{ item }}_*.deb there, for example from snapshot.debian.org or apt-archive.postgresql.org.
+      The package of Postgres {{ item.item }} must be in {{ __postgres_packages }} for the update or its rollback, and apt does not
+      offer it. Put that version of {{ item.missing | default([]) | join(', ') }} there, for example from snapshot.debian.org or
+      apt-archive.postgresql.org.
     quiet: true
-  loop: "{{ (postgres_before + postgres_wanted) | unique }}"
+  loop: "{{ __postgres_kept.results }}"
+  loop_control:
+    label: "{{ item.item }}"
 
 # The control node makes the libraries for these builds; the services find those of the build that they start.
 - name: Select the libraries of the new build

@@ -1,18 +1,9 @@
 # Included with postgres_build, one of the kept packages. Processes of another build go on; what starts from now on is of this one.
-- name: Find the package
-  ansible.builtin.find:
-    paths: "{{ __postgres_packages }}"
-    patterns: postgresql-{{ postgres_build | neon_major_of }}_{{ postgres_build | replace(':', '%3a') }}_*.deb
-  register: __postgres_package
-  failed_when: __postgres_package.matched != 1
-
-- name: Install this build
-  ansible.builtin.apt:
-    deb: "{{ __postgres_package.files[0].path }}"
-    allow_downgrade: true
-    allow_change_held_packages: true
-    install_recommends: false
-    lock_timeout: 300
+- name: Install this build of the server and of the other packages of its source
+  neon_postgres_build:
+    major: "{{ postgres_build | neon_major_of }}"
+    version: "{{ postgres_build }}"
+    state: installed
 
 - name: Hold the Postgres package
   ansible.builtin.dpkg_selections:
