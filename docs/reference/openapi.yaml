@@ -1686,7 +1686,7 @@ paths:
   /cluster:
     get:
       tags: [Cluster]
-      summary: Get the nodes and the last recovery drill; not with a project-scoped key
+      summary: Get the nodes, the problems and the last recovery drill; not with a project-scoped key
       operationId: get_cluster
       parameters: []
       responses:
@@ -2442,6 +2442,7 @@ components:
         pooler_enabled: {type: boolean}
         pooler_mode: {description: Always transaction., type: string}
         pooler_notice: {description: Why the -pooler name connects directly although the pooler is enabled., type: string}
+        problem: {description: 'Why its clients fail, or did in the last ten minutes, as its host sees it.', type: string}
         project_id: {type: string}
         provisioner: {description: A placeholder., type: string}
         proxy_host: {description: The DNS zone of the endpoints., type: string}
@@ -3205,12 +3206,16 @@ components:
         nodes:
           type: array
           items: {$ref: '#/components/schemas/NodeHealth'}
+        problems:
+          description: Empty when the cluster is healthy.
+          type: array
+          items: {$ref: '#/components/schemas/Problem'}
         recovery_drill:
           description: Null when no reachable pageserver has run one.
           anyOf:
           - {$ref: '#/components/schemas/RecoveryDrill'}
           - {type: 'null'}
-      required: [nodes, recovery_drill]
+      required: [nodes, problems, recovery_drill]
     NodeHealth:
       type: object
       properties:
@@ -3240,6 +3245,14 @@ components:
         scheduling: {description: 'active, pause or draining.', type: string}
         zone: {type: string}
       required: [assigned, backlog_bytes, disk_free_bytes, disk_total_bytes, host, id, kind, lag_bytes, reachable, scheduling, zone]
+    Problem:
+      type: object
+      properties:
+        cause: {description: 'One of hang, stall, start, safekeepers, pageserver, compute_host, proxy, bucket, disk, failover, lost_objects,
+            control_log; later releases may add others.', type: string}
+        message: {type: string, maxLength: 5000}
+        blocks_clients: {description: False if clients are served all the same., type: boolean, default: true}
+      required: [cause, message]
     RecoveryDrill:
       type: object
       properties:

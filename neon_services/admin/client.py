@@ -77,10 +77,10 @@ class Client:
         except ValueError:
             raise RequestFailed(f"{at.url}{path} does not answer with JSON: is another program on that port?") from None
 
-    def find(self, scope: Scope, at: Endpoint, path: str) -> Any:
+    def find(self, scope: Scope, at: Endpoint, path: str, timeout_s: float = PROBE_TIMEOUT_S) -> Any:
         """GET; None for status 404. Raises RequestFailed."""
         try:
-            return self.call(scope, "GET", at, path, timeout_s=PROBE_TIMEOUT_S)
+            return self.call(scope, "GET", at, path, timeout_s=timeout_s)
         except RequestFailed as error:
             if error.status != 404:
                 raise

@@ -15,6 +15,7 @@ T = TypeVar("T")
 PAGESERVER, SAFEKEEPER, COMPUTE_HOST = "pageserver", "safekeeper", "compute-host"
 #: Below /control/v1.
 PATHS = {PAGESERVER: "node", SAFEKEEPER: "safekeeper", COMPUTE_HOST: "compute_host"}
+_DIAGNOSIS_S = 15.0  # the control plane waits for its nodes
 
 
 @dataclass(frozen=True)
@@ -89,9 +90,7 @@ class Cluster:
         try:
             return self.client.call(Scope.ADMIN, method, self.require_control_plane(), path, body, timeout_s)
         except RequestFailed as error:
-            if error.status is None:
-                raise RequestFailed(f"the control plane at {error}: start it, or run neon-admin on another one") from None
-            raise
+            raise _of_control_plane(error) from None
 
     def nodes(self, kind: str | None = None) -> list[Node]:
         if self.control_plane is None:
@@ -115,6 +114,11 @@ class Cluster:
             return [_tenant(found) for found in self.control("GET", "/control/v1/project") if not found["purging"]]
         return [tenant for node in self.nodes(PAGESERVER) for tenant in self._tenants_of(node)]
 
+    def reads_bucket(self) -> bool:
+        """Whether the control plane can list the nodes, for which it reads the bucket."""
+        status = self.control_plane and self.client.find(Scope.ADMIN, self.control_plane, "/status")
+        return not (status and status.get("bucket_is_silent"))
+
     def waiting_failovers(self) -> list[str]:
         """Why this control plane has not moved work from unreachable nodes. One of an earlier release does not say."""
         waits = self.control_plane and self.client.find(Scope.ADMIN, self.control_plane, "/control/v1/failover")
@@ -122,7 +126,12 @@ class Cluster:
 
     def control_plane_problems(self) -> list[str]:
         """What the control plane's own checks have found. One of an earlier release does not say."""
-        return list((self.control_plane and self.client.find(Scope.ADMIN, self.control_plane, "/control/v1/problems")) or ())
+        if self.control_plane is None:
+            return []
+        try:
+            return list(self.client.find(Scope.ADMIN, self.control_plane, "/control/v1/problems", _DIAGNOSIS_S) or ())
+        except RequestFailed as error:
+            raise _of_control_plane(error) from None
 
     def attached_to(self, pageserver: Node) -> list[str]:
         """The ids of the tenants that a pageserver serves."""
@@ -159,6 +168,12 @@ class Cluster:
             where = "" if self.control_plane else " on this host's pageserver"
             raise ConfigError(f"there is no {kind} {name!r}{where}: `neon-admin timelines` lists them")
         return found[0]
+
+
+def _of_control_plane(error: RequestFailed) -> RequestFailed:
+    if error.status is not None:
+        return error
+    return RequestFailed(f"the control plane at {error}: start it, or run neon-admin on another one")
 
 
 def _node(kind: str, found: dict[str, Any]) -> Node:

@@ -26,20 +26,28 @@ def _probe(cluster: Cluster, node: Node) -> _Health:
         raise RequestFailed(f"another service answers at {node.http.url}")
     if node.kind == PAGESERVER:
         tenants = set(cluster.attached_to(node))
-        return _Health(len(tenants), tenants, _lost_objects(cluster, node) if status.get("lost_objects") else [])
+        problems = [f"{node}: {problem['message']}" for problem in status.get("problems", ())]
+        return _Health(len(tenants), tenants, problems + (_lost_objects(cluster, node) if status.get("lost_objects") else []))
     if node.kind == SAFEKEEPER:
         found = cluster.client.call(Scope.SAFEKEEPER_DATA, "GET", node.http, "/v1/tenant/timeline", timeout_s=PROBE_TIMEOUT_S)
         problems = [f"{node} refuses WAL: {status['wal_refused']}"] if status.get("wal_refused") else []
+        problems += [
+            _loss(timeline["timeline_id"], timeline["lost_objects"]) for timeline in found if "lost_objects" in timeline
+        ]
         if _DIVERGED.search(cluster.client.send(None, "GET", node.http, "/metrics", None, PROBE_TIMEOUT_S)):
             problems.append(f"{node} has commits that the others lack: see SafekeepersDiverged in docs/operate/alerts.md")
         return _Health(len(found), {timeline["timeline_id"] for timeline in found}, problems)
     return _Health(status.get("running", 0), problems=[f"the disk of {node} is full"] if status.get("max_running") == 0 else [])
 
 
+def _loss(timeline: str, count: int) -> str:
+    return f"timeline {timeline} has lost objects in the bucket ({count}): see docs/operate/corruption.md"
+
+
 def _lost_objects(cluster: Cluster, node: Node) -> list[str]:
     usage = cluster.client.call(Scope.PAGESERVER_API, "POST", node.http, "/v1/usage", {})
     return [
-        f"timeline {timeline} has lost objects in the bucket ({found['lost_objects']}): see docs/operate/corruption.md"
+        _loss(timeline, found["lost_objects"])
         for timelines in usage["tenants"].values()
         for timeline, found in timelines.items()
         if found["lost_objects"]
@@ -72,11 +80,14 @@ def _missing(tenants: list[Tenant], health: dict[Node, _Health | None]) -> list[
 
 
 def status(cluster: Cluster) -> Result:
+    diagnosed = cluster.control_plane_problems()
+    if diagnosed and not cluster.reads_bucket():
+        return Result([], "Not healthy.", diagnosed)
     health, problems = _survey(cluster)
     # Without a control plane only the pageservers know their tenants.
     known = cluster.control_plane or all(found for node, found in health.items() if node.kind == PAGESERVER)
     tenants = cluster.tenants() if known else []
-    problems += _missing(tenants, health) + cluster.waiting_failovers() + cluster.control_plane_problems()
+    problems = list(dict.fromkeys(problems + _missing(tenants, health) + cluster.waiting_failovers() + diagnosed))
     rows = [
         {
             "kind": kind,

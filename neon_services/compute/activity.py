@@ -10,6 +10,7 @@ does not answer the watch.
 
 import asyncio
 import contextlib
+import itertools
 import logging
 from datetime import UTC, datetime
 
@@ -35,7 +36,8 @@ SELECT max(CASE
   (SELECT sum(pg_stat_get_db_blocks_hit(oid)) FROM pg_database),
   (SELECT sum(pg_stat_get_db_blocks_fetched(oid) - pg_stat_get_db_blocks_hit(oid)) FROM pg_database),
   -- the walproposer reports as replayed what the pageserver has received
-  (SELECT max(sent_lsn - replay_lsn) FROM pg_stat_get_wal_senders() WHERE sync_priority > 0)
+  (SELECT max(sent_lsn - replay_lsn) FROM pg_stat_get_wal_senders() WHERE sync_priority > 0),
+  bool_or(wait_event = 'SyncRep')
 FROM pg_stat_activity
 WHERE (usename = '{SUPERUSER}' AND client_port = -1 AND application_name IN ('compute_ctl', 'walproposer')) IS NOT TRUE
 """
@@ -51,6 +53,8 @@ class ActivityWatch:
         self._waiting: list[asyncio.Future[None]] = []
         self._own_sessions = 0  # that the statistics have yet to count
         self.figures: dict[str, int] = {}  #: of the last look
+        self.has_waiting_commits = False  #: likewise
+        self.query_number: int | None = None  #: of the look that Postgres has not answered yet
 
     async def connect_unnoticed(self, server: Server, database: str) -> Session:
         """A session that does not postpone the suspension."""
@@ -71,6 +75,7 @@ class ActivityWatch:
 
     async def run(self, socket_directory: str, port: int, major: int = 0) -> None:
         """Until cancelled."""
+        numbers = itertools.count()
         while True:
             try:
                 async with await Server(socket_directory, port, major).connect() as session:
@@ -79,9 +84,11 @@ class ActivityWatch:
                     while True:
                         self._wanted.clear()
                         waiting, self._waiting = self._waiting, []
+                        self.query_number = next(numbers)
                         row = await (await session.execute(_QUERY)).fetchone()
                         assert row is not None
-                        used, now, counted, *figures = row
+                        used, now, counted, *figures, waiting_commits = row
+                        self.has_waiting_commits, self.query_number = bool(waiting_commits), None
                         self.figures = {name: int(n) for name, n in zip(_FIGURES, figures, strict=True) if n is not None}
                         new = 0 if sessions is None else counted - sessions
                         own = self._own_sessions if sessions is None or new < 0 else min(new, self._own_sessions)
@@ -98,6 +105,6 @@ class ActivityWatch:
                             async with asyncio.timeout(POLL_S):
                                 await self._wanted.wait()
             except psycopg.Error as error:
-                self.figures = {}
+                self.figures, self.has_waiting_commits, self.query_number = {}, False, None
                 log.debug("activity: %s", error)  # Postgres is stopping, or out of connections for a while
             await asyncio.sleep(POLL_S)

@@ -152,6 +152,11 @@ class ProposerChild:
         await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(self._lines), self._process.stdout)
         self._reader = loop.create_task(self._read())
 
+    @property
+    def pid(self) -> int | None:
+        """None unless it runs."""
+        return None if self._process is None or self.ended.done() else self._process.pid
+
     async def _read(self) -> None:
         process = self._process
         assert process is not None

@@ -6,7 +6,7 @@ import logging
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -21,10 +21,12 @@ from neon_services.compute_agent.parking import Parking
 from neon_services.compute_agent.resting_ports import RestingPorts
 from neon_services.compute_agent.upgrade import Upgrade
 from neon_services.compute_agent.wanted import ENDPOINT_ID, HostSettings, Wanted
+from neon_services.compute_host import hangs
 from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.http import ApiError
 from neon_services.ground.tls import ServerTls
 from neon_services.protocols.collations import CollationReport
+from neon_services.protocols.health import Problem
 from neon_services.protocols.usage import Disk, HostUsage, LogPage, Samples
 
 log = logging.getLogger(__name__)
@@ -103,6 +105,20 @@ class Agent:
             await asyncio.gather(*(endpoint.measure(sample=True) for endpoint in self._endpoints.values() if endpoint.serves))
             await asyncio.shield(self._metering.save())  # its thread must not overlap with the save in close()
             await asyncio.sleep(began + INTERVAL_S - time.monotonic())
+
+    async def keep_watching(self) -> None:
+        """Until cancelled."""
+        while True:
+            running = list(filter(None, map(self._endpoints.get, self._place.running)))
+            for endpoint in running:
+                endpoint.kill_if_hung()
+            probing = self._place.reach.probe([endpoint.file.wanted for endpoint in running if endpoint.file is not None])
+            await asyncio.gather(probing, asyncio.sleep(hangs.PERIOD_S))
+
+    def problems(self, among: Iterable[str] | None = None) -> dict[str, Problem]:
+        """Of these endpoints, or of all. Asks no compute."""
+        endpoints = self._endpoints.values() if among is None else filter(None, map(self._endpoints.get, among))
+        return {endpoint.id: problem for endpoint in endpoints if (problem := endpoint.problem())}
 
     def usage(self) -> HostUsage:
         """Asks no compute."""
@@ -229,12 +245,13 @@ class Agent:
         return await self._known(endpoint_id).verifier(role)
 
     def running(self) -> dict[str, Any]:
-        """The ports of the endpoints that serve clients, and the ids of the standbys. Asks no compute."""
+        """The ports of the endpoints that serve clients, the standbys, and the causes of problems. Asks no compute."""
         endpoints = filter(None, map(self._endpoints.get, self._place.running))
         files = {endpoint.id: endpoint.file for endpoint in endpoints if endpoint.serves and endpoint.file is not None}
         return {
             "ports": {i: file.first_port for i, file in files.items() if not file.wanted.is_standby},
             "standbys": [i for i, file in files.items() if file.wanted.is_standby],
+            "troubles": {i: problem.cause for i, problem in self.problems(self._place.running).items()},
         }
 
     async def delete(self, endpoint_id: str) -> None:

@@ -26,11 +26,13 @@ from neon_services.compute_agent.directory import Directory
 from neon_services.compute_agent.launcher import Launcher
 from neon_services.compute_agent.processes import NotifySocket, is_locked
 from neon_services.compute_agent.resources import Resources
+from neon_services.compute_host.hangs import KILL_AFTER, REPORT_AFTER, Stillness
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import ApiError, read_at_most
 from neon_services.ground.process import WatchedProcess
 from neon_services.protocols.catalogs import Outcome
 from neon_services.protocols.collations import CHECK_TIMEOUT_S, REPORT_BYTES_MAX, CollationReport
+from neon_services.protocols.health import MESSAGE_CHARACTERS, Cause, Problem
 from neon_services.protocols.usage import AMOUNT_MAX
 
 log = logging.getLogger(__name__)
@@ -106,6 +108,8 @@ class Compute:
         self.outcomes: dict[str, Outcome] | None = None
         self.figures: dict[str, float] = {}  #: of its last answer
         self.stale_indexes = ""  #: likewise
+        self._trouble: Problem | None = None  # that compute_ctl has reported
+        self._stillness, self._hangs = Stillness(), False
 
     def environment(self) -> dict[str, str]:
         """Ours, and where compute_ctl says how it is."""
@@ -115,6 +119,10 @@ class Compute:
     def _on_message(self, message: dict[str, str]) -> None:
         if "X_DROPPED" in message:
             self.dropped = message["X_DROPPED"]
+            return
+        if "X_TROUBLE" in message:
+            cause, _, text = message["X_TROUBLE"].partition(" ")
+            self._trouble = Problem(cause, text[:MESSAGE_CHARACTERS]) if cause in (Cause.HANG, Cause.STALL) else None
             return
         self.error = message.get("STATUS") or None
         self._error_code = self._error_code or message.get("X_ERROR_CODE", "")
@@ -141,7 +149,7 @@ class Compute:
     def _on_end(self, _: object) -> None:
         self._notifications.receive()  # its last words count
         if not self._is_stopping:
-            self.error = "compute_ctl was killed"
+            self.error = "compute_ctl hung, and was killed" if self._hangs else "compute_ctl was killed"
         self._decide(self.error or "the compute ended while it started")
 
     def _named_by(self, pid_file: BinaryIO) -> int:
@@ -205,6 +213,21 @@ class Compute:
         """Whether it accepts connections, as far as anybody can know: Postgres and compute_ctl live at this moment."""
         parts = (self._process, self._postmaster)
         return not self._is_stopping and not self._was_asked_to_stop and all(part is not None and part.alive for part in parts)
+
+    @property
+    def trouble(self) -> Problem | None:
+        """Why it does not serve its clients although its processes live."""
+        return Problem(Cause.HANG, "compute_ctl hangs") if self._hangs else self._trouble
+
+    def kill_if_hung(self) -> None:
+        """To be called once in each period of ``hangs.py``. compute_ctl watches Postgres, but cannot watch itself."""
+        if self._process is None or self._postmaster is None or not self.serves:
+            return
+        periods = self._stillness.look(self._process.pid)
+        self._hangs = periods >= REPORT_AFTER
+        if periods >= KILL_AFTER:
+            for part in (self._process, self._postmaster):  # a postmaster that hangs too would not notice the other's end
+                part.signal(signal.SIGKILL)
 
     async def wait_end(self, timeout_s: float | None) -> bool:
         """Wait until compute_ctl has ended; whether it has."""

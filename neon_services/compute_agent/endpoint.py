@@ -24,6 +24,7 @@ from neon_services.compute_agent.directory import Directory, Trash
 from neon_services.compute_agent.launcher import Launcher
 from neon_services.compute_agent.metering import Metering, Reading
 from neon_services.compute_agent.parking import Parking
+from neon_services.compute_agent.reach import Reach
 from neon_services.compute_agent.resting_ports import RestingPorts
 from neon_services.compute_agent.schema import dump_schema
 from neon_services.compute_agent.sizing import outgrows
@@ -43,12 +44,15 @@ from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import ApiError
 from neon_services.ground.supervision import supervise
 from neon_services.protocols.collations import CollationReport
+from neon_services.protocols.health import MESSAGE_CHARACTERS, Cause, Problem
 
 log = logging.getLogger(__name__)
 
 CONFIG = "endpoint.json"  # compute_ctl's copy of the endpoint's file
 _LOOK_TIMEOUT_S = 1.5  # a control plane takes a host for silent that does not list its endpoints in twice that time
 _FAILURE_NEWS_S = 600.0  # a failed start that no client has repeated since then says little about the next one
+_FAILURE_RETRY_S = 30.0  # without another attempt in this time, no client waits for the endpoint any more
+_SLOW_START_S = 12.0
 _ROOM_BYTES = 4 << 30  # with less on the disk, a start waits for the deletion of old files
 _PATIENCE_AT_THE_END_S = 5.0  # its timeline may be deleted already, and without safekeepers it cannot shut down cleanly
 
@@ -75,6 +79,7 @@ class Place:
     parking: Parking | None = None
     metering: Metering | None = None
     precedence: object = None  #: ignored; release 0.3.0 took it
+    reach: Reach = field(default_factory=Reach)
 
     def free_units(self, but: str = "") -> float:
         """What is not reserved by other endpoints than this one."""
@@ -136,6 +141,7 @@ class Endpoint:
         self._lock = asyncio.Lock()
         self._dumping = asyncio.Lock()  # a dump takes the agent's memory
         self._compute: Compute | None = None
+        self._starting: Compute | None = None
         self._watcher: asyncio.Task[None] | None = None
         self._tls = b""  # what its compute was given
         self._used_at = 0.0  # somebody asked for it then
@@ -150,7 +156,7 @@ class Endpoint:
         async with self._lock:
             try:
                 self.file = EndpointFile.parse(self._file_path.read_text())
-            except (OSError, ConfigError) as error:
+            except (OSError, UnicodeError, ConfigError) as error:  # it is not synced: the next start writes it again
                 log.warning("%s: %s", self.id, error)
             try:
                 compute = Compute(self._directory, self._place.launcher)
@@ -175,6 +181,8 @@ class Endpoint:
     async def wake(self, wanted: Wanted) -> dict[str, Any]:
         """Let it run like this. Returns when it accepts connections. Raises ApiError, ComputeFailed, ConfigError."""
         asked_at = self._used_at = time.time()
+        if self.file is not None and wanted.follows_move(self.file.wanted):
+            self._abort_stuck_start()
         async with self._lock:
             self._refuse_if_fenced(wanted)
             if self._state is _State.SERVING:
@@ -252,6 +260,7 @@ class Endpoint:
 
     async def delete(self) -> None:
         """Stop it, and delete all that is here of it."""
+        self._abort_stuck_start()
         async with self._lock:
             await self._stop(_PATIENCE_AT_THE_END_S)
             await self._clear(crashed=False)
@@ -320,8 +329,32 @@ class Endpoint:
             "started_at": int(compute.started_at) if active and compute else None,
             "last_active": int(compute.last_active) if active and compute and compute.last_active else None,
             "error": compute.error if compute else self._error,
-            "cannot_start": not active and self._failure is not None and self._failure.at > time.time() - _FAILURE_NEWS_S,
+            "problem": problem.message if (problem := self.problem()) else None,
         }
+
+    def problem(self) -> Problem | None:
+        """Why its clients fail, or did so lately. Asks no compute."""
+        now, trouble = time.time(), self._compute.trouble if self._compute is not None and self.serves else None
+        if trouble is not None and trouble.cause == Cause.HANG:
+            return trouble
+        if self.file is not None and self.id in self._place.running and (lost := self._place.reach.problem(self.file.wanted)):
+            return lost
+        if self._starting is not None and now > self._starting.started_at + _SLOW_START_S:
+            return Problem(Cause.START, f"it has been starting for over {_SLOW_START_S:g} s; its log says what it waits for")
+        if self._failure is not None and now < self._failure.at + _FAILURE_NEWS_S:
+            is_tried = self._starting is not None or now < self._failure.at + _FAILURE_RETRY_S
+            return Problem(Cause.START, f"it cannot start: {self._failure.error}"[:MESSAGE_CHARACTERS], is_tried)
+        return trouble
+
+    def kill_if_hung(self) -> None:
+        """See ``Compute.kill_if_hung``."""
+        if self._compute is not None:
+            self._compute.kill_if_hung()
+
+    def _abort_stuck_start(self) -> None:
+        """The endpoint has left this host. If its start here could go on one day, it would fence the new primary."""
+        if self._starting is not None and self.problem() is not None:
+            self._starting.abort()
 
     @property
     def used_at(self) -> float | None:
@@ -416,7 +449,7 @@ class Endpoint:
         try:
             log.info("%s: starting", self.id)
             await self._prepare(wanted, reserved)
-            compute = Compute(self._directory, place.launcher)
+            compute = self._starting = Compute(self._directory, place.launcher)
             postgres = self._postgres(wanted.pg_version)
             start = Start(str(self._directory.path), str(postgres), self._arguments(postgres), compute.environment())
             compute.watch(await place.launcher.launch(start))
@@ -430,6 +463,8 @@ class Endpoint:
             if isinstance(error, Exception):  # else its request was cancelled
                 self._failure = _Failure(wanted, time.time(), error)
             raise
+        finally:
+            self._starting = None
         log.info("%s: active after %.0f ms", self.id, 1000 * (time.monotonic() - began))
         self._compute, self._used_at, self._failure = compute, time.time(), None
         self._watch(compute)

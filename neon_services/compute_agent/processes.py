@@ -13,7 +13,8 @@ from typing import BinaryIO
 from neon_services.ground.process import WatchedProcess as WatchedProcess  # release 0.2.0 has it here
 
 _PR_SET_NAME = 15
-_MESSAGES_MAX, _MESSAGE_BYTES = 64, 2048  # a compute sends three in its life; a superuser could send them without end
+_MESSAGES_MAX, _MESSAGE_BYTES = 64, 2048  # a compute sends few; a superuser could send them without end
+_PAUSE_S = 1.0  # after so many
 
 
 def name_process(name: str) -> None:
@@ -37,13 +38,17 @@ class NotifySocket:
         """``sender``: the user that may send. Raises OSError."""
         path.unlink(missing_ok=True)
         self._on_message = on_message
-        self._left = _MESSAGES_MAX
+        self._pause: asyncio.TimerHandle | None = None
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as made:
             made.bind(str(path))
             os.lchown(path, sender, -1)
             self._socket = made.dup()
         self._socket.setblocking(False)
         self._loop = asyncio.get_running_loop()
+        self._listen()
+
+    def _listen(self) -> None:
+        self._left, self._pause = _MESSAGES_MAX, None
         self._loop.add_reader(self._socket, self.receive)
 
     def receive(self) -> None:
@@ -54,8 +59,11 @@ class NotifySocket:
                 self._left -= 1
                 self._on_message(dict(line.split("=", 1) for line in lines if "=" in line))
             self._loop.remove_reader(self._socket)
+            self._pause = self._pause or self._loop.call_later(_PAUSE_S, self._listen)
 
     def close(self) -> None:
         """Listen no longer."""
+        if self._pause is not None:
+            self._pause.cancel()
         self._loop.remove_reader(self._socket)
         self._socket.close()

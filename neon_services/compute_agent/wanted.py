@@ -71,6 +71,10 @@ class Wanted:
         """Whether this is a late request from before primary and standby changed places."""
         return self.is_standby != running.is_standby and self._number("moves") < running._number("moves")
 
+    def follows_move(self, other: "Wanted") -> bool:
+        """Whether the endpoint has changed its host since the other request."""
+        return self._number("moves") > other._number("moves")
+
     @property
     def idle_timeout_s(self) -> int | None:
         """How long the endpoint may be unused; None: for ever."""

@@ -29,12 +29,14 @@ from neon_services.control_plane.nodes.memberships import Memberships
 from neon_services.control_plane.nodes.probes import Patience, Probes
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
 from neon_services.control_plane.reconcile.commit_watermarks import keep_notes
+from neon_services.control_plane.reconcile.diagnosis import Diagnosis
 from neon_services.control_plane.reconcile.failover import Failover
 from neon_services.control_plane.reconcile.host_drain import HostDrain
 from neon_services.control_plane.reconcile.metrics import BranchCollector
 from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.reconcile.running_notes import keep_running
 from neon_services.control_plane.reconcile.secondaries import Secondaries
+from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
 from neon_services.control_plane.server import make_server
 from neon_services.control_plane.state.audit_log import AuditLog
 from neon_services.control_plane.state.log import ControlLog, check_store
@@ -189,16 +191,17 @@ async def _run(arguments: argparse.Namespace) -> int:
     REGISTRY.register(BranchCollector(control_log))
     front = Front(arguments.zone, arguments.proxy_port)
     limits = Limits(arguments.projects_limit, arguments.branches_limit, arguments.max_autoscaling_limit)
-    services = Services(control_log, nodes, timelines, computes, reconciler, seal, front, limits, arguments.preload_libraries)
-    await services.usage.load(storage)
-    audit_log = AuditLog(storage)
+    usage, audit_log, log_repair = UsageLedger(), AuditLog(storage), LogRepair(control_log)
+    await usage.load(storage)
     failover = Failover(control_log, probes, computes, reconciler)
-    log_repair = LogRepair(control_log)
-    server: web.AppRunner = await serve(make_server(services, keys, audit_log, failover, log_repair), host, port)
+    diagnosis = Diagnosis(control_log, nodes, watch, usage, log_repair, lambda: failover.waits)
+    libraries = arguments.preload_libraries
+    services = Services(control_log, nodes, timelines, computes, reconciler, seal, front, limits, libraries, usage, diagnosis)
+    server: web.AppRunner = await serve(make_server(services, keys, audit_log, failover), host, port)
     work = [supervise("reconciling", reconciler.run), supervise("noting of commits", partial(keep_notes, storage, watch))]
     work += [supervise("writing the audit log", audit_log.keep_writing), supervise("audit retention", audit_log.keep_pruning)]
     work.append(supervise("repair of the control log", log_repair.run))
-    work.append(supervise("failover", failover.run))
+    work += [supervise("failover", failover.run), supervise("diagnosis", diagnosis.run)]
     work.append(supervise("noting of running endpoints", partial(keep_running, storage, probes)))
     secondaries = Secondaries(control_log, nodes, watch, enabled=not arguments.no_secondaries, usage=services.usage)
     work.append(supervise("secondaries", secondaries.run))

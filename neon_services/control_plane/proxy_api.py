@@ -9,6 +9,7 @@ from neon_services.control_plane.api.past import Past
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import CANNOT_START, HOST_IS_FULL, AgentAway, Computes
+from neon_services.control_plane.reconcile.diagnosis import Diagnosis
 from neon_services.control_plane.state.model import Endpoint, Missing, Project, Refused, State
 from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.http import ApiError, json_response
@@ -23,7 +24,8 @@ _NEWS_S = 300.0  # so long proxies are told of a move; by then their kernels hav
 class ProxyApi:
     """The routes below ``/proxy/api/v1``."""
 
-    def __init__(self, computes: Computes, front: Front, past: Past | None = None) -> None:
+    def __init__(self, computes: Computes, front: Front, past: Past | None = None, diagnosis: Diagnosis | None = None) -> None:
+        self._diagnosis = diagnosis
         self._computes = computes
         self._front = front
         self._past = past
@@ -124,6 +126,8 @@ class ProxyApi:
 
     async def moves(self, _: web.Request) -> web.Response:
         """Endpoints that have changed their host lately, each with its count of moves, and when to ask again."""
+        if self._diagnosis is not None:
+            self._diagnosis.proxy_heard_at = time.monotonic()
         state, since = self._computes.known_state, time.time() - _NEWS_S
         if self._moved[0] is not state:
             self._moved = state, {i: e for _, p in state.peek() for i, e in p.endpoints.items() if e.moved_at > since}

@@ -34,7 +34,6 @@ from neon_services.control_plane.proxy_api import ProxyApi
 from neon_services.control_plane.reconcile.failover import Failover
 from neon_services.control_plane.reconcile.recovery import Recovery
 from neon_services.control_plane.state.audit_log import AuditLog
-from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.control_plane.state.model import Refused
 from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application
@@ -84,7 +83,6 @@ def make_server(
     keys: KeyRing | None,
     audit_log: AuditLog | None = None,
     failover: Failover | None = None,
-    log_repair: LogRepair | None = None,
 ) -> web.Application:
     """Everything on one port. Without keys nobody asks services for tokens."""
     application = make_application()
@@ -92,7 +90,7 @@ def make_server(
     application.add_subapp("/api/v2", public_application(services, audit_log))
     application.add_routes(console_routes())
     proxies, past = web.Application(), Past(services, BranchHandlers(services, EndpointHandlers(services)))
-    proxies.add_routes(ProxyApi(services.computes, services.front, past).routes())
+    proxies.add_routes(ProxyApi(services.computes, services.front, past, services.diagnosis).routes())
     application.add_subapp("/proxy/api/v1", proxies)
     application.add_routes(
         NodeApi(
@@ -105,15 +103,17 @@ def make_server(
     application.add_routes(ImportApi(services).routes())
 
     async def status(_: web.Request) -> web.Response:
-        return json_response({"decisions": services.log.number})
+        return json_response(
+            {"decisions": services.log.number} | ({"bucket_is_silent": True} if services.log.is_silent else {})
+        )
 
     async def waiting_failovers(_: web.Request) -> web.Response:
         waits = {} if failover is None else failover.waits
         return json_response([{"subject": subject, "reason": reason} for subject, reason in waits.items()])
 
     async def problems(_: web.Request) -> web.Response:
-        of_log = [log_repair.problem] if log_repair and log_repair.problem else []
-        return json_response(of_log + await services.computes.failed_starts(services.log.state))
+        found = [] if services.diagnosis is None else (await services.diagnosis.look()).others
+        return json_response([problem.message for problem in found])
 
     application.router.add_get("/control/v1/problems", problems)
     application.router.add_get("/status", status)

@@ -42,6 +42,7 @@ from neon_services.pageserver.maintenance.presence import PresenceCheck
 from neon_services.pageserver.maintenance.retired_layers import release_retired_layers
 from neon_services.pageserver.maintenance.scheduler import STEPS_AT_ONCE, Housekeeper
 from neon_services.pageserver.maintenance.scrubber import Pace, Scrubber
+from neon_services.pageserver.maintenance.stalls import Stalls
 from neon_services.pageserver.metrics import EngineCollector
 from neon_services.pageserver.page_service.server import PageService
 from neon_services.pageserver.read.reconstruct import Reconstructor
@@ -149,7 +150,8 @@ class PageserverNode:
         if self._control_plane is None:
             self.tenants.start()
         EngineCollector(self.tenants, self.environment, len(self.settings.ignored)).register()
-        api = ManagementApi(self.tenants, self, self.settings.node_id, self._default_pg_version(), self.settings.http_keys)
+        stalls, pg_version = Stalls(lambda: self._receivers, self.environment), self._default_pg_version()
+        api = ManagementApi(self.tenants, self, self.settings.node_id, pg_version, self.settings.http_keys, stalls.problems)
         host, port = self.settings.listen_http
         try:
             self._http = await http.serve(api.application, host, port)
@@ -182,6 +184,8 @@ class PageserverNode:
         validate = None if self._control_plane is None else self._control_plane.validate
         presence = PresenceCheck(self.remote, self.tenants.timelines, validate)
         self._tasks.append(supervise("looking for missing objects", presence.run))
+        self._tasks.append(supervise("looking for reads that wait for WAL", stalls.watch_wal))
+        self._tasks.append(supervise("looking for reads that wait for the bucket", partial(stalls.watch_bucket, self.remote)))
         self._tasks.append(supervise("aborting abandoned uploads", partial(abort_abandoned_uploads, self.remote)))
         keys = [keys for keys in {self.settings.pg_keys, self.settings.http_keys} if keys is not None]
         if keys:

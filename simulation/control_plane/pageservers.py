@@ -82,6 +82,8 @@ class Pageserver(Node):
         match method, path:
             case "PUT", ["tenant", tenant, "location_config"]:
                 return self._locate(tenant, body["mode"], body["generation"])
+            case "POST", ["tenant", _, "restore_objects"]:
+                return {"indexes": 0, "layers": 0}  # this bucket loses nothing
             case "GET", ["location_config", tenant] if tenant in self.tenants:
                 return {"mode": self.tenants[tenant].mode, "generation": self.tenants[tenant].generation}
             case _, ["tenant", tenant, *rest] if tenant in self.tenants:

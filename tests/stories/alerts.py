@@ -180,7 +180,7 @@ def lose_services(night: Night, log: Log) -> None:
         night.on("two three", "systemctl stop pageserver@*")
     night.on("two three", "systemctl start --all pageserver@*")
     log.goes_on()
-    with night.causing("CommitsWait"):
+    with night.causing("CommitsWait", "ClientsFail"):
         night.on("two three", "systemctl stop safekeeper@*")
     night.on("two three", "systemctl start --all safekeeper@*")
     log.goes_on()

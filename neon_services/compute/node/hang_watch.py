@@ -1,18 +1,34 @@
-"""Tells a postmaster that hangs from one that is busy.
+"""Finds a compute whose postmaster or walproposer hangs, and one whose commits make no progress.
 
-The probe needs no free connection slot: a child of the postmaster answers an SSL request before it takes one. A late answer
-alone proves nothing, so a probe counts as missed only if the postmaster has neither run nor been ready to run meanwhile.
+An idle postmaster has no reason to run, so it is given one: a connection. That needs no free slot, because its child answers an
+SSL request before it takes one. It does cost a fork and a line of ``log_connections``, so a postmaster that the kernel shows
+to be waiting for connections is not asked.
 """
 
 import asyncio
 import re
+from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 
+from neon_services.compute_host.hangs import KILL_AFTER, PERIOD_S, REPORT_AFTER, Stillness, read_proc
+from neon_services.ground.process import notify_systemd
 from neon_services.protocols import pgwire
+from neon_services.protocols.health import Cause
 
-PERIOD_S = 3.0
-#: Counted in probes, not by the clock: a compute_ctl that was itself stalled accuses nobody.
-MISSES_MAX = 6
+_STALL_AFTER = 3  # periods
+_WAITS_FOR_CLIENTS = re.compile(r"ep_poll|do_epoll_wait|do_select|poll_schedule_timeout")
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """What a compute knows of itself."""
+
+    proposer_pid: int | None
+    commit_lsn: int
+    has_waiting_commits: bool
+    #: Of compute_ctl's own query that Postgres has not answered yet; None between two.
+    query_number: int | None
 
 
 async def _is_answered(socket: Path) -> bool:
@@ -28,21 +44,42 @@ async def _is_answered(socket: Path) -> bool:
         return False
 
 
-def _context_switches(pid: int) -> list[str] | None:
-    """None while it is ready to run, or has ended."""
-    try:
-        status = Path(f"/proc/{pid}/status").read_text()
-    except (FileNotFoundError, ProcessLookupError):
-        return None
-    return None if re.search(r"(?m)^State:\s+[RZ]", status) else re.findall(r"ctxt_switches:\s+(\d+)", status)
+async def _accepts(pid: int, socket: Path) -> bool:
+    """Takes one period. A superuser may have removed the socket, which is no hang."""
+    if _WAITS_FOR_CLIENTS.match(read_proc(pid, "wchan")):
+        return await asyncio.sleep(PERIOD_S, result=True)
+    is_answered, _ = await asyncio.gather(_is_answered(socket), asyncio.sleep(PERIOD_S))
+    return is_answered or not socket.exists()
 
 
-async def wait_for_hang(pid: int, socket: Path) -> None:
-    """Return when the postmaster hangs."""
-    misses = 0
-    while misses < MISSES_MAX:
-        before = _context_switches(pid)
-        is_answered, _ = await asyncio.gather(_is_answered(socket), asyncio.sleep(PERIOD_S))
-        # A superuser may have removed the socket, and an idle postmaster then has no reason to run.
-        is_missed = not is_answered and socket.exists() and before is not None and before == _context_switches(pid)
-        misses = misses + 1 if is_missed else 0
+def _stuck_child(postmaster: int) -> str:
+    """For the message: the first process that is stopped, or waits for a device."""
+    for child in map(int, read_proc(postmaster, f"task/{postmaster}/children").split()):
+        if state := re.search(r"(?m)^State:\s+[TtD] \((.*)\)", read_proc(child, "status")):
+            return f"; its process {child} is in the state {state[1]!r}"
+    return ""
+
+
+async def wait_for_hang(pid: int, socket: Path, progress: Callable[[], Progress]) -> str:
+    """Return the name of the process that hangs. Meanwhile the agent is told of trouble in each period, and of its end."""
+    stillness, before, reported = {"Postgres": Stillness(), "the walproposer": Stillness()}, progress(), ""
+    uncommitted = unanswered = 0
+    while True:
+        accepts, now = await _accepts(pid, socket), progress()
+        periods = {
+            "Postgres": stillness["Postgres"].look(pid, is_excused=accepts),
+            "the walproposer": stillness["the walproposer"].look(now.proposer_pid) if now.proposer_pid else 0,
+        }
+        uncommitted = uncommitted + 1 if now.has_waiting_commits and now.commit_lsn == before.commit_lsn else 0
+        unanswered = unanswered + 1 if now.query_number is not None and now.query_number == before.query_number else 0
+        name, before, trouble = max(periods, key=periods.__getitem__), now, ""
+        if periods[name] >= KILL_AFTER:
+            return name
+        if periods[name] >= REPORT_AFTER:
+            trouble = f"{Cause.HANG} {name} hangs"
+        elif max(uncommitted, unanswered) >= _STALL_AFTER:
+            what = "commits wait" if uncommitted >= _STALL_AFTER else "Postgres does not answer a query of its statistics"
+            trouble = f"{Cause.STALL} {what}{_stuck_child(pid)}"
+        if trouble or reported:
+            notify_systemd(f"X_TROUBLE={trouble}", may_drop=True)
+        reported = trouble

@@ -33,6 +33,7 @@ from neon_services.compute.datadir.parked_files import find_parked, park, retire
 from neon_services.compute.datadir.preparation import Preparation
 from neon_services.compute.datadir.slot_wal import drop_former_proposer_slots, fetch_slot_wal
 from neon_services.compute.node.children import fence_orphan, place_dynamic_shared_memory, remove_stale_socket_lock
+from neon_services.compute.node.hang_watch import Progress
 from neon_services.compute.node.pooler import Pooler
 from neon_services.compute.node.postgres_process import PostgresProcess, server_version
 from neon_services.compute.node.watches import DISK_POLL_S as DISK_POLL_S
@@ -543,7 +544,7 @@ class ComputeNode:
             # ALTER SYSTEM rewrites this file, so taking the bad setting back would lose the others
             (self.options.pgdata / "postgresql.auto.conf").write_bytes(make_system_settings(whole))
         self.times.start_postgres_ms = milliseconds_since(started)
-        self._watches.postmaster(self._postgres, self.server)
+        self._watches.hangs(self._postgres, self.server, self._progress)
 
     async def _attach(self, settings: PostgresSettings, base_lsn: Lsn) -> None:
         attaching = asyncio.get_running_loop().create_task(
@@ -567,6 +568,9 @@ class ComputeNode:
     def cache_state(self) -> CacheState:
         """Raises OSError before there is a data directory."""
         return read_cache_state(self.options.pgdata / MAP_FILE)
+
+    def _progress(self) -> Progress:
+        return Progress(self._proposer.pid, self.commit_lsn, self.activity.has_waiting_commits, self.activity.query_number)
 
     def _committed(self, lsn: Lsn) -> None:
         self.commit_lsn = max(self.commit_lsn, lsn)

@@ -1,13 +1,15 @@
 """The background tasks of a compute, and the watches among them that end it when it can no longer serve correctly."""
 
 import asyncio
+import os
+import signal
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.compute.datadir.disk_room import has_filled_disk
-from neon_services.compute.node.hang_watch import wait_for_hang
+from neon_services.compute.node.hang_watch import Progress, wait_for_hang
 from neon_services.compute.node.lease import keep_lease
 from neon_services.compute.node.postgres_process import PostgresProcess
 from neon_services.compute.sessions import Server
@@ -72,13 +74,15 @@ class Watches:
 
         self.spawn("the lease on history", watch)
 
-    def postmaster(self, postgres: PostgresProcess, server: Server) -> None:
+    def hangs(self, postgres: PostgresProcess, server: Server, progress: Callable[[], Progress]) -> None:
         async def watch() -> None:
-            await wait_for_hang(postgres.pid, Path(server.socket_directory, f".s.PGSQL.{server.port}"))
-            self._fail("Postgres hangs and is killed: the next start has every acknowledged commit")
+            name = await wait_for_hang(postgres.pid, Path(server.socket_directory, f".s.PGSQL.{server.port}"), progress)
+            self._fail(f"{name} hangs and is killed: the next start has every acknowledged commit")
             postgres.kill()
+            if name != "Postgres" and (proposer := progress().proposer_pid):
+                os.kill(proposer, signal.SIGKILL)  # or the stop would wait for its last words
 
-        self.spawn("the watch of the postmaster", watch)
+        self.spawn("the watch for hangs", watch)
 
     async def _end(self, reason: str) -> None:
         self._fail(reason)

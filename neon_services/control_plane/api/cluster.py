@@ -1,5 +1,6 @@
 """The cluster for operators: the health of its nodes, and draining them. Neon has no such routes."""
 
+import asyncio
 from typing import Annotated, TypedDict
 
 from aiohttp import web
@@ -12,6 +13,7 @@ from neon_services.control_plane.state.draining import set_draining
 from neon_services.control_plane.state.model import Refused
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
+from neon_services.protocols.health import Problem
 from neon_services.protocols.usage import DrillResult
 
 
@@ -21,6 +23,7 @@ class RecoveryDrill(DrillResult):
 
 class Cluster(TypedDict):
     nodes: list[NodeHealth]
+    problems: Annotated[list[Problem], about("Empty when the cluster is healthy.")]
     recovery_drill: Annotated[RecoveryDrill | None, about("Null when no reachable pageserver has run one.")]
 
 
@@ -46,11 +49,14 @@ class ClusterHandlers:
 
     @route()
     async def get(self, request: web.Request) -> Cluster:
-        """Get the nodes and the last recovery drill; not with a project-scoped key."""
+        """Get the nodes, the problems and the last recovery drill; not with a project-scoped key."""
         _check_scope(request)
-        nodes, drill = await survey(request[STATE], self._services.nodes)
+        (nodes, drill), problems = await asyncio.gather(survey(request[STATE], self._services.nodes), self._problems())
         shown = RecoveryDrill(format_time(drill.finished_at), drill.passed, drill.summary) if drill else None
-        return {"nodes": nodes, "recovery_drill": shown}
+        return {"nodes": nodes, "problems": problems, "recovery_drill": shown}
+
+    async def _problems(self) -> list[Problem]:
+        return [] if self._services.diagnosis is None else (await self._services.diagnosis.look()).all()
 
     @route(errors=[409])
     async def drain(self, request: web.Request) -> NodeScheduling:

@@ -143,6 +143,7 @@ class Endpoint(TypedDict):
     standby: bool
     standby_state: NotRequired[Annotated[str, about("With standby: active, idle, or unplaced without another compute host.")]]
     host_unreachable: NotRequired[Annotated[bool, about("Its agent does not answer, so it may run although it shows as idle.")]]
+    problem: NotRequired[Annotated[str, about("Why its clients fail, or did in the last ten minutes, as its host sees it.")]]
     pooler_enabled: bool
     pooler_mode: Annotated[str, about("Always transaction.")]
     pooler_notice: NotRequired[Annotated[str, about("Why the -pooler name connects directly although the pooler is enabled.")]]

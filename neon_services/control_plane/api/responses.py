@@ -208,6 +208,7 @@ def endpoint(
         "standby": found.standby,
         "standby_state": standby_state if found.standby else "",
         "host_unreachable": running.get("host_unreachable", False),
+        "problem": running.get("problem") or "",
         "pooler_notice": f"the -pooler name connects directly: {pooler_problem}" if pooler_problem else "",
         "name": found.name,
         "last_active": _time_if(running.get("last_active")),

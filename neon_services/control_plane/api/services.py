@@ -13,6 +13,7 @@ from neon_services.control_plane.api.limits import Limits
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
+from neon_services.control_plane.reconcile.diagnosis import Diagnosis
 from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
 from neon_services.control_plane.state.catalogs import Catalog, catalog_of
@@ -54,6 +55,7 @@ class Services:
     limits: Limits = field(default_factory=Limits)
     preload_libraries: tuple[str, ...] = PRELOAD_LIBRARIES  #: what projects may choose from
     usage: UsageLedger = field(default_factory=UsageLedger)
+    diagnosis: Diagnosis | None = None
 
     async def change(self, project_id: str, what: str, change: Callable[[State], T]) -> T:
         """Decide, and do what that needs. Work that takes long, or fails for now, goes on in the background."""

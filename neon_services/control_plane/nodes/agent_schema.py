@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 
 from neon_services.protocols.catalogs import Outcome
 from neon_services.protocols.collations import REPORT_BYTES_MAX, CollationReport
+from neon_services.protocols.health import Problem
 from neon_services.protocols.usage import HostUsage, LogPage, Samples
 
 _Time = Annotated[int, Meta(ge=0, lt=1 << 33)]
@@ -35,7 +36,7 @@ class _Endpoint(Struct):
     started_at: _Time | None = None
     last_active: _Time | None = None
     error: str | None = None
-    cannot_start: bool = False
+    problem: str | None = None
     catalog_changes: dict[int, Outcome] = {}
 
 
@@ -43,6 +44,7 @@ class _Running(Struct):
     ports: dict[str, Annotated[int, Meta(gt=0, lt=1 << 16)]]
     standbys: list[str]
     clock: float
+    troubles: dict[str, str] = {}
 
 
 class _Endpoints(Struct):
@@ -86,6 +88,10 @@ def check(method: str, url: str, answer: Any) -> None:
             kind = HostUsage
         case ["running"]:
             kind = _Running
+        case ["problems"]:
+            kind = dict[str, Problem]
+        case ["reach"]:
+            kind = _with_field("answering", list[str])
         case [_, _, last] if last in _ANSWERS:
             kind = _ANSWERS[last]
         case _:

@@ -384,13 +384,6 @@ class Computes:
             }
         return found
 
-    async def failed_starts(self, state: State) -> list[str]:
-        """For operators: each endpoint whose last start on its present host has failed, with the reason."""
-        hosts = {i: one.compute_host for _, project in state.peek() for i, one in project.endpoints.items() if not one.disabled}
-        lists = await self._lists(state, set(hosts.values()))
-        seen = {i: _listed(lists, host, i) for i, host in sorted(hosts.items())}
-        return [f"endpoint {i} cannot start: {one['error']!r}" for i, one in seen.items() if one.get("cannot_start")]
-
     async def _lists(self, state: State, hosts: set[str]) -> dict[str, dict[str, Any]]:
         """Of those hosts that answer. They are asked in parallel, so lost ones cost one timeout."""
         lists = {}

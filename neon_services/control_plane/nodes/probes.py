@@ -49,6 +49,7 @@ class Probed:
     agent_down_s: float = 0
     ports: dict[str, int] = field(default_factory=dict)  #: of the endpoints that ran at the last answer
     standbys: frozenset[str] = frozenset()
+    troubles: Mapping[str, str] = field(default_factory=dict)  #: by endpoint, why it does not serve although it runs
     #: Endpoints that should run although no answer has listed them yet; a probe that is sent after the time decides.
     expected: dict[str, float] = field(default_factory=dict)
     clock_ahead_s: float | None = None  #: the agent's monotonic clock is at most so far ahead of ours
@@ -195,6 +196,7 @@ class Probes:
             _note(node, works=error.status is not None, reacts=is_refused)  # an agent of an earlier release says 404
         else:
             node.ports, node.standbys, node.agent_down_s = answer["ports"], frozenset(answer["standbys"]), 0
+            node.troubles = answer.get("troubles", {})
             node.expected = {i: since for i, since in node.expected.items() if since >= sent_at}
             node.clock_ahead_s = answer["clock"] - sent_at
             _note(node, works=True, reacts=True)

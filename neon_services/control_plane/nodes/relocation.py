@@ -17,6 +17,7 @@ log = logging.getLogger(__name__)
 
 HOST_IS_FULL = 507  # the status that says that no more endpoints may run there
 _LOOK_TIMEOUT_S = 2.0
+_REACH_TIMEOUT_S = 5.0
 _RETRY_START_S = 600.0
 
 
@@ -42,13 +43,15 @@ class Relocation:
         except NoRoom:
             raise error from None
 
-    async def targets(self, known: State, project: Project, endpoint: Endpoint, *, is_full: bool) -> set[str]:
+    async def targets(
+        self, known: State, project: Project, endpoint: Endpoint, *, is_full: bool, but: Collection[str] = ()
+    ) -> set[str]:
         """The host of its standby, or those with room for its minimum.
 
         If there are none it is to start without, which is better than not at all; then a full host may keep it.
         """
         left, major = endpoint.compute_host, project.major_of(endpoint.branch)
-        usable = [name for name in usable_compute_hosts(known, major) if name != left]
+        usable = [name for name in usable_compute_hosts(known, major) if name != left and name not in but]
         may_stay = is_full and major in known.compute_hosts[left].pg_versions
         if endpoint.standby_host in usable and not is_full and await self._status_of(known, [endpoint.standby_host]):
             return {endpoint.standby_host}
@@ -76,6 +79,19 @@ class Relocation:
             return True
 
         return await self._log.decide(f"move endpoint {endpoint_id} away from {seen.compute_host}, which {why}", move)
+
+    async def reaching(self, state: State, names: Collection[str], addresses: list[str]) -> set[str]:
+        """Those of these compute hosts that reach more than half of these addresses now."""
+
+        async def reaches(name: str) -> bool:
+            url = f"{state.compute_hosts[name].url}/v1/reach"
+            try:
+                answer = await self._nodes.call_agent(name, "POST", url, {"addresses": addresses}, timeout_s=_REACH_TIMEOUT_S)
+            except NodeError:
+                return False
+            return 2 * len(answer["answering"]) > len(addresses)
+
+        return {name for name, does in zip(names, await asyncio.gather(*map(reaches, names)), strict=True) if does}
 
     async def end_retries(self, endpoint_id: str, moves: int) -> None:
         """Control planes need not start the endpoint any more, unless it has moved again. Raises RemoteStorageError."""

@@ -2,7 +2,8 @@
 
 Invariants: safety never depends on a verdict here, because terms fence computes and generations fence pageservers. Work goes
 only to a node that answers. A control plane moves only endpoints that it knows to run, or whose standby it sees, so two that
-reach different hosts do not pass an endpoint back and forth.
+reach different hosts do not pass an endpoint back and forth. An endpoint that cannot reach its storage moves only to a host
+that can, so it stays when the storage itself is down.
 """
 
 import asyncio
@@ -23,6 +24,8 @@ from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.state.endpoints import choose_standby_host
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Endpoint, Project, State
+from neon_services.ground.net import Endpoint as Address
+from neon_services.protocols.health import Cause
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +41,7 @@ class Wait(Enum):
     NO_STANDBY = "it has no running standby, so its host gets more time to return"
     PAGESERVER_DOWN = "its pageserver is unreachable too, and a start would wait for that"
     NO_PAGESERVER = "no other pageserver answers and takes tenants"
+    NO_ROUTE = "no other compute host reaches its storage either"
     STATIC_COMPUTE = "a static compute depends on its pageserver"
 
 
@@ -58,19 +62,21 @@ class Failover:
         """Until cancelled."""
         async with asyncio.TaskGroup() as work:
             moves, standbys = Jobs(work, at_once=16, retry_s=1), Jobs(work, at_once=4, retry_s=5)
+            rescues = Jobs(work, at_once=16, retry_s=2)  # apart: an outage of the storage gives every endpoint one
             while True:
                 self._probes.send(self._log.state, work)
-                self._move_work(self._log.state, moves)
+                self._move_work(self._log.state, moves, rescues)
                 self._keep_standbys(self._log.state, standbys)
                 await asyncio.sleep(PERIOD_S)
                 self._probes.count()
 
-    def _move_work(self, state: State, jobs: Jobs) -> None:
+    def _move_work(self, state: State, jobs: Jobs, rescues: Jobs | None = None) -> None:
         """Begin the failovers that are due, and report those that wait."""
         self._list_endpoints(state)
         waits = dict(self._leave_pageservers(state, jobs))  # first: the endpoints of the same machine need them
         waits.update(self._leave_hosts(state, jobs))
         waits.update(self._retry_starts(state, jobs))
+        self._leave_troubles(state, rescues or jobs)
         for subject, reason in waits.items():
             is_new = self.waits.get(subject) != reason
             if is_new and reason != jobs.failure(f"failover of {subject}"):  # a job logs its own failure
@@ -115,6 +121,42 @@ class Failover:
             else:
                 move = partial(self._fail_over, project_id, endpoint_id, endpoint.compute_host, host)
                 yield from _begin(jobs, f"endpoint {endpoint_id}", move)
+
+    def _leave_troubles(self, state: State, jobs: Jobs) -> None:
+        """For endpoints that do not serve on a host that answers. Their agent reports them, so no wait is noted here."""
+        hosts = {name: host for name, host in self._probes.hosts.items() if host.troubles and host.answers}
+        for project_id, project, endpoint_id, endpoint in _endpoints(state) if hosts else ():
+            host = hosts.get(endpoint.compute_host)
+            cause = (
+                None if host is None or endpoint.disabled or endpoint_id in host.standbys else host.troubles.get(endpoint_id)
+            )
+            if cause == Cause.HANG and self._has_ready_standby(endpoint_id, endpoint):  # else its host restarts it
+                move = partial(self._move, project_id, endpoint_id, endpoint, {endpoint.standby_host}, "has a hung compute")
+            elif cause in (Cause.SAFEKEEPERS, Cause.PAGESERVER):
+                move = partial(
+                    self._leave_partition, state, project_id, endpoint_id, _storage_of(state, project, endpoint, cause)
+                )
+            else:
+                continue
+            jobs.begin(f"failover of endpoint {endpoint_id}", move)
+
+    async def _leave_partition(self, state: State, project_id: str, endpoint_id: str, addresses: list[str]) -> None:
+        relocation, project = self._computes.relocation, state.projects[project_id]
+        endpoint = project.endpoints[endpoint_id]
+        others = [name for name, host in self._probes.hosts.items() if host.answers and name != endpoint.compute_host]
+        if not (reaching := await relocation.reaching(state, others, addresses)):
+            raise NodeError(Wait.NO_ROUTE.value)
+        # Its own host is asked last: the others may have answered so because the storage has just come back.
+        if not await relocation.reaching(state, [endpoint.compute_host], addresses):
+            targets = await relocation.targets(
+                state, project, endpoint, is_full=False, but=state.compute_hosts.keys() - reaching
+            )
+            await self._move(project_id, endpoint_id, endpoint, targets, f"cannot reach {', '.join(addresses)}")
+
+    async def _move(self, project_id: str, endpoint_id: str, seen: Endpoint, targets: set[str], why: str) -> None:
+        if await self._computes.relocation.move(project_id, endpoint_id, seen, targets, why, start=True):
+            log.warning("endpoint %s leaves compute host %s, which %s", endpoint_id, seen.compute_host, why)
+            FAILOVERS.labels("endpoint").inc()  # ``_retry_starts`` starts it
 
     def _should_run(self, endpoint_id: str, endpoint: Endpoint, host: Probed) -> bool:
         """Whether an endpoint of this lost host needs a failover. A suspended one moves at its next connection instead."""
@@ -233,6 +275,13 @@ def _begin(jobs: Jobs, subject: str, job: Callable[[], Awaitable[None]]) -> Iter
     jobs.begin(f"failover of {subject}", job)
     if failure := jobs.failure(f"failover of {subject}"):
         yield subject, failure
+
+
+def _storage_of(state: State, project: Project, endpoint: Endpoint, cause: str) -> list[str]:
+    """The addresses of its safekeepers, or of its pageserver."""
+    members = project.timelines[project.branch(endpoint.branch).timeline].safekeepers
+    nodes = [state.safekeepers[i] for i in members] if cause == Cause.SAFEKEEPERS else [state.pageservers[project.pageserver]]
+    return [Address(node.host, node.port).netloc for node in nodes]
 
 
 def _endpoints(state: State) -> Iterator[tuple[str, Project, str, Endpoint]]:

@@ -9,6 +9,7 @@ from prometheus_client.registry import Collector
 from neon_services.control_plane.state.log import ControlLog
 
 FAILING_PROJECTS = Gauge("control_plane_failing_projects", "Projects whose desired state cannot be applied")
+PROBLEMS = Gauge("control_plane_problems", "Problems that neon-admin status would list now", ["cause", "blocks_clients"])
 
 
 class BranchCollector(Collector):

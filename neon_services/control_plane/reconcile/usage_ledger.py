@@ -7,6 +7,7 @@ readings: what one control plane overwrites of another's work is counted again f
 import asyncio
 import logging
 import time
+from collections import Counter
 from collections.abc import Mapping
 
 import msgspec
@@ -60,6 +61,16 @@ class UsageLedger:
         lacks_index = timeline_id in self._absent.get(project_id, ())
         return self.of(project_id).lost_objects(project, timeline_id) + lacks_index + self._lost_wal.get(timeline_id, 0)
 
+    def losses(self, state: State) -> Counter[str]:
+        """The same without ancestors, of all timelines that have lost any."""
+        found = Counter(self._lost_wal)
+        for project_id, project in state.peek():
+            found.update(
+                {i: sizes.lost_objects for i, sizes in self.of(project_id).sizes(project).items() if sizes.lost_objects}
+            )
+            found.update(self._absent.get(project_id, ()) if not project.deleting else ())
+        return found
+
     async def load(self, storage: RemoteStorage) -> None:
         """At the start. Raises RemoteStorageError."""
         self._projects = await _read(storage) or {}
@@ -67,8 +78,7 @@ class UsageLedger:
     async def keep_polling(self, control_log: ControlLog, nodes: NodeClient, watch: NodeWatch | None = None) -> None:
         """Until cancelled."""
         while True:
-            await self.poll(control_log.state, nodes)
-            self._lost_wal = {} if watch is None else watch.latest[1].lost_wal
+            await self.poll(control_log.state, nodes, watch)
             await asyncio.sleep(POLL_S)
 
     async def keep_saving(self, control_log: ControlLog) -> None:
@@ -77,8 +87,9 @@ class UsageLedger:
             await asyncio.sleep(SAVE_S)
             await self.save(control_log)
 
-    async def poll(self, state: State, nodes: NodeClient) -> None:
-        """One request to each compute host and pageserver."""
+    async def poll(self, state: State, nodes: NodeClient, watch: NodeWatch | None = None) -> None:
+        """One request to each compute host and pageserver. ``watch`` has asked the safekeepers."""
+        self._lost_wal = {} if watch is None else watch.latest[1].lost_wal
         asked = [self._poll_host(state, nodes, name) for name in state.compute_hosts]
         asked += [self._poll_pageserver(state, nodes, node_id) for node_id in state.pageservers]
         for error in await asyncio.gather(*asked, return_exceptions=True):

@@ -40,6 +40,7 @@ _PRUNING_PATIENCE_S = 1.0
 _SNAPSHOTS_KEPT = 3
 _WRITE_PATIENCE_S = 15.0
 _RETRY_S = 0.2
+_SILENT_AFTER_S = 12.0
 
 
 class Undecided(NeonError):
@@ -113,6 +114,8 @@ class ControlLog:
         self.differs = asyncio.Event()  #: set when the bucket is found to lack what was read
         #: What all entries so far make. Read only: it is replaced, never changed.
         self.state = State()
+        self._read_at = time.monotonic()  # when the bucket last said that there is no further entry
+        self.read_error = ""  #: of the last attempt since then
         self.listeners: set[Callable[[], None]] = set()  #: called after each entry
 
     async def read(self) -> State:
@@ -128,6 +131,11 @@ class ControlLog:
                 await self._read_on()
                 self._last_read = self._reads_begun
             return self.state
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the bucket has stopped answering. The reconciler reads every 5 to 8 s."""
+        return time.monotonic() > self._read_at + _SILENT_AFTER_S
 
     async def decide(self, what: str, change: Callable[[State], T]) -> T:
         """Change the state, and return what ``change`` returns once the change is in the bucket.
@@ -165,8 +173,10 @@ class ControlLog:
             numbers = range(self.number + 1, self.number + 1 + ahead)
             for entry in await asyncio.gather(*map(self._entry, numbers), return_exceptions=True):
                 if isinstance(entry, ObjectNotFound):
+                    self._read_at, self.read_error = time.monotonic(), ""
                     return
                 if isinstance(entry, BaseException):
+                    self.read_error = str(entry)
                     raise entry
                 if entry.get("after", self._last_id) != self._last_id:
                     raise self._another_log()

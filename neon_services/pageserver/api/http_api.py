@@ -40,6 +40,7 @@ from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.tenants.timelines import TimelineFactory
 from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout
 from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.protocols.health import Problem
 
 READ_WAIT_LSN_TIMEOUT_S = 10.0
 
@@ -67,6 +68,7 @@ class ManagementApi:
         node_id: int,
         default_pg_version: int,
         keys: KeyRing | None = None,
+        problems: Callable[[], list[Problem]] = list,
     ) -> None:
         """Without ``keys`` nobody is asked for a token."""
         self._tenants = tenants
@@ -74,6 +76,7 @@ class ManagementApi:
         self._node_id = node_id
         self._default_pg_version = default_pg_version
         self._keys = keys
+        self._problems = problems
         self.application = make_application()
         if keys is not None:
             self.application.middlewares.append(http_access(keys).middleware())
@@ -136,7 +139,12 @@ class ManagementApi:
     # -- node
 
     async def status(self, _: web.Request) -> web.Response:
-        problems = {"unavailable": self._tenants.why_unavailable(), "lost_objects": self._tenants.lost_objects()}
+        problems = {
+            "unavailable": self._tenants.why_unavailable(),
+            "is_full": self._tenants.disk_is_full(),
+            "lost_objects": self._tenants.lost_objects(),
+            "problems": msgspec.to_builtins(self._problems()),
+        }
         return json_response({"id": self._node_id} | {name: value for name, value in problems.items() if value})
 
     async def reload_keys(self, _: web.Request) -> web.Response:

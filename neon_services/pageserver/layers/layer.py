@@ -89,6 +89,7 @@ class LayerEnvironment:
     downloaded_bytes: int = 0
     damaged: int = 0  #: local files that failed a check and were given up
     remote_reads: int = 0  #: that remote storage has answered
+    has_unanswered_read: bool = False  #: remote storage has answered no read since the last one was sent
     request_bytes: int = 1 << 20  #: what remote storage delivers in the time that a request takes
     short_of_disk: bool = False  #: layers are downloaded only where that cannot be avoided
     thread_resources: ThreadResources | None = None  #: None in the simulation, whose timelines read with read/oracle.py
@@ -259,12 +260,15 @@ class Layer:
         return await self._ask_remote(request)
 
     async def _ask_remote(self, request: Callable[[], Awaitable[T]]) -> T:
+        self._environment.has_unanswered_read = True
         try:
-            return await request()
+            answer = await request()
         except ObjectNotFound:
             raise CorruptionError(
                 f"layer {self} is listed in the index but its object {self.remote_key} does not exist in remote storage"
             ) from None
+        self._environment.has_unanswered_read = False
+        return answer
 
     async def _download(self) -> None:
         remote = self._environment.remote

@@ -120,9 +120,12 @@ class TenantManager:
         if (secondary := self.copies.pop(shard, None)) is not None:
             await secondary.stop()
 
+    def disk_is_full(self) -> bool:
+        return self._directory.exists() and shutil.disk_usage(self._directory).free < _ROOM_MIN_BYTES
+
     def why_unavailable(self) -> str | None:
         """Why this node cannot look after tenants now, though it answers."""
-        if self._directory.exists() and shutil.disk_usage(self._directory).free < _ROOM_MIN_BYTES:
+        if self.disk_is_full():
             return f"the disk of {self._directory} is full"
         return "the pageserver is starting" if self.starting else None
 

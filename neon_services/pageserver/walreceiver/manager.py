@@ -105,6 +105,10 @@ class WalReceiver:
         return self._last_connection.last_message_at_us or None if self._last_connection is not None else None
 
     @property
+    def is_streaming(self) -> bool:
+        return self._connection is not None and self._connection.streaming
+
+    @property
     def status(self) -> str:
         """One line for people."""
         connection = self._connection

@@ -1,7 +1,7 @@
 argument_specs:
   main:
     short_description: Run one control plane on this host
-    description: It is stateless, so any number may run. The cluster's state is a log in the bucket.
+    description: Any number may run. The cluster's state is a log in the bucket, of which each keeps a copy for repairs.
     options:
       control_plane_password_key:
         description: >-

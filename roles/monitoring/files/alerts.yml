@@ -25,6 +25,19 @@ groups:
           clamp_min(timeline:commit_lsn - on (tenant_id, timeline_id) group_left ()
             max by (tenant_id, timeline_id) (safekeeper_remote_consistent_lsn), 0)
 
+  - name: clients
+    interval: 5s
+    rules:
+      - alert: ClientsFail
+        expr: |
+          max by (cause) (control_plane_problems{blocks_clients="true"}) > 0
+          or label_replace(max(up{job="control_plane"}) == 0, "cause", "control_plane", "", "")
+        for: 5s
+        labels: {severity: critical}
+        annotations:
+          summary: "Clients fail, and the cause is: {{ $labels.cause }}. `neon-admin status` has the details"
+          runbook_url: "{{ $externalURL }}/consoles/index.html#ClientsFail"
+
   - name: alerts
     rules:
       - alert: CommitsWait
@@ -43,7 +56,7 @@ groups:
       - alert: DataDamaged
         expr: |
           pageserver_damaged_timelines > 0 or pageserver_lost_objects > 0 or safekeeper_broken_timelines > 0
-          or safekeeper_lost_objects > 0
+          or safekeeper_lost_objects > 0 or control_plane_problems{cause="lost_objects"} > 0
           or (pageserver_scrub_damage_total{mended="false"} unless pageserver_scrub_damage_total offset 1d) > 0
           or increase(pageserver_scrub_damage_total{mended="false"}[1d]) > 0
         labels: {severity: critical}

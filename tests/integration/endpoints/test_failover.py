@@ -18,7 +18,8 @@ from neon_services.control_plane.reconcile.running_notes import read_running
 from neon_services.ground.net import parse_endpoint
 from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.local import services
-from tests.support.cluster import wait_until
+from tests.integration.endpoints.test_hangs import frozen
+from tests.support.cluster import descendants, wait_until
 from tests.support.failover_support import Served, metric, running_redundant
 from tests.support.histories import Clients
 
@@ -85,6 +86,20 @@ def test_a_standby_is_promoted_with_its_cache_and_dead_sessions_end(whole):
 
     assert "standby_state" not in project.change(standby=False)
     wait_until(lambda: not (lost.directory / f"{project.endpoint_id}.json").exists(), "the standby's removal")
+
+
+def test_the_standby_of_a_frozen_postgres_is_promoted(whole):
+    project = Served(whole, "hung", standby=True)
+    project.query("create table t as select 1 as one")
+    project.wait_until_watched()
+    first = project.host
+    postmaster = int((first.directory / project.endpoint_id / "pgdata/postmaster.pid").read_text().split()[0])
+    with frozen(postmaster, *descendants(postmaster)):
+        wait_until(lambda: runs_elsewhere(project, first), "the failover", 120)
+    assert "which has a hung compute" in whole.control.process.tail(200)
+    assert "promoting the standby" in project.host.process.tail(200)
+    assert project.query("table t") == [(1,)]
+    project.wait_until_watched()  # the old host has the next standby
 
 
 def test_running_endpoints_leave_a_dead_host_without_a_client(whole):

@@ -116,7 +116,7 @@ def test_an_endpoint_that_cannot_start_is_a_problem_until_it_starts(whole):
     obstacle.mkdir()
     project.refused("POST", f"{project.path}/endpoints/{endpoint}/start")
     (problem,) = whole.control.operate("GET", "/problems")
-    assert problem.startswith(f"endpoint {endpoint} cannot start")
+    assert problem.startswith(f"endpoint {endpoint} on compute1: it cannot start")
     obstacle.rmdir()
     project.work("start")
     assert whole.control.operate("GET", "/problems") == []

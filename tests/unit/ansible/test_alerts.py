@@ -30,6 +30,18 @@ class Fault:
 
 
 FAULTS = {
+    "ClientsFail": Fault(
+        {
+            'control_plane_problems{instance="1", cause="hang", blocks_clients="true"}': "0 0 1x9",
+            'control_plane_problems{instance="2", cause="hang", blocks_clients="true"}': "0 0 1x9",
+            'control_plane_problems{instance="1", cause="safekeepers", blocks_clients="false"}': "1x11",
+            'up{job="control_plane", instance="1"}': "1 0x10",
+            'up{job="control_plane", instance="2"}': "1 1 0x9",
+        },
+        silent=1,
+        fires=3,
+        times=2,
+    ),
     "CommitsWait": Fault(
         {
             'up{job="safekeeper", instance="1"}': "1 1 0x9",

@@ -15,7 +15,16 @@ from neon_services.control_plane.reconcile.jobs import Jobs
 from neon_services.control_plane.reconcile.rebalance import Health, choose_moves
 from neon_services.control_plane.reconcile.secondaries import choose_secondary
 from neon_services.control_plane.state.endpoints import choose_standby_host, move_endpoint
-from neon_services.control_plane.state.model import ComputeHost, Endpoint, Pageserver, Project, State
+from neon_services.control_plane.state.model import (
+    Branch,
+    ComputeHost,
+    Endpoint,
+    Pageserver,
+    Project,
+    Safekeeper,
+    State,
+    Timeline,
+)
 from tests.ports import free_port
 
 
@@ -219,3 +228,26 @@ async def test_a_started_or_noted_endpoint_is_expected_until_a_later_probe_is_an
             await agent.close()
         await rounds(2)
         assert {name: set(host.expected) for name, host in probes.hosts.items()} == {"it": {"late"}, "other": {"lost"}}
+
+
+@pytest.mark.parametrize(
+    ("cause", "standbys", "reaching", "targets"),
+    [
+        ("hang", "e", "", [{"c"}]),
+        ("hang", "", "", []),  # its host restarts it
+        ("stall", "e", "c", []),
+        ("safekeepers", "", "c", [{"c"}]),
+        ("safekeepers", "e", "", []),  # they are down for every host
+        ("safekeepers", "e", "ac", []),  # they have just come back
+        ("pageserver", "", "c", [{"c"}]),
+    ],
+)
+async def test_an_endpoint_in_trouble_moves_only_where_that_helps(failover, state, cause, standbys, reaching, targets):
+    project, relocation = state.projects["p"], failover._computes.relocation
+    project.branches["main"], project.timelines["t"] = Branch("main", "t", 1, 1), Timeline([1])
+    state.safekeepers[1] = Safekeeper("sk", 1, 2)
+    failover.probes.hosts = {"a": Probed(ports={"e": 1}, troubles={"e": cause}), "c": Probed(standbys=frozenset(standbys))}
+    relocation.reaching.side_effect = lambda _state, names, _addresses: set(names) & set(reaching)
+    relocation.targets.side_effect = lambda *_, is_full, but: state.compute_hosts.keys() - but
+    await run_rounds(failover, state, 1)
+    assert [call.args[3] for call in relocation.move.await_args_list] == targets

@@ -1,0 +1,116 @@
+"""Which problems block clients, and where lost objects show. tests/health has the real failures."""
+
+import asyncio
+from types import SimpleNamespace
+from urllib.parse import urlsplit
+
+import msgspec
+import pytest
+
+from neon_services.control_plane.nodes.client import NodeClient, NodeError, Tokens
+from neon_services.control_plane.nodes.heartbeats import NodeWatch
+from neon_services.control_plane.reconcile.diagnosis import Diagnosis
+from neon_services.control_plane.reconcile.secondaries import Secondaries
+from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
+from neon_services.control_plane.state.log import ControlLog
+from neon_services.control_plane.state.log_repair import LogRepair
+from neon_services.control_plane.state.model import Branch, ComputeHost, Endpoint, Pageserver, Project, Safekeeper, Timeline
+from neon_services.ground.remote_storage import LocalFsStorage
+from neon_services.protocols.usage import Disk, PageserverUsage, TimelineUsage
+from tests.waiting import eventually
+
+
+class Nodes(NodeClient):
+    """``answers`` is by host and the last part of the path."""
+
+    def __init__(self):
+        super().__init__(Tokens())
+        self.down, self.answers, self.asked = set(), {}, []
+
+    async def call(self, scope, method, url, body=None, **_):
+        host, what = urlsplit(url).hostname, url.rpartition("/")[2]
+        self.asked.append((host, what, body))
+        usual = {"status": {}, "problems": {}, "timeline": [], "location_config": {"tenant_shards": []}}
+        if host in self.down or (answer := self.answers.get((host, what), usual.get(what))) is None:
+            raise NodeError("no answer")
+        return answer
+
+
+@pytest.fixture
+async def cluster(tmp_path):
+    def fill(state):
+        state.safekeepers.update({i: Safekeeper(f"sk{i}", 1, 2) for i in (1, 2, 3, 4)})
+        state.pageservers.update({i: Pageserver(f"ps{i}", 1, f"ps{i}", 2) for i in (1, 2)})
+        state.compute_hosts.update({name: ComputeHost(f"http://{name}", [15]) for name in "ab"})
+        state.projects["p"] = project = Project("p", "tenant", 15, 1, 1, 1, secondary=2)
+        project.branches["br"], project.timelines["t"] = Branch("main", "t", 1, 1), Timeline([1, 2, 3], ready=True)
+        project.endpoints["e"] = Endpoint("br", "a", 1, 1)
+
+    log, nodes, usage = ControlLog(LocalFsStorage(tmp_path), writer="test"), Nodes(), UsageLedger()
+    await log.decide("begin", fill)
+    watch = NodeWatch(nodes, patience_s=10)
+    diagnosis = Diagnosis(log, nodes, watch, usage, LogRepair(log), dict)
+
+    async def problems():
+        await watch.look(await log.read())
+        await usage.poll(log.state, nodes, watch)
+        return [(problem.cause, problem.blocks_clients) for problem in (await diagnosis.look()).all()]
+
+    return SimpleNamespace(log=log, nodes=nodes, usage=usage, watch=watch, problems=problems)
+
+
+@pytest.mark.parametrize(
+    ("down", "expected"),
+    [
+        ("", []),
+        ("sk1 sk4", [("safekeepers", False)] * 2),
+        ("sk1 sk3", [("safekeepers", True)] * 2),
+        ("ps2", [("pageserver", False)]),
+        ("ps1", [("pageserver", True)]),
+        ("a", [("compute_host", False)]),
+        ("a b", [("compute_host", True)] * 2),
+    ],
+)
+async def test_a_node_that_is_down_blocks_clients_unless_others_do_its_work(cluster, down, expected):
+    cluster.nodes.down = set(down.split())
+    assert await cluster.problems() == expected
+
+
+async def test_only_the_present_host_speaks_for_an_endpoint(cluster):
+    cluster.nodes.answers["b", "problems"] = {"e": {"cause": "hang", "message": "Postgres hangs"}}
+    assert await cluster.problems() == []
+    cluster.nodes.answers["a", "problems"] = {"e": {"cause": "start", "message": "no"}}
+    assert await cluster.problems() == [("start", True)]
+
+
+def usage_of(timelines):
+    return msgspec.to_builtins(PageserverUsage({"tenant": timelines}, Disk(1, 2), None))
+
+
+@pytest.mark.parametrize(
+    ("question", "answer", "count"),
+    [
+        (("ps1", "usage"), usage_of({"t": TimelineUsage(1, 1, 1, 1, 1, lost_objects=3)}), 3),
+        (("ps1", "usage"), usage_of({}), 1),
+        (("sk2", "timeline"), [{"timeline_id": "t", "lost_objects": 2}], 2),
+    ],
+    ids=["layers", "index", "WAL"],
+)
+async def test_lost_objects_show_in_the_branch_and_are_a_problem(cluster, question, answer, count):
+    cluster.nodes.answers[question] = answer
+    assert await cluster.problems() == [("lost_objects", False)]
+    assert cluster.usage.lost_objects("p", cluster.log.state.projects["p"], "t") == count
+
+
+async def test_the_secondary_is_asked_for_lost_layers(cluster):
+    cluster.nodes.answers["ps1", "usage"] = usage_of({"t": TimelineUsage(1, 1, 1, 1, 1, lost_objects=1)})
+    await cluster.problems()
+    running = asyncio.create_task(Secondaries(cluster.log, cluster.nodes, cluster.watch, usage=cluster.usage).run())
+    request = "ps2", "restore_objects", {"generation": cluster.log.state.projects["p"].generation, "timelines": ["t"]}
+    await eventually(lambda: request in cluster.nodes.asked, "the request to the secondary")
+    running.cancel()
+
+
+async def test_files_of_a_tenant_that_the_log_does_not_know_are_a_problem(cluster):
+    cluster.nodes.answers["ps2", "location_config"] = {"tenant_shards": [[i, {"mode": "Secondary"}] for i in ("tenant", "x")]}
+    assert await cluster.problems() == [("control_log", False)]
