@@ -123,11 +123,12 @@ SHARDS = {
     ),
     "connections": Shard(
         "compute_agent/ compute_host/ proxy/ neon_native/proxy/ compute/node/ control_plane/reconcile/ control_plane/nodes/"
-        f" {_HELPERS} tests/integration/endpoints/ tests/*/proxy/",
+        f" {_HELPERS} tests/integration/endpoints/ tests/*/proxy/ tests/health/ admin/reports.py roles/monitoring/files/",
         [
             _folder("endpoints", 24),
             _folder("proxy", 2),
             _slow_units("proxy", 1, "proxy"),
+            Part("health", 12, "pytest -q --durations=5 -n 3 tests/health"),
             Part("failover", 10, "python -m tests.differential --standbys --shrink 0"),
         ],
     ),
