@@ -26,7 +26,7 @@ groups:
             max by (tenant_id, timeline_id) (safekeeper_remote_consistent_lsn), 0)
 
   - name: clients
-    interval: 5s
+    interval: 1s
     rules:
       - alert: ClientsFail
         expr: |
