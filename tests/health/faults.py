@@ -130,7 +130,8 @@ def lose_bucket(world):
     token = world.token(Scope.PAGESERVER_API)
     services.http("PUT", f"{url}/checkpoint?wait_until_uploaded=true", timeout=300, token=token)
     for layer in services.http("GET", f"{url}/layer", token=token)["historic_layers"]:
-        services.http("DELETE", f"{url}/layer/{layer['layer_file_name']}", token=token)
+        if not layer["remote"]:
+            services.http("DELETE", f"{url}/layer/{layer['layer_file_name']}", token=token)
     (world.base / "remote").chmod(0)
     yield
     (world.base / "remote").chmod(0o755)
