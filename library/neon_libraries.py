@@ -70,7 +70,6 @@ ARGUMENTS = {
     "postgres_major": {"type": "int"},
     "postgres_version": {"type": "str"},
 }
-#: Where the role postgres keeps packages of builds that apt may not have any more.
 
 
 def to_install(simulation: str) -> list[str]:

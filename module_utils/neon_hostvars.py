@@ -1,4 +1,4 @@
-"""Ansible computes all variables of a host anew for each ``hostvars[host]``, and our filters ask many times for each host."""
+"""Ansible computes all variables of a host again for each ``hostvars[host]``, and our filters ask many times for each host."""
 
 import functools
 from collections.abc import Callable, Iterator, Mapping

@@ -7,6 +7,7 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
+#: Where the role postgres keeps packages of builds that apt may not have any more.
 KEPT = Path("/var/cache/neon/postgres")
 _FORMAT = "${Package}\t${source:Package}\t${db:Status-Status}\t${Version}\t${Depends}\n"
 

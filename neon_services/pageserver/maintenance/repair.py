@@ -67,7 +67,7 @@ async def scrub_timeline(timeline: Timeline, pace: Pace = at_once, *, is_assigne
 
 
 async def scrub_index(timeline: Timeline, *, is_assigned: bool = False) -> list[Finding]:
-    """Check the index in the bucket; write it anew when it is damaged. Raises RemoteStorageError, UploadTimeout.
+    """Check the index in the bucket; write it again when it is damaged. Raises RemoteStorageError, UploadTimeout.
 
     A timeline without any object looks like one that another node has deleted. It is restored only with ``is_assigned``: the
     control plane or an operator says that it belongs on this node.
