@@ -135,7 +135,7 @@ SHARDS = {
     "control-plane": Shard(
         "control_plane/ compute/catalog/ compute/jobs/ postgres_ext/neon/privileges/ tests/integration/api/"
         f" {_HELPERS} tests/unit/control_plane/ tests/unit/reference/",
-        [_folder("api", 28), _slow_units("control-plane", 1, "control_plane reference")],
+        [_folder("api", 32), _slow_units("control-plane", 1, "control_plane reference")],
     ),
     "manual": Shard(
         "admin/ local/ compat/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"

@@ -34,9 +34,9 @@ def begin_copy(project, rules=None, **wish):
     return project.api("POST", f"{project.path}/branch_anonymized", {"branch_create": body, "masking_rules": rules})
 
 
-def await_copy(project, answer):
+def await_copy(project, answer, timeout=400):
     path = f"{project.path}/operations/{answer['operations'][0]['id']}"
-    wait_until(lambda: project.api("GET", path)["operation"]["status"] != "running", "the copy", 400)
+    wait_until(lambda: project.api("GET", path)["operation"]["status"] != "running", "the copy", timeout)
     if error := project.api("GET", path)["operation"].get("error"):
         raise CopyFailed(error)
     return answer["branch"]["id"]

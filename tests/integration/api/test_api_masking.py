@@ -52,6 +52,8 @@ create function raw(text) returns int language internal strict as 'textlen';
 revoke all on function raw from public;
 create function tenant() returns int language sql set app.tenant = '1' as 'select 1';
 create extension pageinspect;
+create table job_notes (id bigint references cron.job);
+create table old_runs () inherits (cron.job_run_details);
 create subscription away connection 'password=MARKER' publication p with (connect = false);
 create function on_ddl() returns event_trigger language plpgsql as 'begin perform public.assert_unprivileged(); end';
 create event trigger watch on ddl_command_start execute function on_ddl();

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import secrets
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
@@ -13,7 +14,7 @@ from psycopg.conninfo import make_conninfo
 
 from neon_services.compute.catalog.privileges import ensure_privileges
 from neon_services.compute.postgres_conf import SUPERUSER
-from neon_services.compute.sessions import Server, Session, execute
+from neon_services.compute.sessions import Server, Session, column, execute
 from neon_services.compute_host.admin_session import session_options
 from neon_services.ground.errors import NeonError
 
@@ -21,6 +22,19 @@ _OPTIONS = (
     "-c neon.forbid_nested_ddl=on -c search_path=public -c row_security=off -c check_function_bodies=off"
     " -c client_min_messages=error"
 )
+# What ALTER DATABASE has set and any user may set, but for what pg_restore overrides, or what would stop or change a statement.
+_SETTINGS = """
+SELECT setting FROM pg_db_role_setting, unnest(setconfig) setting, lower(split_part(setting, '=', 1)) AS key
+WHERE setrole = 0 AND setdatabase = (SELECT oid FROM pg_database WHERE datname = current_database())
+    AND coalesce((SELECT context = 'user' FROM pg_settings WHERE lower(name) = key), key ~ '[.]' AND key !~ '^neon[.]')
+    AND key NOT IN ('search_path', 'client_encoding', 'standard_conforming_strings', 'row_security', 'exit_on_error',
+        'xmloption', 'array_nulls', 'local_preload_libraries')
+    AND key !~ '_timeout$|transaction_|tablespace'
+"""
+# ALTER ROLE would need each list taken apart.
+_GIVE_SETTINGS = """
+INSERT INTO pg_db_role_setting SELECT oid, %s::regrole, %s::text[] FROM pg_database WHERE datname = current_database()
+"""
 
 
 class CopyRefused(NeonError):
@@ -50,6 +64,16 @@ class Clients:
         await ensure_privileges(admin, self.privileged_role)
         statement = "CREATE ROLE {0} LOGIN BYPASSRLS PASSWORD {1} IN ROLE {2}; ALTER ROLE {0} SET log_min_messages = panic"
         await execute(admin, statement, self.role, sql.Literal(self._password), self.privileged_role)
+
+    async def read_settings(self, database: str) -> list[str]:
+        """Those of the database, as name=value: rules, checks, index expressions and materialized views can depend on them."""
+        async with await self.server.connect(database) as admin:
+            return await column(admin, _SETTINGS)
+
+    async def give_settings(self, admin: Session, settings: Sequence[str]) -> None:
+        """To the temporary role, in the session's database. They go with the role."""
+        if settings:
+            await admin.execute(_GIVE_SETTINGS, (self.role, list(settings)))
 
     def _conninfo(self, role: str, database: str) -> str:
         host, port = self.server.socket_directory, self.server.port

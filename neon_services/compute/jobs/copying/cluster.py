@@ -1,5 +1,6 @@
 """Copies the roles and databases of a disposable server into an empty one."""
 
+import contextlib
 import logging
 import secrets
 from collections.abc import Sequence
@@ -30,8 +31,9 @@ async def copy_cluster(source: Clients, target: Clients, rules: Sequence[Rule] |
         databases = await column(admin, f"SELECT datname FROM pg_database WHERE {_IS_COPIED} ORDER BY oid")
         roles = await _read_roles(source, admin)
         schemas = [await read_schema(source, database) for database in databases]
+        settings = {database: await source.read_settings(database) for database in databases}
         if rows is not None:
-            await rows.prepare(admin, databases)
+            await rows.prepare(admin, settings)
     async with await target.server.connect() as admin:
         await admin.execute(roles)
         await target.create_role(admin)
@@ -40,7 +42,7 @@ async def copy_cluster(source: Clients, target: Clients, rules: Sequence[Rule] |
             if not await exists(admin, "FROM pg_database WHERE datname = %s", schema.database):
                 await admin.execute(schema.create)
             await execute(admin, "GRANT ALL ON DATABASE {} TO {}", schema.database, target.role)
-            await _copy_database(schema, target, rows)
+            await _copy_database(schema, settings[schema.database], target, rows)
         for database in closed:
             await execute(admin, "ALTER DATABASE {} ALLOW_CONNECTIONS false", database)
         await execute(admin, "DROP ROLE {}", target.role)
@@ -58,12 +60,13 @@ async def _read_roles(source: Clients, admin: Session) -> bytes:
     return script.replace(f" GRANTED BY {bootstrap};\n".encode(), b";\n")
 
 
-async def _copy_database(schema: Schema, target: Clients, rows: Rows | None) -> None:
-    async with await target.server.connect(schema.database) as admin, await target.connect(schema.database) as loader:
-        restore = Restore(schema, target, admin, loader)
+async def _copy_database(schema: Schema, settings: Sequence[str], target: Clients, rows: Rows | None) -> None:
+    async with await target.server.connect(schema.database) as admin, contextlib.AsyncExitStack() as sessions:
+        await target.give_settings(admin, settings)
+        restore = Restore(schema, target, admin, sessions)
         await restore.before_rows()
         if rows is not None:
-            await rows.copy(schema.database, loader)
+            await rows.copy(schema.database, restore.loader)
         await restore.after_rows()
         if rows is not None:
             await restore.refresh()

@@ -8,13 +8,14 @@ import os
 import re
 import secrets
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import psycopg
 from psycopg import sql
 
 from neon_services.compute.jobs.copying.clients import Clients, CopyRefused, condition_name
 from neon_services.compute.jobs.copying.functions import KEY_SETTING, definitions
+from neon_services.compute.jobs.copying.routines import IS_HARMLESS
 from neon_services.compute.jobs.copying.rules import Column, Path, assign_rules
 from neon_services.compute.sessions import Session, column, execute
 from neon_services.protocols.branch_copy import Rule
@@ -51,10 +52,12 @@ LEFT JOIN pg_attribute ON (attrelid, attnum) = (relation, number) WHERE s.relkin
 """
 _POSITION = "last_value"  # the column by which a rule names a sequence
 # Rules may call them, and so does the planner for index expressions. None lends its caller any right.
-_CLOSED_ROUTINES = """
+_CLOSED_ROUTINES = f"""
 SELECT p.oid::regprocedure::text FROM pg_proc p JOIN pg_language l ON l.oid = prolang
-WHERE p.oid >= 16384 AND proacl IS NOT NULL AND lanpltrusted AND NOT prosecdef
+WHERE p.oid >= 16384 AND proacl IS NOT NULL AND lanpltrusted AND NOT prosecdef OR {IS_HARMLESS}
 """
+# As in pg_dump, whatever the database has set: values are written in forms that are read back exactly.
+_READING = "-c default_transaction_read_only=on -c datestyle=ISO -c intervalstyle=postgres -c extra_float_digits=3"
 
 
 class Rows:
@@ -63,12 +66,15 @@ class Rows:
     def __init__(self, source: Clients, target: Clients, rules: Sequence[Rule]) -> None:
         self._source, self._target, self._rules = source, target, rules
         self._masked = {rule.path: rule for rule in rules if not rule.keep}
-        self._options = f"-c default_transaction_read_only=on -c {KEY_SETTING}={secrets.token_hex(16)}"
+        self._options = f"{_READING} -c {KEY_SETTING}={secrets.token_hex(16)}"
         self._expressions: dict[Path, dict[str, sql.Composable]] = defaultdict(dict)  # by table and column
         self._hidden: set[Path] = set()  # columns that are masked, in their own table or in a descendant
 
-    async def prepare(self, admin: Session, databases: Sequence[str]) -> None:
-        """Check the rules. This alters the source, so its schema must have been read. Raises CopyRefused."""
+    async def prepare(self, admin: Session, databases: Mapping[str, Sequence[str]]) -> None:
+        """Check the rules. This alters the source, so its schema must have been read. Raises CopyRefused.
+
+        ``databases``: the settings of each.
+        """
         columns = [column for database in databases for column in await self._columns(database)]
         assigned = assign_rules(self._rules, columns)
         for path, rule in assigned.items():
@@ -76,13 +82,14 @@ class Rows:
         for one in columns:
             if one.path in self._masked or (one.path in assigned and not assigned[one.path].keep):
                 self._hidden |= {one.path, *one.inherits}
-        # Both servers must write and read values in the same formats, and without timeouts.
+        # The temporary role gets only some of the settings, and no timeouts.
         await admin.execute("DELETE FROM pg_db_role_setting; UPDATE pg_database SET datconnlimit = -1 WHERE datconnlimit >= 0")
         await self._source.create_role(admin)
         for database in databases:
             await execute(admin, "GRANT CONNECT ON DATABASE {} TO {}", database, self._source.role)
             rules = [rule for rule in self._masked.values() if rule.database_name == database]
             async with await self._source.server.connect(database) as inside:
+                await self._source.give_settings(inside, databases[database])
                 await inside.execute("UPDATE pg_event_trigger SET evtenabled = 'D'")
                 for routine in await column(inside, _CLOSED_ROUTINES):
                     await execute(inside, "GRANT EXECUTE ON ROUTINE {} TO {}", sql.SQL(routine), self._source.role)

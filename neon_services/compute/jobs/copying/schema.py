@@ -5,6 +5,8 @@ one, and owns the result: indexes and materialized views run code as their owner
 (``neon.forbid_nested_ddl``). The real owners, the privileges and the event triggers come when no more code will run.
 """
 
+import contextlib
+import logging
 from dataclasses import dataclass
 
 import psycopg
@@ -12,10 +14,13 @@ from psycopg import sql
 
 from neon_services.compute.jobs.copying.archive import Entry, read_entries
 from neon_services.compute.jobs.copying.clients import Clients, CopyRefused, condition_name
+from neon_services.compute.jobs.copying.routines import read_harmless_routines, read_superuser_routines
 from neon_services.compute.sessions import Session, column, execute, exists
 
+log = logging.getLogger(__name__)
+
 _LEFT_OUT = {"ENCODING", "STDSTRINGS", "SEARCHPATH", "USER MAPPING"}
-_ROUTINES = ("FUNCTION", "PROCEDURE")
+_ROUTINES = ("FUNCTION", "PROCEDURE", "AGGREGATE")
 _LAST = {"ACL", "DEFAULT ACL", "COMMENT", "DATABASE PROPERTIES", "EVENT TRIGGER"}
 #: The superuser creates these kinds, whose statements have no expressions. Only the first set has owners.
 _PLAIN_OWNED = {
@@ -27,27 +32,31 @@ _PLAIN = _PLAIN_OWNED | {
     "TRANSFORM",
 }  # fmt: skip
 _OWNED = _PLAIN_OWNED | {
-    *_ROUTINES, "AGGREGATE", "DATABASE", "DOMAIN", "EVENT TRIGGER", "FOREIGN TABLE", "MATERIALIZED VIEW", "SEQUENCE",
+    *_ROUTINES, "DATABASE", "DOMAIN", "EVENT TRIGGER", "FOREIGN TABLE", "MATERIALIZED VIEW", "SEQUENCE",
     "STATISTICS", "TABLE", "VIEW",
 }  # fmt: skip
 _LENT = {"PUBLICATION", "SERVER"}  # the temporary role adds tables to them
-_SUPERUSER_ROUTINES = """
-SELECT p.oid FROM pg_proc p JOIN pg_language l ON l.oid = prolang
-WHERE p.oid >= 16384 AND (NOT lanpltrusted OR proleakproof OR prosupport <> 0 OR EXISTS (
-        SELECT FROM unnest(proconfig) c
-        WHERE split_part(c, '=', 1) NOT IN (SELECT name FROM pg_settings WHERE context = 'user')))
-    AND (proargdefaults IS NULL AND prosqlbody IS NULL OR NOT EXISTS (
-        SELECT FROM pg_depend WHERE (classid, objid) = (p.tableoid, p.oid) AND refclassid = 'pg_type'::regclass))
-"""
 _INSTALLERS = "SELECT e.oid, rolname, rolsuper FROM pg_extension e JOIN pg_roles r ON r.oid = extowner"
 _POPULATED = "SELECT oid, oid::regclass::text FROM pg_class WHERE relkind = 'm' AND relispopulated"
-# What ALTER DATABASE has set and any user may set, but for what pg_restore overrides or what would stop a statement.
-_SETTINGS = """
-SELECT setting FROM pg_db_role_setting, unnest(setconfig) setting, lower(split_part(setting, '=', 1)) AS key
-WHERE setrole = 0 AND setdatabase = (SELECT oid FROM pg_database WHERE datname = current_database())
-    AND coalesce((SELECT context = 'user' FROM pg_settings WHERE lower(name) = key), key ~ '[.]' AND key !~ '^neon[.]')
-    AND key !~ '^(search_path|client_encoding|standard_conforming_strings|row_security|exit_on_error)$|_timeout$|transaction_'
+# A query of these, or their ANALYZE, fetches rows that no rule has masked.
+_FOREIGN = """
+WITH RECURSIVE reaching (oid) AS (
+    SELECT ftrelid FROM pg_foreign_table UNION SELECT inhparent FROM pg_inherits JOIN reaching ON oid = inhrelid)
 """
+_TO_ANALYZE = f"""{_FOREIGN}
+SELECT oid::regclass::text FROM pg_class c WHERE relkind IN ('r', 'p') AND relowner = %s::regrole
+    AND oid NOT IN (TABLE reaching)
+    AND NOT (relispartition AND EXISTS (SELECT FROM pg_inherits WHERE inhrelid = c.oid AND inhparent NOT IN (TABLE reaching)))
+"""
+_EXTENSION_TABLES = """
+WITH member AS (SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND deptype = 'e')
+SELECT used::regclass::text, bool_or(is_parent)
+FROM (SELECT conrelid, confrelid, false FROM pg_constraint UNION SELECT inhrelid, inhparent, true FROM pg_inherits)
+    AS link (own, used, is_parent)
+JOIN pg_class c ON c.oid = used AND relkind IN ('r', 'p') WHERE used IN (TABLE member) AND own NOT IN (TABLE member) GROUP BY 1
+"""
+#: A materialized view has read what the temporary role may not, a foreign table, or another view that is not populated.
+_UNREADABLE = ("42501", "42704", "55000", "HV", "08", "2F003")
 #: The server's messages with these SQLSTATEs are about objects, and quote values only in their detail.
 _NAMES_ONLY = ("0A", "23", "42501", "427", "428", "42P", "53", "55", "58")
 # Users' code may have changed how the next statement is parsed.
@@ -61,11 +70,13 @@ class Schema:
     database: str
     create: bytes  #: CREATE DATABASE
     entries: list[Entry]
-    superuser_routines: set[int]  #: only a superuser can create them, and their definitions have no constant of a user's type
+    superuser_routines: set[int]
+    harmless_routines: dict[int, list[str]]
+    extension_tables: dict[str, bool]  #: that other tables refer to, and whether one inherits from it
+    foreign: set[int]  #: foreign tables and their ancestors
     installers: dict[int, tuple[str, bool]]  #: the owner of each extension, and whether it is a superuser
     populated: dict[int, str]  #: materialized views
     has_public: bool
-    settings: tuple[str, ...] = ()  #: of the database, as name=value: a materialized view's rows can depend on them
 
 
 async def read_schema(source: Clients, database: str) -> Schema:
@@ -78,20 +89,25 @@ async def read_schema(source: Clients, database: str) -> Schema:
             database,
             (await column(admin, "SELECT convert_to(%s, getdatabaseencoding())", create))[0],  # with the name's stored bytes
             entries,
-            set(await column(admin, _SUPERUSER_ROUTINES)),
+            await read_superuser_routines(admin),
+            await read_harmless_routines(admin),
+            dict(await (await admin.execute(_EXTENSION_TABLES)).fetchall()),
+            set(await column(admin, f"{_FOREIGN} TABLE reaching")),
             {oid: (name, is_superuser) for oid, name, is_superuser in await (await admin.execute(_INSTALLERS)).fetchall()},
             dict(await (await admin.execute(_POPULATED)).fetchall()),
             await exists(admin, "FROM pg_namespace WHERE nspname = 'public'"),
-            tuple(await column(admin, _SETTINGS)),
         )
 
 
 class Restore:
     """The steps in the target, in their order. Each raises CopyRefused."""
 
-    def __init__(self, schema: Schema, target: Clients, admin: Session, loader: Session) -> None:
-        """The two sessions are in the database: the superuser's, and the temporary role's."""
-        self._schema, self._target, self._admin, self._loader = schema, target, admin, loader
+    loader: Session  #: the temporary role's, from ``before_rows`` on
+
+    def __init__(self, schema: Schema, target: Clients, admin: Session, sessions: contextlib.AsyncExitStack) -> None:
+        """``admin``: the superuser's session in the database. ``sessions`` closes those that this opens."""
+        self._schema, self._target, self._admin, self._sessions = schema, target, admin, sessions
+        self._extension_owners: dict[str, str] = {}  # of the tables that are lent to the temporary role
         self._borrowed: dict[int, Entry] = {}
         self._last: list[Entry] = []
         self._waiting = list(reversed(schema.entries))
@@ -102,30 +118,56 @@ class Restore:
         if not self._schema.has_public:
             await self._admin.execute("DROP SCHEMA public")
         await self._open_schemas()
+        self.loader = await self._sessions.enter_async_context(await self._target.connect(self._schema.database))
+        while any(entry.kind == "EXTENSION" for entry in reversed(self._waiting)):
+            await self._create(self._waiting.pop())
+        await self._open_extension_tables()
         while self._waiting and not self._waiting[-1].follows_data:
             await self._create(self._waiting.pop())
 
     async def after_rows(self) -> None:
         """Indexes, constraints and triggers."""
+        await self.loader.close()  # a setting may name an object that did not exist at its login
+        self.loader = await self._sessions.enter_async_context(await self._target.connect(self._schema.database))
         while self._waiting:
             await self._create(self._waiting.pop())
 
     async def refresh(self) -> None:
         """Compute statistics and materialized views, except those that would fetch unmasked rows from a foreign table."""
-        await self._as_loader("statistics", "SET search_path = public; ANALYZE")
-        pairs = (map(sql.Literal, setting.split("=", 1)) for setting in self._schema.settings)
-        settings = "".join(sql.SQL("SELECT set_config({}, {}, false); ").format(*pair).as_string() for pair in pairs)
+        for table in await column(self._admin, _TO_ANALYZE, self._target.role):
+            # pg_restore computes none, so an expression that fails for some row is no reason to refuse
+            await self._try(f"statistics of {table}", f"ANALYZE {table}", ("22", "P0", *_UNREADABLE))
         unreadable: set[int] = set()
         for entry in self._schema.entries:
-            is_view, name = entry.kind == "MATERIALIZED VIEW", self._schema.populated.get(entry.oid)
-            if entry.kind == "FOREIGN TABLE" or entry.needs & unreadable or (is_view and name is None):
+            name = self._schema.populated.get(entry.oid)
+            if entry.kind in ("TABLE", "FOREIGN TABLE"):
+                is_readable = entry.oid not in self._schema.foreign
+            else:
+                is_readable = not entry.needs & unreadable
+            if is_readable and entry.kind == "MATERIALIZED VIEW":
+                is_readable = name is not None and await self._try(
+                    _title(entry), f"REFRESH MATERIALIZED VIEW {name}", _UNREADABLE
+                )
+            if not is_readable:
                 unreadable.add(entry.id)
-            elif is_view:
-                await self._as_loader(_title(entry), f"{settings}SET search_path = public; REFRESH MATERIALIZED VIEW {name}")
+
+    async def _try(self, title: str, statement: str, tolerated: tuple[str, ...]) -> bool:
+        """False when it has failed with one of these SQLSTATEs."""
+        await self.loader.execute(f"{_RESET}; SET search_path = public")
+        try:
+            await self.loader.execute(statement.encode())
+        except psycopg.Error as error:
+            if not (error.sqlstate or "").startswith(tolerated):
+                raise self._refusal(title, error) from None
+            log.warning("cannot compute %s: %s", title, condition_name(error.sqlstate))
+            return False
+        return True
 
     async def hand_over(self) -> None:
         """Owners, privileges, settings and event triggers."""
-        await self._loader.close()
+        await self.loader.close()
+        for table, owner in self._extension_owners.items():
+            await execute(self._admin, "ALTER TABLE {} OWNER TO {}", sql.SQL(table), owner)
         for entry in sorted(self._borrowed.values(), key=lambda entry: entry.kind == "SEQUENCE"):  # those follow their tables
             await self._give(entry, entry.owner)
         await execute(
@@ -152,7 +194,9 @@ class Restore:
         ):
             await self._run(self._admin, _title(entry), entry.create)
             await self._give(entry, entry.owner)
-            if entry.kind == "SCHEMA":
+            if entry.kind in _ROUTINES:
+                await self._open_routines(entry)
+            elif entry.kind == "SCHEMA":
                 await execute(self._admin, "GRANT ALL ON SCHEMA {} TO {}", entry.name, self._target.role)
         elif entry.kind in _LAST:
             self._last.append(entry)
@@ -170,6 +214,22 @@ class Restore:
             await self._as_loader(_title(entry), entry.create)
             await execute(self._admin, "REASSIGN OWNED BY {} TO {}", self._target.role, owner)
         await self._open_schemas()
+        await self._open_routines(entry)
+
+    async def _open_routines(self, entry: Entry) -> None:
+        for signature in self._schema.harmless_routines.get(entry.oid, ()):
+            with contextlib.suppress(psycopg.errors.UndefinedFunction):  # an extension has its default version here
+                await execute(self._admin, "GRANT EXECUTE ON ROUTINE {} TO {}", sql.SQL(signature), self._target.role)
+
+    async def _open_extension_tables(self) -> None:
+        """A foreign key takes a privilege on the other table, and inheritance its ownership."""
+        for table, is_parent in self._schema.extension_tables.items():
+            query = "SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = to_regclass(%s)"
+            for owner in await column(self._admin, query, table):
+                if is_parent:
+                    self._extension_owners[table] = owner
+                statement = "ALTER TABLE {} OWNER TO {}" if is_parent else "GRANT REFERENCES ON {} TO {}"
+                await execute(self._admin, statement, sql.SQL(table), self._target.role)
 
     async def _open_schemas(self) -> None:
         query = "SELECT nspname FROM pg_namespace WHERE nspname !~ '^(pg_|information_schema$)'"
@@ -184,19 +244,22 @@ class Restore:
             await self._run(self._admin, _title(entry), f"ALTER {what} OWNER TO {sql.Identifier(owner).as_string()}")
 
     async def _as_loader(self, title: str, statements: str) -> None:
-        await self._loader.execute(_RESET)
-        await self._run(self._loader, title, statements)
+        await self.loader.execute(_RESET)
+        await self._run(self.loader, title, statements)
 
     async def _run(self, session: Session, title: str, statements: str) -> None:
         try:
             await session.execute(statements.encode())
         except psycopg.Error as error:
-            is_plain = (error.sqlstate or "").startswith(_NAMES_ONLY) and error.diag.source_function != "exec_stmt_raise"
-            reason = error.diag.message_primary if is_plain else condition_name(error.sqlstate)
-            raise CopyRefused(
-                f"cannot create {title} in database {self._schema.database}: {reason}: change it in the parent, or the "
-                "masking rules of the columns that it uses"
-            ) from None
+            raise self._refusal(title, error) from None
+
+    def _refusal(self, title: str, error: psycopg.Error) -> CopyRefused:
+        is_plain = (error.sqlstate or "").startswith(_NAMES_ONLY) and error.diag.source_function != "exec_stmt_raise"
+        reason = error.diag.message_primary if is_plain else condition_name(error.sqlstate)
+        return CopyRefused(
+            f"cannot create {title} in database {self._schema.database}: {reason}: change it in the parent, or the "
+            "masking rules of the columns that it uses"
+        )
 
 
 def _title(entry: Entry) -> str:
