@@ -202,7 +202,7 @@ SHARDS = {
     "deployment": _stories(
         f"{_DEPLOYMENT} docs/start/three-servers.md",
         {"typed": 14, "three-servers": 22, "runbooks-first-cluster": 14}
-        | {"interrupted-deploy": 45, "interrupted-removal": 45, "interrupted-restarts": 45},
+        | {"interrupted-deploy": 40, "interrupted-removal": 40, "interrupted-restarts": 40},
     ),
     "upgrades": _stories(
         "roles/neon_services/ roles/postgres/ playbooks/update_postgres.yml */neon_artifact */neon_libraries */neon_install"
