@@ -4,7 +4,7 @@ What must be true after all that time, whatever the page store does in between:
 * a read looks into as many layers as at the beginning, and applies few records;
 * the bucket has no more than the live data, the retained history, and images in proportion to them;
 * pages are what was written, now and at every LSN that is retained;
-* a database that nobody uses has nothing on the disk.
+* a database that nobody uses has no layer on the disk.
 
 Nothing breaks here: simulation/page_store is for that. All sizes of the settings are a 64th, and so is the database.
 """
@@ -65,7 +65,7 @@ _AGED = 1.3  #: so many times as many layers as at the beginning are too many
 _RECORDS = RECORDS_PER_IMAGE // 2  #: for a page with a long history on average, and most have none
 #: What the bucket may have, in proportion: images are written when there is as much WAL as data since the last ones.
 _LIVE, _HISTORY = 2, 2
-_IDLE_DISK_BYTES = 4096  #: configuration, and no layer with data
+_IDLE_DISK_BYTES = 16 << 10  # the configuration, and the copy of the index
 
 
 @dataclass(slots=True)
