@@ -10,7 +10,7 @@ OTHER_MAJOR_TESTS := $(addprefix tests/integration/,api/test_owner.py api/test_o
   $(addprefix endpoints/test_,pooler.py failover.py endpoint_restart.py collations.py))
 # With a major from conda-forge, also the tests of where the library reaches into the server.
 MAJOR_TESTS := $(OTHER_MAJOR_TESTS) $(addprefix tests/integration/,endpoints/test_compute_writeback.py pageserver/test_redo_inline.py \
-  $(addprefix compute/test_,neon_library.py compute_read_ahead.py lag.py slots.py))
+  $(addprefix compute/test_,neon_library.py library_guard.py compute_read_ahead.py lag.py slots.py))
 # tests/majors.py has no PostGIS for 16.
 NO_POSTGIS := -k "not (postgis or does_not_execute_the_search_path or from_the_owners_text)"
 # The other plugins are older than the checks of style and types.

@@ -1,4 +1,4 @@
-"""The library in a real Postgres: lazy pages are right, failures are clean, and the directory is useless without it."""
+"""The library in a real Postgres: lazy pages are right, and failures are clean."""
 
 import hashlib
 import os
@@ -17,7 +17,7 @@ import pytest
 
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, XLOG_BLCKSZ, format_lsn
 from tests import seeds
-from tests.support.cluster import LIBRARIES, REPOSITORY, make_directory, wait_until
+from tests.support.cluster import LIBRARIES, make_directory, wait_until
 from tests.support.compute_fixture import Database, SourceServer, build_compute, make_source, run, running_source
 from tests.support.io_methods import each_io_method
 from tests.unit.compute.source_server import FAULT_FILE, Source
@@ -386,147 +386,6 @@ def test_a_moved_pageserver_is_followed_by_a_waiting_backend(ground: Ground, com
             assert session.execute("select count(*) from big").fetchone() == (20000,)
         finally:
             other.stop()
-
-
-# -- the guard
-
-
-def refusal(compute: Database, *options: str) -> str:
-    """Start in vain; the log."""
-    control = (compute.pgdata / "global/pg_control").read_bytes()
-    assert compute.start(*options, check=False).returncode != 0, "the server started"
-    assert (compute.pgdata / "global/pg_control").read_bytes() == control, "a refused start has written"
-    return compute.log_text()
-
-
-@pytest.mark.parametrize("state", ["fresh", "crashed", "stopped"])
-def test_useless_without_the_library(compute: Database, state: str) -> None:
-    """In every state: Postgres without the library stops before it writes, and so do the tools."""
-    if state != "fresh":
-        compute.start()
-        compute.query("create table t as select generate_series(1, 10) g")
-        compute.stop() if state == "stopped" else compute.kill()
-    assert 'required WAL directory "pg_wal" does not exist' in refusal(compute, "-c shared_preload_libraries=''")
-    control = (compute.pgdata / "global/pg_control").read_bytes()
-    for argv in (["pg_resetwal", "-f", "-D"], ["pg_checksums", "--check", "-D"]):
-        done = run(compute.bin / argv[0], *argv[1:], compute.pgdata, check=False)
-        assert done.returncode != 0, f"{argv[0]} worked: {done.stdout}"
-    single = run(
-        compute.bin / "postgres", "--single", "-D", compute.pgdata, "-c", "shared_preload_libraries=", "postgres", check=False
-    )
-    assert 'required WAL directory "pg_wal" does not exist' in single.stderr
-    assert (compute.pgdata / "global/pg_control").read_bytes() == control
-    compute.start()
-    expected = [(0,)] if state == "fresh" else [(10,)]
-    assert compute.query(f"select count(*) from {'unlogged_one' if state == 'fresh' else 't'}") == expected
-
-
-def test_no_base_backup_of_holes(ground: Ground, compute: Database) -> None:
-    base, _, _ = ground
-    compute.start()
-    done = compute.program("pg_basebackup", "-D", str(base / "copy"), "-c", "fast", check=False)
-    assert done.returncode != 0
-    assert "neon.no_basebackup" in compute.log_text()
-    assert not (base / "copy" / "PG_VERSION").exists()
-
-
-def _break(name: str, compute: Database) -> str:
-    """Damage the directory; what the log must say."""
-    pgdata = compute.pgdata
-    if name == "no map":
-        (pgdata / "neon.map").unlink()
-        return 'could not open "neon.map"'
-    if name == "map header":
-        with (pgdata / "neon.map").open("r+b") as file:
-            file.seek(24)
-            file.write(b"\xff")
-        return "Its header fails its checksum"
-    if name == "map cut":
-        os.truncate(pgdata / "neon.map", 8192)
-        return "Its size does not agree with its header"
-    if name == "other timeline":
-        with (pgdata / "postgresql.conf").open("a") as conf:
-            conf.write(f"neon.timeline_id = '{'33' * 16}'\n")
-        return "the directory was made for another one"
-    if name == "real pg_wal":
-        (pgdata / "pg_wal").unlink()
-        (pgdata / "pg_wal.neon").rename(pgdata / "pg_wal")
-        return '"pg_wal" is not a link'
-    if name == "backup guard":
-        (pgdata / "neon.no_basebackup").unlink()
-        return '"neon.no_basebackup" with mode 0000 is missing'
-    if name == "other system":
-        with (pgdata / "neon.map").open("r+b") as file:
-            other = Source.map_with_other_system(file.read(4096))
-            file.seek(0)
-            file.write(other)
-        return "It is for system identifier"
-    raise AssertionError(name)
-
-
-@pytest.mark.parametrize(
-    "damage", ["no map", "map header", "map cut", "other timeline", "real pg_wal", "backup guard", "other system"]
-)
-def test_a_damaged_directory_is_refused(compute: Database, damage: str) -> None:
-    expected = _break(damage, compute)
-    log = refusal(compute)
-    assert "FATAL" in log and expected in log, log
-
-
-def test_the_library_refuses_an_ordinary_directory(ground: Ground) -> None:
-    _, source, _ = ground
-    log = refusal(source, f"-c shared_preload_libraries='{LIBRARIES}/pg{source.major}/neon.so'")
-    assert "FATAL" in log and "neon.no_basebackup" in log
-
-
-def test_the_self_test_finds_a_bypassed_function(ground: Ground, compute: Database) -> None:
-    """A build with one function that is not overridden must stop the server."""
-    base, _, _ = ground
-    out = base / "faulty"
-    function = "mdstartreadv" if compute.major >= 18 else "mdprefetch"
-    subprocess.run(["install", "-d", "-m", "755", str(out)], check=True)
-    subprocess.run(
-        ["make", "-s", "-C", str(REPOSITORY / "postgres_ext/neon"), f"OUT={out}",
-         f"PG_CONFIG={compute.bin}/pg_config", f'NEON_EXTRA_CFLAGS=-O0 -DNEON_TEST_SKIP_OVERRIDE=\\"{function}\\"'],
-        check=True, capture_output=True,
-    )  # fmt: skip
-    compute.start(f"-c shared_preload_libraries={out}/neon.so", check=False)
-    wait_until(lambda: f"{function}() was called without the library" in compute.log_text(), "the self-test to fail", 20)
-    wait_until(lambda: compute.postmaster_pid is None, "the server to stop", 20)
-
-
-def test_another_build_of_the_server_is_refused(ground: Ground, compute: Database) -> None:
-    """A library of another minor release does not run: signatures inside the server may differ."""
-    base, _, _ = ground
-    content = (LIBRARIES / f"pg{compute.major}" / "neon.so").read_bytes()
-    version = compute.program("postgres", "--version").stdout.split()[2].encode()
-    assert content.count(b"PostgreSQL " + version) >= 1
-    other = base / "other_build.so"
-    other.write_bytes(content.replace(b"PostgreSQL " + version, b"PostgreSQL " + version[:-1] + b"X"))
-    other.chmod(0o755)
-    log = refusal(compute, f"-c shared_preload_libraries={other}")
-    assert 'library "neon" was built for another build of the server' in log
-
-
-CUSTOM_RESOURCE_MANAGER = """
-#include "postgres.h"
-#include "access/xlog_internal.h"
-#include "fmgr.h"
-PG_MODULE_MAGIC;
-extern PGDLLEXPORT void _PG_init(void);
-static const RmgrData manager = {.rm_name = "test manager"};
-void _PG_init(void) { RegisterCustomRmgr(RM_EXPERIMENTAL_ID, &manager); }
-"""
-
-
-def test_a_library_with_a_resource_manager_of_its_own_is_refused(ground: Ground, compute: Database) -> None:
-    base, _, _ = ground
-    source, library = base / "manager.c", base / "manager.so"
-    source.write_text(CUSTOM_RESOURCE_MANAGER)
-    include = run(compute.bin / "pg_config", "--includedir-server").stdout.strip()
-    subprocess.run(["cc", "-shared", "-fPIC", "-I", include, "-o", library, source], check=True)
-    log = refusal(compute, f"-c shared_preload_libraries={LIBRARIES}/pg{compute.major}/neon.so,{library}")
-    assert f'library "{library}" cannot be used by a compute' in log and '"test manager"' in log
 
 
 # -- many processes at once
