@@ -121,6 +121,8 @@ def metadata_of(record: Record) -> md.MetadataRecord | None:
     """The same as Neon sends it: records of the XLOG resource manager are left to the pageserver as they are."""
     if record.rmid == XLOG:
         return md.XlogRaw(record.opcode, record.end_lsn, record.main)
+    if (record.rmid, record.opcode) in ((STANDBY, _STANDBY_LOCK), (XACT, xact.ASSIGNMENT)):
+        return None  # parsing thousands of locks would be in vain
     meaning = meaning_of(record)
     return None if isinstance(meaning, _Unsent | _ForStandbys) else meaning
 
