@@ -305,6 +305,6 @@ def test_a_replica_refuses_a_slot_that_it_would_lose(new_project):
         with pytest.raises(psycopg.errors.FeatureNotSupported, match="only temporary replication slots"):
             session.execute("select pg_create_physical_replication_slot('kept', true)")
         session.execute("select pg_create_physical_replication_slot('kept', true, temporary => true)")
+        assert session.execute("select slot_name, temporary from pg_replication_slots").fetchall() == [("kept", True)]
         with pytest.raises(psycopg.errors.FeatureNotSupported, match="only temporary replication slots"):
             session.execute("select pg_copy_physical_replication_slot('kept', 'copy', temporary => false)")
-        assert session.execute("select slot_name, temporary from pg_replication_slots").fetchall() == [("kept", True)]
