@@ -15,7 +15,7 @@ INTERVAL_S = 0.05
 _NOT_YET = (OSError, urllib.error.URLError, psycopg.Error, KeyError)
 
 
-def wait_until(condition: Callable[[], Any], what: str, timeout: float = 60.0) -> Any:
+def wait_until(condition: Callable[[], Any], what: str, timeout: float = 60.0, *, interval: float = INTERVAL_S) -> Any:
     """Poll until the condition gives a true value and return it; AssertionError naming ``what`` after the deadline."""
     deadline = time.monotonic() + timeout
     last: Exception | None = None
@@ -26,7 +26,7 @@ def wait_until(condition: Callable[[], Any], what: str, timeout: float = 60.0) -
                 return value
         except _NOT_YET as error:
             last = error
-        time.sleep(INTERVAL_S)
+        time.sleep(interval)
     raise AssertionError(f"timed out after {timeout:.0f} s waiting for {what}" + (f" (last error: {last})" if last else ""))
 
 

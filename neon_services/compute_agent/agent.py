@@ -203,7 +203,7 @@ class Agent:
     async def suspend(self, endpoint_id: str, *, keep_cache: bool = True) -> dict[str, Any]:
         """Stop it in order."""
         warning = await self._known(endpoint_id).suspend(keep_cache=keep_cache)
-        return self._known(endpoint_id).describe() | {"warning": warning}  # unless somebody has deleted it meanwhile
+        return self._known(endpoint_id).describe() | {"warning": warning}  # raises if another request has deleted it
 
     async def fence(self, endpoint_id: str, version: int) -> None:
         """See ``Endpoint.fence``. Its first start may still be on its way."""

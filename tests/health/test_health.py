@@ -67,10 +67,9 @@ def observe(world, fault, client):
             assert not wrong or failed_s < patience_s, f"after {failed_s:.0f} s of {client.error!r}, {wrong}"
             if fault.lasts and not wrong:
                 return f"reported after {failed_s:.0f} s"
-        time.sleep(0.5)
         return None
 
-    return wait_until(outcome, "an outcome", 3600)
+    return wait_until(outcome, "an outcome", 3600, interval=0.5)
 
 
 @pytest.mark.parametrize("name", FAULTS, ids=lambda name: name.replace(" ", "-"))
