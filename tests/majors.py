@@ -3,7 +3,7 @@
 The major of this machine's Debian release is its package. The others are conda-forge's builds, installed with micromamba below
 build/majors. The module gets NEON_PG_DISTRIB_DIR and NEON_LIB_DIR with exactly the chosen majors; tests of one major take
 the newest. With ``--conda`` all are conda-forge's: pg_upgrade needs majors of the same round of minor releases.
-``python -m tests.majors cassert MODULE`` takes this machine's major, compiled with assertions.
+In place of the majors, ``cassert`` or ``lto`` takes this machine's major, compiled as tests/support/server_builds.py says.
 """
 
 import os
@@ -15,7 +15,7 @@ from pathlib import Path
 from debian_images.shell import UserError, locked, say, sh
 from neon_services.ground.postgres_majors import MAJORS
 from tests.suites.other_release import RELEASES
-from tests.support import cassert_server
+from tests.support import server_builds
 from tests.support.debian_sources import download_source
 
 REPOSITORY = Path(__file__).resolve().parents[1]
@@ -44,11 +44,11 @@ def install(major: int, *, conda: bool = False) -> tuple[Path, Path]:
     return prefix, prefix / "neon"
 
 
-def install_with_assertions(major: int) -> tuple[Path, Path]:
+def install_from_source(major: int, variant: str) -> tuple[Path, Path]:
     """As ``install``. With "postgres" in its prefix, a build adds no subdirectories of that name."""
-    prefix = STORE / f"postgres-cassert-{major}"
+    prefix = STORE / f"postgres-{variant}-{major}"
     if not (prefix / "complete").exists():
-        cassert_server.build(major, prefix)
+        server_builds.build(major, variant, prefix)
         (prefix / "complete").touch()
     return prefix, prefix / "neon"
 
@@ -80,15 +80,21 @@ def _link(link: Path, target: Path) -> None:
         link.symlink_to(target)
 
 
-def prepare(majors: list[int], *, conda: bool = False, cassert: bool = False) -> dict[str, str]:
-    """Install and compile what is missing or stale; the environment variables that select these majors."""
-    choice = STORE / ("-".join(map(str, majors)) + ("-conda" if conda else "-cassert" if cassert else ""))
+def prepare(majors: list[int], origin: str = "") -> dict[str, str]:
+    """Install and compile what is missing or stale; the environment variables that select these majors.
+
+    ``origin`` is "conda", a variant of ``server_builds``, or empty for the installed package where there is one.
+    """
+    choice = STORE / "-".join(map(str, [*majors, origin] if origin else majors))
     with locked(STORE / "native.lock"):
         sh("make", "-s", f"-j{os.cpu_count()}", "-C", REPOSITORY / "neon_native")
         _link(choice / "lib/native", REPOSITORY / "build/lib/native")
     for major in majors:
         with locked(STORE / f"{major}.lock"):
-            server, libraries = install_with_assertions(major) if cassert else install(major, conda=conda)
+            if origin in server_builds.VARIANTS:
+                server, libraries = install_from_source(major, origin)
+            else:
+                server, libraries = install(major, conda=origin == "conda")
             variables = [f"PG_CONFIG={server}/bin/pg_config", f"OUT={libraries}"]
             sys.stderr.write(sh("make", "-s", f"-j{os.cpu_count()}", "-C", REPOSITORY / "postgres_ext", *variables).stdout)
             _link(choice / f"postgres/{major}", server)
@@ -98,16 +104,18 @@ def prepare(majors: list[int], *, conda: bool = False, cassert: bool = False) ->
 
 def main(arguments: list[str]) -> int:
     """Becomes the module; returns 2 when that cannot be run."""
-    if conda := arguments[:1] == ["--conda"]:
-        arguments = arguments[1:]
-    if cassert := arguments[:1] == ["cassert"]:
+    origin = ""
+    if arguments[:1] == ["--conda"]:
+        origin, *arguments = "conda", *arguments[1:]
+    elif arguments and arguments[0] in server_builds.VARIANTS:
+        origin = arguments[0]
         arguments = [str(RELEASES[platform.freedesktop_os_release()["VERSION_CODENAME"]][0]), *arguments[1:]]
     if len(arguments) < 2 or not set(arguments[0].split(",")) <= set(map(str, MAJORS)):
         say(f"usage: python -m tests.majors [--conda] MAJOR[,...] MODULE [ARGS...], with majors {min(MAJORS)} to {max(MAJORS)}")
         return 2
     os.umask(0o022)  # the servers run as the user postgres
     try:
-        variables = prepare(sorted(set(map(int, arguments[0].split(",")))), conda=conda, cassert=cassert)
+        variables = prepare(sorted(set(map(int, arguments[0].split(",")))), origin)
     except UserError as error:
         say(f"error: {error}")
         return 2

@@ -1,7 +1,7 @@
 """The tests that ``make test`` leaves out, by subject, and the paths that call for them: ``python -m tests.shards --help``.
 
-Invariant: every test, Molecule scenario and story is in ``make test`` or in a shard, and every source file calls for a shard.
-tests/unit/test_shards.py checks both.
+Invariant: every test, Molecule scenario and story is in ``make test`` or in a shard, but for the stories ``BY_HAND``, and every
+source file calls for a shard. tests/unit/test_shards.py checks both.
 """
 
 import re
@@ -75,6 +75,7 @@ _DEPLOYMENT = "site.yml roles/ library/ module_utils/ *_plugins/ plugins/ playbo
 _GUARDS = "CLUSTER_SEQUENCE='[destroy, create, prepare, converge, idempotence, verify, destroy]'"
 _GROWTH = "CLUSTER_SEQUENCE='[destroy, create, check, converge, side_effect, destroy]'"
 _WITH_ASSERTIONS = "python -m tests.majors cassert"
+_WITH_LTO = "python -m tests.majors lto"
 _WITH_MAJORS = "python -m tests.majors --conda 15,17,18"
 _MORE_SCHEDULES = "NEON_SIM_SEEDS=3000 pytest -q " + " ".join(
     f"tests/simulation/test_{world}.py::test_schedules" for world in ("consensus", "page_store", "control_plane")
@@ -157,11 +158,13 @@ SHARDS = {
         ],
     ),
     "assertions": Shard(
-        "postgres_ext/ compute/datadir/ compute/node/ wal/first_checkpoint.py wal/standby_start.py tests/support/cassert",
+        "postgres_ext/ compute/datadir/ compute/node/ wal/first_checkpoint.py wal/standby_start.py tests/support/server_",
         [
             Part("suites-cassert", 18, f"{_WITH_ASSERTIONS} tests.suites --evicting"),
             Part("replicas-cassert", 12, f"{_WITH_ASSERTIONS} pytest -q tests/integration/compute/test_read_only.py"),
             Part("differential-cassert", 20, f"{_WITH_ASSERTIONS} tests.differential --readers 12 --shrink 0"),
+            Part("suites-lto", 26, f"{_WITH_LTO} tests.suites --evicting"),
+            Part("guard-lto", 20, f"{_WITH_LTO} pytest -q tests/integration/compute/test_library_guard.py"),
         ],
     ),
     "sanitizers": Shard(

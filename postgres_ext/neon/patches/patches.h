@@ -22,4 +22,7 @@ extern void neon_install_overrides(const NeonOverride *overrides, int count);
 extern void neon_replace_import(void *original, void *replacement, const char *name);
 extern void neon_replace_function(PGFunction original, PGFunction replacement, const char *name);
 
+/* ---- direct_calls.c */
+extern void neon_refuse_direct_calls(const NeonOverride *overrides, int count);
+
 #endif							/* NEON_PATCHES_H */

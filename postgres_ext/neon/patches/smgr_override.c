@@ -144,59 +144,11 @@ neon_replace_function(PGFunction original, PGFunction replacement, const char *n
 	replace_pointer((void **) &fmgr_builtins[at].func, (void *) replacement);
 }
 
-/*
- * Did the compiler turn a call through the table into a direct one?  Look for
- * direct calls and jumps from smgr.c's code to the function of md.c.
- */
-static bool
-called_directly(void *function)
-{
-	uintptr_t	low = (uintptr_t) smgrinit;
-	uintptr_t	high = (uintptr_t) AtEOXact_SMgr;
-
-	if (high <= low || high - low > 65536)
-		ereport(FATAL,
-				(errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-				 errmsg("the functions of smgr.c are not in source order in this build of the server"),
-				 errdetail("Build: %s.", PG_VERSION_STR)));
-#if defined(__x86_64__)
-	for (uintptr_t at = low; at + 5 <= high; at++)
-	{
-		uint8		opcode = *(uint8 *) at;
-		int32		relative;
-
-		if (opcode != 0xE8 && opcode != 0xE9)	/* CALL, JMP rel32 */
-			continue;
-		memcpy(&relative, (void *) (at + 1), sizeof(relative));
-		if (at + 5 + (intptr_t) relative == (uintptr_t) function)
-			return true;
-	}
-#elif defined(__aarch64__)
-	for (uintptr_t at = low; at < high; at += 4)
-	{
-		uint32		instruction = *(uint32 *) at;
-
-		if ((instruction & 0x7C000000) != 0x14000000)	/* B, BL imm26 */
-			continue;
-		if (at + ((intptr_t) ((int32) (instruction << 6) >> 4)) == (uintptr_t) function)
-			return true;
-	}
-#else
-#error "the check for direct calls knows x86-64 and aarch64 only"
-#endif
-	return false;
-}
-
 static void
 replace(void **table, const NeonOverride *override)
 {
 	int			hits = 0;
 
-	if (called_directly(override->original))
-		ereport(FATAL,
-				(errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
-				 errmsg("smgr.c calls %s() directly in this build of the server", override->name),
-				 errdetail("The storage manager table would be bypassed. Build: %s.", PG_VERSION_STR)));
 	for (size_t i = 0; i < lengthof(smgr_table); i++)
 		if (table[i] == override->original)
 		{
@@ -214,6 +166,7 @@ install_in_table(const NeonOverride *overrides, int count)
 {
 	void	  **table = find_pointers(smgr_table, sizeof(smgr_table), "the storage manager table");
 
+	neon_refuse_direct_calls(overrides, count);
 	for (int i = 0; i < count; i++)
 	{
 #ifdef NEON_TEST_SKIP_OVERRIDE

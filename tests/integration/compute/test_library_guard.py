@@ -1,7 +1,10 @@
 """The library refuses to start on a directory or a server that it cannot trust, and the directory is useless without it."""
 
 import os
+import platform
+import struct
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -117,6 +120,35 @@ def test_the_self_test_finds_a_bypassed_function(ground: Ground, compute: Databa
     compute.start(f"-c shared_preload_libraries={out}/neon.so", check=False)
     wait_until(lambda: f"{function}() was called without the library" in compute.log_text(), "the self-test to fail", 20)
     wait_until(lambda: compute.postmaster_pid is None, "the server to stop", 20)
+
+
+def with_direct_call(server: Path, copy: Path, caller: int, callee: int) -> None:
+    """The server's code is at the same offsets in its file as in memory."""
+    distance = callee - caller
+    if platform.machine() == "x86_64":
+        call = struct.pack("<Bi", 0xE8, distance - 5)
+    else:
+        call = struct.pack("<I", 0x94000000 | distance // 4 & 0x3FFFFFF)
+    content = server.read_bytes()
+    copy.write_bytes(content[:caller] + call + content[caller + len(call) :])
+    copy.chmod(0o755)
+
+
+@pytest.mark.parametrize("callee", ["mdexists", "mdnblocks", "mdextend"])
+def test_a_direct_call_is_refused(ground: Ground, compute: Database, callee: str) -> None:
+    """Wherever a compiler could put one: in smgr.c, and with link-time optimization in any function, also a static one."""
+    base, _, _ = ground
+    server, patched = compute.bin / "postgres", base / "postgres-with-a-direct-call"
+    callers = {"smgropen": "smgropen"}
+    is_lto = "-flto" in run(compute.bin / "pg_config", "--cflags").stdout
+    if is_lto:
+        callers |= {"heap_insert": "heap_insert", "mdunlinkfork": "a static function"}
+    symbols = run("nm", "--defined-only", *([] if is_lto else ["--dynamic"]), server).stdout
+    addresses = {name: int(address, 16) for address, _, name in map(str.split, symbols.splitlines())}
+    for caller, named in callers.items():
+        with_direct_call(server, patched, addresses[caller], addresses[callee])
+        done = run(patched, "-D", compute.pgdata, check=False, timeout=60)
+        assert f"{named} calls {callee}() directly" in done.stderr
 
 
 def test_another_build_of_the_server_is_refused(ground: Ground, compute: Database) -> None:
