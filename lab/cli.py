@@ -10,9 +10,8 @@ from pathlib import Path
 
 from debian_images.images import default_state
 from debian_images.shell import UserError
-from lab import preflight
+from lab import preflight, virtual_hosts
 from lab.cable import carry
-from lab.hosts import Host
 from lab.labs import Lab, each
 from lab.naming import split_list
 from lab.network import enter
@@ -30,8 +29,12 @@ def _image(lab: Lab, args: argparse.Namespace) -> None:
 
 def _up(lab: Lab, args: argparse.Namespace) -> None:
     preflight.require(lab.state)
-    image = lab.images.image(args.suite, install=split_list(args.install), mirror=split_list(args.mirror))
-    lab.up(args.names, image, memory=args.memory, suppress_sync=args.suppress_sync)
+    install = split_list(args.install)
+    if args.virtual:
+        virtual_hosts.require_emulator()
+        install += virtual_hosts.PACKAGES
+    image = lab.images.image(args.suite, install=install, mirror=split_list(args.mirror))
+    lab.up(args.names, image, memory=args.memory, suppress_sync=args.suppress_sync, virtual=args.virtual)
 
 
 def _list(lab: Lab, args: argparse.Namespace) -> None:
@@ -87,7 +90,7 @@ def _off(lab: Lab, args: argparse.Namespace) -> None:
 
 def _on(lab: Lab, args: argparse.Namespace) -> None:
     lab.network.ensure()
-    each(lab.chosen(args.names), Host.power_on)
+    each(lab.chosen(args.names), lambda host: host.power_on())
 
 
 def _cut(lab: Lab, args: argparse.Namespace) -> None:
@@ -150,7 +153,11 @@ def _parser() -> argparse.ArgumentParser:
     sub.add_argument("names", nargs="+")
     image_options(sub)
     sub.add_argument("--memory", help="memory limit for each host, such as 2G")
-    sub.add_argument("--suppress-sync", action="store_true", help="fsync does nothing in the host: fast, and unsafe on purpose")
+    kind = sub.add_mutually_exclusive_group()
+    kind.add_argument("--virtual", action="store_true", help="a QEMU machine with its own kernel: about 20 times slower")
+    kind.add_argument(
+        "--suppress-sync", action="store_true", help="fsync does nothing in the host: fast, and unsafe on purpose"
+    )
     command("list", _list, "show the hosts").add_argument("--json", action="store_true")
     command("inventory", _inventory, "print an Ansible inventory as JSON")
     command("run", _run, "run a command of this machine on the lab's network").add_argument("command", nargs=argparse.REMAINDER)

@@ -59,6 +59,8 @@ class BootFailed(UserError):
 class Host:
     """A host by its name; ``home`` holds its disk, ``run`` what is of this boot of the machine only."""
 
+    virtual = False
+
     def __init__(self, lab: str, network: LabNetwork, subnet: str, name: str, home: Path, run: Path) -> None:
         self.name, self.home, self.run = name, home, run
         self._network, self._subnet = network, subnet
@@ -115,6 +117,7 @@ class Host:
             "mirror": str(image.mirror) if image.mirror else None,
             "memory": memory,
             "suppress_sync": suppress_sync,
+            "virtual": self.virtual,
         }
         staged = self.home / "host.json.new"
         staged.write_text(json.dumps(spec))
@@ -243,9 +246,12 @@ class Host:
             raise UserError(f"{self.name} is off: turn it on first (lab on {self.name})")
         return ["nsenter", f"--target={init}", "--all", "--", *argv]
 
+    def is_on(self) -> bool:
+        return self.init is not None
+
     def status(self) -> str:
         """``off``, ``on`` or ``cut``."""
-        if not self.init:
+        if not self.is_on():
             return "off"
         return "on" if self._network.is_up(self.address) else "cut"
 

@@ -17,6 +17,7 @@ from lab import network
 from lab.hosts import Host
 from lab.naming import checked_name, free_numbers, free_subnet, hosts_file
 from lab.processes import kill_cgroup, remove_cgroup
+from lab.virtual_hosts import VirtualHost
 
 RUN = Path("/run/neon-lab")
 _AT_ONCE = 8
@@ -54,8 +55,11 @@ class Lab:
     def exists(self) -> bool:
         return (self.run / "lab.json").exists()
 
-    def _host(self, name: str) -> Host:
-        return Host(self.name, self.network, self.subnet, name, self.home / "hosts" / name, self.run / name)
+    def _host(self, name: str, *, virtual: bool = False) -> Host:
+        home = self.home / "hosts" / name
+        if (home / "host.json").exists():
+            virtual = json.loads((home / "host.json").read_text()).get("virtual", False)
+        return (VirtualHost if virtual else Host)(self.name, self.network, self.subnet, name, home, self.run / name)
 
     def hosts(self) -> list[Host]:
         """All hosts that were created, by number."""
@@ -94,7 +98,9 @@ class Lab:
             staged.write_text(json.dumps({"subnet": subnet, "state": str(self.state)}))
             staged.rename(record)
 
-    def up(self, names: list[str], image: Image, *, memory: str | None = None, suppress_sync: bool = False) -> None:
+    def up(
+        self, names: list[str], image: Image, *, memory: str | None = None, suppress_sync: bool = False, virtual: bool = False
+    ) -> None:
         """Create the hosts that are new and power on those that are off; the others are left as they are."""
         for name in names:
             checked_name("host", name)
@@ -108,14 +114,14 @@ class Lab:
             public_key = Path(f"{self.key}.pub").read_text()
             for name in names:
                 if name not in known:
-                    self._host(name).create(next(numbers), image, public_key, memory, suppress_sync)
+                    self._host(name, virtual=virtual).create(next(numbers), image, public_key, memory, suppress_sync)
             everyone = self.hosts()
             table = hosts_file((host.name, host.address.ip) for host in everyone)
             for host in everyone:
                 host.write("etc/hosts", table)
             self.known_hosts.write_text("".join(f"{host.address.ip},{host.name} {host.public_key()}" for host in everyone))
             say(f"powering on {', '.join(names)}")
-            each([host for host in everyone if host.name in names], Host.power_on)
+            each([host for host in everyone if host.name in names], lambda host: host.power_on())
 
     def destroy(self, names: list[str]) -> None:
         """Remove the named hosts, or without names everything of the lab, in whatever state it is."""

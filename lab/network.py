@@ -71,6 +71,10 @@ class LabNetwork:
             f"link set lo up\naddr add {address.ip}/24 dev eth0\nlink set eth0 up\nroute add default via {address.gateway}\n",
         )
 
+    def plug_in_tap(self, address: Address) -> None:
+        """The same for a virtual machine, whose emulator opens the port."""
+        _batch(self.namespace, f"tuntap add {address.port} mode tap\nlink set {address.port} master br0 up\n")
+
     def unplug(self, host: str, address: Address) -> None:
         """Remove the host's cable and namespace, whatever of them is there."""
         sh("ip", "-n", self.namespace, "link", "del", address.port, check=False)

@@ -1,4 +1,4 @@
-"""Run the named stories or parts, or all: ``python -m tests.stories recover``. With KEEP=1 hosts stay after a failure."""
+"""Run the named stories or parts, or those of the shards: ``python -m tests.stories recover``. KEEP=1 keeps failed hosts."""
 
 import sys
 from collections.abc import Callable
@@ -12,6 +12,7 @@ from tests.stories import (
     interruptions,
     majors,
     postgres,
+    real_kernel,
     recover,
     released,
     runbooks,
@@ -45,16 +46,19 @@ STORIES: dict[str, dict[str, Callable[[], None]]] = {
         failover,
         deploy,
         interruptions,
+        real_kernel,
     )
 }
 PARTS = {name: run for parts in STORIES.values() for name, run in parts.items()}
+#: In no shard: they take longer than CI may.
+BY_HAND = {real_kernel.NAME}
 
 
 def main() -> None:
     unknown = [name for name in sys.argv[1:] if name not in STORIES | PARTS]
     if unknown:
         sys.exit(f"there is no story {', '.join(unknown)}; there are {', '.join(STORIES | PARTS)}")
-    for name in sys.argv[1:] or STORIES:
+    for name in sys.argv[1:] or [part for part in PARTS if part not in BY_HAND]:
         for part in STORIES.get(name, [name]):
             say(f"== {part}")
             PARTS[part]()

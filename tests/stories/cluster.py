@@ -98,11 +98,11 @@ class Cluster:
     def address(self, host: str) -> str:
         return json.loads(self.lab("inventory"))["_meta"]["hostvars"][host]["ansible_host"]
 
-    def make_hosts(self, *names: str, suite: str = "bookworm", also: str = "") -> None:
+    def make_hosts(self, *names: str, suite: str = "bookworm", also: str = "", virtual: bool = False) -> None:
         """Their apt offers what every cluster needs, and ``also`` these packages."""
         pooler = "" if suite == "bookworm" else "pgbouncer,"
         packages = f"postgresql-{RELEASES[suite][0]},{pooler}wireguard-tools,wireguard-go,{also}".rstrip(",")
-        self.lab("up", "--suppress-sync", *names, "--suite", suite, "--mirror", packages)
+        self.lab("up", "--virtual" if virtual else "--suppress-sync", *names, "--suite", suite, "--mirror", packages)
 
     def play(self, playbook: str, *options: str, fails_with: str = "") -> str:
         """Run a playbook, or see it refuse with that text; what it said."""

@@ -1,0 +1,120 @@
+"""A host with a kernel of its own: QEMU with software emulation, for what a container cannot show.
+
+Its first boot turns the image, the host's own files and the apt mirror into one ext4 disk, which ``write`` no longer reaches.
+A power-off loses the guest's page cache, but nothing that the guest has sent to its disk.
+"""
+
+import os
+import platform
+import shlex
+import shutil
+import subprocess
+import time
+
+from debian_images.images import Image
+from debian_images.shell import UserError, sh
+from lab.hosts import BootFailed, Host
+from lab.processes import kill, wait_gone, write_pid_file
+
+#: What an image needs besides a container's packages.
+PACKAGES = ["linux-image-cloud-amd64", "udev", "kmod", "e2fsprogs"]
+_QEMU = "qemu-system-x86_64"
+#: Emulated code is about 20 times slower.
+_TIMEOUT_S = 900
+#: With fixed addresses, the emulator reuses the code that it has translated for an earlier process.
+_FOR_SPEED = "norandmaps mitigations=off init_on_alloc=0 tsc=reliable cryptomgr.notests"
+_MAKE_DISK = """
+    mount -t overlay overlay -o lowerdir=$LOWERS,upperdir=disk,workdir=work root
+    [ -z "$MIRROR" ] || { mkdir -p root/srv/apt; mount --bind "$MIRROR" root/srv/apt; }
+    systemctl --quiet --root=root enable systemd-networkd
+    cp root/boot/vmlinuz-* kernel
+    cp root/boot/initrd.img-* initrd
+    mke2fs -q -F -t ext4 -d root disk.new 16G
+    mv disk.new disk.ext4
+"""
+
+
+def require_emulator() -> None:
+    """Raises UserError."""
+    if platform.machine() != "x86_64":
+        raise UserError("virtual hosts need an x86-64 machine: leave out --virtual")
+    if shutil.which(_QEMU) is None:
+        raise UserError(f"{_QEMU} is missing: apt-get install --no-install-recommends qemu-system-x86")
+
+
+class VirtualHost(Host):
+    """Commands reach it by ssh, so not while it is cut off."""
+
+    virtual = True
+
+    def create(self, number: int, image: Image, authorized_key: str, memory: str | None, suppress_sync: bool) -> None:
+        """Also configure what systemd-nspawn would set up from outside."""
+        super().create(number, image, authorized_key, memory, suppress_sync)
+        network = f"[Match]\nType=ether\n[Network]\nAddress={self.address.ip}/24\nGateway={self.address.gateway}\n"
+        self.write("etc/systemd/network/lab.network", network)
+        self.write("etc/fstab", "/dev/vda / ext4 defaults 0 1\n")
+
+    def power_on(self, timeout_s: float = _TIMEOUT_S) -> None:
+        """Boot; returns when the host answers by ssh, which may be before its services do."""
+        if self.supervisor:
+            return
+        self._clean_up()
+        self.run.mkdir(parents=True, exist_ok=True)
+        if not (self.home / "disk.ext4").exists():
+            variables = [f"LOWERS={':'.join(self.spec['lowers'])}", f"MIRROR={self.spec['mirror'] or ''}"]
+            sh("env", "-C", self.home, *variables, "unshare", "--mount", "--propagation", "private", "sh", "-ec", _MAKE_DISK)
+        self._network.plug_in_tap(self.address)
+        qemu = [
+            _QEMU, "-nodefaults", "-display", "none", "-serial", "stdio", "-accel", "tcg",
+            "-smp", "1",  # two emulated CPUs spin for each other whenever the machine is busy
+            "-cpu", "Nehalem",  # x86-64-v2, which NumPy needs; wider vectors are slow to emulate
+            "-m", self.spec["memory"] or "4G", "-device", "virtio-rng", "-drive", "file=disk.ext4,format=raw,if=virtio",
+            "-netdev", f"tap,id=lab,ifname={self.address.port},script=no,downscript=no",
+            "-device", f"virtio-net-pci,netdev=lab,romfile=,mac=52:54:00:00:00:{self.number:02x}",
+            "-kernel", "kernel", "-initrd", "initrd", "-append", f"root=/dev/vda console=ttyS0 {_FOR_SPEED}",
+        ]  # fmt: skip
+        with (self.home / "console.log").open("ab") as console:
+            child = subprocess.Popen(
+                self._on_network(*qemu),
+                cwd=self.home,
+                stdin=subprocess.DEVNULL,
+                stdout=console,
+                stderr=console,
+                start_new_session=True,
+            )
+        write_pid_file(self.run / "supervisor.pid", child.pid)
+        deadline = time.monotonic() + timeout_s
+        while child.poll() is None and time.monotonic() < deadline:
+            if sh(*self.command("true"), check=False).returncode == 0:
+                return
+            time.sleep(1)
+        tail = (self.home / "console.log").read_text(errors="replace")[-2000:]
+        raise BootFailed(f"{self.name} did not boot; its console output:\n{tail}")
+
+    def power_off(self, *, soft: bool = False, timeout_s: float = _TIMEOUT_S) -> None:
+        """Pull the plug, or with ``soft`` shut down properly."""
+        if soft and (emulator := self.supervisor):
+            sh(*self.command("systemctl", "poweroff"), check=False)  # it may end the connection before it answers
+            wait_gone(emulator, timeout_s)
+        self._clean_up()
+
+    def _clean_up(self) -> None:
+        kill(emulator := self.supervisor)
+        wait_gone(emulator, 10)
+        super()._clean_up()
+
+    def _on_network(self, *argv: str) -> list[str]:
+        return ["nsenter", f"--net=/run/netns/{self._network.namespace}", *argv]
+
+    def command(self, *argv: str) -> list[str]:
+        """The command that runs ``argv`` in the host, as root."""
+        if not self.is_on():
+            raise UserError(f"{self.name} is off: turn it on first (lab on {self.name})")
+        lab = self.home.parents[1]
+        options = (f"UserKnownHostsFile={lab}/known_hosts", "BatchMode=yes", "ConnectTimeout=30", "ServerAliveInterval=30")
+        ssh = ["ssh", "-F", os.devnull, "-i", str(lab / "id_ed25519"), *(f"-o{option}" for option in options)]
+        return self._on_network(*ssh, f"root@{self.address.ip}", shlex.join(argv))
+
+    def is_on(self) -> bool:
+        """While its emulator runs."""
+        return self.supervisor is not None

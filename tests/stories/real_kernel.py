@@ -1,0 +1,155 @@
+"""Debian 13 in QEMU, for what containers cannot show: cgroup v2 limits, the kernel's WireGuard, the boot order and a power-off.
+
+The virtual server runs every service but the object store. Two containers complete the quorum, and one of them compiles the
+libraries, which takes an emulated CPU too long.
+"""
+
+import json
+import subprocess
+import time
+
+from tests.stories.cluster import Cluster, Failed, Groups, Log, say
+from tests.waiting import wait_until
+
+NAME = "real-kernel"
+GROUPS: Groups = {
+    "storage_broker": {"box": {}, "server": {}},
+    "object_store": {"box": {}},
+    "pageservers": {"box": {"pageserver_node_id": 1}, "server": {"pageserver_node_id": 2}},
+    "safekeepers": {host: {"safekeeper_node_id": number} for number, host in enumerate(("server", "box", "spare"), 1)},
+    "control_plane": {"server": {}},
+    "computes": {"server": {}},
+    "proxies": {"server": {}},
+}
+_SERVICES = ("storage_broker", "safekeeper@1", "pageserver@2", "control_plane", "compute_agent", "proxy")
+_COMPUTE_UNITS = 0.25  # a quarter of a CPU, and 1 GiB
+_PATIENCE_S = 900
+#: On the server: the counters of the one endpoint that runs, and the time of reading them.
+_COUNTERS = """
+import json, pathlib, time
+(group,) = pathlib.Path('/sys/fs/cgroup/system.slice/compute_agent.service').glob('ep-*')
+files = [group / name for name in ('cpu.stat', 'memory.stat', 'memory.events')]
+lines = [line.split() for file in files if file.exists() for line in file.read_text().splitlines()]
+print(json.dumps({name: int(value) for name, value in lines} | {'now_s': time.monotonic()}))
+"""
+_BUSY = "DO $$ BEGIN WHILE clock_timestamp() < now() + interval '30 s' LOOP END LOOP; END $$"
+_TWO_GIGABYTES = "SELECT cardinality(array_agg(repeat('x', 1000000) || number)) FROM generate_series(1, 2000) number"
+
+
+def run() -> None:
+    with Cluster(NAME, GROUPS) as cluster:
+        deploy(cluster)
+        check_wireguard(cluster)
+        check_limits(cluster)
+        check_restart_of_agent(cluster)
+        with cluster.clients(pause_s=1) as log:
+            log.goes_on(20, _PATIENCE_S)
+            cluster.play("playbooks/reboot.yml", "--limit=server")
+            check_boot(cluster, log)
+            cut_power(cluster, log)
+            check_boot(cluster, log)
+        log.judge(cluster)
+        check_limits(cluster)
+
+
+def deploy(cluster: Cluster) -> None:
+    main = {"name": "main", "endpoint": {"compute_units": _COMPUTE_UNITS, "suspend_after_s": -1}}
+    cluster.variables |= {"neon_projects": [{"name": "shop", "branches": [main]}], "ansible_timeout": 120}
+    cluster.make_hosts("box", "spare", suite="trixie")
+    cluster.make_hosts("server", suite="trixie", virtual=True)
+    cluster.play("site.yml")
+
+
+def on_server(cluster: Cluster, *command: str) -> str:
+    return cluster.lab("exec", "server", "--", *command)
+
+
+def counters(cluster: Cluster) -> dict[str, float]:
+    return json.loads(on_server(cluster, "python3", "-c", _COUNTERS))
+
+
+def answers(cluster: Cluster) -> bool:
+    try:
+        return cluster.ask("SELECT 1") == [[1]]
+    except subprocess.CalledProcessError:
+        return False
+
+
+def check_wireguard(cluster: Cluster) -> None:
+    """The deployment has verified the mesh, in which the container has wireguard-go."""
+    (link,) = json.loads(on_server(cluster, "ip", "-json", "-details", "link", "show", "neon"))
+    if (kind := link["linkinfo"]["info_kind"]) != "wireguard":
+        raise Failed(f"the mesh's interface is of the kind {kind}, although the kernel has WireGuard")
+
+
+def check_limits(cluster: Cluster) -> None:
+    """A busy query gets the endpoint's share of a CPU. A query that needs too much memory ends, and no service does."""
+    wait_until(lambda: answers(cluster), "the endpoint", _PATIENCE_S)
+    services, before = main_processes(cluster), counters(cluster)
+    cluster.ask(_BUSY)
+    after = counters(cluster)
+    cpus = (after["usage_usec"] - before["usage_usec"]) / 1e6 / (after["now_s"] - before["now_s"])
+    if cpus > 1.1 * _COMPUTE_UNITS or after["nr_throttled"] == before["nr_throttled"]:
+        raise Failed(f"a busy endpoint of {_COMPUTE_UNITS} compute units has used {cpus:.2f} CPUs")
+    kills = kills_by_cgroup(cluster)
+    try:
+        cluster.ask(_TWO_GIGABYTES)
+    except subprocess.CalledProcessError:
+        ended = time.monotonic()
+    else:
+        raise Failed("a query has used twice the endpoint's memory")
+    if kills_by_cgroup(cluster) == kills:
+        raise Failed("the query that needs too much memory has failed, but not at the endpoint's limit")
+    wait_until(lambda: answers(cluster), "the endpoint after the OOM kill", _PATIENCE_S)
+    if main_processes(cluster) != services:
+        raise Failed("the endpoint's OOM kill has restarted a service")
+    say(f"a busy endpoint used {cpus:.3f} CPUs; it answered again {time.monotonic() - ended:.0f} s after an OOM kill")
+
+
+def kills_by_cgroup(cluster: Cluster) -> int:
+    return on_server(cluster, "dmesg").count("oom_memcg=/system.slice/compute_agent.service/ep-")
+
+
+def main_processes(cluster: Cluster) -> list[str]:
+    return on_server(cluster, "systemctl", "show", "--value", "--property=MainPID", *_SERVICES).split()
+
+
+def check_restart_of_agent(cluster: Cluster) -> None:
+    """The memory that an endpoint has already must still count, also while no agent runs."""
+    started, before = cluster.ask("SELECT pg_postmaster_start_time()::text"), counters(cluster)
+    for action in ("stop", "start"):
+        on_server(cluster, "systemctl", action, "compute_agent")
+        now = counters(cluster)
+        if now.get("shmem", 0) < before["shmem"] or now.get("nr_throttled", 0) < before["nr_throttled"]:
+            raise Failed(f"after the agent's {action}, the kernel has forgotten what the endpoint uses: {before} became {now}")
+    if cluster.ask("SELECT pg_postmaster_start_time()::text") != started:
+        raise Failed("the restart of the agent has restarted the endpoint")
+    check_limits(cluster)
+
+
+def cut_power(cluster: Cluster, log: Log) -> None:
+    """Of the quorum that comes back, only the server's safekeeper has had the last commits: its disk must hold them."""
+    cluster.lab("exec", "spare", "--", "systemctl", "stop", "safekeeper@3")
+    log.goes_on(20, _PATIENCE_S)
+    cluster.lab("off", "server")
+    cluster.lab("exec", "box", "--", "systemctl", "stop", "safekeeper@2")
+    cluster.lab("exec", "spare", "--", "systemctl", "start", "safekeeper@3")
+    cluster.lab("on", "server")
+
+
+def check_boot(cluster: Cluster, log: Log) -> None:
+    """Without an operator: the firewall, the network, the mesh and then every service start, each at its first attempt."""
+    log.goes_on(20, _PATIENCE_S)
+    on_server(cluster, "systemctl", "is-system-running", "--wait")  # fails if any unit has
+
+    def shown(unit: str, name: str) -> int:
+        return int(on_server(cluster, "systemctl", "show", "--value", f"--property={name}", unit))
+
+    order = [("neon-firewall", "systemd-networkd"), ("systemd-networkd", "neon-mesh"), ("safekeeper@1", "compute_agent")]
+    for first, second in (*order, *(("neon-mesh", service) for service in _SERVICES)):
+        if not 0 < shown(first, "ActiveEnterTimestampMonotonic") <= shown(second, "InactiveExitTimestampMonotonic"):
+            raise Failed(f"{second} was started before {first} was ready")
+    if restarted := [service for service in _SERVICES if shown(service, "NRestarts")]:
+        raise Failed(f"the first start of {', '.join(restarted)} has failed")
+    check_wireguard(cluster)
+    say(on_server(cluster, "systemd-analyze").splitlines()[0])
