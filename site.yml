@@ -31,6 +31,14 @@
     - role: neon_services
     - role: tokens
       when: cluster_machine.leader
+  tasks:
+    # Before such a host gets a service. On Debian, only the builds of compute agents are probed, below.
+    - name: Check that a compute starts on each Ubuntu host with Postgres
+      ansible.builtin.import_role:
+        name: postgres
+        tasks_from: probe
+      when: ansible_facts['distribution_release'] == 'noble' and postgres_builds is defined
+      tags: [always]
 
 - name: Configure the WireGuard mesh
   hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:monitoring

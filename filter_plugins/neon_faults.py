@@ -49,7 +49,7 @@ def questions(machine: Mapping[str, Any], topology: Mapping[str, Any], hostvars:
     is_own = bool(own) and endpoint == own
     asks = _STORING & {*machine["runs"]} and not variables.get("remote_storage_local_path") and not is_own
     return {
-        "releases": RELEASES,
+        "releases": [*RELEASES, "noble"] if boolean(variables.get("cluster_allow_ubuntu", False), strict=False) else RELEASES,
         "pageservers": [
             ids
             for name in machine["instances"]

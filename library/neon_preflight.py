@@ -273,7 +273,10 @@ def release(known: list[str], text: str) -> Iterator[Fault]:
     """``text`` is that of /etc/os-release."""
     about = dict(re.findall(r'^(\w+)="?(.*?)"?$', text, re.MULTILINE))
     if about.get("VERSION_CODENAME") not in known:
-        yield f"it runs {about.get('PRETTY_NAME', 'an unknown system')}", f"use Debian {' or '.join(known)}"
+        fix = f"use Debian {' or '.join(name for name in known if name != 'noble')}"
+        if about.get("VERSION_CODENAME") == "noble":
+            fix += ", or set cluster_allow_ubuntu: true (untested: docs/operate/postgres-versions.md)"
+        yield f"it runs {about.get('PRETTY_NAME', 'an unknown system')}", fix
 
 
 def debian_upgrade(codename: str, cached: str, pg_versions: list[str], root: Path = Path("/")) -> Iterator[Fault]:

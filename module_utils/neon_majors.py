@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 SUPPORTED = ("15", "16", "17", "18")
-OF_RELEASE = {"bookworm": 15, "trixie": 17}
+OF_RELEASE = {"bookworm": 15, "trixie": 17, "noble": 16}
 
 
 def listed(value: Any) -> list[str]:

@@ -34,6 +34,10 @@ argument_specs:
         description: Free disk space, in MiB, below which site.yml changes nothing.
         type: int
         default: 1024
+      cluster_allow_ubuntu:
+        description: Accept hosts with Ubuntu 24.04, on which this project was not tested.
+        type: bool
+        default: false
       cluster_secrets_dir:
         description: >-
           Directory on the control node for the private CA and generated secrets. Defaults to C(.neon-secrets) beside the

@@ -12,5 +12,5 @@ compute_roles: []
 compute_databases: []
 # Settings for postgresql.conf, by name.
 compute_settings: {}
-compute_pg_version: "{{ postgres_installed.major | default({'bookworm': 15, 'trixie': 17}[ansible_facts['distribution_release']]) }}"
+compute_pg_version: "{{ postgres_installed.major | default({'bookworm': 15, 'trixie': 17, 'noble': 16}[ansible_facts['distribution_release']]) }}"
 compute_program: "{{ neon_services_release_dir }}/bin/compute_ctl"

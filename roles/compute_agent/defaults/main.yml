@@ -9,8 +9,8 @@ compute_agent_max_running: 0
 # Sum of the minimums of running endpoints; 0 means one for each CPU with 4 GiB of memory.
 compute_agent_compute_units: 0
 compute_agent_warm_wake: true
-# Debian 12's PgBouncer is too old for prepared statements, and would not be used.
-compute_agent_install_pooler: "{{ ansible_facts['distribution_release'] != 'bookworm' }}"
+# The PgBouncer of Debian 12 and of Ubuntu 24.04 is older than 1.24, and would not be used.
+compute_agent_install_pooler: "{{ ansible_facts['distribution_release'] not in ('bookworm', 'noble') }}"
 # Of each endpoint; 0 means as much as the disk can spare.
 compute_agent_cache_limit_mb: 0
 compute_agent_data_dir: /var/lib/neon-endpoints

@@ -36,7 +36,7 @@ argument_specs:
         type: bool
         default: true
       compute_agent_install_pooler:
-        description: Install PgBouncer, for the -pooler names. Defaults to true, except on Debian 12, whose version is too old.
+        description: Install PgBouncer, for the -pooler names. Defaults to true, except on Debian 12 and Ubuntu, whose version is too old.
         type: bool
       compute_agent_cache_limit_mb:
         description: Disk space for the cache of each endpoint, from its next start. 0 means as much as the disk can spare.

@@ -1,5 +1,5 @@
 # Postgres major to install: by default the one that the Debian release ships.
-postgres_version: "{{ {'bookworm': 15, 'trixie': 17}[ansible_facts['distribution_release']] | default(15) }}"
+postgres_version: "{{ {'bookworm': 15, 'trixie': 17, 'noble': 16}[ansible_facts['distribution_release']] | default(15) }}"
 # All majors to install.
 postgres_versions: ["{{ postgres_version }}"]
 # Builds whose packages are kept on the host, to change to them or to go back.

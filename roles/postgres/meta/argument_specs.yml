@@ -4,7 +4,7 @@ argument_specs:
     options:
       postgres_version:
         description: >-
-          Postgres major version to install. Defaults to that of the Debian release (15 on Debian 12, 17 on Debian 13).
+          Postgres major version to install. Defaults to that of the distribution (15 on Debian 12, 17 on Debian 13, 16 on Ubuntu 24.04).
         type: int
       postgres_versions:
         description: >-

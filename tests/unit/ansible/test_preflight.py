@@ -37,8 +37,20 @@ def faults(load: Callable[[str], ModuleType]) -> ModuleType:
 def test_other_releases_are_refused_in_one_line(preflight: ModuleType) -> None:
     known = ["bookworm", "trixie"]
     assert not list(preflight.release(known, 'PRETTY_NAME="Debian GNU/Linux 13"\nVERSION_CODENAME=trixie\n'))
-    (fault,) = preflight.release(known, 'PRETTY_NAME="Ubuntu 24.04 LTS"\nVERSION_CODENAME=noble\n')
-    assert fault == ("it runs Ubuntu 24.04 LTS", "use Debian bookworm or trixie")
+    (fault,) = preflight.release([*known, "noble"], 'PRETTY_NAME="Ubuntu 22.04 LTS"\nVERSION_CODENAME=jammy\n')
+    assert fault == ("it runs Ubuntu 22.04 LTS", "use Debian bookworm or trixie")
+
+
+@pytest.mark.parametrize(("allowed", "accepted"), [(None, False), ("no", False), (False, False), ("yes", True), (True, True)])
+def test_ubuntu_needs_a_variable(preflight: ModuleType, faults: ModuleType, allowed: object, accepted: bool) -> None:
+    variables = {} if allowed is None else {"cluster_allow_ubuntu": allowed}
+    topology = {"safekeepers": [], "pageservers": [], "proxies": [], "object_store_endpoint": None}
+    questions = faults.questions({"instances": ["one"], "runs": ["computes"]}, topology, {"one": variables})
+    found = list(preflight.release(questions["releases"], 'PRETTY_NAME="Ubuntu 24.04 LTS"\nVERSION_CODENAME=noble\n'))
+    assert [(what, "set cluster_allow_ubuntu: true" in fix) for what, fix in found] == (
+        [] if accepted else [("it runs Ubuntu 24.04 LTS", True)]
+    )
+    assert preflight.majors([], "noble")["pg_versions"] == [16]
 
 
 @pytest.mark.parametrize(
