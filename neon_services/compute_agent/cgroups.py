@@ -3,13 +3,14 @@
 ::
 
     compute_agent.service     Delegate=yes, so it belongs to the unit's user; KillMode=process, so computes outlive the agent
+    |- agent.start            where systemd starts the agent (DelegateSubgroup)
     |- _agent                 the agent, the template of computes, and what brings their output to the logs
     `- ep-quiet-lake-1234     compute_ctl, walproposer and Postgres of one endpoint, with its limits
 
 An endpoint needs no unit, which would cost each start a second of imports; ``sandbox.py`` keeps it from the others. A control
-group that hands out memory to others may have no processes of its own. So the agent leaves the top one as soon as it has
-started. Because systemd starts the next one there, the unit ends the limits with the agent (``ExecStopPost`` in
-roles/compute_agent), which then sets them again.
+group that hands out memory to others may have no processes of its own. The systemd of Debian 12 can start an agent only in the
+top group, so there the unit ends the limits with the agent (``ExecStopPost`` in roles/compute_agent). The next agent sets them
+again, but the kernel does not charge an endpoint for the memory that it had before.
 """
 
 import asyncio
@@ -33,6 +34,7 @@ from neon_services.ground.errors import ConfigError
 log = logging.getLogger(__name__)
 
 OWN = "_agent"  # no endpoint can have this name
+_START = "agent.start"  # nor this one; systemd refuses a leading underscore
 _WEIGHT_PER_UNIT = 176  # the largest endpoint stays within the kernel's 10,000
 _PERIOD_US = 100_000
 _KILL_TIMEOUT_MS = 5000
@@ -55,11 +57,11 @@ def guarantees(reserved_units: float) -> dict[str, str]:
 
 
 def delegated_group(membership: str, mount: Path = Path("/sys/fs/cgroup")) -> Path:
-    """The control group that /proc/self/cgroup names. Raises ConfigError when it is not ours to divide."""
+    """The unit's control group, by /proc/self/cgroup. Raises ConfigError when it is not ours to divide."""
     path = next((line[3:] for line in membership.splitlines() if line.startswith("0::/")), None)
     if path is None:
         raise ConfigError("--launcher systemd: this system has no unified control groups (cgroup v2)")
-    group = mount / path.lstrip("/")
+    group = mount / path.removesuffix(f"/{_START}").lstrip("/")
     if not os.access(group / "cgroup.subtree_control", os.W_OK):
         raise ConfigError(f"--launcher systemd: {group} does not belong to this user: the unit needs Delegate=yes")
     return group
@@ -82,7 +84,7 @@ class CgroupLauncher:
     """Starts computes that outlive the agent, each as a user of its own and within its limits."""
 
     def __init__(self) -> None:
-        """Leave the top group. Raises ConfigError."""
+        """Move to a group beside the endpoints. Raises ConfigError."""
         self._top = delegated_group(Path("/proc/self/cgroup").read_text())
         (self._top / OWN).mkdir(exist_ok=True)
         (self._top / OWN / "cgroup.procs").write_text("0")
@@ -151,7 +153,7 @@ class CgroupLauncher:
 
     def endpoints(self) -> set[str]:
         """Those that have a group."""
-        return {group.name for group in self._top.iterdir() if group.is_dir()} - {OWN}
+        return {group.name for group in self._top.iterdir() if group.is_dir()} - {OWN, _START}
 
     async def clear(self, directory: Path, *, crashed: bool) -> bool:
         """Remove the group. Nothing runs then, so nobody needs the directory."""

@@ -117,3 +117,4 @@ def test_only_a_delegated_control_group_is_divided(tmp_path: Path) -> None:
     (tmp_path / "a.service").mkdir()
     (tmp_path / "a.service/cgroup.subtree_control").touch()
     assert delegated_group("4:memory:/x\n0::/a.service\n", tmp_path) == tmp_path / "a.service"
+    assert delegated_group("0::/a.service/agent.start\n", tmp_path) == tmp_path / "a.service"
