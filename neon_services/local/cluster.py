@@ -14,6 +14,8 @@ from neon_services.local.tokens import Tokens
 class Cluster:
     """Broker, safekeepers and a pageserver. ``port`` says where each listens, by its name and by its name with ``http``."""
 
+    patience_s = 60.0  #: for a service to start, and for an answer of the pageserver
+
     def __init__(
         self,
         base: Path,
@@ -61,7 +63,9 @@ class Cluster:
 
     def ask_pageserver(self, method: str, path: str, body: Any = None) -> Any:
         """A request to the pageserver's HTTP API."""
-        return services.http(method, f"{self.pageserver_api}{path}", body, token=self.token(Scope.PAGESERVER_API))
+        return services.http(
+            method, f"{self.pageserver_api}{path}", body, self.patience_s, token=self.token(Scope.PAGESERVER_API)
+        )
 
     @property
     def services(self) -> list[Process]:
@@ -87,7 +91,7 @@ class Cluster:
         urls += [f"{safekeeper.url}/v1/status" for safekeeper in self.safekeepers]
         for process, url in zip(self.services, [*urls, f"{self.pageserver_api}/v1/status"], strict=True):
             if process.popen is not None:
-                services.wait_ready(process, url)
+                services.wait_ready(process, url, self.patience_s)
 
     def attach_tenant(self, generation: int | None = None) -> None:
         """Attach the tenant to the pageserver with a generation."""

@@ -62,8 +62,8 @@ def http(
 
 def wait_ready(process: Process, url: str, timeout: float = 60.0) -> None:
     """Wait until a service answers at its status URL, and a compute also that it runs. Raises ServiceFailed."""
-    deadline = time.monotonic() + timeout
-    while process.running and time.monotonic() < deadline:
+    began = time.monotonic()
+    while process.running and (waited_s := time.monotonic() - began) < timeout:
         try:
             status = (http("GET", url, timeout=2) or {}).get("status", "running")
         except OSError:  # not yet
@@ -72,7 +72,7 @@ def wait_ready(process: Process, url: str, timeout: float = 60.0) -> None:
             return
         if status == "failed":
             break
-        time.sleep(0.02)
+        time.sleep(max(0.02, waited_s / 50))  # on a slow host, frequent polls delay the start
     raise ServiceFailed(process)
 
 

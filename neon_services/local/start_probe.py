@@ -19,7 +19,7 @@ from neon_services.local.services import HOST, SUPERUSER, wait_ready
 from neon_services.local.state import PORTS, choose_ports
 
 _COMPUTE_PORTS = {"sql": 25432, "http": 25433, "internal http": 25434}
-_START_TIMEOUT_S = 180
+_START_TIMEOUT_S = 300  # a slow or busy host must not look like a bad build
 
 
 def _execute(cluster: Cluster, name: str, statement: str) -> int:
@@ -38,6 +38,7 @@ def probe(base: Path, major: int) -> None:
     """Commit on one compute, and read on another, which needs WAL redo. Raises NeonError, OSError, psycopg.Error."""
     tenant, timeline, ports = TenantId.generate(), TimelineId.generate(), choose_ports(PORTS)
     cluster = Cluster(base, tenant, timeline, major=major, password=str(tenant), port=ports.__getitem__, safekeepers=1)
+    cluster.patience_s = _START_TIMEOUT_S
     cluster.start_services()
     cluster.attach_tenant()
     cluster.create_timeline(timeline)

@@ -22,7 +22,7 @@ GROUPS: Groups = {
     "proxies": {"server": {}},
 }
 _SERVICES = ("storage_broker", "safekeeper@1", "pageserver@2", "control_plane", "compute_agent", "proxy")
-_COMPUTE_UNITS = 0.25  # a quarter of a CPU, and 1 GiB
+_COMPUTE_UNITS = 0.5  # half a CPU, and 2 GiB
 _PATIENCE_S = 900
 #: On the server: the counters of the one endpoint that runs, and the time of reading them.
 _COUNTERS = """
@@ -33,7 +33,7 @@ lines = [line.split() for file in files if file.exists() for line in file.read_t
 print(json.dumps({name: int(value) for name, value in lines} | {'now_s': time.monotonic()}))
 """
 _BUSY = "DO $$ BEGIN WHILE clock_timestamp() < now() + interval '30 s' LOOP END LOOP; END $$"
-_TWO_GIGABYTES = "SELECT cardinality(array_agg(repeat('x', 1000000) || number)) FROM generate_series(1, 2000) number"
+_THREE_GIGABYTES = "SELECT cardinality(array_agg(repeat('x', 1000000) || number)) FROM generate_series(1, 3000) number"
 
 
 def run() -> None:
@@ -93,11 +93,11 @@ def check_limits(cluster: Cluster) -> None:
         raise Failed(f"a busy endpoint of {_COMPUTE_UNITS} compute units has used {cpus:.2f} CPUs")
     kills = kills_by_cgroup(cluster)
     try:
-        cluster.ask(_TWO_GIGABYTES)
+        cluster.ask(_THREE_GIGABYTES)
     except subprocess.CalledProcessError:
         ended = time.monotonic()
     else:
-        raise Failed("a query has used twice the endpoint's memory")
+        raise Failed("a query has used more than the endpoint's memory")
     if kills_by_cgroup(cluster) == kills:
         raise Failed("the query that needs too much memory has failed, but not at the endpoint's limit")
     wait_until(lambda: answers(cluster), "the endpoint after the OOM kill", _PATIENCE_S)

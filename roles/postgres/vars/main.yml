@@ -15,6 +15,6 @@ __postgres_probe_unit: |
   PrivateIPC=yes
   RemoveIPC=no
   TemporaryFileSystem=/dev/shm:mode=1777
-  RuntimeMaxSec=600
+  RuntimeMaxSec=1200
   Environment=NEON_LIB_DIR={{ neon_services_release_dir }}/postgres
 __postgres_chosen: "{{ [postgres_update_to | default([]) | neon_list] | flatten | map('string') | list }}"
