@@ -127,7 +127,7 @@ def test_rows_follow_the_rules(project, masked):
 
 
 def test_no_sequence_reveals_a_masked_value_and_views_use_the_databases_settings(whole):
-    project, sequences = ApiProject(whole), ["of_child", "by_function", "by_rule", "of_kept"]
+    project, sequences = ApiProject(whole), ["of_child", "by_function", "by_view", "by_domain", "by_rule", "of_kept"]
     project.sql("alter database neondb set timezone = 'Asia/Tokyo'")
     project.sql(
         *(f"create sequence {name}; select setval('{name}', 7700)" for name in sequences),
@@ -135,13 +135,47 @@ def test_no_sequence_reveals_a_masked_value_and_views_use_the_databases_settings
         "alter table savings alter no set default nextval('of_child')",
         "create table sales (id bigint default nextval('of_kept'), paid timestamptz default '2024-03-01 08:00')",
         "insert into sales (id) values (1)",
+        "create view opening as table accounts; alter view opening alter no set default nextval('by_view')",
+        "create domain account as bigint default nextval('by_domain')",
+        "create table imported (no bigint default nextval('by_domain'))",
         "create materialized view daily as select paid::date::text as day from sales",
     )
     project.work("suspend")  # for the exact positions
     branch = copy(project, [KEEP_THE_REST, rule("accounts.no", masking_value="0"), rule("by_rule.last_value", keep=True)])
     positions = ", ".join(f"(select last_value from {name})" for name in sequences)
-    assert project.sql(f"select {positions}", branch=branch) == [(1, 1, 7700, 7700)]
+    assert project.sql(f"select {positions}", branch=branch) == [(1, 1, 1, 1, 7700, 7700)]
     assert project.sql("table daily", branch=branch) == [("2024-03-01",)]
+
+
+def test_materialized_views_are_computed_as_by_pg_restore_but_read_no_foreign_table(whole):
+    project = ApiProject(whole)
+    project.add_role("root", superuser=True)
+    project.sql(
+        "create role alice; grant create on schema public to alice",
+        "create table notes (who name primary key, body text); insert into notes values ('alice', 'a'), ('bob', 'b')",
+        "create table private as table notes; alter table private enable row level security",
+        "create policy own on private using (who = current_user)",
+        "create extension file_fdw; create server files foreign data wrapper file_fdw",
+        "create foreign table outside (line text) server files options (program 'echo unmasked')",
+        "create function hidden() returns text language sql as 'table public.outside'",
+        "grant select on notes, private, outside to alice",
+        "set role alice",
+        "create materialized view by_policy as select body from private",
+        "create materialized view by_function as select hidden()",
+        "create materialized view z_own as select who from notes where who = current_user",
+        # pg_dump writes a dummy for this view, which hides what a_report needs
+        "create view joined as select who, body from notes join z_own using (who) group by notes.who",
+        "create materialized view a_report as table joined",
+        "reset role",
+        "create materialized view a_count as select count(*), bool_or(rolsuper) from a_report, pg_roles where rolname = user",
+        role="root",
+    )
+    branch = copy(project, [KEEP_THE_REST])
+    unpopulated = "select matviewname from pg_matviews where not ispopulated order by 1"
+    assert project.sql(unpopulated, branch=branch) == [("by_function",), ("by_policy",)]
+    assert project.sql("select * from a_report, a_count", branch=branch) == [("alice", "a", 1, False)]
+    assert project.sql("table outside", branch=branch) == [("unmasked",)]
+    assert schema_dump(project, branch) == schema_dump(project)
 
 
 def test_a_schema_only_branch_has_no_rows(project, bare):

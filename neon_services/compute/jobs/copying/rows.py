@@ -42,11 +42,13 @@ _TABLES = f"""{_COPIED}
 SELECT nspname, relname, coalesce(pg_partition_root(oid), oid::regclass)::text, getdatabaseencoding() FROM copied
 WHERE relkind = 'r' AND pg_relation_size(oid) > 0 ORDER BY 1, 2
 """
+# A use that is no column of a copied table, as by a view, a domain, a rule or a function, has NULL for the table.
 _SEQUENCES = f"""{_COPIED}, feeds(sequence, relation, number) AS (
     SELECT objid, refobjid, refobjsubid FROM pg_depend WHERE classid = 'pg_class'::regclass AND refclassid = classid
-    UNION SELECT refobjid, adrelid, adnum FROM pg_depend JOIN pg_attrdef d ON (d.tableoid, d.oid) = (classid, objid))
+    UNION SELECT refobjid, adrelid, adnum FROM pg_depend JOIN pg_attrdef d ON (d.tableoid, d.oid) = (classid, objid)
+    UNION SELECT refobjid, 0, 0 FROM pg_depend WHERE refclassid = 'pg_class'::regclass AND classid <> 'pg_attrdef'::regclass)
 SELECT s.oid::regclass::text, s.nspname, s.relname,
-    json_agg(json_build_array(t.nspname, t.relname, attname)) FILTER (WHERE attname IS NOT NULL)
+    json_agg(json_build_array(t.nspname, t.relname, attname)) FILTER (WHERE sequence IS NOT NULL)
 FROM copied s LEFT JOIN feeds ON sequence = s.oid LEFT JOIN copied t ON t.oid = relation
 LEFT JOIN pg_attribute ON (attrelid, attnum) = (relation, number) WHERE s.relkind = 'S' GROUP BY 1, 2, 3
 """
@@ -119,9 +121,9 @@ class Rows:
                     await loader.execute("SELECT pg_catalog.setval(%s, %s, %s)", (name, *state))
 
     def _keeps(self, sequence: Path, fed: list[Path]) -> bool:
-        """A sequence holds a value of the columns that it feeds. If none is known, it may feed any."""
+        """A sequence holds a value of the columns that it feeds. If one of its uses is unknown, or all, it may feed any."""
         own = next((rule for rule in self._rules if rule.path == sequence), None)
-        return own.keep if own is not None else bool(fed) and self._hidden.isdisjoint(fed)
+        return own.keep if own is not None else bool(fed) and all(all(use) and use not in self._hidden for use in fed)
 
     async def _copy_table(self, table: Path, root: str, encoding: str) -> None:
         columns, comma = self._expressions[table], sql.SQL(", ")

@@ -2,12 +2,13 @@
 
 Even parsing an expression can run code, through the check of a domain. So the temporary role runs every statement that can have
 one, and owns the result: indexes and materialized views run code as their owner. That code can alter no object
-(``neon.forbid_nested_ddl``). The real owners, the privileges and the event triggers come when no more code will run.
+(``neon.forbid_nested_ddl``). Then come the real owners and the privileges. The materialized views of ordinary roles are
+computed after that, as their owners, because row security and ``current_user`` decide what they hold. Event triggers come last.
 """
 
 import contextlib
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import psycopg
 from psycopg import sql
@@ -15,6 +16,7 @@ from psycopg import sql
 from neon_services.compute.jobs.copying.archive import Entry, read_entries
 from neon_services.compute.jobs.copying.clients import Clients, CopyRefused, condition_name
 from neon_services.compute.jobs.copying.routines import read_harmless_routines, read_superuser_routines
+from neon_services.compute.jobs.copying.wrappers import Wrappers
 from neon_services.compute.sessions import Session, column, execute, exists
 
 log = logging.getLogger(__name__)
@@ -38,12 +40,10 @@ _OWNED = _PLAIN_OWNED | {
 _LENT = {"PUBLICATION", "SERVER"}  # the temporary role adds tables to them
 _INSTALLERS = "SELECT e.oid, rolname, rolsuper FROM pg_extension e JOIN pg_roles r ON r.oid = extowner"
 _POPULATED = "SELECT oid, oid::regclass::text FROM pg_class WHERE relkind = 'm' AND relispopulated"
-# A query of these, or their ANALYZE, fetches rows that no rule has masked.
-_FOREIGN = """
+# The ANALYZE of a table with a foreign descendant would fail, and with it that of its other partitions.
+_TO_ANALYZE = """
 WITH RECURSIVE reaching (oid) AS (
     SELECT ftrelid FROM pg_foreign_table UNION SELECT inhparent FROM pg_inherits JOIN reaching ON oid = inhrelid)
-"""
-_TO_ANALYZE = f"""{_FOREIGN}
 SELECT oid::regclass::text FROM pg_class c WHERE relkind IN ('r', 'p') AND relowner = %s::regrole
     AND oid NOT IN (TABLE reaching)
     AND NOT (relispartition AND EXISTS (SELECT FROM pg_inherits WHERE inhrelid = c.oid AND inhparent NOT IN (TABLE reaching)))
@@ -55,8 +55,10 @@ FROM (SELECT conrelid, confrelid, false FROM pg_constraint UNION SELECT inhrelid
     AS link (own, used, is_parent)
 JOIN pg_class c ON c.oid = used AND relkind IN ('r', 'p') WHERE used IN (TABLE member) AND own NOT IN (TABLE member) GROUP BY 1
 """
-#: A materialized view has read what the temporary role may not, a foreign table, or another view that is not populated.
-_UNREADABLE = ("42501", "42704", "55000", "HV", "08", "2F003")
+#: A materialized view has read a foreign table, or another one that is not populated.
+_NOT_YET = "55000"
+#: The same, or what its role may not read.
+_UNREADABLE = ("42501", "42704", _NOT_YET, "HV", "08", "2F003")
 #: The server's messages with these SQLSTATEs are about objects, and quote values only in their detail.
 _NAMES_ONLY = ("0A", "23", "42501", "427", "428", "42P", "53", "55", "58")
 # Users' code may have changed how the next statement is parsed.
@@ -71,12 +73,12 @@ class Schema:
     create: bytes  #: CREATE DATABASE
     entries: list[Entry]
     superuser_routines: set[int]
-    harmless_routines: dict[int, list[str]]
-    extension_tables: dict[str, bool]  #: that other tables refer to, and whether one inherits from it
-    foreign: set[int]  #: foreign tables and their ancestors
     installers: dict[int, tuple[str, bool]]  #: the owner of each extension, and whether it is a superuser
     populated: dict[int, str]  #: materialized views
     has_public: bool
+    harmless_routines: dict[int, list[str]] = field(default_factory=dict)
+    #: Those that other tables refer to, and whether one inherits from it.
+    extension_tables: dict[str, bool] = field(default_factory=dict)
 
 
 async def read_schema(source: Clients, database: str) -> Schema:
@@ -90,12 +92,11 @@ async def read_schema(source: Clients, database: str) -> Schema:
             (await column(admin, "SELECT convert_to(%s, getdatabaseencoding())", create))[0],  # with the name's stored bytes
             entries,
             await read_superuser_routines(admin),
-            await read_harmless_routines(admin),
-            dict(await (await admin.execute(_EXTENSION_TABLES)).fetchall()),
-            set(await column(admin, f"{_FOREIGN} TABLE reaching")),
             {oid: (name, is_superuser) for oid, name, is_superuser in await (await admin.execute(_INSTALLERS)).fetchall()},
             dict(await (await admin.execute(_POPULATED)).fetchall()),
             await exists(admin, "FROM pg_namespace WHERE nspname = 'public'"),
+            await read_harmless_routines(admin),
+            dict(await (await admin.execute(_EXTENSION_TABLES)).fetchall()),
         )
 
 
@@ -111,6 +112,9 @@ class Restore:
         self._borrowed: dict[int, Entry] = {}
         self._last: list[Entry] = []
         self._waiting = list(reversed(schema.entries))
+        self._wrappers = Wrappers(admin)
+        self._superusers: set[str] = set()
+        self._stale: list[Entry] = []  # materialized views that are still to be computed
 
     async def before_rows(self) -> None:
         """Extensions, types, functions and tables."""
@@ -133,26 +137,41 @@ class Restore:
             await self._create(self._waiting.pop())
 
     async def refresh(self) -> None:
-        """Compute statistics and materialized views, except those that would fetch unmasked rows from a foreign table."""
+        """Compute statistics, and the materialized views of superusers while the temporary role owns all that they read."""
+        await self._wrappers.switch_off()
         for table in await column(self._admin, _TO_ANALYZE, self._target.role):
             # pg_restore computes none, so an expression that fails for some row is no reason to refuse
             await self._try(f"statistics of {table}", f"ANALYZE {table}", ("22", "P0", *_UNREADABLE))
-        unreadable: set[int] = set()
-        for entry in self._schema.entries:
-            name = self._schema.populated.get(entry.oid)
-            if entry.kind in ("TABLE", "FOREIGN TABLE"):
-                is_readable = entry.oid not in self._schema.foreign
-            else:
-                is_readable = not entry.needs & unreadable
-            if is_readable and entry.kind == "MATERIALIZED VIEW":
-                is_readable = name is not None and await self._try(
-                    _title(entry), f"REFRESH MATERIALIZED VIEW {name}", _UNREADABLE
-                )
-            if not is_readable:
-                unreadable.add(entry.id)
+        self._superusers = set(await column(self._admin, "SELECT rolname FROM pg_roles WHERE rolsuper"))
+        views = [one for one in self._schema.entries if one.kind == "MATERIALIZED VIEW" and one.oid in self._schema.populated]
+        waiting = await self._compute([view for view in views if view.owner in self._superusers])
+        self._stale = [view for view in views if view.owner not in self._superusers or view in waiting]
 
-    async def _try(self, title: str, statement: str, tolerated: tuple[str, ...]) -> bool:
-        """False when it has failed with one of these SQLSTATEs."""
+    async def _compute(self, views: list[Entry]) -> list[Entry]:
+        """Those that remain unpopulated for want of another. No order is known: a function can hide what a view reads."""
+        while True:
+            waiting = [view for view in views if await self._compute_one(view) == _NOT_YET]
+            if len(waiting) == len(views):
+                return waiting
+            views = waiting
+
+    async def _compute_one(self, view: Entry) -> str | None:
+        """REFRESH runs as the view's owner, which is never a superuser, and allows no SET ROLE."""
+        role, is_lent = self._target.role, view.owner in self._superusers and view.id not in self._borrowed
+        joins = view.owner not in (*self._superusers, self._target.privileged_role)
+        if is_lent:
+            await self._give(view, role)
+        if joins:
+            await execute(self._admin, "GRANT {} TO {}", view.owner, role)
+        failure = await self._try(_title(view), f"REFRESH MATERIALIZED VIEW {self._schema.populated[view.oid]}", _UNREADABLE)
+        if joins:
+            await execute(self._admin, "REVOKE {} FROM {}", view.owner, role)
+        if is_lent:
+            await self._give(view, view.owner)
+        return failure
+
+    async def _try(self, title: str, statement: str, tolerated: tuple[str, ...]) -> str | None:
+        """The SQLSTATE, when it has failed with one of these."""
         await self.loader.execute(f"{_RESET}; SET search_path = public")
         try:
             await self.loader.execute(statement.encode())
@@ -160,21 +179,29 @@ class Restore:
             if not (error.sqlstate or "").startswith(tolerated):
                 raise self._refusal(title, error) from None
             log.warning("cannot compute %s: %s", title, condition_name(error.sqlstate))
-            return False
-        return True
+            return error.sqlstate
+        return None
 
     async def hand_over(self) -> None:
-        """Owners, privileges, settings and event triggers."""
-        await self.loader.close()
+        """Owners, privileges, settings, the remaining materialized views, and event triggers."""
         for table, owner in self._extension_owners.items():
             await execute(self._admin, "ALTER TABLE {} OWNER TO {}", sql.SQL(table), owner)
         for entry in sorted(self._borrowed.values(), key=lambda entry: entry.kind == "SEQUENCE"):  # those follow their tables
             await self._give(entry, entry.owner)
+        self._borrowed.clear()
         await execute(
             self._admin, "REASSIGN OWNED BY {0} TO {1}; DROP OWNED BY {0}", self._target.role, self._target.privileged_role
         )
         triggers = {entry.id for entry in self._last if entry.kind == "EVENT TRIGGER"}
-        for entry in sorted(self._last, key=lambda entry: entry.id in triggers or bool(entry.needs & triggers)):
+        with_triggers = {entry.id for entry in self._last if entry.id in triggers or entry.needs & triggers}
+        await self._finish([entry for entry in self._last if entry.id not in with_triggers])
+        await self._compute(self._stale)
+        await self.loader.close()
+        await self._wrappers.switch_on()
+        await self._finish([entry for entry in self._last if entry.id in with_triggers])
+
+    async def _finish(self, entries: list[Entry]) -> None:
+        for entry in entries:
             await self._run(self._admin, _title(entry), entry.create)
             await self._give(entry, entry.owner)
 
@@ -201,6 +228,8 @@ class Restore:
         elif entry.kind in _LAST:
             self._last.append(entry)
         else:
+            if entry.kind == "FOREIGN TABLE":
+                await self._wrappers.switch_off()
             method = sql.Identifier(entry.access_method or "heap").as_string()
             await self._as_loader(_title(entry), f"SET default_table_access_method = {method}; {entry.create}")
             self._borrowed[entry.id] = entry
