@@ -1,6 +1,6 @@
-"""Finds layers and indexes that have vanished from the bucket, and uploads them again while this node still has them.
+"""Finds missing indexes and missing or truncated layers in the bucket, and uploads them again while this node has them.
 
-The scrubber would take days to get there. This only lists keys, which costs one request for 1,000 objects.
+The scrubber would take days to get there. This only lists objects, which costs one request for 1,000 objects.
 """
 
 import asyncio
@@ -20,6 +20,7 @@ from neon_services.pageserver.timeline.timeline import Timeline
 
 PERIOD_S = 300.0
 _FIRST_DELAY_S = 60.0  # until tenants are loaded
+_Layers = dict[str, tuple[LayerName, int]]  # name and size, by key
 
 
 @dataclass(slots=True)
@@ -46,14 +47,14 @@ class PresenceCheck:
         for timelines in groups.values():
             expected = {timeline: _uploaded_layers(timeline) for timeline in timelines}  # before the listing begins
             keys = [key for timeline, layers in expected.items() for key in (index_key(timeline.owner), *layers)]
-            present = set(await self.remote.list_keys(os.path.commonprefix(keys)))  # noqa: RUF071
+            present = {one.key: one.size for one in await self.remote.list_objects(os.path.commonprefix(keys))}  # noqa: RUF071
             for timeline, layers in expected.items():
                 try:
                     await self._repair(timeline, layers, present)
                 except (NeonError, OSError) as error:
                     report_failure("repair of missing objects", error, subject=f"timeline {timeline}", then="; retrying")
 
-    async def _repair(self, timeline: Timeline, layers: dict[str, LayerName], present: set[str]) -> None:
+    async def _repair(self, timeline: Timeline, layers: _Layers, present: dict[str, int]) -> None:
         lost = timeline.uploads.lost
         if index_key(timeline.owner) not in present or index_key(timeline.owner) in lost:
             shard = timeline.tenant_shard_id
@@ -61,12 +62,13 @@ class PresenceCheck:
             await scrub_index(timeline, is_assigned=is_assigned)
         if index_key(timeline.owner) in lost:  # no layer is uploaded without it
             return
-        for key, name in layers.items():
+        for key, (name, size) in layers.items():
             was_missing = lost.get(key) == "missing"
-            if (key not in present) != was_missing:  # it has vanished, or an operator has restored it
+            has_changed = (key not in present) != was_missing  # it has vanished, or an operator has restored it
+            if has_changed or (key not in lost and present[key] != size):
                 await scrub_layer(timeline, name)
 
 
-def _uploaded_layers(timeline: Timeline) -> dict[str, LayerName]:
-    """By key. Not the layers themselves: holding them would keep them from being deleted."""
-    return {layer.remote_key: layer.name for layer in timeline.layer_map.layers if layer.uploaded}
+def _uploaded_layers(timeline: Timeline) -> _Layers:
+    """Not the layers themselves: holding them would keep them from being deleted."""
+    return {layer.remote_key: (layer.name, layer.file_size) for layer in timeline.layer_map.layers if layer.uploaded}

@@ -64,6 +64,18 @@ async def test_a_layer_without_a_copy_is_reported_until_it_is_restored(engine):
     assert {path: path.read_bytes() for path in objects} == objects
 
 
+async def test_a_truncated_layer_is_uploaded_again_or_reported(engine):
+    timeline = await some_timeline(engine, layers=2)
+    kept, evicted = newest(timeline)
+    assert evicted.evict()
+    objects = {path: path.read_bytes() for path in (copies(engine, layer)[1] for layer in (kept, evicted))}
+    for path, content in objects.items():
+        path.write_bytes(content[:100])
+    await PresenceCheck(engine.remote, lambda: [timeline]).check()
+    assert [path.read_bytes() == content for path, content in objects.items()] == [True, False]
+    assert timeline.uploads.lost == {evicted.remote_key: "corrupt"}
+
+
 async def restart(engine, assignments):
     await engine.crash()
     again = Engine(engine.base)
