@@ -23,6 +23,7 @@ from pathlib import Path
 
 from neon_services.compute_agent import log_files, sandbox
 from neon_services.compute_agent.processes import name_process
+from neon_services.compute_host import hangs
 from neon_services.compute_host.forking import become, close_descriptors
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.libraries import server_version_text
@@ -88,7 +89,7 @@ class Template:
             loop = asyncio.get_running_loop()
             try:
                 await loop.sock_sendall(self._socket, json.dumps(asdict(start)).encode())
-                answer = await loop.sock_recv(self._socket, _MESSAGE_BYTES)
+                answer = await self._answer(self._socket)
             except OSError:
                 answer = b""
             if not answer:
@@ -98,12 +99,26 @@ class Template:
                 raise NeonError(answer.decode())
             return int(answer)
 
+    async def _answer(self, channel: socket.socket) -> bytes:
+        """Raises NeonError when the process hangs, which would block every start on this host; OSError."""
+        assert self._process is not None
+        pid, stillness = self._process.pid, hangs.Stillness()
+        answer = asyncio.create_task(asyncio.get_running_loop().sock_recv(channel, _MESSAGE_BYTES))
+        while not (await asyncio.wait([answer], timeout=hangs.PERIOD_S))[0]:
+            if stillness.look(pid) >= hangs.REPORT_AFTER:
+                answer.cancel()
+                await asyncio.wait([answer])
+                self.close()
+                raise NeonError("the process that starts computes has hung, and was replaced")
+        return answer.result()
+
     def close(self) -> None:
         """End the process, and with it the computes that end with the agent."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None
         if self._process is not None:
+            self._process.kill()  # a frozen one would not notice the end of its socket
             self._process.wait()
             self._process = None
 
