@@ -1,6 +1,9 @@
 """Checks ``neon_projects`` before the first change. The modules that apply it come last in a run."""
 
+import ipaddress
+import re
 from collections.abc import Callable, Iterator, Mapping
+from datetime import datetime
 from typing import Any
 
 from ansible.module_utils.common import validation
@@ -18,26 +21,59 @@ def _entries(value: Any) -> None:
         raise TypeError(value)
 
 
-def _mappings(value: Any) -> None:
+def _name(value: Any) -> None:
+    if not validation.check_type_str(value).strip():
+        raise ValueError(value)
+
+
+def _rules(value: Any) -> None:
     for entry in validation.check_type_list(value):
-        validation.check_type_dict(entry)
+        if not validation.check_type_dict(entry).keys() >= {"database_name", "schema_name", "table_name", "column_name"}:
+            raise ValueError(entry)
 
 
-# Ansible's own conversions, so that exactly what a module would refuse is refused.
+def _number(convert: Callable[[Any], float], low: float, high: float, *special: float) -> Callable[[Any], None]:
+    def check(value: Any) -> None:
+        if isinstance(value, bool) or not (low <= convert(value) <= high or convert(value) in special):
+            raise ValueError(value)
+
+    return check
+
+
+def _moment(value: Any) -> None:
+    text = validation.check_type_str(value)
+    if not re.fullmatch(r"[0-9A-Fa-f]{1,8}/[0-9A-Fa-f]{1,8}|\d+[smhd]", text) and datetime.fromisoformat(text).tzinfo is None:
+        raise ValueError(value)
+
+
+def _networks(value: Any) -> None:
+    for text in map(str, validation.check_type_list(value)):
+        first, _, last = text.partition("-")
+        if not last:
+            ipaddress.ip_network(text, strict=False)
+        elif int(ipaddress.ip_address(first)) > int(ipaddress.ip_address(last)):
+            raise ValueError(text)
+
+
+# Ansible's own conversions and the API's ranges, so that what a module would refuse is refused here.
 _Kind = tuple[Callable[[Any], object], str]
 _TEXT: _Kind = validation.check_type_str, "a text"
 _SWITCH: _Kind = validation.check_type_bool, "true or false"
-_SECONDS: _Kind = validation.check_type_int, "a whole number of seconds, such as 300"
-_UNITS: _Kind = validation.check_type_float, "a number with a decimal point, such as 0.5"
-_LIST: _Kind = validation.check_type_list, "a list"
+_IDLE: _Kind = _number(validation.check_type_int, 60, 604800, -1, 0), "whole seconds from 60 to 604800, or -1 for never"
+_RETENTION: _Kind = _number(validation.check_type_int, 0, 3660 * 86400), "whole seconds, for at most 3,660 days"
+_UNITS: _Kind = _number(validation.check_type_float, 0.25, 56), "a number with a decimal point, from 0.25 to 56"
+_MINIMUM: _Kind = _number(validation.check_type_float, 0.25, 56, 0), "a number with a decimal point, from 0.25 to 56, or 0"
 _MAPPING: _Kind = validation.check_type_dict, "a mapping"
 _ENTRIES: _Kind = _entries, "a list whose entries have a name"
-_NAMED: dict[str, _Kind] = {"name": _TEXT, "state": (_state, "present or absent")}
-_MAJOR: dict[str, _Kind] = {"pg_version": (validation.check_type_int, "a major such as 17"), "upgrade": _SWITCH}
+_NAMED: dict[str, _Kind] = {"name": (_name, "a text that is not empty"), "state": (_state, "present or absent")}
+_MAJOR: dict[str, _Kind] = {
+    "pg_version": (_number(validation.check_type_int, 15, 18), "a major from 15 to 18"),
+    "upgrade": _SWITCH,
+}
 _COMPUTE: dict[str, _Kind] = {
     "compute_units": _UNITS,
-    "min_compute_units": _UNITS,
-    "suspend_after_s": _SECONDS,
+    "min_compute_units": _MINIMUM,
+    "suspend_after_s": _IDLE,
     "pooler_enabled": _SWITCH,
     "pg_settings": _MAPPING,
 }
@@ -46,17 +82,17 @@ KEYS: dict[str, dict[str, _Kind]] = {
         **_NAMED,
         **_MAJOR,
         "database": _TEXT,
-        "history_retention_s": _SECONDS,
-        "allowed_ips": _LIST,
+        "history_retention_s": _RETENTION,
+        "allowed_ips": (_networks, "a list like [10.0.0.0/8, 192.0.2.7, 192.0.2.10-192.0.2.20]"),
         "branches": _ENTRIES,
     },
     "a branch": {
         **_NAMED,
         **_MAJOR,
         "parent": _TEXT,
-        "as_of": _TEXT,
+        "as_of": (_moment, "an LSN, a time like 2026-12-17T15:00:00Z, or an age like 90m (s, m, h or d)"),
         "schema_only": _SWITCH,
-        "masking_rules": (_mappings, "a list of rules, each a mapping"),
+        "masking_rules": (_rules, "a list of rules, each with database_name, schema_name, table_name and column_name"),
         "protected": _SWITCH,
         "endpoint": _MAPPING,
         "replicas": _ENTRIES,
@@ -89,6 +125,13 @@ def _check(entry: Entry, level: str, where: str) -> Iterator[str]:
             yield f"{key} of {where} in neon_projects is unknown: {level} has the keys {', '.join(KEYS[level])}"
 
 
+def _check_compute(entry: Entry, level: str, where: str) -> Iterator[str]:
+    yield from (found := list(_check(entry, level, where)))
+    low, high = entry.get("min_compute_units"), entry.get("compute_units")
+    if not found and low is not None and high is not None and float(low) > float(high):
+        yield f"min_compute_units of {where} in neon_projects is {low!r}: use at most its compute_units, {high}"
+
+
 def value_problems(projects: Any) -> Iterator[str]:
     for project in _named(projects):
         yield from _check(project, "a project", f"project {project['name']}")
@@ -96,9 +139,9 @@ def value_problems(projects: Any) -> Iterator[str]:
             where = f"branch {project['name']}/{branch['name']}"
             yield from _check(branch, "a branch", where)
             if isinstance(branch.get("endpoint"), Mapping):
-                yield from _check(branch["endpoint"], "a branch's endpoint", f"the endpoint of {where}")
+                yield from _check_compute(branch["endpoint"], "a branch's endpoint", f"the endpoint of {where}")
             for replica in _named(branch.get("replicas")):
-                yield from _check(replica, "a replica", f"replica {replica['name']} of {where}")
+                yield from _check_compute(replica, "a replica", f"replica {replica['name']} of {where}")
 
 
 def parent_problems(projects: Any, listing: list[Entry]) -> list[str]:

@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+from datetime import UTC, datetime
 
 import pytest
 
@@ -29,6 +30,16 @@ def shop(**branch):
         (shop(replicas=["r"]), "use a list whose entries have a name"),
         (shop(endpoint={"suspend_timeout_seconds": 60}), "is unknown: a branch's endpoint has the keys compute_units, "),
         (shop(masking_rules=["email"]), "use a list of rules"),
+        (shop(masking_rules=[{"table": "users", "column": "email"}]), "each with database_name"),
+        (shop(endpoint={"suspend_after_s": False}), "or -1 for never"),
+        (shop(endpoint={"suspend_after_s": 5}), "from 60 to 604800"),
+        (shop(endpoint={"compute_units": 500}), "from 0.25 to 56"),
+        (shop(replicas=[{"name": "r", "compute_units": 1, "min_compute_units": "4"}]), "use at most its compute_units, 1"),
+        *((shop(as_of=moment), "or an age like 90m") for moment in ("1 hour ago", "1w", "2026-12-17 15:00")),
+        (shop(pg_version=14), "a major from 15 to 18"),
+        (shop(name=""), "a text that is not empty"),
+        ([{"name": "shop", "history_retention_s": -1}], "at most 3,660 days"),
+        ([{"name": "shop", "allowed_ips": "192.0.2.1; 192.0.2.2"}], "use a list like [10.0.0.0/8"),
         (shop(state="deleted"), "use present or absent"),
         (shop(compute_units=2), "would have no effect there: it belongs to a branch's endpoint or a replica"),
         ([{"name": "shop", "protected": True}], "it belongs to a branch"),
@@ -43,6 +54,9 @@ def test_a_mistake_is_named(check, projects, said):
 def test_what_the_modules_understand_is_accepted(check):
     assert check(shop(parent="main", protected="yes", endpoint={"suspend_after_s": "300", "compute_units": "0.5"}), []) == []
     assert check(shop(endpoint=None), []) == []
+    for moment in ("0/16B3748", "90m", "2026-12-17T15:00:00Z", datetime(2026, 12, 17, tzinfo=UTC)):
+        assert check(shop(as_of=moment, endpoint={"suspend_after_s": -1, "min_compute_units": 0}), []) == []
+    assert check([{"name": "shop", "allowed_ips": "10.0.0.0/8,::1,192.0.2.1-192.0.2.9", "history_retention_s": 0}], []) == []
 
 
 @pytest.mark.parametrize("existing", ["staging", "dev"])
