@@ -38,6 +38,7 @@
         name: postgres
         tasks_from: probe
       when: ansible_facts['distribution_release'] == 'noble' and postgres_builds is defined
+      any_errors_fatal: true # only one instance of a machine runs the probe
       tags: [always]
 
 - name: Configure the WireGuard mesh
