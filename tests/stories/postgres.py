@@ -23,9 +23,9 @@ def run() -> None:
     with Cluster(NAME, GROUPS) as cluster:
         cluster.make_hosts("one", *_HOSTS)
         cluster.play_once("site.yml")
-        with cluster.clients() as log:
+        with cluster.clients(pause_s=0.5) as log:
             log.goes_on()
-            say(f"somebody installs {old} by hand")
+            say(f"an operator installs {old} by hand")
             install(cluster, old)
             log.goes_on()
             cluster.play_once("site.yml")
