@@ -1,7 +1,7 @@
 """Debian 13 in QEMU, for what containers cannot show: cgroup v2 limits, the kernel's WireGuard, the boot order and a power-off.
 
-The virtual server runs every service but the object store. Two containers complete the quorum, and one of them compiles the
-libraries, which takes an emulated CPU too long.
+The virtual server has the control plane, the proxy, the computes and a safekeeper: more services would use up the emulated CPU
+while idle. Two containers have the rest, and one of them compiles the libraries.
 """
 
 import json
@@ -13,15 +13,15 @@ from tests.waiting import wait_until
 
 NAME = "real-kernel"
 GROUPS: Groups = {
-    "storage_broker": {"box": {}, "server": {}},
+    "storage_broker": {"box": {}},
     "object_store": {"box": {}},
-    "pageservers": {"box": {"pageserver_node_id": 1}, "server": {"pageserver_node_id": 2}},
+    "pageservers": {"box": {"pageserver_node_id": 1}},
     "safekeepers": {host: {"safekeeper_node_id": number} for number, host in enumerate(("server", "box", "spare"), 1)},
     "control_plane": {"server": {}},
     "computes": {"server": {}},
     "proxies": {"server": {}},
 }
-_SERVICES = ("storage_broker", "safekeeper@1", "pageserver@2", "control_plane", "compute_agent", "proxy")
+_SERVICES = ("safekeeper@1", "control_plane", "compute_agent", "proxy")
 _COMPUTE_UNITS = 0.5  # half a CPU, and 2 GiB
 _PATIENCE_S = 900
 #: On the server: the counters of the one endpoint that runs, and the time of reading them.
@@ -55,6 +55,7 @@ def run() -> None:
 def deploy(cluster: Cluster) -> None:
     main = {"name": "main", "endpoint": {"compute_units": _COMPUTE_UNITS, "suspend_after_s": -1}}
     cluster.variables |= {"neon_projects": [{"name": "shop", "branches": [main]}], "ansible_timeout": 120}
+    cluster.variables["projects_verify_timeout_s"] = _PATIENCE_S
     cluster.make_hosts("box", "spare", suite="trixie")
     cluster.make_hosts("server", suite="trixie", virtual=True)
     cluster.play("site.yml")

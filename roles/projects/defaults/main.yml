@@ -6,3 +6,5 @@ projects_api_key_file: "{{ cluster_config_dir }}/ansible-api.key"
 projects_uri_file: "{{ __projects_uri_file }}"
 # The address of a proxy, for connection strings, as long as no name server leads *.ZONE there.
 projects_hostaddr: ""
+# How long the first project may take to answer SQL, its first start included.
+projects_verify_timeout_s: 60

@@ -97,6 +97,10 @@ argument_specs:
         description: Proxy address to put into connection strings while the zone has no DNS record.
         type: str
         default: ""
+      projects_verify_timeout_s:
+        description: How long the first project may take to answer SQL, its first start included.
+        type: int
+        default: 60
   connection:
     short_description: Ask a control plane how clients connect to the first project
     options: *options

@@ -7,6 +7,7 @@
     password: "{{ __projects_connection.password }}"
     database: "{{ __projects_connection.database }}"
     sslmode: require
+    timeout_s: "{{ projects_verify_timeout_s }}"
   vars:
     ansible_python_interpreter: "{{ neon_services_release_dir }}/bin/python3"
   register: __projects_answer

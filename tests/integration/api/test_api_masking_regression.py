@@ -47,8 +47,8 @@ select case when relkind = 'S' then format('select %L, last_value, is_called fro
         from (select (t.*)::text r from only %1$s t) t$$, oid::regclass) end
 from pg_class where oid >= 16384 and relkind in ('r', 'm', 'S') order by oid::regclass::text \gexec
 """
-#: They would read the verifiers of passwords, or a foreign table.
-NOT_POPULATED = ["privileged.of_superuser|not populated", "privileged.through_partition|not populated"]
+#: It would read the verifiers of passwords.
+NOT_POPULATED = ["privileged.of_superuser|not populated"]
 
 
 def script(server, directory, text, database="regression"):
