@@ -15,7 +15,7 @@ neon_tenants:
     generation: 1
     timelines:
       - id: "de200bd42b49cc1814412c7e592dd6e9"
-        pg_version: "{{ {'trixie': 17, 'noble': 16}[ansible_facts['distribution_release']] | default(15) }}"
+        pg_version: "{{ {'trixie': 17, 'noble': 16}[ansible_facts['distribution_release'] | default('bookworm')] | default(15) }}"
 
 compute_roles:
   - name: app
