@@ -15,6 +15,8 @@ from neon_services.ground.errors import CorruptionError
 ALTER_SYSTEM = "neon.alter_system"
 #: The number of the first WAL segment that is not archived, in decimal (postgres_ext/neon/commit/archive.c).
 ARCHIVE = "neon.archive"
+#: The backup history files that waited for the archiver at the last clean stop (compute/datadir/archive_queue.py).
+BACKUP_HISTORIES = "neon.backup_histories"
 #: The end of a clean shutdown (clean_stop.py).
 CLEAN_STOP = "neon.clean_stop"
 #: Marks a timeline that began as a branch, so that compute_ctl detaches it from its parent's publishers. Ingest writes it with
@@ -34,7 +36,7 @@ _PATH = re.compile(
     r"|pg_logical/snapshots/[0-9A-F]{1,8}-[0-9A-F]{1,8}\.snap"
     r"|pg_logical/mappings/map(-[0-9a-f]{1,8}){2}-[0-9A-F]{1,8}_[0-9A-F]{1,8}(-[0-9a-f]{1,8}){2}"
     r"|pg_logical/replorigin_checkpoint"
-    r"|" + "|".join(map(re.escape, (*STATISTICS, ALTER_SYSTEM, ARCHIVE, CLEAN_STOP, HOT_PAGES)))
+    r"|" + "|".join(map(re.escape, (*STATISTICS, ALTER_SYSTEM, ARCHIVE, BACKUP_HISTORIES, CLEAN_STOP, HOT_PAGES)))
 )
 
 

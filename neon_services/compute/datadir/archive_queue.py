@@ -4,7 +4,9 @@ Invariant: the archive gets every segment whole, as the safekeepers have it, or 
 postgres_ext/neon/commit/archive.c logs how far the archiver has come, and says what the file ``ARCHIVE`` means to it.
 """
 
+import json
 import logging
+import re
 from pathlib import Path
 
 from neon_services.compute.datadir.datadir import WAL_DIRECTORY, DataDirectory
@@ -12,11 +14,12 @@ from neon_services.compute.datadir.slot_wal import fetch_segments, room_for_wal
 from neon_services.compute.proposer_child import ProposerChild
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, segment_file_name, segment_number
-from neon_services.protocols.aux_files import ARCHIVE
+from neon_services.protocols.aux_files import ARCHIVE, BACKUP_HISTORIES
 
 log = logging.getLogger(__name__)
 
 _OFF = ("off", "false", "no", "0", "")
+_HISTORY = re.compile(r"[0-9A-F]{24}\.[0-9A-F]{8}\.backup")
 
 
 async def restore_archive_queue(directory: DataDirectory, proposer: ProposerChild, archive_mode: str | None) -> None:
@@ -42,10 +45,28 @@ async def restore_archive_queue(directory: DataDirectory, proposer: ProposerChil
         if segment.name < segment_file_name(current):
             status = "done" if segment.name < segment_file_name(first) else "ready"
             (wal / "archive_status" / f"{segment.name}.{status}").touch()
+    _queue_histories(directory.path)
     if stays_due:
         position.unlink()
     else:
         position.write_text(str(first))
+
+
+def _queue_histories(pgdata: Path) -> None:
+    kept = pgdata / BACKUP_HISTORIES
+    for name, text in json.loads(kept.read_bytes()).items() if kept.exists() else ():
+        if _HISTORY.fullmatch(name):
+            (pgdata / WAL_DIRECTORY / name).write_bytes(text.encode("latin-1"))
+            (pgdata / WAL_DIRECTORY / "archive_status" / f"{name}.ready").touch()
+
+
+def histories_at_stop(pgdata: Path) -> bytes | None:
+    """What ``BACKUP_HISTORIES`` is to hold after a clean shutdown; None when it stays absent."""
+    wal = pgdata / WAL_DIRECTORY
+    waiting = (wal / status.stem for status in wal.glob("archive_status/*.backup.ready"))
+    if texts := {path.name: path.read_bytes().decode("latin-1") for path in waiting if path.exists()}:
+        return json.dumps(texts).encode()
+    return b"" if (pgdata / BACKUP_HISTORIES).exists() else None
 
 
 async def _fetch(directory: DataDirectory, proposer: ProposerChild, segment: int) -> tuple[str | None, bool]:
@@ -60,8 +81,10 @@ async def _fetch(directory: DataDirectory, proposer: ProposerChild, segment: int
 def position_at_stop(pgdata: Path, checkpoint_lsn: Lsn) -> bytes | None:
     """What ``ARCHIVE`` is to hold after a clean shutdown; None when it stays as it is."""
     position = pgdata / ARCHIVE
-    if not position.exists() or not (first := int(position.read_text())):
+    if not position.exists():
         return None
+    if not (first := int(position.read_text())):  # archiving is off, and the stop came before the library had logged that
+        return b""
     status = pgdata / WAL_DIRECTORY / "archive_status"
     segments = range(first, segment_number(checkpoint_lsn))
     waiting = (segment for segment in segments if (status / f"{segment_file_name(segment)}.ready").exists())

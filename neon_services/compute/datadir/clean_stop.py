@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 import crc32c
 
-from neon_services.compute.datadir.archive_queue import position_at_stop
+from neon_services.compute.datadir.archive_queue import histories_at_stop, position_at_stop
 from neon_services.compute.datadir.datadir import (
     BASE_DIRECTORY,
     CONTROL_FILE,
@@ -37,7 +37,7 @@ from neon_services.compute.proposer_child import ProposerChild
 from neon_services.compute_host.writeback import check_file
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import Lsn
-from neon_services.protocols.aux_files import ARCHIVE, CLEAN_STOP, HOT_PAGES, STATISTICS
+from neon_services.protocols.aux_files import ARCHIVE, BACKUP_HISTORIES, CLEAN_STOP, HOT_PAGES, STATISTICS
 from neon_services.protocols.clean_stop import CleanStop
 from neon_services.protocols.packed_statistics import STATISTICS_MAX_BYTES, pack
 from neon_services.protocols.page_keys import FORK_SUFFIXES, FSM_FORK, MAIN_FORK, PAGE_SIZE, RelTag
@@ -116,8 +116,10 @@ def wal_behind_clean_stop(
         return
     control = ControlFile.parse((directory.path / CONTROL_FILE).read_bytes())
     wal = WalWriter(control, directory.pg_major)
-    if position := position_at_stop(directory.path, control.checkpoint_lsn):
+    if (position := position_at_stop(directory.path, control.checkpoint_lsn)) is not None:
         wal.put_file(ARCHIVE, position)
+    if (histories := histories_at_stop(directory.path)) is not None:
+        wal.put_file(BACKUP_HISTORIES, histories)
     unlogged = {(fork.tag.db, fork.tag.rel) for fork in _forks(directory.path, "_init")}
     # Most files of a warm wake are as the last stop has seen them. Their times tell, unless the clock was set back.
     since_ns = directory.built_ns if (directory.path / CONTROL_FILE).stat().st_mtime_ns >= directory.built_ns else 0

@@ -38,7 +38,7 @@ class Archive:
         return self.compute.query("select pg_walfile_name(pg_switch_wal() - 1)")[0][0]
 
     def names(self):
-        return sorted(path.name for path in self.path.glob("0*"))
+        return sorted(path.name for path in self.path.glob("0*") if not path.suffix)
 
     def gets(self, name):
         wait_until(lambda: name in self.names(), f"segment {name} in the archive")
@@ -48,6 +48,9 @@ def test_the_archive_has_no_gap_after_stops_and_crashes(cluster):
     archive = Archive(cluster, "gapless")
     compute = archive.compute
     ((start,),), first = compute.query("select pg_current_wal_insert_lsn()::text"), archive.segment()
+    with psycopg.connect(compute.connstr, autocommit=True) as session:
+        session.execute("select pg_backup_start('größe', fast => true)")
+        session.execute("select pg_backup_stop(wait_for_archive => false)")
     archive.restart()
     archive.segment()
     compute.query("insert into t values (1)")
@@ -60,6 +63,8 @@ def test_the_archive_has_no_gap_after_stops_and_crashes(cluster):
     archive.gets(last := archive.segment())
     assert compute.query("select failed_count, archived_count > 0 from pg_stat_archiver") == [(0, True)]
     assert archive.names() == [f"{number:024X}" for number in range(int(first, 16), int(last, 16) + 1)]
+    (history,) = archive.path.glob("*.backup")
+    assert "LABEL: größe\n" in history.read_text()
     records = run(
         cluster.binary("pg_waldump"), "--path", archive.path, "--start", start, "--rmgr", "Transaction", first, last
     ).stdout
