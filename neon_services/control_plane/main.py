@@ -200,7 +200,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     server: web.AppRunner = await serve(make_server(services, keys, audit_log, failover), host, port)
     work = [supervise("reconciling", reconciler.run), supervise("noting of commits", partial(keep_notes, storage, watch))]
     work += [supervise("writing the audit log", audit_log.keep_writing), supervise("audit retention", audit_log.keep_pruning)]
-    work.append(supervise("repair of the control log", log_repair.run))
+    work += [supervise("repair of the control log", log_repair.run), supervise("audit repair", audit_log.keep_present)]
     work += [supervise("failover", failover.run), supervise("diagnosis", diagnosis.run)]
     work.append(supervise("noting of running endpoints", partial(keep_running, storage, probes)))
     secondaries = Secondaries(control_log, nodes, watch, enabled=not arguments.no_secondaries, usage=services.usage)

@@ -24,6 +24,8 @@ RETENTION_S = 90 * 86400
 PENDING_MAX = 10_000
 _BATCH = 8  # concurrent requests to the bucket
 _PRUNE_EVERY_S = 86400
+_CHECK_EVERY_S = 300
+_WRITTEN_MAX = 1000  # events that are kept in memory, in case they vanish from the bucket
 _CLOSE_TIMEOUT_S = 2.0
 
 
@@ -56,6 +58,7 @@ class AuditLog:
     def __init__(self, storage: RemoteStorage) -> None:
         self._storage = storage
         self._pending: dict[str, Event] = {}
+        self._written: dict[str, Event] = {}
         self._recorded = asyncio.Event()
 
     def record(self, event: Event) -> None:
@@ -79,7 +82,26 @@ class AuditLog:
         event = self._pending[key]
         await self._storage.put(key, encode_object(msgspec.to_builtins(event)))
         if self._pending[key] is event:
-            del self._pending[key]
+            self._written[key] = self._pending.pop(key)
+            if len(self._written) > _WRITTEN_MAX:
+                del self._written[next(iter(self._written))]
+
+    async def requeue_missing(self) -> None:
+        """Queue the latest events again where the bucket has lost them. Raises RemoteStorageError."""
+        retained = f"{PREFIX}{_day(time.time() - RETENTION_S + _PRUNE_EVERY_S)}"
+        missing = {key for key in self._written if key > retained}
+        for day in {key.rsplit("/", 2)[0] for key in missing}:
+            missing -= {*await self._storage.list_keys(f"{day}/")}
+        if missing := (missing & self._written.keys()) - self._pending.keys():
+            log.warning("%d audit events were missing from the bucket: writing them again", len(missing))
+            for key in missing:
+                self.record(self._written[key])
+
+    async def keep_present(self) -> None:
+        """Until cancelled."""
+        while True:
+            await asyncio.sleep(_CHECK_EVERY_S)
+            await self.requeue_missing()
 
     async def keep_writing(self) -> None:
         """Until cancelled."""

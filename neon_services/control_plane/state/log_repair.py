@@ -1,7 +1,7 @@
 """Finds out whether a control plane that started now could read the state, and writes back what it would miss.
 
-Invariant: only entries that this control plane has read are written, each under its own number and never over another. A log
-that is whole but shorter is left alone: it may be a restored copy, or another control plane may have begun it.
+Invariant: only entries that this control plane has read are written, each under its own number and never over a valid one. A
+log that is whole but shorter is left alone: it may be a restored copy, or another control plane may have begun it.
 """
 
 import asyncio
@@ -9,8 +9,17 @@ import contextlib
 import logging
 import os
 
-from neon_services.control_plane.state.log import ENTRIES, SNAPSHOT_EVERY, SNAPSHOTS, ControlLog, encode_object, entry_key
+from neon_services.control_plane.state.log import (
+    ENTRIES,
+    SNAPSHOT_EVERY,
+    SNAPSHOTS,
+    ControlLog,
+    decode_object,
+    encode_object,
+    entry_key,
+)
 from neon_services.ground.errors import CorruptionError, NeonError
+from neon_services.ground.remote_storage import ObjectNotFound, StoredObject
 
 log = logging.getLogger(__name__)
 
@@ -21,6 +30,7 @@ class LogRepair:
     def __init__(self, control_log: ControlLog) -> None:
         self._log = control_log
         self.problem: str | None = None  #: as of the last check
+        self._valid: set[StoredObject] = set()  # each version of an object is read once
 
     async def run(self) -> None:
         """Until cancelled. Raises NeonError, so that its supervisor counts the failure for the alert."""
@@ -39,19 +49,21 @@ class LogRepair:
     async def check(self) -> None:
         """Raises CorruptionError, RemoteStorageError."""
         number = self._log.number
-        snapshots = await self._numbers(SNAPSHOTS)
+        snapshots = await self._numbered(SNAPSHOTS)
         first = max((n for n in snapshots if n <= number), default=1)
-        present = await self._numbers(os.path.commonprefix([entry_key(first), entry_key(number + SNAPSHOT_EVERY)]))  # noqa: RUF071
-        if max(present | snapshots, default=0) > number:
+        entries = await self._numbered(os.path.commonprefix([entry_key(first), entry_key(number + SNAPSHOT_EVERY)]))  # noqa: RUF071
+        if max(entries | snapshots, default=0) > number:
             await self._log.read()
             if self._log.number == number:
                 raise CorruptionError(
                     f"entry {number + 1} is missing, and later ones exist. Restore it from the bucket's versions, unless a "
                     "control plane that has read it writes it again within minutes"
                 )
-        if present.issuperset(range(first, number + 1)):
+        needed = range(first, number + 1)
+        await self._replace_corrupt({n: entries[n] for n in needed if n in entries}, snapshots.get(first))
+        if all(n in entries for n in needed):
             return
-        present = await self._numbers(ENTRIES)
+        present = await self._numbered(ENTRIES)
         if present and len(present) == max(present):
             raise CorruptionError(
                 f"it ends at entry {max(present)}, and this control plane has read {number}. If the bucket was restored from a "
@@ -62,11 +74,34 @@ class LogRepair:
     async def write_back(self) -> None:
         """Write the latest entries where they are missing, and a snapshot. Raises RemoteStorageError."""
         recent = dict(self._log.recent)
-        for missing in sorted(recent.keys() - await self._numbers(ENTRIES), reverse=True):
+        for missing in sorted(recent.keys() - await self._numbered(ENTRIES), reverse=True):
             await self._log.storage.put_new(entry_key(missing), encode_object(recent[missing]))
         await self._log.store_snapshot()
         log.warning("entries of the control log were missing from the bucket: wrote the latest ones and a snapshot again")
 
-    async def _numbers(self, prefix: str) -> set[int]:
-        names = (key.rpartition("/")[2].removesuffix(".json") for key in await self._log.storage.list_keys(prefix))
-        return {int(name) for name in names if name.isdecimal()}
+    async def _replace_corrupt(self, entries: dict[int, StoredObject], snapshot: StoredObject | None) -> None:
+        self._valid &= {*entries.values(), snapshot}
+        corrupt = [number for number, stored in entries.items() if await self._is_corrupt(stored)]
+        if corrupt or (snapshot is not None and await self._is_corrupt(snapshot)):
+            for number, entry in [*self._log.recent]:
+                if number in corrupt:
+                    await self._log.storage.put(entry_key(number), encode_object(entry))
+            await self._log.store_snapshot()
+            log.warning("objects of the control log were corrupt: wrote the latest entries and a snapshot again")
+
+    async def _is_corrupt(self, stored: StoredObject) -> bool:
+        if stored not in self._valid:
+            try:
+                decode_object(stored.key, await self._log.storage.get(stored.key))
+            except CorruptionError:
+                return True
+            except ObjectNotFound:  # a snapshot that was pruned since the listing, or a matter for the next check
+                return False
+            self._valid.add(stored)
+        return False
+
+    async def _numbered(self, prefix: str) -> dict[int, StoredObject]:
+        names = {
+            found.key.rpartition("/")[2].removesuffix(".json"): found for found in await self._log.storage.list_objects(prefix)
+        }
+        return {int(name): found for name, found in names.items() if name.isdecimal()}

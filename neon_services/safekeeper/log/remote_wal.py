@@ -15,7 +15,7 @@ from neon_services.ground import backoff
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_segment_file_name, segment_file_name
-from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage, RemoteStorageError
+from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage, RemoteStorageError, StoredObject
 
 READ_CHUNK_BYTES = 1024 * 1024
 READ_ATTEMPTS = 6
@@ -59,6 +59,18 @@ def piece_start(name: str) -> Lsn | None:
     """Where a piece begins; None for an object that begins with a segment's first byte, and for other names."""
     found = _PARTIAL.fullmatch(name)
     return Lsn(int(found[5], 16)) if found and found[5] else None
+
+
+def whole_names(objects: Iterable[StoredObject], segment_size: int) -> set[str]:
+    """The names of the objects that have all the bytes that their names promise."""
+    names = set()
+    for stored in objects:
+        name, size = stored.key.rpartition("/")[2], segment_size
+        if found := _PARTIAL.fullmatch(name):
+            size = int(found[3], 16) - (piece_start(name) or parse_segment_file_name(found[1], size) * size)
+        if stored.size >= size:
+            names.add(name)
+    return names
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Finds WAL that has vanished from the bucket, and uploads it again where this safekeeper still has it.
+"""Finds WAL that has vanished from the bucket or is truncated there, and uploads it again where this safekeeper still has it.
 
 Invariant: a finding is confirmed by a second listing, of that timeline alone, because uploads and removals go on meanwhile.
 """
@@ -13,9 +13,9 @@ from dataclasses import replace
 
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import segment_file_name
-from neon_services.ground.remote_storage import RemoteStorage
+from neon_services.ground.remote_storage import RemoteStorage, StoredObject
 from neon_services.ground.supervision import report_failure
-from neon_services.safekeeper.log.remote_wal import Offloaded, timeline_prefix
+from neon_services.safekeeper.log.remote_wal import Offloaded, timeline_prefix, whole_names
 from neon_services.safekeeper.offload.partial_backup import DELETING, UPLOADED, awaits_full_segment, send_partial
 from neon_services.safekeeper.offload.removal import unneeded_below
 from neon_services.safekeeper.offload.wal_backup import upload_segment
@@ -42,14 +42,14 @@ async def check_presence(storage: RemoteStorage, timelines: Iterable[Timeline]) 
         prefix = timeline_prefix(timeline.ttid)
         groups[prefix[0]][prefix] = timeline
     for group in groups.values():
-        names: dict[str, set[str]] = defaultdict(set)
-        for key in await storage.list_keys(os.path.commonprefix(list(group))):  # noqa: RUF071
-            directory, _, name = key.rpartition("/")
-            names[f"{directory}/"].add(name)
+        objects: dict[str, list[StoredObject]] = defaultdict(list)
+        for stored in await storage.list_objects(os.path.commonprefix(list(group))):  # noqa: RUF071
+            objects[f"{stored.key.rpartition('/')[0]}/"].append(stored)
         for prefix, timeline in group.items():
             await asyncio.sleep(0)  # there may be thousands, and commits wait
             try:
-                suspected = _missing_segments(timeline, names[prefix]), _missing_pieces(timeline, names[prefix])
+                names = whole_names(objects[prefix], timeline.segment_size) if timeline.segment_size else set()
+                suspected = _missing_segments(timeline, names), _missing_pieces(timeline, names)
                 timeline.lost_objects = await _repair(timeline, suspected[0]) if any(suspected) else []
             except (NeonError, OSError) as error:
                 report_failure("repair of missing WAL", error, subject=str(timeline.ttid), then="; retrying")
@@ -80,7 +80,7 @@ async def _repair(timeline: Timeline, suspected: Collection[int]) -> list[str]:
     """The names of the objects of which this safekeeper has no copy. Another member's repair shows in the next pass."""
     assert timeline.remote is not None
     async with timeline.partial_backup_lock:
-        names = set(await timeline.remote.names())
+        names = whole_names(await timeline.remote.storage.list_objects(timeline.remote.key("")), timeline.segment_size)
         pieces = _missing_pieces(timeline, names)
     local, lost = timeline.store.segments.existing(), []
     for segment in sorted(set(suspected).intersection(_missing_segments(timeline, names))):

@@ -38,3 +38,16 @@ async def test_events_wait_for_the_bucket_in_a_bounded_queue(tmp_path, monkeypat
     await writer.flush()
     assert await AuditLog(storage).read(None, 2**63, 9) == [queued]
     assert repr(surplus) in caplog.text
+
+
+async def test_events_that_vanish_from_the_bucket_are_written_again(tmp_path):
+    storage, events = LocalFsStorage(tmp_path), [event(0), event(1), event(92)]
+    writer = AuditLog(storage)
+    for recorded in events:
+        writer.record(recorded)
+    await writer.flush()
+    await storage.delete(await storage.list_keys(PREFIX))
+    await writer.requeue_missing()
+    await writer.flush()
+    assert await AuditLog(storage).read(None, 2**63, 9) == events[:2]
+    assert len(await storage.list_keys(PREFIX)) == 2

@@ -32,6 +32,17 @@ async def test_missing_entries_are_written_again(log, gone):
     assert await log.decide("count", _count) == 12
 
 
+@pytest.mark.parametrize("content", [b"", b'{"crc32c":1', b"x" * 200])
+@pytest.mark.parametrize("key", [entry_key(8), entry_key(11), "control/snapshot/000000000008.json"])
+async def test_corrupt_objects_are_written_again(log, key, content):
+    await log.storage.delete([entry_key(1), entry_key(5)])  # so that the snapshot is needed
+    repair = LogRepair(log)
+    await repair.check()
+    await log.storage.put(key, content)
+    await repair.check()
+    assert await ControlLog(log.storage, writer="new").read() == log.state
+
+
 async def test_a_decision_that_fails_starts_the_repair(log):
     repair = LogRepair(log)
     repair.problem = "not checked yet"

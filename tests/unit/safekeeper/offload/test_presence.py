@@ -34,6 +34,19 @@ async def test_an_emptied_bucket_gets_segments_and_the_last_one_again(tmp_path):
     assert world.bucket.objects() == before and len(before) == 5
 
 
+@pytest.mark.parametrize("size", [0, 100])
+async def test_truncated_objects_are_uploaded_again(tmp_path, size):
+    world = World(tmp_path)
+    await back_up(world, 5 * SEGMENT)
+    world.save()
+    await back_up_partial(world.timeline)
+    before = world.bucket.objects()
+    for key in await world.bucket.list_keys(""):
+        await world.bucket.put(key, await world.bucket.get(key, 0, size))
+    assert await lost_after_check(world) == []
+    assert world.bucket.objects() == before
+
+
 @pytest.mark.parametrize("number", [0, 1, 2])
 async def test_a_chain_with_a_missing_piece_becomes_whole_again(tmp_path, number):
     world = await idle_world(tmp_path)
