@@ -33,6 +33,7 @@ from neon_services.ground.process import die_with_parent
 COMPUTE_CTL, WALPROPOSER = "neon_services.compute.main", "neon_services.walproposer.main"
 _IMPORTED_ON_FIRST_USE = ("encodings.ascii", "encodings.idna", "numpy.ma")  # else by every compute, while its client waits
 _MESSAGE_BYTES = 1 << 17
+_KILL_TIMEOUT_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +120,9 @@ class Template:
             self._socket = None
         if self._process is not None:
             self._process.kill()  # a frozen one would not notice the end of its socket
-            self._process.wait()
+            # One that waits for a disk ends later, and the subprocess module reaps it then.
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(_KILL_TIMEOUT_S)
             self._process = None
 
 
