@@ -74,6 +74,24 @@ def _uses(groups: Groups, hostvars: HostVars, host: str) -> list[Mapping[str, An
     ]
 
 
+def _project_problems(groups: Groups, hostvars: HostVars, offered: list[int]) -> Iterator[str]:
+    """Values of the wrong type are for neon_projects.py to report."""
+
+    def present(entries: Any) -> list[Mapping[str, Any]]:
+        entries = entries if isinstance(entries, list) else []
+        return [entry for entry in entries if isinstance(entry, Mapping) and entry.get("state") != "absent"]
+
+    for project in present(hostvars[groups["control_plane"][0]].get("neon_projects")):
+        name = project.get("name")
+        branches = [(f"branch {name}/{branch.get('name')}", branch) for branch in present(project.get("branches"))]
+        for where, entry in ((f"project {name}", project), *branches):
+            if (major := str(entry.get("pg_version"))) in SUPPORTED and int(major) not in offered:
+                yield (
+                    f"pg_version of {where} in neon_projects is {major}, which no compute host offers: "
+                    f"use {' or '.join(map(str, offered))}, or add {major} to postgres_versions"
+                )
+
+
 def _host_problems(groups: Groups, hostvars: HostVars, answers: Answers) -> Iterator[str]:
     machines = {machine(hostvars, host): answer for host, answer in answers.items() if answer.get("pg_versions")}
     pageservers, agents = groups.get("pageservers", []), compute_agents(groups, hostvars)
@@ -84,6 +102,8 @@ def _host_problems(groups: Groups, hostvars: HostVars, answers: Answers) -> Iter
         for host in agents
         for major in (seen[host]["pg_versions"] if host in seen else listed(hostvars[host].get("postgres_versions", [])))
     }
+    if agents and seen.keys() >= {*agents}:
+        yield from _project_problems(groups, hostvars, sorted(offered))
     for host, answer in seen.items():
         lacking = offered.keys() - {*answer["pg_versions"]} if host in pageservers else set()
         for major in sorted(lacking):

@@ -1,13 +1,21 @@
 """Checks ``neon_projects`` before the first change. The modules that apply it come last in a run."""
 
-import ipaddress
 import re
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
+from pathlib import Path
 from typing import Any
 
+import ansible.module_utils
 from ansible.module_utils.common import validation
 
+# Ansible itself looks there for modules only.
+ansible.module_utils.__path__.append(str(Path(__file__).resolve().parents[1] / "module_utils"))
+
+from ansible.module_utils import neon_of_services  # noqa: E402
+from ansible.module_utils.neon_majors import SUPPORTED  # noqa: E402
+
+limits = neon_of_services.load("control_plane/state/limits.py")
 Entry = Mapping[str, Any]
 
 
@@ -48,26 +56,34 @@ def _moment(value: Any) -> None:
 
 def _networks(value: Any) -> None:
     for text in map(str, validation.check_type_list(value)):
-        first, _, last = text.partition("-")
-        if not last:
-            ipaddress.ip_network(text, strict=False)
-        elif int(ipaddress.ip_address(first)) > int(ipaddress.ip_address(last)):
-            raise ValueError(text)
+        limits.check_network(text)
 
 
 # Ansible's own conversions and the API's ranges, so that what a module would refuse is refused here.
 _Kind = tuple[Callable[[Any], object], str]
 _TEXT: _Kind = validation.check_type_str, "a text"
 _SWITCH: _Kind = validation.check_type_bool, "true or false"
-_IDLE: _Kind = _number(validation.check_type_int, 60, 604800, -1, 0), "whole seconds from 60 to 604800, or -1 for never"
-_RETENTION: _Kind = _number(validation.check_type_int, 0, 3660 * 86400), "whole seconds, for at most 3,660 days"
-_UNITS: _Kind = _number(validation.check_type_float, 0.25, 56), "a number with a decimal point, from 0.25 to 56"
-_MINIMUM: _Kind = _number(validation.check_type_float, 0.25, 56, 0), "a number with a decimal point, from 0.25 to 56, or 0"
+_IDLE: _Kind = (
+    _number(validation.check_type_int, limits.SUSPEND_MIN_S, limits.SUSPEND_MAX_S, *limits.SUSPEND_SPECIAL),
+    f"whole seconds from {limits.SUSPEND_MIN_S} to {limits.SUSPEND_MAX_S}, or -1 for never",
+)
+_RETENTION: _Kind = (
+    _number(validation.check_type_int, 0, limits.HISTORY_MAX_S),
+    f"whole seconds, for at most {limits.HISTORY_MAX_S // 86400:,} days",
+)
+_UNITS: _Kind = (
+    _number(validation.check_type_float, limits.UNITS_MIN, limits.UNITS_MAX),
+    f"a number with a decimal point, from {limits.UNITS_MIN} to {limits.UNITS_MAX}",
+)
+_MINIMUM: _Kind = _number(validation.check_type_float, limits.UNITS_MIN, limits.UNITS_MAX, 0), f"{_UNITS[1]}, or 0"
 _MAPPING: _Kind = validation.check_type_dict, "a mapping"
 _ENTRIES: _Kind = _entries, "a list whose entries have a name"
 _NAMED: dict[str, _Kind] = {"name": (_name, "a text that is not empty"), "state": (_state, "present or absent")}
 _MAJOR: dict[str, _Kind] = {
-    "pg_version": (_number(validation.check_type_int, 15, 18), "a major from 15 to 18"),
+    "pg_version": (
+        _number(validation.check_type_int, int(SUPPORTED[0]), int(SUPPORTED[-1])),
+        f"a major from {SUPPORTED[0]} to {SUPPORTED[-1]}",
+    ),
     "upgrade": _SWITCH,
 }
 _COMPUTE: dict[str, _Kind] = {
@@ -127,8 +143,16 @@ def _check(entry: Entry, level: str, where: str) -> Iterator[str]:
 
 def _check_compute(entry: Entry, level: str, where: str) -> Iterator[str]:
     yield from (found := list(_check(entry, level, where)))
+    if found:
+        return
+    for name in validation.check_type_dict(entry.get("pg_settings") or {}):
+        if not limits.is_harmless(str(name)):
+            yield (
+                f"pg_settings of {where} in neon_projects has {name}, which only a superuser may set, or which does not exist: "
+                "use the names in docs/reference/settings.md"
+            )
     low, high = entry.get("min_compute_units"), entry.get("compute_units")
-    if not found and low is not None and high is not None and float(low) > float(high):
+    if low is not None and high is not None and float(low) > float(high):
         yield f"min_compute_units of {where} in neon_projects is {low!r}: use at most its compute_units, {high}"
 
 
@@ -151,7 +175,14 @@ def parent_problems(projects: Any, listing: list[Entry]) -> list[str]:
     for project in _present(projects):
         same = [other for other in listing if str(project["name"]) in (other["name"], other["project_id"])]
         known = listed.setdefault(str(project["name"]), {"main"})
-        known |= {timeline["branch"] for other in same for timeline in other["placement"]}
+        timelines = [timeline for other in same for timeline in other["placement"]]
+        known |= {timeline["branch"] for timeline in timelines}
+        default = next((timeline["branch"] for timeline in timelines if timeline.get("default")), None) if same else "main"
+        if any(branch["name"] == default and branch.get("state") == "absent" for branch in _named(project.get("branches"))):
+            found.append(
+                f"branch {project['name']}/{default} in neon_projects is absent, but it is the default branch: "
+                "set the state of the project instead, or make another branch the default first"
+            )
         for branch in _present(project.get("branches")):
             name, parent = str(branch["name"]), branch.get("parent")
             if name not in known and parent is not None and str(parent) not in known and not str(parent).startswith("br-"):

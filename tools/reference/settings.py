@@ -4,7 +4,7 @@ import re
 import textwrap
 from collections.abc import Iterable, Iterator
 
-from neon_services.control_plane.api.settings import _HARMLESS
+from neon_services.control_plane.state.limits import HARMLESS
 from neon_services.pageserver.location_config import TENANT_CONF_IN_EFFECT, TenantConf
 from tools.reference import flags
 from tools.reference.pages import ROOT, codes, filled, table
@@ -77,6 +77,6 @@ def page() -> str:
         "library settings": table(("setting", "default", "changed by", "description"), _library_settings(source)),
         "allowed extensions": _paragraph(re.findall(r"\w+", extensions)),
         "ignored library settings": _paragraph(sorted(ignored)),
-        "pg_settings": _paragraph(sorted(_HARMLESS.split())),
+        "pg_settings": _paragraph(sorted(HARMLESS.split())),
     }
     return filled("settings.md", regions | flags.regions())

@@ -12,12 +12,13 @@ from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.middleware import STATE, read_body
 from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services, add_operation
-from neon_services.control_plane.api.settings import UNITS_MIN, EndpointSettings, apply_settings, defaults_of
+from neon_services.control_plane.api.settings import EndpointSettings, apply_settings, defaults_of
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import check_can_start
 from neon_services.control_plane.reconcile.removal import check_unprotected, delete_endpoint, remove_endpoint
 from neon_services.control_plane.state.configuration import keep_settings
 from neon_services.control_plane.state.ids import new_id
+from neon_services.control_plane.state.limits import UNITS_MIN
 from neon_services.control_plane.state.log import Undecided
 from neon_services.control_plane.state.model import Action, Endpoint, Project, Refused, State
 from neon_services.control_plane.state.placement import choose_compute_host

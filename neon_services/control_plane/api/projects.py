@@ -1,6 +1,5 @@
 """Projects: a tenant with its first branch, endpoint, role and database."""
 
-import ipaddress
 import time
 from typing import Annotated, Any, NotRequired, TypedDict
 
@@ -25,13 +24,13 @@ from neon_services.control_plane.api.settings import (
 from neon_services.control_plane.reconcile.removal import delete_project, recover_project
 from neon_services.control_plane.state.configuration import DEFAULT_LIBRARIES
 from neon_services.control_plane.state.ids import new_id
+from neon_services.control_plane.state.limits import HISTORY_MAX_S, check_network
 from neon_services.control_plane.state.model import Branch, Endpoint, Project, Refused, State, Timeline
 from neon_services.control_plane.state.placement import choose_pageserver, choose_safekeepers
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.openapi import route, shaped_like
 from neon_services.ground.validation import about
 
-_RETENTION_MAX_S = 10 * 366 * 86400
 _PROJECT_PAGE, _OPERATION_PAGE = (10, 400), (1000, 1000)  # default and maximum
 
 
@@ -127,8 +126,8 @@ def apply_wish(project: Project, wish: ProjectWish) -> None:
     if wish.name is not None:
         project.name = check_name(wish.name, "project name")
     if wish.history_retention_seconds is not None:
-        if not 0 <= wish.history_retention_seconds <= _RETENTION_MAX_S:
-            raise Refused(422, f"history_retention_seconds must be from 0 to {_RETENTION_MAX_S}")
+        if not 0 <= wish.history_retention_seconds <= HISTORY_MAX_S:
+            raise Refused(422, f"history_retention_seconds must be from 0 to {HISTORY_MAX_S}")
         if wish.history_retention_seconds != project.history_retention_s:
             project.history_retention_s = wish.history_retention_seconds
             project.attached_generation = 0  # the pageserver must hear of it
@@ -172,11 +171,7 @@ def _networks(allowed: Any) -> list[str]:
     try:
         networks = [str(text) for text in allowed["ips"]]
         for text in networks:
-            first, _, last = text.partition("-")
-            if not last:
-                ipaddress.ip_network(text, strict=False)
-            elif ipaddress.ip_address(first) > ipaddress.ip_address(last):  # type: ignore[operator]
-                raise ValueError(f"the range {text} ends before it begins")
+            check_network(text)
     except (ValueError, TypeError, KeyError) as error:
         raise Refused(422, f"settings.allowed_ips.ips must be a list like ['10.0.0.0/8', '192.0.2.7']: {error}") from None
     return networks

@@ -40,7 +40,7 @@
     __cluster_questions: "{{ cluster_machine | neon_questions(cluster_topology, hostvars) }}"
   tags: [always]
 
-- name: List the projects, if a Postgres major is removed or a branch has an unlisted parent
+- name: List the projects, if a Postgres major is removed or the inventory depends on existing branches
   neon_api:
     url: "{{ __cluster_control_plane.url }}/control/v1/project"
     token: "{{ __cluster_control_plane.token }}"

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 
+import ansible.module_utils
 import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -23,12 +24,11 @@ def _load(path: Path, name: str) -> ModuleType:
 @pytest.fixture(scope="session")
 def load() -> Callable[[str], ModuleType]:
     """Load a file of the repository such as ``library/neon_timeline.py``."""
-    for path in sorted((ROOT / "module_utils").glob("*.py")):  # none imports one that comes later in the alphabet
-        _load(path, f"ansible.module_utils.{path.stem}")
+    ansible.module_utils.__path__.append(str(ROOT / "module_utils"))
 
     def by_path(path: str) -> ModuleType:
         if path.startswith("module_utils/"):
-            return sys.modules[f"ansible.module_utils.{Path(path).stem}"]
+            return importlib.import_module(f"ansible.module_utils.{Path(path).stem}")
         package = "ansible.modules" if path.startswith("library/") else f"under_test.{Path(path).parent.name}"
         return _load(ROOT / path, f"{package}.{Path(path).stem}")
 

@@ -1,6 +1,11 @@
 """Several Postgres majors: what preflight refuses, what is offered, and when a branch is upgraded."""
 
+import ast
+import re
+
 import pytest
+
+from tests.unit.ansible.conftest import ROOT
 
 GROUPS = {"all": ["cp", "ps", "c1", "c2"], "control_plane": ["cp"], "pageservers": ["ps"], "computes": ["c1", "c2"]}
 SHOP = [{"name": "shop", "pg_versions": {"15": ["c1"]}}]
@@ -58,6 +63,22 @@ def test_without_a_control_plane_the_inventory_says_what_is_in_use(rules):
 def test_a_bad_setting_gets_one_error(rules, variables, why):
     (problem,) = rules.problems(GROUPS, {host: {} for host in GROUPS["all"]} | {"ps": variables}, answers())
     assert why in problem
+
+
+@pytest.mark.parametrize(
+    ("project", "said"),
+    [
+        ({"pg_version": "17"}, ""),
+        ({"pg_version": 16, "state": "absent"}, ""),
+        ({"pg_version": 16}, "project shop"),
+        ({"branches": [{"name": "next", "pg_version": 18}]}, "branch shop/next"),
+    ],
+)
+def test_a_project_needs_a_major_that_a_compute_host_offers(rules, project, said):
+    hostvars = {host: {"neon_projects": [{"name": "shop", **project}]} for host in GROUPS["all"]}
+    found = rules.problems(GROUPS, hostvars, answers())
+    assert [problem.partition(" in neon_projects")[0] for problem in found] == [f"pg_version of {said}"] * bool(said)
+    assert rules.problems(GROUPS, hostvars, {"c1": answers()["c1"]}) == []  # the other one may offer it
 
 
 def test_a_new_major_waits_for_every_pageserver(rules, load):
@@ -118,3 +139,11 @@ def test_locales_are_selected_once_in_any_spelling(load):
     assert missing_lines(names, supported, selected) == ["en_IN UTF-8", "en_US.UTF-8 UTF-8"]
     with pytest.raises(ValueError, match="unknown locale en_XX"):
         missing_lines(["en_XX"], supported, selected)
+
+
+@pytest.mark.parametrize(
+    "path", ["roles/postgres/defaults/main.yml", "roles/compute/defaults/main.yml", "inventory/single-node/group_vars/all.yml"]
+)
+def test_defaults_take_the_major_of_each_release(load, path):
+    majors = ast.literal_eval(re.search(r"\{'\w+': \d+.*?\}", (ROOT / path).read_text())[0])
+    assert {"bookworm": 15} | majors == load("module_utils/neon_majors.py").OF_RELEASE

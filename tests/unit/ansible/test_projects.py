@@ -43,6 +43,9 @@ def shop(**branch):
         (shop(state="deleted"), "use present or absent"),
         (shop(compute_units=2), "would have no effect there: it belongs to a branch's endpoint or a replica"),
         ([{"name": "shop", "protected": True}], "it belongs to a branch"),
+        (shop(endpoint={"pg_settings": {"archive_command": "true"}}), "has archive_command, which only a superuser may set"),
+        (shop(replicas=[{"name": "r", "pg_settings": "wrok_mem=1MB"}]), "has wrok_mem"),
+        (shop(name="main", state="absent"), "branch shop/main in neon_projects is absent, but it is the default branch"),
         (shop(parent="staging"), "parent of branch shop/dev in neon_projects is 'staging'"),
     ],
 )
@@ -53,7 +56,7 @@ def test_a_mistake_is_named(check, projects, said):
 
 def test_what_the_modules_understand_is_accepted(check):
     assert check(shop(parent="main", protected="yes", endpoint={"suspend_after_s": "300", "compute_units": "0.5"}), []) == []
-    assert check(shop(endpoint=None), []) == []
+    assert check(shop(endpoint=None), []) == check(shop(endpoint={"pg_settings": {"TimeZone": "UTC"}}), []) == []
     for moment in ("0/16B3748", "90m", "2026-12-17T15:00:00Z", datetime(2026, 12, 17, tzinfo=UTC)):
         assert check(shop(as_of=moment, endpoint={"suspend_after_s": -1, "min_compute_units": 0}), []) == []
     assert check([{"name": "shop", "allowed_ips": "10.0.0.0/8,::1,192.0.2.1-192.0.2.9", "history_retention_s": 0}], []) == []
@@ -63,6 +66,12 @@ def test_what_the_modules_understand_is_accepted(check):
 def test_a_parent_need_not_be_in_the_inventory(check, existing):
     listing = [{"name": "shop", "project_id": "p", "placement": [{"branch": existing}]}]
     assert check(shop(parent="staging"), listing) == check(shop(parent="staging"), None) == []
+
+
+def test_only_the_default_branch_cannot_be_absent(check):
+    listing = [{"name": "shop", "project_id": "p", "placement": [{"branch": "main"}, {"branch": "dev", "default": True}]}]
+    assert check(shop(name="main", state="absent"), listing) == []
+    assert "it is the default branch" in check(shop(state="absent"), listing)[0]
 
 
 def test_a_store_with_objects_is_no_new_cluster(load, tmp_path):
