@@ -7,6 +7,8 @@ while idle. Two containers have the rest, and one of them compiles the libraries
 import json
 import subprocess
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from tests.stories.cluster import Cluster, Failed, Groups, Log, say
 from tests.waiting import wait_until
@@ -24,15 +26,16 @@ GROUPS: Groups = {
 _SERVICES = ("safekeeper@1", "control_plane", "compute_agent", "proxy")
 _COMPUTE_UNITS = 0.5  # half a CPU, and 2 GiB
 _PATIENCE_S = 900
+_AGENT = "/sys/fs/cgroup/system.slice/compute_agent.service"
 #: On the server: the counters of the one endpoint that runs, and the time of reading them.
-_COUNTERS = """
+_COUNTERS = f"""
 import json, pathlib, time
-(group,) = pathlib.Path('/sys/fs/cgroup/system.slice/compute_agent.service').glob('ep-*')
-files = [group / name for name in ('cpu.stat', 'memory.stat', 'memory.events')]
+(group,) = pathlib.Path('{_AGENT}').glob('ep-*')
+files = [group / name for name in ('cpu.stat', 'memory.stat')]
 lines = [line.split() for file in files if file.exists() for line in file.read_text().splitlines()]
-print(json.dumps({name: int(value) for name, value in lines} | {'now_s': time.monotonic()}))
+print(json.dumps(dict([(name, int(value)) for name, value in lines], now_s=time.monotonic())))
 """
-_BUSY = "DO $$ BEGIN WHILE clock_timestamp() < now() + interval '30 s' LOOP END LOOP; END $$"
+_BUSY = "DO $$ BEGIN WHILE clock_timestamp() < now() + interval '120 s' LOOP END LOOP; END $$"
 _THREE_GIGABYTES = "SELECT cardinality(array_agg(repeat('x', 1000000) || number)) FROM generate_series(1, 3000) number"
 
 
@@ -83,11 +86,14 @@ def check_wireguard(cluster: Cluster) -> None:
 def check_limits(cluster: Cluster) -> None:
     """A busy query gets the endpoint's share of a CPU. A query that needs too much memory ends, and no service does."""
     wait_until(lambda: answers(cluster), "the endpoint", _PATIENCE_S)
-    services, before = main_processes(cluster), counters(cluster)
-    cluster.ask(_BUSY)
-    after = counters(cluster)
+    services = main_processes(cluster)
+    with highest_weight(cluster):
+        before = counters(cluster)
+        cluster.ask(_BUSY)
+        after = counters(cluster)
     cpus = (after["usage_usec"] - before["usage_usec"]) / 1e6 / (after["now_s"] - before["now_s"])
-    if cpus > 1.1 * _COMPUTE_UNITS or after["nr_throttled"] == before["nr_throttled"]:
+    # The endpoint is idle while the client connects and while ssh reads the counters.
+    if not 0.7 * _COMPUTE_UNITS < cpus < 1.1 * _COMPUTE_UNITS or after["nr_throttled"] == before["nr_throttled"]:
         raise Failed(f"a busy endpoint of {_COMPUTE_UNITS} compute units has used {cpus:.2f} CPUs")
     kills = kills_by_cgroup(cluster)
     try:
@@ -102,6 +108,16 @@ def check_limits(cluster: Cluster) -> None:
     if main_processes(cluster) != services:
         raise Failed("the endpoint's OOM kill has restarted a service")
     say(f"a busy endpoint used {cpus:.3f} CPUs; it answered again {time.monotonic() - ended:.0f} s after an OOM kill")
+
+
+@contextmanager
+def highest_weight(cluster: Cluster) -> Iterator[None]:
+    """The idle services saturate the emulated CPU. With this weight, only ``cpu.max`` holds the endpoint back."""
+    files = f"{_AGENT}/cpu.weight {_AGENT}/ep-*/cpu.weight"
+    saved = on_server(cluster, "sh", "-ec", f"grep -H . {files}; echo 10000 | tee {files} >/dev/null")
+    yield
+    weights = (line.rpartition(":") for line in saved.splitlines())
+    on_server(cluster, "sh", "-ec", ";".join(f"echo {weight} >{file}" for file, _, weight in weights))
 
 
 def kills_by_cgroup(cluster: Cluster) -> int:
@@ -141,12 +157,15 @@ def check_boot(cluster: Cluster, log: Log) -> None:
     log.goes_on(20, _PATIENCE_S)
     on_server(cluster, "systemctl", "is-system-running", "--wait")  # fails if any unit has
 
-    def shown(unit: str, name: str) -> int:
-        return int(on_server(cluster, "systemctl", "show", "--value", f"--property={name}", unit))
+    def times(name: str) -> dict[str, int]:
+        units = ("neon-firewall", "systemd-networkd", "neon-mesh", *_SERVICES)
+        shown = on_server(cluster, "systemctl", "show", "--value", f"--property={name}TimestampMonotonic", *units)
+        return dict(zip(units, map(int, shown.split()), strict=True))
 
+    ready, started = times("ActiveEnter"), times("InactiveExit")
     order = [("neon-firewall", "systemd-networkd"), ("systemd-networkd", "neon-mesh"), ("safekeeper@1", "compute_agent")]
     for first, second in (*order, *(("neon-mesh", service) for service in _SERVICES)):
-        if not 0 < shown(first, "ActiveEnterTimestampMonotonic") <= shown(second, "InactiveExitTimestampMonotonic"):
+        if not 0 < ready[first] <= started[second]:
             raise Failed(f"{second} was started before {first} was ready")
     # When all start at once on the emulated CPU, some miss their time limit, and systemd starts them again.
     journal = on_server(cluster, "journalctl", "--boot", "--output=cat", "_PID=1").splitlines()
