@@ -44,17 +44,17 @@ def _time(seconds: float) -> str:
 
 
 def _objects() -> Rows:
-    limits, units = Limits(), f"{settings.UNITS_MIN} to {min(settings._UNITS_MAX, Limits().max_autoscaling_limit):g}"
+    limits, units = Limits(), f"{settings.UNITS_MIN} to {min(settings.UNITS_MAX, Limits().max_autoscaling_limit):g}"
     yield "Projects", f"{limits.projects_limit:,}", "422 `PROJECTS_LIMIT_EXCEEDED`", "`control_plane_projects_limit`"
     branches = f"{limits.branches_limit:,}"
     yield "Branches and snapshots per project", branches, "422 `BRANCHES_LIMIT_EXCEEDED`", "`control_plane_branches_limit`"
     yield "Read-write endpoints per branch", "1", "409", _FIXED
     yield "Read replicas per branch", str(endpoints.REPLICAS_MAX), "422", _FIXED
     yield "Compute units per endpoint", units, "422", "`control_plane_max_autoscaling_limit` lowers it"
-    suspend = f"{_time(settings._SUSPEND_MIN_S)} to {_time(settings._SUSPEND_MAX_S)}, or never"
+    suspend = f"{_time(settings.SUSPEND_MIN_S)} to {_time(settings.SUSPEND_MAX_S)}, or never"
     suspend += f"; default {_time(wanted.DEFAULT_SUSPEND_TIMEOUT_S)}"
     yield "Idle time before scale to zero (`suspend_timeout_seconds`)", suspend, "422", _FIXED
-    retention = f"0 to {_time(projects._RETENTION_MAX_S)}; default {_time(model.DEFAULT_RETENTION_S)}"
+    retention = f"0 to {_time(projects.HISTORY_MAX_S)}; default {_time(model.DEFAULT_RETENTION_S)}"
     yield "Point-in-time restore window (`history_retention_seconds`)", retention, "422", _FIXED
     yield "Recovery window of a deleted project", _time(model.RECOVERY_WINDOW_S), "Its data is deleted.", _FIXED
     yield "Entries of a snapshot schedule", str(backup_schedule.ITEMS_MAX), "422", _FIXED
