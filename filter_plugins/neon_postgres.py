@@ -13,6 +13,7 @@ import ansible.module_utils
 # Ansible itself looks there for modules only.
 ansible.module_utils.__path__.append(str(Path(__file__).resolve().parents[1] / "module_utils"))
 
+from ansible.module_utils.neon_entries import present  # noqa: E402
 from ansible.module_utils.neon_hostvars import caching_hostvars  # noqa: E402
 from ansible.module_utils.neon_majors import SUPPORTED, listed  # noqa: E402
 from ansible.module_utils.neon_topology import Groups, HostVars, compute_agents, machine, machine_of  # noqa: E402
@@ -75,15 +76,9 @@ def _uses(groups: Groups, hostvars: HostVars, host: str) -> list[Mapping[str, An
 
 
 def _project_problems(groups: Groups, hostvars: HostVars, offered: list[int]) -> Iterator[str]:
-    """Values of the wrong type are for neon_projects.py to report."""
-
-    def present(entries: Any) -> list[Mapping[str, Any]]:
-        entries = entries if isinstance(entries, list) else []
-        return [entry for entry in entries if isinstance(entry, Mapping) and entry.get("state") != "absent"]
-
     for project in present(hostvars[groups["control_plane"][0]].get("neon_projects")):
-        name = project.get("name")
-        branches = [(f"branch {name}/{branch.get('name')}", branch) for branch in present(project.get("branches"))]
+        name = project["name"]
+        branches = [(f"branch {name}/{branch['name']}", branch) for branch in present(project.get("branches"))]
         for where, entry in ((f"project {name}", project), *branches):
             if (major := str(entry.get("pg_version"))) in SUPPORTED and int(major) not in offered:
                 yield (

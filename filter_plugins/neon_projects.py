@@ -13,10 +13,10 @@ from ansible.module_utils.common import validation
 ansible.module_utils.__path__.append(str(Path(__file__).resolve().parents[1] / "module_utils"))
 
 from ansible.module_utils import neon_of_services  # noqa: E402
+from ansible.module_utils.neon_entries import Entry, named, present  # noqa: E402
 from ansible.module_utils.neon_majors import SUPPORTED  # noqa: E402
 
 limits = neon_of_services.load("control_plane/state/limits.py")
-Entry = Mapping[str, Any]
 
 
 def _state(value: Any) -> None:
@@ -118,14 +118,6 @@ KEYS: dict[str, dict[str, _Kind]] = {
 }
 
 
-def _named(entries: Any) -> list[Entry]:
-    return [entry for entry in entries if isinstance(entry, Mapping) and "name" in entry] if isinstance(entries, list) else []
-
-
-def _present(entries: Any) -> list[Entry]:
-    return [entry for entry in _named(entries) if entry.get("state") != "absent"]
-
-
 def _check(entry: Entry, level: str, where: str) -> Iterator[str]:
     for key, value in entry.items():
         if key in KEYS[level]:
@@ -157,14 +149,14 @@ def _check_compute(entry: Entry, level: str, where: str) -> Iterator[str]:
 
 
 def value_problems(projects: Any) -> Iterator[str]:
-    for project in _named(projects):
+    for project in named(projects):
         yield from _check(project, "a project", f"project {project['name']}")
-        for branch in _named(project.get("branches")):
+        for branch in named(project.get("branches")):
             where = f"branch {project['name']}/{branch['name']}"
             yield from _check(branch, "a branch", where)
             if isinstance(branch.get("endpoint"), Mapping):
                 yield from _check_compute(branch["endpoint"], "a branch's endpoint", f"the endpoint of {where}")
-            for replica in _named(branch.get("replicas")):
+            for replica in named(branch.get("replicas")):
                 yield from _check_compute(replica, "a replica", f"replica {replica['name']} of {where}")
 
 
@@ -172,18 +164,18 @@ def parent_problems(projects: Any, listing: list[Entry]) -> list[str]:
     """``listing``: the projects that the control plane has. Branches that the inventory does not list may be parents."""
     found: list[str] = []
     listed: dict[str, set[str]] = {}  # a project may have several entries
-    for project in _present(projects):
+    for project in present(projects):
         same = [other for other in listing if str(project["name"]) in (other["name"], other["project_id"])]
         known = listed.setdefault(str(project["name"]), {"main"})
         timelines = [timeline for other in same for timeline in other["placement"]]
         known |= {timeline["branch"] for timeline in timelines}
         default = next((timeline["branch"] for timeline in timelines if timeline.get("default")), None) if same else "main"
-        if any(branch["name"] == default and branch.get("state") == "absent" for branch in _named(project.get("branches"))):
+        if any(branch["name"] == default and branch.get("state") == "absent" for branch in named(project.get("branches"))):
             found.append(
                 f"branch {project['name']}/{default} in neon_projects is absent, but it is the default branch: "
                 "set the state of the project instead, or make another branch the default first"
             )
-        for branch in _present(project.get("branches")):
+        for branch in present(project.get("branches")):
             name, parent = str(branch["name"]), branch.get("parent")
             if name not in known and parent is not None and str(parent) not in known and not str(parent).startswith("br-"):
                 found.append(
