@@ -8,6 +8,7 @@ where a timeline was kept is in the log before a majority of its safekeepers hav
 recovery that was cut off could not tell any more what it had found.
 """
 
+import asyncio
 import contextlib
 import logging
 import time
@@ -21,11 +22,13 @@ from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Project, Refused, State
 from neon_services.ground.auth import Scope
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.lsn import format_lsn, parse_lsn
 
 log = logging.getLogger(__name__)
 
 _TIMEOUT_S = 600.0
+_ATTACH_ATTEMPTS, _ATTACH_RETRY_S = 20, 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +61,20 @@ def _is_wanted(state: State, project_id: str, timeline_id: str) -> bool:
 
 def _rank(status: Any) -> tuple[int, int]:
     return status["acceptor_state"]["epoch"], parse_lsn(status["flush_lsn"])
+
+
+async def _checkpoint(nodes: NodeClient, timeline_url: str) -> None:
+    """A pageserver that has just started answers 404 or 503 until it has attached the tenant. Raises NodeError."""
+    for attempts_left in reversed(range(_ATTACH_ATTEMPTS)):
+        try:
+            await nodes.call(
+                Scope.PAGESERVER_API, "PUT", f"{timeline_url}/checkpoint?wait_until_uploaded=true", timeout_s=_TIMEOUT_S
+            )
+            return
+        except NodeError as error:
+            if not attempts_left or (error.status != 503 and error.code != ErrorCode.TENANT_NOT_ATTACHED):
+                raise
+        await asyncio.sleep(_ATTACH_RETRY_S)
 
 
 class Recovery:
@@ -194,9 +211,7 @@ class Recovery:
     async def _pageserver_end(self, state: State, project: Project, timeline_id: str) -> str:
         """Where the pageserver is. A timeline that goes on from there needs that to be in more than its memory."""
         pages = f"{self._timelines.tenant_url(state, project)}/timeline/{timeline_id}"
-        await self._nodes.call(
-            Scope.PAGESERVER_API, "PUT", f"{pages}/checkpoint?wait_until_uploaded=true", timeout_s=_TIMEOUT_S
-        )
+        await _checkpoint(self._nodes, pages)
         return str((await self._nodes.call(Scope.PAGESERVER_API, "GET", pages))["last_record_lsn"])
 
     async def _note(self, before: State, project_id: str, timeline_id: str, kept_lsn: str) -> float:
