@@ -12,12 +12,14 @@ class Result:
     rows: list[dict[str, Any]] = field(default_factory=list)
     message: str = ""
     problems: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)  #: facts that are no problems
 
     def as_json(self) -> str:
-        return json.dumps(vars(self), indent=2)
+        return json.dumps({name: value for name, value in vars(self).items() if value or name != "notes"}, indent=2)
 
     def as_text(self) -> str:
-        parts = [_table(self.rows), "\n".join(f"problem: {printable(text)}" for text in self.problems), printable(self.message)]
+        lines = [*self.notes, *(f"problem: {text}" for text in self.problems)]
+        parts = [_table(self.rows), "\n".join(map(printable, lines)), printable(self.message)]
         return "\n\n".join(filter(None, parts))
 
 

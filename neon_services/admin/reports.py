@@ -18,6 +18,7 @@ class _Health:
     load: int  #: tenants, timelines or running endpoints
     has: set[str] = field(default_factory=set)  #: ids of tenants or timelines
     problems: list[str] = field(default_factory=list)
+    upload_lag_s: float = 0
 
 
 def _probe(cluster: Cluster, node: Node) -> _Health:
@@ -36,7 +37,9 @@ def _probe(cluster: Cluster, node: Node) -> _Health:
         ]
         if _DIVERGED.search(cluster.client.send(None, "GET", node.http, "/metrics", None, PROBE_TIMEOUT_S)):
             problems.append(f"{node} has commits that the others lack: see SafekeepersDiverged in docs/operate/alerts.md")
-        return _Health(len(found), {timeline["timeline_id"] for timeline in found}, problems)
+        if status.get("upload_overdue") and cluster.control_plane is None:  # a control plane reports it itself
+            problems.append(f"{node} has commits of {status['upload_lag_s']:.0f} s ago that are not in the bucket")
+        return _Health(len(found), {timeline["timeline_id"] for timeline in found}, problems, status.get("upload_lag_s", 0))
     return _Health(status.get("running", 0), problems=[f"the disk of {node} is full"] if status.get("max_running") == 0 else [])
 
 
@@ -100,7 +103,11 @@ def status(cluster: Cluster) -> Result:
     ]
     counts = f"Tenants: {len(tenants)}, timelines: {sum(len(tenant.timelines) for tenant in tenants)}"
     scope = "" if cluster.control_plane else " (on this host's pageserver)"
-    return Result(rows, f"{counts}{scope}. {'Not healthy' if problems else 'Healthy'}." if known else "Not healthy.", problems)
+    verdict = f"{counts}{scope}. {'Not healthy' if problems else 'Healthy'}." if known else "Not healthy."
+    lag_s = max((found.upload_lag_s for found in health.values() if found), default=0)
+    return Result(
+        rows, verdict, problems, [f"The oldest commit that is not in the bucket is {lag_s:.0f} s old."] if lag_s else []
+    )
 
 
 def nodes(cluster: Cluster) -> Result:

@@ -46,6 +46,7 @@ _MESSAGES: dict[str, list[tuple[int, str, str, str]]] = {
         (14, "standby_horizon", "u64", ""),
         (15, "https_connstr", "string", "optional"),
         (1000, "wal_needed_lsn", "u64", ""),  # ours: others skip it
+        (1001, "uploaded_lsn", "u64", ""),  # ours, too
     ],
     "FilterTenantTimelineId": [(1, "enabled", "bool", ""), (2, "tenant_timeline_id", "TenantTimelineId", "")],
     "TypeSubscription": [(1, "type", "MessageType", "")],

@@ -53,6 +53,7 @@ def timeline_info(config: SafekeeperConfig, timeline: Timeline, *, with_address:
         availability_zone=config.availability_zone,
         standby_horizon=timeline.standby_horizon,
         wal_needed_lsn=timeline.wal_needed_lsn,
+        uploaded_lsn=timeline.uploaded_lsn,
     )
 
 
@@ -74,6 +75,7 @@ def peer_of(info: Any) -> Peer:
         http_connstr=info.http_connstr,
         https_connstr=info.https_connstr if info.HasField("https_connstr") else None,
         wal_needed_lsn=info.wal_needed_lsn,
+        uploaded_lsn=info.uploaded_lsn,
         seen_at=time.monotonic(),
     )
 

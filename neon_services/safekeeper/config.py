@@ -23,6 +23,8 @@ class OffloadConfig:
     eviction: bool = False
     delete_offloaded_wal: bool = False
     eviction_min_resident_s: float = 900.0
+    #: One member uploads a piece when a commit has waited so long.
+    upload_interval_s: float = 5.0
 
 
 @dataclass(frozen=True)

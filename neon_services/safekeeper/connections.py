@@ -132,6 +132,7 @@ class Peer:
     https_connstr: str | None
     seen_at: float
     wal_needed_lsn: Lsn = INVALID_LSN
+    uploaded_lsn: Lsn = INVALID_LSN
 
     def to_json(self) -> PeerStatus:
         """Neon's JSON form."""

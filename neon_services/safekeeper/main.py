@@ -110,8 +110,10 @@ def make_parser() -> argparse.ArgumentParser:
     )
     add("--max-reelect-offloader-lag-bytes", type=int, default=0, metavar="BYTES",
         help="another member takes over the uploads when this much WAL is not uploaded; 0: never")  # fmt: skip
+    add("--wal-upload-interval", default="5s", metavar="DURATION",
+        help="one member uploads a timeline's new WAL when a commit has waited this long; it sets the RPO")  # fmt: skip
     add("--partial-backup-timeout", default="15m", metavar="DURATION",
-        help="upload a timeline's partial segment after it has been the last segment for this long")  # fmt: skip
+        help="every member uploads its own copy of a changed partial segment this often")  # fmt: skip
     add(
         "--partial-backup-concurrency",
         type=int,
@@ -228,6 +230,7 @@ def read_config(arguments: argparse.Namespace, datadir: Path, node_id: int) -> S
             max_offloader_lag=number("--max-offloader-lag", 0),
             max_reelect_offloader_lag=number("--max-reelect-offloader-lag-bytes", 0),
             partial_backup_timeout_s=seconds("--partial-backup-timeout"),
+            upload_interval_s=seconds("--wal-upload-interval"),
             partial_backup_concurrency=number("--partial-backup-concurrency", 1),
             eviction=arguments.enable_offload,
             delete_offloaded_wal=arguments.delete_offloaded_wal,

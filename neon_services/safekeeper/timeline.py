@@ -34,6 +34,7 @@ from neon_services.safekeeper.log.offloaded_segment import bring_back
 from neon_services.safekeeper.log.remote_wal import RemoteWal
 from neon_services.safekeeper.log.timeline_storage import TimelineStorage
 from neon_services.safekeeper.log.wal_reader import WalReader
+from neon_services.safekeeper.upload_lag import UploadLag
 
 Result = TypeVar("Result")
 
@@ -66,6 +67,8 @@ class Timeline(TimelineStorage):
         #: Why no WAL is accepted at the moment; None when it is. Read for every message of a proposer.
         self.wal_refusal: str | None = None
         self.offloading = False  # this safekeeper sends the timeline's full segments
+        self.uploaded_lsn = INVALID_LSN  # by its own uploads, the bucket has all commits up to here
+        self.upload_lag = UploadLag()
         self.wal_users = 0  # operations that need the WAL on the disk
         self.resident_since = time.monotonic()
         self._residence = asyncio.Lock()

@@ -21,6 +21,11 @@ def _feedback_time(timeline: Timeline) -> float:
 _GAUGES: tuple[tuple[str, str, Callable[[Timeline], float]], ...] = (
     ("commit_lsn", "Position committed by a quorum", lambda t: t.acceptor.commit_lsn),
     ("backup_lsn", "Position up to which WAL is in object storage", lambda t: t.acceptor.backup_lsn),
+    (
+        "upload_lag_seconds",
+        "Age of the oldest commit that is not in object storage",
+        lambda t: t.upload_lag.age_s(time.monotonic()),
+    ),
     ("flush_lsn", "End of the last complete record on disk", lambda t: t.acceptor.flush_lsn),
     ("epoch_start_lsn", "Where the newest term begins", lambda t: t.acceptor.term_start_lsn),
     ("peer_horizon_lsn", "Position flushed by all members", lambda t: t.acceptor.peer_horizon_lsn),

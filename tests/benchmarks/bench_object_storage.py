@@ -30,6 +30,7 @@ from tests.unit.safekeeper.offload import support
 
 MIB = 1 << 20
 UPLOADS_A_DAY = 96  # --partial-backup-timeout 15m
+PIECES_A_DAY, PIECES_COUNTED = 17280, 240  # --wal-upload-interval 5s
 
 
 @contextmanager
@@ -44,7 +45,7 @@ def counted(store: Store, what: str, scale: float = 1) -> Iterator[None]:
     print(f"| {' | '.join([what, *counts, *sizes])} |", flush=True)
 
 
-async def wal(base: Path, *, whole: bool) -> None:
+async def wal(base: Path) -> None:
     base.mkdir()
     start = Lsn(WAL_SEGMENT_SIZE + 0x2028)
     with patch.multiple(support, SEGMENT=WAL_SEGMENT_SIZE, START=start):
@@ -52,16 +53,19 @@ async def wal(base: Path, *, whole: bool) -> None:
             world = support.World(base, 0, storage)
             world.append(world.wal.until(start + WAL_SEGMENT_SIZE // 2, 60_000).end)
             await back_up_partial(world.timeline)
-            with counted(store, f"a day of 10 KiB of WAL every 15 minutes, {'whole segments' if whole else 'in pieces'}"):
-                for _ in range(UPLOADS_A_DAY):
-                    world.append(world.wal.record(10 << 10).end)
-                    await send_partial(world.timeline, whole=whole)
-                    await collect_garbage(world.timeline)
-            if not whole:
-                world.append(world.wal.until(3 * WAL_SEGMENT_SIZE, 60_000).end)
-                with counted(store, "1 GiB of WAL in full segments", 32):
-                    for segment in (1, 2):
-                        await upload_segment(world.timeline, segment)
+            for what, uploads, size, scale in (
+                ("each member, a day of 10 KiB of WAL every 15 minutes", UPLOADS_A_DAY, 10 << 10, 1),
+                ("the elected member, a day of 1 KiB every 5 s", PIECES_COUNTED, 1 << 10, PIECES_A_DAY / PIECES_COUNTED),
+            ):
+                with counted(store, what, scale):
+                    for _ in range(uploads):
+                        world.append(world.wal.record(size).end)
+                        await send_partial(world.timeline, verify=scale == 1)
+                        await collect_garbage(world.timeline)
+            world.append(world.wal.until(3 * WAL_SEGMENT_SIZE, 60_000).end)
+            with counted(store, "1 GiB of WAL in full segments", 32):
+                for segment in (1, 2):
+                    await upload_segment(world.timeline, segment)
 
 
 async def pages(base: Path) -> None:
@@ -111,8 +115,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="neon-cost-") as directory:
         base = Path(directory)
         base.chmod(0o755)
-        asyncio.run(wal(base / "pieces", whole=False))
-        asyncio.run(wal(base / "whole", whole=True))
+        asyncio.run(wal(base / "wal"))
         asyncio.run(pages(base / "pages"))
         idle(base / "idle", seconds)
 

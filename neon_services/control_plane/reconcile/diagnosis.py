@@ -87,6 +87,9 @@ class Diagnosis:
                 failed[i] = Problem(Cause.SAFEKEEPERS, f"safekeeper {i} is down: {status}")
             elif status.get("wal_refused"):
                 failed[i] = Problem(Cause.DISK, f"safekeeper {i} refuses WAL: {status['wal_refused']}")
+            elif status.get("upload_overdue"):
+                message = f"safekeeper {i} has commits of {status['upload_lag_s']:.0f} s ago that are not in the bucket"
+                found.others.append(Problem(Cause.BUCKET, message, blocks_clients=False))
         memberships = {
             frozenset(members)
             for _, project in (state.peek() if failed else ())

@@ -27,6 +27,8 @@ _Url = Annotated[str, Meta(extra_json_schema={"pattern": "^https?://"})]
 class Status(TypedDict):
     id: int
     wal_refused: Annotated[str | None, about("Why this safekeeper refuses WAL, if it does.")]
+    upload_lag_s: NotRequired[Annotated[float, about("Age of its oldest commit that is not in the bucket, if there is one.")]]
+    upload_overdue: NotRequired[Annotated[bool, about("That age is a minute more than --wal-upload-interval.")]]
 
 
 class Utilization(TypedDict):

@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import os
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Required
 
@@ -53,6 +54,7 @@ from neon_services.safekeeper.timelines import TimelineAwaited, TimelineBroken, 
 
 _DUMP_FLAGS = ("all", "control_file", "memory", "disk_content", "term_history", "wal_last_modified")
 DIGEST_CHUNK_BYTES = 1024 * 1024
+_OVERDUE_S = 60
 Endpoint = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
@@ -121,8 +123,13 @@ class HttpApi:
 
     @route()
     async def status(self, _: web.Request) -> bodies.Status:
-        """Node id, and the reason if WAL is being refused."""
-        return {"id": self._config.node_id, "wal_refused": self._timelines.disk_refusal}
+        """Node id, the reason if WAL is being refused, and how far uploads lag."""
+        status: bodies.Status = {"id": self._config.node_id, "wal_refused": self._timelines.disk_refusal}
+        now = time.monotonic()
+        if lag_s := max((timeline.upload_lag.age_s(now) for timeline in self._timelines.all()), default=0):
+            status["upload_lag_s"] = round(lag_s, 1)
+            status["upload_overdue"] = lag_s > self._config.offload.upload_interval_s + _OVERDUE_S
+        return status
 
     @route()
     async def utilization(self, _: web.Request) -> bodies.Utilization:

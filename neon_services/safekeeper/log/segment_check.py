@@ -12,20 +12,21 @@ from neon_services.wal.records import WalDecodeError
 from neon_services.wal.scanner import WalScanner
 
 
-def read_segment(directory: Path, segment: int, segment_size: int, start_lsn: int, end_lsn: int) -> bytes:
+def read_segment(directory: Path, segment: int, segment_size: int, start_lsn: int, end_lsn: int, offset: int = 0) -> bytes:
     """The bytes of a segment up to ``end_lsn``, checked to be WAL from ``start_lsn`` or the segment's begin on.
 
     ``start_lsn`` is where the timeline begins: what lies before it in its first segment is not WAL. The log must go on
     without a break up to ``end_lsn``; the record that is cut by the segment's begin is checked by its page headers only.
-    Blocking. Raises CorruptionError naming the file, OSError.
+    ``offset`` skips the bytes before the end of a record. Blocking. Raises CorruptionError naming the file, OSError.
     """
-    begin = segment * segment_size
-    count = min(end_lsn - begin, segment_size)
+    begin = segment * segment_size + offset
+    count = min(end_lsn - begin, segment_size - offset)
     name = segment_file_name(segment, segment_size)
     path = SegmentDirectory(directory, segment_size).find(segment)
     if path is None:
         raise CorruptionError(f"{directory}: WAL segment {name} is missing, {_REPAIR}")
     with path.open("rb") as file:
+        file.seek(offset)
         content = file.read(count)
     if len(content) < count:
         raise CorruptionError(f"{path}: only {len(content)} bytes instead of {count}: the file is short, {_REPAIR}")

@@ -1,4 +1,4 @@
-"""The last, incomplete segment of a timeline that does not move goes to object storage too.
+"""The last, incomplete segment of a timeline goes to object storage too.
 
 The control file lists every object that is or may be in the bucket, and each step is saved before the next begins:
 
@@ -64,13 +64,24 @@ def uploaded(segments: Segments) -> PartialSegment | None:
     return next((part for part in reversed(segments) if part.status == UPLOADED), None)
 
 
+def own_uploaded_lsn(timeline: Timeline) -> Lsn:
+    """Up to where full segments and this safekeeper's pieces have the committed WAL without a gap."""
+    acceptor, last, size = timeline.acceptor, uploaded(timeline.control.partial_backup), timeline.segment_size
+    reached = max(acceptor.backup_lsn, acceptor.state.timeline_start_lsn)
+    if last is not None and reached // size == last.flush_lsn // size:
+        # A recovery takes a piece up to its end, also what was committed only after the upload.
+        reached = max(reached, min(last.flush_lsn, acceptor.commit_lsn) if still_true(timeline, last) else last.commit_lsn)
+    return reached
+
+
+def uploaded_lsn(timeline: Timeline) -> Lsn:
+    """The same with the pieces of the other members."""
+    return max([own_uploaded_lsn(timeline), *(peer.uploaded_lsn for peer in timeline.peers.values())])
+
+
 def backlog_bytes(timeline: Timeline) -> int:
     """Committed WAL that this safekeeper does not know to be in the bucket."""
-    acceptor, last = timeline.acceptor, uploaded(timeline.control.partial_backup)
-    start, partial = max(acceptor.backup_lsn, acceptor.state.timeline_start_lsn), 0
-    if last is not None:  # full segments before it may still be missing
-        partial = max(0, last.commit_lsn - max(start, last.flush_lsn - last.flush_lsn % timeline.segment_size))
-    return max(0, acceptor.commit_lsn - start - partial)
+    return max(0, timeline.acceptor.commit_lsn - uploaded_lsn(timeline))
 
 
 def awaits_full_segment(timeline: Timeline) -> bool:
@@ -144,8 +155,11 @@ async def back_up_partial(timeline: Timeline) -> None:
     await collect_garbage(timeline)
 
 
-async def send_partial(timeline: Timeline, *, whole: bool = False) -> None:
-    """Have the log's end in the bucket; with ``whole`` as one object. Raises NeonError, OSError. See Timeline.unbroken()."""
+async def send_partial(timeline: Timeline, *, whole: bool = False, verify: bool = True) -> None:
+    """Have the log's end in the bucket; with ``whole`` as one object. Raises NeonError, OSError. See Timeline.unbroken().
+
+    ``verify`` lists the earlier pieces first. Frequent uploads leave that to presence.py: a listing costs as much as an upload.
+    """
     while True:
         async with timeline.partial_backup_lock:
             if timeline.cancelled or timeline.evicted:
@@ -153,7 +167,7 @@ async def send_partial(timeline: Timeline, *, whole: bool = False) -> None:
             wanted, known = describe(timeline), timeline.control.partial_backup
             if wanted is None or (is_uploaded if whole else is_covered)(known, wanted):
                 return
-            wanted, kept = (wanted, ()) if whole else await _as_piece(timeline, wanted)
+            wanted, kept = (wanted, ()) if whole else await _as_piece(timeline, wanted, verify)
             if wanted.name not in garbage(known):
                 if sum(part.status != UPLOADED for part in known) >= MAX_ENTRIES:
                     known = tuple(part for part in condemn(known) if part.name != wanted.name)
@@ -163,13 +177,13 @@ async def send_partial(timeline: Timeline, *, whole: bool = False) -> None:
         await collect_garbage(timeline)  # the object may be corrupt, and its deletion may be in flight
 
 
-async def _as_piece(timeline: Timeline, wanted: PartialSegment) -> tuple[PartialSegment, Segments]:
+async def _as_piece(timeline: Timeline, wanted: PartialSegment, verify: bool) -> tuple[PartialSegment, Segments]:
     """The entry that continues the chain, and what stays of the chain. What is missing in the bucket is sent again."""
     remote, size, acceptor = timeline.remote, timeline.segment_size, timeline.acceptor
     assert remote is not None
     segment = segment_file_name(wanted.flush_lsn // size, size)
     kept = continued(timeline.control.partial_backup, wanted, size, acceptor.state.timeline_start_lsn)
-    if kept:
+    if kept and verify:
         present = await remote.storage.list_keys(remote.key(segment))
         kept = tuple(itertools.takewhile(lambda part: remote.key(part.name) in present, kept))
     start = kept[-1].commit_lsn if kept else None
@@ -183,11 +197,11 @@ async def _upload(timeline: Timeline, wanted: PartialSegment, kept: Segments) ->
     start = timeline.acceptor.state.timeline_start_lsn
     try:
         segment = wanted.flush_lsn // size
-        content = await asyncio.to_thread(read_segment, timeline.directory, segment, size, start, wanted.flush_lsn)
+        skipped = kept[-1].commit_lsn % size if kept else 0
+        content = await asyncio.to_thread(read_segment, timeline.directory, segment, size, start, wanted.flush_lsn, skipped)
         if not still_true(timeline, wanted):
             metrics.PARTIAL_BACKUP_UPLOADS.labels("outdated").inc()
             return
-        content = content[kept[-1].commit_lsn % size if kept else 0 :]
         timeline.save_partial_backup(begin(timeline.control.partial_backup, wanted))
         await remote.storage.put_once(remote.key(wanted.name), content, metadata=METADATA)
     except BaseException:

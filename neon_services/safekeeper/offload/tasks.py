@@ -23,7 +23,9 @@ from neon_services.safekeeper.offload.partial_backup import (
     describe,
     garbage,
     is_covered,
+    own_uploaded_lsn,
     send_partial,
+    uploaded_lsn,
 )
 from neon_services.safekeeper.offload.removal import remove_offloaded_wal, remove_wal, unneeded_below
 from neon_services.safekeeper.offload.wal_backup import Candidate, WalBackup, backoff_s, backup_required, elect_offloader
@@ -32,6 +34,8 @@ from neon_services.safekeeper.timeline import Timeline
 log = logging.getLogger(__name__)
 
 MAX_EVICTIONS = 2
+#: The other members wait this much longer than the elected one: its upload and the broker's news of it take that time.
+STAND_IN_DELAY_S = 3.0
 
 
 @dataclass(slots=True)
@@ -48,6 +52,7 @@ class _Work:
     tasks: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     partial_segment: int = -1
     partial_due: float = 0.0
+    timer: asyncio.TimerHandle | None = None  # for the next look, when a piece will be due
 
 
 class Offload:
@@ -81,8 +86,9 @@ class Offload:
         if work is None:
             work = self._work[timeline] = _Work(self._config.eviction_min_resident_s * self._random.uniform(1.0, 1.5))
         if self.backs_up:
-            self._tend_backup(timeline, work)
-            self._tend_partial(timeline, work)
+            is_urgent = self._tend_lag(timeline, work)
+            self._tend_backup(timeline, work, is_urgent)
+            self._tend_partial(timeline, work, is_urgent)
         if self._config.eviction:
             self._tend_eviction(timeline, work)
 
@@ -91,8 +97,8 @@ class Offload:
         for timeline in [t for t in self._work if t not in alive or t.cancelled]:
             work = self._work.pop(timeline)
             self._stop_backup(timeline, work)
-            for task in work.tasks.values():
-                task.cancel()
+            for pending in filter(None, (*work.tasks.values(), work.timer)):
+                pending.cancel()
 
     async def stop(self) -> None:
         """End all work; what is on its way to the bucket may still arrive."""
@@ -100,7 +106,14 @@ class Offload:
         self.prune(set())
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def _begin(self, timeline: Timeline, work: _Work, kind: str, steps: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+    def _begin(
+        self,
+        timeline: Timeline,
+        work: _Work,
+        kind: str,
+        steps: Callable[[], Coroutine[Any, Any, Any]],
+        longest_pause_s: float = 60,
+    ) -> None:
         """Start a task unless one of its kind runs or failed a moment ago."""
         if kind in work.tasks or self._clock() < work.not_before.get(kind, 0.0):
             return
@@ -111,7 +124,7 @@ class Offload:
                 work.failures.pop(kind, None)
             except Exception as error:
                 failures = work.failures[kind] = work.failures.get(kind, 0) + 1
-                work.not_before[kind] = self._clock() + 10 * backoff_s(failures)
+                work.not_before[kind] = self._clock() + min(10 * backoff_s(failures), longest_pause_s)
                 report_failure(kind, error, subject=str(timeline.ttid))
             finally:
                 work.tasks.pop(kind, None)
@@ -119,10 +132,30 @@ class Offload:
 
         work.tasks[kind] = asyncio.create_task(supervised(), name=f"{kind} of {timeline.ttid}")
 
+    def _tend_lag(self, timeline: Timeline, work: _Work) -> bool:
+        """Whether a commit has waited so long that this member has to upload it."""
+        now, acceptor, lag = self._clock(), timeline.acceptor, timeline.upload_lag
+        timeline.uploaded_lsn = own_uploaded_lsn(timeline)
+        lag.observe(now, acceptor.commit_lsn, max(uploaded_lsn(timeline), acceptor.remote_consistent_lsn))
+        if work.timer is not None:
+            work.timer.cancel()
+        if not lag:
+            return False
+        is_elected = self._elect(timeline, work) == self._node_id
+        left_s = self._config.upload_interval_s + (0 if is_elected else STAND_IN_DELAY_S) - lag.age_s(now)
+        if left_s > 0:
+            work.timer = asyncio.get_running_loop().call_later(left_s, timeline.on_change, timeline)
+        return left_s <= 0
+
     # -- full segments
 
-    def _tend_backup(self, timeline: Timeline, work: _Work) -> None:
-        mine = self.required(timeline) and self._elect(timeline, work) == self._node_id
+    def _tend_backup(self, timeline: Timeline, work: _Work, is_urgent: bool) -> None:
+        # Without a broker nobody is elected. Otherwise nobody stands in: three uploads would make a slow bucket slower.
+        stands_in = is_urgent and timeline.acceptor.state.local_start_lsn <= timeline.acceptor.backup_lsn
+        mine = self.required(timeline)
+        if mine:
+            chosen = self._elect(timeline, work)
+            mine = stands_in if chosen is None else chosen == self._node_id
         if mine and work.backup is None:
             work.backup = WalBackup(timeline, self._permits, self._config.backup_parallel_jobs)
             work.backup_task = supervise("sending WAL", work.backup.run, subject=str(timeline.ttid))
@@ -184,7 +217,7 @@ class Offload:
 
     # -- the last segment
 
-    def _tend_partial(self, timeline: Timeline, work: _Work) -> None:
+    def _tend_partial(self, timeline: Timeline, work: _Work, is_urgent: bool) -> None:
         now, timeout = self._clock(), self._config.partial_backup_timeout_s
         segment = timeline.acceptor.flush_lsn // timeline.segment_size
         if segment != work.partial_segment:
@@ -193,17 +226,19 @@ class Offload:
             work.partial_segment, work.partial_due = segment, now + wait
         if garbage(timeline.control.partial_backup):
             self._begin(timeline, work, "deleting partial segments", lambda: timeline.unbroken(collect_garbage(timeline)))
-        if timeline.evicted or now < work.partial_due or awaits_full_segment(timeline):
+        is_due = now >= work.partial_due
+        is_urgent &= timeline.uploaded_lsn // timeline.segment_size == segment  # behind a gap, a piece saves no commit
+        if timeline.evicted or not (is_due or is_urgent) or awaits_full_segment(timeline):
             return
         wanted = describe(timeline)
         if wanted is not None and not is_covered(timeline.control.partial_backup, wanted):
 
             async def steps() -> None:
                 async with self._partial_permits:
-                    await timeline.unbroken(send_partial(timeline))
+                    await timeline.unbroken(send_partial(timeline, verify=is_due))
                 work.partial_due = self._clock() + timeout
 
-            self._begin(timeline, work, "sending the partial segment", steps)
+            self._begin(timeline, work, "sending the partial segment", steps, self._config.upload_interval_s)
 
     def _tend_eviction(self, timeline: Timeline, work: _Work) -> None:
         view = look(timeline, self._clock())

@@ -90,11 +90,11 @@ groups:
         annotations:
           summary: "{{ $labels.job }} on {{ $labels.instance }} is unreachable"
           runbook_url: "{{ $externalURL }}/consoles/index.html#ServiceDown"
-      - alert: WalNotInBucket # but for the segment that is being written, and the one before
+      - alert: WalNotInBucket # the median: one member may lag, or not hear of the others' uploads
         expr: |
-          (timeline:commit_lsn offset 15m) - on (tenant_id, timeline_id) group_left ()
-            max by (tenant_id, timeline_id) (safekeeper_backup_lsn) > 2 * 16777216
-        for: 5m
+          (timeline:commit_lsn * 0) + on (tenant_id, timeline_id) group_left ()
+            quantile by (tenant_id, timeline_id) (0.5, safekeeper_upload_lag_seconds) > 60
+        for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.project }}/{{ $labels.branch }}, timeline {{ $labels.timeline_id }}: WAL is not being uploaded to the bucket"

@@ -33,7 +33,8 @@ START = Lsn(SEGMENT + 0x2028)
 
 
 def options(bucket: Path, *more: str) -> list[str]:
-    return ["--remote-storage", f"{{local_path='{bucket}'}}", "--heartbeat-timeout", "2s", *more]
+    """These tests count objects, so only --partial-backup-timeout makes pieces."""
+    return ["--remote-storage", f"{{local_path='{bucket}'}}", "--heartbeat-timeout", "2s", "--wal-upload-interval", "1h", *more]
 
 
 def proposer(wal: WalMaker, ttid: TenantTimelineId) -> ScriptedProposer:

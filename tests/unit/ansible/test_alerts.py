@@ -98,10 +98,12 @@ FAULTS = {
     "WalNotInBucket": Fault(
         {
             f"safekeeper_commit_lsn{{instance='1', {TIMELINE}}}": f"{MIB}+{16 * MIB}x40",
-            f"safekeeper_backup_lsn{{instance='1', {TIMELINE}}}": f"{MIB}x40",
+            f"safekeeper_upload_lag_seconds{{instance='1', {TIMELINE}}}": "0+60x40",
+            f"safekeeper_upload_lag_seconds{{instance='2', {TIMELINE}}}": "5x4 65+60x35",
+            f"safekeeper_upload_lag_seconds{{instance='3', {TIMELINE}}}": "0x40",
         },
-        silent=22,
-        fires=23,
+        silent=5,
+        fires=6,
     ),
     "LayersNotInBucket": Fault(
         {f"pageserver_upload_consecutive_failures{{{TIMELINE}}}": "0+1x20"},

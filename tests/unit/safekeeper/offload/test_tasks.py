@@ -15,7 +15,13 @@ from neon_services.safekeeper.offload.tasks import Offload
 from tests.unit.safekeeper.offload.support import SEGMENT, World, failing
 from tests.unit.safekeeper.test_timelines import Clock
 
-CONFIG = OffloadConfig(partial_backup_timeout_s=100, eviction=True, delete_offloaded_wal=True, eviction_min_resident_s=1000)
+CONFIG = OffloadConfig(
+    upload_interval_s=10_000,
+    partial_backup_timeout_s=100,
+    eviction=True,
+    delete_offloaded_wal=True,
+    eviction_min_resident_s=1000,
+)
 
 
 class Scene:
