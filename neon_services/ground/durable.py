@@ -49,7 +49,7 @@ def _stage(path: Path, content: bytes | Iterator[bytes], suffix: str, sync: bool
             offset += len(piece)
         if sync:
             disk.fsync(descriptor)
-    except OSError:
+    except Exception:  # of the disk, or of the iterator
         disk.unlink(staged)  # it may have the last free space
         raise
     finally:

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from neon_services.ground import durable, remote_storage
+from neon_services.ground import durable
 from neon_services.ground.disk import Disk
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.process import PidFile
@@ -25,6 +25,7 @@ from neon_services.ground.remote_storage import (
     open_remote_storage,
     parse_remote_storage_option,
 )
+from neon_services.ground.storage import directory as directory_storage
 
 
 class Stopped(Exception):
@@ -183,7 +184,7 @@ async def test_reads_do_not_stand_behind_writes(
         go_on.wait()
 
     with monkeypatch.context() as patch:
-        patch.setattr(remote_storage, "replace_durably", hang)
+        patch.setattr(directory_storage, "replace_durably", hang)
         writes = [asyncio.create_task(storage.put_file(f"layers/{number}", layer)) for number in range(50)]
         try:
             async with asyncio.timeout(60):
@@ -311,7 +312,7 @@ async def test_a_storage_that_is_not_there_is_not_empty(storage: LocalFsStorage,
 async def test_abandoned_uploads_are_found_while_directories_are_deleted(tmp_path, monkeypatch):
     for name in ("a/deleted", "a/kept", "b/deleted"):
         (tmp_path / name).mkdir(parents=True)
-    (tmp_path / f"a/kept/object{remote_storage._STAGED}").touch()
+    (tmp_path / f"a/kept/object{directory_storage._STAGED}").touch()
     scandir = os.scandir
 
     def deleting_first(path):

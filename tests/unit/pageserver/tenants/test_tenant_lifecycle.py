@@ -15,11 +15,12 @@ from typing import Any
 
 import pytest
 
-from neon_services.ground import remote_storage, supervision
+from neon_services.ground import supervision
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
+from neon_services.ground.storage import directory as directory_storage
 from neon_services.pageserver.compaction.compact_and_gc import forget_history
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.values import IMAGE, WAL, ValueBatch
@@ -153,7 +154,7 @@ class Stuck:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, what: str) -> None:
         self.arrived, self.go_on = threading.Event(), threading.Event()
-        original = remote_storage.replace_durably
+        original = directory_storage.replace_durably
 
         def store(path: Path, content: bytes, **options: Any) -> None:
             if what in path.name and not self.go_on.is_set():
@@ -161,7 +162,7 @@ class Stuck:
                 assert self.go_on.wait(20)
             original(path, content, **options)
 
-        monkeypatch.setattr(remote_storage, "replace_durably", store)
+        monkeypatch.setattr(directory_storage, "replace_durably", store)
 
 
 @pytest.mark.parametrize("next_step", ["attach", "delete the tenant"])

@@ -1,0 +1,1 @@
+"""The kinds of object storage. ``ground/remote_storage.py`` opens them."""
