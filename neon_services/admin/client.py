@@ -3,10 +3,11 @@
 Invariant: a token goes only to the address that was asked. No proxy of the environment is used, and no redirect is followed.
 """
 
+import contextlib
 import http.client
 import json
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -96,6 +97,27 @@ class Client:
         timeout_s: float | None,
     ) -> bytes:
         """The body of the answer. Raises RequestFailed."""
+        with self._answer(scope, method, at, path, body, timeout_s) as answer:
+            return answer.read(_ANSWER_MAX_BYTES)
+
+    def stream(self, scope: Scope, at: Endpoint, path: str, timeout_s: float) -> Generator[bytes, None, None]:
+        """GET a body of any size, in chunks. Raises RequestFailed, also when it breaks off."""
+        with self._answer(scope, "GET", at, path, None, timeout_s) as answer:
+            while chunk := answer.read(1 << 20):
+                yield chunk
+            if answer.length:
+                raise http.client.IncompleteRead(b"", answer.length)
+
+    @contextlib.contextmanager
+    def _answer(
+        self,
+        scope: Scope | None,
+        method: str,
+        at: Endpoint,
+        path: str,
+        body: bytes | Iterable[bytes] | None,
+        timeout_s: float | None,
+    ) -> Iterator[http.client.HTTPResponse]:
         token = None if scope is None else self.token(scope)
         headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         kind = http.client.HTTPSConnection if at.tls else http.client.HTTPConnection
@@ -108,14 +130,14 @@ class Client:
             except ConnectionError:  # a service that refuses a long body says why before it hangs up
                 connection.sock.settimeout(PROBE_TIMEOUT_S)
             answer = connection.getresponse()
-            content = answer.read(_ANSWER_MAX_BYTES)
+            if answer.status >= 300:
+                reason = _reason(answer.read(_ANSWER_MAX_BYTES))
+                raise RequestFailed(f"{reason} (status {answer.status} from {at.url})", answer.status)
+            yield answer
         except (OSError, http.client.HTTPException) as error:
             raise RequestFailed(f"{at.url} does not answer ({getattr(error, 'strerror', None) or error})") from None
         finally:
             connection.close()
-        if answer.status >= 300:
-            raise RequestFailed(f"{_reason(content)} (status {answer.status} from {at.url})", answer.status)
-        return content
 
 
 def _reason(content: bytes) -> str:

@@ -37,6 +37,7 @@ class Timeline:
     branch: str = ""
     safekeepers: list[int] = field(default_factory=list)  #: empty without a control plane
     changing: bool = False  #: it is being created, or moved to other safekeepers
+    branch_id: str = ""
 
 
 @dataclass(frozen=True)
@@ -54,6 +55,10 @@ class Tenant:
 
     def __str__(self) -> str:
         return self.name or self.id
+
+
+def branch_names(projects: Iterable[str], branches: Sequence[str]) -> list[str]:
+    return [f"{project}/{branch}" for project in projects for branch in branches]
 
 
 def ask_all(nodes: Iterable[Node], question: Callable[[Node], T]) -> dict[Node, T | RequestFailed]:
@@ -149,14 +154,14 @@ class Cluster:
         found = [tenant for tenant in tenants if name in (tenant.id, tenant.project_id)]
         return self._only(found or [tenant for tenant in tenants if tenant.name == name], "tenant", name)
 
-    def timeline(self, name: str) -> tuple[Tenant, Timeline]:
-        """By its id, or as PROJECT/BRANCH. Raises ConfigError."""
+    def timeline(self, name: str, among: list[Tenant] | None = None) -> tuple[Tenant, Timeline]:
+        """By its id, or as PROJECT/BRANCH, each a name or an id. Raises ConfigError."""
         found = [
             (tenant, timeline)
-            for tenant in self.tenants()
+            for tenant in (self.tenants() if among is None else among)
             for timeline in tenant.timelines
-            if name == timeline.id
-            or name in (f"{tenant.id}/{timeline.id}", *(f"{p}/{timeline.branch}" for p in (tenant.name, tenant.project_id)))
+            if name in (timeline.id, f"{tenant.id}/{timeline.id}")
+            or name in branch_names((tenant.name, tenant.project_id), (timeline.branch, timeline.branch_id or timeline.branch))
         ]
         # a deleted project keeps its name, which a repeated import takes again
         return self._only([pair for pair in found if not pair[0].deleted] or found, "timeline", name)
@@ -189,7 +194,10 @@ def _tenant(found: dict[str, Any]) -> Tenant:
     return Tenant(
         found["tenant_id"],
         found["pageserver"],
-        [Timeline(one["timeline_id"], one["branch"], one["safekeepers"], one["changing"]) for one in found["placement"]],
+        [
+            Timeline(one["timeline_id"], one["branch"], one["safekeepers"], one["changing"], one.get("branch_id", ""))
+            for one in found["placement"]
+        ],
         found["project_id"],
         found["name"],
         found["fixed"],

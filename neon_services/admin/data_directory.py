@@ -18,6 +18,8 @@ from neon_services.ground.postgres_majors import postgres_major
 from neon_services.protocols.aux_files import ORIGIN, ORIGINS_FILE
 from neon_services.wal.control_data import ControlFile
 
+#: ALTER SYSTEM may name libraries of the compute's host, or the branch's WAL archive.
+ALTER_SYSTEM_FILE, ALTER_SYSTEM_SET_ASIDE = "postgresql.auto.conf", "postgresql.auto.conf.exported"
 _HBA = """\
 local all,replication cloud_admin peer map=owner
 local all,replication all md5
@@ -65,23 +67,29 @@ def unpacking(directory: Path, owner: str | None) -> Iterator[IO[bytes]]:
     _sync(directory.parent)
 
 
+def configuration(control: ControlFile, major: int, origins_bytes: int, owner: str) -> dict[str, str]:
+    """The files that replace those of a fullbackup, whose rules trust every user of the host."""
+    return {
+        "postgresql.conf": (
+            f"{postgres_major(major).origins_setting} = {10 + origins_bytes // ORIGIN.size}\n"
+            f"max_prepared_transactions = {control.max_prepared_xacts}\n"
+            f"max_locks_per_transaction = {control.max_locks_per_xact}\n"
+            f"track_commit_timestamp = {'on' if control.track_commit_timestamp else 'off'}\n"
+            "default_text_search_config = 'pg_catalog.english'\n"
+            "# Subscriptions would take changes away from the exported branch. Remove this line when that is out of use.\n"
+            "max_logical_replication_workers = 0\n"
+        ),
+        "pg_hba.conf": _HBA,
+        "pg_ident.conf": f'owner "{owner}" cloud_admin\n',
+    }
+
+
 def _configure(data: Path, owner: str) -> None:
     control = ControlFile.parse((data / "global/pg_control").read_bytes())
-    major, origins = postgres_major(int((data / "PG_VERSION").read_text())), data / ORIGINS_FILE
-    (data / "postgresql.conf").write_text(
-        f"{major.origins_setting} = {10 + (origins.stat().st_size // ORIGIN.size if origins.exists() else 0)}\n"
-        f"max_prepared_transactions = {control.max_prepared_xacts}\n"
-        f"max_locks_per_transaction = {control.max_locks_per_xact}\n"
-        f"track_commit_timestamp = {'on' if control.track_commit_timestamp else 'off'}\n"
-        "default_text_search_config = 'pg_catalog.english'\n"
-        "# Subscriptions would take changes away from the exported branch. Remove this line when that is out of use.\n"
-        "max_logical_replication_workers = 0\n"
-    )
-    # The archive's rules trust every user of this host.
-    (data / "pg_hba.conf").write_text(_HBA)
-    (data / "pg_ident.conf").write_text(f'owner "{owner}" cloud_admin\n')
-    # ALTER SYSTEM may name libraries of the compute's host, or the branch's WAL archive.
-    (data / "postgresql.auto.conf").rename(data / "postgresql.auto.conf.exported")
+    major, origins = int((data / "PG_VERSION").read_text()), data / ORIGINS_FILE
+    for name, text in configuration(control, major, origins.stat().st_size if origins.exists() else 0, owner).items():
+        (data / name).write_text(text)
+    (data / ALTER_SYSTEM_FILE).rename(data / ALTER_SYSTEM_SET_ASIDE)
     for slot in (data / "pg_replslot").iterdir():  # their WAL is not in the export
         shutil.rmtree(slot)
 

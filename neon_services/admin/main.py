@@ -14,6 +14,7 @@ from typing import Any
 
 from neon_services import __version__
 from neon_services.admin import placement, repair, reports, transfer
+from neon_services.admin.backup import commands as backup
 from neon_services.admin.client import TOKEN_LIFE_S, Client, read_file
 from neon_services.admin.cluster import PAGESERVER, PATHS, SAFEKEEPER, Cluster, Node
 from neon_services.admin.output import Result, printable
@@ -88,6 +89,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--json", action="store_true", help="print {rows, message, problems} as JSON")
     commands = parser.add_subparsers(required=True, title="commands", metavar="COMMAND", prog="neon-admin")
     _add_connection_options(parser)
+    parser.set_defaults(needs_cluster=True)
 
     def command(name: str, text: str, run: Run, *positionals: str, under: Any = commands) -> argparse.ArgumentParser:
         sub: argparse.ArgumentParser = under.add_parser(name, help=text, description=text, epilog=_EPILOG, allow_abbrev=False)
@@ -97,7 +99,8 @@ def make_parser() -> argparse.ArgumentParser:
             sub.add_argument(positional, metavar=positional.upper(), help=f"the {positional.replace('_', ' ')} to act on")
         return sub
 
-    command("status", "check the health of the cluster", lambda c, _: reports.status(c))
+    sub = command("status", "check the health of the cluster", lambda c, a: reports.status(c, a.backup_reports))
+    backup.add_status_options(sub)
     command("nodes", "list the nodes with their tenants, timelines or running endpoints", lambda c, _: reports.nodes(c))
     sub = command("timelines", "list the timelines with their branches and nodes", lambda c, a: reports.timelines(c, a.only))
     sub.add_argument("only", nargs="?", metavar="TIMELINE", help="list only this one")
@@ -169,6 +172,10 @@ def make_parser() -> argparse.ArgumentParser:
     sub.add_argument("--directory", type=Path, metavar="DIR", help="a new directory (default: tar on standard output)")
     sub.add_argument("--owner", metavar="USER", help="system user who gets the directory (default: you, or postgres for root)")
     sub.add_argument("--lsn", type=_lsn, help="LSN to export at (default: the end of the timeline)")
+    backup.add_backup_options(command("backup", "write or extend a backup that stock Postgres restores", backup.back_up))
+    sub = command("verify-backup", "restore a backup with stock Postgres, and check it", lambda _, a: backup.verify(a))
+    sub.set_defaults(needs_cluster=False)
+    backup.add_verify_options(sub)
     sub = command("token", "print an authentication token for direct API requests", _token)
     sub.add_argument("scope", choices=[scope.value for scope in _SCOPES], help="scope of the token")
     sub.add_argument(
@@ -241,7 +248,7 @@ def main(argv: list[str] | None = None) -> int:
     """The console script."""
     arguments = make_parser().parse_args(argv)
     try:
-        result: Result | None = arguments.run(find_cluster(arguments), arguments)
+        result: Result | None = arguments.run(find_cluster(arguments) if arguments.needs_cluster else None, arguments)
         if result is None:
             return 0
         print(result.as_json() if arguments.json else result.as_text(), flush=True)

@@ -2,7 +2,9 @@
 
 import re
 from dataclasses import dataclass, field
+from pathlib import Path
 
+from neon_services.admin.backup.reports import backup_status
 from neon_services.admin.client import PROBE_TIMEOUT_S, RequestFailed
 from neon_services.admin.cluster import PAGESERVER, PATHS, SAFEKEEPER, Cluster, Node, Tenant, ask_all
 from neon_services.admin.output import Result
@@ -82,7 +84,7 @@ def _missing(tenants: list[Tenant], health: dict[Node, _Health | None]) -> list[
     return problems
 
 
-def status(cluster: Cluster) -> Result:
+def status(cluster: Cluster, backup_reports: Path | None = None) -> Result:
     diagnosed = cluster.control_plane_problems()
     if diagnosed and not cluster.reads_bucket():
         return Result([], "Not healthy.", diagnosed)
@@ -91,6 +93,8 @@ def status(cluster: Cluster) -> Result:
     known = cluster.control_plane or all(found for node, found in health.items() if node.kind == PAGESERVER)
     tenants = cluster.tenants() if known else []
     problems = list(dict.fromkeys(problems + _missing(tenants, health) + cluster.waiting_failovers() + diagnosed))
+    backups = backup_status(backup_reports)
+    problems += backups.problems
     rows = [
         {
             "kind": kind,
@@ -105,9 +109,8 @@ def status(cluster: Cluster) -> Result:
     scope = "" if cluster.control_plane else " (on this host's pageserver)"
     verdict = f"{counts}{scope}. {'Not healthy' if problems else 'Healthy'}." if known else "Not healthy."
     lag_s = max((found.upload_lag_s for found in health.values() if found), default=0)
-    return Result(
-        rows, verdict, problems, [f"The oldest commit that is not in the bucket is {lag_s:.0f} s old."] if lag_s else []
-    )
+    notes = [f"The oldest commit that is not in the bucket is {lag_s:.0f} s old."] if lag_s else []
+    return Result(rows, verdict, problems, notes + backups.notes)
 
 
 def nodes(cluster: Cluster) -> Result:

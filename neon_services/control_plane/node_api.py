@@ -360,12 +360,14 @@ def _majors(project: Project) -> dict[str, list[str]]:
 def _placement(project: Project) -> list[dict[str, Any]]:
     """The branch and the safekeepers of each timeline that is not being deleted."""
     names = {branch.timeline: branch.name for branch in (*project.snapshots.values(), *project.branches.values())}
+    ids = {branch.timeline: branch_id for branch_id, branch in project.branches.items()}
     defaults = {branch.timeline for branch in project.branches.values() if branch.default}
     unwanted = set(project.unwanted_timelines())
     return [
         {
             "timeline_id": timeline_id,
             "branch": names.get(timeline_id, ""),
+            "branch_id": ids.get(timeline_id, ""),
             "default": timeline_id in defaults,
             "safekeepers": timeline.safekeepers,
             "changing": bool(not timeline.ready or timeline.wanted_safekeepers or timeline.new_safekeepers),

@@ -2,7 +2,7 @@
 
 The real record at X names the place of the one before it. So a replica gets a checkpoint, the running transactions with their
 subtransactions and locks, and a no-op with the place and the length of that record. A standby that stays at X needs no no-op,
-and takes no locks, which nothing would release. Invariant: none of these records ever leaves the compute.
+and takes no locks, which nothing would release. Invariant: none of these records ever enters a timeline or an archive.
 """
 
 import struct
@@ -68,6 +68,22 @@ def make_standby_start(
             records += [*running.records(next_xid), (XLOG, _NOOP, _filler(previous_lsn, base_lsn, size))]
     else:  # after a shutdown checkpoint, only prepared transactions are open
         records = [(XLOG, _CHECKPOINT_SHUTDOWN, checkpoint.to_bytes())]
+    return _start_at(replace(stored, checkpoint=checkpoint), records, base_lsn, major)
+
+
+def make_recovery_start(control: bytes, base_lsn: Lsn, major: int, previous_lsn: Lsn) -> FirstCheckpoint:
+    """For a base backup. No record lists the open transactions, so a hot standby would wait for the next real one."""
+    stored = ControlFile.parse(control)
+    oldest_active = stored.checkpoint.oldest_active_xid or stored.checkpoint.next_full_xid & 0xFFFF_FFFF
+    checkpoint = replace(stored.checkpoint, tli=TLI, prev_tli=TLI, oldest_active_xid=oldest_active)
+    filler = _filler(previous_lsn, base_lsn, stored.xlog_seg_size)
+    records = [(XLOG, _CHECKPOINT_ONLINE, checkpoint.to_bytes()), (XLOG, _NOOP, filler)]
+    return _start_at(replace(stored, checkpoint=checkpoint), records, base_lsn, major)
+
+
+def _start_at(stored: ControlFile, records: list[tuple[int, int, bytes]], base_lsn: Lsn, major: int) -> FirstCheckpoint:
+    """Lay out records that end at ``base_lsn``. The first is the checkpoint of ``stored``."""
+    size, checkpoint = stored.xlog_seg_size, stored.checkpoint
     lengths = [-(-len(build_record(*record, prev_lsn=0)) // 8) * 8 for record in records]
     first = _lsn_of(_position(base_lsn, size) - sum(lengths), size)
     checkpoint = replace(checkpoint, redo=first)
@@ -81,7 +97,7 @@ def make_standby_start(
     changed = replace(
         stored,
         state=DBState.SHUTDOWNED_IN_RECOVERY,
-        time=now,
+        time=checkpoint.time,
         checkpoint_lsn=first,
         checkpoint=checkpoint,
         min_recovery_point=record_end(before, lengths[-1], size),

@@ -143,6 +143,11 @@ SHARDS = {
         " tools/ tests/integration/operator/ tests/manual/ tests/benchmarks/ tests/public_surface.txt tests/unit/test_",
         [_folder("operator", 24), _slow_units("release", 2, "test_*.py")],
     ),
+    "backups": Shard(
+        f"{_HELPERS} admin/ wal/ pageserver/page_service/ pageserver/api/history_api.py safekeeper/api/http_api.py"
+        " compute/datadir/clean_stop.py ground/storage/ tests/integration/backup/ docs/operate/backups.md",
+        [_folder("backup", 4)],
+    ),
     "simulation": Shard(
         "consensus/ lanes/ neon_native/lane/ safekeeper/log/ pageserver/ control_plane/state/ control_plane/reconcile/"
         " simulation/ tests/simulation/ tests/kept_seeds.toml",

@@ -1,5 +1,8 @@
 """The part of the management API that is about a timeline's history: leases, times, catalogs, compaction and checks."""
 
+import asyncio
+import contextlib
+import logging
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
@@ -17,11 +20,15 @@ from neon_services.pageserver.compaction.compact_and_gc import forget_history, m
 from neon_services.pageserver.compaction.detach import detach_from_ancestor
 from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.maintenance.repair import scrub_timeline
+from neon_services.pageserver.page_service.basebackup import BasebackupOptions, BasebackupRefused, basebackup
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.timeline.retention import GarbageCollected
 from neon_services.pageserver.timeline.timeline import Timeline
 
+log = logging.getLogger(__name__)
+
 _WAIT_FOR_WAL_S = 20.0
+_STALL_TIMEOUT_S = 600.0  # a reader holds back garbage collection
 
 
 class HistoryApi:
@@ -44,6 +51,7 @@ class HistoryApi:
         router.add_put(timeline + "/detach_ancestor", self.detach_ancestor)
         router.add_put(timeline + "/archival_config", self.archival_config)
         router.add_post(timeline + "/lsn_lease", self.lsn_lease)
+        router.add_get(timeline + "/fullbackup", self.fullbackup, allow_head=False)
         router.add_get(timeline + "/catalog", self.catalog)
         router.add_get(timeline + "/get_lsn_by_timestamp", self.get_lsn_by_timestamp)
         router.add_get(timeline + "/get_timestamp_of_lsn", self.get_timestamp_of_lsn)
@@ -112,6 +120,30 @@ class HistoryApi:
         timeline = await self._timeline_of(request)
         lsn = parse_lsn(require_field(await read_json_object(request), "lsn", str))
         return json_response({"valid_until": _lease(timeline, lsn)})
+
+    async def fullbackup(self, request: web.Request) -> web.StreamResponse:
+        """The page service's ``fullbackup`` at ``lsn``, for hosts that reach only this port."""
+        timeline = await self._timeline_of(request)
+        lsn = parse_lsn(request.query.get("lsn", ""))
+        if lsn > timeline.last_record_lsn:
+            raise ApiError(400, f"lsn {format_lsn(lsn)} is after the last record, {format_lsn(timeline.last_record_lsn)}")
+        response = web.StreamResponse(headers={"Content-Type": "application/x-tar"})
+        try:
+            async with contextlib.aclosing(basebackup(timeline, lsn, BasebackupOptions(full=True))) as chunks:
+                async for chunk in chunks:
+                    await response.prepare(request)  # only now, so that a refusal has a status
+                    async with asyncio.timeout(_STALL_TIMEOUT_S):
+                        await response.write(chunk)
+        except Exception as error:
+            if not response.prepared:
+                if isinstance(error, BasebackupRefused):
+                    raise ApiError(412, str(error)) from error
+                raise
+            # The status is sent already: only a torn connection tells the client that the archive is incomplete.
+            log.warning("fullbackup of %s at %s ended early: %r", timeline, format_lsn(lsn), error)
+            if request.transport is not None:
+                request.transport.abort()
+        return response
 
     async def catalog(self, request: web.Request) -> web.Response:
         """Roles and databases at ``lsn``, or at the end once that has reached ``committed_lsn``."""

@@ -49,6 +49,7 @@ NEEDS: Table = {
     ("PUT", _TIMELINE + "/detach_ancestor"): Needs.SERVICE,
     ("PUT", _TIMELINE + "/archival_config"): Needs.SERVICE,
     ("POST", _TIMELINE + "/lsn_lease"): Needs.TENANT,
+    ("GET", _TIMELINE + "/fullbackup"): Needs.SERVICE,
     ("GET", _TIMELINE + "/catalog"): Needs.SERVICE,
     ("GET", _TIMELINE + "/get_lsn_by_timestamp"): Needs.TENANT,
     ("GET", _TIMELINE + "/get_timestamp_of_lsn"): Needs.TENANT,

@@ -18,7 +18,7 @@ import re
 import struct
 import tarfile
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from dataclasses import dataclass, replace
 
 import crc32c
@@ -109,7 +109,7 @@ class BasebackupOptions:
     packed_statistics: bool = False  #: the client unpacks them (protocols/packed_statistics.py)
 
 
-async def basebackup(timeline: Timeline, lsn: Lsn, options: BasebackupOptions) -> AsyncIterator[bytes]:
+async def basebackup(timeline: Timeline, lsn: Lsn, options: BasebackupOptions) -> AsyncGenerator[bytes, None]:
     """The tar in chunks. ``lsn`` has been waited for. Raises BasebackupRefused below the GC cutoff."""
     if timeline.eras and lsn <= timeline.eras[-1].last_lsn:
         raise BasebackupRefused(f"{format_lsn(lsn)} is before the upgrade to Postgres {timeline.pg_version}: use the ancestor")

@@ -37,6 +37,7 @@ NEEDS: Table = {
     ("PATCH", TIMELINE_PATH + "/control_file"): Needs.SERVICE,
     ("POST", TIMELINE_PATH + "/checkpoint"): Needs.SERVICE,
     ("GET", TIMELINE_PATH + "/digest"): Needs.TENANT,
+    ("GET", TIMELINE_PATH + "/wal"): Needs.SERVICE,
     ("POST", TIMELINE_PATH + "/backup_partial_reset"): Needs.SERVICE,
     ("POST", TIMELINE_PATH + "/term_bump"): Needs.SERVICE,
     ("POST", "/v1/record_safekeeper_info/{tenant_id}/{timeline_id}"): Needs.SERVICE,

@@ -1,6 +1,7 @@
 """The HTTP API of a safekeeper (port 7676), with Neon's paths, bodies and statuses."""
 
 import asyncio
+import contextlib
 import hashlib
 import os
 import time
@@ -55,6 +56,7 @@ from neon_services.safekeeper.timelines import TimelineAwaited, TimelineBroken, 
 _DUMP_FLAGS = ("all", "control_file", "memory", "disk_content", "term_history", "wal_last_modified")
 DIGEST_CHUNK_BYTES = 1024 * 1024
 _OVERDUE_S = 60
+_RANGE = {"from_lsn": Required[bodies.LsnString], "until_lsn": Required[bodies.LsnString]}
 Endpoint = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
@@ -110,6 +112,7 @@ class HttpApi:
         DebugApi().add_routes(router)
         router.add_post(TIMELINE_PATH + "/checkpoint", self.checkpoint)
         router.add_get(TIMELINE_PATH + "/digest", self.digest)
+        router.add_get(TIMELINE_PATH + "/wal", self.wal)
         router.add_post(TIMELINE_PATH + "/backup_partial_reset", self.backup_partial_reset)
         router.add_post("/v1/record_safekeeper_info/{tenant_id}/{timeline_id}", self.record_safekeeper_info)
         return application
@@ -267,34 +270,30 @@ class HttpApi:
         timeline = self._timelines.get(ttid_of(request))
         timeline.run(timeline.acceptor.persist_volatile())
 
-    @route(query={"from_lsn": Required[bodies.LsnString], "until_lsn": Required[bodies.LsnString]}, errors=[404])
+    @route(query=_RANGE, errors=[404])
     async def digest(self, request: web.Request) -> bodies.Digest:
         """SHA-256 of a range of WAL."""
         timeline = self._timelines.get(ttid_of(request))
-        lsns = []
-        for name in ("from_lsn", "until_lsn"):
-            if name not in request.query:
-                raise ApiError(400, f"query parameter {name!r} is missing")
-            lsns.append(parse_lsn_field(request.query[name], name))
-        from_lsn, until_lsn = lsns
-        if from_lsn > until_lsn:
-            raise ApiError(400, f"from_lsn {format_lsn(from_lsn)} is after until_lsn {format_lsn(until_lsn)}")
-        if until_lsn > timeline.acceptor.flush_lsn:
-            raise ApiError(
-                400, f"until_lsn {format_lsn(until_lsn)} is after flush_lsn {format_lsn(timeline.acceptor.flush_lsn)}"
-            )
+        from_lsn, until_lsn = _range_of(request, "flush_lsn", timeline.acceptor.flush_lsn)
         digest = hashlib.sha256()
-        async with timeline.residence():
-            reader = timeline.reader()
-            try:
-                position = from_lsn
-                while position < until_lsn:
-                    data = await reader.read(position, min(DIGEST_CHUNK_BYTES, until_lsn - position))
-                    await asyncio.to_thread(digest.update, data)
-                    position = Lsn(position + len(data))
-            finally:
-                reader.close()
+        await _read_wal(timeline, from_lsn, until_lsn, digest.update)
         return {"sha256": digest.hexdigest()}
+
+    @route(query=_RANGE, returns=str, media_type="application/octet-stream", errors=[404, 410])
+    async def wal(self, request: web.Request) -> web.StreamResponse:
+        """Up to 16 MiB of committed WAL, from this disk or from object storage."""
+        timeline = self._timelines.get(ttid_of(request))
+        from_lsn, until_lsn = _range_of(request, "commit_lsn", timeline.acceptor.commit_lsn)
+        if from_lsn < (start_lsn := timeline.acceptor.state.timeline_start_lsn):
+            raise ApiError(410, f"the timeline's WAL begins at {format_lsn(start_lsn)}")
+        if until_lsn - from_lsn > WAL_SEGMENT_SIZE:
+            raise ApiError(400, f"the range has {until_lsn - from_lsn} bytes, and at most {WAL_SEGMENT_SIZE} are allowed")
+        parts: list[bytes] = []
+        try:
+            await _read_wal(timeline, from_lsn, until_lsn, parts.append)
+        except WalNotHere as error:
+            raise ApiError(410, str(error)) from error
+        return web.Response(body=await asyncio.to_thread(b"".join, parts), content_type="application/octet-stream")
 
     @route(errors=[404, 412])
     async def backup_partial_reset(self, request: web.Request) -> list[str]:
@@ -318,6 +317,29 @@ class HttpApi:
                 peer_horizon_lsn=parse_lsn_field(body["peer_horizon_lsn"], "peer_horizon_lsn"),
             )
         )
+
+
+def _range_of(request: web.Request, limit_name: str, limit: Lsn) -> tuple[Lsn, Lsn]:
+    lsns = []
+    for name in _RANGE:
+        if name not in request.query:
+            raise ApiError(400, f"query parameter {name!r} is missing")
+        lsns.append(parse_lsn_field(request.query[name], name))
+    from_lsn, until_lsn = lsns
+    if from_lsn > until_lsn:
+        raise ApiError(400, f"from_lsn {format_lsn(from_lsn)} is after until_lsn {format_lsn(until_lsn)}")
+    if until_lsn > limit:
+        raise ApiError(400, f"until_lsn {format_lsn(until_lsn)} is after {limit_name} {format_lsn(limit)}")
+    return from_lsn, until_lsn
+
+
+async def _read_wal(timeline: Timeline, position: int, until_lsn: Lsn, take: Callable[[bytes], None]) -> None:
+    async with timeline.residence():
+        with contextlib.closing(timeline.reader()) as reader:
+            while position < until_lsn:
+                data = await reader.read(position, min(DIGEST_CHUNK_BYTES, until_lsn - position))
+                await asyncio.to_thread(take, data)
+                position += len(data)
 
 
 class _DumpQuery:

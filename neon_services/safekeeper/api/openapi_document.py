@@ -39,6 +39,7 @@ _ERRORS = {
     403: "the token does not allow it; or this safekeeper is not a member, or still is one",
     404: "the timeline is not on this safekeeper",
     409: "a newer generation, or a deletion, forbids it",
+    410: "the WAL is neither on this safekeeper nor in object storage",
     412: "the timelines here or at the other members are not ready for it",
     413: "the body is too long",
     500: "a failure of this safekeeper, or a broken timeline",

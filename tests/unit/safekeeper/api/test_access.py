@@ -50,6 +50,7 @@ S POST /v1/tenant/{tenant_id}/timeline/{source_timeline_id}/copy
 S PATCH /v1/tenant/{tenant_id}/timeline/{timeline_id}/control_file
 S POST /v1/tenant/{tenant_id}/timeline/{timeline_id}/checkpoint
 T GET /v1/tenant/{tenant_id}/timeline/{timeline_id}/digest
+S GET /v1/tenant/{tenant_id}/timeline/{timeline_id}/wal
 S POST /v1/tenant/{tenant_id}/timeline/{timeline_id}/backup_partial_reset
 S POST /v1/tenant/{tenant_id}/timeline/{timeline_id}/term_bump
 S POST /v1/record_safekeeper_info/{tenant_id}/{timeline_id}

@@ -1,0 +1,1 @@
+"""Backups that stock Postgres restores: base backups and a WAL archive, outside the cluster's bucket."""

@@ -1,0 +1,113 @@
+"""What a target has of one branch, as ``backup.json`` records it, and which of that has expired.
+
+A *chain* is one unbroken history of WAL with its base backups. Invariants: the catalog names only what is stored. A chain's WAL
+has no gap from its first base's ``wal_from_lsn`` to ``end_lsn``, and ``end_lsn`` is at or after every base.
+"""
+
+import time
+from typing import Annotated
+
+import msgspec
+
+from neon_services.ground.errors import CorruptionError
+from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, segment_file_name, segment_number
+
+CATALOG = "backup.json"
+_FORMAT = 1
+
+
+def stamp(time_s: float) -> str:
+    """A time as file names have it. They sort by it."""
+    return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(time_s))
+
+
+def format_time(time_s: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time_s))
+
+
+class Base(msgspec.Struct, frozen=True):
+    time_s: int  #: it has no later commit
+    lsn: Lsn
+    wal_from_lsn: Lsn  #: the start of its last record, which Postgres reads again when recovery ends
+    size_bytes: int = 0  #: of its databases
+
+
+class Chain(msgspec.Struct, kw_only=True):
+    name: Annotated[str, msgspec.Meta(pattern=r"^\w+\Z")]
+    timeline_id: str
+    pg_version: int
+    system_identifier: int
+    recipients: list[str]  #: of age; without any, the files are plain
+    timeline_start_lsn: Lsn
+    end_lsn: Lsn
+    #: The digest of the WAL from here to ``end_lsn`` shows whether the timeline still has this history.
+    tail_lsn: Lsn
+    tail_sha256: str = ""
+    complete_s: float = 0  #: it has every commit before this time
+    bases: list[Base] = []  #: oldest first
+    closed: str = ""  #: why it does not go on
+
+    @property
+    def suffix(self) -> str:
+        return ".age" if self.recipients else ""
+
+    def base_key(self, base: Base) -> str:
+        return f"{self.name}/base/{stamp(base.time_s)}_{base.lsn:016X}.tar.gz{self.suffix}"
+
+    def segment_key(self, segment: int, *, partial: bool) -> str:
+        return f"{self.name}/wal/{segment_file_name(segment)}{'.partial' if partial else ''}{self.suffix}"
+
+    def wal_keys(self, base: Base) -> list[str]:
+        """The segments that a restore from this base may read."""
+        if self.end_lsn == self.timeline_start_lsn:
+            return []
+        last = segment_number(self.end_lsn)
+        keys = [self.segment_key(segment, partial=False) for segment in range(segment_number(base.wal_from_lsn), last)]
+        return keys + ([self.segment_key(last, partial=True)] if self.end_lsn % WAL_SEGMENT_SIZE else [])
+
+    def needed_keys(self) -> list[str]:
+        """All its bases and segments."""
+        return [*map(self.base_key, self.bases), *self.wal_keys(self.bases[0])] if self.bases else []
+
+
+class Catalog(msgspec.Struct, kw_only=True):
+    format: int = _FORMAT
+    project: str = ""
+    branch: str = ""
+    chains: list[Chain] = []  #: oldest first; all but the last are closed
+
+    @classmethod
+    def parse(cls, content: bytes, where: str) -> "Catalog":
+        """Raises CorruptionError."""
+        try:
+            catalog = msgspec.json.decode(content, type=cls)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise CorruptionError(
+                f"{where} is corrupt ({error}): delete it to begin again; the stored backups stay, and never expire"
+            ) from None
+        if catalog.format != _FORMAT:
+            raise CorruptionError(f"{where} has format {catalog.format}: use the release that wrote it")
+        return catalog
+
+    def encode(self) -> bytes:
+        return msgspec.json.format(msgspec.json.encode(self)) + b"\n"
+
+    @property
+    def open_chain(self) -> Chain | None:
+        return self.chains[-1] if self.chains and not self.chains[-1].closed else None
+
+    def bases(self) -> list[tuple[Chain, Base]]:
+        """Oldest first."""
+        return [(chain, base) for chain in self.chains for base in chain.bases]
+
+    def base_for(self, time_s: float) -> tuple[Chain, Base] | None:
+        """The newest base from which this time can be restored."""
+        return next(((chain, base) for chain, base in reversed(self.bases()) if base.time_s <= time_s), None)
+
+    def expire(self, cutoff_s: float) -> bool:
+        """Drop the bases that no restore to the cutoff or later needs; whether there were any."""
+        bases, oldest_needed = self.bases(), self.base_for(cutoff_s)
+        expired = bases[: bases.index(oldest_needed)] if oldest_needed else []
+        for chain, base in expired:
+            chain.bases.remove(base)
+        return bool(expired)

@@ -1,0 +1,120 @@
+"""What a reader needs who has only the target: a note for the branch, and a script for each chain."""
+
+import json
+
+from neon_services.admin.backup.catalog import Catalog, Chain, format_time
+from neon_services.ground.lsn import format_lsn
+
+README, SCRIPT = "README.txt", "restore.sh"
+
+_README = """\
+Backup of the Postgres cluster of project {project}, branch {branch}
+
+Stock PostgreSQL restores it to any time that it covers. You need the same major version and processor
+architecture, and the locales and extensions that the databases use.
+
+1. Choose a directory below: the last one that begins before the time that you want.
+
+{chains}
+
+2. Copy it to the server, and run its script as the user who will run Postgres:
+
+     bash DIRECTORY/restore.sh /srv/restored                              # to the end of the backup
+     bash DIRECTORY/restore.sh /srv/restored '2030-01-31 15:00:00 UTC'    # to a time
+
+   The script is short. It unpacks a file of base/ with tar, and has Postgres replay wal/ with a restore_command.
+   Set PGBIN to the directory of pg_ctl, unless that is Debian's. If the files end in .age, install age, and set KEY
+   to the file with the secret key. After a failure, remove /srv/restored and begin again.
+
+3. Start the server. The user who ran the script logs in as the superuser cloud_admin; other roles need their passwords.
+
+     pg_ctl -D /srv/restored -o "-p 5433 -k /tmp" -l /srv/restored/postgres.log start
+     psql -h /tmp -p 5433 -U cloud_admin -l
+
+Unlogged tables are empty. Replication slots and the endpoint's settings are not in the backup.
+postgresql.auto.conf.exported has what ALTER SYSTEM had set when the base backup was taken.
+Subscriptions do not run until you remove max_logical_replication_workers from postgresql.conf.
+"""
+
+_SCRIPT = r"""#!/bin/bash
+# Restores this backup with stock PostgreSQL {major}; see ../README.txt. It has every commit before {complete}.
+set -eu -o pipefail
+fail() {{ echo "error: $1" >&2; exit 1; }}
+PGDATA=$(realpath -m "${{1:?usage: bash restore.sh NEW_DATA_DIRECTORY [TIME]}}")
+TIME=${{2:+$(date -u -d "$2" '+%F %T.%6N+00')}}
+BACKUP=$(dirname "$(realpath "$0")")
+PATH=${{PGBIN:-/usr/lib/postgresql/{major}/bin}}:$PATH
+export PGDATA BACKUP{key}
+[[ $(pg_ctl --version) = *"(PostgreSQL) {major}"* ]] || fail "set PGBIN to the programs of PostgreSQL {major}"
+
+# The newest base backup that is not after the time.
+BASE=
+for name in {bases}; do
+  if [[ -z $TIME || ! ${{name%%_*}} > $(date -u -d "$TIME" +%Y%m%dT%H%M%SZ) ]]; then BASE=$BACKUP/base/$name; fi
+done
+[ -n "$BASE" ] || fail "this directory begins after $TIME: see README.txt"
+mkdir -m 700 "$PGDATA"
+{read} "$BASE" | tar -xz -C "$PGDATA"
+cd "$PGDATA"
+echo "owner \"$(id -un)\" cloud_admin" > pg_ident.conf
+
+# The last segment is stored as far as it is written, as NAME.partial. Status 255 makes recovery fail; 1 ends it.
+cat > postgresql.auto.conf <<'END'
+restore_command = '{restore_command}'
+recovery_target_action = promote
+hot_standby = off
+END
+echo "recovery_target_time = '$TIME'" >> postgresql.auto.conf
+touch recovery.signal
+
+SOCKET=$(mktemp -d)
+trap 'pg_ctl stop -s -m immediate 2> /dev/null || true; rm -r "$SOCKET"' EXIT
+pg_ctl start -s -t 86400 -l restore.log -o "-c listen_addresses= -c autovacuum=off -k $SOCKET -p 5432" 2> /dev/null || true
+until pg_isready -q -h "$SOCKET" -p 5432 -U cloud_admin -d postgres; do
+  pg_ctl status > /dev/null || fail "recovery failed: $(grep -m 1 -E 'FATAL|PANIC' <(grep -v 'database system is' restore.log))
+If the backup has no commit after the time, restore without a time. The log is $PGDATA/restore.log"
+  sleep 0.2
+done
+pg_ctl stop -s -t 86400
+: > postgresql.auto.conf
+
+# Postgres takes a missing or corrupt segment for the end of the WAL.
+IFS=$'\t/' read -r _ high low _ < pg_wal/00000002.history
+[[ -n $TIME ]] || (( (0x$high << 32 | 0x$low) >= {end:#x} )) ||
+  fail "recovery ended at $high/$low, before the end of the backup at {end_lsn}: WAL is missing or corrupt"
+echo "Restored $PGDATA up to LSN $high/$low."
+"""
+_RESTORE_COMMAND = (
+    'for f in "$BACKUP"/wal/%f{suffix} "$BACKUP"/wal/%f.partial{suffix}; do test -e "$f" || continue; '
+    '{read} "$f" > %p && truncate -s 16M %p && exit 0; exit 255; done; exit 1'
+)
+
+
+def notes(catalog: Catalog) -> dict[str, bytes]:
+    """By key."""
+    chains = [chain for chain in catalog.chains if chain.bases]
+    if not chains:
+        return {}
+    readme = _README.format(
+        project=json.dumps(catalog.project), branch=json.dumps(catalog.branch), chains="\n".join(map(_lines, chains))
+    )
+    return {f"{chain.name}/{SCRIPT}": _script(chain).encode() for chain in chains} | {README: readme.encode()}
+
+
+def _lines(chain: Chain) -> str:
+    line = f"     {chain.name}   PostgreSQL {chain.pg_version}, from {format_time(chain.bases[0].time_s)}"
+    return line + (f" to {format_time(chain.complete_s)}\n       It ends because {chain.closed}." if chain.closed else " on")
+
+
+def _script(chain: Chain) -> str:
+    read = 'age -d -i "$KEY"' if chain.recipients else "cat"
+    return _SCRIPT.format(
+        major=chain.pg_version,
+        complete=format_time(chain.complete_s),
+        key='\nKEY=$(realpath -e "${KEY:?set it to the file with the secret key}"); export KEY' if chain.recipients else "",
+        read=read,
+        restore_command=_RESTORE_COMMAND.format(read=read, suffix=chain.suffix),
+        bases=" \\\n            ".join(chain.base_key(base).rpartition("/")[2] for base in chain.bases),
+        end=chain.end_lsn,
+        end_lsn=format_lsn(chain.end_lsn),
+    )
