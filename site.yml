@@ -9,7 +9,7 @@
 # --tags deploys only those services and their prerequisites. --limit deploys only those hosts: a new host is not registered, and the
 # other hosts' firewalls stay closed to it, until a run without --limit. Such a run does not enable token authentication.
 # Tags: postgres, mesh, object_store, remote_storage, storage_broker, safekeeper, control_plane, pageserver, tenants,
-# compute, compute_agent, endpoint_certificate, proxy, projects, firewall, monitoring, verify.
+# compute, compute_agent, endpoint_certificate, proxy, projects, backup, firewall, monitoring, verify.
 
 # Ansible only warns of an inventory that does not parse. Without -i, as for --syntax-check, there may be no host.
 - name: Run preflight checks before the first change
@@ -213,6 +213,12 @@
       ansible.builtin.import_role:
         name: tokens
         tasks_from: ask
+
+- name: Schedule backups
+  hosts: control_plane
+  become: true
+  roles:
+    - role: backup
 
 - name: Install node_exporter
   hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies

@@ -118,6 +118,10 @@ _OTHERS = (
     "neon-mesh.service",
     "recovery_drill.timer",
     "recovery_drill.service",
+    "neon-backup.timer",
+    "neon-backup.service",
+    "neon-backup-drill.timer",
+    "neon-backup-drill.service",
 )  # go with the last of ours
 _MESH = Path("/etc/wireguard/neon.conf")
 _MESH_RULES = ("5140", "5141")  # priorities of the rules of routing that neon_mesh makes
@@ -143,6 +147,7 @@ _SHARED = (
     _NO_MAIN_CLUSTER,
     Path("/etc/systemd/system/nftables.service.d/neon.conf"),
     Path("/var/lib/neon-recovery-drill"),
+    Path("/var/lib/neon-backup"),
 )
 
 

@@ -190,7 +190,7 @@ SHARDS = {
     "major-upgrades": Shard(
         "neon_services/*upgrade* tests/major_upgrade/ pageserver/read/eras.py ground/postgres_majors.py",
         [
-            Part("major-upgrade", 17, f"{_WITH_MAJORS} pytest -q tests/major_upgrade"),
+            Part("major-upgrade", 18, f"{_WITH_MAJORS} pytest -q tests/major_upgrade"),
             Part("differential-upgrade", 14, f"{_WITH_MAJORS} tests.differential --upgrades --shrink 0"),
         ],
     ),
@@ -222,6 +222,7 @@ SHARDS = {
         " control_plane/reconcile/ safekeeper/copies/ *disk_",
         {"recover": 18, "safekeepers": 18, "failover": 18, "servers": 24, "disks": 12},
     ),
+    "scheduled-backups": _stories("roles/backup/ admin/backup/", {"backups": 12}),
     "runbooks": _stories(
         "roles/monitoring/ roles/tokens/ roles/endpoint_certificate/ roles/remote_storage/ playbooks/*port.yml admin/"
         " docs/operate/ *metrics.py ground/auth.py ground/reload.py",

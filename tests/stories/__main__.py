@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from tests.stories import (
     alerts,
+    backups,
     debian,
     deploy,
     disks,
@@ -41,6 +42,7 @@ STORIES: dict[str, dict[str, Callable[[], None]]] = {
         secrets,
         disks,
         alerts,
+        backups,
         runbooks,
         servers,
         failover,

@@ -27,11 +27,12 @@ _OF_ENDPOINTS = {
     "ReplicaBehind",
     "CollationVersionMismatch",
 }
+_OF_BACKUPS = {"BackupStale", "BackupDrillFails"}  # see backups.py
 _ONE_FAILOVER = "sed -i '/failovers_total/s/> 5/> 0/' /etc/prometheus/neon/alerts.yml"
 _BROKEN_POOLER = r"printf '#!/bin/sh\necho 1.24\n[ $1 = --version ]\n' | install /dev/stdin /usr/sbin/pgbouncer"
 _OLD_INDEX = """CREATE COLLATION old (provider = icu, locale = 'de', version = '1');
 CREATE TABLE names (name text COLLATE old PRIMARY KEY)"""
-_HURRY = r"sed -Ei 's/for: [0-9]+m/for: 6s/; s/offset [0-9]+m/offset 20s/; s/\[1?5m\]/[2m]/' /etc/prometheus/neon/alerts.yml"
+HURRY = r"sed -Ei 's/for: [0-9]+m/for: 6s/; s/offset [0-9]+m/offset 20s/; s/\[1?5m\]/[2m]/' /etc/prometheus/neon/alerts.yml"
 _KNOCK = 'for round in 1 2; do for client in $(seq 8); do timeout 5 psql "$(cat $0)" -c "" 2>/dev/null & done; wait; done'
 _ASK = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:9090/api/v1/alerts').read().decode())"
 
@@ -82,7 +83,7 @@ def break_storage() -> None:
         night.on("three", f"mount --mkdir -t tmpfs -o size=1500M,mode=755 tmpfs {_DISK}")
         cluster.play_once("site.yml")
         night.on("two three", "sed -i /^Nice=/d /etc/systemd/system/recovery_drill.service && systemctl daemon-reload")
-        night.on("watch", _HURRY)
+        night.on("watch", HURRY)
         cluster.play_once("playbooks/reboot.yml", "--limit", "watch")  # which reads them
         with cluster.clients() as log:
             night.on("two three", "systemctl start recovery_drill")
@@ -95,7 +96,7 @@ def break_storage() -> None:
             expect_silence(night)
         log.judge(cluster)
         set_a_safekeeper_back(night)
-    if missing := _ALERTS - _OF_ENDPOINTS - night.seen:
+    if missing := _ALERTS - _OF_ENDPOINTS - _OF_BACKUPS - night.seen:
         raise Failed(f"nothing in this story makes {sorted(missing)} fire")
 
 
@@ -109,7 +110,7 @@ def break_endpoints() -> None:
         cluster.make_hosts("watch", "one", "two", "three", also="prometheus,prometheus-node-exporter")
         night.on("two three", _BROKEN_POOLER)
         cluster.play_once("site.yml")
-        night.on("watch", f"{_HURRY}; {_ONE_FAILOVER}")
+        night.on("watch", f"{HURRY}; {_ONE_FAILOVER}")
         cluster.play_once("playbooks/reboot.yml", "--limit", "watch")
         disturb_endpoint(night, endpoint)
     if missing := _OF_ENDPOINTS - night.seen:

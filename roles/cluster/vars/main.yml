@@ -35,8 +35,14 @@ cluster_public_keys: "{{ cluster_token_dir }}/keys.pem"
 # Stands in for the secret in a cluster of release 0.1.0 that has none. No service asks for a token that is made of it.
 cluster_open_secret: "{{ 'no secret' | hash('sha256') }}"
 cluster_open_keys: "{{ cluster_open_secret | neon_public_keys(cluster_token_epoch) }}"
-# Where the recovery drill leaves its metrics, for those who watch.
+# Where the recovery drill and the backups leave their metrics for node_exporter.
 cluster_drill_dir: /var/lib/neon-recovery-drill
+# Whether the role backup has a schedule on this machine.
+cluster_backs_up: >-
+  {{ cluster_machine.instances | intersect(groups.control_plane | default([])) | map('extract', hostvars)
+     | selectattr('backup_branches', 'defined') | selectattr('backup_branches')
+     | map(attribute='backup_host', default=groups.control_plane | default([]) | first | default(''))
+     | intersect(cluster_machine.instances) | length > 0 }}
 # What this run shows to services: by scope, for an hour.
 cluster_operator_tokens: "{{ cluster_token_secret | neon_operator_tokens(cluster_token_epoch) }}"
 

@@ -171,6 +171,24 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has not restored a branch from the bucket"
           runbook_url: "{{ $externalURL }}/consoles/index.html#RecoveryDrillFails"
+      - alert: BackupStale
+        expr: |
+          backup_failed == 1
+          or time() - backup_complete_timestamp_seconds > on (instance) group_left () backup_interval_seconds + 900
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backup of {{ $labels.branch }} on {{ $labels.instance }} fails or is overdue"
+          runbook_url: "{{ $externalURL }}/consoles/index.html#BackupStale"
+      - alert: BackupDrillFails
+        expr: |
+          backup_drill_failed == 1
+          or (time() - max by (instance) (backup_drill_last_success_timestamp_seconds) > 3 * 86400
+              and on (instance) backup_interval_seconds offset 3d)
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not restored {{ or $labels.branch `any backup` }} with stock Postgres"
+          runbook_url: "{{ $externalURL }}/consoles/index.html#BackupDrillFails"
       - alert: CertificateExpires
         expr: (tls_certificate_not_after_seconds - time()) / 86400 < 14
         labels: {severity: warning}

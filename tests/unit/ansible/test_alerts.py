@@ -135,6 +135,19 @@ FAULTS = {
         fires=2,
         times=2,
     ),
+    "BackupStale": Fault(
+        {
+            'backup_interval_seconds{instance="1"}': "60x40",
+            'backup_failed{instance="1", branch="fails"}': "0x16 1x20",
+            'backup_complete_timestamp_seconds{instance="1", branch="fails"}': "0+60x40",
+            'backup_complete_timestamp_seconds{instance="1", branch="overdue"}': "0x40",
+            'backup_complete_timestamp_seconds{instance="1", branch="fresh"}': "0+60x40",
+        },
+        silent=26,
+        fires=27,
+        times=2,
+    ),
+    "BackupDrillFails": Fault({'backup_drill_failed{instance="1", branch="a"}': "0 0 1x9"}, silent=1, fires=2),
     "CertificateExpires": Fault(
         {'tls_certificate_not_after_seconds{instance="1"}': f"{14 * 86400 + 120}x9"},
         silent=2,
@@ -144,6 +157,14 @@ FAULTS = {
     "TaskKeepsFailing": Fault({'neon_background_task_failures_total{task="x"}': "0x10 1+1x20"}, silent=14, fires=25),
 }
 NO_DRILL = Fault({'up{job="pageserver", instance="1"}': "1x4400"}, silent=3 * 1440 - 1, fires=3 * 1440)
+NO_BACKUP_DRILL = Fault(
+    {
+        'backup_interval_seconds{instance="1"}': "60x4400",
+        'backup_drill_last_success_timestamp_seconds{instance="1", branch="a"}': "-1000000x4400",
+    },
+    silent=3 * 1440 - 1,
+    fires=3 * 1440,
+)
 
 
 def test_everybody_knows_the_same_alerts() -> None:
@@ -165,7 +186,9 @@ def promtool(action: str, content: Any, directory: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("name", "fault"), [*FAULTS.items(), ("RecoveryDrillFails", NO_DRILL)])
+@pytest.mark.parametrize(
+    ("name", "fault"), [*FAULTS.items(), ("RecoveryDrillFails", NO_DRILL), ("BackupDrillFails", NO_BACKUP_DRILL)]
+)
 def test_it_fires_when_it_should_and_not_before(name: str, fault: Fault, tmp_path: Path) -> None:
     firing = f"count(ALERTS{{alertname='{name}', alertstate='firing'}})"
     questions = {
