@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from neon_services.admin.backup.age import encrypted
 from neon_services.admin.backup.base import base_archive, written
-from neon_services.admin.backup.catalog import CATALOG, Base, Chain, stamp
+from neon_services.admin.backup.catalog import CATALOG, Base, Chain, missing, stamp
 from neon_services.admin.backup.note import notes
 from neon_services.admin.backup.source import BaseSource, HistoryLost, WalSource
 from neon_services.admin.backup.target import Target
@@ -24,7 +24,7 @@ from neon_services.admin.client import Client
 from neon_services.admin.cluster import Node, Tenant, Timeline
 from neon_services.admin.output import printable
 from neon_services.admin.progress import Progress
-from neon_services.ground.errors import Cancelled, NeonError
+from neon_services.ground.errors import Cancelled, ConfigError, NeonError
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, format_lsn, segment_number
 from neon_services.wal.first_checkpoint import segments_with
 from neon_services.wal.framing import record_start
@@ -61,6 +61,21 @@ class BranchBackup:
         self.catalog = self.folder.catalog()
         self._notes = notes(self.catalog)  # as stored
         self.events: list[str] = []
+        if self.catalog.chains and self.catalog.chains[-1].recipients and not policy.recipients:
+            self._lock.close()
+            raise ConfigError(f"the backup in {self.folder.location} is encrypted: give --encrypt-to, or choose another target")
+        self._notice_losses()
+
+    def _notice_losses(self) -> None:
+        """Otherwise retention would count on a base that is gone, and a broken chain would go on until the next base."""
+        stored = set(self.folder.list_keys("")) if self.catalog.chains else set()
+        self._notes = {key: content for key, content in self._notes.items() if key in stored}
+        for chain, base in self.catalog.bases():
+            if chain.base_key(base) not in stored:
+                chain.bases.remove(base)
+                self.events.append(f"{chain.base_key(base)} is missing")
+        if (last := self.catalog.open_chain) and last.bases and (lost := missing(last.wal_keys(last.bases[-1]), stored)):
+            self._close(last, f"{lost[0]} is missing")
 
     def copy_wal(self, placement: Placement) -> None:
         """Extend the open chain to the last commit, or close it."""

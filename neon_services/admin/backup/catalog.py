@@ -5,6 +5,7 @@ has no gap from its first base's ``wal_from_lsn`` to ``end_lsn``, and ``end_lsn`
 """
 
 import time
+from collections.abc import Iterable, Set
 from typing import Annotated
 
 import msgspec
@@ -68,6 +69,11 @@ class Chain(msgspec.Struct, kw_only=True):
     def needed_keys(self) -> list[str]:
         """All its bases and segments."""
         return [*map(self.base_key, self.bases), *self.wal_keys(self.bases[0])] if self.bases else []
+
+
+def missing(keys: Iterable[str], stored: Set[str]) -> list[str]:
+    """A run may have completed the last segment since the catalog was written."""
+    return sorted(key for key in keys if stored.isdisjoint((key, key.replace(".partial", ""))))
 
 
 class Catalog(msgspec.Struct, kw_only=True):

@@ -67,14 +67,20 @@ END
 echo "recovery_target_time = '$TIME'" >> postgresql.auto.conf
 touch recovery.signal
 
+ADVICE="If the backup has no commit after the time, restore without a time."
+[[ -z $TIME ]] || (( $(date -d "$TIME" +%s) <= {complete_s} )) ||
+  ADVICE="This directory has the commits only up to {complete}; later ones may be of another history. See README.txt."
 SOCKET=$(mktemp -d)
 trap 'pg_ctl stop -s -m immediate 2> /dev/null || true; rm -r "$SOCKET"' EXIT
 pg_ctl start -s -t 86400 -l restore.log -o "-c listen_addresses= -c autovacuum=off -k $SOCKET -p 5432" 2> /dev/null || true
 until pg_isready -q -h "$SOCKET" -p 5432 -U cloud_admin -d postgres; do
   pg_ctl status > /dev/null || fail "recovery failed: $(grep -m 1 -E 'FATAL|PANIC' <(grep -v 'database system is' restore.log))
-If the backup has no commit after the time, restore without a time. The log is $PGDATA/restore.log"
+$ADVICE The log is $PGDATA/restore.log"
   sleep 0.2
 done
+# Recovery goes on to the first commit after the time, and DROP DATABASE deletes its files before it commits.
+DROPPED=${{TIME:+$(psql -XAt -h "$SOCKET" -p 5432 -U cloud_admin -d postgres \
+  -c 'select datname from pg_catalog.pg_database where datconnlimit operator(pg_catalog.=) -2')}}
 pg_ctl stop -s -t 86400
 : > postgresql.auto.conf
 
@@ -82,6 +88,8 @@ pg_ctl stop -s -t 86400
 IFS=$'\t/' read -r _ high low _ < pg_wal/00000002.history
 [[ -n $TIME ]] || (( (0x$high << 32 | 0x$low) >= {end:#x} )) ||
   fail "recovery ended at $high/$low, before the end of the backup at {end_lsn}: WAL is missing or corrupt"
+[[ -z $DROPPED ]] || fail "the database $DROPPED was being dropped where recovery ended; the others are restored. To get it, \
+choose a time before the last commit that precedes the drop. $(grep -o 'last completed transaction.*' restore.log || true)"
 echo "Restored $PGDATA up to LSN $high/$low."
 """
 _RESTORE_COMMAND = (
@@ -111,6 +119,7 @@ def _script(chain: Chain) -> str:
     return _SCRIPT.format(
         major=chain.pg_version,
         complete=format_time(chain.complete_s),
+        complete_s=int(chain.complete_s),
         key='\nKEY=$(realpath -e "${KEY:?set it to the file with the secret key}"); export KEY' if chain.recipients else "",
         read=read,
         restore_command=_RESTORE_COMMAND.format(read=read, suffix=chain.suffix),

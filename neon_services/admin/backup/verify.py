@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from neon_services.admin.backup.catalog import Base, Catalog, Chain, format_time
-from neon_services.admin.backup.note import README, SCRIPT
+from neon_services.admin.backup.catalog import Base, Catalog, Chain, format_time, missing
+from neon_services.admin.backup.note import SCRIPT, notes
 from neon_services.admin.backup.target import Folder
 from neon_services.admin.client import read_file
 from neon_services.admin.cluster import branch_names
@@ -90,10 +90,8 @@ class Drill:
     def _check_complete(self, prefix: str, catalog: Catalog) -> None:
         """Also of the bases and segments that this restore does not read."""
         stored = {key.removeprefix(prefix) for key in self.target.list_keys(prefix)}
-        needed = {README, *(key for chain in catalog.chains for key in chain.needed_keys())}
-        # a backup that runs meanwhile may have completed the last segment
-        if missing := sorted(key for key in needed if stored.isdisjoint((key, key.replace(".partial", "")))):
-            raise CorruptionError(f"{len(missing)} files are missing, such as {self.target.location}/{prefix}{missing[0]}")
+        if lost := missing({*notes(catalog), *(key for chain in catalog.chains for key in chain.needed_keys())}, stored):
+            raise CorruptionError(f"{len(lost)} files are missing, such as {self.target.location}/{prefix}{lost[0]}")
 
     def _download(self, prefix: str, chain: Chain, base: Base, work: Path) -> None:
         for directory in ("base", "wal"):

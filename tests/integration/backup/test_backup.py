@@ -94,7 +94,7 @@ def test_any_time_is_restored_across_open_transactions_suspension_and_a_crash(wh
     with pytest.raises(RestoreFailed, match="begins after"):
         rows(backups, "2020-01-01T00:00:00Z")
     assert "pg_amcheck found no corruption" in backups.verify(f"--time {moments[0][1]}")
-    assert "no commit after the time" in backups.verify("--time 2100-01-01T00:00:00Z", status=1)
+    assert "has the commits only up to" in backups.verify("--time 2100-01-01T00:00:00Z", status=1)
     assert "begins later" in backups.verify("--time 2020-01-01T00:00:00Z", status=2)
 
     backups.files("wal")[-1].write_bytes(bytes(100))
@@ -178,6 +178,32 @@ def test_a_history_that_does_not_continue_the_backup_begins_a_chain(shell, shop,
     assert old["end_lsn"] == catalog["chains"][0]["end_lsn"] and old["bases"] and new["bases"]
 
 
+def test_lost_files_are_replaced_and_never_make_a_good_base_expire(shell, shop):
+    backups = Backups(shell, shop)
+    backups.run()
+    after_newest_base(backups)
+    insert(shop)
+    backups.run("--new-base")
+    after_newest_base(backups)
+    backups.files("base")[-1].unlink()
+    assert "is missing" in backups.run("--keep 1ms") and len(backups.files("base")) == 1
+    backups.files("wal")[0].unlink()
+    assert "is missing" in backups.run()
+    assert rows(backups) == shop.sql(ROWS)
+
+
+def test_a_restore_into_the_drop_of_a_database_says_so(shell, shop):
+    shop.sql("create database doomed", role="root")
+    backups = Backups(shell, shop)
+    backups.run()
+    after_newest_base(backups)
+    moment = clock(shop)
+    shop.sql("drop database doomed", role="root")
+    backups.run()
+    with pytest.raises(RestoreFailed, match="database doomed was being dropped"):
+        rows(backups, moment)
+
+
 def test_a_safekeeper_gives_out_only_committed_wal(whole, shop):
     tenant, timeline = whole.branch_of(shop.path, shop.main)
     member = next(one for one in whole.safekeepers if one.id in whole.members(tenant, timeline))
@@ -222,6 +248,7 @@ def test_age(shell, shop):
     assert "no identity matched" in backups.verify("--identity other.key", status=1)
     files[-1].write_bytes(files[-1].read_bytes()[:-1])
     assert "recovery failed" in backups.verify("--identity backup.key", status=1)
+    assert "is encrypted" in backups.run(status=2) and len(backups.catalog()["chains"]) == 2
     assert "AGE-SECRET" not in backups.run("--encrypt-to $(tail -n 1 backup.key)", status=2)
 
 
