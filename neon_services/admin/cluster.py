@@ -138,6 +138,11 @@ class Cluster:
         except RequestFailed as error:
             raise _of_control_plane(error) from None
 
+    def control_plane_notes(self) -> list[str]:
+        """Its lines about encryption and the mirror."""
+        notes = self.control_plane and self.client.find(Scope.ADMIN, self.control_plane, "/control/v1/notes", _DIAGNOSIS_S)
+        return list(notes or ())
+
     def attached_to(self, pageserver: Node) -> list[str]:
         """The ids of the tenants that a pageserver serves."""
         locations = self.client.call(Scope.PAGESERVER_API, "GET", pageserver.http, "/v1/location_config", timeout_s=10)

@@ -39,6 +39,7 @@ from neon_services.control_plane.reconcile.secondaries import Secondaries
 from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
 from neon_services.control_plane.server import make_server
 from neon_services.control_plane.state.audit_log import AuditLog
+from neon_services.control_plane.state.key_repair import KeyRepair
 from neon_services.control_plane.state.log import ControlLog, check_store
 from neon_services.control_plane.state.log_copy import LogCopy
 from neon_services.control_plane.state.log_repair import LogRepair
@@ -51,6 +52,8 @@ from neon_services.ground.net import parse_host_port
 from neon_services.ground.process import configure_logging, notify_systemd, run_service
 from neon_services.ground.reload import watch as watch_files
 from neon_services.ground.remote_storage import RemoteStorage, open_remote_storage, parse_remote_storage_option
+from neon_services.ground.storage.encrypted import EncryptedStorage
+from neon_services.ground.storage.filling import refuse_incomplete
 from neon_services.ground.supervision import supervise
 
 log = logging.getLogger(__name__)
@@ -121,6 +124,9 @@ def make_parser() -> argparse.ArgumentParser:
     run.add_argument(
         "--no-secondaries", action="store_true", help="keep no copies of a project's hot layers on a second pageserver"
     )
+    run.add_argument(
+        "--mirror-url", default="", metavar="URL", help="of neon-mirror, whose status is then part of the cluster's"
+    )
     usual = Limits()
     for option, default, what in (
         ("--projects-limit", usual.projects_limit, "maximum number of projects"),
@@ -173,6 +179,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     seal, nodes = PasswordSeal.read(arguments.password_key_file), NodeClient(_tokens(arguments.auth_private_key_file))
     keys = None if arguments.auth_public_key_path is None else KeyRing(arguments.auth_public_key_path, "--auth-public-key-path")
     storage = _open_storage(arguments.remote_storage)
+    await refuse_incomplete(storage)
     await check_store(storage)
     control_log = ControlLog(storage, writer=f"{socket.gethostname()}:{port}")
     await control_log.read()
@@ -195,6 +202,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     await usage.load(storage)
     failover = Failover(control_log, probes, computes, reconciler)
     diagnosis = Diagnosis(control_log, nodes, watch, usage, log_repair, lambda: failover.waits)
+    diagnosis.mirror_url = arguments.mirror_url
     libraries = arguments.preload_libraries
     services = Services(control_log, nodes, timelines, computes, reconciler, seal, front, limits, libraries, usage, diagnosis)
     server: web.AppRunner = await serve(make_server(services, keys, audit_log, failover), host, port)
@@ -209,6 +217,9 @@ async def _run(arguments: argparse.Namespace) -> int:
     work.append(supervise("saving of usage", partial(services.usage.keep_saving, control_log)))
     work.append(supervise("draining of compute hosts", HostDrain(control_log, nodes, computes).run))
     work.append(supervise("scheduled snapshots", partial(keep_schedules, services)))
+    if isinstance(storage, EncryptedStorage):
+        diagnosis.key_repair = KeyRepair(control_log, storage)
+        work.append(supervise("repair of encryption keys", diagnosis.key_repair.run))
     if copy is not None:
         work.append(supervise("copying the control log to the disk", copy.run))
     if keys is not None:

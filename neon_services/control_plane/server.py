@@ -115,7 +115,11 @@ def make_server(
         found = [] if services.diagnosis is None else (await services.diagnosis.look()).others
         return json_response([problem.message for problem in found])
 
+    async def notes(_: web.Request) -> web.Response:
+        return json_response([] if services.diagnosis is None else (await services.diagnosis.look()).notes)
+
     application.router.add_get("/control/v1/problems", problems)
+    application.router.add_get("/control/v1/notes", notes)
     application.router.add_get("/status", status)
     application.router.add_get("/control/v1/failover", waiting_failovers)
     return application

@@ -70,6 +70,11 @@ def build_parser() -> argparse.ArgumentParser:
         metavar="MB",
         help="disk space for the cached pages of each endpoint (default: 0, as much as the disk can spare)",
     )
+    parser.add_argument(
+        "--encrypt",
+        action="store_true",
+        help="encrypt the bucket of a new directory, with a root key in its file root.key; later starts keep that",
+    )
     return parser
 
 
@@ -190,7 +195,7 @@ Data, logs, the bucket (remote, remote-wal) and the CA certificate (tls/ca-local
 Ctrl-C stops everything; the next start continues with the same data."""
 
 
-def run(data: Path, cache_limit_mb: int = 0) -> None:
+def run(data: Path, cache_limit_mb: int = 0, *, encrypt: bool = False) -> None:
     """Run the cluster until a stop signal. Raises NeonError when something fails or ends by itself."""
     began = time.monotonic()
     if AS_USER:
@@ -200,6 +205,10 @@ def run(data: Path, cache_limit_mb: int = 0) -> None:
     majors = services.installed_majors()
     prepare_directory(data)
     lock = PidFile(data / "lock")
+    if encrypt:
+        services.make_root_key(data)
+    if (data / services.ROOT_KEY).exists():
+        print(f"the bucket is encrypted, and cannot be read without {data / services.ROOT_KEY}")
     if AS_USER:
         print(f"the services run as the user {USER}, because Postgres refuses root")
     if end_leftovers(data):
@@ -233,7 +242,7 @@ def main() -> int:
         parser.error(f"--cache-limit-mb: {arguments.cache_limit_mb} is not a size; 0 means no limit")
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     try:
-        run(arguments.data.resolve(), arguments.cache_limit_mb)
+        run(arguments.data.resolve(), arguments.cache_limit_mb, encrypt=arguments.encrypt)
     except KeyboardInterrupt:
         return 0
     except (NeonError, OSError, subprocess.TimeoutExpired) as error:

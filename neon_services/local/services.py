@@ -24,6 +24,7 @@ from neon_services.local.tokens import Tokens
 
 HOST = "127.0.0.1"
 SUPERUSER = "cloud_admin"
+ROOT_KEY = "root.key"
 POSTGRES = Path(os.environ.get("NEON_PG_DISTRIB_DIR") or "/usr/lib/postgresql").absolute()
 
 
@@ -112,7 +113,7 @@ def safekeeper(base: Path, node_id: int, pg_port: int, http_port: int, broker_po
     argv = [str(SCRIPTS / "safekeeper"), "-D", str(directory), "--id", str(node_id)]
     argv += ["--listen-pg", f"{HOST}:{pg_port}", "--listen-http", f"{HOST}:{http_port}"]
     argv += ["--broker-endpoint", f"http://{HOST}:{broker_port}", "--availability-zone", f"az{node_id}"]
-    argv += ["--remote-storage", f"{{ local_path = {json.dumps(str(base / 'remote-wal'))} }}", *options]
+    argv += ["--remote-storage", bucket_option(base, "remote-wal"), *options]
     return Process(directory.name, argv, directory)
 
 
@@ -152,7 +153,7 @@ def write_pageserver_config(
         f"listen_http_addr = '{HOST}:{http_port}'\n"
         f"broker_endpoint = 'http://{HOST}:{broker_port}'\n"
         f"pg_distrib_dir = '{POSTGRES}'\n"
-        f"remote_storage = {{ local_path = {json.dumps(str(base / 'remote'))} }}\n"
+        f"remote_storage = {bucket_option(base)}\n"
         f"{control_plane}\n{'' if tokens is None else _pageserver_tokens(tokens)}"
         "[tenant_config]\n"
         "checkpoint_distance = 67108864\n"
@@ -170,9 +171,19 @@ def _pageserver_tokens(tokens: Tokens) -> str:
     return "".join(f"{name} = {json.dumps(str(value))}\n" for name, value in settings.items())
 
 
-def bucket_option(base: Path) -> str:
-    """The control plane's ``--remote-storage``."""
-    return f"{{ local_path = {json.dumps(str(base / 'remote'))} }}"
+def bucket_option(base: Path, name: str = "remote") -> str:
+    """A ``--remote-storage``; by default the control plane's. It is encrypted if the directory has a root key."""
+    path, root_key, keys = (json.dumps(str(base / part)) for part in (name, ROOT_KEY, "remote"))
+    encryption = f", encryption = {{ root_keys_file = {root_key}, keys = {{ local_path = {keys} }} }}"
+    return f"{{ local_path = {path}{encryption if (base / ROOT_KEY).exists() else ''} }}"
+
+
+def make_root_key(base: Path) -> None:
+    """Have a new directory's bucket encrypted. Raises ConfigError for one that has plain data."""
+    if not (base / ROOT_KEY).exists():
+        if (base / "remote").exists():
+            raise ConfigError(f"--encrypt: {base} has a bucket already, and no {ROOT_KEY}: choose a new directory with --data")
+        write_private(base / ROOT_KEY, f"{secrets.token_hex(32)}\n")
 
 
 def control_plane(base: Path, port: int, zone: str, proxy_port: int, *options: str) -> Process:

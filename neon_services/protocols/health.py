@@ -25,6 +25,7 @@ class Cause(StrEnum):
     FAILOVER = "failover"
     LOST_OBJECTS = "lost_objects"
     CONTROL_LOG = "control_log"
+    MIRROR = "mirror"
 
 
 class Problem(Struct, frozen=True):

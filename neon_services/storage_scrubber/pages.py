@@ -97,6 +97,8 @@ async def _layer_damage(remote: RemoteStorage, reader: LayerOwner, index: IndexP
             found = await check.find_damage(partial(remote.get, key), name, reader.timeline_id, metadata.file_size)
         except ObjectNotFound:
             found = [check.Damage("it is missing", name)]
+        except CorruptionError as error:  # of its encryption
+            found = [check.Damage(str(error), name)]
         if not found:
             return []
     try:

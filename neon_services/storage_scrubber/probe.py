@@ -19,7 +19,7 @@ from neon_services.ground.remote_storage import (
     ObjectNotFound,
     RemoteStorage,
     RemoteStorageError,
-    open_remote_storage,
+    open_store,
     parse_remote_storage_option,
 )
 
@@ -103,7 +103,7 @@ async def _write_and_read(storage: RemoteStorage, directory: str, small: str, la
 
 
 async def _run(table: str) -> list[str]:
-    storage = open_remote_storage(parse_remote_storage_option(table))
+    storage = open_store(parse_remote_storage_option(table))
     try:
         return await probe(storage)
     finally:

@@ -77,7 +77,7 @@ class SimulatedNodeClient(NodeClient):
 
     async def call(
         self,
-        scope: Scope,
+        scope: Scope | None,
         method: str,
         url: str,
         body: Any = None,

@@ -73,6 +73,13 @@ class PageStoreBucket(Bucket):
             self._fail("an index names what is there", "%s names %s, which is not there", key, min(missing))
         self._indexes[prefix] = _Index(generation, index.disk_consistent_lsn, frozenset(named))
 
+    def replace_objects(self, objects: dict[str, bytes]) -> None:
+        """The bucket is lost, and a restored one takes its place."""
+        self.objects.clear()
+        self._indexes.clear()
+        for key in sorted(objects, key=lambda key: "index_part" in key):
+            self.store(key, objects[key])
+
     def remove(self, keys: list[str]) -> None:
         """Objects are deleted."""
         for key in keys:

@@ -22,10 +22,10 @@ from tests.benchmarks.table import row
 from tests.support.cluster import Compute, installed_major, temporary_cluster, wait_until
 
 # A session does not keep the last page that it fetched, so that is one of a table that the workloads do not need.
-_READ_CATALOGS = """create extension pg_prewarm;
+READ_CATALOGS = """create extension pg_prewarm;
 select pg_prewarm(oid, 'read', fork) from pg_class, unnest('{main,fsm,vm}'::text[]) fork
 where pg_relation_size(oid, fork) > 0 order by relname = 'sql_parts'"""
-_SETTINGS = {"max_replication_write_lag": "-1", "autovacuum": "off", "max_wal_size": "16GB"}
+SETTINGS = {"max_replication_write_lag": "-1", "autovacuum": "off", "max_wal_size": "16GB"}
 
 
 Server = Compute | StockServer
@@ -70,9 +70,9 @@ def measure(workloads: dict[str, Write]) -> dict[str, tuple[float, float, float]
     with temporary_cluster("neon-bench-", safekeepers=1, safekeeper_options=()) as cluster, contextlib.ExitStack() as stack:
         patience = dict.fromkeys(("walreceiver_connect_timeout", "lagging_wal_timeout"), "1h")  # the pause is no fault
         cluster.ask_pageserver("PATCH", "/v1/tenant/config", {"tenant_id": str(cluster.tenant), **patience})
-        compute = cluster.make_compute(**_SETTINGS)
+        compute = cluster.make_compute(**SETTINGS)
         compute.start()
-        compute.query(_READ_CATALOGS)  # from here on it needs no page of the pageserver
+        compute.query(READ_CATALOGS)  # from here on it needs no page of the pageserver
         primary, standby = (StockServer(cluster.base / name, cluster.major) for name in ("primary", "standby"))
         stack.callback(standby.destroy)
         stack.callback(primary.destroy)

@@ -23,7 +23,11 @@ SERVICES = (
 #: Stands above the services, which it starts as processes: it imports none of them, and they do not import it.
 TOOLS = ("local",)
 #: Read what services have written, and need their formats for that; no service imports them.
-READERS = {"storage_scrubber": ("safekeeper", "pageserver"), "admin": ("local",)}
+READERS = {
+    "storage_scrubber": ("safekeeper", "pageserver"),
+    "mirror": ("safekeeper", "pageserver", "control_plane"),
+    "admin": ("local",),
+}
 PACKAGES = (*LAYERS, *SERVICES, *TOOLS, *READERS)
 FOLDERS = sorted(
     str(path.parent.relative_to(REPOSITORY / "neon_services")) for path in REPOSITORY.glob("neon_services/*/**/__init__.py")

@@ -96,7 +96,7 @@ class NodeClient:
 
     async def call(
         self,
-        scope: Scope,
+        scope: Scope | None,
         method: str,
         url: str,
         body: Any = None,
@@ -107,7 +107,7 @@ class NodeClient:
         """Send a request and return the JSON of its answer. Raises NodeError."""
         if self._session is None:
             self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, socket_factory=_make_socket))
-        token = self.tokens.for_service(scope, compute_host)
+        token = None if scope is None else self.tokens.for_service(scope, compute_host)
         headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=_CONNECT_TIMEOUT_S)
         is_agent, address, deadline = scope is Scope.COMPUTE_AGENT, urlsplit(url).netloc, asyncio.timeout(None)

@@ -18,15 +18,17 @@ from neon_services.control_plane.nodes.heartbeats import NodeWatch
 from neon_services.control_plane.nodes.timelines import safekeeper_url
 from neon_services.control_plane.reconcile.metrics import PROBLEMS
 from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
+from neon_services.control_plane.state.key_repair import KeyRepair
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.control_plane.state.model import State
 from neon_services.ground.auth import Scope
-from neon_services.protocols.health import Cause, Problem
+from neon_services.protocols.health import MESSAGE_CHARACTERS, Cause, Problem
 
 PERIOD_S = 2.0
 _TIMEOUT_S = 3.0
 _PROXY_SILENCE_S = 12.0  # a proxy asks for moves every 5 s at least
+_MIRROR_LAG_MAX_S = 30
 _NAMED = 3  # endpoints in one message
 _ADVICE = "see docs/operate/corruption.md"
 
@@ -35,6 +37,7 @@ _ADVICE = "see docs/operate/corruption.md"
 class Findings:
     of_nodes: list[Problem] = field(default_factory=list)  #: and waiting failovers; neon-admin has its own words for these
     others: list[Problem] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)  #: facts that are no problems
 
     def all(self) -> list[Problem]:
         return self.of_nodes + self.others
@@ -52,6 +55,8 @@ class Diagnosis:
     failover_waits: Callable[[], Mapping[str, str]]
     #: When a proxy last asked for moves. None before the first time: a cluster need not have any.
     proxy_heard_at: float | None = None
+    key_repair: KeyRepair | None = None
+    mirror_url: str = ""
 
     async def run(self) -> None:
         """Keep the metric up to date, until cancelled."""
@@ -65,12 +70,14 @@ class Diagnosis:
     async def look(self) -> Findings:
         """Ask all nodes, in parallel."""
         state, found = self.log.state, Findings()
-        await asyncio.gather(*(ask(state, found) for ask in (self._safekeepers, self._pageservers, self._compute_hosts)))
+        asked = (ask(state, found) for ask in (self._safekeepers, self._pageservers, self._compute_hosts))
+        await asyncio.gather(*asked, self._mirror(found))
         found.of_nodes += (
             Problem(Cause.FAILOVER, f"{subject} waits for its failover: {reason}")
             for subject, reason in self.failover_waits().items()
         )
         found.others += self._own_problems(state)
+        found.notes += [self.key_repair.note] if self.key_repair else []
         return found
 
     async def _statuses(self, scope: Scope, urls: Mapping[Any, str]) -> dict[Any, dict[str, Any] | NodeError]:
@@ -134,6 +141,19 @@ class Diagnosis:
         }
         found.others += _of_endpoints(state, reported)
 
+    async def _mirror(self, found: Findings) -> None:
+        if not self.mirror_url:
+            return
+        status = await _or_error(self.nodes.call(None, "GET", f"{self.mirror_url}/status", timeout_s=_TIMEOUT_S))
+        if isinstance(status, NodeError):
+            problems = [f"the mirror is down: {status}"]
+        else:
+            lag = f"mirror is {status['lag_s']:.0f} s behind the bucket"
+            problems = [f"mirror: {text}"[:MESSAGE_CHARACTERS] for text in status["problems"]]
+            problems += [f"the {lag}"] if status["lag_s"] > _MIRROR_LAG_MAX_S else []
+            found.notes.append(f"The {lag}.")
+        found.others += (Problem(Cause.MIRROR, text, blocks_clients=False) for text in problems)
+
     def _own_problems(self, state: State) -> Iterator[Problem]:
         if self.log.is_silent:
             yield Problem(Cause.BUCKET, f"the control plane cannot read the bucket: {self.log.read_error or 'no answer'}")
@@ -141,6 +161,8 @@ class Diagnosis:
             yield Problem(Cause.PROXY, "no proxy is in contact with the control plane")
         if self.log_repair.problem:
             yield Problem(Cause.CONTROL_LOG, self.log_repair.problem, blocks_clients=False)
+        if self.key_repair and self.key_repair.problem:
+            yield Problem(Cause.LOST_OBJECTS, self.key_repair.problem, blocks_clients=False)
         for timeline_id, count in self.usage.losses(state).items():
             message = f"timeline {timeline_id} has lost objects in the bucket ({count}): {_ADVICE}"
             yield Problem(Cause.LOST_OBJECTS, message, blocks_clients=False)  # only those that read the lost data

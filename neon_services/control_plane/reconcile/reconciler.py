@@ -255,8 +255,10 @@ class Reconciler:
             case DeleteTenant():
                 await self._attachments.attach(state, project)  # what is not attached is not deleted
                 await self._timelines.delete_tenant(state, project)
+                await self._log.storage.destroy_key(project.tenant)
             case ForgetTenant():
                 await self._timelines.delete_wal(state, project)
+                await self._log.storage.destroy_key(project.tenant)  # a late writer may have stored it again
 
     async def _configure(self, state: State, project_id: str, project: Project, endpoint_id: str) -> None:
         """A compute that sleeps, or whose host is silent, gets its configuration with the next connection."""

@@ -76,23 +76,16 @@ class LocalFsStorage(Threaded):
     async def put_stream(self, key: str, chunks: Iterator[bytes], size_hint: int = 0) -> None:
         await self._write(self._store, key, chunks, replace_durably)
 
-    async def get(self, key: str, start: int = 0, end: int | None = None) -> bytes:
-        def load() -> bytes:
-            try:
-                with self._path(key).open("rb") as file:
-                    file.seek(start)
-                    return file.read() if end is None else file.read(max(0, end - start))
-            except FileNotFoundError:
-                self._check_root()
-                raise ObjectNotFound(f"object {key} does not exist") from None
-            except OSError as error:
-                raise RemoteStorageError(f"cannot read {key}: {error}") from error
-
-        return await self._read(load)
-
-    async def get_file(self, key: str, path: Path) -> None:
-        content = await self.get(key)
-        await self._read(lambda: replace_durably(path, content, staged_suffix=".temp_download"))
+    def _load(self, key: str, start: int = 0, end: int | None = None) -> bytes:
+        try:
+            with self._path(key).open("rb") as file:
+                file.seek(start)
+                return file.read() if end is None else file.read(max(0, end - start))
+        except FileNotFoundError:
+            self._check_root()
+            raise ObjectNotFound(f"object {key} does not exist") from None
+        except OSError as error:
+            raise RemoteStorageError(f"cannot read {key}: {error}") from error
 
     async def list_objects(self, prefix: str) -> list[StoredObject]:
         def walk() -> list[StoredObject]:

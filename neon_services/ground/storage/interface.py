@@ -100,6 +100,10 @@ class RemoteStorage(ABC):
     async def delete(self, keys: list[str]) -> None:
         """Delete objects; absent ones are no error."""
 
+    async def destroy_key(self, tenant: str) -> None:
+        """Make all objects of a tenant unreadable, also their copies, if they are encrypted."""
+        return
+
     async def abort_abandoned_uploads(self, older_than_s: float) -> int:
         """Abort multipart uploads that began so long ago, whose parts are billed but not listed; how many there were."""
         return 0

@@ -16,8 +16,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from neon_services.ground.cluster_epoch import ClusterEpoch, in_daemon_thread
-from neon_services.ground.durable import replace_durably
-from neon_services.ground.errors import ClusterTakenOver
+from neon_services.ground.errors import ClusterTakenOver, ConfigError
 from neon_services.ground.storage.interface import ObjectNotFound, RemoteStorageError, StoredObject
 from neon_services.ground.storage.threads import Threaded
 
@@ -55,6 +54,8 @@ class S3Storage(Threaded):
         prefix: str = "",
         endpoint: str | None = None,
         concurrency: int = 16,
+        profile: str | None = None,
+        content_md5: bool = False,
     ) -> None:
         super().__init__(concurrency)
         import boto3
@@ -63,7 +64,9 @@ class S3Storage(Threaded):
 
         from neon_services.ground.s3_credentials import ProcessProvider
 
-        session = botocore.session.get_session()
+        session = botocore.session.Session(profile=profile)
+        if profile is not None and profile not in session.available_profiles:
+            raise ConfigError(f"remote_storage: the AWS credentials file has no profile {profile!r}")
         if command := session.get_scoped_config().get("credential_process"):
             session.get_component("credential_provider").insert_before("custom-process", ProcessProvider(command))
         # left to itself botocore trusts a list of its own, which lacks the CAs that were installed on this host
@@ -89,6 +92,8 @@ class S3Storage(Threaded):
         )
         self._client.meta.events.register("before-send.s3", self._before_attempt)
         self._client.meta.events.register("before-call.s3.DeleteObjects", _add_content_md5)
+        if content_md5:
+            self._client.meta.events.register("before-call.s3.PutObject", _add_content_md5)
         self._client.meta.events.register_first("needs-retry.s3", _wait_when_throttled)
 
     async def _call(self, what: str, call: Callable[[], T], *, writes: bool = False) -> T:
@@ -157,7 +162,7 @@ class S3Storage(Threaded):
             key, lambda: self._client.upload_fileobj(file, self._bucket, self._prefix + key, Config=config), writes=True
         )
 
-    async def get(self, key: str, start: int = 0, end: int | None = None) -> bytes:
+    def _load(self, key: str, start: int = 0, end: int | None = None) -> bytes:
         def load() -> bytes:
             extra = {} if start == 0 and end is None else {"Range": f"bytes={start}-{'' if end is None else end - 1}"}
             try:
@@ -167,11 +172,7 @@ class S3Storage(Threaded):
                     return b""  # the object ends before the range
                 raise
 
-        return b"" if end is not None and end <= start else await self._call(key, load)
-
-    async def get_file(self, key: str, path: Path) -> None:
-        content = await self.get(key)
-        await self._read(lambda: replace_durably(path, content, staged_suffix=".temp_download"))
+        return b"" if end is not None and end <= start else self._guarded(key, load)
 
     async def list_objects(self, prefix: str) -> list[StoredObject]:
         def load() -> list[StoredObject]:
@@ -238,7 +239,9 @@ def _wait_when_throttled(response: Any, attempts: int, **_: Any) -> float | None
 def _add_content_md5(params: dict[str, Any], **_: Any) -> None:
     """In place of botocore's CRC32: some stores know no such checksum, and R2 refuses two at once."""
     params["context"]["checksum"] = {}
-    params["headers"]["Content-MD5"] = base64.b64encode(hashlib.md5(params["body"], usedforsecurity=False).digest()).decode()
+    body = params["body"].getbuffer() if isinstance(params["body"], io.BytesIO) else params["body"]
+    if isinstance(body, bytes | memoryview):  # not a file
+        params["headers"]["Content-MD5"] = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
 
 
 def _error_code(error: Exception) -> str:

@@ -1,11 +1,15 @@
 """Blocking calls of a storage in threads: reads do not wait behind writes, and neither waits for deletions."""
 
 import asyncio
+from abc import abstractmethod
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
 from typing import Any, TypeVar
 
+from neon_services.ground.durable import replace_durably
 from neon_services.ground.storage.interface import RemoteStorage
+from neon_services.ground.storage.marker import PlainGuard
 
 T = TypeVar("T")
 
@@ -17,6 +21,35 @@ class Threaded(RemoteStorage):
         self._writers = ThreadPoolExecutor(writers, thread_name_prefix="remote-storage-writes")
         self._deleters = ThreadPoolExecutor(max(1, writers // 2), thread_name_prefix="remote-storage-deletions")
         self._calls: set[Future[Any]] = set()
+        self._guard: PlainGuard | None = None
+
+    def refuse_encrypted_prefix(self) -> None:
+        """From now on, obey the marker of encryption."""
+        self._guard = PlainGuard(self._load)
+
+    @abstractmethod
+    def _load(self, key: str, start: int = 0, end: int | None = None) -> bytes:
+        """``get``, blocking."""
+
+    def _reading(self, call: Callable[..., T], *arguments: Any) -> T:
+        if self._guard is not None:
+            self._guard.before_read()
+        return call(*arguments)
+
+    def _changing(self, call: Callable[..., T], *arguments: Any) -> T:
+        if self._guard is None:
+            return call(*arguments)
+        self._guard.around_write()
+        result = call(*arguments)
+        self._guard.around_write()
+        return result
+
+    async def get(self, key: str, start: int = 0, end: int | None = None) -> bytes:
+        return await self._read(self._load, key, start, end)
+
+    async def get_file(self, key: str, path: Path) -> None:
+        content = await self.get(key)
+        await self._read(lambda: replace_durably(path, content, staged_suffix=".temp_download"))
 
     def _start(self, threads: ThreadPoolExecutor, call: Callable[..., T], *arguments: Any) -> Future[T]:
         running = threads.submit(call, *arguments)
@@ -28,13 +61,13 @@ class Threaded(RemoteStorage):
     # they want to store, until the garbage collector finds the circle.
 
     async def _read(self, call: Callable[..., T], *arguments: Any) -> T:
-        return await asyncio.wrap_future(self._start(self._readers, call, *arguments))
+        return await asyncio.wrap_future(self._start(self._readers, self._reading, call, *arguments))
 
     async def _write(self, call: Callable[..., T], *arguments: Any) -> T:
-        return await asyncio.wrap_future(self._start(self._writers, call, *arguments))
+        return await asyncio.wrap_future(self._start(self._writers, self._changing, call, *arguments))
 
     async def _delete(self, call: Callable[..., T], *arguments: Any) -> T:
-        return await asyncio.wrap_future(self._start(self._deleters, call, *arguments))
+        return await asyncio.wrap_future(self._start(self._deleters, self._changing, call, *arguments))
 
     @property
     def busy(self) -> bool:

@@ -19,6 +19,7 @@ from prometheus_client import Counter
 from neon_services.ground.disk import read_file
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage
+from neon_services.ground.storage.cipher import NotAuthentic
 from neon_services.pageserver.layers.check import Damage, Read, find_damage, read_local
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment
 from neon_services.pageserver.layers.names import LayerName
@@ -156,6 +157,8 @@ async def _check(layer: Layer, read: Read) -> list[Damage]:
             damage = await find_damage(read, layer.name, layer.owner.timeline_id, layer.file_size)
         except (ObjectNotFound, FileNotFoundError):
             damage = [Damage(_MISSING, layer.name)]
+        except NotAuthentic as error:
+            damage = [Damage(str(error), layer.name)]
         if not damage:
             break
     return damage

@@ -16,6 +16,7 @@ from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_segment_file_name, segment_file_name
 from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage, RemoteStorageError, StoredObject
+from neon_services.ground.storage.cipher import NotAuthentic
 
 READ_CHUNK_BYTES = 1024 * 1024
 READ_ATTEMPTS = 6
@@ -138,7 +139,7 @@ class RemoteWal:
         key = self.segment_key(segment, segment_size)
         try:
             found = await self.storage.get(key, segment_size - len(ending), segment_size)
-        except ObjectNotFound:
+        except (ObjectNotFound, NotAuthentic):
             return False
         if len(found) == len(ending) and found != ending:
             raise CorruptionError(f"object {key} holds other WAL than this safekeeper: the segment stays here")

@@ -97,8 +97,10 @@ class Offload:
         for timeline in [t for t in self._work if t not in alive or t.cancelled]:
             work = self._work.pop(timeline)
             self._stop_backup(timeline, work)
-            for pending in filter(None, (*work.tasks.values(), work.timer)):
-                pending.cancel()
+            for task in work.tasks.values():
+                task.cancel()
+            if work.timer is not None:
+                work.timer.cancel()
 
     async def stop(self) -> None:
         """End all work; what is on its way to the bucket may still arrive."""

@@ -128,6 +128,25 @@ def test_two_that_start_at_once_both_work(local):
         end_leftovers(other.data)
 
 
+def test_an_encrypted_directory_stays_so_and_needs_its_root_key(local):
+    plain, root_key = local.argv, local.data / "root.key"
+    local.argv = plain + documented("neon-local --encrypt").split()[1:]
+    first = local.start()
+    execute(first, "create table t as select 'marker-7f3a9c' as text")
+    local.signal(signal.SIGINT)
+    assert local.wait() == 0, local.text
+    stored = [path.read_bytes() for path in local.data.glob("remote*/**/*") if path.is_file()]
+    assert stored and not any(text in content for content in stored for text in (b"marker-7f3a9c", b"neondb_owner"))
+
+    aside = root_key.rename(root_key.with_name("aside"))
+    for argv, text in ((plain, "no root key is configured"), (local.argv, "has a bucket already")):
+        refused = subprocess.run(argv, capture_output=True, text=True)
+        assert refused.returncode and text in refused.stderr
+    aside.rename(root_key)
+    local.argv = plain
+    assert execute(local.start(), "select text from t") == [("marker-7f3a9c",)]
+
+
 def test_a_service_that_dies_is_named_and_the_rest_stopped(local: Local) -> None:
     local.start()
     (pid,) = titled(find_marked(local.data), b"safekeeper2")

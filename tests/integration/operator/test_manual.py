@@ -82,6 +82,7 @@ def test_simulations(in_clone):
     for command in (
         documented("python -m simulation SEED", {"SEED": 3}),
         documented("python -m simulation.page_store", {"SEED": 3}),
+        documented("python -m simulation.mirror", {"SEED": 3}),
         documented("python -m simulation.control_plane", {"SEED": 3}),
         documented("python -m simulation.soak", {"N": 6, "SEED": 3}),
     ):

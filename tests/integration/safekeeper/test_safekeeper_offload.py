@@ -182,10 +182,16 @@ async def test_a_store_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
     async def hang(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         connections.append(writer)
-        if len(connections) > 1:
+        if len(connections) > 2:
             asked.set()
             return
-        assert b"list-type=2" in await reader.readuntil(b"\r\n\r\n")
+        request = await reader.readuntil(b"\r\n\r\n")
+        if len(connections) == 1:
+            assert request.startswith(b"GET /b/encryption ")
+            writer.write(b"HTTP/1.1 404 Not Found\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
+            writer.close()
+            return
+        assert b"list-type=2" in request
         empty = b"<ListBucketResult><IsTruncated>false</IsTruncated></ListBucketResult>"
         writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s" % (len(empty), empty))
         writer.close()

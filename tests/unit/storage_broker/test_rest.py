@@ -67,6 +67,7 @@ async def test_the_latest_of_every_timeline(broker: BrokerServer, client: Broker
         "commit_lsn": "0/10",
         "standby_horizon": "0/0",
         "wal_needed_lsn": "0/0",
+        "uploaded_lsn": "0/0",
         "safekeeper_connstr": "a:1",
         "http_connstr": "",
         "https_connstr": None,

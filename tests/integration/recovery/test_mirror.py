@@ -1,0 +1,165 @@
+"""A mirror and encryption with real processes: the site and its bucket are lost, or the bucket is destroyed by mistake."""
+
+import asyncio
+import json
+import re
+import subprocess
+import time
+from datetime import UTC, datetime
+
+import psycopg
+import pytest
+
+from neon_services.control_plane.state.log import ControlLog
+from neon_services.ground.lsn import parse_lsn
+from neon_services.ground.remote_storage import open_remote_storage, parse_remote_storage_option
+from neon_services.local import services
+from neon_services.local.processes import AS_USER, SCRIPTS
+from neon_services.mirror.formats import Head
+from neon_services.mirror.restore import choose_point
+from neon_services.mirror.store import Store
+from tests.support.control_plane_support import Project, running_whole
+from tests.support.mirror_support import Mirrored
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.postgres, pytest.mark.cluster, pytest.mark.own_cluster]
+
+MARKER = "marker-7f3a9c"
+PATIENCE_S = 180
+
+
+def opened(option):
+    return open_remote_storage(parse_remote_storage_option(option))
+
+
+def state(whole):
+    return asyncio.run(ControlLog(opened(services.bucket_option(whole.base)), writer="tests").read())
+
+
+def stored(whole, project):
+    return state(whole).projects[project.path.rpartition("/")[2]]
+
+
+async def newest_head(whole, project):
+    store = Store(opened(whole.mirror_option.removeprefix("--mirror=")))
+    point = await choose_point(store, None) if await store.numbers() else None
+    blob = point and point.projects.get(project.path.rpartition("/")[2])
+    return blob and (point.at, await store.load(blob, Head))
+
+
+def mirrored(whole, project, *branches):
+    """Wait until a point has the branches as they are now; its time."""
+    lsns = {
+        stored(whole, project).branches[i].timeline: parse_lsn(project.query("select pg_current_wal_flush_lsn()", i)[0][0])
+        for i in branches
+    }
+    began = time.time()
+
+    def has_all():
+        _, head = asyncio.run(newest_head(whole, project)) or (0, None)
+        found = head and all(i in head.timelines and head.timelines[i].end_lsn >= lsn for i, lsn in lsns.items())
+        return found and whole.mirror_status()["lag_s"] < time.time() - began and whole.mirror_status()["newest_point"]
+
+    return wait_until(has_all, "the mirror to have the commits", PATIENCE_S)
+
+
+def start_mirror(whole):
+    whole.mirror.argv += ["--interval=1s"]
+    whole.mirror.start()
+    services.wait_ready(whole.mirror, f"{whole.mirror_url}/status")
+
+
+def with_marker(paths):
+    return [path for path in paths if MARKER.encode() in path.read_bytes()]
+
+
+def admin_status(whole):
+    command = [
+        SCRIPTS / "neon-admin",
+        "--control-plane",
+        whole.control.url,
+        "--signing-key",
+        whole.tokens.signing_key,
+        "status",
+    ]
+    return subprocess.run(command, capture_output=True, text=True).stdout
+
+
+def fill(project):
+    project.query(f"create table t as select i, '{MARKER}' || md5(i::text) as text from generate_series(1, 200000) i")
+
+
+def digest(project, branch=None):
+    return project.query("select count(*), sum(hashtext(text)) from t", branch)
+
+
+def test_an_encrypted_site_and_its_bucket_vanish():
+    with running_whole("mirror-site", kind=Mirrored, encrypt=True) as whole:
+        shop, purged = Project(whole, MARKER), Project(whole, "purged")
+        assert "the mirror is down" in admin_status(whole)
+        start_mirror(whole)
+        fill(shop)
+        child = shop.make_branch("child")
+        shop.query("delete from t where i % 3 = 0", child)
+        role = shop.api("POST", f"{shop.path}/branches/{child}/roles", {"role": {"name": "reader"}})["role"]
+        key = shop.api("POST", "/api_keys", {"key_name": MARKER})["key"]
+        expected = digest(shop), digest(shop, child)
+
+        tenant = stored(whole, purged).tenant
+        assert list((whole.base / "remote/keys" / tenant).iterdir())
+        purged.api("DELETE", purged.path)
+        whole.control.operate("DELETE", purged.path.replace("/projects/", "/project/"))
+        wait_until(lambda: not (whole.base / "remote/keys" / tenant).exists(), "the key to be destroyed", PATIENCE_S)
+
+        mirrored(whole, shop, shop.main, child)
+        wait_until(lambda: "Healthy." in admin_status(whole), "a healthy status", PATIENCE_S)
+        assert re.search(r"The mirror is \d+ s behind the bucket.\nThe bucket is encrypted", admin_status(whole))
+        whole.kill_site()
+        assert with_marker(path for path in (whole.base / "safekeeper1").rglob("0*") if path.is_file())
+        assert not with_marker([*whole.bucket_files(), *filter(lambda p: p.is_file(), (whole.base / "second-site").rglob("*"))])
+        assert "is intact" in whole.run_mirror("verify", whole.mirror_option)
+
+        report, _ = whole.recover_from_mirror()
+        assert "2 branches" in report
+        assert (digest(shop), digest(shop, child)) == expected
+        with psycopg.connect(shop.uri(child), user="reader", password=role["password"]) as session:
+            assert session.execute("select current_user").fetchone() == ("reader",)
+        assert services.http("GET", f"{whole.control.url}/api/v2{shop.path}", token=key)["project"]["name"] == MARKER
+        shop.query("insert into t values (0, 'after')")
+        scrubber = [SCRIPTS / "storage_scrubber", *whole.site_options()[1:]]
+        assert "everything is intact" in subprocess.run(scrubber, capture_output=True, text=True, **AS_USER).stdout
+
+        whole.control.process.kill()
+        (whole.base / services.ROOT_KEY).write_text("0" * 64)
+        refused = subprocess.run(whole.control.process.argv, capture_output=True, text=True, cwd="/", **AS_USER)
+        assert refused.returncode and "wrong root key" in refused.stderr
+
+
+@pytest.mark.parametrize("disaster", ["wipe_bucket", "overwrite_bucket"])
+def test_a_destroyed_bucket_is_restored_to_a_time_before(disaster):
+    with running_whole("mirror-wipe", kind=Mirrored) as whole:
+        shop = Project(whole, "shop")
+        start_mirror(whole)
+        shop.query("create table t as select i, md5(i::text) as text from generate_series(1, 1000) i")
+        expected, good_at = digest(shop), mirrored(whole, shop, shop.main)
+        shop.query("truncate t")
+        later = shop.make_branch("later")
+        mirrored(whole, shop, shop.main, later)
+        timeline = stored(whole, shop).branches[shop.main].timeline
+        end_lsn = asyncio.run(newest_head(whole, shop))[1].timelines[timeline].end_lsn
+        wait_until(lambda: whole.noted(shop.path, shop.main) >= end_lsn, "a note of the commits", PATIENCE_S)
+        noted_at = time.time()
+        wait_until(lambda: whole.mirror_status()["lag_s"] < time.time() - noted_at, "the note's copy", PATIENCE_S)
+        whole.kill_site()
+        if disaster == "wipe_bucket":
+            for path in whole.bucket_files():
+                path.unlink()
+        else:
+            whole.overwrite_bucket()
+        wait_until(lambda: "control log" in json.dumps(whole.mirror_status()["problems"]), "the mirror to notice", PATIENCE_S)
+
+        report, recovered = whole.recover_from_mirror(f"--time={datetime.fromtimestamp(good_at + 0.001, UTC).isoformat()}")
+        assert "shop/later: lost: it was created after the restore point" in report
+        (main,) = recovered["branches"]
+        assert main["lost_bytes"] > 0 and parse_lsn(main["noted_lsn"]) >= end_lsn
+        assert digest(shop) == expected
