@@ -9,7 +9,7 @@
 # --tags deploys only those services and their prerequisites. --limit deploys only those hosts: a new host is not registered, and the
 # other hosts' firewalls stay closed to it, until a run without --limit. Such a run does not enable token authentication.
 # Tags: postgres, mesh, object_store, remote_storage, storage_broker, safekeeper, control_plane, pageserver, tenants,
-# compute, compute_agent, endpoint_certificate, proxy, projects, backup, firewall, monitoring, verify.
+# compute, compute_agent, endpoint_certificate, proxy, projects, backup, bucket_mirror, firewall, monitoring, verify.
 
 # Ansible only warns of an inventory that does not parse. Without -i, as for --syntax-check, there may be no host.
 - name: Run preflight checks before the first change
@@ -23,14 +23,14 @@
   tags: [always]
 
 - name: Prepare the machines
-  hosts: storage_broker:safekeepers:pageservers:computes:control_plane:proxies
+  hosts: storage_broker:safekeepers:pageservers:computes:control_plane:proxies:bucket_mirror
   become: true
   roles:
     - role: postgres
       when: cluster_machine.leader and ('pageservers' in cluster_machine.runs or 'computes' in cluster_machine.runs)
     - role: neon_services
     - role: tokens
-      when: cluster_machine.leader
+      when: cluster_machine.leader and 'bucket_mirror' not in cluster_machine.runs
   tasks:
     # Before such a host gets a service. On Debian, only the builds of compute agents are probed, below.
     - name: Check that a compute starts on each Ubuntu host with Postgres
@@ -42,7 +42,7 @@
       tags: [always]
 
 - name: Configure the WireGuard mesh
-  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:monitoring
+  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:bucket_mirror:monitoring
   become: true
   roles:
     - role: mesh
@@ -50,7 +50,7 @@
 
 # Before the services: a host that is added must be let in by the others when it starts.
 - name: Configure the firewall
-  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies
+  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:bucket_mirror
   become: true
   roles:
     - role: firewall
@@ -68,6 +68,17 @@
   become: true
   roles:
     - role: storage_broker
+
+- name: Restore the bucket from the mirror
+  hosts: bucket_mirror
+  become: true
+  any_errors_fatal: true
+  tasks:
+    - name: Restore the bucket from the mirror
+      ansible.builtin.import_role:
+        name: bucket_mirror
+        tasks_from: restore
+      when: bucket_mirror_time is defined and remote_storage_take_over | bool and not ansible_check_mode
 
 - name: Create the bucket
   hosts: pageservers[0]
@@ -204,6 +215,12 @@
         name: projects
       run_once: true
 
+- name: Deploy the mirror of the bucket
+  hosts: bucket_mirror
+  become: true
+  roles:
+    - role: bucket_mirror
+
 # Whoever had no token when this run began has one now.
 - name: Enable token authentication
   hosts: storage_broker:safekeepers:pageservers:computes:control_plane:proxies
@@ -221,7 +238,7 @@
     - role: backup
 
 - name: Install node_exporter
-  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies
+  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:bucket_mirror
   become: true
   tasks:
     - name: Install node_exporter

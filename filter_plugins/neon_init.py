@@ -48,6 +48,8 @@ def new_vault(access_key: str, secret_key: str) -> str:
         f"remote_storage_secret_key: !unsafe {json.dumps(secret_key.strip())}\n"
         "# Encrypts the passwords in the bucket, and signs the services' tokens. Never change it.\n"
         f'control_plane_password_key: "{secrets.token_hex(32)}"\n'
+        "# Encrypts the bucket, which cannot be read without it. playbooks/rotate_root_key.yml changes it.\n"
+        f'remote_storage_encryption_key: "{secrets.token_hex(32)}"\n'
     )
     return vault.encrypted(text.encode()).decode()
 

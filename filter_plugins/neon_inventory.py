@@ -19,6 +19,7 @@ ansible.module_utils.__path__.append(str(Path(__file__).resolve().parents[1] / "
 
 from ansible.module_utils import neon_formats  # noqa: E402
 from ansible.module_utils import neon_topology as cluster  # noqa: E402
+from ansible.module_utils.neon_bucket_settings import problems as bucket_problems  # noqa: E402
 from ansible.module_utils.neon_hostvars import caching_hostvars  # noqa: E402
 from ansible.module_utils.neon_topology import Groups, HostVars  # noqa: E402
 
@@ -27,6 +28,7 @@ _SWITCHES = (
     "firewall_enabled",
     "monitoring_enabled",
     "cluster_tokens",
+    "cluster_require_encrypted_disks",
     "neon_allow_few_safekeepers",
     "safekeeper_keep_quorum",
     "pageserver_recovery_drill",
@@ -58,6 +60,7 @@ def problems(groups: Groups, hostvars: HostVars, runs: bool = False, without_tok
         *_sharing_problems(groups, hostvars),
         *_tenant_problems(groups, hostvars),
         *_control_plane_problems(groups, hostvars),
+        *bucket_problems(groups, hostvars),
         *_token_problems(groups, hostvars, optional=runs and without_tokens),
     ]
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
 
-from ..module_utils.neon_disks import absent, repair
+from ..module_utils.neon_disks import absent, repair, unencrypted
 from ..module_utils.neon_http import Api, ApiError, listens, node_address
 from ..module_utils.neon_majors import OF_RELEASE, removed
 from ..module_utils.neon_s3 import STORE, Fault, examine, fetch, has_pages, other_cluster, read_cluster, sealed_otherwise
@@ -77,6 +77,11 @@ options:
     default: []
   directories:
     description: Data directories to check for free space. They need not exist yet.
+    type: list
+    elements: path
+    default: []
+  encrypted:
+    description: Directories that must be on dm-crypt. If there is one, so must all swap areas.
     type: list
     elements: path
     default: []
@@ -235,6 +240,7 @@ ARGUMENTS = {
     "addresses": {"type": "list", "elements": "str", "default": []},
     "peers": {"type": "list", "elements": "str", "default": []},
     "directories": {"type": "list", "elements": "path", "default": []},
+    "encrypted": {"type": "list", "elements": "path", "default": []},
     "min_free_mib": {"type": "int", "default": 1024},
     "firewall": {"type": "bool", "default": True},
     "mesh_address": {"type": "str", "default": ""},
@@ -261,7 +267,8 @@ ARGUMENTS = {
 }
 #: The cluster's own services, also those that the inventory does not have here any more.
 OURS = re.compile(
-    r"(storage_broker|safekeeper@.+|pageserver@.+|object_store|control_plane|proxy|compute@.+|compute_agent)\.service"
+    r"(storage_broker|safekeeper@.+|pageserver@.+|object_store|control_plane|proxy|compute@.+|compute_agent|bucket_mirror)"
+    r"\.service"
 )
 STORING = re.compile(r"(safekeeper@.+|pageserver@.+|control_plane)\.service")
 #: Where a control plane tells of its nodes, by inventory group.
@@ -344,6 +351,11 @@ def disks(directories: list[str], min_free_mib: int, units: Path = Path("/etc/sy
                 f"{directory} has only {mib} MiB free",
                 f"ensure {min_free_mib} MiB of free space, or set cluster_min_free_mib",
             )
+
+
+def plain_disks(directories: list[str]) -> Iterator[Fault]:
+    if directories and (found := unencrypted(directories)):
+        yield f"not on an encrypted disk: {', '.join(found)}", "use LUKS for these, or unset cluster_require_encrypted_disks"
 
 
 def names(addresses: list[str]) -> Iterator[Fault]:
@@ -523,6 +535,7 @@ def main() -> None:
         *taken({int(port): variable for port, variable in p["ports"].items()}),
         *(mesh_port_taken(p["mesh_port"]) if p["mesh_address"] else ()),
         *disks(p["directories"], p["min_free_mib"]),
+        *plain_disks(p["encrypted"]),
         *names(sorted({*p["addresses"], *p["peers"]})),
         *(firewalls() if p["firewall"] else ()),
         *moved(p["mesh_address"]),

@@ -125,7 +125,7 @@ _OTHERS = (
 )  # go with the last of ours
 _MESH = Path("/etc/wireguard/neon.conf")
 _MESH_RULES = ("5140", "5141")  # priorities of the rules of routing that neon_mesh makes
-_BUCKET = "object_store.service"  # its data are the only copy of everything
+_BUCKETS = ("object_store.service", "bucket_mirror.service")  # their data may be the only copy of everything
 _AGENT = "compute_agent.service"
 _AGENT_GROUP = Path("/sys/fs/cgroup/system.slice", _AGENT)  # each endpoint has a control group in it
 _ENDPOINT_STOP_S = 90.0  # as long as the agent waits
@@ -141,6 +141,8 @@ _SHARED = (
     Path("/usr/lib/neon"),
     Path("/usr/local/sbin/neon-admin"),
     Path("/usr/local/sbin/neon-api-key"),
+    Path("/usr/local/sbin/neon-keys"),
+    Path("/usr/local/sbin/neon-mirror"),
     Path("/etc/neon-firewall.nft"),
     _MESH,
     _MESH.with_name("neon-names.sh"),
@@ -171,7 +173,7 @@ def plan(
 ) -> tuple[list[str], list[Path], list[Path]]:
     """The units to remove, the directories to delete and those that stay."""
     going = [name for name in found if units is None or name in units]
-    used = {path for name, paths in found.items() if name not in going or name == _BUCKET for path in paths} | set(keep)
+    used = {path for name, paths in found.items() if name not in going or name in _BUCKETS for path in paths} | set(keep)
     data = sorted({path for name in going for path in found[name]})
     # a host's further pageservers keep their caches in the directory of the first one
     hosting = {path for name, paths in found.items() if name.startswith("pageserver@") for path in paths[:1]} - set(keep)

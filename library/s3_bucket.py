@@ -110,6 +110,14 @@ options:
     description: Whether this cluster replaces the one that has used the bucket until now.
     type: bool
     default: false
+  encrypted:
+    description: Whether the cluster has a root key. Without one, an encrypted prefix is refused.
+    type: bool
+    default: false
+  claim:
+    description: Whether to record the cluster in the bucket, and refuse another one's.
+    type: bool
+    default: true
   timeout_s:
     description: How long a store that has just started may take to answer.
     type: int
@@ -151,6 +159,8 @@ ARGUMENTS = {
     "epoch": {"type": "int", "default": 1},
     "runs": {"type": "bool", "default": False},
     "take_over": {"type": "bool", "default": False},
+    "encrypted": {"type": "bool", "default": False},
+    "claim": {"type": "bool", "default": True},
     "timeout_s": {"type": "int", "default": 60},
 }
 PRESENT, ABSENT, FORBIDDEN = "present", "absent", "forbidden"
@@ -190,6 +200,11 @@ def note_users(client, p: dict[str, Any]) -> bool:
     found = {name: fetch(p, name) for name in ("cluster_epoch", "cluster.json")}
     if not found["cluster.json"] and p["runs"] and not has_pages(p):
         raise BucketError(f"{where}: {NOTHING_THERE}")
+    if not p.get("encrypted") and fetch(p, "encryption"):
+        raise BucketError(
+            f"{where} is encrypted, or was migrated to an encrypted prefix, and the inventory has no root key: set "
+            "remote_storage_encryption_key, with the remote_storage_prefix that belongs to it (docs/operate/encryption.md)"
+        )
     if other := other_cluster(found["cluster_epoch"], p["epoch"], take_over=p["take_over"]):
         raise BucketError(f"{where}: {other[0]}. Repair: {other[1]}")
     try:
@@ -347,7 +362,7 @@ def ensure(module: AnsibleModule, scratch: Path) -> dict[str, bool]:
     probed = has_probe()
     for warning in probe(p, scratch, ca_file) if probed else [f"{sys.executable} has no {PROBE}: only basic calls were tried"]:
         module.warn(warning)
-    return {"changed": note_users(client, p) or state == ABSENT, "probed": probed}
+    return {"changed": (p["claim"] and note_users(client, p)) or state == ABSENT, "probed": probed}
 
 
 def main() -> None:

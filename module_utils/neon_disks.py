@@ -5,6 +5,7 @@ Invariant: the unit itself remembers the disk, so neither a reboot nor Ansible t
 
 import os
 import re
+import stat
 from pathlib import Path
 
 _REMEMBERED = re.compile(r"^AssertPathIsMountPoint=(.+)$", re.MULTILINE)
@@ -27,3 +28,24 @@ def lines(data: str) -> str:
     """What the section [Unit] is to say for data in this directory, with the disk that it is on now."""
     disk = next(path for path in (Path(data), *Path(data).parents) if os.path.ismount(path))
     return f"RequiresMountsFor={data}\n" + ("" if disk == Path("/") else f"AssertPathIsMountPoint={disk}\n")
+
+
+def _is_encrypted(device: Path) -> bool:
+    """Whether a block device of sysfs is of dm-crypt, or lies wholly on such devices."""
+    uuid = device / "dm/uuid"
+    if uuid.exists() and re.match("CRYPT-(?!INTEGRITY|VERITY|SUBDEV)", uuid.read_text()):
+        return True
+    below = [device.resolve().parent] if (device / "partition").exists() else list(device.glob("slaves/*"))
+    return bool(below) and all(map(_is_encrypted, below))
+
+
+def unencrypted(directories: list[str], swaps: Path = Path("/proc/swaps"), devices: Path = Path("/sys/dev/block")) -> list[str]:
+    """Those directories, and the swap areas, that are not known to be on dm-crypt."""
+    areas = [line.split()[0] for line in swaps.read_text().splitlines()[1:]] if swaps.exists() else []
+    found = []
+    for name in (*directories, *(area for area in areas if not area.startswith("/dev/zram"))):
+        status = next(path for path in (Path(name), *Path(name).parents) if path.exists()).stat()
+        number = status.st_rdev if stat.S_ISBLK(status.st_mode) else status.st_dev
+        if not _is_encrypted(devices / f"{os.major(number)}:{os.minor(number)}"):
+            found.append(name)
+    return found

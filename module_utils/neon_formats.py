@@ -42,6 +42,7 @@ _FORMATS: dict[str, tuple[Callable[[Any], bool], str]] = {
     ),
     "neon_zone": (_matches(r"|[\w-]+(\.[\w-]+)*\.?"), "a DNS domain such as db.example.org"),
     "remote_storage_endpoint": (_matches(r"|None|(?i:https?)://\S+"), "a URL such as https://s3.example.org, or '' for AWS"),
+    "bucket_mirror_endpoint": (_matches(r"|None|(?i:https?)://\S+"), "a URL such as https://s3.example.org, or '' for AWS"),
     "postgres_repository_url": (_matches(r"|None|[\w+]+:/\S+"), "the URL of an apt repository, or '' for none"),
     "remote_storage_bucket": (_matches(r"[\w.:-]*"), "the bucket's name alone, such as my-neon-bucket"),
     "firewall_other_ports": (_matches("open|closed"), "open or closed"),

@@ -30,10 +30,21 @@ DEFAULTS = {
     "proxy_pg_port": 5432,
     "proxy_https_port": 443,
     "proxy_http_port": 7001,
+    "bucket_mirror_http_port": 7690,
     "monitoring_node_port": 9100,
     "mesh_port": 51820,
 }
-ROLES = ("storage_broker", "safekeepers", "pageservers", "computes", "object_store", "control_plane", "proxies")
+ROLES = (
+    "storage_broker",
+    "safekeepers",
+    "pageservers",
+    "computes",
+    "object_store",
+    "control_plane",
+    "proxies",
+    "bucket_mirror",
+)
+_OUTLIVE_THE_CLUSTER = ("object_store", "bucket_mirror")
 GROUPS = (*ROLES, "monitoring")  # all that an inventory may have
 ENDPOINT_PORTS = 9000  # from compute_agent_first_port on
 PROCESSES_MAX = 32  # pageservers of one inventory host
@@ -91,12 +102,18 @@ def topology(groups: Groups, hostvars: HostVars) -> dict[str, Any]:
         f"http://{address(hostvars, host)}:{setting(hostvars, host, 'storage_broker_port')}"
         for host in groups.get("storage_broker", [])
     ]
-    store = next(iter(groups.get("object_store", [])), None)
+    store, mirror = (next(iter(groups.get(group, [])), None) for group in ("object_store", "bucket_mirror"))
     return {
         "broker_endpoint": ",".join(brokers) or None,  # as safekeepers and pageservers take it
         "object_store_endpoint": store and f"http://{address(hostvars, store)}:{setting(hostvars, store, 'object_store_port')}",
+        "bucket_mirror_url": mirror and _url(hostvars, mirror, "bucket_mirror_http_port"),
         "hosts": sorted(
-            {outside_address(hostvars, host) for role in ROLES if role != "object_store" for host in groups.get(role, [])}
+            {
+                outside_address(hostvars, host)
+                for role in ROLES
+                if role not in _OUTLIVE_THE_CLUSTER
+                for host in groups.get(role, [])
+            }
         ),
         "safekeepers": [
             _instance(hostvars, host, "safekeeper", "pg_port", "http_port")
@@ -292,6 +309,7 @@ def _units(groups: Groups, hostvars: HostVars, host: str) -> list[str]:
         "object_store": "object_store.service",
         "control_plane": "control_plane.service",
         "proxies": "proxy.service",
+        "bucket_mirror": "bucket_mirror.service",
         "monitoring": "prometheus.service",
     }
     computes = {
@@ -319,7 +337,8 @@ FLOWS = (
     ("pageservers", "pageserver_pg_port", ("computes",)),
     ("pageservers", "pageserver_http_port", ("control_plane",)),
     ("computes", "compute_http_port", ()),
-    ("object_store", "object_store_port", ("safekeepers", "pageservers", "control_plane")),
+    ("object_store", "object_store_port", ("safekeepers", "pageservers", "control_plane", "bucket_mirror")),
+    ("bucket_mirror", "bucket_mirror_http_port", ("control_plane",)),
     ("control_plane", "control_plane_port", ("pageservers", "proxies")),
     ("proxies", "proxy_http_port", ()),
 )
@@ -338,6 +357,7 @@ _METRICS = (
     ("pageserver", "pageservers", "pageserver_http_port"),
     ("control_plane", "control_plane", "control_plane_port"),
     ("proxy", "proxies", "proxy_http_port"),
+    ("bucket_mirror", "bucket_mirror", "bucket_mirror_http_port"),
     ("compute", "fixed_computes", "compute_http_port"),
     ("compute_agent", "compute_agents", "compute_agent_http_port"),
     ("node", "machines", "monitoring_node_port"),
@@ -373,6 +393,7 @@ _LISTENERS = (
     ("object_store", ("object_store_port",)),
     ("control_plane", ("control_plane_port",)),
     ("proxies", ("proxy_pg_port", "proxy_https_port", "proxy_http_port")),
+    ("bucket_mirror", ("bucket_mirror_http_port",)),
 )
 
 

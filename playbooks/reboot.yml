@@ -20,7 +20,7 @@
         tasks_from: lock
 
 - name: Reboot the hosts one at a time
-  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:monitoring
+  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:bucket_mirror:monitoring
   become: true
   gather_facts: false
   serial: 1

@@ -1,6 +1,7 @@
 # Disaster recovery: rebuild the cluster on new hosts when only the bucket is left.
 #
 #   ansible-playbook playbooks/recover.yml -i inventory/mine
+#   ansible-playbook playbooks/recover.yml -i inventory/mine -e bucket_mirror_time=latest     from the mirror, into an empty prefix
 #
 # The inventory lists the new hosts, under any names, with the old node IDs (safekeeper_node_id, pageserver_node_id) and the same
 # control_plane_password_key. The playbook refuses to start while an old host responds, and names that host. It also reports which
@@ -21,6 +22,13 @@
         name: cluster
         tasks_from: whole
 
+    - name: Check that there is a mirror to recover from
+      ansible.builtin.assert:
+        that: bucket_mirror_time is not defined or groups.bucket_mirror | default([]) | length > 0
+        fail_msg: bucket_mirror_time needs a host in the group bucket_mirror. It may be a new one, with the old mirror's bucket
+        quiet: true
+      run_once: true
+
     - name: Lock the cluster
       ansible.builtin.import_role:
         name: cluster
@@ -29,26 +37,12 @@
 - name: Check that the old cluster is down
   hosts: "{{ (groups.object_store | default([]) + groups.pageservers | default([])) | first | default([]) }}"
   gather_facts: false
-  roles:
-    - role: remote_storage
   tasks:
     - name: Refuse to recover while a host of the old cluster responds
-      neon_former_hosts:
-        store:
-          endpoint: "{{ remote_storage_endpoint }}"
-          region: "{{ remote_storage_region }}"
-          bucket: "{{ remote_storage_bucket }}"
-          prefix: "{{ remote_storage_prefix }}"
-          access_key: "{{ '' if remote_storage_credential_process else remote_storage_access_key }}"
-          secret_key: "{{ '' if remote_storage_credential_process else remote_storage_secret_key }}"
-          session_token: "{{ remote_storage_session_token }}"
-          credential_process: "{{ remote_storage_credential_process }}"
-          ca_certificate: "{{ remote_storage_ca_certificate }}"
-        ours: "{{ cluster_topology.hosts }}"
-        others: "{{ remote_storage_other_hosts }}"
-        epoch: "{{ cluster_epoch }}"
-        password_key: "{{ remote_storage_password_key }}"
-      when: not remote_storage_local_path
+      ansible.builtin.import_role:
+        name: remote_storage
+        tasks_from: former_hosts
+      when: bucket_mirror_time is not defined # else after the restore, which brings the list of hosts
 
 - name: Deploy the cluster from the existing bucket
   ansible.builtin.import_playbook: ../site.yml
@@ -65,4 +59,10 @@
       ansible.builtin.include_role:
         name: nodes
         tasks_from: losses
+      run_once: true
+
+    - name: Report the restore point
+      ansible.builtin.debug:
+        msg: "{{ hostvars[groups.bucket_mirror | first].__bucket_mirror_restored.stdout_lines }}"
+      when: bucket_mirror_time is defined and not ansible_check_mode
       run_once: true

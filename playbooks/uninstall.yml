@@ -69,7 +69,7 @@
         __needed: "{{ (__safekeepers + __pageservers) | map(attribute='name') | intersect(__purged) | unique }}"
 
 - name: Uninstall the services
-  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:monitoring
+  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:bucket_mirror:monitoring
   become: true
   gather_facts: false
   roles:

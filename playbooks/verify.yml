@@ -22,7 +22,7 @@
         tasks_from: validate
 
 - name: Check that the mesh carries full-size packets
-  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies
+  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:bucket_mirror
   gather_facts: false
   become: true
   tasks:
@@ -34,7 +34,7 @@
         __mesh: "{{ groups | neon_mesh(hostvars, inventory_hostname) }}"
 
 - name: Check that every service is running
-  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies
+  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:bucket_mirror
   gather_facts: false
   vars:
     __units: "{{ groups | neon_units(hostvars, [inventory_hostname]) | reject('match', 'prometheus') }}"

@@ -109,10 +109,11 @@ SHARDS = {
     "storage": Shard(
         "pageserver/ storage_scrubber/ wal/ ground/ protocols/ neon_native/pageserver/ postgres_ext/*redo/ postgres_ext/waldec/"
         " tests/*/pageserver/ tests/integration/recovery/ tests/unit/ground/ tests/releases.py safekeeper/log/"
-        f" {_HELPERS} control_plane/state/ local/state.py tests/fuzz/inline_redo tests/s3_store.py",
+        f" {_HELPERS} control_plane/state/ local/state.py tests/fuzz/inline_redo tests/s3_store.py"
+        " mirror/",
         [
             _folder("pageserver", 6),
-            _folder("recovery", 18),
+            _folder("recovery", 22),
             _slow_units("pageserver", 6, "pageserver ground"),
             Part("history-short", 3, "pytest -q tests/history"),
         ],
@@ -150,8 +151,8 @@ SHARDS = {
     ),
     "simulation": Shard(
         "consensus/ lanes/ neon_native/lane/ safekeeper/log/ pageserver/ control_plane/state/ control_plane/reconcile/"
-        " simulation/ tests/simulation/ tests/kept_seeds.toml",
-        [Part("planted-bugs", 14, f"{_PYTEST} -m long tests/simulation"), Part("schedules", 18, _MORE_SCHEDULES)],
+        " mirror/ ground/storage/ simulation/ tests/simulation/ tests/kept_seeds.toml",
+        [Part("planted-bugs", 15, f"{_PYTEST} -m long tests/simulation"), Part("schedules", 18, _MORE_SCHEDULES)],
     ),
     "differential": Shard(
         "compute/ compute_agent/ pageserver/ingest/ pageserver/page_service/ control_plane/api/ postgres_ext/neon/"
@@ -219,8 +220,9 @@ SHARDS = {
     ),
     "disasters": _stories(
         "roles/safekeeper/ roles/pageserver/ roles/nodes/ roles/compute_agent/ playbooks/recover.yml playbooks/remove_"
-        " control_plane/reconcile/ safekeeper/copies/ *disk_",
-        {"recover": 18, "safekeepers": 18, "failover": 18, "servers": 24, "disks": 12},
+        " control_plane/reconcile/ safekeeper/copies/ *disk_"
+        " mirror/ roles/bucket_mirror/ playbooks/encrypt.yml playbooks/rotate_",
+        {"recover": 18, "mirror": 22, "safekeepers": 18, "failover": 18, "servers": 24, "disks": 12},
     ),
     "scheduled-backups": _stories("roles/backup/ admin/backup/", {"backups": 12}),
     "runbooks": _stories(

@@ -12,6 +12,7 @@ from tests.stories import (
     failover,
     interruptions,
     majors,
+    mirror,
     postgres,
     real_kernel,
     recover,
@@ -31,6 +32,7 @@ STORIES: dict[str, dict[str, Callable[[], None]]] = {
     story.__name__.rpartition(".")[2]: getattr(story, "PARTS", None) or {story.NAME: story.run}
     for story in (
         recover,
+        mirror,
         safekeepers,
         upgrade,
         released,

@@ -12,6 +12,8 @@ cluster_token_epoch: 1
 cluster_epoch: 1
 # Room that a disk must have, in MiB, for site.yml to change anything.
 cluster_min_free_mib: 1024
+# Whether preflight refuses hosts whose data, keys or swap are not on dm-crypt.
+cluster_require_encrypted_disks: false
 # Whether preflight accepts Ubuntu 24.04, on which this project was not tested.
 cluster_allow_ubuntu: false
 # Where the control node keeps the private CA and generated secrets. Hidden, or Ansible would read it as a part of the inventory.

@@ -34,6 +34,10 @@ argument_specs:
         description: Free disk space, in MiB, below which site.yml changes nothing.
         type: int
         default: 1024
+      cluster_require_encrypted_disks:
+        description: Refuse hosts whose data directories, configuration or swap are not on dm-crypt (LUKS).
+        type: bool
+        default: false
       cluster_allow_ubuntu:
         description: Accept hosts with Ubuntu 24.04, on which this project was not tested.
         type: bool

@@ -14,6 +14,9 @@
     addresses: "{{ __cluster_questions.addresses }}"
     peers: "{{ groups | neon_peers(hostvars, inventory_hostname) if __cluster_questions.firewall else [] }}"
     directories: "{{ __cluster_questions.directories }}"
+    encrypted: >-
+      {{ __cluster_questions.directories | reject('eq', '/opt') | list + [cluster_config_dir, '/var/lib/neon-control-plane']
+         if cluster_require_encrypted_disks | bool else [] }}
     min_free_mib: "{{ cluster_min_free_mib }}"
     firewall: "{{ __cluster_questions.firewall }}"
     mesh_address: "{{ cluster_address if cluster_mesh else '' }}"

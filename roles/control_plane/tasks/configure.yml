@@ -1,6 +1,6 @@
 - name: Install the object storage credentials, the password encryption key and the admin commands
   neon_files:
-    files: "{{ remote_storage_files + __control_plane_files }}"
+    files: "{{ remote_storage_files + __control_plane_files + ([__control_plane_key_command] if remote_storage_encryption else []) }}"
 
 - name: Create the directory for the copy of the control log
   ansible.builtin.file:

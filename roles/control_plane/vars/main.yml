@@ -10,6 +10,7 @@ __control_plane_arguments: >-
       '--auth-private-key-file', __control_plane_signing_key, '--auth-public-key-path', cluster_public_keys,
       '--state-dir', __control_plane_state_dir, '--remote-storage', control_plane_remote_storage | to_toml_value]
      + ([] if control_plane_max_offline_interval_s is none else ['--max-offline-interval', control_plane_max_offline_interval_s | string])
+     + ([] if cluster_topology.bucket_mirror_url is none else ['--mirror-url', cluster_topology.bucket_mirror_url])
      + ([] if control_plane_secondaries | bool else ['--no-secondaries'])
      + ([] if control_plane_allowed_extensions is none
         else ['--allowed-extensions=' ~ control_plane_allowed_extensions | neon_list | join(',')]) }}
@@ -25,3 +26,11 @@ __control_plane_files:
   - path: /usr/local/sbin/neon-admin
     content: "{{ lookup('ansible.builtin.template', 'neon-admin.j2') }}"
     mode: "0755"
+__control_plane_key_command:
+  path: /usr/local/sbin/neon-keys
+  content: |
+    #!/bin/sh
+    # Ansible managed
+    exec {{ remote_storage_as_service | map('quote') | join(' ') }} \
+      {{ neon_services_release_dir }}/bin/neon-keys --remote-storage {{ control_plane_remote_storage | to_toml_value | quote }} "$@"
+  mode: "0755"

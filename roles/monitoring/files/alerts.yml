@@ -99,6 +99,13 @@ groups:
         annotations:
           summary: "{{ $labels.project }}/{{ $labels.branch }}, timeline {{ $labels.timeline_id }}: WAL is not being uploaded to the bucket"
           runbook_url: "{{ $externalURL }}/consoles/index.html#WalNotInBucket"
+      - alert: MirrorLags
+        expr: mirror_lag_seconds > 60 or mirror_problems > 0 or up{job="bucket_mirror"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The mirror {{ $labels.instance }} lags, is down, or cannot copy something. `neon-admin status` has the details"
+          runbook_url: "{{ $externalURL }}/consoles/index.html#MirrorLags"
       - alert: LayersNotInBucket
         expr: pageserver_upload_consecutive_failures > 3
         for: 5m

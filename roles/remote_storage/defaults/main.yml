@@ -10,6 +10,9 @@ remote_storage_local_path: ""
 remote_storage_take_over: false
 # Addresses that hosts of that other cluster had, and that are other machines' now, or nobody's.
 remote_storage_other_hosts: []
+# The root key that turns on encryption at rest, 64 hexadecimal digits. Or a command on the hosts that prints it.
+remote_storage_encryption_key: ""
+remote_storage_encryption_key_command: ""
 # No default for the keys: set them in a vault or a lookup.
 # remote_storage_access_key:
 # remote_storage_secret_key:

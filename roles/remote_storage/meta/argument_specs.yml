@@ -41,6 +41,16 @@ argument_specs:
         description: CA certificates (PEM text) that verify the store. If empty, each host's system CAs do.
         type: str
         default: ""
+      remote_storage_encryption_key:
+        description: >-
+          Root key of encryption at rest, 64 hex digits; empty for none. Without it the bucket cannot be read. Only
+          playbooks/encrypt.yml adds it to an existing cluster, and only playbooks/rotate_root_key.yml changes it.
+        type: str
+        default: ""
+      remote_storage_encryption_key_command:
+        description: Command on the hosts that prints the root key, instead of remote_storage_encryption_key.
+        type: str
+        default: ""
       remote_storage_take_over:
         description: Take over the bucket of a permanently lost cluster, never of a live one. playbooks/recover.yml sets it.
         type: bool

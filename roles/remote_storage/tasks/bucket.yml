@@ -1,3 +1,7 @@
+- name: Migrate the objects of the old prefix
+  ansible.builtin.include_tasks: migrate.yml
+  when: __remote_storage_old_prefix is defined and not ansible_check_mode
+
 - name: Create the bucket and verify that the services can use it
   s3_bucket:
     bucket: "{{ remote_storage_bucket }}"
@@ -17,7 +21,16 @@
     epoch: "{{ cluster_epoch }}"
     runs: "{{ groups.all | map('extract', hostvars) | selectattr('__cluster_seen.stores', 'defined') | map(attribute='__cluster_seen.stores') is any }}"
     take_over: "{{ remote_storage_take_over }}"
+    encrypted: "{{ remote_storage_encryption | length > 0 }}"
   vars:
     ansible_python_interpreter: "{{ neon_services_release_dir }}/bin/python3"
   when: not remote_storage_local_path and not ansible_check_mode
+  tags: [remote_storage, remote_storage_bucket]
+
+- name: Check the root key against the bucket
+  ansible.builtin.include_tasks:
+    file: root_key.yml
+    apply:
+      tags: [remote_storage, remote_storage_bucket]
+  when: remote_storage_encryption | length > 0 and not ansible_check_mode
   tags: [remote_storage, remote_storage_bucket]

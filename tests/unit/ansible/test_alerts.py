@@ -105,6 +105,7 @@ FAULTS = {
         silent=5,
         fires=6,
     ),
+    "MirrorLags": Fault({"mirror_lag_seconds{instance='far'}": "8x3 70+60x30"}, silent=8, fires=9),
     "LayersNotInBucket": Fault(
         {f"pageserver_upload_consecutive_failures{{{TIMELINE}}}": "0+1x20"},
         silent=8,
