@@ -23,6 +23,7 @@ from ..module_utils.neon_s3 import (
     NOTHING_THERE,
     THROTTLED_ATTEMPTS,
     THROTTLED_WAIT_S,
+    content_md5,
     examine,
     fetch,
     has_pages,
@@ -220,7 +221,8 @@ def note_users(client, p: dict[str, Any]) -> bool:
     told = {"cluster_epoch": str(p["epoch"]).encode(), "cluster.json": json.dumps(wanted).encode()}
     for name in found:
         if told[name] != found[name]:
-            client.put_object(Bucket=bucket, Key=f"{prefix.strip('/')}/{name}".lstrip("/"), Body=told[name])
+            key = f"{prefix.strip('/')}/{name}".lstrip("/")
+            client.put_object(Bucket=bucket, Key=key, Body=told[name], ContentMD5=content_md5(told[name]))
     return told != found
 
 
@@ -258,7 +260,7 @@ def prove(client, bucket: str, prefix: str, deadline: float) -> None:
     key, content = f"{prefix.strip('/')}/verify-{secrets.token_hex(8)}".lstrip("/"), secrets.token_bytes(64)
     while True:
         try:
-            client.put_object(Bucket=bucket, Key=key, Body=content)
+            client.put_object(Bucket=bucket, Key=key, Body=content, ContentMD5=content_md5(content))
             break
         except (BotoCoreError, ClientError) as error:
             if time.monotonic() > deadline:

@@ -3,6 +3,7 @@
 Invariant: needs nothing that is not on a bare host, so that the object store can be tried before anything is installed.
 """
 
+import base64
 import functools
 import hashlib
 import hmac
@@ -116,6 +117,11 @@ def _open(asked: urllib.request.Request, timeout_s: float, ca_certificate: str) 
         time.sleep(THROTTLED_WAIT_S)
 
 
+def content_md5(body: bytes) -> str:
+    """A bucket with Object Lock refuses an upload without it."""
+    return base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
+
+
 def request(method: str, url: str, store: Mapping[str, str], body: bytes = b"", **headers: str) -> urllib.request.Request:
     """A request as the service wants it signed. ``store`` has region, access_key and secret_key."""
     moment = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
@@ -123,7 +129,7 @@ def request(method: str, url: str, store: Mapping[str, str], body: bytes = b"", 
     digest = hashlib.sha256(body).hexdigest()
     signed = {"host": parts.netloc, "x-amz-content-sha256": digest, "x-amz-date": moment}
     if body:  # urllib would add one, and Ceph refuses a Content-Type that is not signed
-        signed["content-type"] = "application/octet-stream"
+        signed |= {"content-type": "application/octet-stream", "content-md5": content_md5(body)}
     signed |= {name.lower(): value for name, value in headers.items()}
     access_key, secret_key, token = keys(store)
     if token:

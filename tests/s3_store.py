@@ -81,6 +81,10 @@ def _error(status: int, code: str) -> Answer:
     return status, f"<Error><Code>{code}</Code><Message>{code}</Message></Error>".encode()
 
 
+def _md5(body: bytes) -> str:
+    return base64.b64encode(hashlib.md5(body).digest()).decode()
+
+
 class Handler(BaseHTTPRequestHandler):
     server: Store
     protocol_version = "HTTP/1.1"  # clients ask whether to go on before they send a body
@@ -139,6 +143,8 @@ class Handler(BaseHTTPRequestHandler):
             return _error(403, "AccessDenied")  # as Ceph does
         if "Content-MD5" in self.headers and any(name.lower().startswith("x-amz-checksum-") for name in self.headers):
             return _error(400, "InvalidRequest")  # as R2 does
+        if operation in ("PutObject", "UploadPart", "DeleteObjects") and self.headers["Content-MD5"] != _md5(self.body):
+            return _error(400, "InvalidRequest")  # as a bucket with Object Lock does
         if store.sessions is not None:
             access_key = re.findall(r"Credential=(.*?)/", self.headers["Authorization"])[0]
             if access_key not in store.sessions:
@@ -202,8 +208,6 @@ class Handler(BaseHTTPRequestHandler):
         return 200, b""
 
     def DeleteObjects(self) -> Answer:
-        if self.headers["Content-MD5"] != base64.b64encode(hashlib.md5(self.body).digest()).decode():
-            return _error(400, "MissingContentMD5")  # as stores do that know no newer checksums
         for key in re.findall("<Key>(.*?)</Key>", self.body.decode()):
             self.server.objects.pop(f"{self.key}/{key}", None)
         return 200, b"<DeleteResult/>"

@@ -66,7 +66,7 @@ def open_store(table: dict[str, Any]) -> Threaded:
         raise ConfigError("remote_storage must be a table such as { local_path = '/srv/neon' }")
     known = {"local_path", "bucket_name", "bucket_region", "prefix_in_bucket", "endpoint", "concurrency_limit",
              "max_keys_per_list_response", "upload_storage_class", "timeout", "small_timeout", "profile",
-             "content_md5", "encryption"}  # fmt: skip
+             "encryption"}  # fmt: skip
     unknown = sorted(set(table) - known)
     if unknown:
         raise ConfigError(f"remote_storage: unknown key {unknown[0]!r}; known keys are {', '.join(sorted(known))}")
@@ -82,5 +82,4 @@ def open_store(table: dict[str, Any]) -> Threaded:
         endpoint=table.get("endpoint"),
         concurrency=min(int(table.get("concurrency_limit", 16)), 100),
         profile=table.get("profile"),
-        content_md5=table.get("content_md5") is True,  # a bucket with Object Lock demands it
     )

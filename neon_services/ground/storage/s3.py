@@ -55,7 +55,6 @@ class S3Storage(Threaded):
         endpoint: str | None = None,
         concurrency: int = 16,
         profile: str | None = None,
-        content_md5: bool = False,
     ) -> None:
         super().__init__(concurrency)
         import boto3
@@ -91,9 +90,8 @@ class S3Storage(Threaded):
             ),
         )
         self._client.meta.events.register("before-send.s3", self._before_attempt)
-        self._client.meta.events.register("before-call.s3.DeleteObjects", _add_content_md5)
-        if content_md5:
-            self._client.meta.events.register("before-call.s3.PutObject", _add_content_md5)
+        for operation in ("PutObject", "UploadPart", "DeleteObjects"):  # a bucket with Object Lock demands it of uploads
+            self._client.meta.events.register(f"before-call.s3.{operation}", _add_content_md5)
         self._client.meta.events.register_first("needs-retry.s3", _wait_when_throttled)
 
     async def _call(self, what: str, call: Callable[[], T], *, writes: bool = False) -> T:
@@ -239,9 +237,12 @@ def _wait_when_throttled(response: Any, attempts: int, **_: Any) -> float | None
 def _add_content_md5(params: dict[str, Any], **_: Any) -> None:
     """In place of botocore's CRC32: some stores know no such checksum, and R2 refuses two at once."""
     params["context"]["checksum"] = {}
-    body = params["body"].getbuffer() if isinstance(params["body"], io.BytesIO) else params["body"]
-    if isinstance(body, bytes | memoryview):  # not a file
-        params["headers"]["Content-MD5"] = base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
+    body = io.BytesIO(params["body"]) if isinstance(params["body"], bytes) else params["body"]
+    start, digest = body.tell(), hashlib.md5(usedforsecurity=False)
+    while chunk := body.read(1 << 20):
+        digest.update(chunk)
+    body.seek(start)
+    params["headers"]["Content-MD5"] = base64.b64encode(digest.digest()).decode()
 
 
 def _error_code(error: Exception) -> str:

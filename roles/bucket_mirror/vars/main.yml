@@ -5,7 +5,7 @@ __bucket_mirror_as_service: >-
 __bucket_mirror_table: >-
   {{ ({'local_path': bucket_mirror_local_path} if bucket_mirror_local_path
       else {'bucket_name': bucket_mirror_bucket, 'bucket_region': bucket_mirror_region, 'prefix_in_bucket': bucket_mirror_prefix,
-            'profile': 'mirror', 'content_md5': true} | combine({'endpoint': bucket_mirror_endpoint} if bucket_mirror_endpoint else {}))
+            'profile': 'mirror'} | combine({'endpoint': bucket_mirror_endpoint} if bucket_mirror_endpoint else {}))
      | combine(remote_storage_encryption) | to_toml_value }}
 __bucket_mirror_storages: >-
   {{ ['--mirror', __bucket_mirror_table, '--control', remote_storage_control_plane | to_toml_value,

@@ -264,7 +264,7 @@ def test_a_copied_inventory_does_not_take_the_bucket_of_a_living_cluster(load: C
 def test_the_bucket_keeps_which_cluster_has_it(load: Callable[[str], ModuleType]) -> None:
     module = load("library/s3_bucket.py")
     objects: dict[str, bytes] = {"p/cluster.json": b'{"pageservers": ["10.0.0.1"], "hosts": ["10.0.0.1"]}'}
-    client = SimpleNamespace(put_object=lambda Bucket, Key, Body: objects.update({Key: Body}))
+    client = SimpleNamespace(put_object=lambda Bucket, Key, Body, **_: objects.update({Key: Body}))
     module.fetch = lambda store, name: objects.get(f"p/{name}", b"")
 
     def note(epoch: int, host: str = "10.0.0.1", *, take_over: bool = False) -> bool:
@@ -290,7 +290,7 @@ def test_the_bucket_keeps_which_cluster_has_it(load: Callable[[str], ModuleType]
 def test_a_recovery_that_is_cut_off_never_leaves_old_hosts_writing(load: Callable[[str], ModuleType]) -> None:
     module = load("library/s3_bucket.py")
     written: list[str] = []
-    client = SimpleNamespace(put_object=lambda Bucket, Key, Body: written.append(Key))
+    client = SimpleNamespace(put_object=lambda Bucket, Key, Body, **_: written.append(Key))
     module.fetch = lambda store, name: b""
     given = {"bucket": "b", "prefix": "", "pageservers": [], "hosts": [], "password_key": "", "runs": False}
     assert module.note_users(client, given | {"epoch": 2, "take_over": True})

@@ -1,8 +1,5 @@
 """One process reaches two buckets with different keys, and refuses what would overwrite a cluster."""
 
-import base64
-import hashlib
-
 import pytest
 
 from neon_services.ground.errors import ConfigError
@@ -12,20 +9,19 @@ from neon_services.mirror.main import main
 from tests.s3_store import running_store
 
 
-async def test_a_profile_chooses_the_keys_and_uploads_suit_object_lock(tmp_path, monkeypatch):
+async def test_a_profile_chooses_the_keys(tmp_path, monkeypatch):
     profiles = (f"[{name}]\naws_access_key_id = {name}-key\naws_secret_access_key = s\n" for name in ("default", "mirror"))
     (tmp_path / "credentials").write_text("".join(profiles))
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "credentials"))
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     with running_store() as store:
         table, sent = {"bucket_name": "b", "bucket_region": "r", "endpoint": store.url}, []
-        storage = open_remote_storage(table | {"profile": "mirror", "content_md5": True})
+        storage = open_remote_storage(table | {"profile": "mirror"})
         storage._client.meta.events.register("before-send.s3.PutObject", lambda request, **_: sent.append(request.headers))
         await storage.put("a", b"content")
         await storage.close()
         (headers,) = sent
         assert b"mirror-key" in headers["Authorization"]
-        assert headers["Content-MD5"] == base64.b64encode(hashlib.md5(b"content").digest())
         with pytest.raises(ConfigError, match="no profile 'other'"):
             open_remote_storage(table | {"profile": "other"})
 
