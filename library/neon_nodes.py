@@ -15,8 +15,7 @@ DOCUMENTATION = r"""
 module: neon_nodes
 short_description: Register the nodes of a cluster with its control plane
 description:
-  - Registers nodes that are new or have a new address. Never deregisters a node, and warns about registered nodes that the
-    inventory does not have.
+  - Registers nodes that are new or have a new address. Warns about registered nodes that the inventory does not have.
   - Returns nodes to service whose removal was abandoned. Warns about other drained nodes, and leaves them drained.
 options:
   control_plane:
@@ -44,6 +43,10 @@ options:
     elements: int
   end_draining:
     description: Also return nodes to service that an operator has drained through the control plane.
+    type: bool
+    default: false
+  recovery:
+    description: Whether the cluster replaces one that is lost. Compute hosts that the inventory lacks are then deregistered.
     type: bool
     default: false
   tokens:
@@ -82,6 +85,7 @@ ARGUMENTS = {
     "control_plane": {"type": "str", "required": True},
     "pageserver_pg_versions": {"type": "list", "elements": "int"},
     "end_draining": {"type": "bool", "default": False},
+    "recovery": {"type": "bool", "default": False},
     "tokens": {"type": "dict", "default": {}, "no_log": True},
     **{kind: {"type": "list", "elements": "dict", "default": []} for kind in PATHS},
 }
@@ -152,7 +156,9 @@ def main() -> None:
     try:
         for kind, path in PATHS.items():
             before[kind] = api.listed(path, check_mode=module.check_mode)
-            for node_id in unlisted(before[kind], p[kind]):
+            absent = unlisted(before[kind], p[kind])
+            replaced = absent if kind == "compute_hosts" and p["recovery"] else []  # they have no data
+            for node_id in [] if replaced else absent:
                 module.warn(
                     f"The cluster still depends on {kind[:-1]} {node_id}, which is not in the inventory and is unreachable. "
                     "Add it back to the inventory and run playbooks/remove_host.yml, so that other nodes replace it"
@@ -165,7 +171,8 @@ def main() -> None:
                 p[kind] = [host | {"pg_versions": sorted({*host["pg_versions"]} - withheld)} for host in p[kind]]
             missing = plan(before[kind], p[kind])
             steps += [("POST", *request(kind, node)) for node in missing]
-            nodes = {node["id"]: node for node in (*before[kind], *missing)}
+            steps += [("DELETE", f"{path}/{node_id}", None) for node_id in replaced]
+            nodes = {node["id"]: node for node in (*before[kind], *missing) if node["id"] not in replaced}
             for node_id in drained(before[kind], p[kind]):
                 removal = f"removal-{kind[:-1]}-{node_id}"  # as M(neon_removal) calls it
                 end = p["end_draining"] or nodes[node_id].get("until_restart", False)
