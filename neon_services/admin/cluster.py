@@ -129,19 +129,15 @@ class Cluster:
         waits = self.control_plane and self.client.find(Scope.ADMIN, self.control_plane, "/control/v1/failover")
         return [f"{wait['subject']} waits for its failover: {wait['reason']}" for wait in waits or ()]
 
-    def control_plane_problems(self) -> list[str]:
-        """What the control plane's own checks have found. One of an earlier release does not say."""
+    def diagnosis(self) -> tuple[list[str], list[str]]:
+        """The problems that the control plane's own checks have found, and its notes. One of an earlier release has none."""
         if self.control_plane is None:
-            return []
+            return [], []
         try:
-            return list(self.client.find(Scope.ADMIN, self.control_plane, "/control/v1/problems", _DIAGNOSIS_S) or ())
+            found = self.client.find(Scope.ADMIN, self.control_plane, "/control/v1/diagnosis", _DIAGNOSIS_S)
         except RequestFailed as error:
             raise _of_control_plane(error) from None
-
-    def control_plane_notes(self) -> list[str]:
-        """Its lines about encryption and the mirror."""
-        notes = self.control_plane and self.client.find(Scope.ADMIN, self.control_plane, "/control/v1/notes", _DIAGNOSIS_S)
-        return list(notes or ())
+        return (found["problems"], found["notes"]) if found else ([], [])
 
     def attached_to(self, pageserver: Node) -> list[str]:
         """The ids of the tenants that a pageserver serves."""

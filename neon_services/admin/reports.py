@@ -85,7 +85,7 @@ def _missing(tenants: list[Tenant], health: dict[Node, _Health | None]) -> list[
 
 
 def status(cluster: Cluster, backup_reports: Path | None = None) -> Result:
-    diagnosed = cluster.control_plane_problems()
+    diagnosed, of_control_plane = cluster.diagnosis()
     if diagnosed and not cluster.reads_bucket():
         return Result([], "Not healthy.", diagnosed)
     health, problems = _survey(cluster)
@@ -110,7 +110,7 @@ def status(cluster: Cluster, backup_reports: Path | None = None) -> Result:
     verdict = f"{counts}{scope}. {'Not healthy' if problems else 'Healthy'}." if known else "Not healthy."
     lag_s = max((found.upload_lag_s for found in health.values() if found), default=0)
     notes = [f"The oldest commit that is not in the bucket is {lag_s:.0f} s old."] if lag_s else []
-    return Result(rows, verdict, problems, notes + cluster.control_plane_notes() + backups.notes)
+    return Result(rows, verdict, problems, notes + of_control_plane + backups.notes)
 
 
 def nodes(cluster: Cluster) -> Result:

@@ -31,6 +31,7 @@ from neon_services.control_plane.console.files import console_routes
 from neon_services.control_plane.import_api import ImportApi
 from neon_services.control_plane.node_api import NodeApi
 from neon_services.control_plane.proxy_api import ProxyApi
+from neon_services.control_plane.reconcile.diagnosis import Findings
 from neon_services.control_plane.reconcile.failover import Failover
 from neon_services.control_plane.reconcile.recovery import Recovery
 from neon_services.control_plane.state.audit_log import AuditLog
@@ -111,15 +112,11 @@ def make_server(
         waits = {} if failover is None else failover.waits
         return json_response([{"subject": subject, "reason": reason} for subject, reason in waits.items()])
 
-    async def problems(_: web.Request) -> web.Response:
-        found = [] if services.diagnosis is None else (await services.diagnosis.look()).others
-        return json_response([problem.message for problem in found])
+    async def diagnosis(_: web.Request) -> web.Response:
+        found = Findings() if services.diagnosis is None else await services.diagnosis.look()
+        return json_response({"problems": [problem.message for problem in found.others], "notes": found.notes})
 
-    async def notes(_: web.Request) -> web.Response:
-        return json_response([] if services.diagnosis is None else (await services.diagnosis.look()).notes)
-
-    application.router.add_get("/control/v1/problems", problems)
-    application.router.add_get("/control/v1/notes", notes)
+    application.router.add_get("/control/v1/diagnosis", diagnosis)
     application.router.add_get("/status", status)
     application.router.add_get("/control/v1/failover", waiting_failovers)
     return application

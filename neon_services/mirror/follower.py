@@ -9,8 +9,8 @@ import logging
 import math
 import random
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -22,16 +22,17 @@ from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.storage.filling import read_filling
 from neon_services.ground.supervision import report_failure
 from neon_services.mirror.formats import VERSION, Point, encode
+from neon_services.mirror.jobs import Jobs
 from neon_services.mirror.project import ProjectCopy
 from neon_services.mirror.records import RecordsCopy
 from neon_services.mirror.site import Site
 from neon_services.mirror.store import OF_CLUSTER, Store, Superseded
+from neon_services.protocols.health import MIRROR_LAG_MAX_S
 
 log = logging.getLogger(__name__)
 
 INTERVAL_S = 8.0
 SWEEP_S = 300.0  # all of a project's objects are listed this often
-LAG_MAX_S = 30.0
 _REFRESHES_AT_ONCE, _LAYERS_AT_ONCE = 8, 3
 _ADVICE = "see docs/operate/corruption.md, or give the mirror of another cluster a new prefix"
 _NODES = ("pageservers", "safekeepers", "compute_hosts")
@@ -47,50 +48,12 @@ class _LogReader(ControlLog):
         await self._check_log()
 
 
-@dataclass(slots=True)
-class _Jobs:
-    """Background work for a project or for the records: at most one task of each kind."""
-
-    subject: str
-    sweep_at: float = 0.0
-    must_resume: bool = False
-    tasks: dict[str, asyncio.Task[None]] = field(default_factory=dict)
-    errors: dict[str, str] = field(default_factory=dict)
-
-    @property
-    def problem(self) -> str:
-        return next(iter(self.errors.values()), "")
-
-    def begin(self, kind: str, work: Callable[[], Awaitable[None]]) -> None:
-        if kind not in self.tasks:
-            self.tasks[kind] = asyncio.create_task(self._run(kind, work))
-
-    async def _run(self, kind: str, work: Callable[[], Awaitable[None]]) -> None:
-        try:
-            await self.attempt(kind, work)
-        finally:
-            del self.tasks[kind]
-
-    async def attempt(self, kind: str, work: Callable[[], Awaitable[None]]) -> None:
-        try:
-            await work()
-            self.errors.pop(kind, None)
-        except Exception as error:
-            if self.errors.get(kind) != str(error):
-                report_failure(kind, error, subject=self.subject, then="; retrying")
-            self.errors[kind] = str(error)
-
-    def cancel(self) -> None:
-        for task in self.tasks.values():
-            task.cancel()
-
-
 class Follower:
     def __init__(self, site: Site, store: Store, interval_s: float = INTERVAL_S, sweep_s: float = SWEEP_S) -> None:
         self._site, self._store, self._interval_s, self._sweep_s = site, store, interval_s, sweep_s
         self.point: Point | None = None  #: the newest
-        self._projects: dict[str, tuple[ProjectCopy, _Jobs]] = {}
-        self._records, self._of_records = RecordsCopy(site, store, None), _Jobs("the audit log and usage")
+        self._projects: dict[str, tuple[ProjectCopy, Jobs]] = {}
+        self._records, self._of_records = RecordsCopy(site, store, None), Jobs("the audit log and usage")
         self._log: _LogReader | None = None
         self._notes, self._nodes = Notes(), dict[str, Any]()
         self._unconfirmed: Point | None = None
@@ -127,7 +90,7 @@ class Follower:
         """The mirror has lost blobs of this directory."""
         if directory == OF_CLUSTER:
             self._of_records.cancel()
-            self._records, self._of_records = RecordsCopy(self._site, self._store, None), _Jobs(self._of_records.subject)
+            self._records, self._of_records = RecordsCopy(self._site, self._store, None), Jobs(self._of_records.subject)
             if self.point is not None:
                 lost = msgspec.structs.replace(self.point.state, digest="")
                 self.point = msgspec.structs.replace(self.point, state=lost, notes=lost)
@@ -178,7 +141,7 @@ class Follower:
         numbers = await self._store.numbers()
         self._store.number = max(numbers, default=0)
         self.point, self._unconfirmed = await self._store.point_at(numbers), None
-        self._projects, self._of_records = {}, _Jobs(self._of_records.subject)
+        self._projects, self._of_records = {}, Jobs(self._of_records.subject)
         self._records = RecordsCopy(self._site, self._store, self.point.records if self.point else None)
         if self.point is not None:
             try:
@@ -230,8 +193,8 @@ class Follower:
         merged = (old.latest | new.latest, old.lost | new.lost)
         self._notes = Notes(*({i: note for i, note in notes.items() if i in timelines} for notes in merged))
 
-    def _new(self, tenant: str, subject: str) -> tuple[ProjectCopy, _Jobs]:
-        return ProjectCopy(self._site, self._store, tenant, self._memory), _Jobs(subject)
+    def _new(self, tenant: str, subject: str) -> tuple[ProjectCopy, Jobs]:
+        return ProjectCopy(self._site, self._store, tenant, self._memory), Jobs(subject)
 
     def _dispatch(self, control: ControlLog, now: float) -> None:
         for project_id in self._projects.keys() - control.state.projects.keys():
@@ -250,7 +213,7 @@ class Follower:
         if now >= self._of_records.sweep_at:
             self._of_records.begin("copying", self._refresh_records)
 
-    async def _refresh(self, copy: ProjectCopy, jobs: _Jobs) -> None:
+    async def _refresh(self, copy: ProjectCopy, jobs: Jobs) -> None:
         async with self._refreshing:
             if jobs.must_resume:
                 try:
@@ -265,7 +228,7 @@ class Follower:
         if copy.must_follow:
             jobs.begin("copying WAL", copy.follow)
 
-    async def _sweep(self, copy: ProjectCopy, jobs: _Jobs) -> None:
+    async def _sweep(self, copy: ProjectCopy, jobs: Jobs) -> None:
         """A failure is not retried at once: that would read a corrupt layer again and again."""
         delay_s = self._sweep_s * random.uniform(0.8, 1)  # so that projects drift apart
         await jobs.attempt("sweeping", partial(copy.refresh, everything=True))
@@ -287,7 +250,7 @@ class Follower:
             await asyncio.wait(tasks, timeout=max(deadline - time.monotonic(), 0.001))
 
     def _lags(self, copy: ProjectCopy) -> bool:
-        return time.monotonic() - (copy.behind_since or math.inf) > LAG_MAX_S
+        return time.monotonic() - (copy.behind_since or math.inf) > MIRROR_LAG_MAX_S
 
     async def _write_point(self, control: ControlLog) -> None:
         before, state = self.point, {name: part for name, part in control.document.items() if name != "projects"}

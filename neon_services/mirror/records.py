@@ -19,10 +19,6 @@ from neon_services.mirror.store import OF_CLUSTER, Store, for_each
 _OPEN_DAYS_S = 2 * 86400  # older days get no more events
 
 
-def _day(ago_s: float) -> str:
-    return time.strftime("%Y-%m-%d", time.gmtime(time.time() - ago_s))
-
-
 class RecordsCopy:
     def __init__(self, site: Site, store: Store, blob: Blob | None) -> None:
         self._site, self._store = site, store
@@ -42,12 +38,13 @@ class RecordsCopy:
                 records.files[key] = await self._store.keep(OF_CLUSTER, content, records.files.get(key))
         seen: set[StoredObject] = set()
         for day in await self._site.control.list_directories(audit_log.PREFIX):
-            if day not in records.audit or day >= _day(_OPEN_DAYS_S):
+            if day not in records.audit or day >= audit_log.day_of(time.time() - _OPEN_DAYS_S):
                 listed = await self._site.control.list_objects(f"{audit_log.PREFIX}{day}/")
                 if new := [stored for stored in listed if stored not in self._seen]:
                     records.audit[day] = await self._add_events(records.audit.get(day), new)
                 seen.update(listed)
-        records.audit = {day: blob for day, blob in records.audit.items() if day >= _day(audit_log.RETENTION_S)}
+        oldest = audit_log.day_of(time.time() - audit_log.RETENTION_S)
+        records.audit = {day: blob for day, blob in records.audit.items() if day >= oldest}
         self.blob = await self._store.keep(OF_CLUSTER, encode(records), self.blob)
         self._seen, self.unsettled = seen, None
 

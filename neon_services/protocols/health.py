@@ -8,6 +8,7 @@ from msgspec import Meta, Struct
 from neon_services.ground.validation import about
 
 MESSAGE_CHARACTERS = 500
+MIRROR_LAG_MAX_S = 30
 
 
 class Cause(StrEnum):

@@ -23,12 +23,11 @@ from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.control_plane.state.model import State
 from neon_services.ground.auth import Scope
-from neon_services.protocols.health import MESSAGE_CHARACTERS, Cause, Problem
+from neon_services.protocols.health import MESSAGE_CHARACTERS, MIRROR_LAG_MAX_S, Cause, Problem
 
 PERIOD_S = 2.0
 _TIMEOUT_S = 3.0
 _PROXY_SILENCE_S = 12.0  # a proxy asks for moves every 5 s at least
-_MIRROR_LAG_MAX_S = 30
 _NAMED = 3  # endpoints in one message
 _ADVICE = "see docs/operate/corruption.md"
 
@@ -150,7 +149,7 @@ class Diagnosis:
         else:
             lag = f"mirror is {status['lag_s']:.0f} s behind the bucket"
             problems = [f"mirror: {text}"[:MESSAGE_CHARACTERS] for text in status["problems"]]
-            problems += [f"the {lag}"] if status["lag_s"] > _MIRROR_LAG_MAX_S else []
+            problems += [f"the {lag}"] if status["lag_s"] > MIRROR_LAG_MAX_S else []
             found.notes.append(f"The {lag}.")
         found.others += (Problem(Cause.MIRROR, text, blocks_clients=False) for text in problems)
 

@@ -44,7 +44,7 @@ class Event(msgspec.Struct, frozen=True):
     status: Annotated[int | None, about("Null while the request runs, and if its control plane failed first.")] = None
 
 
-def _day(seconds: float) -> str:
+def day_of(seconds: float) -> str:
     return time.strftime("%Y-%m-%d", time.gmtime(seconds))
 
 
@@ -63,7 +63,7 @@ class AuditLog:
 
     def record(self, event: Event) -> None:
         """Queue an event; it replaces an earlier one with its ID."""
-        key = f"{PREFIX}{_day(event.id / 1e9)}/{event.project_id or '_'}/{event.id}.json"
+        key = f"{PREFIX}{day_of(event.id / 1e9)}/{event.project_id or '_'}/{event.id}.json"
         if len(self._pending) >= PENDING_MAX and key not in self._pending:
             log.error("the audit queue is full, so this event is not stored in the bucket: %r", event)
             return
@@ -88,7 +88,7 @@ class AuditLog:
 
     async def requeue_missing(self) -> None:
         """Queue the latest events again where the bucket has lost them. Raises RemoteStorageError."""
-        retained = f"{PREFIX}{_day(time.time() - RETENTION_S + _PRUNE_EVERY_S)}"
+        retained = f"{PREFIX}{day_of(time.time() - RETENTION_S + _PRUNE_EVERY_S)}"
         missing = {key for key in self._written if key > retained}
         for day in {key.rsplit("/", 2)[0] for key in missing}:
             missing -= {*await self._storage.list_keys(f"{day}/")}
@@ -120,7 +120,7 @@ class AuditLog:
     async def prune(self) -> None:
         """Delete the days beyond the retention."""
         for day in await self._storage.list_directories(PREFIX):
-            if day < _day(time.time() - RETENTION_S):
+            if day < day_of(time.time() - RETENTION_S):
                 await self._storage.delete(await self._storage.list_keys(f"{PREFIX}{day}/"))
 
     async def keep_pruning(self) -> None:
@@ -132,7 +132,7 @@ class AuditLog:
     async def read(self, project_id: str | None, before: int, limit: int) -> list[Event]:
         """The newest events with a lower ID, of one project or of all. Raises RemoteStorageError, CorruptionError."""
         pending = {key: e for key, e in self._pending.items() if project_id in (None, e.project_id) and e.id < before}
-        first, last = _day(time.time() - RETENTION_S), _day(before / 1e9)
+        first, last = day_of(time.time() - RETENTION_S), day_of(before / 1e9)
         stored: set[str] = set()
         for day in reversed(await self._storage.list_directories(PREFIX)):
             if first <= day <= last and len(stored) < limit:

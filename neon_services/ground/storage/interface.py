@@ -55,7 +55,7 @@ class RemoteStorage(ABC):
         except ObjectNotFound:
             if await self.put_new(key, content, metadata=metadata):
                 return
-            found = await self.get(key)  # somebody else was faster
+            found = await self.get(key)  # another writer was faster
         if not content.startswith(found):
             raise ObjectDiffers(
                 f"object {key} holds {len(found)} other bytes than the {len(content)} to be stored there, and is not "
