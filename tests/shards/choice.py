@@ -11,6 +11,8 @@ from tests.shards import SHARDS, Part
 
 #: Of the 70 minutes of one core that two cores have in CI's 35, ``make test`` takes 30.
 CI_COST_MAX = 40
+#: Only the first part of a kind may use this much of it: a clean machine also has to install packages and build images.
+_MARGIN = 6
 #: CI does not know what was pushed together. So the commits of this time before a commit count as its change.
 RECENT_HOURS = 4
 _PATHS = ("--name-only", "--no-renames", "-z")  # a file that moves counts in both places
@@ -80,5 +82,5 @@ def for_ci(paths: Sequence[str], turn: int) -> list[Part]:
     while first:
         take(first.pop(), reserve=sum(min(part.cost for part in waiting[later]) for later in first))
     while names:
-        names = [name for name in names if take(name)]
+        names = [name for name in names if take(name, reserve=_MARGIN)]
     return chosen

@@ -22,6 +22,12 @@ COMMITS_OF_A_SESSION = 25  # then it connects anew: that must work all the time,
 PAYLOAD = 32768
 
 
+def connect(uri: Path) -> psycopg.Connection:
+    """Without keepalives, a session that waits for an answer never learns that its proxy has lost power."""
+    keepalives = {"keepalives_idle": 5, "keepalives_interval": 2, "tcp_user_timeout": 10000}
+    return psycopg.connect(uri.read_text().strip(), autocommit=True, connect_timeout=60, **keepalives)
+
+
 def commit(uri: Path, name: int, numbers: "itertools.count[int]", log: TextIO, pause_s: float) -> None:
     def tell(**what: object) -> None:
         log.write(json.dumps({"session": name, "at": time.monotonic(), **what}) + "\n")  # one write, so that no line is torn
@@ -29,9 +35,7 @@ def commit(uri: Path, name: int, numbers: "itertools.count[int]", log: TextIO, p
     number = next(numbers)
     while True:
         try:
-            with psycopg.connect(
-                uri.read_text().strip(), autocommit=True, connect_timeout=60, tcp_user_timeout=10000
-            ) as session:
+            with connect(uri) as session:
                 for _ in range(COMMITS_OF_A_SESSION):
                     session.execute("INSERT INTO commits VALUES (%s, %s)", (number, os.urandom(PAYLOAD)))
                     tell(commit=number)
@@ -47,7 +51,7 @@ def commit(uri: Path, name: int, numbers: "itertools.count[int]", log: TextIO, p
 def main() -> None:
     what, file, argument = sys.argv[1:4]
     uri = Path(file)
-    with psycopg.connect(uri.read_text().strip(), autocommit=True, connect_timeout=60) as session:
+    with connect(uri) as session:
         if what == "read":
             answer = session.execute(argument)
             print(json.dumps(answer.fetchall() if answer.description else []))

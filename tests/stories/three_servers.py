@@ -1,7 +1,7 @@
-"""docs/start/three-servers.md to the letter, on three servers of which each loses power in turn under load.
+"""docs/start/three-servers.md to the letter.
 
-Three operators share only the inventory's repository and the vault password. The first installs a tarball of the working
-tree, the others install the last commit from its git URL. The third recovers the cluster on other servers.
+Operators share only the inventory's repository and the vault password. The first installs a tarball of the working tree, and
+the second installs the last commit from its git URL.
 """
 
 import json
@@ -11,13 +11,14 @@ import re
 import signal
 import subprocess
 import tempfile
+from contextlib import contextmanager
 from pathlib import Path
 
 from tests.manual import documented
+from tests.stories.client import SESSIONS
 from tests.stories.cluster import LAB, REPOSITORY, Cluster, Failed, say
 from tests.waiting import wait_until
 
-NAME = "three-servers"
 _SERVERS, _NEW_SERVERS = ("one", "two", "three"), ("oak", "ash", "elm")
 _VAULT_PASSWORD = "what the operators share"
 _CA = "inventory/.neon-secrets/certificates/db.example.org/ca-private.pem"
@@ -41,7 +42,7 @@ class Operator:
         self._log = cluster.home / "ansible.log"
         self._environment = {name: value for name, value in os.environ.items() if not name.startswith(("ANSIBLE_", "AWS_"))} | {
             "HOME": str(self.home),
-            "LAB_NAME": f"stories-{NAME}",
+            "LAB_NAME": f"stories-{cluster.home.name}",
             "ANSIBLE_SSH_COMMON_ARGS": ssh["ansible_ssh_common_args"],
             "ANSIBLE_PRIVATE_KEY_FILE": ssh["ansible_ssh_private_key_file"],
             "ANSIBLE_SSH_CONTROL_PATH_DIR": f"{sockets}/{name}",
@@ -82,21 +83,35 @@ class Operator:
         return said
 
 
-def run():
-    with Cluster(NAME, {"object_store": {"store": {}}}) as cluster, tempfile.TemporaryDirectory() as sockets:
+@contextmanager
+def deployed(name):
+    with Cluster(name, {"object_store": {"store": {}}}) as cluster, tempfile.TemporaryDirectory() as sockets:
         cluster.make_hosts("store", *_SERVERS)
         cluster.variables |= {"mesh_network": "", "object_store_listen_address": "0.0.0.0"}
         cluster.play_once("molecule/object_store/converge.yml")  # stands for a provider's S3
-        first, second, third = (Operator(cluster, name, sockets) for name in ("first", "second", "third"))
+        first, second = (Operator(cluster, operator, sockets) for operator in ("first", "second"))
         deploy(cluster, first)
-        with cluster.clients() as log:
-            log.goes_on()
-            join(second, first)
-            run_together(cluster, first, second)
+        yield cluster, first, second
+
+
+def lose_each_server():
+    with deployed("three-servers") as (cluster, first, _):
+        with cluster.clients(pause_s=0.3) as log:
+            log.goes_on(20)
             for server in _SERVERS:
-                lose_power(cluster, second, server, log)
+                lose_power(cluster, first, server, log)
         log.judge(cluster)
-        recover(cluster, third, first)
+
+
+def share_the_inventory():
+    with deployed("two-operators") as (cluster, first, second):
+        cluster.ask("CREATE TABLE kept AS SELECT 42 AS number")
+        join(second, first)
+        run_together(cluster, first, second)
+        recover(cluster, second, first)
+
+
+PARTS = {"three-servers": lose_each_server, "two-operators": share_the_inventory}
 
 
 def deploy(cluster, operator):
@@ -153,8 +168,17 @@ def run_together(cluster, first, second):
 
 
 def lose_power(cluster, operator, server, log):
-    cluster.lab("off", server)
-    log.goes_on(patience_s=240)
+    """While every session waits for an answer: only keepalives tell those that their proxy is gone."""
+    other = next(name for name in _SERVERS if name != server)
+    uri = cluster.connection.read_text().replace(cluster.address(server), cluster.address(other))
+    with operator.start(f"exec {' '.join(LAB)} run -- psql -qAt '{uri}'") as locker:
+        locker.stdin.write("BEGIN; LOCK commits;\n")
+        locker.stdin.flush()
+        waiting = "SELECT count(*) FROM pg_locks WHERE relation = 'commits'::regclass AND NOT granted"
+        wait_until(lambda: cluster.ask(waiting) == [[SESSIONS]], "the sessions to wait", 60)
+        cluster.lab("off", server)
+        os.killpg(locker.pid, signal.SIGKILL)
+    log.goes_on(20, patience_s=240)
     ((up,),) = cluster.ask("SELECT count(DISTINCT number) FROM commits WHERE length(payload) > 0")
     say(f"without {server} clients commit and read {up} rows; their longest pause so far is {log.longest_pause_s():.1f} s")
     cluster.lab("on", server)
@@ -169,7 +193,6 @@ def lose_power(cluster, operator, server, log):
 
 def recover(cluster, operator, first):
     """The old connection string and the old CA must do."""
-    join(operator, first)
     cluster.make_hosts(*_NEW_SERVERS)
     hosts = operator.directory / "inventory/hosts.yml"
     text = hosts.read_text().replace("  vars:\n", "  vars:\n    cluster_epoch: 2\n")
@@ -179,5 +202,5 @@ def recover(cluster, operator, first):
     cluster.lab("off", *_SERVERS)
     operator.run("ansible-playbook neon_services.cluster.recover -i inventory --ask-vault-pass")
     resolve(cluster, first.connection.read_text(), first, _NEW_SERVERS)
-    if not cluster.ask("SELECT count(*) FROM commits")[0][0]:
-        raise Failed("the recovered cluster has no rows")
+    if cluster.ask("SELECT number FROM kept") != [[42]]:
+        raise Failed("the recovered cluster lacks the row")

@@ -55,7 +55,7 @@ def test_every_step_of_the_cluster_scenario_is_in_make_test_or_in_a_shard() -> N
 
 
 def test_every_part_of_every_story_is_in_one_shard() -> None:
-    written = [path.stem for path in TESTS.glob("stories/*.py") if re.search(r"(?m)^(NAME =|PARTS = \{$)", path.read_text())]
+    written = [path.stem for path in TESTS.glob("stories/[a-z]*.py") if re.search(r"(?m)^(NAME|PARTS) =", path.read_text())]
     assert sorted(written) == sorted(stories.STORIES)
     assert Counter(re.findall(r"tests\.stories (\S+)", COMMANDS)) == Counter(stories.PARTS.keys() - stories.BY_HAND)
 
