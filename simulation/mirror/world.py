@@ -3,6 +3,7 @@
 Invariants that are checked here:
 * the mirror writes nothing to the source, and never changes an object of its own;
 * every retained restore point can be restored: its indexes have their layers, and ancestors reach their branch points;
+* a mirror that goes on for a day after the source's objects were deleted or overwritten keeps its last good state;
 * after the source's bucket is lost, a pageserver on the restored one answers every read as the history says.
 """
 
@@ -21,7 +22,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.remote_storage import RemoteStorageError
 from neon_services.ground.storage.keyring import PREFIX
-from neon_services.mirror import follower
+from neon_services.mirror import follower, jobs
 from neon_services.mirror.expiry import expire
 from neon_services.mirror.follower import Follower
 from neon_services.mirror.formats import Head
@@ -40,6 +41,8 @@ from simulation.page_store.world import World as PageStoreWorld
 _ROOT_KEY = "ab" * 32
 _PATIENCE_S = 3600
 _POINTS_CHECKED = 6
+_DAY_S = 86400
+_SLOWER = 3000  # than before, during that day
 
 
 @dataclass(slots=True)
@@ -48,6 +51,7 @@ class Stats(PageStoreStats):
     restore_kills: int = 0
     points_checked: int = 0
     expired: int = 0
+    destroyed: int = 0
 
 
 class _MirrorBucket(Bucket):
@@ -73,6 +77,7 @@ class World(PageStoreWorld):
         self._processes: list[Process] = []
         self._follower: Follower | None = None
         self._is_lost = False
+        self._period_s = 1
 
     def _bucket(self) -> Bucket:
         return Bucket(self.clock, self.random, BucketFaults(delay_s=(0.001, 0.01), partial=0))
@@ -96,6 +101,7 @@ class World(PageStoreWorld):
             mock.patch.object(os, "urandom", random.Random(self.seed).randbytes),
             mock.patch.object(follower, "random", self.random),
             mock.patch.object(follower, "report_failure", report),
+            mock.patch.object(jobs, "report_failure", report),
         ):
             self._process().run(self._keep_log(ControlLog(self._processes[-1].client(self._control), writer="simulation")))
             self._keep_mirror(None)
@@ -118,7 +124,7 @@ class World(PageStoreWorld):
 
         while True:
             await control.decide("timelines", describe)
-            await asyncio.sleep(0.2)
+            await asyncio.sleep(0.2 * self._period_s)
 
     def _keep_mirror(self, process: Process | None) -> None:
         """Start it again whenever it has died."""
@@ -131,10 +137,13 @@ class World(PageStoreWorld):
             for storage in (site.control, site.pages, site.wal):
                 storage.put = storage.put_new = storage.delete = self._refuse  # type: ignore[method-assign]
             store = self._store(process)
-            self._follower, self._running = Follower(site, store, interval_s=1, sweep_s=3), process
+            self._follower, self._running = (
+                Follower(site, store, interval_s=self._period_s, sweep_s=3 * self._period_s),
+                process,
+            )
             process.run(self._guarded(self._follower.run()))
             process.run(self._guarded(self._expire(store, self._follower)))
-        self.clock.after(0.3, self._keep_mirror, process)
+        self.clock.after(0.3 * self._period_s, self._keep_mirror, process)
 
     async def _refuse(self, *arguments: Any, **_: Any) -> Any:
         self.fail("the mirror only reads its source", "it has changed %s", arguments[0])
@@ -147,7 +156,7 @@ class World(PageStoreWorld):
 
     async def _expire(self, store: Store, running: Follower) -> None:
         while True:
-            await asyncio.sleep(self.random.uniform(0, 4))
+            await asyncio.sleep(self.random.uniform(0, 4 * self._period_s))
             with contextlib.suppress(RemoteStorageError):  # any other error ends the schedule
                 await expire(store, self._retention_s, lambda: running.tenants)
 
@@ -159,9 +168,24 @@ class World(PageStoreWorld):
             while not self._complete(self._has_everything):
                 if self.clock.now > deadline:
                     self.fail("work goes on", "the mirror does not catch up")
+            if self.random.random() < 0.2:
+                self._destroy_unnoticed()
             self._is_lost = True
             self._running.end()
             self._lose_the_bucket()
+
+    def _destroy_unnoticed(self) -> None:
+        """The control log stays whole, so the mirror goes on, and all but its newest point expire."""
+        self.let_pass(15)  # restarts that are due
+        for node in self.nodes:
+            with mock.patch.object(node, "boot"):  # it stays off, or it would repair the bucket
+                node.kill(power=True)
+        wiped = self.random.choice((0, 0.5, 1))
+        kept = [key for key in self.bucket.objects if self.random.random() >= wiped]
+        self.bucket.replace_objects({key: self.random.randbytes(len(self.bucket.objects[key])) for key in kept})
+        self.stats.destroyed, self._period_s = 1, _SLOWER
+        self._running.end()
+        self.let_pass(_DAY_S)
 
     def _complete(self, work: Callable[[Process], Coroutine[Any, Any, Any]], requests: float = float("inf")) -> Any:
         """What a process of its own returns; None if it dies first."""
@@ -196,6 +220,8 @@ class World(PageStoreWorld):
         for node in self.nodes:
             node.kill(power=True)
         self.bucket.replace_objects(buckets[1].objects)
+        for node in self.nodes if self.stats.destroyed else ():
+            node.boot()
 
     async def _restore(self, process: Process, buckets: list[Bucket], at: float | None) -> Site:
         control, pages, wal = map(process.client, buckets)
@@ -225,6 +251,7 @@ _REQUIRED = {
     "restore_kills": 0.3,
     "points_checked": 1.0,
     "expired": 0.4,
+    "destroyed": 0.08,
     "branches": 0.5,
     "deletions": 0.15,
 }

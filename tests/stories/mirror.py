@@ -1,15 +1,25 @@
-"""A running cluster gets encryption, a mirror and another root key under load. Then its site vanishes, with the bucket."""
+"""Recovery from the mirror, after the loss of the site and after the destruction of the bucket's objects."""
 
+import json
 import re
+import sys
+import time
+from datetime import UTC, datetime
 
 from tests.manual import documented
 from tests.stories.cluster import Cluster, Failed, Groups, say
 from tests.waiting import wait_until
 
-NAME = "mirror"
 _MARKER = "marker-7f3a9c"
 _OLD_KEY, _NEW_KEY = "1" * 64, "2" * 64
 _LAG_MAX_S = 30
+_DESTROY = """
+import sys, boto3
+url, access_key, secret_key = sys.argv[1:]
+s3 = boto3.resource("s3", "us-east-1", endpoint_url=url, aws_access_key_id=access_key, aws_secret_access_key=secret_key)
+for number, stored in enumerate(list(s3.Bucket("neon").objects.all())):
+    stored.delete() if number % 2 else stored.put(Body=b"g" * stored.size)
+"""
 
 
 def groups(first: str, second: str, third: str) -> Groups:
@@ -21,9 +31,10 @@ def groups(first: str, second: str, third: str) -> Groups:
     }
 
 
-def run() -> None:
+def lose_the_site() -> None:
+    """A running cluster gets encryption, a mirror and another root key under load. Then it vanishes, with its bucket."""
     old, new, far = ("one", "two", "three"), ("oak", "ash", "elm"), {"bucket_mirror": {"far": {}}}
-    with Cluster(NAME, groups(*old)) as cluster:
+    with Cluster("mirror-site", groups(*old)) as cluster:
         cluster.make_hosts(*old)
         cluster.variables["remote_storage_prefix"] = "plain"
         cluster.play("site.yml")
@@ -55,11 +66,7 @@ def run() -> None:
         cluster.groups = groups(*new) | far
         cluster.make_hosts(*new)
         cluster.variables["cluster_epoch"] = 2
-        said = " ".join(cluster.operate(documented("ansible-playbook playbooks/recover.yml -e")).split())
-        for wanted in (r"restore point \d+ of \S+ 1 projects, 2 branches", r"shop/main: kept up to [^\"]*"):
-            if not (line := re.search(wanted, said)):
-                raise Failed(f"the report lacks {wanted}")
-            say(line[0])
+        check_report(cluster.operate(documented("ansible-playbook playbooks/recover.yml -e")))
         there = {number for (number,) in cluster.ask("SELECT number FROM commits")}
         commits = [line for line in log.read() if "commit" in line]
         lost_s = commits[-1]["at"] - min(
@@ -72,6 +79,73 @@ def run() -> None:
 
 
 def mirror_follows(cluster: Cluster, host: str) -> bool:
-    """After a recovery onto hosts with other names, the status also reports the old compute host as down."""
-    status = cluster.lab("exec", host, "--", "sh", "-c", "neon-admin status || test $? = 3")
-    return "The mirror is" in status and "The bucket is encrypted" in status and not re.search("problem: .*mirror", status)
+    said = status(cluster, host)
+    return all(text in said for text in ("Healthy.", "The mirror is", "The bucket is encrypted"))
+
+
+def status(cluster: Cluster, host: str) -> str:
+    return cluster.lab("exec", host, "--", "sh", "-c", "neon-admin status 2>&1 || test $? = 3")
+
+
+def deploy_on(cluster: Cluster, host: str) -> None:
+    """All services on one new host, which gets the root key from a command."""
+    cluster.make_hosts(host)
+    machine = json.loads(cluster.lab("inventory"))["_meta"]["hostvars"][host] | {"neon_machine": host}
+    cluster.groups |= {group: {host: machine} for group in ("storage_broker", "control_plane", "proxies", "computes")}
+    cluster.groups["pageservers"] = {host: {"pageserver_node_id": 1}}
+    cluster.groups["safekeepers"] = {
+        f"{host}-{n}": machine | {"safekeeper_node_id": n, "safekeeper_pg_port": 5453 + n, "safekeeper_http_port": 7675 + n}
+        for n in (1, 2, 3)
+    }
+    for name in (host, "far"):
+        cluster.lab("exec", name, "--", "sh", "-c", f"echo {_OLD_KEY} > /etc/root-key")
+
+
+def destroy_the_objects() -> None:
+    """The mirror is in a bucket. Every object of the running cluster is deleted or overwritten, and the mirror goes on."""
+    keys = {"access_key": "OFTHEMIRROR", "secret_key": "another-test-value"}
+    stores = {"store": {}, "far-store": {f"remote_storage_{name}": key for name, key in keys.items()}}
+    with Cluster("mirror-wipe", {"object_store": stores}) as cluster:
+        variables = cluster.variables
+        cluster.make_hosts(*stores, "far")
+        variables |= {"mesh_network": "", "object_store_listen_address": "0.0.0.0"}
+        cluster.play_once("molecule/object_store/converge.yml")  # they stand for two providers' S3
+        url, far_url = (f"http://{cluster.address(store)}:8333" for store in stores)
+        variables |= {"remote_storage_endpoint": url, "remote_storage_prefix": "first", "bucket_mirror_endpoint": far_url}
+        variables |= {f"bucket_mirror_{name}": key for name, key in keys.items()}
+        variables |= {"bucket_mirror_bucket": "mirror", "remote_storage_encryption_key_command": "/bin/cat /etc/root-key"}
+        cluster.groups = {"bucket_mirror": {"far": {}}}
+        deploy_on(cluster, "one")
+        cluster.play("site.yml")
+        cluster.ask(f"CREATE TABLE secrets AS SELECT '{_MARKER}' AS text")
+        committed_at = time.time()
+
+        def newest_point() -> float:
+            return datetime.fromisoformat(cluster.lab("exec", "far", "--", "neon-mirror", "points").split()[-1]).timestamp()
+
+        with cluster.clients(pause_s=0.5):
+            wait_until(lambda: newest_point() > committed_at + _LAG_MAX_S, "a point that must have the table", 120)
+            good_at = datetime.now(UTC).isoformat()
+            wait_until(lambda: mirror_follows(cluster, "one"), "a healthy cluster", 120)
+            cluster.lab("run", "--", sys.executable, "-c", _DESTROY, url, *(variables[f"remote_storage_{key}"] for key in keys))
+            wait_until(lambda: "Not healthy" in status(cluster, "one"), "the status to show the damage", 360)
+            say(status(cluster, "one"))
+        cluster.lab("destroy", "one")
+
+        deploy_on(cluster, "oak")
+        variables |= {"cluster_epoch": 2, "remote_storage_prefix": "second"}
+        said = cluster.operate(documented("ansible-playbook playbooks/recover.yml -e").replace("latest", good_at))
+        check_report(said)
+        if cluster.ask("SELECT text FROM secrets") != [[_MARKER]]:
+            raise Failed("the recovered cluster lacks the row")
+        wait_until(lambda: mirror_follows(cluster, "oak"), "the mirror to follow the new cluster", 120)
+
+
+def check_report(said: str) -> None:
+    for wanted in (r"restore point \d+ of \S+ 1 projects, 2 branches", r"shop/main: kept up to [^\"]*"):
+        if not (line := re.search(wanted, " ".join(said.split()))):
+            raise Failed(f"the report lacks {wanted}")
+        say(line[0])
+
+
+PARTS = {"mirror-site": lose_the_site, "mirror-wipe": destroy_the_objects}
