@@ -42,6 +42,7 @@ from neon_services.control_plane.state.audit_log import AuditLog
 from neon_services.control_plane.state.key_repair import KeyRepair
 from neon_services.control_plane.state.log import ControlLog, check_store
 from neon_services.control_plane.state.log_copy import LogCopy
+from neon_services.control_plane.state.log_pruning import keep_pruning, refuse_unreadable
 from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.control_plane.state.secrets import PasswordSeal, new_api_key
 from neon_services.ground.auth import KeyRing
@@ -186,6 +187,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     copy = None if arguments.state_dir is None else LogCopy(control_log, arguments.state_dir, arguments.remote_storage)
     if copy is not None:
         await copy.restore()
+    await refuse_unreadable(control_log)
     extensions = arguments.allowed_extensions
     offline_s = arguments.max_offline_interval
     probes = Probes(nodes, Patience() if offline_s is None else Patience(*[max(offline_s, _OFFLINE_MIN_S)] * 2))
@@ -209,6 +211,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     work = [supervise("reconciling", reconciler.run), supervise("noting of commits", partial(keep_notes, storage, watch))]
     work += [supervise("writing the audit log", audit_log.keep_writing), supervise("audit retention", audit_log.keep_pruning)]
     work += [supervise("repair of the control log", log_repair.run), supervise("audit repair", audit_log.keep_present)]
+    work.append(supervise("pruning of the control log", partial(keep_pruning, storage)))
     work += [supervise("failover", failover.run), supervise("diagnosis", diagnosis.run)]
     work.append(supervise("noting of running endpoints", partial(keep_running, storage, probes)))
     secondaries = Secondaries(control_log, nodes, watch, enabled=not arguments.no_secondaries, usage=services.usage)
@@ -247,6 +250,7 @@ async def _run(arguments: argparse.Namespace) -> int:
 async def _make_key(arguments: argparse.Namespace) -> int:
     storage, key = _open_storage(arguments.remote_storage), new_api_key()
     control_log = ControlLog(storage, writer=f"{socket.gethostname()} api-key")
+    await refuse_unreadable(control_log)
     await control_log.decide(
         f"API key {arguments.name}",
         lambda state: add_api_key(

@@ -39,9 +39,6 @@ _NODES = ("pageservers", "safekeepers", "compute_hosts")
 
 
 class _LogReader(ControlLog):
-    async def _write_snapshot(self) -> None:
-        """That is the control planes' job."""
-
     async def read_checked(self) -> None:
         """An emptied bucket has no next entry either. Raises CorruptionError, RemoteStorageError."""
         await self.read()

@@ -97,10 +97,10 @@ class Judge:
             return
         if number > len(self.states):
             self.world.fail("an entry never changes", "%s leaves a gap behind entry %d", key, len(self.states) - 1)
-        if body["what"] in self._decisions:
-            if self._decisions[body["what"]]:
-                self.world.fail("a decision lands once", "%s repeats %s", key, body["what"])
-            self._decisions[body["what"]] = True
+        for what in filter(self._decisions.__contains__, body["what"].split("\n")):
+            if self._decisions[what]:
+                self.world.fail("a decision lands once", "%s repeats %s", key, what)
+            self._decisions[what] = True
         self._documents.append(apply_patch(self._documents[-1], body["patch"]))
         self.states.append(msgspec.convert(self._documents[-1], State, str_keys=True))
         self.world.trace("entry %d by %s: %s", number, body["by"], body["what"])

@@ -50,7 +50,7 @@ class Process:
         nodes = SimulatedNodeClient(world.network, self.loop, world.deliver, self.step, self._sent)
         self.log = ControlLog(storage, writer=str(host), now=time.time)
         decide = self.log.decide
-        self.log.decide = lambda what, change: decide(world.judge.name_decision(what), change)  # type: ignore[method-assign]
+        self.log.decide = lambda what, change, **how: decide(world.judge.name_decision(what), change, **how)  # type: ignore[method-assign]
         computes = Computes(self.log, nodes)
         timelines = TimelineKeeper(nodes, computes)
         watch = NodeWatch(nodes, patience_s=world.profile.patience_s)

@@ -2,8 +2,7 @@
 
 import asyncio
 import json
-import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -19,7 +18,6 @@ from neon_services.control_plane.reconcile.plans import CreateTimeline, Step
 from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.reconcile.recovery import Recovery
 from neon_services.control_plane.state import drafts, log
-from neon_services.control_plane.state.drafts import make_draft, patch_of
 from neon_services.control_plane.state.log import ControlLog, encode_object, entry_key
 from neon_services.control_plane.state.model import Project, State, Timeline
 from neon_services.ground.lsn import Lsn
@@ -31,7 +29,7 @@ _replaces = MUTANTS.replaces
 
 # --- the log
 
-_write, _write_snapshot = ControlLog._write, ControlLog._write_snapshot
+_write = ControlLog._write
 
 
 @_replaces((ControlLog, "_write"), within=50)
@@ -40,7 +38,7 @@ async def takes_its_own_write_for_lost(self: ControlLog, number: int, entry: dic
     while True:
         try:
             if await self.storage.put_new(entry_key(number), encode_object(entry)):
-                self._append(self._after(entry))
+                self._append(number, entry)
                 return True
             return False
         except RemoteStorageError:
@@ -51,33 +49,22 @@ async def takes_its_own_write_for_lost(self: ControlLog, number: int, entry: dic
 async def writes_without_the_condition(self: ControlLog, number: int, entry: dict[str, Any]) -> bool:
     """Writes its entry whether or not there is one."""
     await self.storage.put(entry_key(number), encode_object(entry))
-    self._append(self._after(entry))
+    self._append(number, entry)
     return True
 
 
-async def _decide_once(self: ControlLog, what: str, change: Callable[[State], Any]) -> tuple[Any, dict[str, Any]]:
-    await self._read_on()
-    draft = make_draft(self.state)
-    result = change(draft)
-    return result, {"id": str(uuid.uuid4()), "at": 0, "by": self._writer, "what": what, "patch": patch_of(draft)}
-
-
-@_replaces((ControlLog, "decide"), within=50)
-async def answers_before_it_knows(self: ControlLog, what: str, change: Callable[[State], Any]) -> Any:
+@_replaces((ControlLog, "_write"), within=50)
+async def answers_before_it_knows(self: ControlLog, number: int, entry: dict[str, Any]) -> bool:
     """Says that something is decided while its entry is on the way."""
-    async with self._lock:
-        result, entry = await _decide_once(self, what, change)
-        if entry["patch"]:
-            self.late = asyncio.get_running_loop().create_task(self._write(self.number + 1, entry))  # type: ignore[attr-defined]
-        return result
+    self.late = asyncio.get_running_loop().create_task(_write(self, number, entry))  # type: ignore[attr-defined]
+    return True
 
 
 @_replaces((ControlLog, "_write_snapshot"), within=20)
 async def numbers_snapshots_wrongly(self: ControlLog) -> None:
     """Writes a snapshot under the number of the entry that follows."""
-    self.number += 1
-    await _write_snapshot(self)
-    self.number -= 1
+    body = {"number": self.number + 1, "document": self.document}
+    await self.storage.put(f"{log.SNAPSHOTS}{self.number + 1:012d}.json", encode_object(body))
 
 
 @_replaces((log, "decode_object"), within=100)

@@ -96,7 +96,7 @@ class ConnectionUri(TypedDict):
 def add_api_key(state: State, key: str, name: str, *, project: str = "", read_only: bool = False, after: int = 0) -> int:
     """Add a key to a draft; its id. Raises Refused, Missing.
 
-    With the number of the log's last entry as ``after``, no key gets the id of a revoked one.
+    With the number of the log's last entry as ``after``, and an entry for each key, no key gets the id of a revoked one.
     """
     if project:
         state.project(project)
@@ -180,6 +180,7 @@ class AccountHandlers:
             lambda state: add_api_key(
                 state, key, body.key_name, project=body.project_id, read_only=body.read_only, after=self._services.log.number
             ),
+            alone=True,
         )
         return {**_key(str(number), self._services.log.state.api_keys[str(number)]), "key": key, "created_by": _USER_ID}
 

@@ -16,12 +16,14 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
 import crc32c
 import msgspec
 
-from neon_services.control_plane.state.drafts import make_draft, patch_of, state_after
+from neon_services.control_plane.state.batch import Decision, apply_batch, take_batch
+from neon_services.control_plane.state.drafts import state_after
 from neon_services.control_plane.state.merge_patch import Document, apply_patch
 from neon_services.control_plane.state.model import State
 from neon_services.ground.errors import ConfigError, CorruptionError, NeonError
@@ -35,6 +37,7 @@ T = TypeVar("T")
 ENTRIES = "control/log/"
 SNAPSHOTS = "control/snapshot/"
 SNAPSHOT_EVERY = 200  # entries
+KEPT_S = 86400.0  #: older entries are deleted once snapshots cover them
 _READ_AHEAD = 32  # entries that are asked for at once, when there are many
 _PRUNING_PATIENCE_S = 1.0
 _SNAPSHOTS_KEPT = 3
@@ -50,6 +53,12 @@ class Undecided(NeonError):
 def entry_key(number: int) -> str:
     """Where an entry is."""
     return f"{ENTRIES}{number:012d}.json"
+
+
+def number_of(key: str) -> int:
+    """Of an entry or a snapshot; 0 for another object."""
+    name = key.rpartition("/")[2].removesuffix(".json")
+    return int(name) if name.isdecimal() else 0
 
 
 def encode_object(body: Document) -> bytes:
@@ -105,7 +114,9 @@ class ControlLog:
         self._writer = writer
         self._now = now
         self._document: Document = {}
-        self._lock = asyncio.Lock()
+        self._reading = asyncio.Lock()
+        self._waiting: deque[Decision] = deque()
+        self._deciding: asyncio.Task[None] | None = None
         self._pruning: asyncio.Task[None] | None = None
         self._reads_begun = self._last_read = 0
         self.number = 0  # of the last entry that is in the state
@@ -115,17 +126,18 @@ class ControlLog:
         #: What all entries so far make. Read only: it is replaced, never changed.
         self.state = State()
         self._read_at = time.monotonic()  # when the bucket last said that there is no further entry
+        self._current_at = now()  # the same on the wall clock, which also counts the time that the host was suspended
         self.read_error = ""  #: of the last attempt since then
         self.listeners: set[Callable[[], None]] = set()  #: called after each entry
 
     async def read(self) -> State:
         """The state with all entries that are in the bucket now. Raises RemoteStorageError.
 
-        Who waits for his turn is content with what another has begun to read since: so a flood of requests, which anybody can
-        send, costs one look into the bucket after the other, and nobody waits for more than two.
+        Callers share a read that began after their call. So a flood of requests, which anybody can send, costs one read after
+        the other, and none waits for more than two. No read waits for a write.
         """
         begun = self._reads_begun
-        async with self._lock:
+        async with self._reading:
             if self._last_read <= begun:
                 self._reads_begun += 1
                 await self._read_on()
@@ -137,72 +149,89 @@ class ControlLog:
         """Whether the bucket has stopped answering. The reconciler reads every 5 to 8 s."""
         return time.monotonic() > self._read_at + _SILENT_AFTER_S
 
-    async def decide(self, what: str, change: Callable[[State], T]) -> T:
+    async def decide(self, what: str, change: Callable[[State], T], *, alone: bool = False) -> T:
         """Change the state, and return what ``change`` returns once the change is in the bucket.
 
         ``change`` gets a draft of the newest state to alter, and is called again on a newer one when another control plane was
-        faster. It must not have other effects. What it raises ends the decision, and nothing changes.
+        faster. It must not have other effects. What it raises ends the decision, and nothing changes. While it runs, ``state``
+        is what its draft was made from. Concurrent decisions share an entry, unless they are to be ``alone``.
         Raises Undecided, and RemoteStorageError when the bucket cannot be read.
         """
-        async with self._lock:
-            await self._read_on()
-            while True:
-                draft = make_draft(self.state)
-                result = change(draft)
-                patch = patch_of(draft)
-                if not patch:
-                    return result
-                await self._check_log()
-                entry = {
-                    "id": str(uuid.uuid4()),
-                    "after": self._last_id,
-                    "at": self._now(),
-                    "by": self._writer,
-                    "what": what,
-                    "patch": patch,
-                }
-                if await self._write(self.number + 1, entry):
-                    return result
-                await self._read_on()
+        answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._waiting.append(Decision(what, change, alone, answer))
+        if self._deciding is None or self._deciding.done():
+            self._deciding = supervise("deciding", self._decide_waiting)
+        return await answer
+
+    async def _decide_waiting(self) -> None:
+        while self._waiting:
+            batch, failure = take_batch(self._waiting), None
+            try:
+                while not await self._commit(batch):
+                    log.debug("another control plane has written entry %d first", self.number + 1)
+            except Exception as error:
+                failure = error
+            for decision in batch:
+                decision.deliver(failure)
+
+    async def _commit(self, batch: list[Decision]) -> bool:
+        """False if another control plane was faster."""
+        state = await self.read()
+        number, last_id = self.number, self._last_id
+        try:
+            what, patch = apply_batch(batch, self._document, state, partial(setattr, self, "state"))
+        finally:
+            self.state = state
+        if not patch:
+            return True
+        entry = {"id": str(uuid.uuid4()), "after": last_id, "at": self._now(), "by": self._writer, "what": what, "patch": patch}
+        await self._check_log()
+        return self.number == number and await self._write(number + 1, entry)
 
     async def _read_on(self) -> None:
-        if self.number == 0:
+        began_at = self._now()
+        if self.number == 0 or self._may_be_pruned(self._current_at):
             await self._read_snapshot()
         ahead = 1
         while True:
             numbers = range(self.number + 1, self.number + 1 + ahead)
-            for entry in await asyncio.gather(*map(self._entry, numbers), return_exceptions=True):
+            entries = await asyncio.gather(*map(self._entry, numbers), return_exceptions=True)
+            for number, entry in zip(numbers, entries, strict=True):
                 if isinstance(entry, ObjectNotFound):
-                    self._read_at, self.read_error = time.monotonic(), ""
+                    self._read_at, self._current_at, self.read_error = time.monotonic(), began_at, ""
                     return
                 if isinstance(entry, BaseException):
                     self.read_error = str(entry)
                     raise entry
-                if entry.get("after", self._last_id) != self._last_id:
-                    raise self._another_log()
-                self._append(entry, self._after(entry))
-                if self.number % SNAPSHOT_EVERY == 0:
-                    await self._write_snapshot()
+                self._append(number, entry)
             ahead = min(2 * ahead, _READ_AHEAD)
 
-    def _after(self, entry: Document) -> tuple[Document, State, str]:
-        document = apply_patch(self._document, entry["patch"])
-        return document, _state(self.state, document, entry["patch"]), entry["id"]
+    def _may_be_pruned(self, since: float) -> bool:
+        """Whether entries that were written since then may be gone again, so that a free number proves nothing."""
+        return self._now() > since + KEPT_S / 2
 
-    def _append(self, entry: Document, following: tuple[Document, State, str]) -> None:
-        self._document, self.state, self._last_id = following
-        self.number += 1
-        self.recent.append((self.number, entry))
+    def _append(self, number: int, entry: Document) -> None:
+        if number <= self.number:  # both the writer and a concurrent read bring it
+            return
+        if entry.get("after", self._last_id) != self._last_id:
+            raise self._another_log()
+        document = apply_patch(self._document, entry["patch"])
+        self._advance(number, entry, document, _state(self.state, document, entry["patch"]))
+
+    def _advance(self, number: int, entry: Document, document: Document, state: State) -> None:
+        self._document, self.state, self.number, self._last_id = document, state, number, entry["id"]
+        self.recent.append((number, entry))
         for listener in list(self.listeners):
             listener()
 
     async def _check_log(self) -> None:
         """Raise CorruptionError when the log in the bucket is not the one that was read."""
+        number, expected = self.number, self._last_id
         try:
-            last_id = (await self._entry(self.number))["id"] if self.number else ""
+            last_id = (await self._entry(number))["id"] if number else ""
         except ObjectNotFound:
             last_id = None
-        if last_id != self._last_id:
+        if last_id != expected:
             raise self._another_log()
 
     def _another_log(self) -> CorruptionError:
@@ -216,13 +245,8 @@ class ControlLog:
         return decode_object(entry_key(number), await self.storage.get(entry_key(number)))
 
     async def _write(self, number: int, entry: Document) -> bool:
-        """Whether this is now entry ``number``. Raises Undecided."""
+        """Whether this is now entry ``number``. Raises Undecided, whose text goes to all clients of the batch."""
         key, content = entry_key(number), encode_object(entry)
-        # one that could be written and not read would end all control planes, for good
-        try:
-            following = self._after(decode_object(key, content))
-        except CorruptionError as error:
-            raise ValueError(f"{entry['what']}: {error.__cause__ or error}") from error
         deadline = time.monotonic() + _WRITE_PATIENCE_S
         while True:
             try:
@@ -234,27 +258,31 @@ class ControlLog:
                 return False
             except (RemoteStorageError, ObjectNotFound) as error:
                 if time.monotonic() > deadline:
-                    raise Undecided(
-                        f"{entry['what']}: cannot confirm whether the write to the bucket succeeded: {error}"
-                    ) from error
+                    raise Undecided(f"cannot confirm whether the write to the bucket succeeded: {error}") from error
                 log.warning("%s: %s; retrying", entry["what"], error)
                 await asyncio.sleep(_RETRY_S)
-        self._append(entry, following)
+        if self._may_be_pruned(entry["at"]):
+            self._current_at = entry["at"]
+            raise Undecided("this control plane was suspended while it wrote to the bucket")
+        self._append(number, entry)
         if number % SNAPSHOT_EVERY == 0:
             await self._write_snapshot()
         return True
 
-    # -- snapshots: nothing but a shorter way to the same state
+    # -- snapshots: where readers begin
 
     async def _read_snapshot(self) -> None:
         for key in reversed(await self.storage.list_keys(SNAPSHOTS)):
+            if number_of(key) <= self.number:
+                continue
             try:
                 body = decode_object(key, await self.storage.get(key))
                 entry = await self._entry(body["number"])
             except (CorruptionError, ObjectNotFound) as error:
                 log.error("%s; reading the log from further back", error)
                 continue
-            self.begin_at(body["number"], entry, body["document"])
+            if body["number"] > self.number:
+                self.begin_at(body["number"], entry, body["document"])
             return
 
     @property
@@ -264,9 +292,7 @@ class ControlLog:
 
     def begin_at(self, number: int, entry: Document, document: Document) -> None:
         """Take this as the state after that entry, instead of reading up to there. Raises CorruptionError."""
-        self.state = _state(State(), document, dict.fromkeys(document))
-        self._document, self.number, self._last_id = document, number, entry["id"]
-        self.recent.append((number, entry))
+        self._advance(number, entry, document, _state(State(), document, dict.fromkeys(document)))
 
     async def store_snapshot(self) -> None:
         """Of the state as it is now. Raises RemoteStorageError."""
@@ -281,7 +307,7 @@ class ControlLog:
             return
         if self._pruning is None or self._pruning.done():
             self._pruning = supervise("deleting old snapshots", self._prune_snapshots)
-            await asyncio.wait({self._pruning}, timeout=_PRUNING_PATIENCE_S)  # every read and decision waits meanwhile
+            await asyncio.wait({self._pruning}, timeout=_PRUNING_PATIENCE_S)  # decisions wait meanwhile
 
     async def _prune_snapshots(self) -> None:
         try:

@@ -17,6 +17,7 @@ from neon_services.control_plane.state.log import (
     decode_object,
     encode_object,
     entry_key,
+    number_of,
 )
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.remote_storage import ObjectNotFound, StoredObject
@@ -64,7 +65,8 @@ class LogRepair:
         if all(n in entries for n in needed):
             return
         present = await self._numbered(ENTRIES)
-        if present and len(present) == max(present):
+        starts = (present.keys() & {1, *snapshots}) - {number}  # from which a new control plane could read
+        if any(max(present) < number and present.keys() >= {*range(start, max(present))} for start in starts):
             raise CorruptionError(
                 f"it ends at entry {max(present)}, and this control plane has read {number}. If the bucket was restored from a "
                 "copy, restart the control planes; else restore the missing entries first (docs/operate/corruption.md)"
@@ -101,7 +103,4 @@ class LogRepair:
         return False
 
     async def _numbered(self, prefix: str) -> dict[int, StoredObject]:
-        names = {
-            found.key.rpartition("/")[2].removesuffix(".json"): found for found in await self._log.storage.list_objects(prefix)
-        }
-        return {int(name): found for name, found in names.items() if name.isdecimal()}
+        return {number: found for found in await self._log.storage.list_objects(prefix) if (number := number_of(found.key))}

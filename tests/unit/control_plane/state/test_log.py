@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from neon_services.control_plane.state import log as control_log
 from neon_services.control_plane.state.log import ControlLog, Undecided, check_store, entry_key
 from neon_services.control_plane.state.merge_patch import apply_patch, make_patch
-from neon_services.control_plane.state.model import ComputeHost, State
+from neon_services.control_plane.state.model import ComputeHost, Refused, State
 from neon_services.ground.errors import ConfigError, CorruptionError
 from neon_services.ground.remote_storage import LocalFsStorage, RemoteStorageError
 from tests.s3_store import slow_bucket
@@ -186,3 +186,62 @@ async def test_two_control_planes_decide_on_a_store_that_takes_one_write_a_secon
         logs = [ControlLog(storage, writer=name) for name in "ab"]
         assert sorted(await asyncio.gather(*(log.decide("count", _count) for log in logs))) == [1, 2]
         assert store.throttled
+
+
+async def test_concurrent_decisions_share_an_entry_and_fail_alone():
+    def refuse(state):
+        _count(state)
+        raise Refused(409, "no")
+
+    def spoil(state):
+        state.compute_hosts["compute1"].pg_versions = ["15"]
+
+    def replace(state):
+        assert log.state.compute_hosts.keys() == {"compute1"}
+        state.compute_hosts["compute2"] = ComputeHost(url="http://127.0.0.1:1", pg_versions=[17])
+
+    async with slow_bucket() as (store, storage):
+        log = ControlLog(storage, writer="cp")
+        await log.decide("count", _count)
+        changes = [_count, refuse, spoil, lambda state: state.compute_hosts.pop("compute2").url, replace, *[_count] * 95]
+        store.requests.clear()
+        first, refused, spoilt, _, replaced, *rest = await asyncio.gather(
+            *(log.decide("change", change) for change in changes), return_exceptions=True
+        )
+        assert (first, type(refused), type(spoilt), replaced, rest) == (2, Refused, ValueError, None, list(range(3, 98)))
+        assert store.requests["PutObject"] == 1 and store.requests.total() <= 4
+        assert await ControlLog(storage, writer="new").read() == log.state
+        assert log.state.compute_hosts["compute2"].pg_versions == [17]
+        await asyncio.gather(*(log.decide("count", _count, alone=alone) for alone in (False, True, False, False)))
+        assert log.number == 5
+
+
+async def test_a_refusal_that_rests_on_an_unwritten_change_is_not_reported(tmp_path, monkeypatch):
+    def take_name(state):
+        if state.compute_hosts:
+            raise Refused(409, "taken")
+        _count(state)
+
+    monkeypatch.setattr(control_log, "_WRITE_PATIENCE_S", 0)
+    log = ControlLog(_Unreliable(tmp_path, ["fails"]), writer="cp")
+    outcomes = await asyncio.gather(log.decide("a", take_name), log.decide("b", take_name), return_exceptions=True)
+    assert [type(outcome) for outcome in outcomes] == [Undecided, Undecided]
+
+
+async def test_neither_a_read_nor_another_decision_depends_on_a_stalled_caller():
+    async with slow_bucket() as (store, storage):
+        log, store.stalled = ControlLog(storage, writer="cp"), {"PutObject"}
+        impatient, patient = (asyncio.create_task(log.decide("count", _count)) for _ in range(2))
+        await eventually(lambda: store.requests["PutObject"], "the write")
+        assert (await log.read()).compute_hosts == {}
+        impatient.cancel()
+        store.resume()
+        assert await patient == 2
+
+
+@pytest.mark.parametrize(("what", "change"), [("next", lambda _: next(iter(()))), ("\ud800", _count)], ids=["stop", "text"])
+async def test_a_faulty_decision_does_not_fail_its_batch(tmp_path, what, change):
+    log = ControlLog(LocalFsStorage(tmp_path), writer="cp")
+    async with asyncio.timeout(20):
+        faulty, good = await asyncio.gather(log.decide(what, change), log.decide("count", _count), return_exceptions=True)
+    assert isinstance(faulty, RuntimeError | ValueError) and good == 1
