@@ -22,6 +22,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 _NO_HINTS = (errno.ENOSYS, errno.EPERM, errno.EOPNOTSUPP, errno.EINVAL, errno.ESPIPE)
 _WRITE_BEHIND_BYTES = 4 << 20
 _SYNC_FILE_RANGE_WRITE = 2
+_PUNCH_HOLE = 3  # with FALLOC_FL_KEEP_SIZE
 
 
 class Disk:
@@ -58,6 +59,12 @@ class Disk:
     def allocate(self, descriptor: int, size: int) -> None:
         """Make the file so long, with room on the disk for all of it; what was not written reads as zeros."""
         os.posix_fallocate(descriptor, 0, size)
+
+    def punch_hole(self, descriptor: int, offset: int, count: int) -> None:
+        """Free the blocks of a range, which then reads as zeros. Does nothing on a file system that cannot."""
+        failed = _libc.fallocate(descriptor, _PUNCH_HOLE, ctypes.c_int64(offset), ctypes.c_int64(count))
+        if failed and (error := ctypes.get_errno()) not in _NO_HINTS:
+            raise OSError(error, os.strerror(error))
 
     def start_writeback(self, descriptor: int, offset: int, count: int) -> None:
         """Begin to move bytes of the page cache to the device (``sync_file_range``), so that the next sync is shorter."""

@@ -22,6 +22,7 @@ log = logging.getLogger(__name__)
 
 MIN_INTERVAL_S = 0.3
 SWEEP_INTERVAL_S = 5.0
+SHRINK_AFTER_S = 30.0
 AT_ONCE = 100  # timelines; a look at one takes 30 us
 
 
@@ -60,6 +61,14 @@ def removal_waits_for_save(acceptor: Acceptor, segment_size: int) -> bool:
     saved = min(state.remote_consistent_lsn, state.backup_lsn, state.commit_lsn)
     known = min(acceptor.remote_consistent_lsn, acceptor.backup_lsn, acceptor.commit_lsn)
     return known // segment_size > saved // segment_size
+
+
+def _shrink_if_idle(timeline: Timeline) -> None:
+    """A spare segment and the zeros of the last one take up to 32 MiB, and most timelines are idle."""
+    if timeline.computes or timeline.wal_users > len(timeline.senders):
+        timeline.written_at = time.monotonic()
+    elif not timeline.store.is_shrunk and time.monotonic() >= timeline.written_at + SHRINK_AFTER_S:
+        timeline.store.shrink(timeline.acceptor.state.timeline_start_lsn)
 
 
 class Manager:
@@ -143,6 +152,7 @@ class Manager:
         timeline.wal_refusal = refusal_of_timeline(timeline.disk_usage_bytes, self._max_timeline_disk_usage_bytes)
         if timeline.wal_refusal is not None:
             timeline.store.revoke_lane()
+        _shrink_if_idle(timeline)
 
     def _remove_wal(self, timeline: Timeline, offload: Offload) -> None:
         horizon = removal_horizon(timeline, walsenders_keep_horizon=self._walsenders_keep_horizon)

@@ -71,6 +71,7 @@ class Timeline(TimelineStorage):
         self.upload_lag = UploadLag()
         self.wal_users = 0  # operations that need the WAL on the disk
         self.resident_since = time.monotonic()
+        self.written_at = time.monotonic()  # when the manager last saw somebody who may write
         self._residence = asyncio.Lock()
         self._removal_holds = 0
         self._unbroken: set[asyncio.Future[Any]] = set()

@@ -5,7 +5,7 @@ zero. A segment is made under the scratch name, filled with zeros, synced, and o
 segment that is not complete; completing is a rename.
 
 Zeros are really written, so that synchronous writes of small appends change no metadata; for bulk, whose writes are large, room
-is only allocated: everything would be written twice.
+is only allocated: everything would be written twice. While a timeline is idle, its zeros are holes.
 """
 
 import contextlib
@@ -28,6 +28,10 @@ DOWNLOAD_NAME = "remote_partial.tmp"
 # 25 us of a processor instead of 15 with 1 MiB. With smaller ones the segment itself is more expensive to create.
 _ZEROS = bytes(128 * 1024)
 _ZERO_SEGMENT = failpoints.declare("sk-zero-segment")
+
+
+def _round_up(offset: int) -> int:
+    return offset + -offset % len(_ZEROS)
 
 
 class SegmentDirectory:
@@ -172,6 +176,30 @@ class SegmentDirectory:
                         return
                     write_all(self.disk, descriptor, [chunk], offset, 0)
                     begin += len(chunk)
+                if self.sync:
+                    self.disk.fsync(descriptor)
+            finally:
+                self.disk.close(descriptor)
+
+    def punch_holes(self, segment: int, start: int, end: int) -> None:
+        """Free the blocks behind ``end``, and those between the first page's header and ``start`` if they hold nothing."""
+        if (path := self.find(segment)) is not None:
+            descriptor = self.disk.open(path, os.O_RDWR)
+            try:
+                head = range(len(_ZEROS), start - start % len(_ZEROS), len(_ZEROS))
+                if head and all(self.disk.pread(descriptor, len(_ZEROS), offset) == _ZEROS for offset in head):
+                    self.disk.punch_hole(descriptor, head.start, head.stop - head.start)
+                if _round_up(end) < self.segment_size:
+                    self.disk.punch_hole(descriptor, _round_up(end), self.segment_size - _round_up(end))
+            finally:
+                self.disk.close(descriptor)
+
+    def fill_holes(self, segment: int, end: int) -> None:
+        """Write zeros into the hole that ``punch_holes`` has left behind this offset."""
+        if (path := self.find(segment)) is not None:
+            descriptor = self.disk.open(path, os.O_RDWR)
+            try:
+                self._fill_with_zeros(descriptor, _round_up(end))
                 if self.sync:
                     self.disk.fsync(descriptor)
             finally:

@@ -25,6 +25,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
@@ -42,6 +43,7 @@ log = logging.getLogger(__name__)
 RECOVERY_CHUNK_BYTES = 1024 * 1024
 EARLY_BYTES = 256 * 1024
 _BULK_WRITES = 400  # a segment that so few writes would fill is part of a bulk load (zeros ahead cost more than they save)
+_FILLERS = ThreadPoolExecutor(2, thread_name_prefix="fill-holes")  # not the thread for spare segments, for which commits wait
 _INITIALIZE_FIRST, _INITIALIZE, _TRUNCATE = (
     metrics.WAL_STORAGE_OPERATION_SECONDS.labels(operation)
     for operation in ("initialize_first_segment", "initialize_segment", "truncate_wal")
@@ -84,6 +86,8 @@ class WalStore:
         self._pending_bytes = 0
         self._must_truncate = True
         self._distrusts_cache = True
+        self._has_holes = False
+        self._filling: Future[None] | None = None  # of those
         self._descriptor: int | None = None
         self._segment = -1
         self._can_dsync = True  # as far as is known
@@ -116,6 +120,11 @@ class WalStore:
     def flush_lsn(self) -> Lsn:
         """End of the last complete record on disk."""
         return self._flush_lsn
+
+    @property
+    def is_shrunk(self) -> bool:
+        """Whether ``shrink`` has nothing to do."""
+        return self._has_holes and self._filling is None
 
     @property
     def file_open(self) -> bool:
@@ -416,6 +425,7 @@ class WalStore:
             return
         self.write_out()
         self._must_truncate = True
+        self._await_filling()
         with _TRUNCATE.time(), self._disk_errors("cutting the log"):
             self._close()
             self._move_to(lsn)
@@ -425,12 +435,12 @@ class WalStore:
             if self._descriptor is None and self.segments.find(segment) is not None:
                 self._descriptor, self._segment = self.segments.open_partial(segment), segment
             if self._descriptor is not None:
-                self.segments.clear_from(self._descriptor, offset, anew=self._distrusts_cache)
+                self.segments.clear_from(self._descriptor, offset, anew=self._distrusts_cache or self._has_holes)
                 self._dirty = False
             self.segments.complete_before(segment)
             self.segments.sync_directory()
         self._scanner = WalScanner(lsn, segment_size=self._segment_size)
-        self._must_truncate = self._distrusts_cache = False
+        self._must_truncate = self._distrusts_cache = self._has_holes = False
 
     # -- housekeeping
 
@@ -441,6 +451,33 @@ class WalStore:
         except OSError as error:
             raise WalStoreError(f"removing WAL in {self.segments.path} failed: {error.strerror or error}") from error
         return len(removed)
+
+    def shrink(self, first_lsn: Lsn) -> None:
+        """``release``, and free the blocks that hold no WAL: there is none below ``first_lsn``. Raises OSError."""
+        self.release()
+        self._has_holes = True
+        segment, end = divmod(self._flush_lsn, self._segment_size)
+        if end:
+            self.segments.punch_holes(segment, min(end, max(0, first_lsn - segment * self._segment_size)), end)
+
+    def fill(self) -> Future[None] | None:
+        """Begin to undo ``shrink`` in a thread, so that ``truncate`` need not. That waits for it, and so no append can race.
+
+        Not for a timeline that was closed: its files may belong to its replacement.
+        """
+        segment, end = divmod(self._flush_lsn, self._segment_size)
+        if self._has_holes and self._filling is None and end and not self._distrusts_cache:
+            assert self._must_truncate
+            self._filling = _FILLERS.submit(self.segments.fill_holes, segment, end)
+        return self._filling
+
+    def _await_filling(self) -> None:
+        filling, self._filling = self._filling, None
+        if filling is not None and not filling.cancel():
+            if (error := filling.exception()) is None:
+                self._has_holes = False
+            else:
+                log.warning("%s: preparing the last segment for appends failed: %s", self.segments.path, error)
 
     def release(self) -> None:
         """Let go of the file: the log ends at flush_lsn and accepts no writes before truncate()."""
@@ -454,4 +491,5 @@ class WalStore:
         """Let go of the files; written bytes that were not flushed are as good as lost."""
         self._close()
         self._must_truncate = True
+        self._await_filling()
         self.segments.stop_preparing()

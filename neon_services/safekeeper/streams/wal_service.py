@@ -128,6 +128,8 @@ class WalServiceHandler:
             needs.callback(receiver.close)  # also when the connection goes on with another command
             if timeline is not None:
                 await needs.enter_async_context(timeline.residence())
+                if not timeline.cancelled and (filling := timeline.store.fill()) is not None:
+                    await asyncio.wait([asyncio.wrap_future(filling)])  # the election would block the event loop for it
             await self._follow_proposer(receiver)
 
     async def _follow_proposer(self, receiver: WalReceiver) -> None:
