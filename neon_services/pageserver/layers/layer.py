@@ -45,6 +45,7 @@ from neon_services.pageserver.layers.values import U64Array
 log = logging.getLogger(__name__)
 
 _ATTEMPTS = 6
+_SMALL = 8  # times request_bytes; it includes the first layer of a project, whose catalogs every start reads all over
 _DOWNLOAD_AGAIN_S = 60.0  # a copy that was damaged from the start is not replaced sooner
 
 T = TypeVar("T")
@@ -169,14 +170,17 @@ class Layer:
         environment = self._environment
         # a small layer is here sooner than header, directory, index block and data block one after the other
         remote, key, cache = environment.remote, self.remote_key, environment.cache
-        if remote is None or (self.file_size <= 3 * environment.request_bytes and not environment.short_of_disk):
+        if remote is None or (self.file_size <= _SMALL * environment.request_bytes and not environment.short_of_disk):
             try:
                 return await self._open_whole()
             except NoRoomForLayer:
                 if remote is None:
                     raise
+        gap_bytes = environment.request_bytes // 4
         return await self._from_remote(
-            lambda: RemoteLayerFile.open_remote(remote, key, self.file_size, self.name, self.owner.timeline_id, cache)
+            lambda: RemoteLayerFile.open_remote(
+                remote, key, self.file_size, self.name, self.owner.timeline_id, cache, gap_bytes
+            )
         )
 
     async def _open_whole(self) -> LayerFile:

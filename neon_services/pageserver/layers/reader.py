@@ -8,6 +8,7 @@ files read last are kept in a cache that all share, and a read holds on to its o
 """
 
 import asyncio
+import contextlib
 import itertools
 import os
 from bisect import bisect_left
@@ -21,6 +22,7 @@ from crc32c import crc32c
 
 from neon_services.compat.former_paths import former_methods, former_names
 from neon_services.ground.disk import REAL_DISK, Disk
+from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.block_packing import StoredBlocks
@@ -328,6 +330,13 @@ class LayerFile:
                 if keep:
                     self._cache.put((self.number, _STORED_INDEX, number), bytes(block), len(block))
         return [block for block in found.values() if block is not None]
+
+    def _keep_index(self, numbers: list[int], start: int, content: bytes) -> None:
+        """Cache these index blocks of what was read from ``start`` on. A corrupt one is left to the read that needs it."""
+        for number in numbers:
+            with contextlib.suppress(CorruptionError):
+                (block,) = self._checked(_INDEX, [number], start, content)
+                self._cache.put((self.number, _STORED_INDEX, number), bytes(block), len(block))
 
     async def _read_all(self, places: list[tuple[int, int]], threads: Executor) -> list[bytes | bytearray]:
         """The bytes at these places, each a start and a length."""
