@@ -9,7 +9,8 @@ boundaries; within one interval all keys have the same candidates, which are wor
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from functools import cached_property
 from pathlib import Path
 
 import numpy as np
@@ -64,6 +65,10 @@ class LayerView:
         self._last = np.array([number[name.key_end] for name in layers], np.int64)
         self._intervals: dict[int, _Interval] = {}
 
+    @cached_property
+    def level0_count(self) -> int:
+        return sum(name.is_l0 for name in self.layers)
+
     def _interval(self, number: int) -> _Interval:
         """The interval between edges ``number - 1`` and ``number``."""
         found = self._intervals.get(number)
@@ -71,6 +76,18 @@ class LayerView:
             covering = np.flatnonzero((self._first < number) & (self._last >= number)).tolist()
             found = self._intervals[number] = _Interval(self._list[n] for n in covering)
         return found
+
+    def _all_intervals(self) -> Iterator[_Interval]:
+        """In one sweep: ``_interval`` looks at all layers for each."""
+        changes: list[list[int]] = [[] for _ in self._edges]
+        for n, (first, last) in enumerate(zip(self._first.tolist(), self._last.tolist(), strict=True)):
+            changes[first].append(n)
+            changes[last].append(n)
+        covering: set[int] = set()
+        for changed in changes[:-1]:
+            for n in changed:
+                covering ^= {n}
+            yield _Interval(self._list[n] for n in sorted(covering))
 
     def intervals(self) -> tuple[np.ndarray, IndexArray, IndexArray]:
         """The edges that cut the key space, as ``in_key_order`` gives them; and the first and the last edge of each layer."""
@@ -88,8 +105,7 @@ class LayerView:
         """
         needed = {name for name in self.layers if name.lsn_end > cutoff_lsn + 1}
         lsns = sorted({cutoff_lsn, *(lsn for lsn in kept_lsns if lsn < cutoff_lsn)})
-        for number in range(1, len(self._edges)):
-            interval = self._interval(number)
+        for interval in self._all_intervals():
             for lsn in lsns:
                 ceiling = Lsn(lsn + 1)
                 while (chosen := interval.choose(ceiling)) is not None:

@@ -41,7 +41,7 @@ class _Care:
             return True
         if self.failures or self.finished_version is None or self.finished_version[0] == timeline.layer_map.version:
             return False
-        level0 = sum(name.is_l0 for name in timeline.layer_map.view.layers)
+        level0 = timeline.layer_map.view.level0_count
         return bool(timeline.conf.seconds("compaction_period")) and level0 >= timeline.conf.integer("compaction_threshold")
 
 
@@ -79,7 +79,7 @@ class Housekeeper:
         self._cares = {timeline: self._cares.get(timeline) or _Care() for _, timeline in served}
         due = [(tenant, timeline) for tenant, timeline in served if self._cares[timeline].is_due(timeline, now)]
         busy = False
-        for tenant, timeline in sorted(due, key=lambda x: -sum(name.is_l0 for name in x[1].layer_map.view.layers)):
+        for tenant, timeline in sorted(due, key=lambda x: -x[1].layer_map.view.level0_count):
             if timeline not in self._steps:
                 self._steps[timeline] = asyncio.create_task(self._look_at(tenant, timeline, self._cares[timeline]))
                 if len(self._steps) == STEPS_AT_ONCE:

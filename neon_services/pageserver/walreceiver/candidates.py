@@ -35,6 +35,7 @@ class ConnectionView:
     heard_at: float  #: anything came from the safekeeper (or the connection was begun)
     wal_at: float  #: WAL came (or the connection was begun)
     commit_lsn: Lsn  #: the end of WAL as the safekeeper last said on the connection
+    is_paused: bool = False  #: we do not read, because ingest is behind
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +116,8 @@ class Candidates:
 
     def why_switch(self, current: ConnectionView, last_record_lsn: Lsn, now: float, rules: Rules) -> str | None:
         """A reason to give up the present connection; None to keep it."""
+        if current.is_paused:
+            return None
         if now - current.heard_at > rules.connect_timeout_s:
             return f"nothing heard for {rules.connect_timeout_s:g} s"
         if self._is_left_behind(current, now):

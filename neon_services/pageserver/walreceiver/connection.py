@@ -24,6 +24,7 @@ from neon_services.ground.tls import ClientTls
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout, LsnWaiters
 from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.pageserver.walreceiver.backpressure import level0_slowdown
 from neon_services.pageserver.walreceiver.byte_queue import ByteQueue
 from neon_services.pageserver.walreceiver.candidates import Candidate, ConnectionView
 from neon_services.protocols import pgclient
@@ -36,6 +37,7 @@ log = logging.getLogger(__name__)
 CHUNK_BYTES = 1 << 20  # decoded and ingested at a time: large enough for bulk work, a few milliseconds
 _LARGE_CHUNK_BYTES, _LARGE_RECORD_BYTES = 3 << 20, 1024  # large records take no longer in larger chunks
 BUFFER_HIGH_BYTES = 8 << 20  # above, the socket is not read
+_PAUSE_MAX_S = 1.0
 GATHER_S = 0.2  # the shortest time between two batches smaller than GATHER_BYTES
 GATHER_BYTES = 256 << 10
 SEND_AFTER_FEEDBACK_S = 0.02  # twice the time within which our safekeeper sends what it has gathered after feedback
@@ -77,7 +79,6 @@ class WalConnection:
         self._ingested_at = -GATHER_S
         self._ended = False
         self._reply_wanted = False
-        self._paused = False
         self._client: pgclient.PgClient | None = None
         now = time.monotonic()
         self.started_at = now
@@ -180,9 +181,9 @@ class WalConnection:
         self.last_message_at_us = time.time_ns() // 1000
         if len(self._buffer) >= GATHER_BYTES:
             self._due.set()
-        if len(self._buffer) > BUFFER_HIGH_BYTES and not self._paused:
+        if len(self._buffer) > BUFFER_HIGH_BYTES and not self.view.is_paused:
             assert self._client is not None and self._client.transport is not None
-            self._paused = True
+            self.view.is_paused = True
             self._client.transport.pause_reading()
 
     async def _watch_for_end(self, client: pgclient.PgClient) -> None:
@@ -216,7 +217,7 @@ class WalConnection:
                     continue
                 await self._gather()
                 await precedence.give_way(self._is_awaited)
-                size = min(len(self._buffer), chunk_bytes)
+                size, began_at = min(len(self._buffer), chunk_bytes), time.monotonic()
                 _RECEIVED_BYTES.inc(size)
                 batch = decoder.feed(*self._buffer.take(size))
                 chunk_bytes = _LARGE_CHUNK_BYTES if size >= _LARGE_RECORD_BYTES * len(batch.records) else CHUNK_BYTES
@@ -231,6 +232,8 @@ class WalConnection:
                 self._send_feedback(client)
                 self._resume(client)
                 await self._timeline.ingest_backpressure()
+                if slowdown := level0_slowdown(self._timeline):
+                    await asyncio.sleep(min(slowdown * (self._ingested_at - began_at), _PAUSE_MAX_S))
         finally:
             decoder.close()
 
@@ -252,8 +255,13 @@ class WalConnection:
             timer.cancel()
 
     def _resume(self, client: pgclient.PgClient) -> None:
-        if self._paused and len(self._buffer) < BUFFER_HIGH_BYTES // 2 and client.transport is not None and not client.closed:
-            self._paused = False
+        if (
+            self.view.is_paused
+            and len(self._buffer) < BUFFER_HIGH_BYTES // 2
+            and client.transport is not None
+            and not client.closed
+        ):
+            self.view.is_paused = False
             # time that we did not read must not count as the safekeeper's silence
             self.view.heard_at = self.view.wal_at = time.monotonic()
             client.transport.resume_reading()

@@ -101,3 +101,10 @@ def test_a_safekeeper_that_is_silent_everywhere_is_left_soon(own_at: float, othe
     candidates.update(Info(1, 500), own_at)
     candidates.update(Info(2, other_lsn), 103)
     assert (candidates.why_switch(view(), 500, 103, RULES) is not None) == leaves
+
+
+def test_our_own_pause_is_not_taken_for_the_silence_of_the_safekeeper() -> None:
+    view = ConnectionView(1, None, heard_at=0, wal_at=0, commit_lsn=100)
+    assert Candidates().why_switch(view, 100, 60, RULES) == "nothing heard for 10 s"
+    view.is_paused = True
+    assert Candidates().why_switch(view, 100, 60, RULES) is None
