@@ -37,6 +37,7 @@ from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.thread_resources import ThreadResources
 from neon_services.pageserver.layers.values import SPARSE_FIELD1
 from neon_services.pageserver.maintenance.abandoned_uploads import abort_abandoned_uploads
+from neon_services.pageserver.maintenance.deletion_marks import sweep_deletion_marks
 from neon_services.pageserver.maintenance.eviction import evict_when_due
 from neon_services.pageserver.maintenance.presence import PresenceCheck
 from neon_services.pageserver.maintenance.retired_layers import release_retired_layers
@@ -62,6 +63,7 @@ from neon_services.wal.redo_for_threads import ThreadRedoPools
 
 log = logging.getLogger(__name__)
 
+_BOOTSTRAPS_AT_ONCE = 2  # each takes a core, and a thread of the pool that attachments need
 _LAYER_THREADS = 4
 _WRITER_THREADS = LAYERS_AT_A_TIME + 1  # the flushes of one timeline do not take all
 _WRITER_NICENESS = 10  # on Linux, of the calling thread alone: reads and ingest go first
@@ -130,6 +132,7 @@ class PageserverNode:
         self.tenants = TenantManager(node, settings.tenants_dir)
         self.tenants.starting = True
         self.tenants.downloads.has_room = self._has_room_for_copy
+        self._bootstraps = asyncio.Semaphore(_BOOTSTRAPS_AT_ONCE)
         self._receivers: dict[Timeline, WalReceiver] = {}
         self._page_service = PageService(
             self.find_timeline, settings.pg_keys, wait_lsn_timeout_s=settings.wait_lsn_timeout_s, upgrade=self._upgrade
@@ -166,6 +169,7 @@ class PageserverNode:
         self._tasks.append(supervise("returning free memory", partial(_return_free_memory, self.environment.memory)))
         self._tasks.append(supervise("ending idle redo helpers", self._end_idle_helpers))
         self._tasks.append(supervise("housekeeping", Housekeeper(lambda: list(self.tenants.tenants.values())).run))
+        self._tasks.append(supervise("removing deletion marks", partial(sweep_deletion_marks, self.tenants.tenants.values)))
         self._tasks.append(supervise("releasing retired layers", partial(release_retired_layers, self.environment)))
         evicting = partial(
             evict_when_due,
@@ -180,6 +184,7 @@ class PageserverNode:
             pace, path = Pace(self.settings.scrub_bytes_per_second), self.settings.workdir / "scrub.json"
             scrubber = Scrubber(self.tenants.timelines, path, self.settings.scrub_period_s, pace)
             scrubber.bytes_per_period = self.settings.scrub_bytes_per_period
+            api.scrub_days = scrubber.days_beyond_period
             self._tasks.append(supervise("scrub", scrubber.run))
         validate = None if self._control_plane is None else self._control_plane.validate
         presence = PresenceCheck(self.remote, self.tenants.timelines, validate)
@@ -266,15 +271,16 @@ class PageserverNode:
         self, shard: TenantShardId, timeline_id: TimelineId, pg_version: int, make: TimelineFactory
     ) -> Timeline:
         """Run initdb and import the data directory."""
-        return await bootstrap_timeline(
-            tenant_id=shard.tenant_id,
-            timeline_id=timeline_id,
-            pg_version=pg_version,
-            pg_bin_dir=self._pg_bin_dir(pg_version),
-            work_dir=self.settings.workdir / "initdb",
-            remote=self.remote,
-            make=make,
-        )
+        async with self._bootstraps:
+            return await bootstrap_timeline(
+                tenant_id=shard.tenant_id,
+                timeline_id=timeline_id,
+                pg_version=pg_version,
+                pg_bin_dir=self._pg_bin_dir(pg_version),
+                work_dir=self.settings.workdir / "initdb",
+                remote=self.remote,
+                make=make,
+            )
 
     async def import_basebackup(self, content: AsyncIterator[bytes], make: TimelineFactory) -> Timeline:
         """Let Postgres recover a backup, and import what it has then."""

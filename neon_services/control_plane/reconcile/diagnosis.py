@@ -115,6 +115,8 @@ class Diagnosis:
                 has_tenants = any(project.pageserver == i and not project.deleting for _, project in state.peek())
                 found.of_nodes.append(Problem(cause, f"pageserver {i} is down: {reason}", has_tenants))
             else:
+                if days := status.get("scrub_days"):
+                    found.notes.append(f"Pageserver {i} needs {days} days for one scrub, because of scrub_bytes_per_period.")
                 stalls = msgspec.convert(status.get("problems", []), list[Problem])
                 found.others += (Problem(one.cause, f"pageserver {i}: {one.message}") for one in stalls)
 

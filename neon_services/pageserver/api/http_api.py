@@ -77,6 +77,7 @@ class ManagementApi:
         self._default_pg_version = default_pg_version
         self._keys = keys
         self._problems = problems
+        self.scrub_days: Callable[[], int] = int
         self.application = make_application()
         if keys is not None:
             self.application.middlewares.append(http_access(keys).middleware())
@@ -143,6 +144,7 @@ class ManagementApi:
             "unavailable": self._tenants.why_unavailable(),
             "is_full": self._tenants.disk_is_full(),
             "lost_objects": self._tenants.lost_objects(),
+            "scrub_days": self.scrub_days(),
             "problems": msgspec.to_builtins(self._problems()),
         }
         return json_response({"id": self._node_id} | {name: value for name, value in problems.items() if value})

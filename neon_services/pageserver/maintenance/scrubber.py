@@ -9,6 +9,7 @@ short the process lives. What is attached or made behind that place is checked i
 import asyncio
 import json
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import asdict, dataclass, field
@@ -72,6 +73,18 @@ class Scrubber:
     pace: Pace
     position: Position = field(default_factory=Position)
     bytes_per_period: int = 0  #: of layers, each of which is downloaded once; 0: no limit
+    _total: tuple[float, int] = (-math.inf, 0)  # when the bytes of all layers were counted, and how many
+
+    def _total_bytes(self, max_age_s: float = 0) -> int:
+        if time.monotonic() >= self._total[0] + max_age_s:
+            layers = (layer for timeline in self.timelines() for layer in timeline.layer_map.view.layers.values())
+            self._total = time.monotonic(), sum(layer.file_size for layer in layers)
+        return self._total[1]
+
+    def days_beyond_period(self) -> int:
+        """How long a pass takes if the byte budget makes it longer than the period; else 0."""
+        total = self._total_bytes(_LOOK_INTERVAL_S)
+        return math.ceil(self.period_s * total / self.bytes_per_period / 86400) if 0 < self.bytes_per_period < total else 0
 
     async def run(self) -> None:
         """For ever."""
@@ -87,10 +100,7 @@ class Scrubber:
 
     async def go_on(self) -> None:
         """Check what is left of this pass."""
-        total = sum(layer.file_size for timeline in self.timelines() for layer in timeline.layer_map.layers)
-        if 0 < self.bytes_per_period < total and self._next() is not None:
-            days = self.period_s * total / self.bytes_per_period / 86400
-            log.info("checking %d bytes of layers within scrub_bytes_per_period takes %.0f days a pass", total, days)
+        total = self._total_bytes()
         while (timeline := self._next()) is not None:
             await self._check(timeline, total)
             if timeline.state == "Active":

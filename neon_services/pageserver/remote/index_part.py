@@ -9,6 +9,7 @@ import asyncio
 import json
 import logging
 import time
+from collections import defaultdict
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any
@@ -18,7 +19,7 @@ from crc32c import crc32c
 from neon_services.ground.errors import CorruptionError, StaleGeneration
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
-from neon_services.ground.remote_storage import RemoteStorage
+from neon_services.ground.remote_storage import RemoteStorage, StoredObject
 from neon_services.pageserver.layers.layer import Layer
 from neon_services.pageserver.layers.layer_map import LayerMap
 from neon_services.pageserver.layers.names import LayerName, parse_layer_name
@@ -34,6 +35,8 @@ from neon_services.pageserver.layers.shard import TenantShardId
 log = logging.getLogger(__name__)
 
 INDEX_VERSION = 15
+#: With more, one listing of all objects of a tenant is likely to be faster than one for each timeline.
+FEW_TIMELINES = 32
 _PARALLEL_REQUESTS = 8
 
 
@@ -197,21 +200,40 @@ async def newest_generation(remote: RemoteStorage, owner: LayerOwner) -> int:
     return written[-1][0] if written else -1
 
 
+async def list_timelines(remote: RemoteStorage, shard: TenantShardId) -> set[TimelineId]:
+    """Those that have any object. Raises RemoteStorageError."""
+    return {TimelineId.parse(name) for name in await remote.list_directories(timelines_prefix(shard)) if len(name) == 32}
+
+
+async def list_tenant(remote: RemoteStorage, shard: TenantShardId) -> dict[str, dict[str, StoredObject]]:
+    """All objects, by timeline and name. Raises RemoteStorageError."""
+    found: dict[str, dict[str, StoredObject]] = defaultdict(dict)
+    prefix = timelines_prefix(shard)
+    for stored in await remote.list_objects(prefix):
+        timeline, _, name = stored.key.removeprefix(prefix).partition("/")
+        found[timeline][name] = stored
+    return found
+
+
 async def newest_indexes(
     remote: RemoteStorage, shard: TenantShardId, known: Collection[TimelineId] = ()
 ) -> dict[TimelineId, tuple[int, str]]:
     """The generation and the key of each timeline's newest index, but for the known ones. Raises RemoteStorageError."""
     slots = asyncio.Semaphore(_PARALLEL_REQUESTS)
+    timelines = (await list_timelines(remote, shard)).difference(known)
+    listing = await list_tenant(remote, shard) if len(timelines) > FEW_TIMELINES else None
 
     async def newest(timeline: TimelineId) -> list[tuple[int, str]]:
-        async with slots:
-            found = await written_generations(remote, shard, timeline)
+        if listing is None:
+            async with slots:
+                found = await written_generations(remote, shard, timeline)
+        else:
+            generations = ((parse_index_generation(name), one.key) for name, one in listing[str(timeline)].items())
+            found = sorted((generation, key) for generation, key in generations if generation is not None)
         if not found:
             log.warning("%s has no index: its creation was never finished", timeline_prefix(shard, timeline))
         return found[-1:]
 
-    names = await remote.list_directories(timelines_prefix(shard))
-    timelines = {TimelineId.parse(name) for name in names if len(name) == 32}.difference(known)
     found = await asyncio.gather(*map(newest, timelines))
     return {timeline: index for timeline, indexes in zip(timelines, found, strict=True) for index in indexes}
 

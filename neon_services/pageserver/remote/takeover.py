@@ -18,11 +18,19 @@ import time
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TimelineId
-from neon_services.ground.remote_storage import RemoteStorage, RemoteStorageError
+from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage, RemoteStorageError
 from neon_services.pageserver.layers.owner import LayerOwner
-from neon_services.pageserver.layers.remote_layout import index_key, timeline_prefix
+from neon_services.pageserver.layers.remote_layout import index_key, parse_index_generation, timeline_prefix
 from neon_services.pageserver.layers.remote_writes import RemoteWrites
-from neon_services.pageserver.remote.index_part import IndexPart, written_generations
+from neon_services.pageserver.layers.shard import TenantShardId
+from neon_services.pageserver.remote.index_part import (
+    FEW_TIMELINES,
+    IndexPart,
+    list_tenant,
+    list_timelines,
+    newest_generation,
+    written_generations,
+)
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +43,30 @@ _MARK_KEPT_S = 24 * 3600  # an attachment that should have ended does not write 
 def deletion_mark() -> bytes:
     """What takes the place of the index when a timeline's last layer is deleted."""
     return b'{"deleted": %d}' % time.time()
+
+
+def is_expired(deleted_s: float) -> bool:
+    return time.time() > deleted_s + _MARK_KEPT_S
+
+
+async def find_marks(remote: RemoteStorage, shard: TenantShardId, generation: int) -> dict[TimelineId, float]:
+    """Of a tenant with many timelines: those whose only object has the size of a mark, with its time. No index is so short."""
+    timelines = await list_timelines(remote, shard)
+    listing, marks = await list_tenant(remote, shard) if len(timelines) > FEW_TIMELINES else {}, {}
+    for timeline in timelines:
+        if len(objects := listing.get(str(timeline), {})) == 1:
+            ((name, stored),) = objects.items()
+            if stored.size == len(deletion_mark()) and 0 < (parse_index_generation(name) or 0) <= generation:
+                marks[timeline] = stored.modified_s
+    return marks
+
+
+async def sweep_mark(remote: RemoteStorage, writes: RemoteWrites, owner: LayerOwner) -> None:
+    """Clean up after a deleted timeline, unless a newer attachment does. Raises RemoteStorageError, CorruptionError."""
+    if 0 <= await newest_generation(remote, owner) <= owner.generation:
+        key, content = await read_newest(remote, owner)
+        if content.startswith(DELETED):
+            await _clean_up(remote, writes, owner, key, content)
 
 
 async def read_newest(remote: RemoteStorage, owner: LayerOwner) -> tuple[str, bytes]:
@@ -59,12 +91,18 @@ async def _take_over(
     key = index_key(owner)
     if newest_key != key:
         await writes.carry_out(key, remote.put(key, CLAIM))
-    found, content = await read_newest(remote, owner)
+    try:
+        found, content = await read_newest(remote, owner)
+    except (CorruptionError, ObjectNotFound):
+        if newest_key == key or await remote.list_keys(timeline_prefix(owner.shard, owner.timeline_id)) not in ([key], []):
+            raise
+        await writes.carry_out(key, remote.delete([key]))  # the older attachment has just swept its mark
+        return None
     if content.startswith(DELETED):
         try:
-            await _clean_up(remote, writes, owner, found, int(content.removeprefix(DELETED)[:-1]))
+            await _clean_up(remote, writes, owner, found, content)
         except RemoteStorageError as error:  # the tenant's other timelines must load
-            log.warning("objects of the deleted timeline %s stay until the next attachment: %s", owner, error)
+            log.warning("objects of the deleted timeline %s stay for now: %s", owner, error)
         return None
     if found != key:
         IndexPart.parse(content, found)
@@ -72,12 +110,12 @@ async def _take_over(
     return key, content
 
 
-async def _clean_up(remote: RemoteStorage, writes: RemoteWrites, owner: LayerOwner, mark_key: str, deleted_s: int) -> None:
+async def _clean_up(remote: RemoteStorage, writes: RemoteWrites, owner: LayerOwner, mark_key: str, mark: bytes) -> None:
     """Delete what an older attachment has written since the timeline was deleted, and in the end the mark."""
     left = [key for key in await remote.list_keys(timeline_prefix(owner.shard, owner.timeline_id)) if key != mark_key]
     if left:
         await writes.carry_out(mark_key, remote.delete(left))
-    if time.time() > deleted_s + _MARK_KEPT_S:
+    if is_expired(int(mark.removeprefix(DELETED)[:-1])):
         await writes.carry_out(mark_key, remote.delete([mark_key]))
 
 

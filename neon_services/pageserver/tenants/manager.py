@@ -143,6 +143,7 @@ class TenantManager:
     async def active_tenant(self, shard: TenantShardId, timeout_s: float = ACTIVE_TIMEOUT_S) -> Tenant:
         """An attached tenant, once it is Active. Raises ApiError 404, 500 (broken), 503 (not active in time)."""
         tenant = self.tenant_here(shard)
+        self._node.loads.hurry(tenant)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await tenant.ready.wait()

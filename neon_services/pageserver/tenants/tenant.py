@@ -9,6 +9,7 @@ damaged is refused, and nothing is done that could make it worse.
 
 import asyncio
 import logging
+import time
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,7 +27,7 @@ from neon_services.pageserver.location_config import LocationConf, TenantConf
 from neon_services.pageserver.remote.index_copies import IndexCopies
 from neon_services.pageserver.remote.index_part import IndexPart, find_indexes, newest_generation
 from neon_services.pageserver.remote.restore import Restore
-from neon_services.pageserver.remote.takeover import deletion_mark, read_indexes
+from neon_services.pageserver.remote.takeover import deletion_mark, find_marks, is_expired, read_indexes, sweep_mark
 from neon_services.pageserver.tenants.timeline_creation import TimelineCreation
 from neon_services.pageserver.tenants.timelines import NodeResources, TenantTimelines
 from neon_services.pageserver.timeline.timeline import Timeline
@@ -51,6 +52,7 @@ class Tenant(TenantTimelines):
         self._deleting: dict[TimelineId, asyncio.Task[None]] = {}
         self._load_task: asyncio.Task[None] | None = None
         self._index_copies = IndexCopies(directory, node.environment.disk)
+        self._marked: dict[TimelineId, float] = {}  # when the timelines were deleted whose marks are in the bucket
 
     def start(self) -> None:
         """Load in the background."""
@@ -61,7 +63,8 @@ class Tenant(TenantTimelines):
     async def _load_and_serve(self) -> None:
         """Whatever fails is tried again by the supervisor; until then clients are told the reason."""
         try:
-            await self._load()
+            async with self.node.loads.take(self):
+                await self._load()
         except RemoteStorageError:
             raise
         except Exception as error:
@@ -78,7 +81,10 @@ class Tenant(TenantTimelines):
         await self._restore_indexes()
         indexes: dict[TimelineId, IndexPart] = {}
         self.damaged = {}
-        known: set[TimelineId] = set()
+        self._marked = await find_marks(remote, self.shard, self.generation)
+        for timeline_id in Restore(remote, self.node.environment, self.shard, self.directory).local_timelines():
+            self._marked.pop(timeline_id, None)  # files are removed only when the mark was read
+        known = set(self._marked)
         # again until there is nothing new: an older attachment may make a branch before it can see that we have its ancestor
         while found := await find_indexes(remote, self.shard, self.generation, known):
             owners = {LayerOwner(self.shard, timeline, self.generation): key for timeline, key in found.items()}
@@ -88,6 +94,7 @@ class Tenant(TenantTimelines):
             known |= found.keys()
             indexes |= readable
             self.damaged |= damaged
+            self._marked |= dict.fromkeys(found.keys() - readable.keys() - damaged.keys(), time.time())
         if not known:
             await self._refuse_empty_storage()
         self._remove_unknown_timelines(indexes.keys() | self.damaged.keys())
@@ -254,10 +261,25 @@ class Tenant(TenantTimelines):
         last = index_key(timeline.owner)
         await writes.carry_out(prefix, remote.delete([key for key in keys if key != last]))
         await writes.carry_out(prefix, remote.put(last, deletion_mark()))
+        self._marked[timeline.timeline_id] = time.time()
         self.timelines.pop(timeline.timeline_id, None)
         if timeline.ancestor is not None:
             timeline.ancestor.branches.discard(timeline)
         log.info("timeline %s is deleted", timeline)
+
+    async def sweep_marks(self) -> None:
+        """Remove the deletion marks that have expired. Raises RemoteStorageError, CorruptionError."""
+        remote, writes = self.node.remote, self.node.environment.writes
+        for timeline_id in [i for i, deleted_s in self._marked.items() if is_expired(deleted_s)]:
+            if self.state != "Active" or self.conf.mode != "AttachedSingle":
+                return
+            if timeline_id not in self.timelines and timeline_id not in self._creation.under_way:
+                sweep = sweep_mark(remote, writes, LayerOwner(self.shard, timeline_id, self.generation))
+                await writes.carry_out(timeline_prefix(self.shard, timeline_id), sweep)  # a creation with this ID waits
+                if await remote.list_keys(timeline_prefix(self.shard, timeline_id)):  # the store's clock may be behind ours
+                    self._marked[timeline_id] = time.time()
+                    continue
+            self._marked.pop(timeline_id, None)
 
     # -- the end
 

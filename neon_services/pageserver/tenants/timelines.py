@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
+from neon_services.ground.admission import Admission
 from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import Lsn
@@ -53,6 +54,7 @@ class NodeResources:
     services: TimelineServices
     node_conf: dict[str, Any] = field(default_factory=dict)
     needs_validation: bool = False  #: there is a control plane that may give a tenant to another node
+    loads: Admission = field(default_factory=lambda: Admission(8))  #: more at once would only delay the reads of clients
 
 
 class TenantTimelines:
