@@ -27,7 +27,7 @@ from neon_services.ground.http import ApiError
 from neon_services.ground.tls import ServerTls
 from neon_services.protocols.collations import CollationReport
 from neon_services.protocols.health import Problem
-from neon_services.protocols.usage import Disk, HostUsage, LogPage, Samples
+from neon_services.protocols.usage import METERS_PER_PAGE, Disk, HostUsage, LogPage, Samples
 
 log = logging.getLogger(__name__)
 
@@ -75,6 +75,7 @@ class Agent:
             left_ports=left,
             parking=self._parking if settings.warm_wake else None,
             metering=self._metering,
+            reclaim_port=self._reclaim_port,
         )
         self._endpoints: dict[str, Endpoint] = {}
         self._past_starts = asyncio.Lock()
@@ -82,6 +83,10 @@ class Agent:
 
     def _taken_ports(self) -> set[int]:
         return {endpoint.file.first_port for endpoint in self._endpoints.values() if endpoint.file is not None}
+
+    def _reclaim_port(self) -> bool:
+        """Take the port of the endpoint that has been suspended longest; False if none may give it up."""
+        return any(endpoint.release_port() for endpoint in sorted(self._endpoints.values(), key=lambda one: one.ended_at))
 
     async def start(self) -> None:
         """Find the endpoints of an earlier agent, and what of them still runs."""
@@ -101,6 +106,7 @@ class Agent:
         """Until cancelled."""
         while True:
             began = time.monotonic()
+            self._endpoints = {i: endpoint for i, endpoint in self._endpoints.items() if endpoint.file or endpoint.users}
             self._metering.prune(self._place.running, time.time())
             await asyncio.gather(*(endpoint.measure(sample=True) for endpoint in self._endpoints.values() if endpoint.serves))
             await asyncio.shield(self._metering.save())  # its thread must not overlap with the save in close()
@@ -120,10 +126,12 @@ class Agent:
         endpoints = self._endpoints.values() if among is None else filter(None, map(self._endpoints.get, among))
         return {endpoint.id: problem for endpoint in endpoints if (problem := endpoint.problem())}
 
-    def usage(self) -> HostUsage:
-        """Asks no compute."""
-        disk = shutil.disk_usage(self._directory)
-        return HostUsage(self._metering.meters, Disk(disk.free, disk.total))
+    def usage(self, changed_within_s: int | None = None, after: str | None = None) -> HostUsage:
+        """Asks no compute. With ``after``, the meters are one page of those with higher IDs."""
+        disk, since = shutil.disk_usage(self._directory), 0 if changed_within_s is None else time.time() - changed_within_s
+        ids = [i for i, meter in self._metering.meters.items() if meter.changed_at > since]
+        page = ids if after is None else sorted(i for i in ids if i > after)[:METERS_PER_PAGE]
+        return HostUsage({i: self._metering.meters[i] for i in page}, Disk(disk.free, disk.total))
 
     def samples(self, endpoint_id: str) -> Samples:
         """An endpoint's recent metrics; none if it has not run here."""
@@ -131,7 +139,7 @@ class Agent:
 
     async def log_page(self, endpoint_id: str, limit: int, cursor: str) -> LogPage:
         """Part of an endpoint's log; empty if it has not run here."""
-        if endpoint_id not in self._endpoints:
+        if not ENDPOINT_ID.fullmatch(endpoint_id):
             return LogPage([])
         return await asyncio.to_thread(read_page, self._directory / f"{endpoint_id}.log", limit, cursor)
 
@@ -279,8 +287,10 @@ class Agent:
         await self._known(endpoint_id).look()
         return self._known(endpoint_id).describe()
 
-    async def describe_all(self) -> list[dict[str, Any]]:
-        """All endpoints."""
-        self._endpoints = {i: endpoint for i, endpoint in self._endpoints.items() if endpoint.file or endpoint.users}
-        await asyncio.gather(*(endpoint.look() for endpoint in self._endpoints.values()))
-        return [endpoint.describe() for _, endpoint in sorted(self._endpoints.items()) if endpoint.file is not None]
+    async def describe_all(self, tenant: str | None = None) -> list[dict[str, Any]]:
+        """All endpoints, or those of one tenant."""
+        chosen = [
+            e for e in self._endpoints.values() if e.file and tenant in (None, e.file.wanted.config["spec"].get("tenant_id"))
+        ]
+        await asyncio.gather(*(endpoint.look() for endpoint in chosen if endpoint.serves))
+        return [endpoint.describe() for endpoint in sorted(chosen, key=lambda one: one.id) if endpoint.file is not None]

@@ -25,7 +25,7 @@ from neon_services.compute_agent.launcher import Launcher
 from neon_services.compute_agent.metering import Metering, Reading
 from neon_services.compute_agent.parking import Parking
 from neon_services.compute_agent.reach import Reach
-from neon_services.compute_agent.resting_ports import RestingPorts
+from neon_services.compute_agent.resting_ports import REST_S, RestingPorts
 from neon_services.compute_agent.schema import dump_schema
 from neon_services.compute_agent.sizing import outgrows
 from neon_services.compute_agent.template import Start
@@ -39,7 +39,7 @@ from neon_services.compute_agent.wanted import (
     seconds_until_idle,
 )
 from neon_services.compute_host.pgbouncer import POOLER_OFFSET
-from neon_services.ground.durable import replace_durably
+from neon_services.ground.durable import replace_durably, sync_directory
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import ApiError
 from neon_services.ground.supervision import supervise
@@ -80,6 +80,7 @@ class Place:
     metering: Metering | None = None
     precedence: object = None  #: ignored; release 0.3.0 took it
     reach: Reach = field(default_factory=Reach)
+    reclaim_port: Callable[[], bool] = bool  #: frees that of a suspended endpoint, if there is one
 
     def free_units(self, but: str = "") -> float:
         """What is not reserved by other endpoints than this one."""
@@ -134,6 +135,7 @@ class Endpoint:
         self.id = endpoint_id
         self.users = 0  # requests that are under way; the agent's to count
         self.file: EndpointFile | None = None
+        self.ended_at = time.monotonic()  #: no compute has run since then, unless one runs now
         self._directory = Directory(directory)
         self._file_path = directory.with_suffix(".json")
         self._fence = directory.with_suffix(".fence")
@@ -274,6 +276,17 @@ class Endpoint:
             elif self._compute is not None:
                 self._unwatch()
                 self._compute.detach()
+
+    def release_port(self) -> bool:
+        """Give up the port and the cache, if no proxy can remember the address. The next start is like a first one."""
+        is_gone = not self._lock.locked() and self._compute is None and not self._directory.path.exists()
+        if self.file is None or time.monotonic() < self.ended_at + REST_S or not is_gone:
+            return False
+        self._drop_cache()
+        self._file_path.unlink(missing_ok=True)
+        sync_directory(self._file_path.parent)  # or two files could name the port after a power loss
+        self.file = None
+        return True
 
     def reload(self) -> None:
         """Give its Postgres, if that runs, the certificate of now."""
@@ -495,12 +508,14 @@ class Endpoint:
             self._place.left_ports.add(self.file.first_port)
 
     def _choose_port(self) -> int:
-        before = None if self.file is None else self.file.first_port
-        resting = self._place.left_ports.now()
-        for port in port_candidates(self.id, self._place.first_port, before, (self._place.taken_ports() | resting) - {before}):
-            if all(_is_free(self._place.settings.advertise_host, port + n) for n in range(PORTS_PER_ENDPOINT)):
-                return port
-        raise ComputeFailed(f"no port is free from {self._place.first_port} on")
+        place, before = self._place, None if self.file is None else self.file.first_port
+        while True:
+            taken = (place.taken_ports() | place.left_ports.now()) - {before}
+            for port in port_candidates(self.id, place.first_port, before, taken):
+                if all(_is_free(place.settings.advertise_host, port + n) for n in range(PORTS_PER_ENDPOINT)):
+                    return port
+            if not place.reclaim_port():
+                raise ApiError(507, "no port is free on this compute host: all belong to endpoints that ran in the last hour")
 
     def _save(self, file: EndpointFile) -> None:
         staged = self._file_path.with_suffix(".new")
@@ -554,6 +569,7 @@ class Endpoint:
         log.info("%s: %s%s", self.id, "suspended" if in_order else "ended", f": {self._error}" if self._error else "")
 
     async def _ended(self, *, crashed: bool) -> None:
+        self.ended_at = time.monotonic()
         self._place.running.discard(self.id)
         self._place.reserved.pop(self.id, None)
         try:

@@ -104,8 +104,9 @@ class HttpApi:
         addresses: list[object] = require_field(await read_json_object(request), "addresses", list)
         return json_response({"answering": await answering(list(map(str, addresses)))})
 
-    async def _usage(self, _: web.Request) -> web.Response:
-        return json_response(msgspec.to_builtins(self._agent.usage()))
+    async def _usage(self, request: web.Request) -> web.Response:
+        usage = self._agent.usage(query_int(request, "changed_within_s"), request.query.get("after"))
+        return json_response(msgspec.to_builtins(usage))
 
     async def _logs(self, request: web.Request) -> web.Response:
         limit = min(query_int(request, "limit") or LOG_LINES_MAX, LOG_LINES_MAX)
@@ -115,8 +116,9 @@ class HttpApi:
     async def _samples(self, request: web.Request) -> web.Response:
         return json_response(msgspec.to_builtins(self._agent.samples(request.match_info["endpoint_id"])))
 
-    async def _list(self, _: web.Request) -> web.Response:
-        return json_response({"endpoints": await self._agent.describe_all(), "pooler_problem": _pooler_problem()})
+    async def _list(self, request: web.Request) -> web.Response:
+        endpoints = await self._agent.describe_all(request.query.get("tenant_id"))
+        return json_response({"endpoints": endpoints, "pooler_problem": _pooler_problem()})
 
     async def _start_pooler(self, request: web.Request) -> web.Response:
         if problem := _pooler_problem():

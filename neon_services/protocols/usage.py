@@ -10,6 +10,7 @@ from msgspec.structs import astuple
 from neon_services.ground.validation import about
 
 AMOUNT_MAX = 2.0**63
+METERS_PER_PAGE = 10_000
 METER_LIFE_S = 7 * 86400  #: an agent drops a meter that has not advanced for this long
 LOG_LINES_MAX = 1000
 LOG_CURSOR = r"\A[0-9a-f]{8}-[0-9]{1,15}\Z"

@@ -115,7 +115,7 @@ def _computes() -> Rows:
     running, elsewhere = f"1 per {_size(agent_main._ENDPOINT_BYTES)} of memory", "Endpoints start on another host, or fail to."
     yield "Running endpoints per host", running, elsewhere, "`compute_agent_max_running`"
     ports = f"{wanted.PORT_RANGE // wanted.PORTS_PER_ENDPOINT:,}"
-    yield "Endpoints with ports on one host", ports, "No further endpoint starts there.", _FIXED
+    yield "Endpoints that ran on one host in the last hour", ports, elsewhere, _FIXED
     yield "Free disk space to start an endpoint", _size(agent._START_BYTES), elsewhere, _FIXED
     unit, capped = f"1 CPU and {_size(cgroups.UNIT_MEMORY_BYTES)}", "CPU throttling; the kernel's OOM killer."
     yield "Resources per compute unit", unit, capped, "`autoscaling_limit_max_cu` sets the units"

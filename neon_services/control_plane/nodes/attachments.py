@@ -65,6 +65,13 @@ class Attachments:
             except NodeError as error:
                 log.warning("project %s fails over without its former pageserver: %s", project.name, error)
 
+    async def load(self, state: State, project: Project) -> None:
+        """A pageserver loads the tenants first that it is asked about, and a running compute needs it to ingest WAL."""
+        try:
+            await self._get(f"{pageserver_url(state.pageservers[project.pageserver])}/tenant/{project.tenant}/timeline")
+        except NodeError as error:
+            log.info("project %s is still being loaded: %s", project.name, error)
+
     async def settle(self, state: State, project: Project) -> None:
         """Computes know where the tenant is: from now on it may delete what no one needs."""
         if project.former_pageservers:

@@ -365,14 +365,14 @@ class Computes:
 
     async def look(self, state: State, project: Project) -> dict[str, dict[str, Any]]:
         """What the hosts say of a project's endpoints, by id; nothing of those whose host does not answer."""
-        lists = await self._lists(state, {endpoint.compute_host for endpoint in project.endpoints.values()})
+        lists = await self._lists(state, project, {endpoint.compute_host for endpoint in project.endpoints.values()})
         found = {i: _listed(lists, endpoint.compute_host, i) for i, endpoint in project.endpoints.items()}
         return {i: seen for i, seen in found.items() if seen}
 
     async def survey(self, state: State, project: Project) -> dict[str, dict[str, Any]]:
         """The same of all its endpoints, with ``standby_state``, and the ``pooler_problem`` of their hosts."""
         lists = await self._lists(
-            state, {name for e in project.endpoints.values() for name in (e.compute_host, e.standby_host)}
+            state, project, {name for e in project.endpoints.values() for name in (e.compute_host, e.standby_host)}
         )
         found = {}
         for i, endpoint in project.endpoints.items():
@@ -384,13 +384,14 @@ class Computes:
             }
         return found
 
-    async def _lists(self, state: State, hosts: set[str]) -> dict[str, dict[str, Any]]:
+    async def _lists(self, state: State, project: Project, hosts: set[str]) -> dict[str, dict[str, Any]]:
         """Of those hosts that answer. They are asked in parallel, so lost ones cost one timeout."""
         lists = {}
 
         async def ask(host: str) -> None:
             try:
-                answer = await self._nodes.call_agent(host, "GET", f"{state.compute_hosts[host].url}/v1/endpoint", timeout_s=3)
+                url = f"{state.compute_hosts[host].url}/v1/endpoint?tenant_id={project.tenant}"
+                answer = await self._nodes.call_agent(host, "GET", url, timeout_s=3)
             except NodeError as error:
                 log.warning("%s", error)
             else:

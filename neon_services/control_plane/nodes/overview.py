@@ -63,7 +63,7 @@ async def _ask(nodes: NodeClient, node_id: str, node: Node) -> _Report:
     try:
         match node:
             case ComputeHost():
-                return _Report(True, (await ask_compute_host(nodes, node_id, node)).disk)
+                return _Report(True, (await ask_compute_host(nodes, node_id, node, 0)).disk)
             case Safekeeper():
                 return await _ask_safekeeper(nodes, node)
             case Pageserver():

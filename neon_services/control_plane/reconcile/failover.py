@@ -94,8 +94,10 @@ class Failover:
                 FAILOVERS.labels("tenant").inc(len(moved))
                 log.warning("%d projects fail over from unreachable pageservers %s", len(moved), sorted(gone))
             running = {i for host in self._probes.hosts.values() for i in host.ports}
-            for project_id in sorted(moved, key=lambda i: running.isdisjoint(self._log.state.projects[i].endpoints)):
-                jobs.begin(f"attaching project {project_id}", partial(self._reconciler.reconcile, project_id))
+            for project_id, project in self._log.state.peek():
+                if project_id in moved and not running.isdisjoint(project.endpoints):
+                    jobs.begin(f"attaching project {project_id}", partial(self._reconciler.reconcile, project_id))
+            self._reconciler.hurry()  # for those that sleep
 
         stranded = {i: project for i, project in state.peek() if project.pageserver in gone} if gone else {}
         moves = choose_moves(state, health, time.time()) if stranded else {}

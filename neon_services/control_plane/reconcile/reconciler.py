@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections import defaultdict
 from functools import partial
 
 from neon_services.control_plane.nodes.attachments import Attachments
@@ -43,12 +44,15 @@ from neon_services.control_plane.reconcile.rebalance import Health, choose_moves
 from neon_services.control_plane.reconcile.removal import any_expired, expire_branches
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Project, State
+from neon_services.ground.admission import Admission
 from neon_services.ground.errors import NeonError
 
 log = logging.getLogger(__name__)
 
 _ROUND_S = 5.0
 _PROJECTS_AT_ONCE = 100
+_PAUSE_S_PER_PROJECT = 0.0005  # between two rounds: each polls all nodes about all projects
+_ATTACHMENTS_AT_ONCE = 64  # of sleeping projects, for each pageserver
 _COMPUTE_STOP_S = 6.0  # a compute agent that answers has killed a deleted endpoint's compute by then
 
 
@@ -79,6 +83,7 @@ class Reconciler:
         self._busy: set[str] = set()  # projects that are looked after now
         self._failures: dict[str, list[str]] = {}  # by project, of the last round
         self._hint = asyncio.Event()
+        self._attachment_turns: dict[int, Admission] = defaultdict(lambda: Admission(_ATTACHMENTS_AT_ONCE))
 
     async def run(self) -> None:
         """Look after all projects for ever. What fails is logged, and tried again in the next round."""
@@ -88,8 +93,10 @@ class Reconciler:
                     await self._begin_round(work)
                 except NeonError as error:
                     log.warning("cannot update the desired state now: %s", error)
+                pause_s = min(_ROUND_S, len(self._log.state.projects) * _PAUSE_S_PER_PROJECT)
+                await asyncio.sleep(pause_s)
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._hint.wait(), _ROUND_S)
+                    await asyncio.wait_for(self._hint.wait(), _ROUND_S - pause_s)
                 self._hint.clear()
 
     async def _begin_round(self, work: asyncio.TaskGroup) -> None:
@@ -127,8 +134,10 @@ class Reconciler:
                 self._report(project_id, [])
             else:
                 self._busy.add(project_id)
-                task = work.create_task(self._look_after(project_id, project, later))
+                runs = any(found["state"] == "active" for _, _, found in seen.of_project.get(project_id, ()))
+                task = work.create_task(self._look_after_in_turn(project_id, project, later, runs=runs))
                 task.add_done_callback(lambda _, done=project_id: self._busy.discard(done))  # type: ignore[misc]
+        self._locks = {i: lock for i, lock in self._locks.items() if i in self._log.state.projects}
         for project_id in self._failures.keys() - state.projects.keys():
             self._report(project_id, [])
         FAILING_PROJECTS.set(len(self._failures))
@@ -138,6 +147,12 @@ class Reconciler:
             await self._computes.remove(state, endpoint_id, host)
         except NeonError as error:
             log.warning("endpoint of a deleted project: %s", error)
+
+    async def _look_after_in_turn(self, project_id: str, project: Project, later: list[Step], *, runs: bool) -> None:
+        """After a pageserver's restart or failover all its projects have to be attached, and most of them sleep."""
+        can_wait = not runs and not unfinished(project) and Attach(project.generation) in (*plan(project), *later)
+        async with self._attachment_turns[project.pageserver].take(project_id) if can_wait else contextlib.nullcontext():
+            await self._look_after(project_id, project, later)
 
     async def _look_after(self, project_id: str, project: Project, later: list[Step]) -> None:
         failures: list[str] = []
@@ -166,6 +181,12 @@ class Reconciler:
     def hurry(self) -> None:
         """There is something to do: begin the next round now."""
         self._hint.set()
+
+    def prefer(self, project_id: str) -> None:
+        """A client waits for this project: if it has yet to be attached, that does not wait for its turn."""
+        project = self._log.state.projects.get(project_id)
+        if project is not None and project.attached_generation != project.generation:
+            self._attachment_turns[project.pageserver].hurry(project_id)
 
     async def reconcile(self, project_id: str) -> None:
         """Do what somebody waits for. Raises what stopped it; what was done before that is marked."""
@@ -282,7 +303,10 @@ class Reconciler:
 
     async def _tell_computes(self, state: State, project_id: str, project: Project) -> None:
         """Running computes learn where their pages are now; those that sleep learn it when they wake."""
-        for endpoint_id, seen in (await self._computes.look(state, project)).items():
+        found = await self._computes.look(state, project)
+        if any(seen["state"] == "active" for seen in found.values()):
+            await self._attachments.load(state, project)
+        for endpoint_id, seen in found.items():
             wanted = project.timelines[project.branch(project.endpoint(endpoint_id).branch).timeline]
             if seen["state"] == "active" and wanted.ready:  # else it is on one that its branch has left, and is stopped later
                 try:

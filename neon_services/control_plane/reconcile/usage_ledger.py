@@ -6,6 +6,7 @@ readings: what one control plane overwrites of another's work is counted again f
 
 import asyncio
 import logging
+import math
 import time
 from collections import Counter
 from collections.abc import Mapping
@@ -29,6 +30,8 @@ KEY = "control/usage.json"
 POLL_S = 5.0
 SAVE_S = 60.0
 _MEASURED_AT_ONCE = 2000
+_ALL_METERS_S = 600  # in between, only those that have changed are fetched
+_OVERLAP_S = 60  # a reading is dated before it is counted
 
 
 async def _read(storage: RemoteStorage) -> dict[str, ProjectUsage] | None:
@@ -50,6 +53,7 @@ class UsageLedger:
         self._unsaved: dict[tuple[str, str, str], Meter] = {}  # by project, meter and branch: a restore changes that
         self._unsaved_sizes: dict[tuple[str, str], TimelineUsage] = {}  # by project and timeline
         self._lost_wal: Mapping[str, int] = {}  # by timeline
+        self._polled: dict[str, tuple[float, float]] = {}  # by compute host: the last poll, and the last one of all meters
         self._absent: dict[str, set[str]] = {}  # by project: the timelines that its pageserver lacked at the last poll
 
     def of(self, project_id: str) -> ProjectUsage:
@@ -103,7 +107,12 @@ class UsageLedger:
         self._unsaved[reading.project, meter_id, reading.branch] = reading
 
     async def _poll_host(self, state: State, nodes: NodeClient, name: str) -> None:
-        for meter_id, reading in (await ask_compute_host(nodes, name, state.compute_hosts[name])).meters.items():
+        now = time.monotonic()
+        last_at, all_at = self._polled.get(name, (now, -math.inf))
+        within_s = None if now > all_at + _ALL_METERS_S else math.ceil(now - last_at) + _OVERLAP_S
+        usage = await ask_compute_host(nodes, name, state.compute_hosts[name], within_s)
+        self._polled[name] = now, now if within_s is None else all_at
+        for meter_id, reading in usage.meters.items():
             if reading.project in state.projects:
                 self._add(meter_id, reading)
 

@@ -8,6 +8,7 @@ import pytest
 from neon_services.compute_agent import resting_ports
 from neon_services.compute_agent.agent import Agent
 from neon_services.compute_agent.wanted import EndpointFile, HostSettings, parse_wanted
+from neon_services.ground.http import ApiError
 from tests.unit.compute_agent.test_decisions import body
 
 
@@ -32,3 +33,24 @@ async def test_a_port_rests_across_a_restart_of_the_agent(tmp_path: Path, monkey
         clock.s = resting_ports.REST_S
         assert endpoint._choose_port() == port
     assert not list(tmp_path.glob("_left_port_*"))
+
+
+async def test_a_port_is_taken_from_an_endpoint_that_has_long_been_suspended(tmp_path, monkeypatch):
+    monkeypatch.setattr("neon_services.compute_agent.endpoint._is_free", lambda host, port: True)
+    monkeypatch.setattr("neon_services.compute_agent.wanted.PORT_RANGE", 6)
+    agent = Agent(tmp_path, HostSettings("127.0.0.1", tmp_path), SimpleNamespace(), None, 55433, 10)
+    for name in ("recent", "old"):
+        with agent._use(name) as endpoint:
+            endpoint._save(EndpointFile(parse_wanted(body()), endpoint._choose_port()))
+    (tmp_path / "old.log").write_text("a line\n")
+    port = endpoint.file.first_port
+    with agent._use("new") as new:
+        with pytest.raises(ApiError, match="no port is free") as refusal:
+            new._choose_port()
+        assert refusal.value.status == 507
+        endpoint.ended_at -= resting_ports.REST_S
+        assert new._choose_port() == port
+    assert [path.name for path in tmp_path.glob("*.json")] == ["recent.json"]
+    assert [found["endpoint_id"] for found in await agent.describe_all()] == ["recent"]
+    assert await agent.describe_all("another tenant") == []
+    assert (await agent.log_page("old", 10, "")).lines == ["a line"]

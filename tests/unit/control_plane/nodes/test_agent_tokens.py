@@ -20,7 +20,7 @@ from tests.credentials import TokenKey
 class _Agent:
     """Has no endpoints."""
 
-    async def describe_all(self) -> list[object]:
+    async def describe_all(self, tenant: str | None) -> list[object]:
         return []
 
 
