@@ -268,8 +268,13 @@ class Reconciler:
             case RemoveEndpoint(endpoint_id, host):
                 await self._computes.remove(state, endpoint_id, host)
             case Detach(pageserver):
+                generation = project.generation
                 if await self._attachments.restore_objects(state, project, pageserver):  # its files may be the only copy
                     await self._log.decide(f"{project_id} has restored timelines", partial(_attach_again, project_id))
+                    generation += 1
+                now = (await self._log.read()).projects.get(project_id)  # that may have taken a minute
+                if now is not None and not now.deleting and now.generation != generation:
+                    raise NodeError(f"the tenant has moved while pageserver {pageserver} was to detach it", 409)
                 await self._attachments.detach(state, project, pageserver)
             case DeleteTimeline(timeline):
                 await self._timelines.delete(state, project, timeline)
