@@ -12,12 +12,13 @@ from typing import Any
 
 from neon_services.compute_agent.compute import ComputeFailed
 from neon_services.compute_agent.directory import Trash
-from neon_services.compute_agent.endpoint import CONFIG, Endpoint, Place
+from neon_services.compute_agent.endpoint import CONFIG, Endpoint
 from neon_services.compute_agent.installation import Installation
 from neon_services.compute_agent.launcher import Launcher
 from neon_services.compute_agent.log_files import read_page
 from neon_services.compute_agent.metering import INTERVAL_S, Metering
 from neon_services.compute_agent.parking import Parking
+from neon_services.compute_agent.place import Place
 from neon_services.compute_agent.resting_ports import RestingPorts
 from neon_services.compute_agent.upgrade import Upgrade
 from neon_services.compute_agent.wanted import ENDPOINT_ID, HostSettings, Wanted

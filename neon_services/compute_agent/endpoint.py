@@ -9,10 +9,8 @@ endpoint only when all its processes were killed and no proxy remembers the addr
 import asyncio
 import logging
 import shutil
-import socket
 import time
-from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import Path
 from typing import Any
@@ -20,22 +18,17 @@ from typing import Any
 import msgspec
 
 from neon_services.compute_agent.compute import STOP_TIMEOUT_S, Compute, ComputeFailed
-from neon_services.compute_agent.directory import Directory, Trash
-from neon_services.compute_agent.launcher import Launcher
-from neon_services.compute_agent.metering import Metering, Reading
-from neon_services.compute_agent.parking import Parking
-from neon_services.compute_agent.reach import Reach
-from neon_services.compute_agent.resting_ports import REST_S, RestingPorts
+from neon_services.compute_agent.directory import Directory
+from neon_services.compute_agent.metering import Reading
+from neon_services.compute_agent.place import Place
+from neon_services.compute_agent.resting_ports import REST_S
 from neon_services.compute_agent.schema import dump_schema
 from neon_services.compute_agent.sizing import outgrows
 from neon_services.compute_agent.template import Start
 from neon_services.compute_agent.wanted import (
-    PORTS_PER_ENDPOINT,
     TLS_FILE,
     EndpointFile,
-    HostSettings,
     Wanted,
-    port_candidates,
     seconds_until_idle,
 )
 from neon_services.compute_host.pgbouncer import POOLER_OFFSET
@@ -55,36 +48,6 @@ _FAILURE_RETRY_S = 30.0  # without another attempt in this time, no client waits
 _SLOW_START_S = 12.0
 _ROOM_BYTES = 4 << 30  # with less on the disk, a start waits for the deletion of old files
 _PATIENCE_AT_THE_END_S = 5.0  # its timeline may be deleted already, and without safekeepers it cannot shut down cleanly
-
-
-@dataclass(frozen=True, slots=True)
-class Place:
-    """What endpoints need of their host.
-
-    ``taken_ports``: the first port of every endpoint, with the others' consent. ``running``: the endpoints that run or start;
-    ``most``: so many may. ``left_ports``: those that endpoints have given up. ``tls``: key and certificate, if any.
-    ``reserved``: the compute units of running endpoints. ``parking``: None without warm wakes.
-    """
-
-    settings: HostSettings
-    launcher: Launcher
-    tls: Callable[[], bytes]
-    trash: Trash
-    first_port: int
-    taken_ports: Callable[[], set[int]]
-    most: int
-    running: set[str] = field(default_factory=set)
-    left_ports: RestingPorts = field(default_factory=RestingPorts)
-    reserved: dict[str, float] = field(default_factory=dict)
-    parking: Parking | None = None
-    metering: Metering | None = None
-    precedence: object = None  #: ignored; release 0.3.0 took it
-    reach: Reach = field(default_factory=Reach)
-    reclaim_port: Callable[[], bool] = bool  #: frees that of a suspended endpoint, if there is one
-
-    def free_units(self, but: str = "") -> float:
-        """What is not reserved by other endpoints than this one."""
-        return self.settings.units - sum(units for endpoint_id, units in self.reserved.items() if endpoint_id != but)
 
 
 @dataclass(frozen=True, slots=True)
@@ -491,8 +454,9 @@ class Endpoint:
         if self._place.parking is not None:
             await self._place.parking.make_room()
         sized = self._place.settings.machine.start_settings(reserved_units, wanted.compute_units)
-        file = EndpointFile(wanted, self._choose_port(), reserved_units, sized)
-        if self.file is not None and self.file.first_port != file.first_port:
+        before = None if self.file is None else self.file.first_port
+        file = EndpointFile(wanted, self._place.choose_port(self.id, before), reserved_units, sized)
+        if before != file.first_port:
             self._leave_port()
         self._save(file)
         self._directory.make(self._place.launcher.user(file.first_port))
@@ -506,16 +470,6 @@ class Endpoint:
     def _leave_port(self) -> None:
         if self.file is not None:
             self._place.left_ports.add(self.file.first_port)
-
-    def _choose_port(self) -> int:
-        place, before = self._place, None if self.file is None else self.file.first_port
-        while True:
-            taken = (place.taken_ports() | place.left_ports.now()) - {before}
-            for port in port_candidates(self.id, place.first_port, before, taken):
-                if all(_is_free(place.settings.advertise_host, port + n) for n in range(PORTS_PER_ENDPOINT)):
-                    return port
-            if not place.reclaim_port():
-                raise ApiError(507, "no port is free on this compute host: all belong to endpoints that ran in the last hour")
 
     def _save(self, file: EndpointFile) -> None:
         staged = self._file_path.with_suffix(".new")
@@ -617,15 +571,3 @@ class Endpoint:
         async with self._lock:
             if self._compute is compute:
                 await self._stop()
-
-
-def _is_free(host: str, port: int) -> bool:
-    """Whether a server could listen there now."""
-    family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
-    with socket.socket(family, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # closed connections do not count
-        try:
-            probe.bind((host, port))
-        except OSError:
-            return False
-    return True
