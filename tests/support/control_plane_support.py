@@ -146,7 +146,7 @@ class Project:
 @contextlib.contextmanager
 def running_whole(name: str, next_keys: bytes = b"", kind: type[Whole] = Whole, **options: Any) -> Iterator[Whole]:
     """Everything started, and at the end stopped and removed. ``next_keys``: services accept tokens of these, too."""
-    base = Path(f"/tmp/neon-{name}-{os.getpid()}")
+    base = Path(f"/tmp/neon-{name[:13]}-{os.getpid()}")  # the paths of sockets below it must fit with any process ID
     running = kind(base, **options)
     assert running.tokens is not None
     running.tokens.keys.write_bytes(running.tokens.public_pem + next_keys)
