@@ -5,6 +5,7 @@ import hashlib
 import os
 import re
 import ssl
+import sys
 import threading
 import time
 import uuid
@@ -68,6 +69,10 @@ class Store(ThreadingHTTPServer):
     @property
     def url(self) -> str:
         return f"{self._scheme}://127.0.0.1:{self.server_port}"
+
+    def handle_error(self, request: object, client_address: object) -> None:
+        if not isinstance(sys.exc_info()[1], ConnectionError):  # tests kill clients
+            super().handle_error(request, client_address)
 
     def resume(self) -> None:
         """Stalled requests go on, now and later."""

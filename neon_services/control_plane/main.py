@@ -2,6 +2,7 @@
 
 import argparse
 import asyncio
+import gc
 import logging
 import re
 import socket
@@ -60,6 +61,8 @@ from neon_services.ground.supervision import supervise
 log = logging.getLogger(__name__)
 
 _RELOAD_PERIOD_S = 60.0
+# Each poll of the nodes allocates several objects for each project. By default that would traverse the whole state every time.
+_ALLOCATIONS_PER_COLLECTION = 100_000
 _HANG_S = 10.0  # of a pageserver that takes connections
 _OFFLINE_MIN_S = 1.5  # a node that is well can be unheard of for two probes
 
@@ -268,6 +271,7 @@ def main(argv: list[str] | None = None) -> int:
     if arguments.command == "api-key":
         return run_service(lambda: _make_key(arguments))
     configure_logging()
+    gc.set_threshold(_ALLOCATIONS_PER_COLLECTION)
     return run_service(lambda: _run(arguments))
 
 

@@ -58,7 +58,7 @@ class UsageLedger:
 
     def of(self, project_id: str) -> ProjectUsage:
         """As last known."""
-        return self._projects.setdefault(project_id, ProjectUsage())
+        return self._projects.get(project_id) or self._projects.setdefault(project_id, ProjectUsage())
 
     def lost_objects(self, project_id: str, project: Project, timeline_id: str) -> int:
         """Its own WAL objects, and the layers and indexes of it and its ancestors."""
@@ -68,7 +68,9 @@ class UsageLedger:
     def losses(self, state: State) -> Counter[str]:
         """The same without ancestors, of all timelines that have lost any."""
         found = Counter(self._lost_wal)
-        for project_id, project in state.peek():
+        suspects = {i for i, usage in self._projects.items() for sizes in usage.timelines.values() if sizes.lost_objects}
+        for project_id in sorted((suspects | {i for i, absent in self._absent.items() if absent}) & state.projects.keys()):
+            project = state.projects[project_id]
             found.update(
                 {i: sizes.lost_objects for i, sizes in self.of(project_id).sizes(project).items() if sizes.lost_objects}
             )
