@@ -210,7 +210,7 @@ SHARDS = {
     ),
     "deployment": _stories(
         f"{_DEPLOYMENT} docs/start/three-servers.md",
-        {"typed": 14, "three-servers": 20, "two-operators": 24, "runbooks-first-cluster": 14}
+        {"typed": 14, "three-servers": 18, "two-operators": 24, "runbooks-first-cluster": 14}
         | {"interrupted-deploy": 40, "interrupted-removal": 40, "interrupted-restarts": 40},
     ),
     "upgrades": _stories(
@@ -222,7 +222,7 @@ SHARDS = {
         "roles/safekeeper/ roles/pageserver/ roles/nodes/ roles/compute_agent/ playbooks/recover.yml playbooks/remove_"
         " control_plane/reconcile/ safekeeper/copies/ *disk_"
         " mirror/ roles/bucket_mirror/ playbooks/encrypt.yml playbooks/rotate_",
-        {"recover": 18, "mirror-site": 24, "mirror-wipe": 12, "safekeepers": 18, "failover": 18, "servers": 24, "disks": 12},
+        {"recover": 18, "mirror-site": 26, "mirror-wipe": 12, "safekeepers": 18, "failover": 18, "servers": 24, "disks": 12},
     ),
     "scheduled-backups": _stories("roles/backup/ admin/backup/", {"backups": 12}),
     "runbooks": _stories(
