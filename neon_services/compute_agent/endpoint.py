@@ -126,7 +126,10 @@ class Endpoint:
             try:
                 compute = Compute(self._directory, self._place.launcher)
             except OSError:  # it sleeps and has no directory, or a superuser has spoilt that
+                was_suspended, log_file = not self._directory.path.exists(), self._file_path.with_suffix(".log")
                 await self._ended(crashed=True)
+                if was_suspended and log_file.exists():  # its last lines are of the shutdown
+                    self.ended_at -= max(0, time.time() - log_file.stat().st_mtime)
                 return
             if not await compute.find_running() or self.file is None:
                 await compute.stop(_PATIENCE_AT_THE_END_S)

@@ -1,5 +1,6 @@
 """What the endpoints of a host share: its settings, its compute units and its ports."""
 
+import errno
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -44,7 +45,7 @@ class Place:
         return self.settings.units - sum(units for endpoint_id, units in self.reserved.items() if endpoint_id != but)
 
     def choose_port(self, endpoint_id: str, before: int | None) -> int:
-        """The endpoint's first port: the one of before, if that is free. Raises ApiError."""
+        """The endpoint's first port: the one of before, if that is free. Raises ApiError, OSError."""
         while True:
             taken = {port for port in self.taken_ports() | self.left_ports.now() if port != before}
             for port in port_candidates(endpoint_id, self.first_port, before, taken):
@@ -55,12 +56,14 @@ class Place:
 
 
 def _is_free(host: str, port: int) -> bool:
-    """Whether a server could listen there now."""
+    """Whether a server could listen there now. Raises OSError."""
     family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # closed connections do not count
         try:
             probe.bind((host, port))
-        except OSError:
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:  # no other port would do either
+                raise
             return False
     return True

@@ -10,7 +10,6 @@ from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import CANNOT_START, HOST_IS_FULL, AgentAway, Computes
 from neon_services.control_plane.reconcile.diagnosis import Diagnosis
-from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.state.model import Endpoint, Missing, Project, Refused, State
 from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.http import ApiError, json_response
@@ -25,15 +24,7 @@ _NEWS_S = 300.0  # so long proxies are told of a move; by then their kernels hav
 class ProxyApi:
     """The routes below ``/proxy/api/v1``."""
 
-    def __init__(
-        self,
-        computes: Computes,
-        front: Front,
-        past: Past | None = None,
-        diagnosis: Diagnosis | None = None,
-        reconciler: Reconciler | None = None,
-    ) -> None:
-        self._reconciler = reconciler
+    def __init__(self, computes: Computes, front: Front, past: Past | None = None, diagnosis: Diagnosis | None = None) -> None:
         self._diagnosis = diagnosis
         self._computes = computes
         self._front = front
@@ -75,8 +66,6 @@ class ProxyApi:
             raise ApiError(423, f"the branch of endpoint {endpoint_id} is being upgraded")  # the proxy holds the client
         if endpoint is not None and endpoint.leaving_until > time.time():
             raise ApiError(423, f"endpoint {endpoint_id} is moving to another compute host")
-        if self._reconciler is not None:
-            self._reconciler.prefer(project_id)
         pooler_port = None
         is_pooled = endpoint is not None and endpoint.pooler_enabled and request.query.get("pooled") == "true"
         try:

@@ -91,7 +91,7 @@ def make_server(
     application.add_subapp("/api/v2", public_application(services, audit_log))
     application.add_routes(console_routes())
     proxies, past = web.Application(), Past(services, BranchHandlers(services, EndpointHandlers(services)))
-    proxies.add_routes(ProxyApi(services.computes, services.front, past, services.diagnosis, services.reconciler).routes())
+    proxies.add_routes(ProxyApi(services.computes, services.front, past, services.diagnosis).routes())
     application.add_subapp("/proxy/api/v1", proxies)
     application.add_routes(
         NodeApi(

@@ -80,6 +80,7 @@ class Computes:
         self._probes = probes
         self.relocation = Relocation(control_log, nodes)
         self.cluster_settings = cluster_settings
+        self.on_wake: Callable[[str], None] = lambda project_id: None
         self._look_again_at = 0.0  # else each client would wait for a silent bucket
 
     @property
@@ -185,6 +186,7 @@ class Computes:
     async def start_past(self, state: State, project_id: str, like: Endpoint, past: dict[str, Any]) -> dict[str, Any]:
         """Have a compute run with these fields in the specification of an endpoint like this one. Raises NodeError."""
         project = state.project(project_id)
+        self.on_wake(project_id)
         trial, major = with_endpoint(state, project_id, past["endpoint_id"], like), project.timeline_major(past["timeline_id"])
         token = self._nodes.tokens.for_branch(project, past["timeline_id"], _NO_TIMELINE)
         spec = make_spec(trial, project_id, past["endpoint_id"], token, self.cluster_settings) | past
@@ -205,6 +207,7 @@ class Computes:
         endpoint = project.endpoint(endpoint_id)
         timeline = project.branch(endpoint.branch).timeline
         check_can_start(project, endpoint_id)
+        self.on_wake(project_id)
         if (major := project.timeline_major(timeline)) not in state.compute_hosts[endpoint.compute_host].pg_versions:
             raise NodeError(f"compute host {endpoint.compute_host} has no Postgres {major}", HOST_IS_FULL)
         token = self._nodes.tokens.for_branch(project, timeline, _NO_TIMELINE if endpoint.read_only else timeline)

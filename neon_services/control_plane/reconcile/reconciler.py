@@ -20,6 +20,7 @@ from neon_services.control_plane.nodes.heartbeats import NOTHING_SEEN, NodeWatch
 from neon_services.control_plane.nodes.memberships import Memberships, vacate
 from neon_services.control_plane.nodes.metrics import FAILOVERS
 from neon_services.control_plane.nodes.timelines import TimelineKeeper, Unconfirmed
+from neon_services.control_plane.reconcile.jobs import Jobs
 from neon_services.control_plane.reconcile.metrics import FAILING_PROJECTS
 from neon_services.control_plane.reconcile.plans import (
     Attach,
@@ -83,21 +84,30 @@ class Reconciler:
         self._busy: set[str] = set()  # projects that are looked after now
         self._failures: dict[str, list[str]] = {}  # by project, of the last round
         self._hint = asyncio.Event()
+        self._urgent: Jobs | None = None
+        computes.on_wake = self._prefer
         self._attachment_turns: dict[int, Admission] = defaultdict(lambda: Admission(_ATTACHMENTS_AT_ONCE))
 
     async def run(self) -> None:
         """Look after all projects for ever. What fails is logged, and tried again in the next round."""
         async with asyncio.TaskGroup() as work:  # so nobody waits for the nodes of others
-            while True:
-                try:
-                    await self._begin_round(work)
-                except NeonError as error:
-                    log.warning("cannot update the desired state now: %s", error)
-                pause_s = min(_ROUND_S, len(self._log.state.projects) * _PAUSE_S_PER_PROJECT)
-                await asyncio.sleep(pause_s)
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._hint.wait(), _ROUND_S - pause_s)
-                self._hint.clear()
+            self._urgent = Jobs(work, at_once=_ATTACHMENTS_AT_ONCE, retry_s=1)
+            try:
+                await self._run_rounds(work)
+            finally:
+                self._urgent = None
+
+    async def _run_rounds(self, work: asyncio.TaskGroup) -> None:
+        while True:
+            try:
+                await self._begin_round(work)
+            except NeonError as error:
+                log.warning("cannot update the desired state now: %s", error)
+            pause_s = min(_ROUND_S, len(self._log.state.projects) * _PAUSE_S_PER_PROJECT)
+            await asyncio.sleep(pause_s)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._hint.wait(), _ROUND_S - pause_s)
+            self._hint.clear()
 
     async def _begin_round(self, work: asyncio.TaskGroup) -> None:
         before = await self._log.read()
@@ -182,11 +192,13 @@ class Reconciler:
         """There is something to do: begin the next round now."""
         self._hint.set()
 
-    def prefer(self, project_id: str) -> None:
-        """A client waits for this project: if it has yet to be attached, that does not wait for its turn."""
+    def _prefer(self, project_id: str) -> None:
+        """A compute needs this project: if it has yet to be attached, that does not wait for its turn."""
+        for turns in self._attachment_turns.values():
+            turns.hurry(project_id)
         project = self._log.state.projects.get(project_id)
-        if project is not None and project.attached_generation != project.generation:
-            self._attachment_turns[project.pageserver].hurry(project_id)
+        if self._urgent is not None and project is not None and project.attached_generation != project.generation:
+            self._urgent.begin(f"attaching project {project_id}", partial(self.reconcile, project_id))
 
     async def reconcile(self, project_id: str) -> None:
         """Do what somebody waits for. Raises what stopped it; what was done before that is marked."""

@@ -237,7 +237,7 @@ def _wait_when_throttled(response: Any, attempts: int, **_: Any) -> float | None
 def _add_content_md5(params: dict[str, Any], **_: Any) -> None:
     """In place of botocore's CRC32: some stores know no such checksum, and R2 refuses two at once."""
     params["context"]["checksum"] = {}
-    body = io.BytesIO(params["body"]) if isinstance(params["body"], bytes) else params["body"]
+    body = io.BytesIO(params["body"]) if isinstance(params["body"], bytes | bytearray) else params["body"]
     start, digest = body.tell(), hashlib.md5(usedforsecurity=False)
     while chunk := body.read(1 << 20):
         digest.update(chunk)

@@ -1,5 +1,7 @@
 """The port of a deleted endpoint goes to no other one while proxies may still use its address."""
 
+import os
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -38,7 +40,16 @@ async def test_a_port_rests_across_a_restart_of_the_agent(tmp_path: Path, monkey
 async def test_a_port_is_taken_from_an_endpoint_that_has_long_been_suspended(tmp_path, monkeypatch):
     monkeypatch.setattr("neon_services.compute_agent.place._is_free", lambda host, port: True)
     monkeypatch.setattr("neon_services.compute_agent.wanted.PORT_RANGE", 6)
-    agent = Agent(tmp_path, HostSettings("127.0.0.1", tmp_path), SimpleNamespace(), None, 55433, 10)
+
+    async def clear(directory, *, crashed):
+        return False
+
+    def restarted():
+        return Agent(
+            tmp_path, HostSettings("127.0.0.1", tmp_path), SimpleNamespace(clear=clear, endpoints=set), None, 55433, 10
+        )
+
+    agent = restarted()
     for name in ("recent", "old"):
         with agent._use(name) as endpoint:
             endpoint._save(EndpointFile(parse_wanted(body()), endpoint._place.choose_port(endpoint.id, None)))
@@ -48,7 +59,10 @@ async def test_a_port_is_taken_from_an_endpoint_that_has_long_been_suspended(tmp
         with pytest.raises(ApiError, match="no port is free") as refusal:
             new._place.choose_port(new.id, None)
         assert refusal.value.status == 507
-        endpoint.ended_at -= resting_ports.REST_S
+    os.utime(tmp_path / "old.log", (0, time.time() - resting_ports.REST_S))
+    agent = restarted()
+    await agent.start()
+    with agent._use("new") as new:
         assert new._place.choose_port(new.id, None) == port
     assert [path.name for path in tmp_path.glob("*.json")] == ["recent.json"]
     assert [found["endpoint_id"] for found in await agent.describe_all()] == ["recent"]
