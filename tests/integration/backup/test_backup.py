@@ -14,7 +14,7 @@ from neon_services.admin.backup.base import base_archive
 from neon_services.admin.backup.catalog import Base
 from neon_services.admin.backup.target import Target
 from neon_services.ground.errors import ProtocolViolation
-from neon_services.ground.lsn import parse_lsn
+from neon_services.ground.lsn import WAL_SEGMENT_SIZE, parse_lsn, segment_file_name
 from neon_services.local.services import http
 from tests.manual import documented
 from tests.s3_store import ENVIRONMENT, running_store
@@ -166,11 +166,14 @@ def test_a_history_that_does_not_continue_the_backup_begins_a_chain(shell, shop,
     insert(shop)
     backups.run()
     catalog = backups.catalog()
-    catalog["chains"][0] |= {
+    (chain,) = catalog["chains"]
+    chain |= {
         "now has other WAL": {"tail_sha256": "0" * 64},
-        "now ends at": {"end_lsn": 1 << 36},
+        "now ends at": {"end_lsn": chain["end_lsn"] + 2 * WAL_SEGMENT_SIZE},
         "no longer has the WAL": {"timeline_start_lsn": 8, "end_lsn": 16, "tail_sha256": ""},
     }[reason]
+    for segment in range(chain["end_lsn"] // WAL_SEGMENT_SIZE + 1):  # or the chain would end because its files are missing
+        (backups.folder / chain["name"] / "wal" / segment_file_name(segment)).touch()
     (backups.folder / "backup.json").write_text(json.dumps(catalog))
     insert(shop)
     assert reason in backups.run()
