@@ -117,7 +117,7 @@ def test_data_written_before_a_suspension_is_there_after_the_wake(agent: Agent) 
     query(first, "create table kept as select generate_series(1, 1000) g")
     assert agent.wake("ep-one")["cold"] is False
     asleep = agent.suspend("ep-one")
-    assert (asleep["state"], asleep["error"]) == ("idle", None)
+    assert (asleep["state"], asleep["error"], asleep.pop("warning")) == ("idle", None, "")
     assert http("GET", f"{agent.url}/endpoint")["endpoints"] == [asleep]
     assert agent.process.popen is not None
     pid = agent.process.popen.pid

@@ -115,11 +115,11 @@ def test_an_endpoint_that_cannot_start_is_a_problem_until_it_starts(whole):
     obstacle = directory(whole, project).with_suffix(".new")  # where the agent stages the endpoint's file
     obstacle.mkdir()
     project.refused("POST", f"{project.path}/endpoints/{endpoint}/start")
-    (problem,) = whole.control.operate("GET", "/problems")
+    (problem,) = whole.control.operate("GET", "/diagnosis")["problems"]
     assert problem.startswith(f"endpoint {endpoint} on compute1: it cannot start")
     obstacle.rmdir()
     project.work("start")
-    assert whole.control.operate("GET", "/problems") == []
+    assert whole.control.operate("GET", "/diagnosis")["problems"] == []
 
 
 def test_a_suspension_without_the_bucket_succeeds(whole):
