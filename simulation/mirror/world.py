@@ -181,8 +181,10 @@ class World(PageStoreWorld):
             with mock.patch.object(node, "boot"):  # it stays off, or it would repair the bucket
                 node.kill(power=True)
         wiped = self.random.choice((0, 0.5, 1))
-        kept = [key for key in self.bucket.objects if self.random.random() >= wiped]
-        self.bucket.replace_objects({key: self.random.randbytes(len(self.bucket.objects[key])) for key in kept})
+        sizes = {key: len(content) for key, content in self.bucket.objects.items() if self.random.random() >= wiped}
+        self.bucket.replace_objects({})
+        for key, size in sizes.items():
+            Bucket.store(self.bucket, key, self.random.randbytes(size))  # past the checks of what pageservers write
         self.stats.destroyed, self._period_s = 1, _SLOWER
         self._running.end()
         self.let_pass(_DAY_S)
