@@ -65,15 +65,15 @@ lint: venv lint-python lint-javascript lint-playbooks ## Check style, types and 
 # Two unit tests need root. Only this target lets another user skip them.
 check: venv ext ## Style, types, unit tests and a short simulation (4 minutes): run it all the time
 	@rm -f build/costs
-	@[ "$$(id -u)" = 0 ] || export NEON_ALLOW_SKIPS=yes; $(MAKE) --no-print-directory check-parts
+	@[ "$$(id -u)" = 0 ] || export NEON_ALLOW_SKIPS=yes; $(MAKE) --no-print-directory check-parts UNIT_WORKERS=3
 	@tools/part --table
 
-# The unit tests use both cores; the other parts use one each.
+# The unit tests use both cores; the other parts use one each. Many unit tests wait, so alone they need a third worker for that.
 check-parts:
 	@tools/beside "$(MAKE) --no-print-directory check-unit" "$(MAKE) --no-print-directory check-simulation" "$(MAKE) --no-print-directory check-style"
 
 check-unit:
-	@tools/part "unit tests" pytest -q $(PARALLEL) -m "not long" tests/unit
+	@tools/part "unit tests" pytest -q $(PARALLEL) -n $(or $(UNIT_WORKERS),2) -m "not long" tests/unit
 
 check-simulation:
 	@NEON_SIM_SEEDS=100 tools/part "simulation" pytest -q -m "not long" tests/simulation

@@ -31,6 +31,7 @@ NOT_RUN = {
     "export OBJC_DISABLE_INITIALIZE_FORK_SAFETY=YES": "it has an effect on macOS only",
     "make mutations": "it rewrites docs/internals/mutations.md; the shard `simulation` finds the same planted bugs",
     "make stories STORIES=real-kernel": "it takes longer than CI may",
+    "make scale": "it runs benchmarks",
     "make soak": "the shard `simulation` runs six days of its four weeks",
 }
 #: A benchmark proves nothing by running, and needs a quiet machine. test_docs.py only imports it.
