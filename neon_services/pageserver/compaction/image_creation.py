@@ -137,16 +137,27 @@ async def _existing(timeline: Timeline, key_hi: U64Array, key_lo: U64Array, lsn:
     first = np.ones(len(fork_hi), bool)  # of its fork: keys are sorted
     first[1:] = (fork_hi[1:] != fork_hi[:-1]) | (fork_lo[1:] != fork_lo[:-1])
     number = np.cumsum(first) - 1
-    sizes = await timeline.values_at(fork_hi[first], fork_lo[first], lsn)
-    blocks = np.zeros(len(sizes), np.uint64)
-    for fork, size in enumerate(sizes):
-        if isinstance(size, bytes):
-            blocks[fork] = int.from_bytes(size, "little")
-        elif not isinstance(size, MissingKey):
-            raise size
+    blocks = np.zeros(first.sum(), np.uint64)
+    for at in _first_reads(timeline, lsn):
+        for fork, size in enumerate(await timeline.values_at(fork_hi[first], fork_lo[first], at)):
+            if isinstance(size, bytes):
+                blocks[fork] = max(blocks[fork], int.from_bytes(size, "little"))
+            elif not isinstance(size, MissingKey):
+                raise size
     exists = np.ones(len(key_hi), bool)
     exists[is_block] = (block[is_block] < blocks[number]) | (block[is_block] == SIZE_BLOCK)
     return exists
+
+
+def _first_reads(timeline: Timeline, lsn: Lsn) -> set[Lsn]:
+    """An LSN itself or, below the cutoff, the later ones that are kept.
+
+    A relation's size may be in another partition, where garbage collection has removed all that no permitted read needs.
+    """
+    cutoff = timeline.retention.cutoff_lsn
+    if lsn >= cutoff:
+        return {lsn}
+    return {cutoff, *(kept for kept in timeline.kept_lsns() if lsn <= kept < cutoff)}
 
 
 async def _write_one(timeline: Timeline, name: LayerName, key_hi: U64Array, key_lo: U64Array) -> Layer:

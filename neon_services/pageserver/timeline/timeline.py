@@ -360,6 +360,10 @@ class Timeline:
         """What says whether an LSN can be read: of the timeline whose history a read there sees, maybe an ancestor."""
         return self.retention if self.ancestor is None or lsn >= self.ancestor_lsn else self.ancestor.retention_at(lsn)
 
+    def kept_lsns(self) -> list[Lsn]:
+        """Those that must stay readable wherever the cutoff is: of leases, running reads and branch points."""
+        return [*self.retention.kept_lsns(), *(branch.ancestor_lsn for branch in self.branches)]
+
     def grant_lease(self, lsn: Lsn) -> int | None:
         """Keep the history at an LSN for ``lsn_lease_length``; until when (ms since 1970), or None when it may be gone."""
         length_ms = int(self.conf.seconds("lsn_lease_length") * 1000)
