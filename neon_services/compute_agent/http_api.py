@@ -16,6 +16,7 @@ from neon_services.compute_agent.wanted import parse_wanted
 from neon_services.compute_host.pgbouncer import NoPooler, find_pgbouncer
 from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application, query_int, read_json_object, require_field
+from neon_services.protocols.differences import Journal
 from neon_services.protocols.usage import LOG_LINES_MAX
 
 _LATE_S = 2.0  # less than a control plane waits before a failover
@@ -58,6 +59,7 @@ class HttpApi:
 
     def __init__(self, agent: Agent, agent_id: str, pg_distrib_dir: Path) -> None:
         self._agent = agent
+        self._journal = Journal[str]()
         self._id = agent_id
         self._pg_distrib_dir = pg_distrib_dir
 
@@ -118,7 +120,12 @@ class HttpApi:
 
     async def _list(self, request: web.Request) -> web.Response:
         endpoints = await self._agent.describe_all(request.query.get("tenant_id"))
-        return json_response({"endpoints": endpoints, "pooler_problem": _pooler_problem()})
+        answer: dict[str, Any] = {"endpoints": endpoints, "pooler_problem": _pooler_problem()}
+        if "since" in request.query and "tenant_id" not in request.query:
+            by_id = {endpoint["endpoint_id"]: endpoint for endpoint in endpoints}
+            listed, position = self._journal.since(request.query["since"], by_id)
+            answer |= {"endpoints": [by_id[i] for i in listed], **position}
+        return json_response(answer)
 
     async def _start_pooler(self, request: web.Request) -> web.Response:
         if problem := _pooler_problem():

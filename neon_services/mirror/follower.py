@@ -42,7 +42,8 @@ class _LogReader(ControlLog):
     async def read_checked(self) -> None:
         """An emptied bucket has no next entry either. Raises CorruptionError, RemoteStorageError."""
         await self.read()
-        await self._check_log()
+        if not await self._is_same_log():
+            raise self._another_log()
 
 
 class Follower:

@@ -123,3 +123,5 @@ class PageserverUsage(Struct):
     tenants: dict[str, dict[str, TimelineUsage]]
     disk: Disk
     drill: DrillResult | None
+    cursor: str = ""  #: see differences.py
+    is_partial: bool = False

@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING, Any
 
+from neon_services.protocols.differences import Journal
 from simulation.control_plane.network import Answer, Reply
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ class Node:
         self.up = True
         self.starts = 1
         self._silent = False
+        self._journals: dict[int, Journal[str]] = {}
 
     def __str__(self) -> str:
         return self.name
@@ -78,7 +80,17 @@ class Node:
             return refusal.status, str(refusal)
         if method != "GET":
             world.trace("%s does %s %s", self, method, path)
-        return 200, found
+        return 200, self._differences(found, path.partition("?since=")[2]) if "?since=" in path else found
+
+    def _differences(self, found: Any, cursor: str) -> Any:
+        """Of a list of everything, as the real nodes answer. The first of a kind is upgraded at its first restart."""
+        if self.starts == 1 and self.name.endswith("1"):
+            return found
+        journal = self._journals.setdefault(self.starts, Journal(f"{self.name}{self.starts}"))
+        ((field, rows),) = found.items() if isinstance(found, dict) else [("timelines", found)]
+        by_key = {row[0] if isinstance(row, list) else row.get("endpoint_id") or row["timeline_id"]: row for row in rows}
+        keys, position = journal.since(cursor, by_key)
+        return {field: [row for key, row in by_key.items() if key in keys], **position}
 
     def handle(self, method: str, path: list[str], body: Any) -> Any:
         """Carry out a request. Raises Refusal."""

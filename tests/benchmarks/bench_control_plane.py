@@ -1,6 +1,6 @@
 """A real control plane on a bucket that answers in 50 ms. Its projects are synthetic, and its nodes are mocks.
 
-Run: ``python -m tests.benchmarks.bench_control_plane [--projects 1000 10000]``
+Run: ``python -m tests.benchmarks.bench_control_plane [--projects 100 10000 100000]``
 """
 
 import argparse
@@ -29,11 +29,12 @@ from tests.ports import free_port
 from tests.s3_store import ENVIRONMENT, slow_bucket
 
 _KEY, _AWAKE, _PER_HOST, _CLIENTS, _LOAD_S, _IDLE_S = "napi_benchmark", 200, 2500, 100, 10, 20
+_LISTS = {"location_config": "tenant_shards", "tenant/timeline": "timelines", "usage": "tenants", "endpoint": "endpoints"}
 _DISK = {"free_bytes": 1, "total_bytes": 1}
 
 
 class Nodes:
-    """One pageserver, three safekeepers and the compute hosts behind one port. Answers about all projects are cached."""
+    """One pageserver, three safekeepers and the compute hosts behind one port. Their lists change only at a restart."""
 
     def __init__(self, count):
         self.count, self.port, self.generation = count, free_port(), 1
@@ -64,14 +65,14 @@ class Nodes:
         return ids | place | {"state": "active" if n >= self.count - _AWAKE else "idle"}
 
     def _of_all(self, host, what):
-        ids = [f"{n:032x}" for n in range(self.count)]
+        ids = [f"{n:032x}" for n in range(0 if host else self.count)]
         own = range(self.hosts.index(host), self.count, len(self.hosts)) if host else ()
         sizes = dict.fromkeys(("start_lsn", "cutoff_lsn", "uploaded_lsn", "last_lsn", "stored_bytes", "logical_lsn"), 1 << 24)
         match what:
             case "location_config":
                 return {"tenant_shards": [[i, {"mode": "AttachedSingle", "generation": self.generation}] for i in ids]}
             case "tenant/timeline":
-                return [{"tenant_id": i, "timeline_id": i, "commit_lsn": "0/1000000"} for i in ids]
+                return {"timelines": [{"tenant_id": i, "timeline_id": i, "commit_lsn": "0/1000000"} for i in ids]}
             case "usage":
                 return {"meters": {}, "tenants": {} if host else {i: {i: sizes} for i in ids}, "disk": _DISK, "drill": None}
             case "endpoint":
@@ -90,9 +91,12 @@ class Nodes:
             return web.json_response(self._endpoint(number) | {"state": "active"})
         if what.startswith("tenant/") and what != "tenant/timeline":
             return web.json_response([])
-        key = (host.rstrip("/"), what, self.generation)
+        key, cursor = (host.rstrip("/"), what, self.generation), str(self.generation)
+        if what in _LISTS and not (host and what == "usage") and request.query.get("since") == cursor:
+            nothing = {_LISTS[what]: {} if what == "usage" else [], "disk": _DISK, "drill": None}
+            return web.json_response(nothing | {"cursor": cursor, "is_partial": True})
         if key not in self._cached:
-            self._cached[key] = json.dumps(self._of_all(*key[:2])).encode()
+            self._cached[key] = json.dumps(self._of_all(*key[:2]) | {"cursor": cursor}).encode()
         return web.Response(body=self._cached[key])
 
 
@@ -139,11 +143,12 @@ async def reads_during(ask, work):
 async def measure(count):
     nodes, numbers = Nodes(count), itertools.count()
     async with control_plane(nodes) as (process, ask):
-        print(f"-- {count} synthetic projects, of which {_AWAKE} are awake", flush=True)
+        print(f"-- {count} synthetic projects, of which {min(count, _AWAKE)} are awake", flush=True)
         row("wakes and lists", await reads_during(ask, asyncio.sleep(_LOAD_S)), "")
         used_s = processor_s(process.pid)
         await asyncio.sleep(_IDLE_S)
         row("idle CPU", f"{(processor_s(process.pid) - used_s) / _IDLE_S:.3f} cores", "twice that of 100 projects")
+        row("memory", f"{int(Path(f'/proc/{process.pid}/statm').read_text().split()[1]) // 256} MB", "")
 
         async def rename_until(deadline):
             while time.monotonic() < deadline:
@@ -168,7 +173,7 @@ async def measure(count):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--projects", type=int, nargs="+", default=[1000, 10000])
+    parser.add_argument("--projects", type=int, nargs="+", default=[100, 10000])
     for count in parser.parse_args().projects:
         asyncio.run(measure(count))
 

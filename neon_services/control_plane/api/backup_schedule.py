@@ -105,6 +105,6 @@ async def keep_schedules(services: Services) -> None:
         while True:
             for project_id, project in services.log.state.peek():
                 for branch_id, branch in () if project.deleting or project.recoverable_until else project.branches.items():
-                    if due_retention_s(branch, time.time()) and project.timelines[branch.timeline].ready:
+                    if branch.schedule and due_retention_s(branch, time.time()) and project.timelines[branch.timeline].ready:
                         jobs.begin(f"scheduled snapshot of branch {branch_id}", partial(take, project_id, branch_id))
             await asyncio.sleep(_PERIOD_S)

@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 
 from neon_services.protocols.catalogs import Outcome
 from neon_services.protocols.collations import REPORT_BYTES_MAX, CollationReport
+from neon_services.protocols.differences import CURSOR_PATTERN
 from neon_services.protocols.health import Problem
 from neon_services.protocols.usage import HostUsage, LogPage, Samples
 
@@ -50,6 +51,7 @@ class _Running(Struct):
 class _Endpoints(Struct):
     endpoints: list[_Endpoint]
     pooler_problem: Annotated[str, Meta(max_length=500)] = ""
+    cursor: Annotated[str, Meta(pattern=CURSOR_PATTERN)] = ""  # it becomes part of a URL
 
 
 def _with_field(name: str, kind: Any) -> Any:

@@ -33,9 +33,11 @@ async def ask_compute_host(nodes: NodeClient, name: str, host: ComputeHost, chan
     return HostUsage(meters, page.disk)
 
 
-async def ask_pageserver(nodes: NodeClient, server: Pageserver, measure: Sequence[str] = ()) -> PageserverUsage:
+async def ask_pageserver(
+    nodes: NodeClient, server: Pageserver, measure: Sequence[str] = (), since: str = ""
+) -> PageserverUsage:
     """``measure``: timelines whose logical size is needed. Raises NodeError likewise."""
-    url = f"{pageserver_url(server)}/usage"
+    url = f"{pageserver_url(server)}/usage" + (f"?since={since}" if since else "")
     answer = await nodes.call(Scope.PAGESERVER_API, "POST", url, {"measure": list(measure)}, timeout_s=TIMEOUT_S)
     try:
         return msgspec.convert(answer, PageserverUsage)

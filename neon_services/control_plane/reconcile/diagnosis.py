@@ -14,7 +14,7 @@ import msgspec
 
 from neon_services.control_plane.nodes.attachments import pageserver_url
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
-from neon_services.control_plane.nodes.heartbeats import NodeWatch
+from neon_services.control_plane.nodes.heartbeats import NodeWatch, Seen
 from neon_services.control_plane.nodes.timelines import safekeeper_url
 from neon_services.control_plane.reconcile.metrics import PROBLEMS
 from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
@@ -56,6 +56,7 @@ class Diagnosis:
     proxy_heard_at: float | None = None
     key_repair: KeyRepair | None = None
     mirror_url: str = ""
+    _strangers: tuple[Seen | None, Mapping[int, set[str]]] = (None, {})  # tenants that the log does not know, as of one look
 
     async def run(self) -> None:
         """Keep the metric up to date, until cancelled."""
@@ -168,9 +169,11 @@ class Diagnosis:
             message = f"timeline {timeline_id} has lost objects in the bucket ({count}): {_ADVICE}"
             yield Problem(Cause.LOST_OBJECTS, message, blocks_clients=False)  # only those that read the lost data
         before, seen = self.watch.latest
-        known = {project.tenant for one in (before, state) for _, project in one.peek()}
-        for node_id, locations in seen.locations.items():
-            for tenant in (i for i in locations.keys() - known if locations[i].get("mode") == "Secondary"):
+        if self._strangers[0] is not seen:
+            known = {project.tenant for one in (before, state) for _, project in one.peek()}
+            self._strangers = seen, {node_id: found.keys() - known for node_id, found in seen.locations.items()}
+        for node_id, tenants in self._strangers[1].items():
+            for tenant in (i for i in tenants if seen.locations[node_id][i].get("mode") == "Secondary"):
                 message = f"pageserver {node_id} has files of tenant {tenant}, which the control log does not know: {_ADVICE}"
                 yield Problem(Cause.CONTROL_LOG, message, blocks_clients=False)
 

@@ -13,11 +13,13 @@ import time
 from collections import defaultdict
 from functools import partial
 
+from msgspec.structs import replace
+
 from neon_services.control_plane.nodes.attachments import Attachments
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import Computes
-from neon_services.control_plane.nodes.heartbeats import NOTHING_SEEN, NodeWatch
-from neon_services.control_plane.nodes.memberships import Memberships, vacate
+from neon_services.control_plane.nodes.heartbeats import NOTHING_SEEN, NodeWatch, Seen
+from neon_services.control_plane.nodes.memberships import Memberships, needs_work, vacate
 from neon_services.control_plane.nodes.metrics import FAILOVERS
 from neon_services.control_plane.nodes.timelines import TimelineKeeper, Unconfirmed
 from neon_services.control_plane.reconcile.jobs import Jobs
@@ -42,7 +44,7 @@ from neon_services.control_plane.reconcile.plans import (
     unfinished,
 )
 from neon_services.control_plane.reconcile.rebalance import Health, choose_moves, move_tenants
-from neon_services.control_plane.reconcile.removal import any_expired, expire_branches
+from neon_services.control_plane.reconcile.removal import any_expired, expire_branches, may_expire
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Project, State
 from neon_services.ground.admission import Admission
@@ -52,7 +54,7 @@ log = logging.getLogger(__name__)
 
 _ROUND_S = 5.0
 _PROJECTS_AT_ONCE = 100
-_PAUSE_S_PER_PROJECT = 0.0005  # between two rounds: each polls all nodes about all projects
+_PAUSE_S_PER_PROJECT = 0.0002  # between two rounds: for each, nodes look for changes among all projects
 _ATTACHMENTS_AT_ONCE = 64  # of sleeping projects, for each pageserver
 _COMPUTE_STOP_S = 6.0  # a compute agent that answers has killed a deleted endpoint's compute by then
 
@@ -60,6 +62,12 @@ _COMPUTE_STOP_S = 6.0  # a compute agent that answers has killed a deleted endpo
 def _attach_again(project_id: str, state: State) -> None:
     """A pageserver reads the indexes only at an attachment."""
     state.stored_project(project_id).generation += 1
+
+
+def _waits(project: Project) -> bool:
+    """Whether work can become due for it although neither the log nor a node says anything new."""
+    timelines = project.timelines.values()
+    return project.deleting or may_expire(project) or any(one.deleted_at or needs_work(one) for one in timelines)
 
 
 class Reconciler:
@@ -83,6 +91,8 @@ class Reconciler:
         self._locks: dict[str, asyncio.Lock] = {}
         self._busy: set[str] = set()  # projects that are looked after now
         self._failures: dict[str, list[str]] = {}  # by project, of the last round
+        self._settled: dict[str, Project] = {}  # nothing was to do for them, and rounds skip them until anything changes
+        self._settled_nodes: object = None
         self._hint = asyncio.Event()
         self._urgent: Jobs | None = None
         computes.on_wake = self._prefer
@@ -112,6 +122,7 @@ class Reconciler:
     async def _begin_round(self, work: asyncio.TaskGroup) -> None:
         before = await self._log.read()
         seen = await self._watch.look(before)
+        self._forget_settled(before, seen)
         state = await self._log.read()
         health, now = Health(self._watch.silent(state), seen.locations.keys()), time.time()
         if choose_moves(state, health, now):
@@ -126,14 +137,15 @@ class Reconciler:
             )
         if any(node.scheduling == "draining" for node in state.safekeepers.values()):
             await self._log.decide("timelines leave safekeepers that are to go", vacate)
-        self._memberships.begin(self._log.state)
-        if any_expired(self._log.state, time.time()):
+        unsettled = replace(self._log.state, projects=self._unsettled(self._log.state))
+        self._memberships.begin(unsettled)
+        if any_expired(unsettled, time.time()):
             await self._log.decide("branches expire", lambda draft: expire_branches(draft, time.time()))
         state = self._log.state
         for project_id in seen.of_project.keys() - state.projects.keys():  # they were in the log before any host heard of them
             for host, endpoint_id, _ in seen.of_project[project_id]:
                 work.create_task(self._remove_stray(state, endpoint_id, host))
-        for number, (project_id, project) in enumerate(state.projects.items()):
+        for number, (project_id, project) in enumerate(self._unsettled(state).items()):
             if number % _PROJECTS_AT_ONCE == 0:
                 await asyncio.sleep(0)  # there may be many, and others wait for answers
             unchanged = project is before.projects.get(project_id)
@@ -142,6 +154,8 @@ class Reconciler:
                 continue
             if not (later or plan(project) or unfinished(project)):
                 self._report(project_id, [])
+                if unchanged and not _waits(project):
+                    self._settled[project_id] = project
             else:
                 self._busy.add(project_id)
                 runs = any(found["state"] == "active" for _, _, found in seen.of_project.get(project_id, ()))
@@ -151,6 +165,21 @@ class Reconciler:
         for project_id in self._failures.keys() - state.projects.keys():
             self._report(project_id, [])
         FAILING_PROJECTS.set(len(self._failures))
+
+    def _forget_settled(self, state: State, seen: Seen) -> None:
+        """Of the projects for which a plan could come out differently now."""
+        nodes, changed = (state.pageservers, state.compute_hosts), seen.changed
+        if changed is None or nodes != self._settled_nodes:
+            self._settled, self._settled_nodes = {}, nodes
+        else:
+            self._settled = {
+                i: project
+                for i, project in self._settled.items()
+                if state.projects.get(i) is project and i not in changed and project.tenant not in changed
+            }
+
+    def _unsettled(self, state: State) -> dict[str, Project]:
+        return {i: project for i, project in state.peek() if self._settled.get(i) is not project}
 
     async def _remove_stray(self, state: State, endpoint_id: str, host: str) -> None:
         try:

@@ -1,6 +1,7 @@
 """Takes projects, branches and endpoints out of a draft of the state. The reconciler removes what they leave on nodes."""
 
 import contextlib
+import math
 import time
 
 from neon_services.control_plane.nodes.attachments import move_project
@@ -37,6 +38,11 @@ def delete_endpoint(state: State, project: Project, endpoint_id: str, now: float
 def any_expired(state: State, now: float) -> bool:
     """Whether the time of a branch, an internal endpoint or a deleted project has come."""
     return any(_any_expired(project, now) for _, project in state.peek())
+
+
+def may_expire(project: Project) -> bool:
+    """Whether anything of it expires at some time."""
+    return _any_expired(project, math.inf)
 
 
 def _any_expired(project: Project, now: float) -> bool:

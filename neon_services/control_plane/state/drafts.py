@@ -96,6 +96,6 @@ def state_after(before: State, document: Document, patch: Document) -> State:
     maps: dict[str, Any] = {name: getattr(new, name) for name in known}
     for name, part in parts.items():
         maps[name] = getattr(before, name) | maps[name]
-        for key in part.keys() - document[name].keys():
+        for key in [key for key in part if key not in document[name]]:
             maps[name].pop(_KEYS[name](key), None)
     return msgspec.structs.replace(before, **maps)

@@ -176,8 +176,11 @@ class ControlLog:
 
     async def _commit(self, batch: list[Decision]) -> bool:
         """False if another control plane was faster."""
-        state = await self.read()
-        number, last_id = self.number, self._last_id
+        # Side by side, to save a round trip. Entries that the read brings name their predecessor, which continues the proof.
+        read, is_same_log = await asyncio.gather(self.read(), self._is_same_log(), return_exceptions=True)
+        if isinstance(read, BaseException):
+            raise read
+        state, number, last_id = self.state, self.number, self._last_id
         try:
             what, patch = apply_batch(batch, self._document, state, partial(setattr, self, "state"))
         finally:
@@ -185,7 +188,8 @@ class ControlLog:
         if not patch:
             return True
         entry = {"id": str(uuid.uuid4()), "after": last_id, "at": self._now(), "by": self._writer, "what": what, "patch": patch}
-        await self._check_log()
+        if is_same_log is not True and not await self._is_same_log():  # the first look may have been for a pruned entry
+            raise self._another_log()
         return self.number == number and await self._write(number + 1, entry)
 
     async def _read_on(self) -> None:
@@ -224,15 +228,13 @@ class ControlLog:
         for listener in list(self.listeners):
             listener()
 
-    async def _check_log(self) -> None:
-        """Raise CorruptionError when the log in the bucket is not the one that was read."""
+    async def _is_same_log(self) -> bool:
+        """Whether the log in the bucket is the one that was read."""
         number, expected = self.number, self._last_id
         try:
-            last_id = (await self._entry(number))["id"] if number else ""
+            return not number or bool((await self._entry(number))["id"] == expected)
         except ObjectNotFound:
-            last_id = None
-        if last_id != expected:
-            raise self._another_log()
+            return False
 
     def _another_log(self) -> CorruptionError:
         self.differs.set()

@@ -40,6 +40,7 @@ from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.tenants.timelines import TimelineFactory
 from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout
 from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.protocols.differences import Journal
 from neon_services.protocols.health import Problem
 
 READ_WAIT_LSN_TIMEOUT_S = 10.0
@@ -77,6 +78,7 @@ class ManagementApi:
         self._default_pg_version = default_pg_version
         self._keys = keys
         self._problems = problems
+        self._locations = Journal[TenantShardId]()
         self.scrub_days: Callable[[], int] = int
         self.application = make_application()
         if keys is not None:
@@ -158,13 +160,16 @@ class ManagementApi:
 
     # -- tenants
 
-    async def list_locations(self, _: web.Request) -> web.Response:
+    async def list_locations(self, request: web.Request) -> web.Response:
         """Control planes take an answer to this for a sign of life: without one they give the tenants to another node."""
         if reason := self._tenants.why_unavailable():
             raise ApiError(503, reason)
-        rows = [[str(shard), tenant.conf.to_response()] for shard, tenant in self._tenants.tenants.items()]
-        rows += [[str(shard), conf.to_response()] for shard, conf in self._tenants.secondaries.items()]
-        return json_response({"tenant_shards": sorted(rows, key=lambda row: row[0])})  # type: ignore[arg-type,return-value]
+        confs = {shard: tenant.conf for shard, tenant in self._tenants.tenants.items()} | self._tenants.secondaries
+        if "since" not in request.query:
+            return json_response({"tenant_shards": sorted((str(shard), conf.to_response()) for shard, conf in confs.items())})
+        roles = {shard: (conf.mode, conf.generation) for shard, conf in confs.items()}
+        shards, position = self._locations.since(request.query["since"], roles)
+        return json_response({"tenant_shards": [(str(shard), confs[shard].to_response()) for shard in shards], **position})
 
     async def get_location(self, request: web.Request) -> web.Response:
         shard = _shard(request)

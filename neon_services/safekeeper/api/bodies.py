@@ -69,6 +69,12 @@ class ListedTimeline(TimelineName):
     lost_objects: NotRequired[Annotated[int, about("WAL objects that are missing from the bucket, and have no copy here.")]]
 
 
+class ChangedTimelines(TypedDict):
+    timelines: list[ListedTimeline]
+    cursor: Annotated[str, about("The value of since for the next request.")]
+    is_partial: Annotated[bool, about("The list has only the timelines that have changed, and none was removed.")]
+
+
 class TermStart(TypedDict):
     term: int
     lsn: LsnString

@@ -6,7 +6,7 @@ import hashlib
 import os
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, Required
+from typing import Annotated, Any, Required
 
 from aiohttp import web
 
@@ -17,6 +17,8 @@ from neon_services.ground.http_access import HttpAccess
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, WAL_SEGMENT_SIZE, Lsn, format_lsn
 from neon_services.ground.openapi import Json, route
+from neon_services.ground.validation import about
+from neon_services.protocols.differences import Journal
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP
 from neon_services.safekeeper.api import bodies
 from neon_services.safekeeper.api.admin_api import AdminApi
@@ -88,6 +90,7 @@ class HttpApi:
         self._membership = MembershipApi(config, timelines)
         self._admin = AdminApi(config, timelines)
         self._remote_deletion = remote_deletion
+        self._journal = Journal[Timeline]()
         self.metrics = MetricsCache(collect_on_scrape=config.force_metric_collection_on_scrape)
 
     def application(self, access: HttpAccess | None = None) -> web.Application:
@@ -208,11 +211,11 @@ class HttpApi:
         await self._timelines.look_for_history(ttid, start_lsn, segment_size)
         self._timelines.create(ttid, state)
 
-    @route(query={"backlog": bodies.Flag})
-    async def list_timelines(self, request: web.Request) -> list[bodies.ListedTimeline]:
+    @route(query={"backlog": bodies.Flag, "since": Annotated[str, about("A cursor or nothing, for a list of differences.")]})
+    async def list_timelines(self, request: web.Request) -> list[bodies.ListedTimeline] | bodies.ChangedTimelines:
         """List all timelines.
 
-        Neon's list has no ``commit_lsn`` and no ``backlog``.
+        Neon's list has no ``commit_lsn``, ``backlog`` or ``since``.
         """
         with_backlog = flag_parameter(request.query, "backlog")
 
@@ -226,6 +229,10 @@ class HttpApi:
                 entry["lost_objects"] = len(timeline.lost_objects)
             return entry | {"backlog_bytes": backlog_bytes(timeline)} if with_backlog else entry
 
+        if "since" in request.query:
+            positions = {one: (one.acceptor.commit_lsn, len(one.lost_objects)) for one in self._timelines.all()}
+            changed, position = self._journal.since(request.query["since"], positions)
+            return bodies.ChangedTimelines(timelines=list(map(listed, changed)), **position)
         return [listed(timeline) for timeline in sorted(self._timelines.all(), key=lambda timeline: timeline.ttid)]
 
     @route(errors=[404])
