@@ -151,15 +151,15 @@ class BrokerClient:
             finally:
                 call.cancel()
 
-    async def subscribe_all(self) -> AsyncIterator[Any]:
-        """SafekeeperTimelineInfo of every timeline, as they come. Raises BrokerError when the stream ends."""
-        request = bm.SubscribeSafekeeperInfoRequest(all=bm.Empty())
+    async def subscribe_all(self, member_id: int | None = None) -> AsyncIterator[Any]:
+        """SafekeeperTimelineInfo of every timeline, or of one safekeeper's. Raises BrokerError when the stream ends."""
+        request = bm.SubscribeSafekeeperInfoRequest(all=bm.Empty(), member_id=member_id)
         async for data in self._subscribe("SubscribeSafekeeperInfo", request):
             yield bm.SafekeeperTimelineInfo.FromString(data)
 
     async def subscribe(self, ttid: TenantTimelineId | None, types: Iterable[int]) -> AsyncIterator[Any]:
         """TypedMessage of the wanted types, of one timeline or (None) of all. Raises BrokerError when the stream ends."""
-        request = bm.SubscribeByFilterRequest(types=[bm.TypeSubscription(type=wanted) for wanted in types])
+        request = bm.SubscribeByFilterRequest(types=[bm.TypeSubscription(type=wanted) for wanted in types], with_latest=True)
         if ttid is not None:
             request.tenant_timeline_id.enabled = True
             request.tenant_timeline_id.tenant_timeline_id.CopyFrom(bm.encode_ttid(ttid))

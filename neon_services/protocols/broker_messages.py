@@ -20,6 +20,8 @@ SAFEKEEPER_TIMELINE_INFO = 2
 SAFEKEEPER_DISCOVERY_REQUEST = 3
 SAFEKEEPER_DISCOVERY_RESPONSE = 4
 
+QUIET_INTERVAL_S = 30.0
+
 _SCALARS = {"u64": "TYPE_UINT64", "bool": "TYPE_BOOL", "bytes": "TYPE_BYTES", "string": "TYPE_STRING"}
 
 # message -> fields as (number, name, type, modifier); a modifier is "", "optional", "repeated" or "oneof NAME"
@@ -28,6 +30,7 @@ _MESSAGES: dict[str, list[tuple[int, str, str, str]]] = {
     "SubscribeSafekeeperInfoRequest": [
         (1, "all", ".google.protobuf.Empty", "oneof subscription_key"),
         (2, "tenant_timeline_id", "TenantTimelineId", "oneof subscription_key"),
+        (1000, "member_id", "u64", "optional"),  # ours: of all timelines, only those that have this safekeeper
     ],
     "SafekeeperTimelineInfo": [
         (1, "safekeeper_id", "u64", ""),
@@ -47,12 +50,15 @@ _MESSAGES: dict[str, list[tuple[int, str, str, str]]] = {
         (15, "https_connstr", "string", "optional"),
         (1000, "wal_needed_lsn", "u64", ""),  # ours: others skip it
         (1001, "uploaded_lsn", "u64", ""),  # ours, too
+        (1002, "member_ids", "u64", "repeated"),  # ours; none: it is for all safekeepers
+        (1003, "is_quiet", "bool", ""),  # ours: unless it changes, it is repeated only after QUIET_INTERVAL_S
     ],
     "FilterTenantTimelineId": [(1, "enabled", "bool", ""), (2, "tenant_timeline_id", "TenantTimelineId", "")],
     "TypeSubscription": [(1, "type", "MessageType", "")],
     "SubscribeByFilterRequest": [
         (1, "types", "TypeSubscription", "repeated"),
         (2, "tenant_timeline_id", "FilterTenantTimelineId", "optional"),
+        (1000, "with_latest", "bool", ""),  # ours: begin with what quiet safekeepers said last
     ],
     "SafekeeperDiscoveryRequest": [(1, "tenant_timeline_id", "TenantTimelineId", "")],
     "SafekeeperDiscoveryResponse": [

@@ -5,8 +5,10 @@ Invariant: no commit waits for the broker, which may be away. A loop that fails 
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -26,7 +28,8 @@ log = logging.getLogger(__name__)
 
 PUSH_INTERVAL_S = 1.0
 UNCHANGED_INTERVAL_S = 2.0  # others forget who is silent for five seconds
-SILENCE_WARNING_S = 10.0
+QUIET_AFTER_S = 4.0  # without a change, if nothing is to be done
+SILENCE_WARNING_S = bm.QUIET_INTERVAL_S + 10
 
 
 def timeline_info(config: SafekeeperConfig, timeline: Timeline, *, with_address: bool = False) -> Any:
@@ -35,7 +38,8 @@ def timeline_info(config: SafekeeperConfig, timeline: Timeline, *, with_address:
     Without the address when only other safekeepers are meant: pageservers would connect, and evicted WAL come back for them.
     """
     for_all = with_address or timeline.active or timeline.tell_broker_once
-    acceptor = timeline.acceptor
+    acceptor, mconf = timeline.acceptor, timeline.acceptor.state.mconf
+    members = {member.node_id for member in (*mconf.members, *(mconf.new_members or ()))}
     return bm.SafekeeperTimelineInfo(
         safekeeper_id=config.node_id,
         tenant_timeline_id=bm.encode_ttid(timeline.ttid),
@@ -54,7 +58,25 @@ def timeline_info(config: SafekeeperConfig, timeline: Timeline, *, with_address:
         standby_horizon=timeline.standby_horizon,
         wal_needed_lsn=timeline.wal_needed_lsn,
         uploaded_lsn=timeline.uploaded_lsn,
+        member_ids=sorted(members and members | {config.node_id}),
     )
+
+
+def has_work(timeline: Timeline) -> bool:
+    """Whether members must know which of them are alive: to elect an uploader, or to catch up."""
+    acceptor, size = timeline.acceptor, timeline.segment_size
+    uploads = timeline.remote is not None and (timeline.upload_lag or acceptor.backup_lsn // size < acceptor.commit_lsn // size)
+    return bool(uploads) or any(peer.flush_lsn != acceptor.flush_lsn for peer in timeline.peers.values())
+
+
+@dataclass(slots=True)
+class _Told:
+    """What a broker has of one timeline."""
+
+    content: bytes
+    changed_at: float
+    sent_at: float = -math.inf
+    is_quiet: bool = False
 
 
 def peer_of(info: Any) -> Peer:
@@ -77,6 +99,7 @@ def peer_of(info: Any) -> Peer:
         wal_needed_lsn=info.wal_needed_lsn,
         uploaded_lsn=info.uploaded_lsn,
         seen_at=time.monotonic(),
+        silent_s=bm.QUIET_INTERVAL_S if info.is_quiet else 0,
     )
 
 
@@ -137,24 +160,28 @@ class BrokerLoops:
         await self._client.publish_infos(self._infos())
 
     async def _infos(self) -> AsyncIterator[Any]:
-        told: dict[Timeline, tuple[float, Any]] = {}
+        told: dict[Timeline, _Told] = {}
         while True:
             started = time.perf_counter()
             pushed = 0
             before, told = told, {}
-            for timeline in self._timelines.all():
+            lively = [one for one in self._timelines.all() if one.active or one.tell_broker_once or one.greet_peers_once]
+            for timeline in dict.fromkeys([*lively, *self._due]):
                 self._announcements.collect(timeline)
-                if (timeline.active or timeline in self._due) and not timeline.cancelled:
-                    info = timeline_info(self._config, timeline, with_address=self._due.get(timeline, False))
-                    told_at, last = before.get(timeline, (0.0, None))
-                    if info == last and started - told_at < UNCHANGED_INTERVAL_S:
-                        told[timeline] = told_at, last
-                        continue
-                    told[timeline] = started, info
-                    self._due.pop(timeline, None)
-                    yield info
-                    pushed += 1
-                    metrics.BROKER_PUSHED_UPDATES.inc()
+                if timeline.cancelled:
+                    continue
+                info = timeline_info(self._config, timeline, with_address=self._due.get(timeline, False))
+                content, last = info.SerializeToString(), before.get(timeline)
+                last = told[timeline] = last if last and last.content == content else _Told(content, started)
+                is_old = started - last.changed_at >= QUIET_AFTER_S and timeline not in self._due
+                info.is_quiet = is_old and not has_work(timeline)
+                if started - last.sent_at < (bm.QUIET_INTERVAL_S if info.is_quiet and last.is_quiet else UNCHANGED_INTERVAL_S):
+                    continue
+                last.sent_at, last.is_quiet = started, info.is_quiet
+                self._due.pop(timeline, None)
+                yield info
+                pushed += 1
+                metrics.BROKER_PUSHED_UPDATES.inc()
             metrics.BROKER_PUSH_UPDATE_SECONDS.observe(time.perf_counter() - started)
             metrics.BROKER_ITERATION_TIMELINES.observe(pushed)
             await asyncio.sleep(PUSH_INTERVAL_S)
@@ -162,7 +189,7 @@ class BrokerLoops:
     # -- pull
 
     async def _pull(self) -> None:
-        infos = self._client.subscribe_all()
+        infos = self._client.subscribe_all(self._config.node_id)
         for known in self._timelines.all():
             self._due.setdefault(known, False)  # greet the peers: they may have gone on without us, and answer then
         silent = False

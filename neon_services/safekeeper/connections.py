@@ -133,6 +133,7 @@ class Peer:
     seen_at: float
     wal_needed_lsn: Lsn = INVALID_LSN
     uploaded_lsn: Lsn = INVALID_LSN
+    silent_s: float = 0  #: for so long it will not repeat this
 
     def to_json(self) -> PeerStatus:
         """Neon's JSON form."""

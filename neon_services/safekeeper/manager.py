@@ -23,6 +23,8 @@ log = logging.getLogger(__name__)
 MIN_INTERVAL_S = 0.3
 SWEEP_INTERVAL_S = 5.0
 SHRINK_AFTER_S = 30.0
+LIVELY_S = 120.0  # after a change, each sweep looks at a timeline
+DORMANT_PER_SWEEP = 200  # the others take turns
 AT_ONCE = 100  # timelines; a look at one takes 30 us
 
 
@@ -72,7 +74,7 @@ def _shrink_if_idle(timeline: Timeline) -> None:
 
 
 class Manager:
-    """Looks at each timeline soon after it changed, at most every 300 ms, and at all of them every few seconds."""
+    """Looks at each timeline soon after it changed, at most every 300 ms, and at the others by sweeps."""
 
     def __init__(
         self,
@@ -89,12 +91,25 @@ class Manager:
         self._save_interval_s = save_interval_s
         self._walsenders_keep_horizon = walsenders_keep_horizon
         self._changed: set[Timeline] = set()
+        self._lively = dict.fromkeys(timelines.all(), time.monotonic())  # when each changed last
+        self._next_dormant = 0
         self._wake = asyncio.Event()
         timelines.on_change = self._on_change
 
     def _on_change(self, timeline: Timeline) -> None:
         self._changed.add(timeline)
+        self._lively[timeline] = time.monotonic()
         self._wake.set()
+
+    def _sweep(self) -> None:
+        since, timelines = time.monotonic() - LIVELY_S, self._timelines.all()
+        self._lively = {one: at for one, at in self._lively.items() if (at > since or one.active) and not one.cancelled}
+        if self._next_dormant >= len(timelines):
+            self._next_dormant = 0
+        self._changed.update(self._lively, timelines[self._next_dormant : self._next_dormant + DORMANT_PER_SWEEP])
+        self._next_dormant += DORMANT_PER_SWEEP
+        if self._offload is not None:
+            self._offload.prune(set(timelines))
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -102,9 +117,7 @@ class Manager:
         while True:
             if time.monotonic() >= next_sweep:
                 next_sweep = time.monotonic() + SWEEP_INTERVAL_S
-                self._changed.update(self._timelines.all())
-                if self._offload is not None:
-                    self._offload.prune(set(self._timelines.all()))
+                self._sweep()
             changed, self._changed = self._changed, set()
             self._wake.clear()
             for number, timeline in enumerate(changed):

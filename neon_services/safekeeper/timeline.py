@@ -52,6 +52,7 @@ class Timeline(TimelineStorage):
         self.receivers: dict[int, WalReceiverState] = {}
         self.senders: dict[int, WalSenderState] = {}
         self.peers: dict[int, Peer] = {}
+        self.may_lag = True  # False from when no peer was ahead until the next message of one
         self.interpreted = InterpretedReaders(self.reader)
         self.cancelled = False
         self.active = False
@@ -71,7 +72,7 @@ class Timeline(TimelineStorage):
         self.upload_lag = UploadLag()
         self.wal_users = 0  # operations that need the WAL on the disk
         self.resident_since = time.monotonic()
-        self.written_at = time.monotonic()  # when the manager last saw somebody who may write
+        self.written_at = time.monotonic()  # when the manager last saw a possible writer
         self._residence = asyncio.Lock()
         self._removal_holds = 0
         self._unbroken: set[asyncio.Future[Any]] = set()
@@ -316,7 +317,7 @@ class Timeline(TimelineStorage):
 
     def record_peer(self, peer: Peer) -> None:
         """What the broker says about a member, ourselves included."""
-        self.peers[peer.sk_id] = peer
+        self.peers[peer.sk_id], self.may_lag = peer, True
         self.wal_needed_lsn = max(self.wal_needed_lsn, peer.wal_needed_lsn)
         ours, size = self.acceptor, self.segment_size
         if (

@@ -7,6 +7,7 @@ to come: every message is a full snapshot that its sender repeats.
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 from neon_services.ground.ids import TenantTimelineId
 
@@ -18,6 +19,7 @@ class Published:
     type: int
     ttid: TenantTimelineId | None
     payload: bytes
+    member_ids: tuple[int, ...] = ()  #: the safekeepers that it is for; none: all
 
 
 class Channel:
@@ -78,37 +80,42 @@ class Receiver:
 
 
 class Hub:
-    """One channel for everything, and one per timeline while somebody listens to it."""
+    """One channel for everything, and one per timeline or safekeeper ID while somebody listens to it."""
 
     def __init__(self, timeline_capacity: int, all_capacity: int) -> None:
         self._timeline_capacity = timeline_capacity
         self._all = Channel(all_capacity)
         self._timelines: dict[TenantTimelineId, Channel] = {}
+        self._members: dict[int, Channel] = {}
 
     def publish(self, message: Published) -> int:
-        """Deliver to the "all" channel and to the timeline's, if it exists. The number of channels delivered to."""
-        self._all.publish(message)
-        channel = None if message.ttid is None else self._timelines.get(message.ttid)
-        if channel is None:
-            return 1
-        channel.publish(message)
-        return 2
+        """Deliver to the "all" channel, and to those of its timeline and members. The number of channels delivered to."""
+        channels = [self._all, *(self._members[i] for i in message.member_ids or self._members if i in self._members)]
+        if message.ttid is not None and (own := self._timelines.get(message.ttid)):
+            channels.append(own)
+        for channel in channels:
+            channel.publish(message)
+        return len(channels)
 
-    def subscribe(self, ttid: TenantTimelineId | None, types: frozenset[int], wake: Callable[[], None]) -> Receiver:
-        """Listen to one timeline, or to all (None), from now on."""
-        channel = self._all
-        if ttid is not None:
+    def subscribe(self, ttid: TenantTimelineId | int | None, types: frozenset[int], wake: Callable[[], None]) -> Receiver:
+        """Listen from now on to one timeline, to those of the safekeeper with this ID, or to all (None)."""
+        if ttid is None:
+            channel = self._all
+        elif isinstance(ttid, int):
+            channel = self._members.setdefault(ttid, Channel(self._all.capacity))
+        else:
             channel = self._timelines.setdefault(ttid, Channel(self._timeline_capacity))
         receiver = Receiver(channel, types, wake)
         channel.receivers.add(receiver)
         return receiver
 
-    def unsubscribe(self, ttid: TenantTimelineId | None, receiver: Receiver) -> None:
-        """Stop listening; a timeline's channel goes with its last receiver."""
-        channel = self._all if ttid is None else self._timelines[ttid]
+    def unsubscribe(self, ttid: TenantTimelineId | int | None, receiver: Receiver) -> None:
+        """Stop listening; a timeline's or a safekeeper's channel goes with its last receiver."""
+        channels: dict[Any, Channel] = self._members if isinstance(ttid, int) else self._timelines
+        channel = self._all if ttid is None else channels[ttid]
         channel.receivers.discard(receiver)
         if ttid is not None and not channel.receivers:
-            del self._timelines[ttid]
+            del channels[ttid]
 
     @property
     def timeline_channels(self) -> int:

@@ -1,6 +1,6 @@
-"""What every safekeeper said last about every timeline, for a minute: for people and scripts that ask now and then.
+"""What every safekeeper said last about every timeline, for a minute: for people, and for new subscribers.
 
-Invariant: bounded in time and in number; what was heard longest ago goes first. Subscribers never get anything from here.
+Invariant: bounded in time and in number; what was heard longest ago goes first.
 """
 
 from collections import OrderedDict
@@ -19,18 +19,24 @@ class LatestInfos:
         self._clock = clock
         self._max_infos = max_infos
         self._infos: OrderedDict[tuple[TenantTimelineId, int], tuple[float, bytes]] = OrderedDict()
+        self._safekeeper_ids: set[int] = set()
 
     def record(self, ttid: TenantTimelineId, safekeeper_id: int, payload: bytes) -> None:
         """A safekeeper's SafekeeperTimelineInfo, encoded, has come."""
         key, now = (ttid, safekeeper_id), self._clock()
         self._infos[key] = (now, payload)
         self._infos.move_to_end(key)
+        self._safekeeper_ids.add(safekeeper_id)
         self._forget(now)
 
     def _forget(self, now: float) -> None:
         infos = self._infos
         while infos and (len(infos) > self._max_infos or now - next(iter(infos.values()))[0] > KEPT_S):
             infos.popitem(last=False)
+
+    def of(self, ttid: TenantTimelineId) -> list[bytes]:
+        self._forget(self._clock())
+        return [self._infos[ttid, i][1] for i in sorted(self._safekeeper_ids) if (ttid, i) in self._infos]
 
     def all(self) -> Iterator[tuple[TenantTimelineId, float, bytes]]:
         """(timeline, seconds since it was heard, info), what was heard longest ago first."""

@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import Any
 
 import grpc
@@ -95,7 +95,8 @@ class BrokerService:
                 except ProtocolViolation as error:
                     await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
                 self.latest.record(ttid, info.safekeeper_id, data)
-                metrics.BROADCASTED.inc(self._hub.publish(Published(bm.SAFEKEEPER_TIMELINE_INFO, ttid, data)))
+                members = tuple(set(info.member_ids))
+                metrics.BROADCASTED.inc(self._hub.publish(Published(bm.SAFEKEEPER_TIMELINE_INFO, ttid, data, members)))
         finally:
             metrics.ACTIVE_PUBLISHERS.dec()
         return b""
@@ -119,9 +120,9 @@ class BrokerService:
     # -- subscribers
 
     async def subscribe_safekeeper_info(self, data: bytes, context: grpc.aio.ServicerContext) -> None:
-        """Infos of one timeline, or of all."""
+        """Infos of one timeline, of one safekeeper's, or of all."""
         await self._admit(context)
-        ttid: TenantTimelineId | None = None
+        ttid: TenantTimelineId | int | None = None
         try:
             request = bm.parse(bm.SubscribeSafekeeperInfoRequest, data)
             key = request.WhichOneof("subscription_key")
@@ -129,6 +130,8 @@ class BrokerService:
                 raise ProtocolViolation("subscription_key is missing: set either all or tenant_timeline_id")
             if key == "tenant_timeline_id":
                 ttid = bm.decode_ttid(request.tenant_timeline_id)
+            elif request.HasField("member_id"):
+                ttid = request.member_id
         except ProtocolViolation as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         await self._forward(context, ttid, frozenset({bm.SAFEKEEPER_TIMELINE_INFO}), lambda message: message.payload)
@@ -143,19 +146,26 @@ class BrokerService:
                 ttid = bm.ttid_of(request.tenant_timeline_id)
         except ProtocolViolation as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-        await self._forward(context, ttid, frozenset(wanted.type for wanted in request.types), _typed_message)
+        types, first = frozenset(wanted.type for wanted in request.types), list[Published]()
+        if ttid is not None and request.with_latest and bm.SAFEKEEPER_TIMELINE_INFO in types:
+            quiet = (data for data in self.latest.of(ttid) if bm.SafekeeperTimelineInfo.FromString(data).is_quiet)
+            first += (Published(bm.SAFEKEEPER_TIMELINE_INFO, ttid, data) for data in quiet)
+        await self._forward(context, ttid, types, _typed_message, first)
 
     async def _forward(
         self,
         context: grpc.aio.ServicerContext,
-        ttid: TenantTimelineId | None,
+        ttid: TenantTimelineId | int | None,
         types: frozenset[int],
         encode: Callable[[Published], bytes],
+        first: Iterable[Published] = (),
     ) -> None:
         """Send messages as they come until the subscriber leaves (which cancels this) or the broker stops."""
         with self.subscribed(ttid, types) as (receiver, ready):
             # headers first, so that the subscriber knows that it misses nothing from here on
             await context.send_initial_metadata(())
+            for earlier in first:
+                await context.write(encode(earlier))
             while not self.stopped:
                 ready.clear()
                 while (message := receiver.take()) is not None:
@@ -165,9 +175,11 @@ class BrokerService:
                 await ready.wait()
 
     @contextlib.contextmanager
-    def subscribed(self, ttid: TenantTimelineId | None, types: frozenset[int]) -> Iterator[tuple[Receiver, asyncio.Event]]:
+    def subscribed(
+        self, ttid: TenantTimelineId | int | None, types: frozenset[int]
+    ) -> Iterator[tuple[Receiver, asyncio.Event]]:
         """A place in a channel, and the event that is set when a message is in it or the broker stops."""
-        gauge: Any = metrics.ALL_SUBSCRIBERS if ttid is None else metrics.TIMELINE_SUBSCRIBERS
+        gauge: Any = metrics.TIMELINE_SUBSCRIBERS if isinstance(ttid, TenantTimelineId) else metrics.ALL_SUBSCRIBERS
         ready = asyncio.Event()
         receiver = self._hub.subscribe(ttid, types, ready.set)
         self._ready.add(ready)
@@ -179,16 +191,17 @@ class BrokerService:
             self._ready.discard(ready)
             self._hub.unsubscribe(ttid, receiver)
 
-    def take_lost(self, ttid: TenantTimelineId | None, receiver: Receiver) -> int:
+    def take_lost(self, ttid: TenantTimelineId | int | None, receiver: Receiver) -> int:
         """How many messages the receiver lost since the last call; they are counted, and warned of at most once a second."""
         lost, receiver.lost = receiver.lost, 0
         if lost:
             self._count_lost(ttid, lost)
         return lost
 
-    def _count_lost(self, ttid: TenantTimelineId | None, lost: int) -> None:
+    def _count_lost(self, ttid: TenantTimelineId | int | None, lost: int) -> None:
         metrics.DROPPED.inc(lost)
         now = time.monotonic()
         if now >= self._next_lag_warning:
             self._next_lag_warning = now + LAG_WARNING_INTERVAL_S
-            log.warning("a subscriber of %s is too slow and lost %d messages", ttid or "all timelines", lost)
+            what = f"the timelines of safekeeper {ttid}" if isinstance(ttid, int) else ttid or "all timelines"
+            log.warning("a subscriber of %s is too slow and lost %d messages", what, lost)

@@ -35,7 +35,7 @@ def timeline_status(timeline: Timeline, heartbeat_timeout_s: float) -> TimelineS
         "backup_lsn": format_lsn(acceptor.backup_lsn),
         "peer_horizon_lsn": format_lsn(acceptor.peer_horizon_lsn),
         "remote_consistent_lsn": format_lsn(acceptor.remote_consistent_lsn),
-        "peers": [peer.to_json() for peer in timeline.peers.values() if peer.seen_at >= fresh],
+        "peers": [peer.to_json() for peer in timeline.peers.values() if peer.seen_at + peer.silent_s >= fresh],
         "walsenders": [sender.to_json() for sender in timeline.senders.values()],
         "walreceivers": [receiver.to_json() for receiver in timeline.receivers.values()],
     }

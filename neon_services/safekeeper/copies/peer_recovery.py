@@ -138,7 +138,7 @@ class PeerRecovery:
         self._passed_over = {
             key: (until, count) for key, (until, count) in self._passed_over.items() if now < until + PASSED_OVER_S[1]
         }
-        for number, timeline in enumerate(self._timelines.all()):
+        for number, timeline in enumerate([one for one in self._timelines.all() if one.may_lag]):
             if len(self._running) >= MAX_AT_ONCE:
                 return
             if number % LOOKS_AT_ONCE == LOOKS_AT_ONCE - 1:
@@ -147,6 +147,8 @@ class PeerRecovery:
                 continue
             if self._refusal(timeline):
                 continue
+            mine = timeline.acceptor.last_log_term, timeline.acceptor.flush_lsn
+            timeline.may_lag = any((peer.info.last_log_term, peer.flush_lsn) > mine for peer in timeline.peers.values())
             # whoever has nothing to do says only once where he is, which may be long ago when a timeline's turn comes
             peers = [peer for peer in timeline.peers.values() if self._passed_over.get((timeline, peer.sk_id), never)[0] <= now]
             peer = choose_peer(timeline.acceptor, peers)

@@ -214,3 +214,23 @@ async def test_the_client_survives_a_restart_of_the_broker() -> None:
                 await asyncio.sleep(0.1)
     await client.close()
     await server.stop()
+
+
+async def test_a_safekeeper_gets_only_its_own_timelines_and_a_late_pageserver_the_quiet_ones(broker, client) -> None:
+    own = Subscription(client.subscribe_all(2))
+    await wait_for_metric(broker, "all_keys_active_subscribers", 1)
+
+    async def infos():
+        for lsn, members in enumerate(([1, 3, 4], [1, 2, 3], [], [1, 3, 4])):
+            message = info(TTID, lsn, safekeeper_id=lsn)
+            message.member_ids.extend(members)
+            message.is_quiet = lsn == 3
+            yield message
+        yield info(OTHER, 4)
+
+    await client.publish_infos(infos())
+    assert [(await own.next()).commit_lsn for _ in range(3)] == [1, 2, 4]
+    late = Subscription(client.subscribe(TTID, [bm.SAFEKEEPER_TIMELINE_INFO]))
+    assert bm.payload_of(await late.next()).commit_lsn == 3
+    own.task.cancel()
+    late.task.cancel()
