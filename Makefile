@@ -145,6 +145,7 @@ bench: venv ext ## Print the performance table as ratios (takes minutes; needs a
 
 scale: venv ext ## Print what grows with the number of projects, on a slow bucket (PROJECTS=20 and ten times as many; 20 minutes)
 	python -m tests.benchmarks.bench_control_plane
+	python -m tests.benchmarks.bench_layer_map
 	python -m tests.benchmarks.bench_many_projects --projects $(or $(PROJECTS),20)
 
 simulate: venv ## Run SEEDS schedules of the consensus simulation (SEEDS=20000)

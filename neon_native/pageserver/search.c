@@ -12,17 +12,18 @@ snapshot_take(Snapshot *snapshot, const Timeline *timeline, const View *views[LE
 	const Timeline *level = timeline;
 
 	snapshot->views = views;
-	for (snapshot->levels = 0; level != NULL; snapshot->levels++)
+	for (snapshot->levels = 0; level != NULL && snapshot->levels < LEVELS_MAX; snapshot->levels++)
 	{
 		const View *view = PUBLISHED(level->view);
 
-		if (view == NULL || snapshot->levels == LEVELS_MAX)
+		if (view == NULL)
 			return false;
 		views[snapshot->levels] = view;
 		level = view->ancestor;
 		if (level != NULL && PUBLISHED(level->last_record_lsn) < view->ancestor_lsn)
 			return false;
 	}
+	snapshot->has_more = level != NULL;
 	/* once a branch is detached, its former ancestor drops the layers that the branch's old view relies on */
 	level = timeline;
 	for (uint32_t i = 0; i + 1 < snapshot->levels; level = snapshot->views[i++]->ancestor)
@@ -38,7 +39,8 @@ snapshot_keeps(const Snapshot *snapshot, uint64_t lsn)
 	const View *const *view = snapshot->views;
 
 	while ((*view)->ancestor != NULL && lsn < (*view)->ancestor_lsn)
-		view++;
+		if (++view == snapshot->views + snapshot->levels)
+			return false;
 	if (lsn >= (*view)->cutoff_lsn)
 		return true;
 	for (uint64_t i = 0; i < (*view)->leased_count; i++)
@@ -47,26 +49,28 @@ snapshot_keeps(const Snapshot *snapshot, uint64_t lsn)
 	return false;
 }
 
-/* The newest layer of a list that begins below the ceiling. */
+/* The newest layer of a kind that covers the key and begins below the ceiling, or "best" if that is newer. */
 static const LayerEntry *
-newest_below(const View *view, uint64_t list, uint64_t ceiling)
+newest_below(const LayerEntry *entries, uint64_t count, uint64_t kind, Key key, uint64_t ceiling, const LayerEntry *best)
 {
-	uint64_t	low = view->starts[list];
-
-	for (uint64_t high = view->starts[list + 1]; low < high;)
+	/* backwards: a growing table leaves many old layers that begin before its newest ones, and those are then skipped at once */
+	for (const LayerEntry *entry = entries + count; entry != entries;)
 	{
-		uint64_t	middle = low + (high - low) / 2;
-
-		if (view->entries[middle].lsn_start < ceiling)
-			low = middle + 1;
-		else
-			high = middle;
+		entry--;
+		if (key < make_key(entry->start_hi, entry->start_lo) || key >= make_key(entry->end_hi, entry->end_lo))
+			continue;
+		if (!(entry->kinds & kind) || entry->lsn_start >= ceiling || (best != NULL && entry->newest_start < best->lsn_start))
+			continue;
+		if (entry->count > 0)
+			best = newest_below(entry->address, entry->count, kind, key, ceiling, best);
+		else if (best == NULL || entry->lsn_start > best->lsn_start || entry->lsn_end > best->lsn_end)
+			best = entry;
 	}
-	return low > view->starts[list] ? &view->entries[low - 1] : NULL;
+	return best;
 }
 
 static Found
-visit(FileReader *files, LayerSlot *slot, Key key, uint64_t floor, uint64_t ceiling, History *history)
+visit(FileReader *files, const View *view, LayerSlot *slot, Key key, uint64_t floor, uint64_t ceiling, History *history)
 {
 	const LayerFile *file = PUBLISHED(slot->file);
 	uint32_t	before = history->count;
@@ -84,21 +88,24 @@ visit(FileReader *files, LayerSlot *slot, Key key, uint64_t floor, uint64_t ceil
 	before += found == FOUND_BASE;
 	/* the count brings compaction forward, which would not spare a read its requests to the bucket */
 	if (history->count > before && !history->whole && file->descriptor != NO_DESCRIPTOR)
+	{
 		__atomic_add_fetch(&slot->records, history->count - before, __ATOMIC_RELAXED);
+		__atomic_add_fetch(view->records, history->count - before, __ATOMIC_RELAXED);
+	}
 	return found;
 }
 
-/* Search the layer files of one view, as _Interval.choose() in layer_map.py picks them, and lower the ceiling. */
+/* Search the layer files of one view, as _Interval.choose() in key_intervals.py picks them, and lower the ceiling. */
 static Found
 search_files(FileReader *files, const View *view, Key key, uint64_t floor, uint64_t *ceiling, History *history)
 {
-	uint64_t	interval = keys_up_to(view->edges, (uint32_t) view->edge_count, key);
+	/* the ceiling never falls to the image, so that stays the newest one */
+	const LayerEntry *image = newest_below(view->entries, view->entry_count, HAS_IMAGE, key, *ceiling, NULL);
 	Found		found = FOUND_NO_BASE;
 
 	while (found == FOUND_NO_BASE && *ceiling > floor)
 	{
-		const LayerEntry *delta = newest_below(view, 2 * interval, *ceiling),
-				   *image = newest_below(view, 2 * interval + 1, *ceiling);
+		const LayerEntry *delta = newest_below(view->entries, view->entry_count, HAS_DELTA, key, *ceiling, NULL);
 		uint64_t	above_image = image ? image->lsn_start + 1 : 0,
 					lowest;
 
@@ -109,7 +116,7 @@ search_files(FileReader *files, const View *view, Key key, uint64_t floor, uint6
 				*ceiling = floor;
 				break;
 			}
-			found = visit(files, image->slot, key, image->lsn_start, *ceiling, history);
+			found = visit(files, view, image->address, key, image->lsn_start, *ceiling, history);
 			/* what an image of the range does not have does not exist */
 			return found != FOUND_NO_BASE ? found : history_add(history, (Row) {.lsn = image->lsn_start,.kind = KIND_TOMBSTONE});
 		}
@@ -118,7 +125,7 @@ search_files(FileReader *files, const View *view, Key key, uint64_t floor, uint6
 		lowest = MAX(floor, MAX(delta->lsn_start, above_image));
 		INVARIANT(lowest < *ceiling);
 		if (delta->lsn_end > floor)
-			found = visit(files, delta->slot, key, lowest, *ceiling, history);
+			found = visit(files, view, delta->address, key, lowest, *ceiling, history);
 		*ceiling = lowest;
 	}
 	return found;

@@ -19,11 +19,22 @@ typedef struct LayerSlot
 	uint64_t	records;		/* WAL records that threads have collected here */
 } LayerSlot;
 
+#define HAS_DELTA 1
+#define HAS_IMAGE 2
+
+/* One layer, or a subtree with the bounds of all its layers.  Neighbouring entries are ordered by their first key. */
 typedef struct LayerEntry
 {
+	uint64_t	start_hi;
+	uint64_t	start_lo;
+	uint64_t	end_hi;
+	uint64_t	end_lo;
 	uint64_t	lsn_start;
+	uint64_t	newest_start;	/* the highest lsn_start */
 	uint64_t	lsn_end;
-	LayerSlot  *slot;
+	uint64_t	kinds;
+	uint64_t	count;			/* of the subtree's entries; 0 for a layer */
+	void	   *address;		/* of those, or of the layer's slot */
 } LayerEntry;
 
 /* The layers of a timeline at one moment.  It never changes, but the open layer grows. */
@@ -36,10 +47,9 @@ typedef struct View
 	const uint64_t *leased_lsns;	/* readable though below the cutoff */
 	uint64_t	memory_count;
 	MemoryIndex *const *memory; /* newest first */
-	uint64_t	edge_count;
-	const uint8_t *edges;		/* they cut the key space into intervals */
-	const uint64_t *starts;		/* in "entries", of interval i: [2i] of its deltas, [2i + 1] of its images; both oldest first */
-	const LayerEntry *entries;
+	uint64_t	entry_count;
+	const LayerEntry *entries;	/* the root of the tree of layer files */
+	uint64_t   *records;		/* the sum of what threads add to the slots' */
 	uint64_t	era;			/* how many major upgrades came before its own WAL */
 } View;
 
@@ -60,7 +70,7 @@ typedef struct Snapshot
 {
 	const View *const *views;
 	uint64_t	levels;
-	uint64_t	has_more;		/* ancestors, which have not reached their branch point yet */
+	uint64_t	has_more;		/* ancestors, which are too many or have not reached their branch point yet */
 	uint64_t	needs_more;		/* a search has come that far */
 } Snapshot;
 

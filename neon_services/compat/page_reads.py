@@ -109,8 +109,8 @@ class LayerView:
     collect = oracle.collect
 
     def next_layer(self: Any, first: int, last: int, ceiling: Lsn) -> Any:
-        interval = bisect_right(self._edges, first)
-        return self.choose(interval, ceiling) if interval == bisect_right(self._edges, last) else None
+        interval = bisect_right(self.by_interval.edges, first)
+        return self.choose(interval, ceiling) if interval == bisect_right(self.by_interval.edges, last) else None
 
 
 def _can_read(timeline: Any, lsn: Lsn) -> bool:

@@ -33,6 +33,7 @@ TENANT_CONF: dict[str, tuple[str, Any]] = {
     "compaction_target_size": (INT, 128 << 20),
     "compaction_period": (DURATION, "20s"),
     "compaction_threshold": (INT, 10),
+    "compaction_fanout": (INT, 16),  # ours
     "compaction_upper_limit": (INT, 10),
     "compaction_algorithm": (ANY, {"kind": "legacy"}),
     "compaction_shard_ancestor": (BOOL, True),
@@ -77,6 +78,7 @@ TENANT_CONF_IN_EFFECT = frozenset(
         "compaction_target_size",
         "compaction_period",
         "compaction_threshold",
+        "compaction_fanout",
         "gc_horizon",
         "gc_period",
         "pitr_interval",

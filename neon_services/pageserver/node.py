@@ -29,6 +29,7 @@ from neon_services.ground.remote_storage import open_remote_storage
 from neon_services.ground.supervision import supervise
 from neon_services.pageserver import keys
 from neon_services.pageserver.api.http_api import ManagementApi
+from neon_services.pageserver.compaction.compact_and_gc import STEPS_OF_A_TIMELINE
 from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
@@ -48,7 +49,7 @@ from neon_services.pageserver.metrics import EngineCollector
 from neon_services.pageserver.page_service.server import PageService
 from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.settings import Settings
-from neon_services.pageserver.tenants.bootstrap import bootstrap_timeline
+from neon_services.pageserver.tenants.bootstrap import Templates, bootstrap_timeline
 from neon_services.pageserver.tenants.import_cluster import import_basebackup
 from neon_services.pageserver.tenants.major_upgrade import import_upgrade
 from neon_services.pageserver.tenants.manager import TenantManager
@@ -63,7 +64,7 @@ from neon_services.wal.redo_for_threads import ThreadRedoPools
 
 log = logging.getLogger(__name__)
 
-_BOOTSTRAPS_AT_ONCE = 2  # each takes a core, and a thread of the pool that attachments need
+_BOOTSTRAPS_AT_ONCE = 4  # each takes memory, and threads that attachments need
 _LAYER_THREADS = 4
 _WRITER_THREADS = LAYERS_AT_A_TIME + 1  # the flushes of one timeline do not take all
 _WRITER_NICENESS = 10  # on Linux, of the calling thread alone: reads and ingest go first
@@ -108,7 +109,7 @@ class PageserverNode:
             ThreadPoolExecutor(
                 _WRITER_THREADS, thread_name_prefix="layer-writers", initializer=os.nice, initargs=(_WRITER_NICENESS,)
             ),
-            ThreadPoolExecutor(STEPS_AT_ONCE, thread_name_prefix="layer-rewriter"),
+            ThreadPoolExecutor(STEPS_AT_ONCE * STEPS_OF_A_TIMELINE, thread_name_prefix="layer-rewriter"),
             self.remote,
             not settings.no_sync,
             memory=LayerMemory(settings.layer_memory_bytes),
@@ -133,6 +134,7 @@ class PageserverNode:
         self.tenants.starting = True
         self.tenants.downloads.has_room = self._has_room_for_copy
         self._bootstraps = asyncio.Semaphore(_BOOTSTRAPS_AT_ONCE)
+        self._templates = Templates()
         self._receivers: dict[Timeline, WalReceiver] = {}
         self._page_service = PageService(
             self.find_timeline, settings.pg_keys, wait_lsn_timeout_s=settings.wait_lsn_timeout_s, upgrade=self._upgrade
@@ -280,6 +282,7 @@ class PageserverNode:
                 work_dir=self.settings.workdir / "initdb",
                 remote=self.remote,
                 make=make,
+                templates=self._templates,
             )
 
     async def import_basebackup(self, content: AsyncIterator[bytes], make: TimelineFactory) -> Timeline:

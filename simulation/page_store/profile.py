@@ -46,6 +46,7 @@ class Profile:
                 "checkpoint_timeout": rng.choice(("2 s", "10 m")),
                 "compaction_target_size": rng.choice((300, 1000, 100_000)),
                 "compaction_threshold": rng.choice((2, 3, 5)),
+                "compaction_fanout": rng.choice((2, 3, 16)),
                 "compaction_period": rng.choice(("0 s", "2 s")),
                 "gc_period": rng.choice(("0 s", "3 s", "3 s")),
                 "gc_horizon": gc_horizon,

@@ -220,8 +220,9 @@ main(int argc, char **argv)
 	uint64_t	all = 0;
 	int			sink = open("/dev/null", O_WRONLY);
 	LayerSlot	slot = {.file = &layer.file};
-	LayerEntry	entry = {8, LSN, &slot};
-	View		view = {.cutoff_lsn = 1000,.starts = (const uint64_t[]) {0, 1, 1},.entries = &entry};
+	LayerEntry	entry = {0, 0, UINT64_MAX, UINT64_MAX, 8, 8, LSN, HAS_DELTA, 0, &slot};
+	uint64_t	records = 0;
+	View		view = {.cutoff_lsn = 1000,.entry_count = 1,.entries = &entry,.records = &records};
 	Timeline	timeline = {0, &view, LSN, cache_new(200000), cache_new(100000), redo_pool_new(1000), 0, NULL};
 	PagestreamStatistics statistics = {0};
 

@@ -42,7 +42,12 @@ MIRRORS = {
         "_BLOCK_DTYPE": "Block",
         **{f"_{kind}": kind for kind in ("DATA_BLOCK", "INDEX_BLOCK", "DIRECTORY")},
     },
-    "pageserver.read.published_view": {"_View": "View", "_Entry": "LayerEntry"},
+    "pageserver.read.published_view": {
+        "_View": "View",
+        "_ENTRY_DTYPE": "LayerEntry",
+        "_DELTA": "HAS_DELTA",
+        "_IMAGE": "HAS_IMAGE",
+    },
     "pageserver.read.thread_reads": {
         "_Timeline": "Timeline",
         "_READ_DTYPE": "Read",

@@ -14,6 +14,7 @@ _TENANT_SETTINGS = {
     "checkpoint_timeout": "Age at which the in-memory layer is flushed, whatever its size.",
     "compaction_period": "Interval between checks for compaction work. `0s` disables compaction.",
     "compaction_target_size": "Target size of the layer files that compaction writes, in bytes.",
+    "compaction_fanout": "Delta layers that one merge writes in a large database; 0 for one per image layer.",
     "compaction_threshold": "Number of level 0 layers that triggers compaction.",
     "eviction_policy": "Every `period`, evict local layers not read for `threshold`. The kind `NoEviction` disables this.",
     "gc_horizon": "Bytes of recent WAL whose history garbage collection keeps, whatever their age.",

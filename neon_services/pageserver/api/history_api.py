@@ -100,7 +100,7 @@ class HistoryApi:
         tenant, timeline = await self._tenant_of(request), await self._timeline_of(request)
         horizon = optional_field(await read_json_object(request), "gc_horizon", int)
         started = time.monotonic()
-        total = len(timeline.layer_map.layers)
+        total = len(timeline.layer_map.view.layers)
         removed = await forget_history(timeline, horizon_bytes=horizon) if tenant.may_forget else []
         elapsed = time.monotonic() - started
         return json_response(

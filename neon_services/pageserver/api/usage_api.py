@@ -23,6 +23,7 @@ from neon_services.pageserver.keys import PAGE_SIZE
 from neon_services.pageserver.tenants.manager import TenantManager
 from neon_services.pageserver.timeline.relations import Relations
 from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.protocols.differences import Journal
 from neon_services.protocols.usage import Disk, DrillResult, PageserverUsage, TimelineUsage
 
 log = logging.getLogger(__name__)
@@ -38,6 +39,7 @@ class UsageApi:
         self._tenants = tenants
         self._measured: WeakKeyDictionary[Timeline, tuple[int, int]] = WeakKeyDictionary()
         self._retry_at: WeakKeyDictionary[Timeline, float] = WeakKeyDictionary()
+        self._journal = Journal[str]()
         self._measuring: asyncio.Task[None] | None = None
 
     def routes(self) -> list[web.RouteDef]:
@@ -57,12 +59,14 @@ class UsageApi:
         for timeline in timelines:
             tenants.setdefault(str(timeline.tenant_shard_id), {})[str(timeline.timeline_id)] = self._describe(timeline)
         disk = shutil.disk_usage(self._drill_file.parent)
-        return json_response(msgspec.to_builtins(PageserverUsage(tenants, Disk(disk.free, disk.total), self._last_drill())))
+        listed, position = self._journal.since(request.query.get("since", ""), tenants)
+        report = PageserverUsage({i: tenants[i] for i in listed}, Disk(disk.free, disk.total), self._last_drill(), **position)
+        return json_response(msgspec.to_builtins(report))
 
     def _describe(self, timeline: Timeline) -> TimelineUsage:
-        start = timeline.initdb_lsn if timeline.ancestor is None else timeline.ancestor_lsn
+        start = timeline.ancestor_lsn or timeline.initdb_lsn
         cutoff, uploaded = max(start, timeline.retention.cutoff_lsn), max(start, timeline.uploads.remote_consistent_lsn)
-        stored = sum(layer.file_size for layer in timeline.layer_map.layers)
+        stored = timeline.layer_map.view.stored_bytes
         logical, lost = self._logical_size(timeline), len(timeline.uploads.lost)
         return TimelineUsage(start, cutoff, uploaded, timeline.last_record_lsn, stored, *logical, lost)
 

@@ -4,22 +4,27 @@ Invariants: every read that is allowed gives the same bytes before and after any
 or above the cutoff, at a lease, at a branch point or under way looks into it: that is asked of the same code that readers use.
 """
 
+import asyncio
 import contextlib
 import logging
+import os
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any
 
-from neon_services.ground.errors import CorruptionError, NeonError
+from neon_services.ground.errors import CorruptionError, NeonError, invariant
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.catalogs.timestamps import commit_times_us
 from neon_services.pageserver.compaction.image_creation import partitions_of, rewrite_shrunk, write_images
-from neon_services.pageserver.compaction.plan import CreateImages, MergeLayers, Step, plan
+from neon_services.pageserver.compaction.plan import CreateImages, MergeLayers, Plan, Step, plan_steps
 from neon_services.pageserver.compaction.wal_retention import needed_wal
 from neon_services.pageserver.compaction.worker import SpareWorker
 from neon_services.pageserver.layers import merge
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment, local_copies, run_to_end
+from neon_services.pageserver.layers.layer_map import LayerView
+from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.timeline.metrics import STORAGE_OPERATIONS
 from neon_services.pageserver.timeline.page_images import make_images
 from neon_services.pageserver.timeline.timeline import Timeline
@@ -27,11 +32,15 @@ from neon_services.pageserver.timeline.timeline import Timeline
 log = logging.getLogger(__name__)
 
 _OWN_PROCESS_BYTES = 8 << 20  # starting a process costs more than merging less
+STEPS_OF_A_TIMELINE = max(1, min(4, len(os.sched_getaffinity(0)) // 4))  #: at once; each merge needs memory
+#: Each restore adds an ancestor that reads pass through. At every so many, images of all that is inherited end the search.
+DEPTH_MAX = 32
+_REMOVED_AT_ONCE = 20  # layers, for which the event loop stands still
 _spare_worker = SpareWorker()
 
 
 async def maintain(timeline: Timeline, without_images: set[int] | None = None) -> bool:
-    """Carry out the next step; False when there is nothing to do.
+    """Carry out the next steps; False when there is nothing to do.
 
     A partition of which no image can be made is added to ``without_images``, and passed over as long as it is there.
     """
@@ -62,8 +71,11 @@ async def _forget(timeline: Timeline, horizon_bytes: int) -> list[Layer]:
     kept += [branch.ancestor_lsn for branch in timeline.branches]
     view, cutoff = timeline.layer_map.view, timeline.retention.cutoff_lsn
     removed = await run_to_end(timeline.layer_map.environment.writers, view.unreachable, cutoff, kept)
+    removed.sort(key=lambda layer: layer.name.lsn_start)  # so that a crash leaves no gap in level 0
+    for first in range(0, len(removed), _REMOVED_AT_ONCE):
+        timeline.replace_layers(remove=removed[first : first + _REMOVED_AT_ONCE])
+        await asyncio.sleep(0)
     if removed:
-        timeline.replace_layers(remove=removed)
         size = sum(layer.file_size for layer in removed)
         log.info("timeline %s: garbage collection removed %d layers (%d bytes)", timeline, len(removed), size)
     lsns = timeline.retention.cutoff_lsn, timeline.last_record_lsn, timeline.disk_consistent_lsn
@@ -92,32 +104,53 @@ async def _cutoff(timeline: Timeline, horizon_bytes: int) -> Lsn:
 
 
 async def _next_step(without_images: set[int], timeline: Timeline) -> bool:
-    threads = timeline.layer_map.environment.writers
-    step = await run_to_end(threads, _plan, timeline, frozenset(without_images))
-    if step is None:
+    steps = timeline.planned_steps
+    if not steps or timeline.layer_map.view.level0_count >= timeline.conf.integer("compaction_threshold"):
+        planned = await run_to_end(timeline.layer_map.environment.writers, _plan, timeline, frozenset(without_images))
+        steps = deque(planned.steps)
+        if timeline.has_wide_deltas != planned.has_wide_deltas:
+            timeline.has_wide_deltas = planned.has_wide_deltas
+            timeline.uploads.upload([])
+    timeline.planned_steps = deque()  # after a failure, a new plan is due
+    if not steps:
         return False
-    if isinstance(step, CreateImages):
-        try:
-            created = await write_images(timeline, step.key_start, step.key_end, step.lsn, step.source_bytes)
-        except (NeonError, OSError):
-            without_images.add(step.key_start)
-            raise
-        timeline.replace_layers(add=created)
-    else:
-        await _merge(timeline, step)
+    now = [steps.popleft() for _ in range(min(len(steps), STEPS_OF_A_TIMELINE))]
+    for outcome in await asyncio.gather(*(_carry_out(timeline, x, without_images) for x in now), return_exceptions=True):
+        if outcome is not None:
+            raise outcome
+    timeline.planned_steps = steps
     return True
 
 
-def _plan(timeline: Timeline, without_images: frozenset[int]) -> Step | None:
+async def _carry_out(timeline: Timeline, step: Step, without_images: set[int]) -> None:
+    if isinstance(step, MergeLayers):
+        await _merge(timeline, step)
+        return
+    try:
+        created = await write_images(timeline, step.key_start, step.key_end, step.lsn, step.source_bytes)
+    except (NeonError, OSError):
+        without_images.add(step.key_start)
+        raise
+    timeline.replace_layers(add=created)
+
+
+def _plan(timeline: Timeline, without_images: frozenset[int]) -> Plan:
     inherited = [] if timeline.ancestor is None else partitions_of(timeline.ancestor)
-    return plan(
-        [(name, layer.file_size) for name, layer in timeline.layer_map.view.layers.items()],
+    layers = timeline.layer_map.view.layers
+    planned = plan_steps(
+        [(name, layer.file_size) for name, layer in layers.items()],
         inherited,
         threshold=timeline.conf.integer("compaction_threshold"),
         target_bytes=timeline.conf.integer("compaction_target_size"),
+        fanout=timeline.conf.integer("compaction_fanout"),
         without_images=without_images,
-        records_read={name: layer.shared.records_read for name, layer in timeline.layer_map.view.layers.items()},
+        records_read={name: count for name, layer in layers.items() if (count := layer.shared.records_read)},
     )
+    if not planned.steps and timeline.branches and len(timeline.lineage()) % DEPTH_MAX == 0:
+        lacking = [x for x in partitions_of(timeline) if not x.image_lsn and x.key_start not in without_images]
+        # uncut, however large: what lies above has this key range
+        planned.steps.extend(CreateImages(x.key_start, x.key_end, timeline.ancestor_lsn, 0) for x in lacking)
+    return planned
 
 
 @contextlib.contextmanager
@@ -133,29 +166,43 @@ def _runner(environment: LayerEnvironment, size: int) -> Iterator[Callable[..., 
 async def _merge(timeline: Timeline, step: MergeLayers) -> None:
     started = time.monotonic()
     layer_map = timeline.layer_map
-    environment = layer_map.environment
     sources = [layer_map.view.layers[name] for name in step.sources]
-    work = merge.Merge(
-        tuple((layer.path, layer.name) for layer in sources),
-        step.edges,
-        layer_map.directory,
-        layer_map.owner,
-        environment.sync,
-        environment.disk,
-    )
-    size = sum(layer.file_size for layer in sources)
+    await run_to_end(layer_map.environment.writers, _check_nothing_between, layer_map.view, step)
     try:
         async with local_copies(sources):
-            with _runner(environment, size) as run:
-                long = await run(merge.find_long_histories, work)
-                images = await make_images(timeline, long, Lsn(step.sources[-1].lsn_end - 1))
-                written = await run(merge.carry_out, work, images)
-    except BaseException as error:
-        merge.clean_up(work)
-        if isinstance(error, CorruptionError):
-            for layer in sources:
-                await layer.verify()  # what is damaged here is downloaded again, for the next attempt
+            directories = [(await layer.file()).directory for layer in sources if step.widths]
+            blocks = [keys for one in directories for keys in zip(one.first_key, one.last_key, strict=True)]
+            written = await _write_merged(timeline, sources, step, blocks)
+    except CorruptionError:
+        for layer in sources:
+            await layer.verify()  # what is damaged here is downloaded again, for the next attempt
         raise
     timeline.replace_layers(add=[layer_map.written(name, size) for name, size in written], remove=sources)
     STORAGE_OPERATIONS.labels("compact").observe(time.monotonic() - started)
     log.info("timeline %s: compaction merged %d layers into %d", timeline, len(sources), len(written))
+
+
+def _check_nothing_between(view: LayerView, step: MergeLayers) -> None:
+    """A read takes one delta for each key and LSN, so it would skip any other one within the range of the new layers."""
+    area = LayerName.delta(step.edges[0], step.edges[-1], step.sources[0].lsn_start, step.sources[-1].lsn_end)
+    others = {layer.name for layer in view.overlapping(area) if not layer.name.is_image}.difference(step.sources)
+    invariant(not others, "a merge takes all deltas that lie between its sources")
+
+
+async def _write_merged(
+    timeline: Timeline, sources: list[Layer], step: MergeLayers, blocks: list[tuple[int, int]]
+) -> list[tuple[LayerName, int]]:
+    layer_map, environment, edges = timeline.layer_map, timeline.layer_map.environment, step.edges
+    if step.widths:
+        edges = await run_to_end(environment.writers, step.grouped, max(2, timeline.conf.integer("compaction_fanout")), blocks)
+    files = tuple((layer.path, layer.name) for layer in sources)
+    work = merge.Merge(files, edges, layer_map.directory, layer_map.owner, environment.sync, environment.disk)
+    try:
+        with _runner(environment, sum(layer.file_size for layer in sources)) as run:
+            long = await run(merge.find_long_histories, work)
+            images = await make_images(timeline, long, Lsn(step.sources[-1].lsn_end - 1))
+            written: list[tuple[LayerName, int]] = await run(merge.carry_out, work, images)
+    except BaseException:
+        merge.clean_up(work)
+        raise
+    return written

@@ -8,6 +8,7 @@ ancestor's.
 import logging
 
 from neon_services.pageserver.compaction.image_creation import partitions_of, remove_files, write_images
+from neon_services.pageserver.timeline.inherited_settings import notes_of
 from neon_services.pageserver.timeline.timeline import Timeline
 
 log = logging.getLogger(__name__)
@@ -24,7 +25,7 @@ async def detach_from_ancestor(timeline: Timeline) -> None:
     for reader in _with_branches(timeline):
         await reader.retention.reads_of_now_ended()
     await timeline.freeze_and_flush()  # who writes layers reads, too
-    timeline.stand_alone()
+    timeline.stand_alone(await notes_of(timeline))
     await timeline.uploads.wait()
     ancestor.branches.discard(timeline)
     log.info("timeline %s: no longer depends on its ancestor %s", timeline, ancestor)

@@ -45,8 +45,10 @@ _BLOCK = np.uint64(0xFFFF_FFFF)
 
 def partitions_of(timeline: Timeline) -> list[Partition]:
     """The partitions of a timeline as its layers and its ancestors' say. Takes time: threads may call it."""
-    inherited = [] if timeline.ancestor is None else partitions_of(timeline.ancestor)
-    return partitions([(name, layer.file_size) for name, layer in timeline.layer_map.view.layers.items()], inherited)
+    found: list[Partition] = []
+    for level in reversed(timeline.lineage()):
+        found = partitions([(name, layer.file_size) for name, layer in level.layer_map.view.layers.items()], found)
+    return found
 
 
 async def create_image_layers(timeline: Timeline) -> list[Layer]:

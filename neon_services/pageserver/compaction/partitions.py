@@ -1,13 +1,17 @@
-"""Partitions of a timeline's key space: every layer but those of level 0 covers exactly one, as it was when it was written.
+"""Partitions of a timeline's key space, and the deltas that wait above them.
 
-Invariants: partitions follow each other without gap or overlap. A partition is cut, and several are joined, only when images of
-the whole range appear in one step, so what lies above the newest image of a partition has exactly its key range. No partition
-is the whole key space, which marks level 0: pages of relations and everything else are always apart.
+An image covers exactly one partition, as it was when the image was written, and so does a *narrow* delta. A *wide* delta covers
+several, and those with the same key range form a *stack*. A layer is *live* while a read at the tip may look into it.
+
+Invariants: partitions follow each other without gap or overlap, and are cut at the edges of all live layers. Of two live deltas
+with a common key, the newer one covers all keys of the older one. No partition is the whole key space, which marks level 0:
+pages of relations and everything else are always apart.
 
 Where the timeline's own layers say nothing, a branch has the partitions of its ancestor.
 """
 
-from bisect import bisect_left, bisect_right, insort
+import itertools
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
@@ -16,6 +20,7 @@ from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.values import KEY_MAX, KEY_MIN
 
 RELATIONS_END = 1 << 120  #: keys of relations' pages and sizes are below
+_INHERITED_MAX = 4  # a delta of a branch is narrow until its ancestor has more partitions there
 
 #: A layer file and its size.
 SizedLayer = tuple[LayerName, int]
@@ -42,27 +47,38 @@ class Partition:
         return Lsn(self.deltas[-1][0].lsn_end - 1) if self.deltas else self.image_lsn
 
 
+@dataclass(frozen=True, slots=True)
+class Layout:
+    partitions: list[Partition]  #: in key order
+    #: By the numbers of the partitions that they cover; oldest first.
+    stacks: dict[range, list[SizedLayer]] = field(default_factory=dict)
+    stack_ends: dict[int, set[int]] = field(default_factory=dict)  #: by the partition where the stacks begin
+
+
 def partitions(layers: Iterable[SizedLayer], inherited: Sequence[Partition] = ()) -> list[Partition]:
     """The partitions of a timeline with these layers, in key order; ``inherited`` are its ancestor's."""
-    current = sorted((x for x in layers if not x[0].is_l0), key=_age, reverse=True)
-    found = _cut((name.key_start, name.key_end) for name, _ in current)
-    found = [part for start, end in _with_gaps(found, inherited) for part in _split(start, end)]
-    result = [Partition(start, end) for start, end in found]
-    starts = [partition.key_start for partition in result]
+    return layout(layers, inherited).partitions
+
+
+def layout(layers: Iterable[SizedLayer], inherited: Sequence[Partition] = ()) -> Layout:
+    live = _live([x for x in layers if not x[0].is_l0])
+    edges = _edges([name for name, _ in live], [partition.key_start for partition in inherited])
+    found = Layout([Partition(start, end) for start, end in itertools.pairwise(edges)])
     for partition in inherited:
-        for own in result[bisect_right(starts, partition.key_start) - 1 : bisect_left(starts, partition.key_end)]:
+        for own in found.partitions[bisect_right(edges, partition.key_start) - 1 : bisect_left(edges, partition.key_end)]:
             own.image_bytes += partition.image_bytes
-    has_image: set[int] = set()
-    for name, size in current:  # newest first
-        for number in range(bisect_right(starts, name.key_start) - 1, bisect_left(starts, name.key_end)):
-            if number in has_image:
-                continue
-            if name.is_image:
-                result[number].image_lsn, result[number].image_bytes = name.lsn_start, size
-                has_image.add(number)
-            else:
-                result[number].deltas.insert(0, (name, size))
-    return result
+    number = {edge: n for n, edge in enumerate(edges)}
+    for name, size in reversed(live):
+        first, last = number[name.key_start], number[name.key_end]
+        if name.is_image:
+            for partition in found.partitions[first:last]:
+                partition.image_lsn, partition.image_bytes = name.lsn_start, size
+        elif last == first + 1:
+            found.partitions[first].deltas.append((name, size))
+        else:
+            found.stacks.setdefault(range(first, last), []).append((name, size))
+            found.stack_ends.setdefault(first, set()).add(last)
+    return found
 
 
 def _age(layer: SizedLayer) -> tuple[Lsn, bool, int]:
@@ -71,32 +87,27 @@ def _age(layer: SizedLayer) -> tuple[Lsn, bool, int]:
     return name.lsn_end, name.is_image, name.key_end - name.key_start
 
 
-def _cut(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Of ranges, newest first, those that no newer one touches; in key order."""
-    found: list[tuple[int, int]] = []
-    for start, end in ranges:
-        place = bisect_left(found, (start, end))
-        if (place == 0 or found[place - 1][1] <= start) and (place == len(found) or found[place][0] >= end):
-            insort(found, (start, end))
-    return found
+def _live(layers: list[SizedLayer]) -> list[SizedLayer]:
+    """Those that newer images do not cover completely, newest first."""
+    number = {edge: n for n, edge in enumerate(sorted({edge for x, _ in layers for edge in (x.key_start, x.key_end)}))}
+    covered, live = bytearray(len(number)), []
+    for name, size in sorted(layers, key=_age, reverse=True):
+        first, last = number[name.key_start], number[name.key_end]
+        if covered.find(0, first, last) >= 0:
+            live.append((name, size))
+            if name.is_image:
+                covered[first:last] = b"\1" * (last - first)
+    return live
 
 
-def _with_gaps(found: list[tuple[int, int]], inherited: Sequence[Partition]) -> Iterable[tuple[int, int]]:
-    """The ranges, and between them the inherited partitions."""
-    at, others = KEY_MIN, inherited or (Partition(KEY_MIN, KEY_MAX),)
-    starts = [partition.key_start for partition in others]
-    for start, end in [*found, (KEY_MAX, KEY_MAX)]:
-        if at < start:
-            for partition in others[bisect_right(starts, at) - 1 : bisect_left(starts, start)]:
-                yield max(at, partition.key_start), min(start, partition.key_end)
-        if start < end:
-            yield start, end
-        at = end
-
-
-def _split(start: int, end: int) -> Iterable[tuple[int, int]]:
-    if start < RELATIONS_END < end:
-        yield start, RELATIONS_END
-        yield RELATIONS_END, end
-    else:
-        yield start, end
+def _edges(live: list[LayerName], inherited: list[int]) -> list[int]:
+    own = sorted({KEY_MIN, RELATIONS_END, KEY_MAX, *(edge for name in live for edge in (name.key_start, name.key_end))})
+    if not inherited:
+        return own
+    is_image = {(name.key_start, name.key_end): name.is_image for name in sorted(live, key=lambda name: name.is_image)}
+    edges = []
+    for start, end in itertools.pairwise(own):
+        inside = inherited[bisect_right(inherited, start) : bisect_left(inherited, end)]
+        stays = (start, end) in is_image and (is_image[start, end] or len(inside) < _INHERITED_MAX)
+        edges += [start] if stays else [start, *inside]
+    return [*edges, KEY_MAX]

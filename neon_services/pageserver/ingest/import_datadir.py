@@ -35,7 +35,7 @@ _U32 = struct.Struct("<I")
 
 async def import_data_directory(timeline: Timeline, data: Path, control: ControlFile, first_lsn: Lsn) -> None:
     """Ingest all files from ``first_lsn`` to the checkpoint; there is the timeline's last record then."""
-    importer = _Importer(timeline, data, first_lsn, control)
+    importer = _Importer(timeline.pg_version, data, first_lsn, control)
     batches = importer.batches()
     while True:
         batch = await asyncio.to_thread(next, batches, None)
@@ -46,9 +46,15 @@ async def import_data_directory(timeline: Timeline, data: Path, control: Control
     timeline.relations.set_all(importer.sizes, control.checkpoint_lsn)
 
 
+def read_data_directory(data: Path, pg_version: int, control: ControlFile) -> tuple[list[ValueBatch], dict[RelTag, int]]:
+    """All values of a small directory, and the sizes of its relations. Blocks."""
+    importer = _Importer(pg_version, data, control.checkpoint_lsn, control)
+    return list(importer.batches()), importer.sizes
+
+
 class _Importer:
-    def __init__(self, timeline: Timeline, data: Path, first_lsn: Lsn, control: ControlFile) -> None:
-        self._pg_version = timeline.pg_version
+    def __init__(self, pg_version: int, data: Path, first_lsn: Lsn, control: ControlFile) -> None:
+        self._pg_version = pg_version
         self._data = data
         self._lsn = first_lsn
         self._control = control

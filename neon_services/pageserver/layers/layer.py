@@ -50,6 +50,9 @@ _DOWNLOAD_AGAIN_S = 60.0  # a copy that was damaged from the start is not replac
 
 T = TypeVar("T")
 
+#: C names a layer by the address of its slot.
+BY_SLOT: "weakref.WeakValueDictionary[int, Layer]" = weakref.WeakValueDictionary()
+
 
 class NoRoomForLayer(NeonError):
     """The disk does not take a downloaded layer."""
@@ -96,6 +99,7 @@ class LayerEnvironment:
     thread_resources: ThreadResources | None = None  #: None in the simulation, whose timelines read with read/oracle.py
     precedence: Precedence = field(default_factory=Precedence)
     retired: "weakref.WeakSet[Layer]" = field(default_factory=weakref.WeakSet)  #: deleted when their last reference goes
+    shared: "weakref.WeakSet[Layer]" = field(default_factory=weakref.WeakSet)  #: threads may have read them lately
 
 
 def _call_on(loop: asyncio.AbstractEventLoop, call: Callable[..., None], *arguments: Any) -> None:
@@ -126,6 +130,7 @@ class Layer:
         self._environment = environment
         self.path = directory / name.local(owner.generation)
         self.shared = SharedFile()  #: what threads in C know of it
+        BY_SLOT[self.shared.address] = self
         self._file: LayerFile | None = None
         self._opening: asyncio.Task[LayerFile] | None = None
         self._no_download_before = 0.0  # monotonic time
@@ -332,6 +337,7 @@ class Layer:
             try:
                 if with_descriptor or not self.shared.is_open:
                     self.shared.open(file, with_descriptor=with_descriptor)
+                    self._environment.shared.add(self)
             except CorruptionError as error:
                 self._give_up_local_copy(error)
         return self.shared.is_open
@@ -342,6 +348,7 @@ class Layer:
             self.access_time = time.time()
         else:
             self.shared.close()
+            self._environment.shared.discard(self)
 
     def when_unused(self, call: Callable[[str, Path], None]) -> None:
         """Call with the layer's key and path, on the event loop, when no reader can reach the layer any more.

@@ -1,144 +1,107 @@
-"""Which layer files a timeline has, and which of them a key at an LSN is read from.
+"""Which layer files a timeline has.
 
-Invariant: ``LayerView`` never changes. Readers keep the view they started with; every change makes a new one.
-
-For a key below an LSN ``ceiling`` (exclusive) the candidates are the newest delta D with ``start < ceiling`` and the newest
-image I with ``lsn < ceiling`` whose key ranges hold the key. Without D it is I. With both, I when nothing of D lies above it
-(``I.lsn + 1 >= min(D.end, ceiling)``), else D down to ``max(D.start, I.lsn + 1)``. The key space is cut at all layer
-boundaries; within one interval all keys have the same candidates, which are worked out at the first question and kept.
+Invariant: ``LayerView`` never changes. Readers keep the view they started with; every change makes a new one, at a cost that
+grows with the logarithm of the number of layers.
 """
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
 from neon_services.compat.former_paths import former_methods
-from neon_services.ground.lsn import INVALID_LSN, Lsn
+from neon_services.ground.errors import invariant
+from neon_services.ground.lsn import Lsn
+from neon_services.pageserver.layers.key_intervals import KeyIntervals
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment
+from neon_services.pageserver.layers.layer_tree import LayerTree, Node
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
-from neon_services.pageserver.layers.values import IndexArray, U64Array, in_key_order, split_key
+from neon_services.pageserver.layers.shard import TenantShardId
+from neon_services.pageserver.layers.values import IndexArray, U64Array
 
 
-class _Interval:
-    """The layers that cover one interval of the key space."""
+@dataclass(frozen=True, slots=True)
+class LayerMetadata:
+    """What the index says about one layer."""
 
-    __slots__ = ("delta_starts", "deltas", "image_lsns", "images")
+    file_size: int
+    generation: int
+    shard: str | None = None  #: ``NNCC`` of the writer; None: it was not sharded
 
-    def __init__(self, layers: Iterable[Layer]) -> None:
-        everything = list(layers)
-        self.deltas = sorted((x for x in everything if not x.name.is_image), key=lambda x: (x.name.lsn_start, x.name.lsn_end))
-        self.images = sorted((x for x in everything if x.name.is_image), key=lambda x: x.name.lsn_start)
-        self.delta_starts = [x.name.lsn_start for x in self.deltas]
-        self.image_lsns = [x.name.lsn_start for x in self.images]
+    @classmethod
+    def of(cls, layer: Layer) -> "LayerMetadata":
+        shard = layer.owner.shard
+        return cls(layer.file_size, layer.owner.generation, None if shard.is_unsharded else shard.shard_slug)
 
-    def choose(self, ceiling: Lsn) -> tuple[Layer, Lsn] | None:
-        """The layer to read and the floor (the lowest LSN to take from it)."""
-        at_delta, at_image = bisect_left(self.delta_starts, ceiling), bisect_left(self.image_lsns, ceiling)
-        image = self.images[at_image - 1] if at_image else None
-        if not at_delta:
-            return None if image is None else (image, image.name.lsn_start)
-        delta = self.deltas[at_delta - 1]
-        if image is None:
-            return delta, delta.name.lsn_start
-        above_image = Lsn(image.name.lsn_start + 1)
-        if above_image >= min(delta.name.lsn_end, ceiling):
-            return image, image.name.lsn_start
-        return delta, max(delta.name.lsn_start, above_image)
+    def writer(self, reader: LayerOwner) -> LayerOwner:
+        """Who wrote the layer that the reader's index names so: its object carries that name."""
+        number, count = (0, 0) if self.shard is None else bytes.fromhex(self.shard)
+        return LayerOwner(TenantShardId(reader.shard.tenant_id, number, count), reader.timeline_id, self.generation)
+
+
+class _Totals(NamedTuple):
+    key_start: int
+    key_end: int
+    lsn_start: int
+    lsn_end: int
+    stored_bytes: int
+    level0_count: int
+
+
+def _totals(node: Node[Layer]) -> _Totals:
+    parts = [child.derived(_totals) for child in node.children]
+    parts += [_Totals(x.key_start, x.key_end, x.lsn_start, x.lsn_end, layer.file_size, x.is_l0) for x, layer in node.items]
+    key_starts, key_ends, lsn_starts, lsn_ends, sizes, counts = zip(*parts or [_Totals(0, 0, 0, 0, 0, 0)], strict=True)
+    return _Totals(key_starts[0], max(key_ends), min(lsn_starts), max(lsn_ends), sum(sizes), sum(counts))
+
+
+def _overlap(one: _Totals | LayerName, other: LayerName) -> bool:
+    in_keys = one.key_start < other.key_end and other.key_start < one.key_end
+    return in_keys and one.lsn_start < other.lsn_end and other.lsn_start < one.lsn_end
+
+
+def _overlapping(node: Node[Layer], area: LayerName) -> Iterator[Layer]:
+    yield from (layer for name, layer in node.items if _overlap(name, area))
+    for child in node.children:
+        if _overlap(child.derived(_totals), area):
+            yield from _overlapping(child, area)
 
 
 @former_methods("collect", "next_layer")
 class LayerView:
     """An unchanging set of layers."""
 
-    def __init__(self, layers: dict[LayerName, Layer]) -> None:
-        self.layers = layers
-        self._edges = sorted({edge for name in layers for edge in (name.key_start, name.key_end)})
-        self._edge_keys = in_key_order(*(np.array([split_key(edge) for edge in self._edges], np.uint64).reshape(-1, 2).T))
-        number = {edge: n for n, edge in enumerate(self._edges)}
-        # the intervals of a layer are those above its first edge and up to its last one
-        self._list = list(layers.values())
-        self._first = np.array([number[name.key_start] for name in layers], np.int64)
-        self._last = np.array([number[name.key_end] for name in layers], np.int64)
-        self._intervals: dict[int, _Interval] = {}
+    def __init__(self, layers: Mapping[LayerName, Layer]) -> None:
+        self.layers = layers if isinstance(layers, LayerTree) else LayerTree[Layer]().changed(layers.items())
+        *_, self.stored_bytes, self.level0_count = self.layers.root.derived(_totals)
+
+    def overlapping(self, area: LayerName) -> Iterator[Layer]:
+        """The layers that cover any key and LSN of a layer with this name."""
+        return _overlapping(self.layers.root, area)
 
     @cached_property
-    def level0_count(self) -> int:
-        return sum(name.is_l0 for name in self.layers)
-
-    def _interval(self, number: int) -> _Interval:
-        """The interval between edges ``number - 1`` and ``number``."""
-        found = self._intervals.get(number)
-        if found is None:
-            covering = np.flatnonzero((self._first < number) & (self._last >= number)).tolist()
-            found = self._intervals[number] = _Interval(self._list[n] for n in covering)
-        return found
-
-    def _all_intervals(self) -> Iterator[_Interval]:
-        """In one sweep: ``_interval`` looks at all layers for each."""
-        changes: list[list[int]] = [[] for _ in self._edges]
-        for n, (first, last) in enumerate(zip(self._first.tolist(), self._last.tolist(), strict=True)):
-            changes[first].append(n)
-            changes[last].append(n)
-        covering: set[int] = set()
-        for changed in changes[:-1]:
-            for n in changed:
-                covering ^= {n}
-            yield _Interval(self._list[n] for n in sorted(covering))
+    def by_interval(self) -> KeyIntervals:
+        """For reads in Python, which production does not do."""
+        return KeyIntervals(self.layers.values())
 
     def intervals(self) -> tuple[np.ndarray, IndexArray, IndexArray]:
-        """The edges that cut the key space, as ``in_key_order`` gives them; and the first and the last edge of each layer."""
-        return self._edge_keys, self._first, self._last
+        return self.by_interval.intervals()
 
     def choose(self, interval: int, ceiling: Lsn) -> tuple[Layer, Lsn] | None:
-        """The layer to read below an LSN in the interval above so many edges, and the lowest LSN to take from it."""
-        return self._interval(interval).choose(ceiling)
+        return self.by_interval.choose(interval, ceiling)
 
     def unreachable(self, cutoff_lsn: Lsn, kept_lsns: Iterable[Lsn]) -> list[Layer]:
-        """Layers that no read at or above the cutoff, or at one of the other LSNs, looks into.
-
-        Layers of level 0 stay when an older one does: they are merged, and a merge puts images of pages at its end, so nothing
-        may be missing in between. Takes time that grows with the number of layers; threads may call it.
-        """
-        needed = {name for name in self.layers if name.lsn_end > cutoff_lsn + 1}
-        lsns = sorted({cutoff_lsn, *(lsn for lsn in kept_lsns if lsn < cutoff_lsn)})
-        for interval in self._all_intervals():
-            for lsn in lsns:
-                ceiling = Lsn(lsn + 1)
-                while (chosen := interval.choose(ceiling)) is not None:
-                    layer, ceiling = chosen
-                    needed.add(layer.name)
-                    if layer.name.is_image:
-                        break
-        oldest = min((name.lsn_start for name in needed if name.is_l0), default=None)
-        return [
-            layer
-            for name, layer in sorted(self.layers.items())
-            if name not in needed and not (name.is_l0 and oldest is not None and name.lsn_start > oldest)
-        ]
+        """See ``KeyIntervals``. It looks at all layers, so call it in a thread."""
+        return KeyIntervals(self.layers.values()).unreachable(cutoff_lsn, kept_lsns)
 
     async def keys_in_range(self, start: tuple[int, int], end: tuple[int, int], lsn: Lsn) -> list[tuple[U64Array, U64Array]]:
-        """A superset of the keys in ``[start, end)`` that exist at an LSN, as far as these layers know; with repetitions."""
-        first, last = start[0] << 64 | start[1], end[0] << 64 | end[1]
-        floors: dict[LayerName, Lsn] = {}
-        for number in range(bisect_right(self._edges, first), bisect_left(self._edges, last) + 1):
-            interval = self._interval(number)
-            at_image = bisect_right(interval.image_lsns, lsn)
-            above_image = INVALID_LSN
-            if at_image:
-                image = interval.images[at_image - 1]
-                floors[image.name] = image.name.lsn_start
-                above_image = Lsn(image.name.lsn_start + 1)
-            for delta in interval.deltas:
-                if delta.name.lsn_start <= lsn and delta.name.lsn_end > above_image:
-                    floors[delta.name] = min(floors.get(delta.name, above_image), above_image)
-        found = []
-        for name, floor in floors.items():
-            found.append(await self.layers[name].keys(start, end, floor, Lsn(lsn + 1)))
-        return found
+        """See ``KeyIntervals``."""
+        covering = self.overlapping(LayerName.delta(start[0] << 64 | start[1], end[0] << 64 | end[1], Lsn(0), Lsn(lsn + 1)))
+        return await KeyIntervals(covering).keys_in_range(start, end, lsn)
 
 
 class LayerMap:
@@ -149,12 +112,15 @@ class LayerMap:
         self.directory = directory
         self.owner = owner  #: of the layers that are written here and now
         self.view = LayerView({})
+        #: The same for an index. It keeps no layer alive, which would delay that layer's deletion.
+        self.listing = LayerTree[LayerMetadata]()
+        self._not_uploaded: set[LayerName] = set()
         self.version = 0  #: how often the view has changed
 
     @property
     def layers(self) -> list[Layer]:
         """All layers, by name."""
-        return [layer for _, layer in sorted(self.view.layers.items())]
+        return list(self.view.layers.values())
 
     def get(self, name: LayerName) -> Layer | None:
         return self.view.layers.get(name)
@@ -165,10 +131,16 @@ class LayerMap:
 
     def replace(self, *, add: Iterable[Layer] = (), remove: Iterable[Layer] = ()) -> None:
         """Remove and add layers in one step that no reader sees half of."""
-        layers = dict(self.view.layers)
-        for layer in remove:
-            del layers[layer.name]
-        for layer in add:
-            layers[layer.name] = layer
-        self.view = LayerView(layers)
+        added, removed = {layer.name: layer for layer in add}, [layer.name for layer in remove]
+        invariant(all(name in self.view.layers for name in removed), "only a layer of the map can be removed")
+        self.view = LayerView(self.view.layers.changed(added.items(), removed))
+        self.listing = self.listing.changed(((name, LayerMetadata.of(layer)) for name, layer in added.items()), removed)
+        self._not_uploaded.difference_update(removed)
+        self._not_uploaded.update(added)
         self.version += 1
+
+    def mark_uploaded(self, listed: Mapping[LayerName, LayerMetadata]) -> None:
+        """An index with these layers is in the bucket."""
+        for name in [name for name in self._not_uploaded if name in listed]:
+            self._not_uploaded.remove(name)
+            self.view.layers[name].uploaded = True

@@ -30,13 +30,15 @@ async def evict_when_due(
     secondaries: Callable[[], Iterable[Secondary]] = tuple,
 ) -> None:
     """For ever: evict idle layers, and while the disk of ``directory`` is short, copies and then the oldest layers."""
+    idle_at = asyncio.get_running_loop().time()
     while True:
         periods = [policy[1] for policy in {x.conf.eviction_policy for x in timelines()} if policy is not None]
         await asyncio.sleep(min([limits.period_s, *periods]))
-        for timeline in timelines():
-            for layer in timeline.layer_map.view.layers.values():
-                layer.note_thread_reads()
-        evict_idle(timelines(), time.time())
+        for layer in list(environment.shared):
+            layer.note_thread_reads()
+        if (now := asyncio.get_running_loop().time()) >= idle_at + min(periods, default=math.inf):  # it looks at all layers
+            idle_at = now
+            evict_idle(timelines(), time.time())
         excess = limits.excess_bytes(*await asyncio.to_thread(environment.disk.usage, directory))
         for secondary in sorted(secondaries(), key=lambda secondary: secondary.told_at):
             excess = max(0, excess - secondary.evict(math.inf if secondary.told_at < time.time() - IDLE_S else excess))

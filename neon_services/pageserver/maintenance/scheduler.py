@@ -21,8 +21,15 @@ from neon_services.pageserver.timeline.timeline import Timeline
 STEPS_AT_ONCE = 2  # each merge needs memory
 _SLOW_STEP_S = 10.0
 _LOOK_INTERVAL_S = 1.0
+_LOOKS_PER_INTERVAL = 1000  # timelines
 _FIRST_DELAY_S = 20.0
 _MAX_DELAY_S = 3600.0
+
+
+def _version(timeline: Timeline) -> tuple[int, int, bool]:
+    """Of all that a plan depends on."""
+    records_read = 0 if timeline.thread_reads is None else timeline.thread_reads.records_read.value
+    return timeline.layer_map.version, records_read // RECORDS_READ_MIN, bool(timeline.branches)
 
 
 @dataclass(slots=True)
@@ -31,14 +38,16 @@ class _Care:
 
     look_at: float = 0.0  #: when its layers are looked at again
     forget_at: float = 0.0
-    finished_version: tuple[int, int] | None = None  #: of the layers and of their reads, when there was nothing to do
+    finished_version: tuple[int, int, bool] | None = None  #: when there was nothing to do
     without_images: set[int] = field(default_factory=set)  #: partitions of which none could be made
     failures: int = 0
 
     def is_due(self, timeline: Timeline, now: float) -> bool:
         """Level 0 does not wait for the period: under load it grows by gigabytes in that time."""
         if self.look_at <= now:
-            return True
+            if self.finished_version != _version(timeline) or self.forget_at <= now:
+                return True
+            self.look_at = min(self.forget_at, now + timeline.conf.seconds("compaction_period"))
         if self.failures or self.finished_version is None or self.finished_version[0] == timeline.layer_map.version:
             return False
         level0 = timeline.layer_map.view.level0_count
@@ -58,7 +67,7 @@ class Housekeeper:
         try:
             while True:
                 if not await self.look_at_all():
-                    await asyncio.sleep(_LOOK_INTERVAL_S)
+                    await asyncio.sleep(_LOOK_INTERVAL_S * max(1, len(self._cares) / _LOOKS_PER_INTERVAL))
         finally:
             steps, self._steps = self._steps.values(), {}
             for step in steps:
@@ -109,8 +118,7 @@ class Housekeeper:
                 care.forget_at = clock() + conf.seconds("gc_period")
                 care.without_images.clear()
                 await forget_history(timeline)
-            records_read = sum(layer.shared.records_read for layer in timeline.layer_map.view.layers.values())
-            version = timeline.layer_map.version, records_read // RECORDS_READ_MIN
+            version = _version(timeline)
             if conf.seconds("compaction_period") and care.finished_version != version:
                 if await maintain(timeline, care.without_images):
                     care.failures = 0

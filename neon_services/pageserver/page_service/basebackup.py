@@ -47,6 +47,7 @@ from neon_services.pageserver.layers.values import expand_ranges
 from neon_services.pageserver.page_service.gzip_stream import ZEROS, compressed
 from neon_services.pageserver.page_service.slru_repair import LAST_MEMBERS_PAGE, UsedXids, with_wrapped_members
 from neon_services.pageserver.timeline import slru
+from neon_services.pageserver.timeline.inherited_settings import are_inherited
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
 from neon_services.protocols.aux_files import (
     ALTER_SYSTEM,
@@ -340,14 +341,9 @@ class _Basebackup:
 
     async def _leave_parents_archive_alone(self) -> None:
         """A branch's WAL segments have the names of its parent's, and would replace them in the parent's archive."""
-        settings, ancestor = self._files.get(ALTER_SYSTEM, b""), self._timeline.ancestor
-        if ancestor is not None and _ARCHIVING.search(settings):
-            hi, lo = keys.aux_file(ALTER_SYSTEM)
-            (inherited,) = await ancestor.get_many([hi], [lo], self._timeline.ancestor_lsn)
-            if isinstance(inherited, Exception) and not isinstance(inherited, MissingKey):
-                raise inherited
-            if isinstance(inherited, bytes) and dict(decode_aux_files(inherited)).get(ALTER_SYSTEM) == settings:
-                self._files[ALTER_SYSTEM] = _ARCHIVING.sub(b"", settings)
+        settings = self._files.get(ALTER_SYSTEM, b"")
+        if _ARCHIVING.search(settings) and await are_inherited(self._timeline, settings):
+            self._files[ALTER_SYSTEM] = _ARCHIVING.sub(b"", settings)
 
     async def _aux_files(self) -> bytes:
         parts, restart_lsns, directories = [], [], set()

@@ -18,7 +18,7 @@ import numpy as np
 
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.format import corrupt
-from neon_services.pageserver.layers.layer import Layer
+from neon_services.pageserver.layers.layer import BY_SLOT
 from neon_services.pageserver.layers.published import fields
 from neon_services.pageserver.read import ancestry
 from neon_services.pageserver.read.published_view import PublishedView
@@ -84,13 +84,11 @@ class PinnedRead:
             return False
         new = [block for block in lacking if block not in self._given]
         if not new:
-            raise corrupt(
-                str(self._layer(lacking[0][0]).path), f"block {lacking[0][2]} has the right checksum, but is malformed"
-            )
+            raise corrupt(str(BY_SLOT[lacking[0][0]].path), f"block {lacking[0][2]} has the right checksum, but is malformed")
         # Data blocks wait until all searches have ended, so that neighbours come with one request.
         new = [block for block in new if block[1] != _DATA_BLOCK] or new
         jobs: list[Awaitable[object]] = [
-            self._layer(slot).open_for_threads() if kind == _DIRECTORY else self._fetch(slot, kind, [x[2] for x in blocks])
+            BY_SLOT[slot].open_for_threads() if kind == _DIRECTORY else self._fetch(slot, kind, [x[2] for x in blocks])
             for (slot, kind), blocks in itertools.groupby(new, lambda block: block[:2])
         ]
         for outcome in await asyncio.gather(*jobs, return_exceptions=True) if len(jobs) > 1 else [await jobs[0]]:
@@ -100,11 +98,8 @@ class PinnedRead:
         self.call.supply.given, self.call.supply.given_count = self._table.ctypes.data, len(self._table)
         return True
 
-    def _layer(self, slot: int) -> Layer:
-        return next(view.table.by_address[slot] for view in self._views if slot in view.table.by_address)
-
     async def _fetch(self, slot: int, kind: int, numbers: list[int]) -> None:
-        layer = self._layer(slot)
+        layer = BY_SLOT[slot]
         blocks = await layer.stored_blocks(kind, numbers)
         self._contents.append(content := np.frombuffer(b"".join(blocks), np.uint8))
         addresses = itertools.accumulate(map(len, blocks), initial=content.ctypes.data)

@@ -6,16 +6,21 @@ keeps its layers alive, and has the cutoff and the leases that go with them.
 
 import ctypes
 from collections.abc import Sequence
-from typing import Protocol
+from functools import reduce
+from operator import or_
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
 from neon_services.ground.errors import invariant
 from neon_services.ground.lsn import XLOG_BLCKSZ, Lsn, skip_page_header
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
+from neon_services.pageserver.layers.layer import Layer
 from neon_services.pageserver.layers.layer_map import LayerView
+from neon_services.pageserver.layers.layer_tree import Node
+from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.published import fields
-from neon_services.pageserver.layers.values import expand_ranges
+from neon_services.pageserver.layers.values import split_key
 
 
 class Retention(Protocol):
@@ -28,30 +33,46 @@ class Retention(Protocol):
     def keeps(self, lsn: Lsn) -> bool: ...
 
 
-class _Entry(ctypes.Structure):
-    _fields_ = fields("lsn_start lsn_end slot")
+_ENTRY_DTYPE = np.dtype(fields("start_hi start_lo end_hi end_lo lsn_start newest_start lsn_end kinds count address"))
+_DELTA, _IMAGE = 1, 2
 
 
 class _View(ctypes.Structure):
     _fields_ = fields(
-        "ancestor ancestor_lsn cutoff_lsn leased_count leased_lsns memory_count memory edge_count edges starts entries era"
+        "ancestor ancestor_lsn cutoff_lsn leased_count leased_lsns memory_count memory entry_count entries records era"
+    )
+
+
+class _Table(NamedTuple):
+    """A node of the tree of layers. The tree keeps the tables of its children alive."""
+
+    entries: np.ndarray
+    own_entry: tuple[int, ...]  #: in the table of its parent
+
+
+def _entry(name: LayerName, layer: Layer) -> tuple[int, ...]:
+    lsns, kind = (name.lsn_start, name.lsn_start, name.lsn_end), _IMAGE if name.is_image else _DELTA
+    return (*split_key(name.key_start), *split_key(name.key_end), *lsns, kind, 0, layer.shared.address)
+
+
+def _table(node: Node[Layer]) -> _Table:
+    rows = [child.derived(_table).own_entry for child in node.children] + [_entry(*item) for item in node.items]
+    entries = np.array(rows, _ENTRY_DTYPE)
+    if not rows:
+        return _Table(entries, ())
+    _, _, end_hi, end_lo, starts, newest_starts, ends, kinds, _, _ = zip(*rows, strict=True)
+    keys = (*rows[0][:2], *max(zip(end_hi, end_lo, strict=True)))
+    return _Table(
+        entries, (*keys, min(starts), max(newest_starts), max(ends), reduce(or_, kinds), len(rows), entries.ctypes.data)
     )
 
 
 class FileTable:
-    """For each interval of the key space, the deltas and the images that cover it, oldest first."""
+    """The layer files of a view. Only the nodes that the previous view did not have cost anything."""
 
     def __init__(self, files: LayerView) -> None:
         self.files = files
-        self.by_address = {layer.shared.address: layer for layer in files.layers.values()}
-        self.edges, first, last = files.intervals()
-        rows = [(x.name.lsn_start, x.name.lsn_end, address, x.name.is_image) for address, x in self.by_address.items()]
-        layer, interval = expand_ranges(first + 1, last + 1)
-        table = np.array(rows, np.uint64).reshape(-1, 4)[layer]
-        lists = 2 * interval + table[:, 3].astype(np.int64)
-        order = np.lexsort((table[:, 1], table[:, 0], lists))
-        self.entries = np.ascontiguousarray(table[order, : len(_Entry._fields_)])
-        self.starts = lists[order].searchsorted(np.arange(2 * len(self.edges) + 3)).astype(np.uint64)
+        self.entries = files.layers.root.derived(_table).entries
 
 
 class PublishedView:
@@ -65,8 +86,10 @@ class PublishedView:
         ancestor: ctypes.Structure | None,
         ancestor_lsn: Lsn,
         era: int = 0,
+        records: ctypes.c_uint64 | None = None,
     ) -> None:
-        """``in_memory`` is newest first; ``ancestor`` is the ``Timeline`` of search.h."""
+        """``in_memory`` is newest first; ``ancestor`` is the ``Timeline`` of search.h; threads add to ``records``."""
+        records = ctypes.c_uint64() if records is None else records
         starts = [layer.start_lsn for layer in in_memory]
         invariant(starts == sorted(starts, reverse=True), "threads search in-memory layers from the newest to the oldest")
         self.table = table
@@ -83,9 +106,10 @@ class PublishedView:
             leased_lsns.ctypes.data,
             len(memory),
             memory.ctypes.data,
-            len(table.edges),
-            *(array.ctypes.data for array in (table.edges, table.starts, table.entries)),
+            len(table.entries),
+            table.entries.ctypes.data,
+            ctypes.addressof(records),
             era,
         )
-        self._kept = (leased_lsns, memory, tuple(in_memory))
+        self._kept = (leased_lsns, memory, tuple(in_memory), records)
         self.address = ctypes.addressof(self._structure)

@@ -106,6 +106,7 @@ class ThreadReads:
         self._view = Published(self._structure, "view")
         self._tip = Published(self._structure, "last_record_lsn")
         self._table = FileTable(timeline.layer_map.view)
+        self.records_read = c_uint64()  #: WAL records that threads have taken from layer files
         self._stopped = False
         self._threads = asyncio.Semaphore(resources.threads_per_timeline)
         self._published: tuple[int, list[Lsn]] | None = None  # what the view has
@@ -129,6 +130,7 @@ class ThreadReads:
             None if ancestor is None else ancestor._structure,
             timeline.ancestor_lsn,
             len(timeline.eras),
+            self.records_read,
         )
         self._published = self._layers()
         if not self._stopped:

@@ -10,7 +10,7 @@ import json
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -22,6 +22,8 @@ from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.ground.remote_storage import RemoteStorage, StoredObject
 from neon_services.pageserver.layers.layer import Layer
 from neon_services.pageserver.layers.layer_map import LayerMap
+from neon_services.pageserver.layers.layer_map import LayerMetadata as LayerMetadata
+from neon_services.pageserver.layers.layer_tree import LayerTree, Node
 from neon_services.pageserver.layers.names import LayerName, parse_layer_name
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import (
@@ -35,23 +37,13 @@ from neon_services.pageserver.layers.shard import TenantShardId
 log = logging.getLogger(__name__)
 
 INDEX_VERSION = 15
+#: Of a timeline with wide deltas, which the compaction of a release up to 0.3.0 would corrupt. Such a release refuses this
+#: version, because the metadata have another key.
+WIDE_INDEX_VERSION = 16
+_METADATA = {INDEX_VERSION: "metadata_bytes", WIDE_INDEX_VERSION: "timeline_metadata"}
 #: With more, one listing of all objects of a tenant is likely to be faster than one for each timeline.
 FEW_TIMELINES = 32
 _PARALLEL_REQUESTS = 8
-
-
-@dataclass(frozen=True, slots=True)
-class LayerMetadata:
-    """What the index says about one layer."""
-
-    file_size: int
-    generation: int
-    shard: str | None = None  #: ``NNCC`` of the writer; None: it was not sharded
-
-    def writer(self, reader: LayerOwner) -> LayerOwner:
-        """Who wrote the layer that the reader's index names so: its object carries that name."""
-        number, count = (0, 0) if self.shard is None else bytes.fromhex(self.shard)
-        return LayerOwner(TenantShardId(reader.shard.tenant_id, number, count), reader.timeline_id, self.generation)
 
 
 @dataclass(slots=True)
@@ -65,27 +57,22 @@ class IndexPart:
     latest_gc_cutoff_lsn: Lsn
     initdb_lsn: Lsn
     pg_version: int
-    layers: dict[LayerName, LayerMetadata] = field(default_factory=dict)
+    layers: Mapping[LayerName, LayerMetadata] = field(default_factory=dict)
     deleted_at: str | None = None
     archived_at: str | None = None
     extra: dict[str, Any] = field(default_factory=dict)  #: fields that are not ours to interpret: kept as they are
     leased_lsns: tuple[Lsn, ...] = ()  #: below the cutoff, and kept for computes that read at them
     wal_arrivals: tuple[tuple[Lsn, int], ...] = ()  #: up to where WAL was here at a time, in seconds since 1970
+    has_wide_deltas: bool = False  #: see compaction/partitions.py
 
     def to_json(self) -> bytes:
         """The object's content."""
-        layer_metadata: dict[str, Any] = {}
-        for name, layer in sorted(self.layers.items()):
-            entry: dict[str, Any] = {"file_size": layer.file_size, "generation": layer.generation}
-            if layer.shard is not None:
-                entry["shard"] = layer.shard
-            layer_metadata[str(name)] = entry
+        version = WIDE_INDEX_VERSION if self.has_wide_deltas else INDEX_VERSION
         body: dict[str, Any] = {
-            "version": INDEX_VERSION,
+            "version": version,
             **self.extra,
-            "layer_metadata": layer_metadata,
             "disk_consistent_lsn": format_lsn(self.disk_consistent_lsn),
-            "metadata_bytes": {
+            _METADATA[version]: {
                 "disk_consistent_lsn": format_lsn(self.disk_consistent_lsn),
                 "prev_record_lsn": None if self.prev_record_lsn is None else format_lsn(self.prev_record_lsn),
                 "ancestor_timeline": None if self.ancestor_timeline is None else str(self.ancestor_timeline),
@@ -104,8 +91,14 @@ class IndexPart:
             body["deleted_at"] = self.deleted_at
         if self.archived_at is not None:
             body["archived_at"] = self.archived_at
-        content = _canonical(body)
-        return b'{"checksum":"%08x",' % crc32c(content) + content[1:]
+        tree = self.layers if isinstance(self.layers, LayerTree) else LayerTree[LayerMetadata]().changed(self.layers.items())
+        head = _canonical({key: value for key, value in body.items() if key < "layer_metadata"})
+        tail = _canonical({key: value for key, value in body.items() if key > "layer_metadata"})
+        layers = b",".join([leaf.derived(_members) for leaf in tree.root.leaves()])
+        parts, checksum = (head[1:-1], b',"layer_metadata":{', layers, b"},", tail[1:]), crc32c(b"{")
+        for part in parts:
+            checksum = crc32c(part, checksum)
+        return b"".join((b'{"checksum":"%08x",' % checksum, *parts))
 
     @classmethod
     def parse(cls, content: bytes, where: str) -> "IndexPart":
@@ -115,7 +108,8 @@ class IndexPart:
             checksum = body.pop("checksum", None)
             if checksum is not None and checksum != f"{crc32c(_canonical(body)):08x}":
                 raise ValueError("its checksum does not match its content")
-            metadata = body.get("metadata_bytes", body.get("metadata"))
+            has_wide_deltas = _METADATA[WIDE_INDEX_VERSION] in body
+            metadata = next((body[key] for key in (*_METADATA.values(), "metadata") if key in body), None)
             if not isinstance(metadata, dict):
                 raise CorruptionError(f"{where}: metadata of index version {body.get('version')} is not supported")
             layers = {}
@@ -123,7 +117,7 @@ class IndexPart:
                 name, _ = parse_layer_name(text)
                 layers[name] = LayerMetadata(int(entry["file_size"]), int(entry.get("generation", -1)), entry.get("shard"))
             prev, ancestor = metadata.get("prev_record_lsn"), metadata.get("ancestor_timeline")
-            known = {"version", "layer_metadata", "disk_consistent_lsn", "metadata_bytes", "metadata"}
+            known = {"version", "layer_metadata", "disk_consistent_lsn", *_METADATA.values(), "metadata"}
             known |= {"deleted_at", "archived_at", "leased_lsns", "wal_arrivals"}
             index = cls(
                 disk_consistent_lsn=parse_lsn(metadata["disk_consistent_lsn"]),
@@ -139,6 +133,7 @@ class IndexPart:
                 extra={key: value for key, value in body.items() if key not in known},
                 leased_lsns=tuple(parse_lsn(lsn) for lsn in body.get("leased_lsns", ())),
                 wal_arrivals=tuple((parse_lsn(lsn), int(time_s)) for lsn, time_s in body.get("wal_arrivals", ())),
+                has_wide_deltas=has_wide_deltas,
             )
         except (KeyError, TypeError, AttributeError, ValueError) as error:
             raise CorruptionError(
@@ -155,14 +150,18 @@ def _canonical(body: dict[str, Any]) -> bytes:
     return json.dumps(body, sort_keys=True, separators=(",", ":")).encode()
 
 
+def _members(leaf: Node[LayerMetadata]) -> bytes:
+    """Its part of ``layer_metadata``."""
+    members = {
+        text: {"file_size": layer.file_size, "generation": layer.generation} | ({"shard": layer.shard} if layer.shard else {})
+        for text, (_, layer) in zip(leaf.texts, leaf.items, strict=True)
+    }
+    return _canonical(members)[1:-1]
+
+
 def layer_metadata(layers: Iterable[Layer]) -> dict[LayerName, LayerMetadata]:
     """What an index says about these layers."""
-    return {
-        layer.name: LayerMetadata(
-            layer.file_size, layer.owner.generation, None if layer.owner.shard.is_unsharded else layer.owner.shard.shard_slug
-        )
-        for layer in layers
-    }
+    return {layer.name: LayerMetadata.of(layer) for layer in layers}
 
 
 def listed_layers(index: IndexPart, layer_map: LayerMap) -> list[Layer]:

@@ -43,6 +43,9 @@ _BACKOFF_MAX_S = 10.0
 _WARN_AFTER = 3
 _WRITTEN_MAX = 10_000
 _DELETION_PATIENCE_S = 10.0
+#: An index lists all layers, with 5 MB for a terabyte. A large one is uploaded no faster, unless somebody waits for it.
+INDEX_BYTES_PER_S = 256 << 10
+_LARGE_INDEX_LAYERS = 200
 
 T = TypeVar("T")
 
@@ -103,6 +106,8 @@ class UploadQueue:
         self._in_flight: set[str] = set()  # keys of the deletion request that is under way
         self._wake = asyncio.Event()
         self._wake_deletions = asyncio.Event()
+        self._awaited = asyncio.Event()  # somebody waits for what is queued
+        self._next_round_at = 0.0  # by the loop's clock
         self._scheduled = 0  # operations so far
         self._done = 0  # operations done, in the order in which they were scheduled
         self._progress = asyncio.Condition()  # notified when a round or an attempt to delete ends, and when the queue stops
@@ -179,6 +184,8 @@ class UploadQueue:
         """
         scheduled, now = self._scheduled, asyncio.get_running_loop().time
         began = now()
+        if self._queued:
+            self._awaited.set()
         try:
             async with asyncio.timeout(timeout_s), self._progress:
                 await self._progress.wait_for(lambda: self._done >= scheduled or self._stopped)
@@ -211,6 +218,11 @@ class UploadQueue:
     async def _work(self) -> None:
         while True:
             while self._queued:
+                if asyncio.get_running_loop().time() < self._next_round_at:
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout_at(self._next_round_at):
+                            await self._awaited.wait()
+                self._awaited.clear()
                 await self._carry_out_round()
             self._wake.clear()
             await self._wake.wait()
@@ -224,8 +236,11 @@ class UploadQueue:
             await self._upload_layers(current.layers)
             current.layers = []
             if current.index is not None:
-                content = current.index.to_json()
+                is_large = len(current.index.layers) >= _LARGE_INDEX_LAYERS
+                content = await asyncio.to_thread(current.index.to_json) if is_large else current.index.to_json()
                 await self._write("index", lambda: self._remote.put(self._index_key, content))
+                if len(content) > INDEX_BYTES_PER_S:
+                    self._next_round_at = asyncio.get_running_loop().time() + len(content) / INDEX_BYTES_PER_S
                 if self._keep_index is not None:
                     await self._keep_index(content)
                 self._on_index_uploaded(current.index, await self._is_ours())

@@ -1,4 +1,4 @@
-"""A new timeline from nothing: run the distribution's initdb and import what it made.
+"""A new timeline from nothing: run the distribution's initdb, or take its last result, and import what it made.
 
 Invariant: the data directory was shut down cleanly, so its files are the state at the LSN of its last checkpoint
 (``initdb_lsn``): all of them become images at that LSN, and the checkpoint record that begins there is ingested as WAL. The
@@ -6,19 +6,16 @@ directory itself is kept as ``initdb.tar.zst`` in remote storage, from which the
 """
 
 import asyncio
-import io
 import logging
 import os
 import pwd
 import shutil
 import struct
 import subprocess
-import tarfile
 import tempfile
+import time
 from collections.abc import Callable
 from pathlib import Path
-
-import zstandard
 
 from neon_services.ground.errors import ConfigError, CorruptionError, NeonError
 from neon_services.ground.ids import TenantId, TimelineId
@@ -29,6 +26,7 @@ from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.import_datadir import import_data_directory
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.pageserver.layers.remote_layout import initdb_key
+from neon_services.pageserver.tenants.template import Template
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.wal import framing
 from neon_services.wal.control_data import ControlFile, DBState
@@ -38,6 +36,8 @@ log = logging.getLogger(__name__)
 
 SUPERUSER = "cloud_admin"
 INITDB_TIMEOUT_S = 300
+_TEMPLATE_LIFE_S = 86400
+_SYSTEM_FILES = (Path("/var/lib/dpkg/status"), Path("/usr/lib/locale/locale-archive"))
 
 
 class InitdbFailed(NeonError):
@@ -53,26 +53,50 @@ async def bootstrap_timeline(
     work_dir: Path,
     remote: RemoteStorage | None,
     make: Callable[[Lsn], Timeline],
+    templates: "Templates | None" = None,
 ) -> Timeline:
-    """Run initdb in a temporary directory below ``work_dir`` and import it into ``make(initdb_lsn)``.
+    """Import the result of an initdb, which runs in a temporary directory below ``work_dir``, into ``make(initdb_lsn)``.
 
     On return the checkpoint record is the timeline's last record; nothing is flushed. Raises InitdbFailed, ConfigError when
     there is no initdb, CorruptionError when what initdb made makes no sense.
     """
+    if templates is None:
+        template = await _make_template(pg_bin_dir, pg_version, work_dir, with_image=False)
+    else:
+        template = await templates.get(pg_bin_dir, pg_version, work_dir)
+    control = template.new_control()
+    timeline = make(control.checkpoint_lsn)
+    await template.fill(timeline, control)
+    await _ingest_checkpoint(timeline, control.checkpoint_lsn, template.checkpoint_record)
+    if remote is not None:
+        await remote.put(initdb_key(tenant_id, timeline_id), template.archive(control))
+    return timeline
+
+
+class Templates:
+    """One for each major. It is made again when packages change: initdb records the system's collations and their versions."""
+
+    def __init__(self) -> None:
+        self._made: dict[Path, tuple[list[float], Template]] = {}
+        self._making = asyncio.Lock()
+
+    async def get(self, pg_bin_dir: Path, pg_version: int, work_dir: Path) -> Template:
+        """Raises as ``bootstrap_timeline``."""
+        async with self._making:
+            files = (pg_bin_dir / "initdb", pg_bin_dir / "postgres", *_SYSTEM_FILES)
+            stamp = [time.time() // _TEMPLATE_LIFE_S, *(path.stat().st_ctime for path in files if path.exists())]
+            if pg_bin_dir not in self._made or self._made[pg_bin_dir][0] != stamp:
+                self._made[pg_bin_dir] = stamp, await _make_template(pg_bin_dir, pg_version, work_dir, with_image=True)
+            return self._made[pg_bin_dir][1]
+
+
+async def _make_template(pg_bin_dir: Path, pg_version: int, work_dir: Path, *, with_image: bool) -> Template:
     work_dir.mkdir(parents=True, exist_ok=True)
-    scratch = Path(tempfile.mkdtemp(prefix=f"initdb-{timeline_id}-", suffix=".___temp", dir=work_dir))
+    scratch = Path(tempfile.mkdtemp(prefix="initdb-", suffix=".___temp", dir=work_dir))
     try:
-        data = scratch / "pgdata"
-        await run_initdb(pg_bin_dir, data, pg_version)
-        archive = asyncio.create_task(_archive(data, tenant_id, timeline_id, remote))
-        try:
-            timeline = await import_stopped_cluster(data, pg_version, make)
-        except BaseException:
-            archive.cancel()
-            await asyncio.gather(archive, return_exceptions=True)
-            raise
-        await archive
-        return timeline
+        await run_initdb(pg_bin_dir, scratch / "pgdata", pg_version)
+        control, record = await asyncio.to_thread(_read_stopped_cluster, scratch / "pgdata")
+        return await asyncio.to_thread(Template.read, scratch / "pgdata", pg_version, control, record, with_image)
     finally:
         await asyncio.to_thread(shutil.rmtree, scratch, ignore_errors=True)
 
@@ -127,7 +151,15 @@ def unprivileged_user(directory: Path) -> pwd.struct_passwd | None:
 
 async def import_stopped_cluster(data: Path, pg_version: int, make: Callable[[Lsn], Timeline]) -> Timeline:
     """Import a cleanly stopped data directory whose last record is its checkpoint."""
-    control = ControlFile.parse(await asyncio.to_thread((data / "global/pg_control").read_bytes))
+    control, record = await asyncio.to_thread(_read_stopped_cluster, data)
+    timeline = make(control.checkpoint_lsn)
+    await import_state(timeline, data, control, record, first_lsn=control.checkpoint_lsn)
+    return timeline
+
+
+def _read_stopped_cluster(data: Path) -> tuple[ControlFile, bytes]:
+    """Its control file and its checkpoint record."""
+    control = ControlFile.parse((data / "global/pg_control").read_bytes())
     if control.state != DBState.SHUTDOWNED:
         raise CorruptionError(f"the cluster to import was not shut down cleanly (pg_control state {control.state})")
     initdb_lsn = align_lsn(control.checkpoint_lsn)
@@ -136,16 +168,16 @@ async def import_stopped_cluster(data: Path, pg_version: int, make: Callable[[Ls
             f"the last checkpoint of the cluster to import is not a shutdown checkpoint: it is at {format_lsn(initdb_lsn)}, "
             f"its redo point at {format_lsn(control.checkpoint.redo)}"
         )
-    record = await asyncio.to_thread(_read_checkpoint_record, data, initdb_lsn)
-    timeline = make(initdb_lsn)
-    await import_state(timeline, data, control, record, first_lsn=initdb_lsn)
-    return timeline
+    return control, _read_checkpoint_record(data, initdb_lsn)
 
 
 async def import_state(timeline: Timeline, data: Path, control: ControlFile, record: bytes, *, first_lsn: Lsn) -> None:
     """Import the files, then the record of the shutdown checkpoint that made them. The LSNs from ``first_lsn`` on are free."""
-    lsn = control.checkpoint_lsn
     await import_data_directory(timeline, data, control, first_lsn)
+    await _ingest_checkpoint(timeline, control.checkpoint_lsn, record)
+
+
+async def _ingest_checkpoint(timeline: Timeline, lsn: Lsn, record: bytes) -> None:
     decoder = WalDecoder(lsn, timeline.pg_version)
     try:
         await WalIngest(timeline).ingest(decoder.feed(record))
@@ -165,19 +197,3 @@ def _read_checkpoint_record(data: Path, lsn: Lsn) -> bytes:
             raise CorruptionError(f"there is no checkpoint record at {format_lsn(lsn)} in {path.name}")
         file.seek(lsn % WAL_SEGMENT_SIZE)
         return file.read(framing.record_end(lsn, length) - lsn)
-
-
-async def _archive(data: Path, tenant_id: TenantId, timeline_id: TimelineId, remote: RemoteStorage | None) -> None:
-    if remote is not None:
-        content = await asyncio.to_thread(_compress, data)
-        await remote.put(initdb_key(tenant_id, timeline_id), content)
-
-
-def _compress(data: Path) -> bytes:
-    buffer = io.BytesIO()
-    with (
-        zstandard.ZstdCompressor(level=1).stream_writer(buffer, closefd=False) as compressed,
-        tarfile.open(fileobj=compressed, mode="w|", format=tarfile.GNU_FORMAT) as archive,
-    ):
-        archive.add(data, arcname="pgdata")
-    return buffer.getvalue()

@@ -138,7 +138,8 @@ class TimelineCreation:
 
         async def fill(make: TimelineFactory) -> Timeline:
             timeline = await node.services.bootstrap(shard, timeline_id, pg_version, make)
-            await create_image_layers(timeline)  # every compute's first reads, and every branch's, go there
+            if not any(name.is_image for name in timeline.layer_map.view.layers):
+                await create_image_layers(timeline)  # every compute's first reads, and every branch's, go there
             return timeline
 
         return await self._fill(timeline_id, pg_version, fill)

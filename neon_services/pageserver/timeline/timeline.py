@@ -6,14 +6,15 @@ Invariants:
 * the state that survives a restart is what ``index()`` says, and a timeline begins as an index says.
 
 What has a state of its own is in open_layer.py (ingested, not yet frozen), flush.py (frozen, becoming files),
-timeline/uploads.py (remote storage), retention.py and relations.py. Layers are rewritten by the package ``rewriting``.
+timeline/uploads.py (remote storage), retention.py and relations.py. Layers are rewritten by the package ``compaction``.
 """
 
 import asyncio
 import dataclasses
 import logging
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections import deque
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
@@ -41,7 +42,7 @@ from neon_services.pageserver.read.oracle import search_timeline
 from neon_services.pageserver.read.published_view import PublishedView
 from neon_services.pageserver.read.reconstruct import History, Reconstructor
 from neon_services.pageserver.read.thread_reads import ThreadReads
-from neon_services.pageserver.remote.index_part import IndexPart, layer_metadata, listed_layers, naive_now
+from neon_services.pageserver.remote.index_part import IndexPart, listed_layers, naive_now
 from neon_services.pageserver.remote.upload_queue import UploadTimeout
 from neon_services.pageserver.timeline.flush import Flusher
 from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout, LsnWaiters
@@ -114,6 +115,8 @@ class Timeline:
             INVALID_LSN  #: no history that is kept and no replication slot needs WAL below; set by housekeeping
         )
         self.tidied_lsns: tuple[Lsn, ...] = ()  #: what was forgotten, received and flushed when housekeeping last read pages
+        self.has_wide_deltas = index.has_wide_deltas
+        self.planned_steps: deque[Any] = deque()  #: of compaction, which hold until something else rewrites layers
         self.relations = Relations(self)
         self.wal_source: WalSource | None = None
         #: Called when somebody begins to wait for WAL while there is no source.
@@ -148,6 +151,13 @@ class Timeline:
         """Everything up to here is in synced local layer files."""
         return self._flusher.disk_consistent_lsn
 
+    def lineage(self) -> "list[Timeline]":
+        """This timeline, then its ancestors."""
+        found = [self]
+        while (ancestor := found[-1].ancestor) is not None:
+            found.append(ancestor)
+        return found
+
     def is_at_branch_point(self, lsn: Lsn) -> bool:
         """Whether this timeline is a branch, and has no WAL of its own up to this LSN."""
         return INVALID_LSN < lsn == self.ancestor_lsn
@@ -161,7 +171,8 @@ class Timeline:
             latest_gc_cutoff_lsn=self.retention.cutoff_lsn,
             leased_lsns=tuple(self.retention.leased_lsns()),
             wal_arrivals=tuple(self.wal_arrivals.notes),
-            layers=layer_metadata(self.layer_map.layers),
+            layers=self.layer_map.listing,
+            has_wide_deltas=self.has_wide_deltas,
         )
 
     # -- life
@@ -220,10 +231,10 @@ class Timeline:
         self.uploads.upload([])
         await self.uploads.wait()
 
-    def stand_alone(self) -> None:
-        """Everything that was inherited is in layers of its own: forget the ancestor, here and in the index."""
-        self.ancestor = None
-        self._index = dataclasses.replace(self._index, ancestor_timeline=None)
+    def stand_alone(self, notes: Mapping[str, str] = {}) -> None:
+        """All that was inherited is in its own layers: forget the ancestor, here and in the index, which keeps the notes."""
+        self.ancestor, extra = None, {**self._index.extra, **notes}
+        self._index = dataclasses.replace(self._index, ancestor_timeline=None, extra=extra)
         self.retention.advance(self.ancestor_lsn, time.time_ns() // 1_000_000)
         self.publish_layers()
         self.uploads.upload([])
@@ -305,6 +316,7 @@ class Timeline:
     def replace_layers(self, *, add: Sequence[Layer] = (), remove: Sequence[Layer] = ()) -> None:
         """Let readers change over to other layer files in one step; upload the new ones, and delete the old ones everywhere."""
         self.layer_map.replace(add=add, remove=remove)
+        self.planned_steps = deque()
         self.publish_layers()
         self.uploads.upload(add)
         self.uploads.delete(remove)

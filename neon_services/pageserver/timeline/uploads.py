@@ -165,10 +165,7 @@ class TimelineUploads:
 
     def index_is_uploaded(self, index: IndexPart, newest: bool) -> None:
         """This index is in remote storage now, and ``newest``: nobody has attached the tenant with a newer generation."""
-        for name in index.layers:
-            layer = self._layer_map.get(name)
-            if layer is not None:
-                layer.uploaded = True
+        self._layer_map.mark_uploaded(index.layers)
         self._remote_consistent.advance(index.disk_consistent_lsn)
         if newest and not self._needs_validation:
             self.validated(index.disk_consistent_lsn)

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
+import zstandard
 
 from neon_services.compute.datadir import block_map
 from neon_services.ground.auth import KeyRing, Scope
@@ -28,7 +29,7 @@ from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.remote_layout import initdb_key
 from neon_services.pageserver.page_service.server import PageService
 from neon_services.pageserver.read.reconstruct import Reconstructor
-from neon_services.pageserver.tenants.bootstrap import bootstrap_timeline
+from neon_services.pageserver.tenants.bootstrap import Templates, bootstrap_timeline
 from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout
 from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline
 from neon_services.pageserver.walreceiver import connection as wal_connection
@@ -43,6 +44,7 @@ from neon_services.wal import framing
 from neon_services.wal.control_data import ControlFile, DBState
 from tests.credentials import TokenKey
 from tests.support.real_postgres import PG_BIN, PG_MAJOR, give_to_postgres
+from tests.unit.pageserver.engine_fixtures import Engine, new_shard
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.postgres, pytest.mark.asyncio(loop_scope="module")]
@@ -71,6 +73,38 @@ async def timeline(tmp_path_factory: pytest.TempPathFactory) -> Timeline:
     assert list((base / "work").iterdir()) == []
     assert (await remote.get(initdb_key(TENANT, TIMELINE)))[:4] == b"\x28\xb5\x2f\xfd"  # zstd
     return made
+
+
+async def test_timelines_of_one_template_are_whole_and_have_their_own_identity(tmp_path_factory, timeline: Timeline) -> None:
+    base, templates, identities = tmp_path_factory.mktemp("template"), Templates(), set()
+    give_to_postgres(base)
+    base.chmod(0o755)
+    engine = Engine(base)
+
+    async def bootstrap(shard, timeline_id, pg_version, make):
+        where = {"pg_bin_dir": PG_BIN, "work_dir": base / "work", "remote": engine.remote, "templates": templates}
+        return await bootstrap_timeline(
+            tenant_id=shard.tenant_id, timeline_id=timeline_id, pg_version=pg_version, make=make, **where
+        )
+
+    engine.services.bootstrap = bootstrap
+    for _ in range(2):
+        made = await (await engine.attach(new_shard())).create_timeline(TIMELINE, pg_version=PG_MAJOR)
+        control = ControlFile.parse(await made.get(*keys.CONTROL_FILE, made.initdb_lsn))
+        identities |= {control.system_identifier, control.mock_authentication_nonce}
+        archive = io.BytesIO(await engine.remote.get(initdb_key(made.tenant_id, TIMELINE)))
+        content = zstandard.ZstdDecompressor().stream_reader(archive, read_across_frames=True).read()
+        with tarfile.open(fileobj=io.BytesIO(content)) as files:
+            assert ControlFile.parse(files.extractfile("pgdata/global/pg_control").read()) == control
+            segment = files.extractfile("pgdata/pg_wal/000000010000000000000001").read(32)
+            assert int.from_bytes(segment[24:], "little") == control.system_identifier
+            page = await made.get(*keys.relation_block(keys.RelTag(1663, 5, 1259, 0), 0), made.initdb_lsn)
+            assert page == files.extractfile("pgdata/base/5/1259").read(8192)
+        assert await made.relations.relation_sizes(made.last_record_lsn) == await timeline.relations.relation_sizes(
+            timeline.last_record_lsn
+        )
+    assert len(identities) == 4 and len(templates._made) == 1
+    await engine.crash()
 
 
 @pytest_asyncio.fixture(loop_scope="module")
