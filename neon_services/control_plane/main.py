@@ -29,6 +29,7 @@ from neon_services.control_plane.nodes.heartbeats import NodeWatch
 from neon_services.control_plane.nodes.memberships import Memberships
 from neon_services.control_plane.nodes.probes import Patience, Probes
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
+from neon_services.control_plane.reconcile.chains import shorten_chains
 from neon_services.control_plane.reconcile.commit_watermarks import keep_notes
 from neon_services.control_plane.reconcile.diagnosis import Diagnosis
 from neon_services.control_plane.reconcile.failover import Failover
@@ -222,6 +223,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     work.append(supervise("polling of usage", partial(services.usage.keep_polling, control_log, nodes, watch)))
     work.append(supervise("saving of usage", partial(services.usage.keep_saving, control_log)))
     work.append(supervise("draining of compute hosts", HostDrain(control_log, nodes, computes).run))
+    work.append(supervise("freeing of old timelines", partial(shorten_chains, control_log, timelines)))
     work.append(supervise("scheduled snapshots", partial(keep_schedules, services)))
     if isinstance(storage, EncryptedStorage):
         diagnosis.key_repair = KeyRepair(control_log, storage)

@@ -163,7 +163,7 @@ class Clients:
 
     async def _change_project(self) -> None:
         if (chosen := self._project()) is not None:
-            project_id, seconds = chosen[0], self.random.randrange(1000, 1_000_000)
+            project_id, seconds = chosen[0], self.random.randrange(self.random.choice((10, 1_000_000)))
             await self._ask(
                 "PATCH",
                 f"/{project_id}",

@@ -122,6 +122,9 @@ class Pageserver(Node):
                     return self.world.roles[timeline].stored()
                 if rest == ["lsn_lease"]:
                     return None
+                if rest == ["detach_ancestor"]:
+                    attachment.timelines[timeline] = stored.timelines[timeline] = ""
+                    return None
                 if method == "DELETE":
                     return self._delete(attachment, stored, tenant, timeline)
                 return self._info(attachment, timeline)

@@ -3,6 +3,7 @@
 import json
 import random
 import time
+from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
@@ -19,6 +20,7 @@ from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.nodes.heartbeats import NodeWatch
 from neon_services.control_plane.nodes.memberships import Memberships
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
+from neon_services.control_plane.reconcile.chains import shorten_chains
 from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.server import make_server
 from neon_services.control_plane.state.log import ControlLog
@@ -52,7 +54,7 @@ class Process:
         decide = self.log.decide
         self.log.decide = lambda what, change, **how: decide(world.judge.name_decision(what), change, **how)  # type: ignore[method-assign]
         computes = Computes(self.log, nodes)
-        timelines = TimelineKeeper(nodes, computes)
+        self._timelines = timelines = TimelineKeeper(nodes, computes)
         watch = NodeWatch(nodes, patience_s=world.profile.patience_s)
         memberships = Memberships(self.log, nodes, computes)
         self.reconciler = Reconciler(self.log, Attachments(nodes), timelines, computes, memberships, watch)
@@ -81,6 +83,7 @@ class Process:
             return
         self.serves = True
         supervise("reconciling", self.reconciler.run)
+        supervise("freeing of old timelines", partial(shorten_chains, self.log, self._timelines))
 
     def arrive(self, method: str, path: str, body: Any, reply: Reply) -> None:
         """A request comes in."""

@@ -26,6 +26,7 @@ from neon_services.protocols.catalogs import StoredCatalog
 log = logging.getLogger(__name__)
 
 _CREATE_TIMEOUT_S = 120.0
+_DETACH_TIMEOUT_S = 86400.0
 _LOOK_TIMEOUT_S = 5.0
 _LAST_ANSWER_S = 1.0
 _CONFIRMED_WITHIN_S = 2.0
@@ -138,6 +139,11 @@ class TimelineKeeper:
         url = f"{self.tenant_url(state, project)}/timeline/{timeline_id}"
         if await self._nodes.find(Scope.PAGESERVER_API, url) is not None:
             await self._pageserver("DELETE", url)
+
+    async def detach(self, state: State, project: Project, timeline_id: str) -> None:
+        """Have the pageserver copy what a timeline inherits, so that it needs no ancestor. Raises NodeError."""
+        url = f"{self.tenant_url(state, project)}/timeline/{timeline_id}/detach_ancestor"
+        await self._nodes.call(Scope.PAGESERVER_API, "PUT", url, timeout_s=_DETACH_TIMEOUT_S)
 
     async def delete_tenant(self, state: State, project: Project) -> None:
         """Delete the tenant, which is attached, with all its objects. Raises NodeError."""

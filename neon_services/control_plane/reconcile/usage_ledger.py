@@ -22,6 +22,7 @@ from neon_services.control_plane.state.usage import ProjectUsage
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import parse_lsn
 from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage
+from neon_services.protocols.differences import Copy
 from neon_services.protocols.usage import Counters, Meter, TimelineUsage
 
 log = logging.getLogger(__name__)
@@ -29,6 +30,7 @@ log = logging.getLogger(__name__)
 KEY = "control/usage.json"
 POLL_S = 5.0
 SAVE_S = 60.0
+_SAVED_PER_PERIOD = 1000  # projects: a save rewrites all
 _MEASURED_AT_ONCE = 2000
 _ALL_METERS_S = 600  # in between, only those that have changed are fetched
 _OVERLAP_S = 60  # a reading is dated before it is counted
@@ -45,6 +47,16 @@ async def _read(storage: RemoteStorage) -> dict[str, ProjectUsage] | None:
         return None
 
 
+def _unmeasured(project: Project, usage: ProjectUsage) -> list[str]:
+    """The timelines whose logical size is not known at their end."""
+    return [
+        timeline_id
+        for timeline_id, timeline in project.timelines.items()
+        if timeline.ready and not timeline.deleted_at
+        if (known := usage.timelines.get(timeline_id)) is None or known.logical_lsn != known.last_lsn
+    ]
+
+
 class UsageLedger:
     """One control plane's view: the object in the bucket, and what nodes have reported since it was saved."""
 
@@ -55,6 +67,8 @@ class UsageLedger:
         self._lost_wal: Mapping[str, int] = {}  # by timeline
         self._polled: dict[str, tuple[float, float]] = {}  # by compute host: the last poll, and the last one of all meters
         self._absent: dict[str, set[str]] = {}  # by project: the timelines that its pageserver lacked at the last poll
+        self._reports: dict[int, Copy[dict[str, TimelineUsage]]] = {}  # by pageserver
+        self._counted: dict[str, tuple[Project | None, object]] = {}  # polls skip a project until it or its report changes
 
     def of(self, project_id: str) -> ProjectUsage:
         """As last known."""
@@ -90,7 +104,7 @@ class UsageLedger:
     async def keep_saving(self, control_log: ControlLog) -> None:
         """Until cancelled. Raises RemoteStorageError."""
         while True:
-            await asyncio.sleep(SAVE_S)
+            await asyncio.sleep(SAVE_S * max(1, len(self._projects) / _SAVED_PER_PERIOD))
             await self.save(control_log)
 
     async def poll(self, state: State, nodes: NodeClient, watch: NodeWatch | None = None) -> None:
@@ -119,18 +133,19 @@ class UsageLedger:
                 self._add(meter_id, reading)
 
     async def _poll_pageserver(self, state: State, nodes: NodeClient, node_id: int) -> None:
+        copy = self._reports.setdefault(node_id, Copy())
         projects = {i: project for i, project in state.peek() if project.pageserver == node_id and not project.deleting}
-        stale = [
-            timeline_id
-            for project_id, project in projects.items()
-            for timeline_id, timeline in project.timelines.items()
-            if timeline.ready and not timeline.deleted_at
-            if (known := self.of(project_id).timelines.get(timeline_id)) is None or known.logical_lsn != known.last_lsn
-        ]
-        report, now = await ask_pageserver(nodes, state.pageservers[node_id], stale[-_MEASURED_AT_ONCE:]), time.time()
+        uncounted = (i for i, project in projects.items() if self._counted.get(i, (None,))[0] is not project)
+        stale = [timeline_id for i in uncounted for timeline_id in _unmeasured(projects[i], self.of(i))]
+        report = await ask_pageserver(nodes, state.pageservers[node_id], stale[-_MEASURED_AT_ONCE:], copy.cursor)
+        copy.update(report.tenants, {"cursor": report.cursor, "is_partial": report.is_partial})
+        now = time.time()
         for project_id, project in projects.items():
-            usage, timelines = self.of(project_id), report.tenants.get(project.tenant, {})
-            if project.tenant in report.tenants:
+            reported, counted = copy.entries.get(project.tenant), self._counted.get(project_id)
+            if counted and counted[0] is project and counted[1] is reported:
+                continue
+            usage, timelines = self.of(project_id), reported or {}
+            if reported is not None:
                 ready = {i for i, timeline in project.timelines.items() if timeline.ready and i not in timelines}
                 self._absent[project_id] = ready and ready.difference(project.unwanted_timelines())
             for timeline_id, sizes in timelines.items():
@@ -139,9 +154,11 @@ class UsageLedger:
             for branch_id, branch in project.branches.items():
                 if found := timelines.get(branch.timeline):
                     timeline = project.timelines[branch.timeline]
-                    upgraded_at = parse_lsn(timeline.first_lsn) if timeline.ancestor and timeline.first_lsn else 0  # skips LSNs
+                    is_branch = timeline.ancestor or timeline.ancestor_lsn  # a detached one has only the latter
+                    upgraded_at = parse_lsn(timeline.first_lsn or "0/0") if is_branch else 0  # that skips LSNs
                     written = Counters(written_bytes=max(0, found.last_lsn - max(found.start_lsn, upgraded_at)))
                     self._add(branch.timeline, Meter(project_id, branch_id, written, now))
+            self._counted[project_id] = None if _unmeasured(project, usage) else project, reported
 
     async def save(self, control_log: ControlLog) -> None:
         """Merge with the object in the bucket, and write that if it changes. Raises RemoteStorageError."""
@@ -150,6 +167,7 @@ class UsageLedger:
         before, readings, sizes = msgspec.to_builtins(stored or {}), dict(self._unsaved), dict(self._unsaved_sizes)
         if stored is not None:
             self._projects = stored
+        self._counted = {}  # another control plane may have overwritten what was counted
         for (project_id, meter_id, _), reading in readings.items():
             self.of(project_id).add(meter_id, reading)
         for (project_id, timeline_id), found in sizes.items():
