@@ -42,10 +42,10 @@ _NAMES = {
 
 
 def fields_of(message: Any) -> dict[str, Any]:
-    """A message's fields without its timeline, as JSON values."""
+    """A message's fields without its timeline and routing, as JSON values."""
     found: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
-        if field.name == "tenant_timeline_id":
+        if field.name in ("tenant_timeline_id", "member_ids", "is_quiet"):
             continue
         value = getattr(message, field.name)
         if field.has_presence and not message.HasField(field.name):

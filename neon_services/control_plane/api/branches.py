@@ -354,7 +354,7 @@ class BranchHandlers:
             if branch.expires_at and (branch.default or branch.protected or newly):
                 raise Refused(422, "a branch that is the default, protected, or has children cannot expire")
             branch.updated_at = time.time()
-            operation = add_operation(project, "apply_config", branch=branch_id)
+            operation = add_operation(project, "apply_config", branch=branch_id, done_since=branch.updated_at)
 
         await self._services.change(project_id, f"change branch {branch_id}", update)
         operations = self._services.operations(project_id, [operation])

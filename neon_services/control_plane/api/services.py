@@ -14,6 +14,7 @@ from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
 from neon_services.control_plane.reconcile.diagnosis import Diagnosis
+from neon_services.control_plane.reconcile.plans import plan, unfinished
 from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
 from neon_services.control_plane.state.catalogs import Catalog, catalog_of
@@ -38,6 +39,7 @@ def add_operation(project: Project, action: Action, *, branch: str = "", endpoin
     project.operations[operation_id] = Operation(
         action=action, created_at=done_since or now, finished_at=now if done_since else 0, branch=branch, endpoint=endpoint
     )
+    project.forget_old_operations()
     return operation_id
 
 
@@ -66,6 +68,10 @@ class Services:
             return result
 
         result = await self.log.decide(what, within_limits)
+        project = self.log.state.projects.get(project_id)
+        if project is None or not (plan(project) or unfinished(project)):
+            self.reconciler.hurry()
+            return result
         work = asyncio.ensure_future(self.reconciler.reconcile(project_id))
         done, _ = await asyncio.wait({work}, timeout=SETTLE_S)
         if done and (error := work.exception()) is not None:

@@ -14,6 +14,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from enum import Enum
 from functools import partial
 
+from msgspec.structs import replace
+
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import CANNOT_START, STANDBY_LIFE_S, Computes
 from neon_services.control_plane.nodes.metrics import FAILOVERS, MISSING_STANDBYS
@@ -230,9 +232,11 @@ class Failover:
         """Only once for each state: there may be many."""
         if self._listed is state:
             return
-        self._listed, now = state, time.time()
-        self._unstarted = [(project_id, i) for project_id, _, i, e in _endpoints(state) if e.start_until > now]
-        self._with_standby = [(project_id, i) for project_id, _, i, e in _endpoints(state) if e.standby]
+        before, self._listed, now = self._listed.projects if self._listed else {}, state, time.time()
+        known = {project_id for project_id, _ in (*self._unstarted, *self._with_standby)}
+        some = replace(state, projects={i: one for i, one in state.peek() if before.get(i) is not one or i in known})
+        self._unstarted = [(project_id, i) for project_id, _, i, e in _endpoints(some) if e.start_until > now]
+        self._with_standby = [(project_id, i) for project_id, _, i, e in _endpoints(some) if e.standby]
         self._renewed = {i: self._renewed[i] for _, i in self._with_standby if i in self._renewed}
         self._seen_running_at = {i: self._seen_running_at[i] for _, i in self._with_standby if i in self._seen_running_at}
 

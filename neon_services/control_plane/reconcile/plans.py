@@ -15,7 +15,7 @@ from typing import Any
 
 from neon_services.control_plane.nodes.attachments import pageserver_connstring
 from neon_services.control_plane.nodes.heartbeats import Seen
-from neon_services.control_plane.state.model import OPERATIONS_KEPT, PAST_PREFIX, Project, State, Timeline
+from neon_services.control_plane.state.model import PAST_PREFIX, Project, State, Timeline
 
 _REQUEST_LIFE_S = 600.0  # no request to a node lands later than this
 
@@ -307,9 +307,7 @@ def mark(state: State, project_id: str, done: list[Step], missing: dict[str, lis
                     deleted.ready, deleted.deleted_at = False, deleted.deleted_at or time.time()
     for operation in operations:
         project.finish(operation)
-    for oldest in list(project.operations)[:-OPERATIONS_KEPT]:
-        if project.operations[oldest].finished_at:
-            del project.operations[oldest]
+    project.forget_old_operations()
 
 
 def unfinished(project: Project, impossible: Set[str] = frozenset()) -> list[str]:

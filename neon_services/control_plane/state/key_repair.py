@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from collections.abc import Container
 
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.ground.storage.encrypted import EncryptedStorage
@@ -36,7 +37,7 @@ class KeyRepair:
         has_new_tenant = asyncio.Event()
 
         def look() -> None:
-            if self._tenants().keys() - self._checked:
+            if not has_new_tenant.is_set() and self._tenants(but=self._checked):
                 has_new_tenant.set()
 
         self._log.listeners.add(look)
@@ -58,10 +59,12 @@ class KeyRepair:
         self._roots = list(await keyring.roots.get())
         await self._storage.mark()
 
-    def _tenants(self) -> dict[str, str]:
+    def _tenants(self, but: Container[str] = ()) -> dict[str, str]:
         """With the names of their projects; only those that have stored something."""
         return {
             project.tenant: project.name
             for _, project in self._log.state.peek()
-            if not project.deleting and any(timeline.ready for timeline in project.timelines.values())
+            if project.tenant not in but
+            and not project.deleting
+            and any(timeline.ready for timeline in project.timelines.values())
         }

@@ -420,6 +420,12 @@ class Project(_Part):
         if operation is not None and not operation.finished_at:
             operation.finished_at, operation.error, operation.error_status = time.time(), error, status
 
+    def forget_old_operations(self) -> None:
+        """In a draft."""
+        for oldest in list(self.operations)[:-OPERATIONS_KEPT]:
+            if self.operations[oldest].finished_at:
+                del self.operations[oldest]
+
     def unwanted_timelines(self) -> list[str]:
         """Timelines that no branch points to and in which no other begins."""
         named = [*self.branches.values(), *self.snapshots.values()] if not self.deleting else []

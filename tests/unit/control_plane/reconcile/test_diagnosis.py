@@ -28,7 +28,7 @@ class Nodes(NodeClient):
         self.down, self.answers, self.asked = set(), {}, []
 
     async def call(self, scope, method, url, body=None, **_):
-        host, what = urlsplit(url).hostname, url.rpartition("/")[2]
+        host, what = urlsplit(url).hostname, url.partition("?")[0].rpartition("/")[2]
         self.asked.append((host, what, body))
         usual = {"status": {}, "problems": {}, "timeline": [], "location_config": {"tenant_shards": []}}
         if host in self.down or (answer := self.answers.get((host, what), usual.get(what))) is None:
@@ -92,7 +92,7 @@ def usage_of(timelines):
     [
         (("ps1", "usage"), usage_of({"t": TimelineUsage(1, 1, 1, 1, 1, lost_objects=3)}), 3),
         (("ps1", "usage"), usage_of({}), 1),
-        (("sk2", "timeline"), [{"timeline_id": "t", "lost_objects": 2}], 2),
+        (("sk2", "timeline"), [{"tenant_id": "tenant", "timeline_id": "t", "lost_objects": 2}], 2),
     ],
     ids=["layers", "index", "WAL"],
 )
