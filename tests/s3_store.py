@@ -171,7 +171,7 @@ class Handler(BaseHTTPRequestHandler):
         if found is None:
             return _error(404, "NoSuchKey")
         if "Range" not in self.headers or not self.server.ranges:
-            return 200, found
+            return 200, found[:]
         first, _, last = self.headers["Range"].removeprefix("bytes=").partition("-")
         if int(first) >= len(found):
             return _error(416, "InvalidRange")
@@ -182,17 +182,17 @@ class Handler(BaseHTTPRequestHandler):
         if not prefix.startswith(self.server.listable):
             return _error(403, "AccessDenied")
         rows = {}
-        for path, content in sorted(self.server.objects.items()):
-            if path.startswith(f"{self.key}/{prefix}"):
-                key = path.removeprefix(f"{self.key}/")
-                directory, slash, _ = key.removeprefix(prefix).partition("/")
-                if slash and self.query.get("delimiter"):
-                    rows[f"{directory}/"] = f"<CommonPrefixes><Prefix>{prefix}{directory}/</Prefix></CommonPrefixes>"
-                else:
-                    rows[key] = (
-                        f"<Contents><Key>{key}</Key><Size>{len(content)}</Size>"
-                        "<LastModified>2026-01-01T00:00:00.000Z</LastModified></Contents>"
-                    )
+        start, objects = f"{self.key}/{prefix}", self.server.objects
+        for path, content in sorted(item for item in list(objects.items()) if item[0].startswith(start)):
+            key = path.removeprefix(f"{self.key}/")
+            directory, slash, _ = key.removeprefix(prefix).partition("/")
+            if slash and self.query.get("delimiter"):
+                rows[f"{directory}/"] = f"<CommonPrefixes><Prefix>{prefix}{directory}/</Prefix></CommonPrefixes>"
+            else:
+                rows[key] = (
+                    f"<Contents><Key>{key}</Key><Size>{len(content)}</Size>"
+                    "<LastModified>2026-01-01T00:00:00.000Z</LastModified></Contents>"
+                )
         return 200, f"<ListBucketResult>{''.join(rows.values())}</ListBucketResult>".encode()
 
     def HeadBucket(self) -> Answer:

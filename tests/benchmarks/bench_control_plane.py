@@ -23,7 +23,7 @@ from neon_services.control_plane.state import model
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.local.processes import SCRIPTS
 from tests.benchmarks.bench_cold_reads import processor_s
-from tests.benchmarks.bench_many_projects import LATENCY_S
+from tests.benchmarks.slow_bucket import LATENCY_S
 from tests.benchmarks.table import row
 from tests.ports import free_port
 from tests.s3_store import ENVIRONMENT, slow_bucket

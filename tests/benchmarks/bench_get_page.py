@@ -14,7 +14,7 @@ from pathlib import Path
 
 from tests.benchmarks.pageserver_work import checkpoint, pageserver_cpu_s, wait_for_ingest
 from tests.benchmarks.table import row
-from tests.support.cluster import Cluster, Compute, client_environment, temporary_cluster
+from tests.support.cluster import Cluster, Compute, client_environment, temporary_cluster, wait_until
 
 _ROWS_PER_PAGE = 111  # of 44 bytes, at a fillfactor of 60: there is room for 70 more versions
 _LATEST = (1 << 64) - 1
@@ -39,9 +39,9 @@ def make_images(compute: Compute) -> None:
     checkpoint(compute, "force_image_layer_creation=true&compact=true")
 
 
-def add_records(compute: Compute, count: int) -> None:
+def add_records(compute: Compute, count: int, change: str = "version = version + 1") -> None:
     """So many HOT updates of each page. In one transaction, because pruning would add records."""
-    compute.query("set enable_seqscan = off;" + f"update t set version = version + 1 where id % {_ROWS_PER_PAGE} = 1;" * count)
+    compute.query("set enable_seqscan = off;" + f"update t set {change} where id % {_ROWS_PER_PAGE} = 1;" * count)
 
 
 def image_bytes(cluster: Cluster) -> int:
@@ -57,16 +57,16 @@ def make_deltas(compute: Compute) -> None:
     assert image_bytes(compute.cluster) < before + (1 << 20), "compaction has replaced the deltas by images"
 
 
-def deltas_with(count: int) -> Callable[[Compute], None]:
+def deltas_with(count: int, *change: str) -> Callable[[Compute], None]:
     def make(compute: Compute) -> None:
         make_images(compute)
-        add_records(compute, count)
+        add_records(compute, count, *change)
         make_deltas(compute)
 
     return make
 
 
-#: Each state is made from the one before.
+_CHAINED = 4  #: so many states are each made from the one before
 _STATES = {
     "images": make_images,
     "open layer, 8 records": lambda compute: add_records(compute, 8),
@@ -74,6 +74,7 @@ _STATES = {
     "deltas, 8 records": make_deltas,
     "deltas, 1 record": deltas_with(1),
     "deltas, 60 records": deltas_with(60),
+    "deltas, 8 random records": deltas_with(8, "version = random() * 2e9, filler = random()"),
 }
 
 
@@ -109,6 +110,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=2)
     parser.add_argument("--only", default="", help="measure only the states whose name contains this")
     parser.add_argument("--fixed-lsn", action="store_true", help="ask as our computes do; by default as Neon's, for the latest")
+    parser.add_argument("--cache-pages", type=int, help="page_cache_size; 8 records for each of 36,000 pages are ten times 400")
     options = parser.parse_args()
     with (
         tempfile.TemporaryDirectory() as scratch,
@@ -116,9 +118,16 @@ def main() -> None:
     ):
         program = Path(scratch, "page_load")
         subprocess.run(["cc", "-O2", "-Wall", "-Wextra", "-o", program, Path(__file__).with_name("page_load.c")], check=True)
+        if options.cache_pages is not None:
+            cluster.pageserver.kill()
+            settings = cluster.pageserver.directory / "pageserver.toml"
+            settings.write_text(f"page_cache_size = {options.cache_pages}\n{settings.read_text()}")
+            cluster.pageserver.start()
+            wait_until(cluster.timeline_detail, "the pageserver")
         compute = load(cluster, options.pages)
         states = list(_STATES.items())
-        for state, make in states[: max(n for n, (name, _) in enumerate(states) if options.only in name) + 1]:
+        wanted = [n for n, (name, _) in enumerate(states) if options.only in name]
+        for state, make in states[wanted[0] if wanted[0] >= _CHAINED else 0 : wanted[-1] + 1]:
             make(compute)
             if options.only not in state:
                 continue

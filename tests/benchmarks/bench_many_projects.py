@@ -8,20 +8,18 @@ import os
 import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor
-from unittest import mock
+from pathlib import Path
 
 import psycopg
 
-from neon_services.local import services
-from neon_services.safekeeper.manager import SHRINK_AFTER_S, SWEEP_INTERVAL_S
+from neon_services.safekeeper.manager import LIVELY_S
 from tests.benchmarks.bench_cold_reads import processor_s
+from tests.benchmarks.slow_bucket import services_on_slow_bucket
 from tests.benchmarks.table import row
-from tests.s3_store import ENVIRONMENT, running_store
+from tests.s3_store import ENVIRONMENT
 from tests.support.cluster import descendants
 from tests.support.control_plane_support import Project, Whole, running_whole
-from tests.waiting import wait_until
 
-LATENCY_S = 0.05
 _SAMPLES, _IDLE_S = 3, 30
 
 
@@ -53,19 +51,16 @@ def create(whole, count):
 
     def one(number):
         project = Project(whole, f"project-{number}")
-        operations = f"{project.path}/operations"
-        wait_until(
-            lambda: time.sleep(1) or all(one["status"] == "finished" for one in project.api("GET", operations)["operations"]),
-            "a new project",
-            60 + 5 * count,
-        )
+        while any(one["status"] != "finished" for one in project.api("GET", f"{project.path}/operations")["operations"]):
+            assert time.monotonic() < began + 60 + 5 * count, "a new project is not finished"
+            time.sleep(1)  # 200 clients that poll at once would be the load
         return project
 
     used_s, began = cpu_s(), time.monotonic()
     with ThreadPoolExecutor(min(count, 200)) as threads:
         projects = list(threads.map(one, range(count)))
     row(
-        f"creating {count} at once",
+        f"creating {count}, {min(count, 200)} at once",
         f"{(cpu_s() - used_s) / count:.2f} CPU s each, {time.monotonic() - began:.0f} s",
         "0.3 CPU s",
     )
@@ -111,10 +106,14 @@ def wakes(whole, store, projects):
 
 
 def sleeping(whole, used):
-    time.sleep(SHRINK_AFTER_S + 2 * SWEEP_INTERVAL_S - _IDLE_S)
-    used_s = cpu_s()
+    time.sleep(LIVELY_S)
+    processes = (*whole.services, whole.control.process)
+    used_s, each = cpu_s(), [processor_s(process.popen.pid) for process in processes]
     time.sleep(_IDLE_S)
-    row("idle CPU of all services", f"{(cpu_s() - used_s) / _IDLE_S:.3f} cores", "the same at 10 N")
+    row("idle CPU of all services", f"{(cpu_s() - used_s) / _IDLE_S:.3f} cores", "at most twice as much at 10 N")
+    for process, before_s in zip(processes, each, strict=True):
+        megabytes = int(Path(f"/proc/{process.popen.pid}/statm").read_text().split()[1]) // 256
+        row(f"  {process.name}", f"{(processor_s(process.popen.pid) - before_s) / _IDLE_S:.3f} cores, {megabytes} MB", "")
     files = whole.base.glob("safekeeper?/{}/{}/*".format(*ids_of(whole, used)))
     row("a sleeping project on its safekeepers", f"{sum(path.stat().st_blocks for path in files) * 512 / 1e6:.1f} MB", "3 MB")
 
@@ -139,21 +138,15 @@ def restart(whole, project):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--projects", type=int, default=20, help="N; the bucket is in memory, with 10 MB for each project")
+    parser.add_argument("--projects", type=int, default=20, help="N; each project takes 10 MB of disk")
     count, projects = max(_SAMPLES, parser.parse_args().projects), []
-    with running_store() as store, mock.patch.dict(os.environ, ENVIRONMENT):
-        store.latency_s = LATENCY_S
-
-        def bucket_option(_, name="remote"):
-            return f"{{ bucket_name = 'b', bucket_region = 'r', endpoint = '{store.url}', prefix_in_bucket = '{name}' }}"
-
-        with mock.patch.object(services, "bucket_option", bucket_option), running_whole("many", kind=OnStore) as whole:
-            for total in (count, 10 * count):
-                print(f"-- {total} projects", flush=True)
-                projects += create(whole, total - len(projects))
-                wakes(whole, store, projects[-_SAMPLES:])
-                sleeping(whole, projects[-1])
-                restart(whole, projects[-2])
+    with services_on_slow_bucket() as store, running_whole("many", kind=OnStore) as whole:
+        for total in (count, 10 * count):
+            print(f"-- {total} projects", flush=True)
+            projects += create(whole, total - len(projects))
+            wakes(whole, store, projects[-_SAMPLES:])
+            sleeping(whole, projects[-1])
+            restart(whole, projects[-2])
 
 
 if __name__ == "__main__":

@@ -37,6 +37,11 @@ def _identifier(control: ControlFile) -> bytes:
     return control.system_identifier.to_bytes(8, "little")
 
 
+def _image_name(checkpoint_lsn: Lsn) -> LayerName:
+    """Just below the open layer, which begins at the checkpoint: a read goes on only with older files."""
+    return LayerName.image(KEY_MIN, RELATIONS_END, Lsn(checkpoint_lsn - 1))
+
+
 @dataclass(frozen=True, slots=True)
 class Template:
     control: ControlFile
@@ -73,7 +78,7 @@ class Template:
     async def fill(self, timeline: Timeline, control: ControlFile) -> None:
         """Give a new timeline all values at the LSN of the checkpoint."""
         lsn, layer_map = control.checkpoint_lsn, timeline.layer_map
-        name, environment = LayerName.image(KEY_MIN, RELATIONS_END, lsn), layer_map.environment
+        name, environment = _image_name(lsn), layer_map.environment
         layer = layer_map.written(name, HEADER_SIZE + len(self.image))
 
         def write() -> None:
@@ -91,7 +96,7 @@ class Template:
 
 def _take_relations(values: dict[tuple[int, int], bytes], directory: Path, lsn: Lsn) -> bytes:
     relations = sorted(key for key in values if key[0] << 64 < RELATIONS_END)
-    name = LayerName.image(KEY_MIN, RELATIONS_END, lsn)
+    name = _image_name(lsn)
     owner = LayerOwner(TenantShardId(TenantId.generate()), TimelineId.generate(), 0)
     writer = ImageLayerWriter(directory, name, owner, sync=False)
     key_hi, key_lo = np.array(relations, np.uint64).T
