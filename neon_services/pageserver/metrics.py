@@ -91,7 +91,7 @@ class EngineCollector(Collector):
             disk.add_metric(labels, timeline.disk_consistent_lsn)
             remote.add_metric(labels, timeline.uploads.remote_consistent_lsn)
             resident.add_metric(labels, sum(layer.file_size for layer in layers if layer.resident))
-            stored.add_metric(labels, sum(layer.file_size for layer in layers))
+            stored.add_metric(labels, timeline.layer_map.view.stored_bytes)
             failing.add_metric(labels, timeline.uploads.consecutive_failures)
             groups: dict[tuple[str, str], list[int]] = {}
             for layer in layers:

@@ -68,7 +68,7 @@ def apply_batch(batch: list[Decision], document: Document, state: State, show: C
 
 
 def _after(what: str, document: Document, state: State, patch: Document) -> tuple[Document, State]:
-    """An entry that could be written and not read would end all control planes, for good."""
+    """An entry that could be written and not read would stop all control planes permanently."""
     _, patch = msgspec.json.decode(msgspec.json.encode((what, patch)))
     document = apply_patch(document, patch)
     try:

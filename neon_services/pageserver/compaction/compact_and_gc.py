@@ -10,7 +10,7 @@ import logging
 import os
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
@@ -171,7 +171,7 @@ async def _merge(timeline: Timeline, step: MergeLayers) -> None:
     try:
         async with local_copies(sources):
             directories = [(await layer.file()).directory for layer in sources if step.widths]
-            blocks = [keys for one in directories for keys in zip(one.first_key, one.last_key, strict=True)]
+            blocks = (keys for one in directories for keys in zip(one.first_key, one.last_key, strict=True))
             written = await _write_merged(timeline, sources, step, blocks)
     except CorruptionError:
         for layer in sources:
@@ -190,7 +190,7 @@ def _check_nothing_between(view: LayerView, step: MergeLayers) -> None:
 
 
 async def _write_merged(
-    timeline: Timeline, sources: list[Layer], step: MergeLayers, blocks: list[tuple[int, int]]
+    timeline: Timeline, sources: list[Layer], step: MergeLayers, blocks: Iterable[tuple[int, int]]
 ) -> list[tuple[LayerName, int]]:
     layer_map, environment, edges = timeline.layer_map, timeline.layer_map.environment, step.edges
     if step.widths:

@@ -45,18 +45,18 @@ class MergeLayers:
     #: The number of partitions between each two edges, if ``grouped`` is to join neighbours.
     widths: tuple[int, ...] = ()
 
-    def grouped(self, fanout: int, blocks: Sequence[tuple[int, int]]) -> tuple[int, ...]:
+    def grouped(self, fanout: int, blocks: Iterable[tuple[int, int]]) -> tuple[int, ...]:
         """Fewer edges. ``blocks``: the first and last key of each index block of the sources.
 
         A range with a large share of them stays alone, so that a bulk load does not pass through every level.
         """
         if not self.widths:
             return self.edges
-        ranges = ((bisect_right(self.edges, first) - 1, bisect_right(self.edges, last) - 1) for first, last in blocks)
+        ranges = [(bisect_right(self.edges, first) - 1, bisect_right(self.edges, last) - 1) for first, last in blocks]
         whole = Counter(first for first, last in ranges if first == last)
         share, width, edges = sum(self.widths) / fanout, 0, {self.edges[0], self.edges[-1]}
         for number, (start, end) in enumerate(itertools.pairwise(self.edges)):
-            if 2 * self.widths[number] >= share or whole[number] * fanout > len(blocks):
+            if 2 * self.widths[number] >= share or whole[number] * fanout > len(ranges):
                 edges |= {start, end}
             width = self.widths[number] + (0 if start in edges else width)
             if width >= share or end == RELATIONS_END:

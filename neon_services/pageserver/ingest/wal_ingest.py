@@ -9,7 +9,9 @@ An error leaves the timeline at the end of an earlier record and this object use
 
 import asyncio
 import time
+from collections.abc import Callable
 from dataclasses import replace
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -21,7 +23,8 @@ from neon_services.pageserver.ingest.rows import RowBuilder
 from neon_services.pageserver.ingest.tip import TipState
 from neon_services.pageserver.ingest.xact import follow_prepare, put_plain_xact_ends
 from neon_services.pageserver.keys import CHECKPOINT, RelTag, aux_file
-from neon_services.pageserver.layers.values import IndexArray, U32Array
+from neon_services.pageserver.layers.layer import run_to_end
+from neon_services.pageserver.layers.values import IndexArray, U32Array, ValueBatch
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols.aux_files import BRANCHED, encode_aux_file
 from neon_services.protocols.interpreted_metadata import Prepare, SmgrCreate
@@ -39,6 +42,9 @@ from neon_services.wal.record_kinds import (
 from neon_services.wal.records import WalBatch
 
 _SLICE_S = 0.005  # the longest that a batch holds the event loop, but for one record
+_THREAD_BYTES = 256 << 10
+
+T = TypeVar("T")
 
 
 class WalIngest:
@@ -60,7 +66,13 @@ class WalIngest:
         if not self._loaded:
             await self._tip.load()
             self._loaded = True
-        await _BatchIngest(self._timeline, self._tip, batch).run()
+        work = await off_the_loop(len(batch.blob), _BatchIngest, self._timeline, self._tip, batch)
+        await work.run()
+
+
+async def off_the_loop(wal_bytes: int, work: Callable[..., T], *arguments: Any) -> T:
+    """Do bulk work on so much WAL in a thread, if that is worth the switch. It must touch nothing that readers use."""
+    return work(*arguments) if wal_bytes < _THREAD_BYTES else await run_to_end(None, work, *arguments)
 
 
 def _rows_of_new_xids(xids: U32Array, next_xid: int) -> IndexArray:
@@ -78,20 +90,19 @@ class _BatchIngest:
         self._tip = tip
         self._batch = batch
         self._blocks: BlockRefs = group_refs(tip, batch.refs)
-        self._plain = np.empty(0, np.int64)
         self._rare = np.flatnonzero(are_about_more_than_pages(batch.records))
         self._rare_records = batch.records.take(self._rare)
         self._dated = self._rare[are_dated(self._rare_records)]  # those that the clock has not seen yet
         self._new_xids = _rows_of_new_xids(batch.records["xid"], tip.checkpoint.next_xid)  # those that have no row yet
         self._give_way_at = time.monotonic() + _SLICE_S
         self._blocks_done = self._plain_done = 0  # records below have their rows
+        self._plain, self._special = self._sort_out()
 
     async def run(self) -> None:
         batch, tip = self._batch, self._tip
-        self._plain, special = self._sort_out()
         looked_at: list[tuple[int, Record, Meaning | None]] = []
         needed: set[RelTag] = set()
-        for row in special.tolist():
+        for row in self._special.tolist():
             await self._give_way()
             record = Record.of(batch, row, tip.pg_major)
             meaning = meaning_of(record)
@@ -127,8 +138,11 @@ class _BatchIngest:
                     follow_prepare(tip, record)
             tip.put_checkpoint_if_changed(record.end_lsn)
         await self._give_way()
-        self._put_next_xids_until(len(batch.records))
-        self._hand_over(len(batch.records))
+        self._publish(len(batch.records), await off_the_loop(len(batch.blob), self._last_rows))
+
+    def _last_rows(self) -> ValueBatch | None:
+        self._put_next_xids_until(len(self._batch.records))
+        return self._rows_until(len(self._batch.records))
 
     async def _give_way(self) -> None:
         """Let other tasks run now and then: a batch may have thousands of records that are looked at one by one."""
@@ -176,6 +190,9 @@ class _BatchIngest:
 
     def _hand_over(self, row: int) -> None:
         """Give the timeline everything about the records below ``row``."""
+        self._publish(row, self._rows_until(row))
+
+    def _rows_until(self, row: int) -> ValueBatch | None:
         self._put_blocks_until(row)
         last = int(np.searchsorted(self._plain, row))
         put_plain_xact_ends(self._tip, self._batch, self._plain[self._plain_done : last])
@@ -185,8 +202,11 @@ class _BatchIngest:
         self._tip.clock.advance(self._tip.rows, times_of_plain_xact_ends(self._batch, dated), end_lsns)
         self._tip.clog.put_images(self._tip.rows)
         self._tip.commit_ts.put_images(self._tip.rows)
-        if row:
+        return self._tip.rows.finish() if row else None
+
+    def _publish(self, row: int, rows: ValueBatch | None) -> None:
+        if rows is not None:
             end = self._batch.records[row - 1]
-            self._timeline.ingest(self._tip.rows.finish(), Lsn(int(end["end_lsn"])), Lsn(int(end["start_lsn"])))
+            self._timeline.ingest(rows, Lsn(int(end["end_lsn"])), Lsn(int(end["start_lsn"])))
             self._tip.publish()
             self._tip.rows = RowBuilder(self._batch.blob)

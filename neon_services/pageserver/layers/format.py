@@ -21,6 +21,7 @@ Invariant: the file appears under its name only when whole and synced.
 import contextlib
 import struct
 from collections.abc import Callable
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,8 @@ from neon_services.pageserver.layers.values import IndexArray, U8Array, U32Array
 
 FORMAT_VERSION = 1
 INDEX_BLOCK_ROWS = 4096
+#: A read that misses the cache decompresses one in each delta. An image has few rows, whose blocks stay cached.
+DELTA_INDEX_BLOCK_ROWS = 512
 DELTA_BLOCK_BYTES = 8 * 1024  # a random read decompresses one in each layer; 32 KiB would compress 5 to 25 % better
 IMAGE_BLOCK_BYTES = 8 * 1024  # a page of its own: a random page read decompresses nothing else
 _SLRU_FIELD1, _SLRU_BLOCK_FACTOR = 1, 8  # SLRUs are read whole, and larger blocks decompress twice as fast
@@ -124,7 +127,16 @@ class Directory:
         self.index_offset = _starts(self.index_stored, HEADER_SIZE + int(self.data_stored.sum(dtype=np.uint64)))
         fences = np.frombuffer(raw, np.uint64, 4 * m, offset=table.nbytes).reshape(4, m)
         self.first_keys, self.last_keys = in_key_order(*fences[:2]), in_key_order(*fences[2:])  # to search for many keys
-        self.first_key, self.last_key = ([hi << 64 | lo for hi, lo in pairs.T.tolist()] for pairs in (fences[:2], fences[2:]))
+        self._fences = fences
+
+    @cached_property
+    def first_key(self) -> list[int]:
+        """As numbers. Reads in C do not need them."""
+        return [hi << 64 | lo for hi, lo in self._fences[:2].T.tolist()]
+
+    @cached_property
+    def last_key(self) -> list[int]:
+        return [hi << 64 | lo for hi, lo in self._fences[2:].T.tolist()]
 
     @classmethod
     def unpack(cls, stored: bytes, footer: Footer, where: str) -> "Directory":
@@ -177,6 +189,7 @@ class LayerWriter:
         self._file = disk.create(self._temp)
         self._compressor = zstandard.ZstdCompressor(level=1)
         self._target = IMAGE_BLOCK_BYTES if name.is_image else DELTA_BLOCK_BYTES
+        self._block_rows = INDEX_BLOCK_ROWS if name.is_image else min(INDEX_BLOCK_ROWS, DELTA_INDEX_BLOCK_ROWS)
         self._blocks = [np.empty((0, 3), np.uint32)]  # stored, raw, crc
         self._block_count = 0
         self._index_blocks = bytearray()  # they come after the data; compressed, a row has some 10 bytes
@@ -255,13 +268,13 @@ class LayerWriter:
         self.rows += len(lsn)
         self._waiting += len(lsn)
         if self._waiting >= INDEX_BLOCK_ROWS:
-            self._write_index_blocks(self._waiting // INDEX_BLOCK_ROWS * INDEX_BLOCK_ROWS)
+            self._write_index_blocks(self._waiting // self._block_rows * self._block_rows)
 
     def _write_index_blocks(self, rows: int) -> None:
         """Put so many of the waiting rows into blocks of their own."""
         columns = {c: np.concatenate(self._columns[c]).astype(t, copy=False) for c, t in COLUMNS}
-        for begin in range(0, rows, INDEX_BLOCK_ROWS):
-            end = min(begin + INDEX_BLOCK_ROWS, rows)
+        for begin in range(0, rows, self._block_rows):
+            end = min(begin + self._block_rows, rows)
             raw = b"".join(columns[c][begin:end].data for c, _ in COLUMNS)
             stored = self._compressor.compress(raw)
             self._index.append((len(stored), len(raw), crc32c(stored, len(self._index)), end - begin))

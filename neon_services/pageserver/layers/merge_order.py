@@ -13,7 +13,7 @@ from neon_services.pageserver.layers.reader import LayerFile
 from neon_services.pageserver.layers.rows import Rows, values_of
 from neon_services.pageserver.layers.values import U8Array
 
-_INDEX_BLOCKS = 128  #: in memory at a time, of all layers together, but at least one of each
+_INDEX_ROWS = 1 << 19  #: in memory at a time, of all layers together, but at least one block of each
 _COPIED_BYTES_MIN = 256 << 10
 _FILLED = 0.9  #: the rest of a copied block is values of other rows
 _BLOCK_SHIFT = np.uint64(32)
@@ -38,7 +38,8 @@ class MergedLayers:
         self._data_sizes = np.concatenate([np.empty(0, np.uint32), *(file.data_sizes for file in files)])
         self._first_block = np.cumsum([0, *(len(file.data_sizes) for file in files)])
         self._file_of_block = np.repeat(np.arange(len(files), dtype=np.int32), np.diff(self._first_block))
-        self._blocks_at_a_time = max(1, _INDEX_BLOCKS // max(1, len(files)))
+        block_rows = max((int(file.directory.index_rows.max(initial=1)) for file in files), default=1)
+        self._blocks_at_a_time = max(1, _INDEX_ROWS // block_rows // max(1, len(files)))
 
     def rows(self, start: int, end: int) -> Iterator[Rows]:
         """The rows of the keys in ``[start, end)`` by key and LSN, some at a time."""

@@ -235,12 +235,12 @@ class LayerFile:
 
     def read_rows(self, numbers: range) -> Rows:
         """All rows of these index blocks; a position is the number of the data block and, below it, the offset."""
-        parts = [Rows.none()]
-        for number, raw in zip(numbers, self._load_now(_INDEX, list(numbers)), strict=True):
-            block = self._columns(number, raw)
-            position = block["block"].astype(np.uint64) << np.uint64(32) | block["offset"]
-            parts.append(Rows(block["key_hi"], block["key_lo"], block["lsn"], block["kind"], position, block["length"]))
-        return Rows.concatenate(parts)
+        blocks = [self._columns(*one) for one in zip(numbers, self._load_now(_INDEX, list(numbers)), strict=True)]
+        if not blocks:
+            return Rows.none()
+        rows = {column: np.concatenate([block[column] for block in blocks]) for column in blocks[0]}
+        position = rows["block"].astype(np.uint64) << np.uint64(32) | rows["offset"]
+        return Rows(rows["key_hi"], rows["key_lo"], rows["lsn"], rows["kind"], position, rows["length"])
 
     def read_data(self, numbers: list[int]) -> list[bytes]:
         """The contents of data blocks; ``numbers`` ascend."""

@@ -73,17 +73,13 @@ class Scrubber:
     pace: Pace
     position: Position = field(default_factory=Position)
     bytes_per_period: int = 0  #: of layers, each of which is downloaded once; 0: no limit
-    _total: tuple[float, int] = (-math.inf, 0)  # when the bytes of all layers were counted, and how many
 
-    def _total_bytes(self, max_age_s: float = 0) -> int:
-        if time.monotonic() >= self._total[0] + max_age_s:
-            layers = (layer for timeline in self.timelines() for layer in timeline.layer_map.view.layers.values())
-            self._total = time.monotonic(), sum(layer.file_size for layer in layers)
-        return self._total[1]
+    def _total_bytes(self) -> int:
+        return sum(timeline.layer_map.view.stored_bytes for timeline in self.timelines())
 
     def days_beyond_period(self) -> int:
         """How long a pass takes if the byte budget makes it longer than the period; else 0."""
-        total = self._total_bytes(_LOOK_INTERVAL_S)
+        total = self._total_bytes()
         return math.ceil(self.period_s * total / self.bytes_per_period / 86400) if 0 < self.bytes_per_period < total else 0
 
     async def run(self) -> None:
@@ -115,7 +111,7 @@ class Scrubber:
         """Go on in one timeline, as long as it is here."""
         before = self.position.layer if self.position.timeline == str(timeline) else ""
         await self._attempt(timeline, scrub_index(timeline))
-        for name in sorted(timeline.layer_map.view.layers, key=str):
+        for name in list(timeline.layer_map.view.layers):
             layer = timeline.layer_map.get(name)
             if str(name) <= before or layer is None:
                 continue

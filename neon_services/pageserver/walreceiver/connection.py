@@ -21,7 +21,7 @@ from neon_services.ground.lsn import INVALID_LSN, MAX_LSN, Lsn, align_lsn, forma
 from neon_services.ground.net import parse_host_port
 from neon_services.ground.pgtime import to_postgres_us
 from neon_services.ground.tls import ClientTls
-from neon_services.pageserver.ingest.wal_ingest import WalIngest
+from neon_services.pageserver.ingest.wal_ingest import WalIngest, off_the_loop
 from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout, LsnWaiters
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.pageserver.walreceiver.backpressure import level0_slowdown
@@ -39,7 +39,7 @@ _LARGE_CHUNK_BYTES, _LARGE_RECORD_BYTES = 3 << 20, 1024  # large records take no
 BUFFER_HIGH_BYTES = 8 << 20  # above, the socket is not read
 _PAUSE_MAX_S = 1.0
 GATHER_S = 0.2  # the shortest time between two batches smaller than GATHER_BYTES
-GATHER_BYTES = 256 << 10
+GATHER_BYTES = CHUNK_BYTES
 SEND_AFTER_FEEDBACK_S = 0.02  # twice the time within which our safekeeper sends what it has gathered after feedback
 
 _RECEIVED_BYTES = Counter("pageserver_wal_ingest_bytes_received", "Bytes of WAL received")
@@ -219,7 +219,7 @@ class WalConnection:
                 await precedence.give_way(self._is_awaited)
                 size, began_at = min(len(self._buffer), chunk_bytes), time.monotonic()
                 _RECEIVED_BYTES.inc(size)
-                batch = decoder.feed(*self._buffer.take(size))
+                batch = await off_the_loop(size, decoder.feed, *self._buffer.take(size))
                 chunk_bytes = _LARGE_CHUNK_BYTES if size >= _LARGE_RECORD_BYTES * len(batch.records) else CHUNK_BYTES
                 if len(batch.records):
                     await ingest.ingest(batch)

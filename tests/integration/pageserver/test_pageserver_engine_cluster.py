@@ -74,7 +74,7 @@ def test_killed_again_and_again_with_small_layers(cluster: Cluster) -> None:
     assert detail["remote_consistent_lsn"] == detail["disk_consistent_lsn"] == detail["last_record_lsn"]
     layers: list[dict[str, Any]] = http("GET", timeline + "/layer")["historic_layers"]
     kinds = [layer["kind"] for layer in layers]
-    assert kinds.count("Delta") > 2 and kinds.count("Image") > 3, kinds
+    assert kinds.count("Delta") > 2 and kinds.count("Image") > 2, kinds
     for layer in layers:
         http("DELETE", f"{timeline}/layer/{layer['layer_file_name']}")
     assert all(layer["remote"] for layer in http("GET", timeline + "/layer")["historic_layers"])

@@ -58,7 +58,7 @@ def read_layer(path: Path, name: LayerName, owner: LayerOwner) -> list[Row]:
 def test_all_rows_come_in_order(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     rng = random.Random(seed)
     monkeypatch.setattr(layer_format, "INDEX_BLOCK_ROWS", rng.choice((2, 5, 100)))
-    monkeypatch.setattr(merge_order, "_INDEX_BLOCKS", rng.choice((1, 10)))
+    monkeypatch.setattr(merge_order, "_INDEX_ROWS", rng.choice((1, 50, 1000)))
     monkeypatch.setattr(merge, "_VALUE_BYTES", rng.choice((1, 100, 1 << 20)))
     monkeypatch.setattr(layer_format, "DELTA_BLOCK_BYTES", rng.choice((16, 200, 8192)))
     monkeypatch.setattr(merge_order, "_COPIED_BYTES_MIN", rng.choice((1, 50, 1 << 20)))
@@ -112,7 +112,7 @@ def test_a_flush_puts_images_behind_their_records(seed, tmp_path, monkeypatch):
 def test_a_bulk_change_does_not_take_the_image_of_a_hot_page(tmp_path, monkeypatch):
     monkeypatch.setattr(merge, "IMAGES_MAX", 10)
     monkeypatch.setattr(layer_format, "INDEX_BLOCK_ROWS", 200)
-    monkeypatch.setattr(merge_order, "_INDEX_BLOCKS", 1)
+    monkeypatch.setattr(merge_order, "_INDEX_ROWS", 1)
     lengths = dict.fromkeys(range(30), 2 * RECORDS_PER_IMAGE) | {HOT_PAGE: 20 * RECORDS_PER_IMAGE}
     batch = batch_of([(key, 8 + 8 * number, WAL, b"x") for key, count in lengths.items() for number in range(count)])
     owner, name = LayerOwner(new_shard(), TimelineId.generate(), 1), LayerName.level0(Lsn(8), Lsn(100_000))
@@ -154,7 +154,7 @@ def test_a_damaged_block_never_gets_a_new_checksum(tmp_path: Path, monkeypatch: 
 
 def test_the_memory_of_a_merge_does_not_grow_with_the_history_of_a_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(merge, "_VALUE_BYTES", 4 << 20)
-    monkeypatch.setattr(merge_order, "_INDEX_BLOCKS", 16)
+    monkeypatch.setattr(merge_order, "_INDEX_ROWS", 1 << 16)
     owner, peaks = LayerOwner(new_shard(), TimelineId.generate(), 1), []
     for count in (1 << 17, 1 << 20):  # records
         sources = []
