@@ -21,10 +21,15 @@ from tests.support.cluster import descendants
 from tests.support.control_plane_support import Project, Whole, running_whole
 
 _SAMPLES, _IDLE_S = 3, 30
+_EVICT = ("--enable-offload", "--delete-offloaded-wal", "--eviction-min-resident=20s")
 
 
 class OnStore(Whole):
+    safekeeper_flags = ()
+
     def start(self):
+        for safekeeper in self.safekeepers:
+            safekeeper.process.argv += self.safekeeper_flags
         for process in (*self.services, self.control.process):
             process.environment |= ENVIRONMENT
         super().start()
@@ -106,7 +111,12 @@ def wakes(whole, store, projects):
 
 
 def sleeping(whole, used):
-    time.sleep(LIVELY_S)
+    time.sleep(60)
+    paths = [*whole.base.glob("safekeeper?/{}/{}/*".format(*ids_of(whole, used)))]
+    held = {fd.resolve() for one in whole.safekeepers for fd in Path(f"/proc/{one.process.popen.pid}/fd").iterdir()}
+    size = f"{sum(path.stat().st_blocks for path in paths) * 512 / 1e6:.1f} MB, {len(held.intersection(paths))} descriptors"
+    row("a project on its safekeepers, a minute after its suspension", size, "3 MB, none")
+    time.sleep(LIVELY_S - 60)
     processes = (*whole.services, whole.control.process)
     used_s, each = cpu_s(), [processor_s(process.popen.pid) for process in processes]
     time.sleep(_IDLE_S)
@@ -114,8 +124,6 @@ def sleeping(whole, used):
     for process, before_s in zip(processes, each, strict=True):
         megabytes = int(Path(f"/proc/{process.popen.pid}/statm").read_text().split()[1]) // 256
         row(f"  {process.name}", f"{(processor_s(process.popen.pid) - before_s) / _IDLE_S:.3f} cores, {megabytes} MB", "")
-    files = whole.base.glob("safekeeper?/{}/{}/*".format(*ids_of(whole, used)))
-    row("a sleeping project on its safekeepers", f"{sum(path.stat().st_blocks for path in files) * 512 / 1e6:.1f} MB", "3 MB")
 
 
 def restart(whole, project):
@@ -139,7 +147,10 @@ def restart(whole, project):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--projects", type=int, default=20, help="N; each project takes 10 MB of disk")
-    count, projects = max(_SAMPLES, parser.parse_args().projects), []
+    parser.add_argument("--evict", action="store_true", help="safekeepers evict idle timelines to the bucket")
+    options = parser.parse_args()
+    count, projects = max(_SAMPLES, options.projects), []
+    OnStore.safekeeper_flags = _EVICT if options.evict else ()
     with services_on_slow_bucket() as store, running_whole("many", kind=OnStore) as whole:
         for total in (count, 10 * count):
             print(f"-- {total} projects", flush=True)

@@ -36,6 +36,7 @@ from neon_services.wal.record_kinds import (
     are_dated,
     are_page_images,
     are_plain_xact_ends,
+    are_shutdown_checkpoints,
     are_xact_ends_with_database,
     times_of_plain_xact_ends,
 )
@@ -68,6 +69,8 @@ class WalIngest:
             self._loaded = True
         work = await off_the_loop(len(batch.blob), _BatchIngest, self._timeline, self._tip, batch)
         await work.run()
+        if are_shutdown_checkpoints(batch.records[-1:])[0]:
+            self._timeline.compute_has_stopped()
 
 
 async def off_the_loop(wal_bytes: int, work: Callable[..., T], *arguments: Any) -> T:

@@ -4,12 +4,16 @@ Invariant: layers follow each other without gap or overlap, and no boundary fall
 ``last_record_lsn + 1``, where the next one begins.
 """
 
+import math
 import time
 
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.values import ValueBatch
 from neon_services.pageserver.location_config import TenantConf
+
+#: After a compute's stop. Until the layer is uploaded, safekeepers keep the timeline active, with its files and connections.
+STOPPED_S = 15.0
 
 
 class OpenLayer:
@@ -19,6 +23,7 @@ class OpenLayer:
         self.start_lsn = start_lsn
         self.layer: InMemoryLayer | None = None  #: None: the WAL since ``start_lsn`` has had no values for this shard
         self._open_since = time.monotonic()
+        self.stopped_at = math.inf  #: when the last rows came, if they were of a shutdown checkpoint
 
     def append(self, batch: ValueBatch) -> int:
         """Add rows, all at or above ``start_lsn``; the memory that the layer takes now."""
@@ -26,6 +31,7 @@ class OpenLayer:
             self.layer = InMemoryLayer(self.start_lsn)
             self._open_since = time.monotonic()
         self.layer.append(batch)
+        self.stopped_at = math.inf
         return self.layer.memory_bytes
 
     def is_due(self, last_record_lsn: Lsn, conf: TenantConf, shard_count: int, more_bytes: int = 0) -> bool:
@@ -34,6 +40,8 @@ class OpenLayer:
         if last_record_lsn - self.start_lsn >= distance * max(1, shard_count):
             return True
         if self.layer is not None and self.layer.size + more_bytes >= distance:
+            return True
+        if self.layer is not None and not more_bytes and time.monotonic() >= self.stopped_at + STOPPED_S:
             return True
         return time.monotonic() - self._open_since >= conf.seconds("checkpoint_timeout")
 

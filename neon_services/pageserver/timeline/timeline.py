@@ -285,9 +285,18 @@ class Timeline:
             self._flusher.add(frozen, self.prev_record_lsn)
         return Lsn(self._open.start_lsn - 1)
 
+    def compute_has_stopped(self) -> None:
+        """The last record was a shutdown checkpoint."""
+        self._open.stopped_at = time.monotonic()
+
     def freeze_if_due(self) -> None:
         """Freeze the open layer of a timeline into which little or nothing is ingested; called now and then."""
-        if self.state == "Active" and self._open.is_due(self.last_record_lsn, self.conf, self.tenant_shard_id.count):
+        has_wal = self.last_record_lsn >= self._open.start_lsn
+        if (
+            has_wal
+            and self.state == "Active"
+            and self._open.is_due(self.last_record_lsn, self.conf, self.tenant_shard_id.count)
+        ):
             self.freeze()
 
     async def freeze_and_flush(self) -> Lsn:

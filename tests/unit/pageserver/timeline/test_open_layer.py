@@ -1,6 +1,7 @@
 """When the open layer is frozen, and where."""
 
 import asyncio
+import time
 
 import pytest
 
@@ -8,7 +9,7 @@ from neon_services.ground.errors import Cancelled
 from neon_services.pageserver.layers.values import IMAGE, ValueBatch
 from neon_services.pageserver.location_config import TenantConf
 from neon_services.pageserver.timeline import open_layer
-from neon_services.pageserver.timeline.open_layer import OpenLayer
+from neon_services.pageserver.timeline.open_layer import STOPPED_S, OpenLayer
 from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline
 
 CONF = TenantConf({"checkpoint_distance": 1000, "checkpoint_timeout": "10s"})
@@ -55,3 +56,14 @@ async def test_one_rewrite_at_a_time_and_none_after_the_timeline():
     with pytest.raises(Cancelled):
         await second
     assert running == [True]
+
+
+def test_it_is_due_soon_after_a_stop_unless_more_comes():
+    layer, rows = OpenLayer(8), ValueBatch.build([(0, 0, 8, IMAGE, b"x")])
+    layer.append(rows)
+    layer.stopped_at = time.monotonic()
+    assert not layer.is_due(8, TenantConf(), 1)
+    layer.stopped_at -= STOPPED_S
+    assert layer.is_due(8, TenantConf(), 1)
+    layer.append(rows)
+    assert not layer.is_due(8, TenantConf(), 1)
