@@ -29,6 +29,7 @@ log = logging.getLogger(__name__)
 PUSH_INTERVAL_S = 1.0
 UNCHANGED_INTERVAL_S = 2.0  # others forget who is silent for five seconds
 QUIET_AFTER_S = 4.0  # without a change, if nothing is to be done
+_STUCK_SEGMENTS = 4
 SILENCE_WARNING_S = bm.QUIET_INTERVAL_S + 10
 
 
@@ -40,6 +41,8 @@ def timeline_info(config: SafekeeperConfig, timeline: Timeline, *, with_address:
     for_all = with_address or timeline.active or timeline.tell_broker_once
     acceptor, mconf = timeline.acceptor, timeline.acceptor.state.mconf
     members = {member.node_id for member in (*mconf.members, *(mconf.new_members or ()))}
+    if acceptor.commit_lsn > acceptor.backup_lsn + _STUCK_SEGMENTS * timeline.segment_size and timeline.remote is not None:
+        members.clear()  # tell all: members that know different configurations may each have elected another
     return bm.SafekeeperTimelineInfo(
         safekeeper_id=config.node_id,
         tenant_timeline_id=bm.encode_ttid(timeline.ttid),

@@ -21,7 +21,7 @@ from tests.support.cluster import descendants
 from tests.support.control_plane_support import Project, Whole, running_whole
 
 _SAMPLES, _IDLE_S = 3, 30
-_EVICT = ("--enable-offload", "--delete-offloaded-wal", "--eviction-min-resident=20s")
+_EVICT = ("--enable-offload", "--delete-offloaded-wal", "--eviction-min-resident=20s", "--partial-backup-timeout=20s")
 
 
 class OnStore(Whole):
@@ -91,10 +91,10 @@ def wakes(whole, store, projects):
         suspend(project)
         warm.append(first_row_s(uri))
         began = time.monotonic()
-        branch = project.make_branch("child")
-        first_row_s(project.uri(branch))
+        made = project.api("POST", f"{project.path}/branches", {"endpoints": [{"type": "read_write"}]})
+        first_row_s(f"{made['connection_uris'][0]['connection_uri']}&hostaddr=127.0.0.1")
         branched.append(time.monotonic() - began)
-        suspend(project, branch)
+        suspend(project, made["branch"]["id"])
         suspend(project)
         tenant, timeline = ids_of(whole, project)
         whole.ask_pageserver("PUT", f"/v1/tenant/{tenant}/timeline/{timeline}/checkpoint?wait_until_uploaded=true")
@@ -108,6 +108,13 @@ def wakes(whole, store, projects):
         "from creating a branch to its first row / a wake", f"{branch_s / wake_s:.1f}  ({branch_s:.2f} / {wake_s:.2f} s)", "1.5"
     )
     row("a wake with no layer on the disk", f"{max(gets)} GETs at most, {bucket_s:.2f} s", "25 GETs, 1 s")
+
+
+def many_branches(whole, store, project, count):
+    with ThreadPoolExecutor(20) as threads:
+        list(threads.map(lambda _: project.api("POST", f"{project.path}/branches", {}), range(count)))
+    print(f"-- one project with {count} more branches", flush=True)
+    wakes(whole, store, [project] * _SAMPLES)
 
 
 def sleeping(whole, used):
@@ -147,6 +154,7 @@ def restart(whole, project):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--projects", type=int, default=20, help="N; each project takes 10 MB of disk")
+    parser.add_argument("--branches", type=int, default=990)
     parser.add_argument("--evict", action="store_true", help="safekeepers evict idle timelines to the bucket")
     options = parser.parse_args()
     count, projects = max(_SAMPLES, options.projects), []
@@ -156,8 +164,11 @@ def main():
             print(f"-- {total} projects", flush=True)
             projects += create(whole, total - len(projects))
             wakes(whole, store, projects[-_SAMPLES:])
-            sleeping(whole, projects[-1])
+            first_row_s(projects[-_SAMPLES].uri())
+            suspend(projects[-_SAMPLES])
+            sleeping(whole, projects[-_SAMPLES])
             restart(whole, projects[-2])
+        many_branches(whole, store, projects[0], options.branches)
 
 
 if __name__ == "__main__":

@@ -123,15 +123,17 @@ async def _next_step(without_images: set[int], timeline: Timeline) -> bool:
 
 
 async def _carry_out(timeline: Timeline, step: Step, without_images: set[int]) -> None:
-    if isinstance(step, MergeLayers):
-        await _merge(timeline, step)
-        return
     try:
-        created = await write_images(timeline, step.key_start, step.key_end, step.lsn, step.source_bytes)
+        if isinstance(step, MergeLayers):
+            await _merge(timeline, step)
+        else:
+            timeline.replace_layers(add=await write_images(timeline, step.key_start, step.key_end, step.lsn, step.source_bytes))
     except (NeonError, OSError):
-        without_images.add(step.key_start)
+        if isinstance(step, MergeLayers):
+            timeline.layer_map.view.layers[step.sources[0]].has_failed_merge = True
+        else:
+            without_images.add(step.key_start)
         raise
-    timeline.replace_layers(add=created)
 
 
 def _plan(timeline: Timeline, without_images: frozenset[int]) -> Plan:
@@ -145,6 +147,7 @@ def _plan(timeline: Timeline, without_images: frozenset[int]) -> Plan:
         fanout=timeline.conf.integer("compaction_fanout"),
         without_images=without_images,
         records_read={name: count for name, layer in layers.items() if (count := layer.shared.records_read)},
+        failing={name for name, layer in layers.items() if layer.has_failed_merge},
     )
     if not planned.steps and timeline.branches and len(timeline.lineage()) % DEPTH_MAX == 0:
         lacking = [x for x in partitions_of(timeline) if not x.image_lsn and x.key_start not in without_images]

@@ -2,7 +2,7 @@
 
 Invariant: the new layers cover the range without gaps, because what an image layer's range does not contain counts as not
 existing; and they appear in the layer map all at once. Pages that are beyond the end of their relation, or of dropped ones, are
-left out: nobody reads them, and so they leave the bucket with the older layers.
+left out where its size is known: nobody reads them, and so they leave the bucket with the older layers.
 """
 
 import asyncio
@@ -106,8 +106,10 @@ async def write_images(timeline: Timeline, key_start: int, key_end: int, lsn: Ls
     """
     started = time.monotonic()
     key_hi, key_lo = await keys_in_range(timeline, split_key(key_start), split_key(key_end), lsn)
-    exists = await _existing(timeline, key_hi, key_lo, lsn)
-    key_hi, key_lo = key_hi[exists], key_lo[exists]
+    # Below the cutoff, garbage collection may have removed a relation's size, which can be in another partition.
+    if lsn >= timeline.retention.cutoff_lsn or (timeline.ancestor is not None and lsn == timeline.ancestor_lsn):
+        exists = await _existing(timeline, key_hi, key_lo, lsn)
+        key_hi, key_lo = key_hi[exists], key_lo[exists]
     size = min(len(key_hi) * _PAGE_BYTES, source_bytes)
     parts = max(1, min(len(key_hi), round(size / timeline.conf.integer("compaction_target_size"))))
     cuts = [len(key_hi) * number // parts for number in range(parts + 1)]
@@ -139,27 +141,16 @@ async def _existing(timeline: Timeline, key_hi: U64Array, key_lo: U64Array, lsn:
     first = np.ones(len(fork_hi), bool)  # of its fork: keys are sorted
     first[1:] = (fork_hi[1:] != fork_hi[:-1]) | (fork_lo[1:] != fork_lo[:-1])
     number = np.cumsum(first) - 1
-    blocks = np.zeros(first.sum(), np.uint64)
-    for at in _first_reads(timeline, lsn):
-        for fork, size in enumerate(await timeline.values_at(fork_hi[first], fork_lo[first], at)):
-            if isinstance(size, bytes):
-                blocks[fork] = max(blocks[fork], int.from_bytes(size, "little"))
-            elif not isinstance(size, MissingKey):
-                raise size
+    sizes = await timeline.values_at(fork_hi[first], fork_lo[first], lsn)
+    blocks = np.zeros(len(sizes), np.uint64)
+    for fork, size in enumerate(sizes):
+        if isinstance(size, bytes):
+            blocks[fork] = int.from_bytes(size, "little")
+        elif not isinstance(size, MissingKey):
+            raise size
     exists = np.ones(len(key_hi), bool)
     exists[is_block] = (block[is_block] < blocks[number]) | (block[is_block] == SIZE_BLOCK)
     return exists
-
-
-def _first_reads(timeline: Timeline, lsn: Lsn) -> set[Lsn]:
-    """An LSN itself or, below the cutoff, the later ones that are kept.
-
-    A relation's size may be in another partition, where garbage collection has removed all that no permitted read needs.
-    """
-    cutoff = timeline.retention.cutoff_lsn
-    if lsn >= cutoff:
-        return {lsn}
-    return {cutoff, *(kept for kept in timeline.kept_lsns() if lsn <= kept < cutoff)}
 
 
 async def _write_one(timeline: Timeline, name: LayerName, key_hi: U64Array, key_lo: U64Array) -> Layer:

@@ -97,24 +97,27 @@ def plan_steps(
     fanout: int = FANOUT,
     without_images: Collection[int] = (),
     records_read: Mapping[LayerName, int] | None = None,
+    failing: Collection[LayerName] = (),
 ) -> Plan:
     """All that can be done now. It looks at every layer, so one plan serves many steps.
 
     ``threshold`` layers of level 0 are merged; images should have ``target_bytes``. A ``fanout`` below 2 removes all wide
     deltas. Partitions that begin at the keys ``without_images`` get none. ``records_read`` says how many records of each layer
-    reads have applied.
+    reads have applied. A merge that begins with a ``failing`` layer comes last, so that it holds up no other step.
     """
     everything, read = list(layers), records_read or {}
     present = layout(everything, inherited)
     level0 = sorted((x for x in everything if x[0].is_l0), key=lambda x: x[0].lsn_start)
     due = list(_due_below_level0(present, read, target_bytes, fanout, without_images))
+    failed = [step for step, _ in due if isinstance(step, MergeLayers) and step.sources[0] in failing]
+    due = [(step, deltas) for step, deltas in due if step not in failed]
     overdue = [step for step, deltas in due if fanout > 1 and deltas >= _OVERDUE * fanout]
     if overdue:
         steps = overdue
     elif len(level0) >= max(2, threshold) or _is_expensive(level0, sum(size for _, size in level0), read):
         steps = [_split(present, range(len(present.partitions)), _oldest(level0, target_bytes, 2), fanout)]
     else:
-        steps = [step for step, _ in due]
+        steps = [*(step for step, _ in due), *failed]
     if not steps and not without_images and (join := _join(present, target_bytes // 2)):
         steps = [join]
     return Plan(steps, bool(present.stacks) or any(isinstance(step, MergeLayers) and step.widths for step in steps))

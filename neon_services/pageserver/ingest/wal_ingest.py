@@ -26,8 +26,8 @@ from neon_services.pageserver.keys import CHECKPOINT, RelTag, aux_file
 from neon_services.pageserver.layers.layer import run_to_end
 from neon_services.pageserver.layers.values import IndexArray, U32Array, ValueBatch
 from neon_services.pageserver.timeline.timeline import Timeline
-from neon_services.protocols.aux_files import BRANCHED, encode_aux_file
-from neon_services.protocols.interpreted_metadata import Prepare, SmgrCreate
+from neon_services.protocols.aux_files import BRANCHED, CLEAN_STOP, encode_aux_file
+from neon_services.protocols.interpreted_metadata import LogicalMessagePut, Prepare, SmgrCreate
 from neon_services.wal.meaning import Meaning, meaning_of
 from neon_services.wal.raw_record import Record
 from neon_services.wal.record_kinds import (
@@ -36,7 +36,6 @@ from neon_services.wal.record_kinds import (
     are_dated,
     are_page_images,
     are_plain_xact_ends,
-    are_shutdown_checkpoints,
     are_xact_ends_with_database,
     times_of_plain_xact_ends,
 )
@@ -69,8 +68,6 @@ class WalIngest:
             self._loaded = True
         work = await off_the_loop(len(batch.blob), _BatchIngest, self._timeline, self._tip, batch)
         await work.run()
-        if are_shutdown_checkpoints(batch.records[-1:])[0]:
-            self._timeline.compute_has_stopped()
 
 
 async def off_the_loop(wal_bytes: int, work: Callable[..., T], *arguments: Any) -> T:
@@ -142,6 +139,9 @@ class _BatchIngest:
             tip.put_checkpoint_if_changed(record.end_lsn)
         await self._give_way()
         self._publish(len(batch.records), await off_the_loop(len(batch.blob), self._last_rows))
+        match looked_at[-1:]:
+            case [(row, _, LogicalMessagePut(path=path))] if path == CLEAN_STOP and row == len(batch.records) - 1:
+                self._timeline.compute_has_stopped()
 
     def _last_rows(self) -> ValueBatch | None:
         self._put_next_xids_until(len(self._batch.records))

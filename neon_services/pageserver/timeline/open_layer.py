@@ -23,7 +23,7 @@ class OpenLayer:
         self.start_lsn = start_lsn
         self.layer: InMemoryLayer | None = None  #: None: the WAL since ``start_lsn`` has had no values for this shard
         self._open_since = time.monotonic()
-        self.stopped_at = math.inf  #: when the last rows came, if they were of a shutdown checkpoint
+        self.stopped_at = math.inf  #: when the last rows came, if they marked a clean stop
 
     def append(self, batch: ValueBatch) -> int:
         """Add rows, all at or above ``start_lsn``; the memory that the layer takes now."""

@@ -90,8 +90,4 @@ class Retention:
         """Forget what is below the new cutoff and ended leases; the LSNs below it that must stay all the same."""
         self.cutoff_lsn = max(self.cutoff_lsn, cutoff_lsn)
         self._leases = {lsn: until for lsn, until in self._leases.items() if until > now_ms}
-        return self.kept_lsns()
-
-    def kept_lsns(self) -> list[Lsn]:
-        """The LSNs below the cutoff that are leased or being read."""
         return sorted({*self.leased_lsns(), *(lsn for lsn in self._readers if lsn < self.cutoff_lsn)})

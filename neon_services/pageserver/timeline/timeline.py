@@ -286,7 +286,7 @@ class Timeline:
         return Lsn(self._open.start_lsn - 1)
 
     def compute_has_stopped(self) -> None:
-        """The last record was a shutdown checkpoint."""
+        """The last record was the mark of a clean stop."""
         self._open.stopped_at = time.monotonic()
 
     def freeze_if_due(self) -> None:
@@ -380,10 +380,6 @@ class Timeline:
     def retention_at(self, lsn: Lsn) -> Retention:
         """What says whether an LSN can be read: of the timeline whose history a read there sees, maybe an ancestor."""
         return self.retention if self.ancestor is None or lsn >= self.ancestor_lsn else self.ancestor.retention_at(lsn)
-
-    def kept_lsns(self) -> list[Lsn]:
-        """Those that must stay readable wherever the cutoff is: of leases, running reads and branch points."""
-        return [*self.retention.kept_lsns(), *(branch.ancestor_lsn for branch in self.branches)]
 
     def grant_lease(self, lsn: Lsn) -> int | None:
         """Keep the history at an LSN for ``lsn_lease_length``; until when (ms since 1970), or None when it may be gone."""

@@ -81,6 +81,15 @@ def test_a_kept_branch_and_a_newer_attachment_prevent_it(world):
     assert not wait(world, 40 * DAY) and world.project.timelines["t0"].ancestor == "root"
 
 
+def test_a_restore_from_an_old_snapshot_can_be_undone_for_the_whole_retention(world):
+    snapshot = child_of(world, "main", "snapshot")
+    world.project.snapshots["s"] = Branch("s", snapshot, 1, 1)
+    wait(world, 10 * DAY)
+    world.project.timelines["new"] = Timeline([1], ancestor=snapshot, created_at=world.now, ready=True)
+    replace_timeline(world.project, world.project.branches["main"], "new", world.now)
+    assert [wait(world, 6 * DAY), wait(world, 2 * DAY)] == [0, 1]
+
+
 @pytest.mark.long
 def test_nothing_grows_with_branches_that_come_and_go(world):
     project, usage, sizes = world.project, ProjectUsage(), []

@@ -1,5 +1,6 @@
 """Whatever compaction writes, every permitted read gets the same pages."""
 
+import asyncio
 import random
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from neon_services.pageserver.timeline.inherited_settings import are_inherited
 from neon_services.protocols.aux_files import ALTER_SYSTEM, encode_aux_file
 from tests.unit.pageserver.compaction.test_garbage_collection import CONF, PAGE, flushed, put
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
+from tests.waiting import eventually
 
 TABLE, PAGES = keys.RelTag(1663, 5, 16384, 0), 8
 
@@ -61,6 +63,7 @@ async def test_a_late_image_keeps_the_pages_of_a_table_whose_size_at_that_lsn_is
     await merge_two_flushes(block(7))
     await image(main, partitions_of(main)[1])
     await forget_history(main)
+    main.branches.clear()  # as when the branch's index cannot be read for now
     await image(main, partitions_of(main)[0])
     assert await reader.get(*split_key(block(0)), reader.last_record_lsn) == b"x" * 8192
     await engine.crash()
@@ -135,3 +138,27 @@ async def test_a_detached_branch_still_knows_the_settings_that_it_inherited(tmp_
     assert await are_inherited(branch, settings) and not await are_inherited(branch, b"archive_command = 'mv'")
     assert not await are_inherited(main, settings)
     await again.crash()
+
+
+async def test_a_second_detach_waits_for_the_index_of_the_first(tmp_path: Path):
+    """Its caller goes on to delete the ancestor."""
+    engine, may_upload = Engine(tmp_path, node_conf=CONF), asyncio.Event()
+    tenant = await engine.attach(new_shard())
+    main = await tenant.create_timeline(TimelineId.generate(), pg_version=15)
+    branch = await tenant.create_timeline(TimelineId.generate(), pg_version=15, ancestor=main.timeline_id)
+    put_object, order = engine.remote.put, []
+
+    async def put_slowly(key, content):
+        if branch.ancestor is None:
+            await may_upload.wait()
+            order.append("index")
+        await put_object(key, content)
+
+    engine.remote.put = put_slowly
+    first = asyncio.create_task(detach_from_ancestor(branch))
+    await eventually(lambda: branch.ancestor is None, "the first detach")
+    asyncio.get_running_loop().call_soon(may_upload.set)
+    await detach_from_ancestor(branch)
+    assert order == ["index"]
+    await first
+    await engine.crash()

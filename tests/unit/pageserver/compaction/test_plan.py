@@ -159,3 +159,15 @@ def test_layers_that_have_piled_up_are_merged_some_at_a_time():
     step = plan(store.layers.items(), [], threshold=THRESHOLD, target_bytes=1 << 30)
     assert isinstance(step, MergeLayers) and step.sources == tuple(sorted(store.layers)[:256])
     store.maintain()
+
+
+def test_a_merge_that_keeps_failing_does_not_hold_up_level_0():
+    store = Store(random.Random(0), 4000)
+    store.image(KEY_MIN, 1 << 120, Lsn(1), store.pages)
+    stack = [LayerName.delta(0, 2000, Lsn(lsn), Lsn(lsn + 1)) for lsn in range(2, 60)]
+    store.layers |= dict.fromkeys(stack, 1)
+    store.lsn = 60
+    for _ in range(THRESHOLD):
+        store.flush(1)
+    first = [plan(store.layers.items(), [], threshold=THRESHOLD, target_bytes=TARGET, failing=x) for x in ((), stack[:1])]
+    assert [step.sources[0].is_l0 for step in first] == [False, True]
