@@ -100,4 +100,6 @@ class EngineCollector(Collector):
             for kind, sizes in groups.items():
                 count.add_metric([*labels, *kind], len(sizes))
                 size.add_metric([*labels, *kind], sum(sizes))
+        wide = sum(timeline.has_wide_deltas for timeline in self._tenants.timelines())
+        yield GaugeMetricFamily("pageserver_wide_delta_timelines", "Timelines with index version 16, which 0.3.0 refuses", wide)
         yield from (last, disk, remote, resident, stored, count, size, failing)
