@@ -83,7 +83,7 @@ class TenantManager:
                 found[shard] = conf if assignments is None else self._as_assigned(shard, conf, assignments.get(shard))
         self.starting = False
         for shard, conf in found.items():
-            self._spawn(shard, conf)
+            self._spawn(shard, conf, is_saved=assignments is None)
 
     def _as_assigned(self, shard: TenantShardId, conf: LocationConf, assignment: Assignment | None) -> LocationConf:
         directory = self._directory / str(shard)
@@ -97,7 +97,8 @@ class TenantManager:
             )
             assignment = Assignment("Secondary", None)
         assigned = dataclasses.replace(conf, mode=assignment.mode, generation=assignment.generation)
-        assigned.save(directory, sync=self._node.environment.sync, disk=self._disk)
+        if assigned != conf and not assigned.attached:  # an attached tenant saves it when its turn to load comes
+            assigned.save(directory, sync=self._node.environment.sync, disk=self._disk)
         return assigned
 
     async def shutdown(self) -> None:
@@ -106,10 +107,10 @@ class TenantManager:
         await asyncio.gather(*(secondary.stop() for secondary in self.copies.values()))
         await asyncio.gather(*(tenant.shutdown(flush=True) for tenant in self.tenants.values()))
 
-    def _spawn(self, shard: TenantShardId, conf: LocationConf) -> None:
+    def _spawn(self, shard: TenantShardId, conf: LocationConf, *, is_saved: bool = True) -> None:
         if conf.attached:
             tenant = Tenant(self._node, shard, conf, self._directory / str(shard))
-            self.tenants[shard] = tenant
+            self.tenants[shard], tenant.conf_is_saved = tenant, is_saved
             tenant.start()
         else:
             self.secondaries[shard] = conf
@@ -215,6 +216,7 @@ class TenantManager:
                         400, f"tenant {shard} is attached with generation {tenant.generation}; {conf.generation} is older"
                     )
                 if conf.generation == tenant.generation and tenant.state != "Broken":
+                    tenant.conf_is_saved = True  # its load must not write the same file meanwhile
                     await self._save(shard, conf)
                     if flush_ms is not None and conf.mode == "AttachedStale":
                         await self._flush_all(tenant, flush_ms)

@@ -52,6 +52,7 @@ class Tenant(TenantTimelines):
         self._deleting: dict[TimelineId, asyncio.Task[None]] = {}
         self._load_task: asyncio.Task[None] | None = None
         self._index_copies = IndexCopies(directory, node.environment.disk)
+        self.conf_is_saved = True
         self._marked: dict[TimelineId, float] = {}  # when the timelines were deleted whose marks are in the bucket
 
     def start(self) -> None:
@@ -77,6 +78,9 @@ class Tenant(TenantTimelines):
 
     async def _load(self) -> None:
         remote = self.node.remote
+        if not self.conf_is_saved:  # before any object has this generation
+            self.conf.save(self.directory, sync=self.node.environment.sync, disk=self.node.environment.disk)
+            self.conf_is_saved = True
         await self.node.environment.writes.ended(tenant_prefix(self.shard))
         await self._restore_indexes()
         indexes: dict[TimelineId, IndexPart] = {}

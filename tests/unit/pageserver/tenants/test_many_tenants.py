@@ -10,6 +10,7 @@ from neon_services.pageserver.layers.remote_layout import index_key, timeline_pr
 from neon_services.pageserver.layers.values import IMAGE
 from neon_services.pageserver.location_config import LocationConf
 from neon_services.pageserver.remote import takeover
+from neon_services.pageserver.tenants.upcalls import Assignment
 from neon_services.pageserver.walreceiver import backpressure
 from tests.s3_store import slow_bucket
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
@@ -86,3 +87,15 @@ async def test_ingest_slows_down_while_level_0_grows(tmp_path, monkeypatch):
         slowdowns[timeline.layer_map.view.level0_count] = backpressure.level0_slowdown(timeline)
     assert [slowdowns[count] for count in (4, 5, 8, 12)] == [0, 1, 4, 4]
     await engine.crash()
+
+
+async def test_a_start_syncs_no_file_for_a_tenant_before_its_turn(tmp_path):
+    engine, shard = Engine(tmp_path), new_shard()
+    directory = (await engine.attach(shard, 1)).directory
+    await engine.crash()
+    again = Engine(tmp_path)
+    again.tenants.start({shard: Assignment("AttachedSingle", 2)})
+    assert LocationConf.load(directory).generation == 1
+    await again.tenant(shard)
+    assert LocationConf.load(directory).generation == 2
+    await again.crash()
