@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any
 
+from neon_services.ground.errors import InvariantViolated
 from simulation.campaign import default_processes, worker_pool
 from simulation.checker import InvariantViolation
 from simulation.consensus.profile import Profile
@@ -176,7 +177,10 @@ def run_planted(name: str, seed: int, log: Callable[[str], None] | None = None) 
     planted = BY_NAME[name]
     kinds, draw = planted.kinds, PROFILES[planted.profile]
     if isinstance(kinds, Kinds):
-        World(seed, kinds=kinds, draw=draw, log=log).run()
+        try:
+            World(seed, kinds=kinds, draw=draw, log=log).run()
+        except InvariantViolated as error:  # the code may stop itself before the checker sees any harm
+            raise InvariantViolation("an assertion of the code", str(error)) from error
     else:
         world = PageStoreWorld if planted.profile == "page_store" else ControlPlaneWorld
         with kinds.planted():

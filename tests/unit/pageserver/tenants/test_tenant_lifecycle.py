@@ -30,6 +30,7 @@ from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.tenants.upcalls import Assignment
 from neon_services.pageserver.timeline.timeline import Timeline
 from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, new_shard
+from tests.waiting import eventually
 
 
 def write(timeline: Timeline, lsn: int, *rows: tuple[int, int, bytes]) -> None:
@@ -71,11 +72,12 @@ async def test_a_start_on_a_full_disk_can_be_tried_again(tmp_path: Path, monkeyp
 
     with monkeypatch.context() as full:
         full.setattr(LocationConf, "save", save)
-        with pytest.raises(OSError, match="No space"):
-            again.tenants.start(assignments)
-    assert again.tenants.starting and not again.tenants.tenants, "half of the tenants would be missing for good"
-    again.tenants.start({shard: Assignment("AttachedSingle", 3) for shard in shards})
-    assert [(await again.tenant(shard)).generation for shard in shards] == [3, 3]
+        again.tenants.start(assignments)
+        await again.tenant(shards[0])
+        with pytest.raises(ApiError, match="No space"):
+            await again.tenant(shards[1])
+    await eventually(lambda: again.tenants.tenants[shards[1]].state == "Active", "the next attempt")
+    assert LocationConf.load(again.tenants.tenants[shards[1]].directory).generation == 2
     await again.crash()
 
 
