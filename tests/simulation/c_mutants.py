@@ -74,9 +74,9 @@ CHANGES = {
 
 @functools.cache
 def library_with(name: str) -> ctypes.CDLL:
-    """The compiled library with this bug. Raises ValueError when the source has changed so that the bug cannot be planted."""
-    change, source = CHANGES[name], CHANGED.read_text()
-    if source.count(change.old) != 1:
+    """The library without assertions, and with this bug if one is named. Raises ValueError when that cannot be planted."""
+    change, source = CHANGES[name] if name else Change("", "", ""), CHANGED.read_text()
+    if name and source.count(change.old) != 1:
         raise ValueError(f"{name}: {change.old!r} occurs {source.count(change.old)} times in {CHANGED}, once is expected")
     with tempfile.TemporaryDirectory() as directory:
         changed, built = Path(directory) / CHANGED.name, Path(directory) / "library.so"
@@ -86,7 +86,9 @@ def library_with(name: str) -> ctypes.CDLL:
         options = ["-shared", "-fPIC", "-O1", "-std=gnu11", "-D_GNU_SOURCE", "-DINVARIANT(condition)="]
         options += [f"-I{SOURCES / folder}" for folder in (".", "lane", "wal")]
         subprocess.run(["cc", *options, "-o", built, changed, *others], check=True)
-        return bind(ctypes.CDLL(str(built)))
+        library = ctypes.CDLL(str(built))
+    library.crc32c_init()  # the scanners that it is given were started by the real library
+    return bind(library)
 
 
 def with_change(name: str) -> Kinds:

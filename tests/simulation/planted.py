@@ -1,14 +1,19 @@
 """The register of planted bugs: what is broken, in which profile, and within how many schedules it must be found."""
 
+import contextlib
 import inspect
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
-from neon_services.ground.errors import InvariantViolated
+from neon_services.ground.errors import invariant
 from simulation.campaign import default_processes, worker_pool
 from simulation.checker import InvariantViolation
+from simulation.consensus import lane_calls
 from simulation.consensus.profile import Profile
 from simulation.consensus.world import Kinds, World
 from simulation.control_plane.profile import Profile as ControlPlaneProfile
@@ -172,15 +177,28 @@ class Found:
     text: str
 
 
+@contextlib.contextmanager
+def _without_assertions() -> Iterator[None]:
+    """They would stop some bugs, and in C the process, before the simulation has shown that it finds them."""
+    with contextlib.ExitStack() as patches:
+        patches.enter_context(patch.object(lane_calls, "_library", partial(c_mutants.library_with, "")))
+        for name, module in list(sys.modules.items()):
+            if (
+                name.startswith("neon_services.")
+                and vars(module).get("invariant") is invariant
+                and not name.endswith(".errors")
+            ):
+                patches.enter_context(patch.object(module, "invariant", lambda *_: None))
+        yield
+
+
 def run_planted(name: str, seed: int, log: Callable[[str], None] | None = None) -> None:
     """One schedule with a planted bug. Raises InvariantViolation."""
     planted = BY_NAME[name]
     kinds, draw = planted.kinds, PROFILES[planted.profile]
     if isinstance(kinds, Kinds):
-        try:
+        with _without_assertions():
             World(seed, kinds=kinds, draw=draw, log=log).run()
-        except InvariantViolated as error:  # the code may stop itself before the checker sees any harm
-            raise InvariantViolation("an assertion of the code", str(error)) from error
     else:
         world = PageStoreWorld if planted.profile == "page_store" else ControlPlaneWorld
         with kinds.planted():

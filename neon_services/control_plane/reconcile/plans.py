@@ -18,6 +18,7 @@ from neon_services.control_plane.nodes.heartbeats import Seen
 from neon_services.control_plane.state.model import PAST_PREFIX, Project, State, Timeline
 
 _REQUEST_LIFE_S = 600.0  # no request to a node lands later than this
+_CREATIONS_AT_ONCE = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +125,22 @@ def plan(project: Project) -> list[Step]:
     # in the order of their creation: ancestors first
     steps += [CreateTimeline(i) for i, timeline in project.timelines.items() if not timeline.ready and i not in unwanted]
     return steps + [ConfigureEndpoint(i, e.version) for i, e in project.endpoints.items() if e.version != e.told_version]
+
+
+def side_by_side(project: Project, steps: list[Step]) -> list[list[Step]]:
+    """The steps of a plan in groups that can run at once: timelines whose ancestors exist, as in a burst of new branches."""
+
+    def is_independent(step: Step) -> bool:
+        ancestor = project.timelines[step.timeline].ancestor if isinstance(step, CreateTimeline) else ""
+        return ancestor in project.timelines and project.timelines[ancestor].ready
+
+    groups: list[list[Step]] = []
+    for step in steps:
+        if groups and is_independent(step) and is_independent(groups[-1][0]) and len(groups[-1]) < _CREATIONS_AT_ONCE:
+            groups[-1].append(step)
+        else:
+            groups.append([step])
+    return groups
 
 
 def plan_later(state: State, project_id: str, seen: Seen, now: float) -> list[Step]:

@@ -41,6 +41,7 @@ from neon_services.control_plane.reconcile.plans import (
     mark,
     plan,
     plan_later,
+    side_by_side,
     unfinished,
 )
 from neon_services.control_plane.reconcile.rebalance import Health, choose_moves, move_tenants
@@ -62,6 +63,10 @@ _COMPUTE_STOP_S = 6.0  # a compute agent that answers has killed a deleted endpo
 def _attach_again(project_id: str, state: State) -> None:
     """A pageserver reads the indexes only at an attachment."""
     state.stored_project(project_id).generation += 1
+
+
+def _fails_alone(error: NeonError) -> bool:
+    return isinstance(error, Unconfirmed) or (isinstance(error, NodeError) and not error.may_pass)
 
 
 def _waits(project: Project) -> bool:
@@ -238,19 +243,22 @@ class Reconciler:
                 return
             done, missing, failure = list[Step](), dict[str, list[int]](), None
             impossible: set[str] = set()
-            for step in plan(project):
-                try:
-                    await self._carry_out(step, state, project_id, project, missing)
-                    done.append(step)
-                except NeonError as error:
-                    alone = isinstance(error, Unconfirmed) or (isinstance(error, NodeError) and not error.may_pass)
-                    if isinstance(step, CreateTimeline) and alone:
+            for steps in side_by_side(project, plan(project)):
+                asked = (self._carry_out(step, state, project_id, project, missing) for step in steps)
+                may_go_on = True
+                for step, error in zip(steps, await asyncio.gather(*asked, return_exceptions=True), strict=True):
+                    if error is None:
+                        done.append(step)
+                    elif not isinstance(error, NeonError):
+                        raise error
+                    elif isinstance(step, CreateTimeline) and _fails_alone(error):
                         log.error("project %s: %s", project_id, error)
                         impossible.add(step.timeline)  # the others do not wait for that
-                        continue
-                    failure = error
-                    if not isinstance(step, StopEndpoint | ConfigureEndpoint):  # its host may be gone; no other step needs it
-                        break
+                    else:
+                        # The host of an endpoint may be gone, and no other step needs it.
+                        failure, may_go_on = error, isinstance(step, StopEndpoint | ConfigureEndpoint)
+                if not may_go_on:
+                    break
             await self._mark(project_id, done, missing, [] if failure else unfinished(project, impossible))
             if failure is not None:
                 raise failure

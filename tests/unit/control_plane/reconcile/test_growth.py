@@ -107,3 +107,9 @@ def test_nothing_grows_with_branches_that_come_and_go(world):
             sizes.append(len(msgspec.json.encode((project, usage))))
     assert max(sizes) < 1.05 * sizes[0] and usage.total.written_bytes == 30_000
     assert list(project.timelines) == ["root"] and not project.departed
+
+
+def test_branches_of_existing_timelines_are_created_side_by_side(world):
+    world.project.timelines |= {f"t{n}": Timeline([1], ancestor="t0" if n == 10 else "root") for n in range(12)}
+    world.project.branches |= {i: Branch(i, i, 1, 1) for i in world.project.timelines}
+    assert list(map(len, plans.side_by_side(world.project, plans.plan(world.project)))) == [8, 2, 1, 1]
