@@ -130,7 +130,7 @@ class ComputeHost(Node):
                 self.endpoints.pop(endpoint, None)
                 self.running.discard(endpoint)
                 return None
-            case "POST", ["endpoint", endpoint, "suspend"] if endpoint in self.endpoints:
+            case "POST", ["endpoint", endpoint, "suspend" | "fence"] if endpoint in self.endpoints:
                 self.running.discard(endpoint)
                 return self._describe(endpoint)
             case "POST", ["endpoint", _, "upgrade"]:

@@ -21,6 +21,7 @@ _CONF = {
     "compaction_period": "0s",
     "compaction_threshold": 4,
     "compaction_target_size": 4 << 20,
+    "compaction_fanout": 2,  # so that so small a database has wide deltas
     "gc_period": "0s",
     "pitr_interval": "0s",
     "lsn_lease_length": "1s",

@@ -38,6 +38,7 @@ def test_killed_again_and_again_with_small_layers(cluster: Cluster) -> None:
     rng = random.Random(seed)
     timeline = f"{cluster.pageserver_api}/v1/tenant/{cluster.tenant}/timeline/{cluster.timeline}"
     conf = {"tenant_id": str(cluster.tenant), "checkpoint_distance": 3 << 20, "compaction_target_size": 4 << 20}
+    conf["compaction_fanout"] = 2
     http("PUT", f"{cluster.pageserver_api}/v1/tenant/config", conf)
     compute = cluster.make_compute(shared_buffers="16MB")
     compute.start()

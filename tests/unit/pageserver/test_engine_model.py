@@ -59,6 +59,7 @@ class Run:
     def new_engine(self) -> Engine:
         conf = {
             "checkpoint_distance": self.rng.choice([300, 3000, 1 << 20]),
+            "compaction_fanout": self.rng.choice([2, 3, 16]),
             "compaction_target_size": self.rng.choice([500, 3000]),
             "compaction_threshold": self.rng.choice([2, 4]),
             "gc_horizon": self.rng.choice([0, 300]),
