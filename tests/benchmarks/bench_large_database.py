@@ -92,8 +92,8 @@ def against_stock():
 def evict_layers(cluster):
     path = f"/v1/tenant/{cluster.tenant}/timeline/{cluster.timeline}/layer"
     layers = cluster.ask_pageserver("GET", path)["historic_layers"]
-    for layer in layers:
-        cluster.ask_pageserver("DELETE", f"{path}/{layer['layer_file_name']}")
+    for name in (layer["layer_file_name"] for layer in layers if not layer["remote"]):
+        cluster.ask_pageserver("DELETE", f"{path}/{name}")
     return len(layers), sum(layer["layer_file_size"] for layer in layers)
 
 
