@@ -27,6 +27,13 @@ from tests.unit.walproposer.proposer_harness import NEVER_MS, NO_FEEDBACK, RING,
 from tests.waiting import eventually
 
 
+@pytest.fixture
+def no_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that answer only WAL: a pause of 3 ms brings a heartbeat, and the next append waits for its answer."""
+    monkeypatch.setattr(walproposer, "COMMIT_BROADCAST_S", 3600)
+
+
+@pytest.mark.usefixtures("no_heartbeats")
 def test_a_commit_takes_no_step_of_python(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         harness = await ProposerHarness().connect()
@@ -147,6 +154,7 @@ def test_the_quorum_is_that_of_the_state_machine(seed: int) -> None:
     assert found > 150
 
 
+@pytest.mark.usefixtures("no_heartbeats")
 def test_a_member_that_reads_nothing_gets_everything_later() -> None:
     """The others go on; what its socket does not take is not overwritten when the ring comes round."""
 
