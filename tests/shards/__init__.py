@@ -70,7 +70,10 @@ def _on_conda(major: int, *more: Part) -> Shard:
 
 _DIFFERS_BY_MAJOR = "postgres_ext/ ground/postgres_majors.py wal/ compute/catalog/ compute/datadir/"
 _PAGES = "postgres_ext/ neon_native/ wal/ pageserver/ingest/ pageserver/read/ pageserver/layers/ pageserver/compaction/"
-_HELPERS = "tests/support/ tests/conftest.py tests/integration/conftest.py tests/ports.py tests/waiting.py requirements.lock"
+_HELPERS = (
+    "tests/support/ tests/conftest.py tests/integration/conftest.py tests/ports.py tests/waiting.py tests/credentials.py"
+    " tests/seeds.py requirements.lock"
+)
 _DEPLOYMENT = "site.yml roles/ library/ module_utils/ *_plugins/ plugins/ playbooks/ inventory/ ansible.cfg"
 _GUARDS = "CLUSTER_SEQUENCE='[destroy, create, prepare, converge, idempotence, verify, destroy]'"
 _GROWTH = "CLUSTER_SEQUENCE='[destroy, create, check, converge, side_effect, destroy]'"

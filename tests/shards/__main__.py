@@ -27,6 +27,10 @@ def main() -> int:
     arguments = parser.parse_args()
     if unknown := [name for name in arguments.names if name not in SHARDS | PARTS]:
         parser.error(f"there is no shard or part {', '.join(unknown)}: `make shards` lists them")
+    if arguments.names and arguments.affected:
+        parser.error("give either names of shards or --affected")
+    if arguments.base and (not arguments.affected or arguments.base.startswith("-")):
+        parser.error("--base takes a commit, and needs --affected")
     try:
         if arguments.affected:
             base = arguments.base or choice.default_base(REPOSITORY)
