@@ -152,7 +152,12 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="ID",
         help="confirm the copy from these safekeepers, although they are a minority",
     )
-    command("scrub", "check and repair the layers of a timeline", lambda c, a: repair.scrub(c, a.timeline), "timeline")
+    command(
+        "scrub",
+        "check and repair a timeline and its ancestors",
+        lambda c, a: repair.scrub(c, a.timeline),
+        "timeline",
+    )
     command(
         "recover",
         "restore from the bucket the timelines that a majority of their safekeepers have lost",

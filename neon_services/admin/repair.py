@@ -171,11 +171,17 @@ def copy(cluster: Cluster, name: str, sources: list[int] | None) -> Result:
 
 def scrub(cluster: Cluster, name: str) -> Result:
     tenant, timeline = cluster.timeline(name)
-    pageserver, path = cluster.node(PAGESERVER, tenant.pageserver), f"/v1/tenant/{tenant.id}/timeline/{timeline.id}/scrub"
-    found = cluster.client.call(Scope.PAGESERVER_API, "PUT", pageserver.http, path, timeout_s=None)
-    left = sum(not finding["mended"] for finding in found["damage"])
+    pageserver, timeline_id = cluster.node(PAGESERVER, tenant.pageserver).http, timeline.id
+    layers, damage = 0, []
+    while timeline_id:  # most data of a new or restored branch is in its ancestors
+        path = f"/v1/tenant/{tenant.id}/timeline/{timeline_id}"
+        found = cluster.client.call(Scope.PAGESERVER_API, "PUT", pageserver, f"{path}/scrub", timeout_s=None)
+        layers += found["layers"]
+        damage += found["damage"]
+        timeline_id = cluster.client.call(Scope.PAGESERVER_API, "GET", pageserver, path)["ancestor_timeline_id"]
+    left = sum(not finding["mended"] for finding in damage)
     problems = [f"{left} of these could not be repaired: see docs/operate/corruption.md"] if left else []
-    return Result(found["damage"], f"Layers checked: {found['layers']}, corrupt files: {len(found['damage'])}.", problems)
+    return Result(damage, f"Layers checked: {layers}, corrupt files: {len(damage)}.", problems)
 
 
 def recover(cluster: Cluster) -> Result:

@@ -197,9 +197,12 @@ def test_scrub_recover_and_purge(whole, shell):
     whole.ask_pageserver("PUT", f"/v1/tenant/{tenant}/timeline/{timeline}/checkpoint?wait_until_uploaded=true")
     layer = next((whole.base / "remote/tenants" / tenant / "timelines" / timeline).glob("0*"))
     good = layer.read_bytes()
-    layer.write_bytes(good[:100] + bytes(100) + good[200:])
-    assert "corrupt files: 1" in shell.run(documented("sudo neon-admin scrub", {"TIMELINE": timeline}))
-    assert layer.read_bytes() == good
+    child = project.api("POST", f"{project.path}/branches", {"branch": {"name": "child"}})["branch"]["id"]
+    for name in (timeline, "lost/child"):  # the child reads its parent's layers
+        layer.write_bytes(good[:100] + bytes(100) + good[200:])
+        assert "corrupt files: 1" in shell.run(documented("sudo neon-admin scrub", {"TIMELINE": name}))
+        assert layer.read_bytes() == good
+    project.api("DELETE", f"{project.path}/branches/{child}")
 
     project.api("POST", f"{project.path}/endpoints/{project.endpoint()['id']}/suspend")
     members = [whole.safekeepers[number - 1] for number in whole.members(tenant, timeline)]
