@@ -20,7 +20,7 @@ from neon_services.pageserver.layers.names import LayerName, parse_layer_name
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.reader import LayerFile
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.layers.values import IMAGE, KEY_MAX, WAL, ValueBatch
+from neon_services.pageserver.layers.values import IMAGE, IS_BASE, KEY_MAX, WAL, ValueBatch
 
 OWNER = LayerOwner(TenantShardId(TenantId.generate()), TimelineId.generate(), 1)
 THREADS = ThreadPoolExecutor(1)
@@ -50,7 +50,7 @@ def random_layer(rng: random.Random, rows: int, keys: int) -> tuple[InMemoryLaye
 
 @pytest.mark.long
 @pytest.mark.parametrize(("seed", "rows", "keys"), [(1, 40, 5), (2, 12_000, 900), (3, 9000, 1), (4, 70_000, 20_000)])
-async def test_delta_layer_answers_as_the_memory_it_was_made_from(tmp_path: Path, seed: int, rows: int, keys: int):
+async def test_delta_layer_answers_as_the_memory_it_was_made_from(tmp_path: Path, monkeypatch, seed: int, rows: int, keys: int):
     rng = random.Random(seed)
     layer, _ = random_layer(rng, rows, keys)
     name, size = write_level0(layer, tmp_path, replace(OWNER, generation=7), sync=False)
@@ -64,9 +64,19 @@ async def test_delta_layer_answers_as_the_memory_it_was_made_from(tmp_path: Path
         lo = np.array([rng.randrange(keys + 1) for _ in range(count)], np.uint64)
         floor = np.array([rng.randrange(100, top) for _ in range(count)], np.uint64)
         ceiling = floor + np.array([rng.randrange(top) for _ in range(count)], np.uint64)
-        expected, found = layer.find(hi, lo, floor, ceiling), await file.find(hi, lo, floor, ceiling, THREADS)
+        with monkeypatch.context() as patch:
+            patch.setattr("neon_services.pageserver.layers.reader._NEWEST_BLOCKS", rows)
+            expected, found = layer.find(hi, lo, floor, ceiling), await file.find(hi, lo, floor, ceiling, THREADS)
         for column in ("owner", "lsn", "kind", "length"):
             assert np.array_equal(getattr(expected, column), getattr(found, column)), column
+        # Normally a long history may lack rows, but only in front of a base.
+        short = await file.find(hi, lo, floor, ceiling, THREADS)
+        ends, short_ends = (hits.owner.searchsorted(np.arange(count + 1)) for hits in (found, short))
+        for key in range(count):
+            whole, part = slice(*ends[key : key + 2]), slice(*short_ends[key : key + 2])
+            lacking = (whole.stop - whole.start) - (part.stop - part.start)
+            assert np.array_equal(found.position[whole][lacking:], short.position[part])
+            assert not lacking or IS_BASE[short.kind[part]].any()
         values = await file.fetch(found.position, found.length, THREADS)
         assert values == await layer.fetch(expected.position, expected.length)
     begin, end = (1, keys // 3), (2, keys // 2)
