@@ -12,6 +12,7 @@ no error text contains a token or a part of one; a set of keys that cannot be re
 import logging
 import os
 import re
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -210,6 +211,7 @@ class KeyRing(Reloadable):
         self._keys: tuple[Ed25519PublicKey, ...] = ()
         #: Whether tokens are asked for.
         self.asks = True
+        self._may_reload_at = 0.0
         super().__init__(what)
 
     def _read(self) -> tuple[dict[str, bytes], bool]:
@@ -225,7 +227,16 @@ class KeyRing(Reloadable):
 
     def check(self, token: str) -> Claims:
         """The claims of a valid token. Raises InvalidToken."""
-        return Claims.from_json(verified_claims(token, self._keys, leeway_s=LEEWAY_S))
+        try:
+            claims = verified_claims(token, self._keys, leeway_s=LEEWAY_S)
+        except InvalidToken:
+            # A deployment uses a new key before the periodic reload. Bad tokens cause at most one read a second.
+            if time.monotonic() < self._may_reload_at:
+                raise
+            self._may_reload_at = time.monotonic() + 1
+            self.reload()
+            claims = verified_claims(token, self._keys, leeway_s=LEEWAY_S)
+        return Claims.from_json(claims)
 
 
 # -- the token that this process presents to others

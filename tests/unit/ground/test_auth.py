@@ -242,6 +242,20 @@ def test_rotation(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     ring.check(new.token("admin"))
 
 
+def test_a_new_key_counts_before_the_periodic_reload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("neon_services.ground.auth.time.monotonic", lambda: now)
+    now, (old, new, newer) = 5.0, (TokenKey() for _ in range(3))
+    (path := tmp_path / "keys.pem").write_bytes(old.public_pem)
+    ring = KeyRing(path, "--x")
+    path.write_bytes(new.public_pem)
+    ring.check(new.token("admin"))
+    path.write_bytes(newer.public_pem)
+    with pytest.raises(InvalidToken):  # bad tokens cannot make it read the file all the time
+        ring.check(newer.token("admin"))
+    now += 1
+    ring.check(newer.token("admin"))
+
+
 def test_token_sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("SOME_TOKEN", raising=False)
     assert TokenSource().read() is None
