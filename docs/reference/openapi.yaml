@@ -3493,7 +3493,7 @@ components:
     Error:
       type: object
       properties:
-        code: {description: 'PROJECTS_LIMIT_EXCEEDED, BRANCHES_LIMIT_EXCEEDED, BRANCH_ALREADY_EXISTS, or empty.', type: string}
+        code: {description: Never empty. api.md lists the codes; treat an unknown one by its status., type: string}
         message: {description: For people. Programs use the status and the code., type: string}
         request_id: {description: 'The request''s X-Request-ID header, or a random ID.', type: string}
       required: [code, message, request_id]

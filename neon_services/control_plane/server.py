@@ -38,6 +38,7 @@ from neon_services.control_plane.state.audit_log import AuditLog
 from neon_services.control_plane.state.model import Refused
 from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application
+from neon_services.protocols.api_errors import Cause
 
 #: What a service must show, by the beginning of the path. Admin tokens open everything here.
 _SCOPES = {
@@ -50,7 +51,11 @@ _OPEN = ("/status", "/metrics", "/console/")
 
 
 async def _unknown(request: web.Request) -> web.StreamResponse:
-    raise Refused(404, f"{request.method} {request.path} is not supported: this server has no such feature")
+    raise Refused(
+        404,
+        f"{request.method} {request.path} is not supported: see the API reference for the routes and their methods",
+        Cause.ROUTE_NOT_FOUND,
+    )
 
 
 def public_application(services: Services, audit_log: AuditLog | None = None) -> web.Application:

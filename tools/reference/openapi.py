@@ -3,17 +3,18 @@
 import functools
 import json
 import re
+import textwrap
 from collections.abc import Iterator
 from dataclasses import replace
 from unittest.mock import MagicMock
 
 import yaml
 
-from neon_services.control_plane.api.middleware import Error
 from neon_services.control_plane.api.settings import EndpointSettings
 from neon_services.control_plane.server import public_application
 from neon_services.ground.openapi import Json, Operation, Schemas, operations_of
-from tools.reference.pages import filled, table
+from neon_services.protocols.api_errors import CODE_OF_STATUS, Cause, Error
+from tools.reference.pages import codes, filled, table
 
 _SERVER = {"url": "https://api.{zone}/api/v2", "variables": {"zone": {"default": "db.example.org", "description": "neon_zone"}}}
 _ERRORS = {
@@ -108,7 +109,10 @@ def page() -> str:
 
     routes = ((topic, f"`{method} {short(path)}`", operation.summary) for topic, method, path, operation in _routes())
     regions = {
-        "errors": table(("status", "meaning"), ((str(status), meaning) for status, meaning in _ERRORS.items())),
+        "errors": table(
+            ("status", "code", "meaning"), ((str(n), f"`{CODE_OF_STATUS[n]}`", text) for n, text in _ERRORS.items())
+        ),
+        "causes": textwrap.fill(codes(Cause), 140),
         "paths": table(("abbreviation", "path"), ((f"`{name}`", f"`{path}`") for name, path in _ABBREVIATIONS.items())),
         "routes": table(("topic", "route", "summary"), routes),
     }

@@ -14,6 +14,7 @@ from neon_services.control_plane.state.model import ApiKey, Refused, State
 from neon_services.control_plane.state.secrets import api_key_hash, new_api_key
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
+from neon_services.protocols.api_errors import Cause
 
 _USER = "operator"
 _USER_ID = "00000000-0000-4000-8000-000000000001"  # clients want a UUID
@@ -210,19 +211,24 @@ class AccountHandlers:
     async def connection_uri(self, request: web.Request) -> ConnectionUri:
         """Get a connection string, including the password."""
         project, query = request[STATE].project(request.match_info["project"]), request.query
-        database, role = query.get("database_name", ""), query.get("role_name", "")
         endpoint_id = query.get("endpoint_id")
         if endpoint_id is None:
             branch_id = query.get("branch_id") or project.default_branch()
             project.branch(branch_id)
             endpoint_id = next(iter(project.public_endpoints(branch_id)), "")
             if not endpoint_id:
-                raise Refused(404, f"branch {branch_id} has no endpoint: add one")
+                raise Refused(404, f"branch {branch_id} has no endpoint: add one", Cause.ENDPOINT_NOT_FOUND)
         branch_id = project.endpoint(endpoint_id).branch
         catalog = await self._services.catalog_for_login(request.match_info["project"], branch_id)
-        for what, name, known in (("database_name", database, catalog.databases), ("role_name", role, catalog.public_roles)):
-            if name not in known:
-                raise Refused(404, f"{what}: {name!r} does not exist on branch {project.branch(branch_id).name}")
+        for what, known, cause in (
+            ("database_name", catalog.databases, Cause.DATABASE_NOT_FOUND),
+            ("role_name", catalog.public_roles, Cause.ROLE_NOT_FOUND),
+        ):
+            if what not in query:
+                raise Refused(404, f"query parameter {what!r} is missing", cause)
+            if query[what] not in known:
+                raise Refused(404, f"{what}: {query[what]!r} does not exist on branch {project.branch(branch_id).name}", cause)
+        database, role = query["database_name"], query["role_name"]
         password = password_of(request[API_KEY], role, catalog.roles[role], self._services.seal)
         host = endpoint_id + ("-pooler" if query.get("pooled") == "true" else "")
         return {"uri": self._services.front.uri(host, role, password, database)}

@@ -40,6 +40,7 @@ from neon_services.ground.http import json_response
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
+from neon_services.protocols.api_errors import Cause
 from neon_services.protocols.branch_copy import Rule
 
 _LIMIT = 10000
@@ -157,7 +158,7 @@ def branch_off(state: State, project: Project, source: Branch, point: Point) -> 
 def check_free(project: Project, name: str, but: str = "") -> str:
     for branch_id, branch in project.branches.items():
         if branch.name == name and branch_id != but:
-            raise Refused(409, f"branch {name!r} already exists", "BRANCH_ALREADY_EXISTS")
+            raise Refused(409, f"branch {name!r} already exists", Cause.BRANCH_ALREADY_EXISTS)
     return check_name(name, "branch name")
 
 
@@ -411,5 +412,7 @@ def _timeline_at(project: Project, branch: Branch, moment: float) -> str:
     if moment < branch.created_at:
         raise Refused(422, f"the branch begins at {begun}: choose a later time, or its parent")
     raise Refused(
-        422, f"the branch's history at that time was replaced by a restore and is not retained: choose a time from {begun} on"
+        422,
+        f"the branch's history at that time was replaced by a restore and is not retained: choose a time from {begun} on",
+        Cause.HISTORY_NOT_RETAINED,
     )

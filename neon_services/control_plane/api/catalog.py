@@ -17,6 +17,7 @@ from neon_services.control_plane.state.passwords import known_password, with_new
 from neon_services.control_plane.state.secrets import PasswordSeal
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
+from neon_services.protocols.api_errors import Cause
 from neon_services.protocols.catalogs import NOT_UTF8
 
 _NAME_MAX, _IDENTIFIER_MAX_BYTES = 256, 63
@@ -279,14 +280,14 @@ class CatalogHandlers:
 def _role(request: web.Request, catalog: Catalog) -> tuple[str, str, Role]:
     branch_id, name = request.match_info["branch"], request.match_info["role"]
     if name not in catalog.public_roles:
-        raise Refused(404, f"role {name} does not exist on branch {branch_id}")
+        raise Refused(404, f"role {name} does not exist on branch {branch_id}", Cause.ROLE_NOT_FOUND)
     return branch_id, name, catalog.roles[name]
 
 
 def _database(request: web.Request, catalog: Catalog) -> tuple[str, str, Database]:
     branch_id, name = request.match_info["branch"], request.match_info["database"]
     if name not in catalog.databases:
-        raise Refused(404, f"database {name} does not exist on branch {branch_id}")
+        raise Refused(404, f"database {name} does not exist on branch {branch_id}", Cause.DATABASE_NOT_FOUND)
     return branch_id, name, catalog.databases[name]
 
 

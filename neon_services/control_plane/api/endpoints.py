@@ -283,4 +283,4 @@ class EndpointHandlers:
             if not was_stopped:
                 raise
             message = f"endpoint {endpoint_id} is stopped, and has not started again: {error.reason}"
-            raise Refused(503 if error.may_pass else 422, message) from error
+            raise Refused(503 if error.may_pass else 422, message, error.code) from error

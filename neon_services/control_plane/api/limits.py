@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from neon_services.control_plane.state.model import Refused, State
+from neon_services.protocols.api_errors import Cause
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,7 +18,7 @@ class Limits:
         """Refuse a draft in which there is too much, unless that was so before. Raises Refused."""
         if len(draft.projects) > self.projects_limit and _count(draft) > max(self.projects_limit, _count(before)):
             raise Refused(
-                422, f"the limit of {self.projects_limit} projects is reached: delete one first", "PROJECTS_LIMIT_EXCEEDED"
+                422, f"the limit of {self.projects_limit} projects is reached: delete one first", Cause.PROJECTS_LIMIT_EXCEEDED
             )
         old, new = before.projects.get(project_id), draft.projects.get(project_id)
         if new is None:
@@ -25,7 +26,7 @@ class Limits:
         had = 0 if old is None else len(old.branches) + len(old.snapshots)
         if len(new.branches) + len(new.snapshots) > max(self.branches_limit, had):
             text = f"the limit of {self.branches_limit} branches and snapshots per project is reached: delete one first"
-            raise Refused(422, text, "BRANCHES_LIMIT_EXCEEDED")
+            raise Refused(422, text, Cause.BRANCHES_LIMIT_EXCEEDED)
         for endpoint_id, endpoint in new.endpoints.items():
             known = None if old is None else old.endpoints.get(endpoint_id)
             if endpoint.compute_units > max(self.max_autoscaling_limit, known.compute_units if known else 0):

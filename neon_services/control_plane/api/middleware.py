@@ -6,12 +6,10 @@ project in the cloud (docs/reference/api.md); unknown fields are ignored, as Neo
 """
 
 import logging
-import re
 import time
-import uuid
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
-from typing import Annotated, Any, TypedDict, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 from aiohttp import web
@@ -21,6 +19,7 @@ from neon_services.control_plane.api.auditing import BODY, Auditing
 from neon_services.control_plane.api.authentication import authenticate, check_scope
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.nodes.relocation import HOST_IS_FULL
 from neon_services.control_plane.state.audit_log import Event
 from neon_services.control_plane.state.log import Undecided
 from neon_services.control_plane.state.model import ApiKey, Missing, Refused, State
@@ -29,6 +28,7 @@ from neon_services.ground.errors import CorruptionError
 from neon_services.ground.http import json_response
 from neon_services.ground.remote_storage import RemoteStorageError
 from neon_services.ground.validation import about
+from neon_services.protocols.api_errors import Cause, error_body
 
 log = logging.getLogger(__name__)
 __getattr__ = former_names("Item", "page_after", module="paging")
@@ -39,13 +39,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 STATE: web.RequestKey[State] = web.RequestKey("state", State)
 API_KEY: web.RequestKey[ApiKey] = web.RequestKey("api_key", ApiKey)
 _EVENT: web.RequestKey[Event] = web.RequestKey("audit_event", Event)
-_REQUEST_ID = re.compile(r"[\w.-]{1,100}")
-
-
-class Error(TypedDict):
-    message: Annotated[str, about("For people. Programs use the status and the code.")]
-    code: Annotated[str, about("PROJECTS_LIMIT_EXCEEDED, BRANCHES_LIMIT_EXCEEDED, BRANCH_ALREADY_EXISTS, or empty.")]
-    request_id: Annotated[str, about("The request's X-Request-ID header, or a random ID.")]
+_CAUSES: dict[type[Exception], str] = {NoRoom: Cause.NO_CAPACITY, Undecided: Cause.WRITE_NOT_CONFIRMED}
 
 
 class Access:
@@ -81,26 +75,26 @@ class Access:
         except Refused as error:
             return _error(request, error.status, str(error), error.code)
         except Missing as error:
-            return _error(request, 404, str(error))
+            return _error(request, 404, str(error), error.code)
         except web.HTTPException as error:
             return _error(request, error.status, f"{request.method} {request.path}: {error.reason}")
         except NodeError as error:
             log.warning("%s %s: %s", request.method, request.path, error)
             if error.status == 404 and error.may_pass:
                 return _error(request, 503, "the project is not attached to its pageserver yet: try again in a few seconds")
-            return _error(request, 503, str(error)) if error.may_pass else _error(request, 422, error.reason)
+            if error.may_pass:
+                return _error(request, 503, str(error), Cause.NO_CAPACITY if error.status == HOST_IS_FULL else error.code)
+            return _error(request, 422, error.reason, error.code)
         except (CorruptionError, NoRoom, RemoteStorageError, Undecided) as error:
             log.error("%s %s: %s", request.method, request.path, error)
-            return _error(request, 503, str(error))
+            return _error(request, 503, str(error), _CAUSES.get(type(error), ""))
         except Exception as error:
             log.exception("%s %s", request.method, request.path)
             return _error(request, 500, f"internal error: {type(error).__name__}")
 
 
 def _error(request: web.Request, status: int, message: str, code: str = "") -> web.Response:
-    given = request.headers.get("X-Request-ID", "")
-    request_id = given if _REQUEST_ID.fullmatch(given) else str(uuid.uuid4())
-    return json_response(Error(request_id=request_id, code=code, message=message), status)
+    return json_response(error_body(status, message, code, request.headers.get("X-Request-ID", "")), status)
 
 
 async def read_body(request: web.Request, kind: type[B]) -> B:

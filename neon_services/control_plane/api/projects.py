@@ -30,6 +30,7 @@ from neon_services.control_plane.state.placement import choose_pageserver, choos
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.openapi import route, shaped_like
 from neon_services.ground.validation import about
+from neon_services.protocols.api_errors import Cause
 
 _PROJECT_PAGE, _OPERATION_PAGE = (10, 400), (1000, 1000)  # default and maximum
 
@@ -378,5 +379,9 @@ class ProjectHandlers:
         project_id, operation_id = request.match_info["project"], request.match_info["operation"]
         known = request[STATE].project(project_id).operations
         if operation_id not in known:
-            raise Refused(404, f"operation {operation_id} does not exist, or is older than the last ones that are kept")
+            raise Refused(
+                404,
+                f"operation {operation_id} does not exist, or is older than the last ones that are kept",
+                Cause.OPERATION_NOT_FOUND,
+            )
         return {"operation": responses.operation(project_id, operation_id, known[operation_id])}

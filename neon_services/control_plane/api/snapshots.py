@@ -29,6 +29,7 @@ from neon_services.control_plane.state.model import Branch, Missing, Project, Re
 from neon_services.control_plane.state.passwords import take_over
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
+from neon_services.protocols.api_errors import Cause
 
 _REPLACED_BY_OTHER = "it cannot be replaced by data of another branch"
 
@@ -238,7 +239,7 @@ def add_snapshot(state: State, project: Project, snapshot_id: str, branch_id: st
 
 def _find(project: Project, snapshot_id: str) -> Branch:
     if snapshot_id not in project.snapshots:
-        raise Missing(f"snapshot {snapshot_id} does not exist")
+        raise Missing(f"snapshot {snapshot_id} does not exist", code=Cause.SNAPSHOT_NOT_FOUND)
     return project.snapshots[snapshot_id]
 
 

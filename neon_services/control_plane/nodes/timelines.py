@@ -21,6 +21,7 @@ from neon_services.control_plane.state.placement import NoRoom
 from neon_services.ground.auth import Scope
 from neon_services.ground.lsn import branch_lsn, format_lsn, parse_lsn
 from neon_services.ground.net import Endpoint
+from neon_services.protocols.api_errors import Cause
 from neon_services.protocols.catalogs import StoredCatalog
 
 log = logging.getLogger(__name__)
@@ -273,9 +274,15 @@ class TimelineKeeper:
         except NodeError as error:
             if error.may_pass:
                 raise
-            raise Refused(422, f"that point is older than the retained history: {error.reason}") from None
+            raise Refused(
+                422, f"that point is older than the retained history: {error.reason}", Cause.HISTORY_NOT_RETAINED
+            ) from None
         if found["kind"] == "past" and not await self._nothing_forgotten(url, found["lsn"]):
-            raise Refused(422, f"{moment} is older than the retained history of the branch: choose a later time")
+            raise Refused(
+                422,
+                f"{moment} is older than the retained history of the branch: choose a later time",
+                Cause.HISTORY_NOT_RETAINED,
+            )
         # Clients saw the first role and database from the creation on, though the first start made them.
         return max(str(found["lsn"]), first, key=parse_lsn)
 

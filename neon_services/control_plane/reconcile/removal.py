@@ -17,6 +17,7 @@ from neon_services.control_plane.state.placement import (
     units_by_compute_host,
     usable_compute_hosts,
 )
+from neon_services.protocols.api_errors import Cause
 
 
 def carry_changes_on(state: State, project: Project, now: float, fallback: str = "") -> None:
@@ -93,12 +94,18 @@ def delete_branch(project: Project, branch_id: str) -> None:
     """Remove a branch from a draft. Raises Refused when others need it."""
     branch = project.branch(branch_id)
     if branch.default:
-        raise Refused(422, f"branch {branch.name} is the default branch: make another one the default first")
+        raise Refused(
+            422, f"branch {branch.name} is the default branch: make another one the default first", Cause.BRANCH_IS_DEFAULT
+        )
     heirs = heirs_of(project, branch_id)
     # A restore has put the restored branch and its children below the branch that it kept; that is no reason to keep it.
     children = [i for i in project.children_of(branch_id) if i not in heirs]
     if own := [i for i in children if not heirs or project.branches[i].created_at > branch.created_at]:
-        raise Refused(422, f"branch {branch.name} has children, such as {project.branches[own[0]].name}: delete those first")
+        raise Refused(
+            422,
+            f"branch {branch.name} has children, such as {project.branches[own[0]].name}: delete those first",
+            Cause.BRANCH_HAS_CHILDREN,
+        )
     check_unprotected(branch, "it cannot be deleted")
     for child in children:
         project.branches[child].parent = _former_parent(project, heirs, project.branches[child].created_at)
@@ -124,7 +131,9 @@ def _former_parent(project: Project, heirs: dict[str, float], created_at: float)
 def check_unprotected(branch: Branch, consequence: str) -> None:
     """Raises Refused for a protected branch."""
     if branch.protected:
-        raise Refused(422, f"branch {branch.name} is protected, so {consequence}: remove the protection first")
+        raise Refused(
+            422, f"branch {branch.name} is protected, so {consequence}: remove the protection first", Cause.BRANCH_IS_PROTECTED
+        )
 
 
 def delete_project(project: Project, now: float) -> None:

@@ -19,6 +19,7 @@ import msgspec
 
 from neon_services.ground.errors import NeonError
 from neon_services.ground.validation import about
+from neon_services.protocols.api_errors import Cause
 from neon_services.protocols.branch_copy import Rule
 
 T = TypeVar("T")
@@ -463,14 +464,17 @@ class State(_Part):
         """Raises Missing, also for a project that a client has deleted."""
         project = self.stored_project(project_id)
         if project.recoverable_until:
-            raise Missing(f"project {project_id} was deleted: `neonctl projects recover {project_id}` brings it back")
+            raise Missing(
+                f"project {project_id} was deleted: `neonctl projects recover {project_id}` brings it back",
+                code=Cause.PROJECT_NOT_FOUND,
+            )
         return project
 
     def stored_project(self, project_id: str) -> Project:
         """A project whose data are kept, also a deleted one that can be recovered. Raises Missing."""
         project = _find(self.projects, project_id, "project")
         if project.deleting:
-            raise Missing(f"project {project_id} was deleted")
+            raise Missing(f"project {project_id} was deleted", code=Cause.PROJECT_NOT_FOUND)
         return project
 
     def project_of_branch(self, branch_id: str) -> tuple[str, Project]:
@@ -478,17 +482,17 @@ class State(_Part):
         for project_id, project in self.peek():
             if branch_id in project.branches and not (project.deleting or project.recoverable_until):
                 return project_id, self.projects[project_id]
-        raise Missing(f"branch {branch_id} does not exist")
+        raise Missing(f"branch {branch_id} does not exist", code=Cause.BRANCH_NOT_FOUND)
 
     def project_of_endpoint(self, endpoint_id: str) -> tuple[str, Project]:
         """The project with this endpoint. Raises Missing."""
         for project_id, project in self.peek():
             if endpoint_id in project.endpoints and not project.deleting:
                 return project_id, self.projects[project_id]
-        raise Missing(f"endpoint {endpoint_id} does not exist")
+        raise Missing(f"endpoint {endpoint_id} does not exist", code=Cause.ENDPOINT_NOT_FOUND)
 
 
 def _find(found: dict[str, T], name: str, kind: str) -> T:
     if name not in found:
-        raise Missing(f"{kind} {name} does not exist")
+        raise Missing(f"{kind} {name} does not exist", code=Cause(f"{kind.upper()}_NOT_FOUND"))
     return found[name]

@@ -8,7 +8,6 @@ import asyncio
 import json
 import logging
 import re
-import uuid
 from collections.abc import Sequence
 
 import aiohttp
@@ -16,6 +15,7 @@ from aiohttp import web
 from multidict import CIMultiDict
 from yarl import URL
 
+from neon_services.protocols.api_errors import error_body
 from neon_services.proxy.control_plane import CONNECT_TIMEOUT_S, Upstreams
 from neon_services.proxy.metrics import FAILURES
 
@@ -100,5 +100,4 @@ def _passed(headers: "aiohttp.typedefs.LooseHeaders") -> "CIMultiDict[str]":
 
 def _failure(status: int, message: str, kind: str = "control_plane") -> web.Response:
     FAILURES.labels(kind).inc()
-    body = {"request_id": str(uuid.uuid4()), "code": "", "message": message}
-    return web.Response(text=json.dumps(body), status=status, content_type="application/json")
+    return web.Response(text=json.dumps(error_body(status, message)), status=status, content_type="application/json")

@@ -6,7 +6,6 @@ client takes the descriptors that others need.
 
 import asyncio
 import socket
-import uuid
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 
@@ -14,6 +13,7 @@ from aiohttp import web
 
 from neon_services.ground.http import KEEPALIVE_TIMEOUT_S, json_response
 from neon_services.ground.tls import HANDSHAKE_TIMEOUT_S, ServerTls
+from neon_services.protocols.api_errors import Cause, error_body
 from neon_services.proxy.accepting import clients
 from neon_services.proxy.computes import Computes
 from neon_services.proxy.https.api_forward import CONSOLE_FILE, ApiPassing
@@ -34,7 +34,7 @@ def make_runner(sql: SqlOverHttp, websocket: PostgresOverWebSocket, api: ApiPass
         if api is not None and is_console and CONSOLE_FILE.fullmatch(request.rel_url.raw_path):
             return await api.pass_on(request, "/console")
         message = f"{request.path}: not found; {'the API is below /api/v2' if api else 'this proxy does not forward the API'}"
-        return json_response({"request_id": str(uuid.uuid4()), "code": "", "message": message}, 404)
+        return json_response(error_body(404, message, Cause.ROUTE_NOT_FOUND), 404)
 
     application = web.Application(client_max_size=MAX_REQUEST_BYTES, middlewares=[_count])
     application.router.add_post("/sql", sql.sql)

@@ -1,0 +1,57 @@
+"""Each error of the API has a code, and errors that a program must tell apart have different ones."""
+
+import json
+
+import pytest
+
+from neon_services.protocols.api_errors import error_body
+from neon_services.proxy.https.api_forward import _failure
+from simulation.control_plane.nodes import ComputeHost, Refusal
+from tests.unit.control_plane.api.test_node_failures import play
+
+
+def test_refusals_name_their_cause():
+    async def script(world, ask, made):
+        async def code(method, path, body=None):
+            status, answer = await ask(method, path, body)
+            return status, answer["code"]
+
+        async def branch(**fields):
+            return "/branches/" + (await ask("POST", "/branches", {"branch": fields}))[1]["branch"]["id"]
+
+        main, parent, protected = f"/branches/{made['branch']['id']}", await branch(name="a"), await branch(protected=True)
+        await branch(parent_id=parent.rpartition("/")[2])
+        assert (await world.ask("GET", "/api/v2/projects/none", {}))[1]["code"] == "PROJECT_NOT_FOUND"
+        assert await code("GET", "/none") == (404, "ROUTE_NOT_FOUND")
+        assert await code("GET", "/branches/br-none") == (404, "BRANCH_NOT_FOUND")
+        assert await code("GET", "/endpoints/ep-none") == (404, "ENDPOINT_NOT_FOUND")
+        assert await code("GET", "/operations/none") == (404, "OPERATION_NOT_FOUND")
+        assert await code("GET", f"{main}/roles/none") == (404, "ROLE_NOT_FOUND")
+        assert await code("GET", f"{main}/databases/none") == (404, "DATABASE_NOT_FOUND")
+        assert await code("GET", "/connection_uri?database_name=neondb") == (404, "ROLE_NOT_FOUND")
+        assert await code("POST", "/branches", {"branch": {"name": "a"}}) == (409, "BRANCH_ALREADY_EXISTS")
+        assert await code("DELETE", main) == (422, "BRANCH_IS_DEFAULT")
+        assert await code("DELETE", parent) == (422, "BRANCH_HAS_CHILDREN")
+        assert await code("DELETE", protected) == (422, "BRANCH_IS_PROTECTED")
+        assert await code("POST", "/branches", {"branch": {"name": 1}}) == (422, "INVALID_REQUEST")
+        assert await code("POST", f"{main}/roles", {"role": {"name": "neondb_owner"}}) == (409, "CONFLICT")
+
+    play(script)
+
+
+@pytest.mark.parametrize(("refusal", "answer"), [(507, (503, "NO_CAPACITY")), (422, (422, "INVALID_REQUEST"))])
+def test_a_refusal_of_a_node_has_a_code(monkeypatch, refusal, answer):
+    def refuse(*_):
+        raise Refusal(refusal, "no")
+
+    async def script(_, ask, made):
+        monkeypatch.setattr(ComputeHost, "_wake", refuse)
+        status, body = await ask("POST", f"/endpoints/{made['endpoints'][0]['id']}/start")
+        assert (status, body["code"]) == answer
+
+    play(script)
+
+
+def test_every_status_has_a_code():
+    assert all(error_body(status, "text")["code"] for status in range(400, 600))
+    assert json.loads(_failure(502, "text").text)["code"] == "OUTCOME_UNKNOWN"
