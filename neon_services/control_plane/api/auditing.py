@@ -1,5 +1,6 @@
 """Decides which requests the audit log records, and what it says of them. It never records a secret or a setting's value."""
 
+import functools
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -16,6 +17,7 @@ BODY: web.RequestKey[Any] = web.RequestKey("body", msgspec.Struct)
 _REVEALING = ("/reveal_password", "/connection_uri")
 _OBJECTS = ("project", "branch", "snapshot", "endpoint", "role", "database")
 _TEXT_MAX = 300
+_fields_of = functools.cache(msgspec.structs.fields)  # it evaluates the annotations at each call
 
 
 class Auditing:
@@ -85,7 +87,7 @@ def _storable(text: str) -> str:
 
 def _fields(body: Any) -> Iterator[str]:
     """The names of the fields that a client has set, with the values of switches."""
-    for field in msgspec.structs.fields(body):
+    for field in _fields_of(type(body)):
         value = getattr(body, field.name)
         if isinstance(value, msgspec.Struct):
             yield from _fields(value)

@@ -72,7 +72,7 @@ class Services:
         if project is None or not (plan(project) or unfinished(project)):
             self.reconciler.hurry()
             return result
-        work = asyncio.ensure_future(self.reconciler.reconcile(project_id))
+        work = asyncio.ensure_future(self.reconciler.reconcile(project_id, has_just_decided=True))
         done, _ = await asyncio.wait({work}, timeout=SETTLE_S)
         if done and (error := work.exception()) is not None:
             if not isinstance(error, NeonError):

@@ -234,10 +234,13 @@ class Reconciler:
         if self._urgent is not None and project is not None and project.attached_generation != project.generation:
             self._urgent.begin(f"attaching project {project_id}", partial(self.reconcile, project_id))
 
-    async def reconcile(self, project_id: str) -> None:
-        """Do what somebody waits for. Raises what stopped it; what was done before that is marked."""
+    async def reconcile(self, project_id: str, *, has_just_decided: bool = False) -> None:
+        """Do what a client waits for. Raises what stopped it; what was done before that is marked.
+
+        The writer of the log's last entry has the newest state, and saves a round trip to the bucket.
+        """
         async with self._locks.setdefault(project_id, asyncio.Lock()):
-            state = await self._log.read()
+            state = self._log.state if has_just_decided else await self._log.read()
             project = state.projects.get(project_id)
             if project is None:
                 return

@@ -5,38 +5,44 @@ somebody reads; what did not change is shared by all of them.
 """
 
 from collections.abc import MutableMapping
-from typing import Any, TypeVar, get_args, get_type_hints
+from functools import cache
+from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
 import msgspec
+from msgspec.structs import replace
 
 from neon_services.control_plane.state.merge_patch import Document, make_patch
 from neon_services.control_plane.state.model import State
 
 K = TypeVar("K")
-V = TypeVar("V")
-
-#: The maps that the state consists of, with the type of their keys, which are texts in the log.
-_KEYS: dict[str, type[int] | type[str]] = {name: get_args(hint)[0] for name, hint in get_type_hints(State).items()}
+S = TypeVar("S", bound=msgspec.Struct)
 
 
-def _copy(entry: V) -> V:
+@cache
+def _maps_of(kind: type) -> dict[str, tuple[Any, ...]]:
+    """The fields of a part of the state that are maps of other parts, with the types of their keys and entries."""
+    maps = {name: get_args(hint) for name, hint in get_type_hints(kind).items() if get_origin(hint) is dict}
+    return {name: types for name, types in maps.items() if isinstance(types[1], type) and issubclass(types[1], msgspec.Struct)}
+
+
+def _copy(entry: S) -> S:
     return msgspec.convert(msgspec.to_builtins(entry), type(entry))
 
 
-class _DraftMap(dict[K, V]):
+class _DraftMap(dict[K, S]):
     """A map whose entries are copied when they are taken out."""
 
-    def __init__(self, entries: dict[K, V]) -> None:
+    def __init__(self, entries: dict[K, S]) -> None:
         super().__init__(entries)
         self._before = entries
         self._touched: dict[K, None] = {}  # in this order
 
-    def __getitem__(self, key: K) -> V:
+    def __getitem__(self, key: K) -> S:
         if key not in self._touched:
             self[key] = _copy(super().__getitem__(key))
         return super().__getitem__(key)
 
-    def __setitem__(self, key: K, value: V) -> None:
+    def __setitem__(self, key: K, value: S) -> None:
         self._touched[key] = None
         super().__setitem__(key, value)
 
@@ -69,33 +75,51 @@ class _DraftMap(dict[K, V]):
                     patch[str(key)] = None
             elif key not in self._before:
                 patch[str(key)] = msgspec.to_builtins(self[key])
-            elif inner := make_patch(msgspec.to_builtins(self._before[key]), msgspec.to_builtins(self[key])):
+            elif inner := _difference(self._before[key], self[key]):
                 patch[str(key)] = inner
         return patch
 
 
 def make_draft(state: State) -> State:
     """What a rule may alter."""
-    return State(**{name: _DraftMap(getattr(state, name)) for name in _KEYS})
+    return State(**{name: _DraftMap(getattr(state, name)) for name in _maps_of(State)})
 
 
 def patch_of(draft: State) -> Document:
     """What a rule has altered; empty when nothing is different."""
-    patches = {name: getattr(draft, name).patch() for name in _KEYS}
+    patches = {name: getattr(draft, name).patch() for name in _maps_of(State)}
     return {name: patch for name, patch in patches.items() if patch}
 
 
-def state_after(before: State, document: Document, patch: Document) -> State:
-    """The state that a document says, which a patch has made of the one before. Raises msgspec.ValidationError."""
-    known = {name: part for name, part in patch.items() if name in _KEYS}
-    parts = {name: part for name, part in known.items() if isinstance(part, dict)}  # else the whole map is another one
-    changed: Document = {name: document[name] for name in known.keys() - parts.keys() if name in document}
-    for name, part in parts.items():
-        changed[name] = {key: document[name][key] for key in part if key in document[name]}
-    new = msgspec.convert(changed, State, str_keys=True)
-    maps: dict[str, Any] = {name: getattr(new, name) for name in known}
-    for name, part in parts.items():
-        maps[name] = getattr(before, name) | maps[name]
-        for key in [key for key in part if key not in document[name]]:
-            maps[name].pop(_KEYS[name](key), None)
-    return msgspec.structs.replace(before, **maps)
+def _difference(old: S, new: S) -> Document:
+    """The patch between their documents. Equal entries of maps, such as a thousand branches, are only compared."""
+    maps: Document = {name: {} for name in _maps_of(type(old)) if getattr(old, name) and getattr(new, name)}
+    patch = make_patch(msgspec.to_builtins(replace(old, **maps)), msgspec.to_builtins(replace(new, **maps)))
+    for name in maps:
+        before, after = getattr(old, name), getattr(new, name)
+        changed = {key: entry for key, entry in after.items() if before.get(key) != entry}
+        former = {key: entry for key, entry in before.items() if key in changed or key not in after}
+        if inner := make_patch(msgspec.to_builtins(former), msgspec.to_builtins(changed)):
+            patch[name] = inner
+    return patch
+
+
+def state_after(before: S, document: Document, patch: Document) -> S:
+    """The state, or the part of it, that a document says, which a patch has made of the one before.
+
+    Raises msgspec.ValidationError.
+    """
+    maps = {name: types for name, types in _maps_of(type(before)).items() if isinstance(patch.get(name, {}), dict)}
+    after = msgspec.convert(document | {name: {} for name in maps}, type(before), str_keys=True)
+    for name, (key_type, entry_type) in maps.items():
+        entries = dict(getattr(before, name)) if name in patch else getattr(before, name)
+        for text, change in patch.get(name, {}).items():
+            key = msgspec.convert(text, key_type, strict=False)
+            if change is None:
+                entries.pop(key, None)
+            elif key in entries and isinstance(change, dict):
+                entries[key] = state_after(entries[key], document[name][text], change)
+            else:
+                entries[key] = msgspec.convert(document[name][text], entry_type, str_keys=True)
+        setattr(after, name, entries)
+    return after

@@ -59,6 +59,10 @@ CHANGES: list[Callable[[State], object]] = [
     lambda state: setattr(state.pageservers[2], "zone", "b"),
     lambda state: state.pageservers.pop(1, None),
     lambda state: state.safekeepers.update({7: Safekeeper("sk7", 5454, 7676)}),
+    lambda state: state.projects["p0"].branches.update(c=Branch("other", "first", 2, 2), a=Branch("third", "first", 3, 3)),
+    lambda state: state.projects["p0"].branches.pop("b"),
+    lambda state: state.projects["p0"].branches["b"].roles.pop("me"),
+    lambda state: setattr(state.projects["p0"].branches["b"], "default", False),
     _forget_all,
 ]
 
@@ -77,7 +81,7 @@ def test_a_draft_is_as_good_as_a_copy(changes: list[Callable[[State], object]]) 
             change(draft)
     document, patch = msgspec.to_builtins(before, str_keys=True), patch_of(draft)
     after = state_after(before, apply_patch(document, patch), patch)
-    assert after == whole
+    assert after == whole == msgspec.convert(apply_patch(document, patch), State, str_keys=True)
     assert before == untouched
     assert (patch == {}) == (whole == before)
 
@@ -104,6 +108,7 @@ async def test_a_decision_costs_what_it_changes(tmp_path: Path, monkeypatch: pyt
     assert sum(isinstance(entry, Project) for entry in copies) == 1
     after = log.state.projects
     assert [i for i, project in after.items() if project is not before.projects[i]] == ["p3"]
+    assert after["p3"].timelines["first"] is before.projects["p3"].timelines["first"]
 
 
 async def test_what_a_decision_does_not_touch_is_not_built_again(tmp_path: Path) -> None:
