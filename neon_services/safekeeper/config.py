@@ -25,6 +25,8 @@ class OffloadConfig:
     eviction_min_resident_s: float = 900.0
     #: One member uploads a piece when a commit has waited so long.
     upload_interval_s: float = 5.0
+    #: So many idle timelines keep their last segment; those used longest ago are evicted even without ``eviction``.
+    resident_timelines: int = 500
 
 
 @dataclass(frozen=True)

@@ -130,6 +130,13 @@ def make_parser() -> argparse.ArgumentParser:
         help="minimum time a timeline stays on disk before eviction",
     )
     add(
+        "--resident-timelines",
+        type=int,
+        default=OffloadConfig.resident_timelines,
+        metavar="N",
+        help="number of idle timelines that keep their last segment on disk; older ones are evicted (default: %(default)s)",
+    )
+    add(
         "--max-timeline-disk-usage-bytes",
         type=int,
         default=0,
@@ -235,6 +242,7 @@ def read_config(arguments: argparse.Namespace, datadir: Path, node_id: int) -> S
             eviction=arguments.enable_offload,
             delete_offloaded_wal=arguments.delete_offloaded_wal,
             eviction_min_resident_s=seconds("--eviction-min-resident"),
+            resident_timelines=number("--resident-timelines", 0),
         ),
         max_timeline_disk_usage_bytes=number("--max-timeline-disk-usage-bytes", 0),
         max_global_disk_usage_ratio=arguments.max_global_disk_usage_ratio,

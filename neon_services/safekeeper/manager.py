@@ -110,6 +110,7 @@ class Manager:
         self._next_dormant += DORMANT_PER_SWEEP
         if self._offload is not None:
             self._offload.prune(set(timelines))
+            self._changed.update(self._offload.choose_surplus(timelines))
 
     async def run(self) -> None:
         """Until cancelled."""

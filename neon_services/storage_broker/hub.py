@@ -80,7 +80,7 @@ class Receiver:
 
 
 class Hub:
-    """One channel for everything, and one per timeline or safekeeper ID while somebody listens to it."""
+    """One channel for everything, and one per timeline or safekeeper ID while it has a subscriber."""
 
     def __init__(self, timeline_capacity: int, all_capacity: int) -> None:
         self._timeline_capacity = timeline_capacity

@@ -7,7 +7,7 @@ The partial segment is then one object, not a chain of pieces: that is what earl
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from neon_services.ground.errors import CorruptionError
@@ -18,6 +18,8 @@ from neon_services.safekeeper.offload.partial_backup import condemn, describe, i
 from neon_services.safekeeper.timeline import Timeline
 
 log = logging.getLogger(__name__)
+
+IDLE_AFTER_S = 20.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +66,19 @@ def may_evict(view: EvictionView, min_resident_s: float) -> bool:
     in_use = view.broker_active or view.wal_users or view.computes or view.senders or view.sends_wal or view.removal_held
     everything_safe = view.partial_uploaded and view.only_last_segment and not view.unsaved
     return not view.evicted and not in_use and everything_safe and view.resident_s >= min_resident_s
+
+
+def surplus(timelines: Collection[Timeline], kept: int, now: float) -> set[Timeline]:
+    """The idle timelines with WAL on the disk, except those used last: they can wake while the bucket is unavailable."""
+    if len(timelines) <= kept:
+        return set()
+    used_at = {
+        one: max(one.written_at, one.resident_since)
+        for one in timelines
+        if not (one.evicted or one.active) and one.acceptor.flush_lsn > one.acceptor.state.timeline_start_lsn
+    }
+    oldest = sorted(used_at, key=used_at.__getitem__, reverse=True)[kept:]
+    return {one for one in oldest if now >= used_at[one] + IDLE_AFTER_S}
 
 
 async def evict(timeline: Timeline, *, min_resident_s: float, delete_file: bool, clock: Callable[[], float]) -> bool:

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import random
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -16,7 +16,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.supervision import report_failure, supervise
 from neon_services.safekeeper import metrics
 from neon_services.safekeeper.config import OffloadConfig
-from neon_services.safekeeper.offload.eviction import evict, look, may_evict
+from neon_services.safekeeper.offload.eviction import IDLE_AFTER_S, evict, look, may_evict, surplus
 from neon_services.safekeeper.offload.partial_backup import (
     awaits_full_segment,
     collect_garbage,
@@ -67,6 +67,7 @@ class Offload:
         self._partial_permits = asyncio.Semaphore(config.partial_backup_concurrency)
         self._eviction_permits = asyncio.Semaphore(MAX_EVICTIONS)
         self._work: dict[Timeline, _Work] = {}
+        self._surplus: set[Timeline] = set()
 
     @property
     def backs_up(self) -> bool:
@@ -89,8 +90,17 @@ class Offload:
             is_urgent = self._tend_lag(timeline, work)
             self._tend_backup(timeline, work, is_urgent)
             self._tend_partial(timeline, work, is_urgent)
-        if self._config.eviction:
-            self._tend_eviction(timeline, work)
+        if timeline in self._surplus:
+            self._tend_eviction(timeline, work, IDLE_AFTER_S, delete_file=True)
+        elif self._config.eviction:
+            self._tend_eviction(timeline, work, work.min_resident_s, delete_file=self._config.delete_offloaded_wal)
+
+    def choose_surplus(self, timelines: Collection[Timeline]) -> set[Timeline]:
+        """Decide which timelines have to leave the disk; those of them that did not have to before."""
+        before = self._surplus
+        if self.backs_up:
+            self._surplus = surplus(timelines, self._config.resident_timelines, self._clock())
+        return self._surplus - before
 
     def prune(self, alive: set[Timeline]) -> None:
         """End the work for timelines that are gone."""
@@ -228,7 +238,7 @@ class Offload:
             work.partial_segment, work.partial_due = segment, now + wait
         if garbage(timeline.control.partial_backup):
             self._begin(timeline, work, "deleting partial segments", lambda: timeline.unbroken(collect_garbage(timeline)))
-        is_due = now >= work.partial_due
+        is_due = now >= work.partial_due or timeline in self._surplus
         is_urgent &= timeline.uploaded_lsn // timeline.segment_size == segment  # behind a gap, a piece saves no commit
         if timeline.evicted or not (is_due or is_urgent) or awaits_full_segment(timeline):
             return
@@ -242,9 +252,9 @@ class Offload:
 
             self._begin(timeline, work, "sending the partial segment", steps, self._config.upload_interval_s)
 
-    def _tend_eviction(self, timeline: Timeline, work: _Work) -> None:
+    def _tend_eviction(self, timeline: Timeline, work: _Work, min_resident_s: float, *, delete_file: bool) -> None:
         view = look(timeline, self._clock())
-        if not may_evict(replace(view, unsaved=False), work.min_resident_s):
+        if not may_evict(replace(view, unsaved=False), min_resident_s):
             return
         if view.unsaved:
             try:
@@ -255,13 +265,7 @@ class Offload:
 
         async def steps() -> None:
             async with self._eviction_permits:
-                await timeline.unbroken(
-                    evict(
-                        timeline,
-                        min_resident_s=work.min_resident_s,
-                        delete_file=self._config.delete_offloaded_wal,
-                        clock=self._clock,
-                    )
-                )
+                eviction = evict(timeline, min_resident_s=min_resident_s, delete_file=delete_file, clock=self._clock)
+                await timeline.unbroken(eviction)
 
         self._begin(timeline, work, "eviction", steps)

@@ -257,6 +257,24 @@ def list_names(bucket: Path, ttid: TenantTimelineId) -> list[str]:
     return [path.name for path in directory.iterdir()] if directory.is_dir() else []
 
 
+async def test_only_the_timelines_used_last_stay_on_the_disk(tmp_path: Path) -> None:
+    with running_fleet(tmp_path, 1, *options(tmp_path / "bucket", "--resident-timelines", "1")) as fleet:
+        (older, newer), (node,) = (new_ttid(), new_ttid()), fleet.nodes
+        wal = WalMaker(START, SEGMENT).until(START + SEGMENT, 60_000)
+        for ttid in (older, newer):
+            leader = proposer(wal, ttid)
+            await leader.elect([node])
+            await leader.stream(wal.end)
+            leader.leave()
+            await pageserver_has_everything(node, ttid, wal.end)
+            await until(lambda ttid=ttid: len(local_segments(node, ttid)) == 1, "the full segment to be removed")
+        await until(lambda: not local_segments(node, older), "the older timeline to be evicted", 90)
+        assert local_segments(node, newer) and metric(node, "safekeeper_evicted_timelines") == 1
+        assert node.digest(older, START, wal.end) == node.digest(newer, START, wal.end)
+        await until(lambda: not local_segments(node, newer), "the other timeline to give way to the one that was read", 90)
+        assert local_segments(node, older)
+
+
 async def test_an_idle_timeline_is_evicted_and_comes_back(tmp_path: Path) -> None:
     bucket = tmp_path / "bucket"
     evicting = ("--enable-offload", "--delete-offloaded-wal", "--eviction-min-resident", "1s", "--partial-backup-timeout", "1s")
