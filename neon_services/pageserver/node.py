@@ -38,6 +38,7 @@ from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.layers.thread_resources import ThreadResources
 from neon_services.pageserver.layers.values import SPARSE_FIELD1
 from neon_services.pageserver.maintenance.abandoned_uploads import abort_abandoned_uploads
+from neon_services.pageserver.maintenance.busy_timelines import BusyTimelines
 from neon_services.pageserver.maintenance.deletion_marks import sweep_deletion_marks
 from neon_services.pageserver.maintenance.eviction import evict_when_due
 from neon_services.pageserver.maintenance.presence import PresenceCheck
@@ -136,6 +137,7 @@ class PageserverNode:
         self._bootstraps = asyncio.Semaphore(_BOOTSTRAPS_AT_ONCE)
         self._templates = Templates()
         self._receivers: dict[Timeline, WalReceiver] = {}
+        self._busy = BusyTimelines(self.tenants.timelines)
         self._page_service = PageService(
             self.find_timeline, settings.pg_keys, wait_lsn_timeout_s=settings.wait_lsn_timeout_s, upgrade=self._upgrade
         )
@@ -155,7 +157,7 @@ class PageserverNode:
         if self._control_plane is None:
             self.tenants.start()
         EngineCollector(self.tenants, self.environment, len(self.settings.ignored)).register()
-        stalls, pg_version = Stalls(lambda: self._receivers, self.environment), self._default_pg_version()
+        stalls, pg_version = Stalls(self._busy_receivers, self.environment), self._default_pg_version()
         api = ManagementApi(self.tenants, self, self.settings.node_id, pg_version, self.settings.http_keys, stalls.problems)
         host, port = self.settings.listen_http
         try:
@@ -170,7 +172,8 @@ class PageserverNode:
         self._tasks.append(supervise("freezing layers", self._freeze_when_due))
         self._tasks.append(supervise("returning free memory", partial(_return_free_memory, self.environment.memory)))
         self._tasks.append(supervise("ending idle redo helpers", self._end_idle_helpers))
-        self._tasks.append(supervise("housekeeping", Housekeeper(lambda: list(self.tenants.tenants.values())).run))
+        housekeeper = Housekeeper(lambda: list(self.tenants.tenants.values()), busy=self._busy.current)
+        self._tasks.append(supervise("housekeeping", housekeeper.run))
         self._tasks.append(supervise("removing deletion marks", partial(sweep_deletion_marks, self.tenants.tenants.values)))
         self._tasks.append(supervise("releasing retired layers", partial(release_retired_layers, self.environment)))
         evicting = partial(
@@ -227,15 +230,18 @@ class PageserverNode:
         while True:
             await asyncio.sleep(_VALIDATION_INTERVAL_S)
             try:
-                await self.tenants.confirm_generations(control_plane)
+                await self.tenants.confirm_generations(control_plane, self._busy.current())
             except UpcallError as error:
                 log.warning("%s; safekeepers keep their WAL meanwhile", error)
 
     async def _freeze_when_due(self) -> None:
         while True:
             await asyncio.sleep(_FREEZE_INTERVAL_S)
-            for timeline in self.tenants.timelines():
+            for timeline in self._busy.current():
                 timeline.freeze_if_due()
+
+    def _busy_receivers(self) -> dict[Timeline, WalReceiver]:
+        return {timeline: self._receivers[timeline] for timeline in self._busy.current() if timeline in self._receivers}
 
     async def _end_idle_helpers(self) -> None:
         while True:
@@ -260,7 +266,7 @@ class PageserverNode:
 
     async def find_timeline(self, tenant_id: TenantId, timeline_id: TimelineId) -> Timeline:
         """An active timeline of an unsharded tenant. Raises ApiError 404 when it is not here, 503 when it is not active."""
-        timeline = (await self.tenants.active_tenant(TenantShardId(tenant_id))).get_timeline(timeline_id)
+        timeline = await self.tenants.timeline_for_reads(TenantShardId(tenant_id), timeline_id)
         if timeline.state != "Active":
             raise ApiError(503, f"timeline {timeline} is not active, it is {timeline.state}: try again")
         if timeline.is_archived:
@@ -311,6 +317,7 @@ class PageserverNode:
             settings.availability_zone,
             tls=settings.safekeeper_tls,
             token=settings.safekeeper_token,
+            on_work=self._busy.note,
         )
         self._receivers[timeline] = receiver
         receiver.start()

@@ -27,6 +27,7 @@ _REQUIRED = {
     "disk_full": 0.08,
     "attached_again": 0.2,
     "stale": 0.25,
+    "loaded_early": 0.02,
     "mistakes": 0.08,
     "wal_removed": 0.8,
     "unconfirmed": 0.1,

@@ -5,6 +5,8 @@ page. Everything else is the code that runs in production.
 """
 
 import asyncio
+import contextlib
+import itertools
 import random
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
@@ -12,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from neon_services.ground.errors import Cancelled
+from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.ground.supervision import supervise
@@ -95,6 +98,9 @@ class Process:
         resources = NodeResources(
             self.environment, lambda *_: reconstructor, remote, self, world.profile.tenant_conf, needs_validation=not self.alone
         )
+        self._has_early_readers = world.seed % 4 == 3
+        if self._has_early_readers:
+            resources.indexes_at_once = 1
         self.tenants = TenantManager(resources, TENANTS)
         self.tenants.starting = True
         self._receivers: dict[TimelineId, asyncio.Task[None]] = {}
@@ -133,6 +139,18 @@ class Process:
         supervise("housekeeping", Housekeeper(lambda: list(self.tenants.tenants.values())).run)
         evicting = partial(evict_when_due, self.tenants.timelines, self.environment, TENANTS, DiskLimits(period_s=5.0))
         supervise("evicting layers", evicting)
+        if self._has_early_readers:
+            supervise("asking for timelines", self._ask_while_attaching)
+
+    async def _ask_while_attaching(self) -> None:
+        """As running computes do, whose timelines then ingest WAL before the tenant is loaded."""
+        for turn in itertools.count():
+            await asyncio.sleep(0.1)
+            tenant, known = self.tenants.tenants.get(self.world.shard), list(self.world.histories)
+            if known and tenant is not None and tenant.state == "Attaching":
+                with contextlib.suppress(ApiError):  # a compute tries again
+                    await self.tenants.timeline_for_reads(self.world.shard, known[turn % len(known)])
+                    self.world.stats.loaded_early += tenant.state == "Attaching"
 
     async def _freeze_when_due(self) -> None:
         while True:

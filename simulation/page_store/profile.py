@@ -124,6 +124,7 @@ class Stats:
     disk_full: int = 0
     moves: int = 0
     attached_again: int = 0  #: in the same generation
+    loaded_early: int = 0  #: timelines that served before their tenant was loaded
     stale: int = 0  #: attachments that went on in an older generation
     mistakes: int = 0  #: refused attachments in an old generation
     wal_removed: int = 0

@@ -28,7 +28,7 @@ from tests.benchmarks.table import row
 from tests.ports import free_port
 from tests.s3_store import ENVIRONMENT, slow_bucket
 
-_KEY, _AWAKE, _PER_HOST, _CLIENTS, _LOAD_S, _IDLE_S = "napi_benchmark", 200, 2500, 100, 10, 20
+_KEY, _AWAKE, _PER_HOST, _CLIENTS, _LOAD_S, _IDLE_S = "napi_benchmark", 200, 2500, 200, 10, 20
 _LISTS = {"location_config": "tenant_shards", "tenant/timeline": "timelines", "usage": "tenants", "endpoint": "endpoints"}
 _DISK = {"free_bytes": 1, "total_bytes": 1}
 
@@ -166,14 +166,16 @@ async def measure(count):
 
         began, nodes.generation = time.monotonic(), 2
         await ask("POST", "/upcall/v1/re-attach", {"node_id": 1})
-        reads = await reads_during(ask, all_told())
-        row("a pageserver restarts: until all awake projects are attached", f"{time.monotonic() - began:.1f} s", "5 s")
+        told = asyncio.ensure_future(all_told())
+        reads = await reads_during(ask, asyncio.wait([told], timeout=60))
+        took = f"{'over ' if told.cancel() else ''}{time.monotonic() - began:.1f} s"
+        row("a pageserver restarts: until all awake projects are attached", took, "5 s")
         row("wakes and lists meanwhile", reads, "as above")
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--projects", type=int, nargs="+", default=[100, 10000])
+    parser.add_argument("--projects", type=int, nargs="+", default=[100, 10000, 100000])
     for count in parser.parse_args().projects:
         asyncio.run(measure(count))
 

@@ -17,17 +17,19 @@ from tests.benchmarks.bench_cold_reads import processor_s
 from tests.benchmarks.slow_bucket import services_on_slow_bucket
 from tests.benchmarks.table import row
 from tests.s3_store import ENVIRONMENT
-from tests.support.cluster import descendants
+from tests.support.cluster import descendants, wait_until
 from tests.support.control_plane_support import Project, Whole, running_whole
+from tests.support.failover_support import metric
 
-_SAMPLES, _IDLE_S = 3, 30
-_EVICT = ("--enable-offload", "--delete-offloaded-wal", "--eviction-min-resident=20s", "--partial-backup-timeout=20s")
+_SAMPLES, _IDLE_S = 3, 300  # the period of the checks for missing objects
 
 
 class OnStore(Whole):
     safekeeper_flags = ()
 
     def start(self):
+        with (self.pageserver.directory / "pageserver.toml").open("a") as settings:
+            settings.write('lsn_lease_length = "10s"\n')  # or the first GC pass of all timelines would count as idle time
         for safekeeper in self.safekeepers:
             safekeeper.process.argv += self.safekeeper_flags
         for process in (*self.services, self.control.process):
@@ -115,15 +117,18 @@ def many_branches(whole, store, project, count):
         list(threads.map(lambda _: project.api("POST", f"{project.path}/branches", {}), range(count)))
     print(f"-- one project with {count} more branches", flush=True)
     wakes(whole, store, [project] * _SAMPLES)
+    restart(whole, project)
 
 
-def sleeping(whole, used):
+def sleeping(whole, used, count):
     time.sleep(60)
     paths = [*whole.base.glob("safekeeper?/{}/{}/*".format(*ids_of(whole, used)))]
     held = {fd.resolve() for one in whole.safekeepers for fd in Path(f"/proc/{one.process.popen.pid}/fd").iterdir()}
     size = f"{sum(path.stat().st_blocks for path in paths) * 512 / 1e6:.1f} MB, {len(held.intersection(paths))} descriptors"
     row("a project on its safekeepers, a minute after its suspension", size, "3 MB, none")
     time.sleep(LIVELY_S - 60)
+    passes = 'pageserver_storage_operations_seconds_global_count{operation="gc"}'
+    wait_until(lambda: metric(f"{whole.pageserver_api}/metrics", passes) >= count, "the first GC passes", count)
     processes = (*whole.services, whole.control.process)
     used_s, each = cpu_s(), [processor_s(process.popen.pid) for process in processes]
     time.sleep(_IDLE_S)
@@ -134,8 +139,8 @@ def sleeping(whole, used):
 
 
 def restart(whole, project):
-    uri = project.uri()
-    first_row_s(uri)
+    first_row_s(project.uri())
+    uri = f"{project.uri()}&dbname=postgres"  # whose pg_description no compute has read
     whole.pageserver.kill()
     whole.pageserver.start()
     began, slowest_s = time.monotonic(), 0
@@ -155,10 +160,10 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--projects", type=int, default=20, help="N; each project takes 10 MB of disk")
     parser.add_argument("--branches", type=int, default=990)
-    parser.add_argument("--evict", action="store_true", help="safekeepers evict idle timelines to the bucket")
+    parser.add_argument("--resident-timelines", type=int, default=0, help="of the safekeepers, whose default is 500")
     options = parser.parse_args()
     count, projects = max(_SAMPLES, options.projects), []
-    OnStore.safekeeper_flags = _EVICT if options.evict else ()
+    OnStore.safekeeper_flags = (f"--resident-timelines={options.resident_timelines}",)
     with services_on_slow_bucket() as store, running_whole("many", kind=OnStore) as whole:
         for total in (count, 10 * count):
             print(f"-- {total} projects", flush=True)
@@ -166,7 +171,7 @@ def main():
             wakes(whole, store, projects[-_SAMPLES:])
             first_row_s(projects[-_SAMPLES].uri())
             suspend(projects[-_SAMPLES])
-            sleeping(whole, projects[-_SAMPLES])
+            sleeping(whole, projects[-_SAMPLES], total)
             restart(whole, projects[-2])
         many_branches(whole, store, projects[0], options.branches)
 

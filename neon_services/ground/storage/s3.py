@@ -11,6 +11,7 @@ import os
 import random
 import ssl
 from collections.abc import Callable, Iterator
+from datetime import datetime
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Any, TypeVar
@@ -68,6 +69,7 @@ class S3Storage(Threaded):
             raise ConfigError(f"remote_storage: the AWS credentials file has no profile {profile!r}")
         if command := session.get_scoped_config().get("credential_process"):
             session.get_component("credential_provider").insert_before("custom-process", ProcessProvider(command))
+        session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=_parse_timestamp)
         # left to itself botocore trusts a list of its own, which lacks the CAs that were installed on this host
         chosen_ca = session.get_config_variable("ca_bundle") or os.environ.get("REQUESTS_CA_BUNDLE")
 
@@ -232,6 +234,17 @@ def _wait_when_throttled(response: Any, attempts: int, **_: Any) -> float | None
     if response is not None and response[0].status_code == 429 and attempts < _THROTTLED_ATTEMPTS:
         return _THROTTLED_WAIT_S * random.uniform(1, 1.5)  # several writers of one key must not meet again
     return None
+
+
+def _parse_timestamp(text: str) -> datetime:
+    """botocore's general parser takes most of the time of a listing, which has a timestamp for each object."""
+    try:
+        return datetime.fromisoformat(text)
+    except ValueError:  # headers have the format of HTTP
+        from botocore.utils import parse_timestamp
+
+        parsed: datetime = parse_timestamp(text)
+        return parsed
 
 
 def _add_content_md5(params: dict[str, Any], **_: Any) -> None:

@@ -45,6 +45,8 @@ from neon_services.protocols.health import Problem
 
 READ_WAIT_LSN_TIMEOUT_S = 10.0
 
+_TENANTS_COUNTED_PER_S = 300
+
 
 class ApiServices(Protocol):
     """What the API needs from the layers above the engine."""
@@ -73,6 +75,7 @@ class ManagementApi:
     ) -> None:
         """Without ``keys`` nobody is asked for a token."""
         self._tenants = tenants
+        self._counts, self._count_at = dict[str, int](), 0.0
         self._services = services
         self._node_id = node_id
         self._default_pg_version = default_pg_version
@@ -142,11 +145,13 @@ class ManagementApi:
     # -- node
 
     async def status(self, _: web.Request) -> web.Response:
+        if time.monotonic() >= self._count_at:  # control planes ask every 2 s, and these look at all timelines
+            self._counts = {"lost_objects": self._tenants.lost_objects(), "scrub_days": self.scrub_days()}
+            self._count_at = time.monotonic() + len(self._tenants.tenants) // _TENANTS_COUNTED_PER_S
         problems = {
             "unavailable": self._tenants.why_unavailable(),
             "is_full": self._tenants.disk_is_full(),
-            "lost_objects": self._tenants.lost_objects(),
-            "scrub_days": self.scrub_days(),
+            **self._counts,
             "problems": msgspec.to_builtins(self._problems()),
         }
         return json_response({"id": self._node_id} | {name: value for name, value in problems.items() if value})

@@ -49,7 +49,8 @@ class UsageApi:
     async def usage(self, request: web.Request) -> web.Response:
         """``{"measure": [timeline ids]}``: the logical sizes that take too long are in later responses."""
         wanted = set(map(str, optional_field(await read_json_object(request), "measure", list) or ()))
-        timelines = [timeline for timeline in self._tenants.timelines() if timeline.state == "Active"]
+        whole = (tenant for tenant in self._tenants.tenants.values() if tenant.state != "Attaching")
+        timelines = [timeline for tenant in whole for timeline in tenant.timelines.values() if timeline.state == "Active"]
         if wanted and (self._measuring is None or self._measuring.done()):
             chosen = [timeline for timeline in timelines if str(timeline.timeline_id) in wanted]
             self._measuring = supervise("measuring logical sizes", partial(self._measure, chosen))

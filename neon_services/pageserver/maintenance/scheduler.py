@@ -21,7 +21,7 @@ from neon_services.pageserver.timeline.timeline import Timeline
 STEPS_AT_ONCE = 2  # each merge needs memory
 _SLOW_STEP_S = 10.0
 _LOOK_INTERVAL_S = 1.0
-_LOOKS_PER_INTERVAL = 1000  # timelines
+_LOOKS_PER_INTERVAL = 100  # at timelines that sleep
 _FIRST_DELAY_S = 20.0
 _MAX_DELAY_S = 3600.0
 
@@ -30,6 +30,10 @@ def _version(timeline: Timeline) -> tuple[int, int, bool]:
     """Of all that a plan depends on."""
     records_read = 0 if timeline.thread_reads is None else timeline.thread_reads.records_read.value
     return timeline.layer_map.version, records_read // RECORDS_READ_MIN, bool(timeline.branches)
+
+
+def _is_served(tenant: Tenant, timeline: Timeline) -> bool:
+    return tenant.state == timeline.state == "Active" and tenant.conf.mode != "AttachedStale" and not timeline.is_archived
 
 
 @dataclass(slots=True)
@@ -61,13 +65,17 @@ class Housekeeper:
     tenants: Callable[[], Iterable[Tenant]]
     _cares: dict[Timeline, _Care] = field(default_factory=dict)
     _steps: dict[Timeline, asyncio.Task[bool]] = field(default_factory=dict)
+    busy: Callable[[], Iterable[Timeline]] | None = None  #: those that ingest WAL; None: any may
+    _tenant_of: dict[Timeline, Tenant] = field(default_factory=dict)
+    _unfinished: set[Timeline] = field(default_factory=set)
+    _scan_at: float = 0.0
 
     async def run(self) -> None:
         """For ever."""
         try:
             while True:
                 if not await self.look_at_all():
-                    await asyncio.sleep(_LOOK_INTERVAL_S * max(1, len(self._cares) / _LOOKS_PER_INTERVAL))
+                    await asyncio.sleep(_LOOK_INTERVAL_S)
         finally:
             steps, self._steps = self._steps.values(), {}
             for step in steps:
@@ -78,15 +86,12 @@ class Housekeeper:
     async def look_at_all(self) -> bool:
         """Do one thing for each timeline where something is due, most layers of level 0 first; whether any was."""
         now = asyncio.get_running_loop().time()
-        served = [
+        due = [
             (tenant, timeline)
-            for tenant in self.tenants()
-            if tenant.state == "Active" and tenant.conf.mode != "AttachedStale"
-            for timeline in tenant.timelines.values()
-            if timeline.state == "Active" and not timeline.is_archived
+            for timeline in self._candidates(now)
+            if _is_served(tenant := self._tenant_of[timeline], timeline) and self._cares[timeline].is_due(timeline, now)
         ]
-        self._cares = {timeline: self._cares.get(timeline) or _Care() for _, timeline in served}
-        due = [(tenant, timeline) for tenant, timeline in served if self._cares[timeline].is_due(timeline, now)]
+        self._unfinished = {timeline for _, timeline in due}
         busy = False
         for tenant, timeline in sorted(due, key=lambda x: -x[1].layer_map.view.level0_count):
             if timeline not in self._steps:
@@ -98,6 +103,18 @@ class Housekeeper:
         if self._steps and not busy:
             busy = await self._await_a_step(_LOOK_INTERVAL_S)
         return busy or bool(self._steps)
+
+    def _candidates(self, now: float) -> Iterable[Timeline]:
+        """All timelines now and then, and when one is new; in between, those that ingest WAL or had something to do."""
+        if self.busy is not None and now < self._scan_at:
+            candidates = dict.fromkeys([*self.busy(), *self._unfinished])
+            if candidates.keys() <= self._cares.keys():
+                return candidates
+        found = ((tenant, timeline) for tenant in self.tenants() for timeline in tenant.timelines.values())
+        self._tenant_of = {timeline: tenant for tenant, timeline in found if _is_served(tenant, timeline)}
+        self._cares = {timeline: self._cares.get(timeline) or _Care() for timeline in self._tenant_of}
+        self._scan_at = now + _LOOK_INTERVAL_S * (len(self._cares) // _LOOKS_PER_INTERVAL)
+        return self._cares
 
     async def _await_a_step(self, timeout_s: float | None) -> bool:
         """Wait until a running step ends; whether one has ended that may leave more to do at once."""

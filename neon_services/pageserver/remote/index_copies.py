@@ -5,7 +5,7 @@ released. It is read only to restore the bucket. A copy that is missing or torn 
 """
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -41,11 +41,15 @@ class IndexCopies:
         if self._disk.exists(path := self._directory / str(timeline_id)):
             self._disk.unlink(path)
 
-    def renew(self, generation: int, indexes: Mapping[TimelineId, IndexPart]) -> None:
-        """Keep exactly these, which an attachment has just read. A failover waits for this, so nothing is synced."""
-        contents = {str(timeline_id): index.to_json() for timeline_id, index in indexes.items()}
+    def renew(self, generation: int, indexes: Mapping[TimelineId, IndexPart], running: Collection[TimelineId] = ()) -> None:
+        """Keep exactly these, which an attachment has just read. A failover waits for this, so nothing is synced.
+
+        Timelines that are ``running`` write their own.
+        """
+        contents = {str(i): index.to_json() for i, index in indexes.items() if i not in running}
+        theirs = tuple(map(str, running))
         for name in self._disk.names(self._directory) if self._disk.exists(self._directory) else ():
-            if name not in contents and name != _GENERATION:
+            if name not in contents and name != _GENERATION and not name.startswith(theirs):
                 self._disk.unlink(self._directory / name)
         for name, content in (contents | {_GENERATION: b"%d" % generation}).items():
             if self._read(name) != content:

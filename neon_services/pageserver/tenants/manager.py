@@ -10,7 +10,7 @@ import dataclasses
 import logging
 import os
 import shutil
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -154,6 +154,17 @@ class TenantManager:
             raise ApiError(503, f"tenant {shard} is not active, it is {tenant.state}: try again")
         return tenant
 
+    async def timeline_for_reads(self, shard: TenantShardId, timeline_id: TimelineId) -> Timeline:
+        """A timeline as soon as it is loaded, which may be before its tenant is Active. Raises as ``active_tenant``."""
+        tenant = self.tenant_here(shard)
+        if tenant.state == "Attaching" and timeline_id not in tenant.timelines:
+            self._node.loads.hurry(tenant)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(tenant.wanted.wait(timeline_id), ACTIVE_TIMEOUT_S)
+        if tenant.state != "Attaching" or timeline_id not in tenant.timelines:
+            tenant = await self.active_tenant(shard, 0)
+        return tenant.get_timeline(timeline_id)
+
     def shards_of(self, tenant_id: TenantId) -> list[Tenant]:
         """The attached shards of a tenant."""
         return [tenant for shard, tenant in sorted(self.tenants.items()) if shard.tenant_id == tenant_id]
@@ -166,9 +177,9 @@ class TenantManager:
         """Objects that are missing or corrupt, and have no good copy here."""
         return sum(len(timeline.uploads.lost) for timeline in self.timelines())
 
-    async def confirm_generations(self, control_plane: ControlPlane) -> None:
+    async def confirm_generations(self, control_plane: ControlPlane, timelines: Iterable[Timeline] | None = None) -> None:
         """Let ``remote_consistent_lsn_visible`` follow where our generation is still the newest. Raises UpcallError."""
-        claims = {t: t.uploads.remote_consistent_lsn for t in self.timelines()}
+        claims = {t: t.uploads.remote_consistent_lsn for t in (self.timelines() if timelines is None else timelines)}
         claims = {t: lsn for t, lsn in claims.items() if lsn > t.uploads.remote_consistent_lsn_visible}
         if not claims:
             return

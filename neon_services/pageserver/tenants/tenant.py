@@ -4,12 +4,15 @@ Invariants: a timeline exists exactly when its index is in remote storage, so cr
 and whatever a crash leaves without an index is removed at the next start; an index that has vanished is first restored from
 its local copy. Of the local files only those that the index names with the right size are kept; ancestors are loaded before
 their branches. Nothing is read or written before all writes of an earlier attachment have ended. A timeline whose index is
-damaged is refused, and nothing is done that could make it worse.
+damaged is refused, and nothing is done that could make it worse. A timeline may serve reads and ingest WAL before its tenant is
+Active, but only an Active tenant knows all branches: no history is forgotten and no timeline is created or deleted before.
 """
 
 import asyncio
+import itertools
 import logging
 import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -30,6 +33,7 @@ from neon_services.pageserver.remote.restore import Restore
 from neon_services.pageserver.remote.takeover import deletion_mark, find_marks, is_expired, read_indexes, sweep_mark
 from neon_services.pageserver.tenants.timeline_creation import TimelineCreation
 from neon_services.pageserver.tenants.timelines import NodeResources, TenantTimelines
+from neon_services.pageserver.tenants.wanted import Wanted
 from neon_services.pageserver.timeline.timeline import Timeline
 
 log = logging.getLogger(__name__)
@@ -53,6 +57,8 @@ class Tenant(TenantTimelines):
         self._load_task: asyncio.Task[None] | None = None
         self._index_copies = IndexCopies(directory, node.environment.disk)
         self.conf_is_saved = True
+        self.wanted = Wanted()
+        self._loaded_from: dict[TimelineId, IndexPart] = {}  # for the next attempt, while the tenant is loaded
         self._marked: dict[TimelineId, float] = {}  # when the timelines were deleted whose marks are in the bucket
 
     def start(self) -> None:
@@ -70,11 +76,15 @@ class Tenant(TenantTimelines):
             raise
         except Exception as error:
             self.state, self.broken_reason = "Broken", str(error) or repr(error)
-            self.ready.set()
+            self._end_waits()
             raise
-        self.state = "Active"
-        self.ready.set()
+        self.state, self._loaded_from = "Active", {}
+        self._end_waits()
         log.info("tenant %s is attached with generation %d: %d timelines", self.shard, self.generation, len(self.timelines))
+
+    def _end_waits(self) -> None:
+        self.ready.set()
+        self.wanted.end()
 
     async def _load(self) -> None:
         remote = self.node.remote
@@ -83,26 +93,20 @@ class Tenant(TenantTimelines):
             self.conf_is_saved = True
         await self.node.environment.writes.ended(tenant_prefix(self.shard))
         await self._restore_indexes()
-        indexes: dict[TimelineId, IndexPart] = {}
+        indexes = dict(self._loaded_from)  # a claim must never replace the index of a timeline that runs
         self.damaged = {}
         self._marked = await find_marks(remote, self.shard, self.generation)
         for timeline_id in Restore(remote, self.node.environment, self.shard, self.directory).local_timelines():
             self._marked.pop(timeline_id, None)  # files are removed only when the mark was read
-        known = set(self._marked)
+        known = {*self._marked, *indexes}
         # again until there is nothing new: an older attachment may make a branch before it can see that we have its ancestor
         while found := await find_indexes(remote, self.shard, self.generation, known):
-            owners = {LayerOwner(self.shard, timeline, self.generation): key for timeline, key in found.items()}
-            readable, damaged = await read_indexes(
-                remote, self.node.environment.writes, owners, may_write=self.conf.mode != "AttachedStale"
-            )
             known |= found.keys()
-            indexes |= readable
-            self.damaged |= damaged
-            self._marked |= dict.fromkeys(found.keys() - readable.keys() - damaged.keys(), time.time())
+            await self._read_indexes(found, indexes)
         if not known:
             await self._refuse_empty_storage()
         self._remove_unknown_timelines(indexes.keys() | self.damaged.keys())
-        await self._copy_indexes(indexes)
+        await self._copy(partial(self._index_copies.renew, self.generation, indexes, running=list(self._loaded_from)))
         order = _ancestors_first(indexes)
         for timeline_id in indexes.keys() - set(order):
             ancestor = indexes[timeline_id].ancestor_timeline
@@ -110,14 +114,34 @@ class Tenant(TenantTimelines):
         for timeline_id, reason in self.damaged.items():
             log.error("tenant %s: timeline %s cannot be used: %s", self.shard, timeline_id, reason)
         for timeline_id in order:
-            if timeline_id in self.timelines:
-                continue  # loaded by an attempt that failed at a later one
-            timeline = self.timelines[timeline_id] = self._load_timeline(timeline_id, indexes[timeline_id])
-            if timeline.is_deleted:
-                timeline.state = "Stopping"
-                self._delete_in_background(timeline)
-            else:
-                self._activate(timeline)
+            if timeline_id not in self._loaded_from:
+                self._start_timeline(timeline_id, indexes[timeline_id])
+
+    async def _read_indexes(self, unread: dict[TimelineId, str], indexes: dict[TimelineId, IndexPart]) -> None:
+        """A few at a time, so that the timelines which computes wait for can go first, and start at once."""
+        while unread:
+            some = list(itertools.islice(unread, self.node.indexes_at_once))
+            if len(some) < len(unread):
+                some = self.wanted.unread(unread, indexes) or some
+            owners = {LayerOwner(self.shard, timeline_id, self.generation): unread.pop(timeline_id) for timeline_id in some}
+            may_write = self.conf.mode != "AttachedStale"
+            readable, damaged = await read_indexes(self.node.remote, self.node.environment.writes, owners, may_write=may_write)
+            indexes |= readable
+            self.damaged |= damaged
+            self._marked |= dict.fromkeys(set(some) - readable.keys() - damaged.keys(), time.time())
+            for timeline_id in self.wanted.loadable(indexes) if unread else ():
+                if timeline_id not in self.timelines:
+                    await self._copy(partial(self._index_copies.write, timeline_id, indexes[timeline_id].to_json(), sync=False))
+                    self._start_timeline(timeline_id, indexes[timeline_id])
+
+    def _start_timeline(self, timeline_id: TimelineId, index: IndexPart) -> None:
+        timeline = self.timelines[timeline_id] = self._load_timeline(timeline_id, index)
+        self._loaded_from[timeline_id] = index
+        if timeline.is_deleted:
+            timeline.state = "Stopping"
+            self._delete_in_background(timeline)
+        else:
+            self._activate(timeline)
 
     async def _restore_indexes(self) -> None:
         """Without a control plane to say that the tenant belongs here, an empty prefix may be that of a wrong bucket."""
@@ -128,10 +152,10 @@ class Tenant(TenantTimelines):
         if self.node.needs_validation or await remote.list_directories(timelines_prefix(self.shard)):
             await restore.indexes(self.generation)  # the check for missing objects uploads their layers
 
-    async def _copy_indexes(self, indexes: dict[TimelineId, IndexPart]) -> None:
-        if self.conf.mode != "AttachedStale" and not self.timelines:  # loaded timelines write their own
+    async def _copy(self, write: Callable[[], None]) -> None:
+        if self.conf.mode != "AttachedStale":
             try:
-                await run_to_end(None, self._index_copies.renew, self.generation, indexes)
+                await run_to_end(None, write)
             except OSError as error:
                 report_failure("copying an index to the disk", error, subject=f"tenant {self.shard}")
 
@@ -297,7 +321,7 @@ class Tenant(TenantTimelines):
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        self.ready.set()
+        self._end_waits()
 
         async def stop(timeline: Timeline) -> None:
             await self.node.services.stopping(timeline)

@@ -55,6 +55,7 @@ class NodeResources:
     node_conf: dict[str, Any] = field(default_factory=dict)
     needs_validation: bool = False  #: there is a control plane that may give a tenant to another node
     loads: Admission = field(default_factory=lambda: Admission(8))  #: more at once would only delay the reads of clients
+    indexes_at_once: int = 16  #: of one tenant; a timeline that a compute asks for waits until these are read
 
 
 class TenantTimelines:

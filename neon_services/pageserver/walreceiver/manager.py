@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from prometheus_client import Counter
@@ -49,7 +49,9 @@ class WalReceiver:
         *,
         tls: ClientTls | None = None,
         token: TokenSource = NO_TOKEN,
+        on_work: Callable[[Timeline], None] = lambda _: None,
     ) -> None:
+        self._on_work = on_work
         self._timeline = timeline
         self._ttid = TenantTimelineId(timeline.tenant_id, timeline.timeline_id)
         self._brokers = broker if isinstance(broker, Sequence) else [broker]
@@ -150,6 +152,7 @@ class WalReceiver:
 
     async def _manage(self) -> None:
         while True:
+            self._on_work(self._timeline)
             now = time.monotonic()
             rules = self._rules()
             self._candidates.expire(now, rules)
