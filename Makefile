@@ -117,8 +117,8 @@ shard: lab-check packages venv ext ## Shards of the remaining tests, or parts of
 shards: venv ## List the shards, and what CI runs for this commit
 	@python -m tests.shards --list
 
-affected: $(if $(LIST),venv,lab-check packages venv ext) ## List and run the shards that the working tree's changes call for (BASE=commit, LIST=yes)
-	@python -m tests.shards --affected $(if $(BASE),--base "$(BASE)") $(if $(LIST),--list)
+affected: $(if $(filter-out no,$(LIST)),venv,lab-check packages venv ext) ## List and run the shards that the working tree's changes call for (BASE=commit, LIST=yes)
+	@python -m tests.shards --affected $(if $(BASE),--base "$(BASE)") $(if $(filter-out no,$(LIST)),--list)
 
 test-all: test ## Everything: make test and every shard (hours)
 	@python -m tests.shards --all; status=$$?; tools/part --table; exit $$status

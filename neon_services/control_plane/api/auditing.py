@@ -1,6 +1,5 @@
 """Decides which requests the audit log records, and what it says of them. It never records a secret or a setting's value."""
 
-import functools
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -9,6 +8,7 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api.authentication import session_of
+from neon_services.control_plane.api.typos import fields_of
 from neon_services.control_plane.state.audit_log import AuditLog, Event
 from neon_services.control_plane.state.model import State
 
@@ -17,7 +17,6 @@ BODY: web.RequestKey[Any] = web.RequestKey("body", msgspec.Struct)
 _REVEALING = ("/reveal_password", "/connection_uri")
 _OBJECTS = ("project", "branch", "snapshot", "endpoint", "role", "database")
 _TEXT_MAX = 300
-_fields_of = functools.cache(msgspec.structs.fields)  # it evaluates the annotations at each call
 
 
 class Auditing:
@@ -87,7 +86,7 @@ def _storable(text: str) -> str:
 
 def _fields(body: Any) -> Iterator[str]:
     """The names of the fields that a client has set, with the values of switches."""
-    for field in _fields_of(type(body)):
+    for field in fields_of(type(body)):
         value = getattr(body, field.name)
         if isinstance(value, msgspec.Struct):
             yield from _fields(value)

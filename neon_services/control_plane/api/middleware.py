@@ -2,7 +2,7 @@
 
 Clients act on an error's status: 401 the key is refused, 404 and 409 what they say, 422 the request makes no sense, 423 and
 503 the same request may work later. A field of Neon's API has its effect or is refused, except those that place a
-project in the cloud (docs/reference/api.md); unknown fields are ignored, as Neon does.
+project in the cloud (docs/reference/api.md); unknown fields are ignored, as Neon does, unless they look like a typo.
 """
 
 import logging
@@ -17,6 +17,7 @@ from aiohttp import web
 from neon_services.compat.former_paths import former_names
 from neon_services.control_plane.api.auditing import BODY, Auditing
 from neon_services.control_plane.api.authentication import authenticate, check_scope
+from neon_services.control_plane.api.typos import misspelled
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.nodes.relocation import HOST_IS_FULL
@@ -100,7 +101,10 @@ def _error(request: web.Request, status: int, message: str, code: str = "") -> w
 async def read_body(request: web.Request, kind: type[B]) -> B:
     """The request's body; an absent one is an empty object. Raises Refused that names the field."""
     try:
-        body = request[BODY] = msgspec.json.decode(await request.read() or b"{}", type=kind)
+        content = await request.read() or b"{}"
+        body = request[BODY] = msgspec.json.decode(content, type=kind)
+        for name, meant in misspelled(body, msgspec.json.decode(content)):
+            raise Refused(422, f"the body has the unknown field {name!r}: did you mean {meant!r}?")
         return body
     except msgspec.ValidationError as error:
         raise Refused(422, f"the body: {error}") from None

@@ -39,6 +39,23 @@ def test_refusals_name_their_cause():
     play(script)
 
 
+def test_a_misspelled_field_is_refused_and_an_unknown_one_ignored():
+    async def script(_, ask, made):
+        main = made["branch"]["id"]
+        restore = {"source_branch_id": main, "source_timestmp": "2020-01-01T00:00:00Z", "preserve_under_name": "old"}
+        for path, body, meant in (
+            (f"/branches/{main}/restore", restore, "source_timestamp"),
+            ("/branches", {"branch": {"protcted": True}}, "protected"),
+            ("/branches", {"endpoints": [{"type": "read_write", "suspend_timeout_second": 60}]}, "suspend_timeout_seconds"),
+        ):
+            status, answer = await ask("POST", path, body)
+            assert status == 422 and f"did you mean '{meant}'" in answer["message"]
+        assert (await ask("GET", "/branches/count"))[1] == {"count": 1}
+        assert (await ask("POST", "/branches", {"branch": {"parent_ids": [], "colour": "red"}}))[0] == 201
+
+    play(script)
+
+
 @pytest.mark.parametrize(("refusal", "answer"), [(507, (503, "NO_CAPACITY")), (422, (422, "INVALID_REQUEST"))])
 def test_a_refusal_of_a_node_has_a_code(monkeypatch, refusal, answer):
     def refuse(*_):
