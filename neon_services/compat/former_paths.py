@@ -3,17 +3,22 @@
 The exception is a module whose name a package has now, such as ``pageserver.timeline``. The package offers the module's names,
 but assigning to one of them, as ``mock.patch`` does, does not reach the module.
 
+It also gives each module, as it is imported, the names and signatures that tables.py lists for that path.
+
 Names with a leading dot are below the top package. They are not spelled out, because a service is restarted when any module
 changes that its files name (module_utils/neon_sources.py).
 """
 
 import sys
 from collections.abc import Callable
+from functools import cache
 from importlib import import_module
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, resolve_name
 from types import CodeType, ModuleType
 from typing import Any, TypeVar
+
+from neon_services.compat import restoring
 
 _Class = TypeVar("_Class", bound=type)
 
@@ -139,11 +144,13 @@ MOVED = {
     ".pageserver.ingest_xact": ".pageserver.ingest.xact",
     ".pageserver.key_words": ".pageserver.maintenance.describe_loss",
     ".pageserver.layers.at_once": ".compat.fast_read",
+    ".pageserver.layers.block_cache": ".compat.block_cache",
     ".pageserver.layers.eras": ".pageserver.read.eras",
     ".pageserver.layers.fast_read": ".compat.fast_read",
     ".pageserver.layers.page_copies": ".compat.page_copies",
     ".pageserver.layers.read_path": ".pageserver.read.oracle",
     ".pageserver.layers.reconstruct": ".pageserver.read.reconstruct",
+    ".pageserver.leases": ".compat.leases",
     ".pageserver.lsn_waiters": ".pageserver.timeline.lsn_waiters",
     ".pageserver.mending": ".pageserver.maintenance.repair",
     ".pageserver.native_records": ".pageserver.layers.native_records",
@@ -285,11 +292,34 @@ _TOP = __name__.partition(".")[0]
 ALIASES = {resolve_name(old, _TOP): resolve_name(new, _TOP) for old, new in MOVED.items()}
 
 
+@cache
+def _former_module(path: str) -> ModuleType:
+    module = import_module(ALIASES[path])
+    restoring.restore(path, module)
+    return module
+
+
+def _restoring_spec(name: str, path: Any) -> ModuleSpec | None:
+    spec = PathFinder.find_spec(name, path)
+    if spec is not None:
+        loader: Any = spec.loader  # made for this module alone
+        execute = loader.exec_module
+
+        def execute_and_restore(module: ModuleType) -> None:
+            execute(module)
+            restoring.restore(name, module)
+
+        loader.exec_module = execute_and_restore
+    return spec
+
+
 class _Importer:
     """A finder and loader of the import system."""
 
-    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name not in ALIASES or ALIASES[name].startswith(f"{name}."):
+    def find_spec(self, name: str, path: Any = None, target: object = None) -> ModuleSpec | None:
+        if name not in ALIASES:
+            return _restoring_spec(name, path) if name in restoring.PATHS else None
+        if ALIASES[name].startswith(f"{name}."):
             return None
         return ModuleSpec(name, self)  # type: ignore[arg-type]  # importlib.abc would slow down the start of every process
 
@@ -297,7 +327,7 @@ class _Importer:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = import_module(ALIASES[module.__name__])
+        sys.modules[module.__name__] = _former_module(module.__name__)
 
     def get_code(self, name: str) -> CodeType:
         """For ``python -m``."""
@@ -314,11 +344,11 @@ def forward_names(package: str) -> Callable[[str], object]:
 
     def attribute(name: str) -> object:
         if name == "__all__":
-            return [offered for offered in vars(import_module(ALIASES[package])) if not offered.startswith("_")]
+            return [offered for offered in vars(_former_module(package)) if not offered.startswith("_")]
         # "from package import submodule" asks for the attribute first, and must not import the former module for that.
         if name.startswith("__") or find_spec(f"{package}.{name}"):
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        return getattr(import_module(ALIASES[package]), name)
+        return getattr(_former_module(package), name)
 
     return attribute
 
