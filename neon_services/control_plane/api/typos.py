@@ -5,14 +5,14 @@ Unknown fields are ignored, because Neon's clients send some. But ignoring ``sou
 
 import difflib
 import functools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import msgspec
 
 _SIMILAR = 0.93  # one missing or doubled letter in a name of eight, one wrong letter in a name of fifteen
 
 #: msgspec evaluates the annotations at each call.
-fields_of = functools.cache(msgspec.structs.fields)
+fields_of: Callable[[type], tuple[msgspec.structs.FieldInfo, ...]] = functools.cache(msgspec.structs.fields)
 
 
 def misspelled(decoded: object, given: object) -> Iterator[tuple[str, str]]:
