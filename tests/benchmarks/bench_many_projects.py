@@ -27,9 +27,12 @@ _SAMPLES, _IDLE_S = 3, 300  # the period of the checks for missing objects
 class OnStore(Whole):
     safekeeper_flags = ()
 
-    def start(self):
+    def write_pageserver_config(self):
+        super().write_pageserver_config()
         with (self.pageserver.directory / "pageserver.toml").open("a") as settings:
             settings.write('lsn_lease_length = "10s"\n')  # or the first GC pass of all timelines would count as idle time
+
+    def start(self):
         for safekeeper in self.safekeepers:
             safekeeper.process.argv += self.safekeeper_flags
         for process in (*self.services, self.control.process):
