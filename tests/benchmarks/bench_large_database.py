@@ -152,10 +152,12 @@ def large(gigabytes):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--gigabytes", type=int, default=20)
-    gigabytes = parser.parse_args().gigabytes
-    against_stock()
-    if gigabytes:
-        large(gigabytes)
+    parser.add_argument("--without-stock", action="store_true", help="skip the comparison with stock Postgres")
+    arguments = parser.parse_args()
+    if not arguments.without_stock:
+        against_stock()
+    if arguments.gigabytes:
+        large(arguments.gigabytes)
 
 
 if __name__ == "__main__":
