@@ -17,8 +17,9 @@ from typing import Any
 from neon_services.ground.errors import CorruptionError, NeonError, invariant
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.catalogs.timestamps import commit_times_us
-from neon_services.pageserver.compaction.image_creation import partitions_of, rewrite_shrunk, write_images
-from neon_services.pageserver.compaction.plan import CreateImages, MergeLayers, Plan, Step, plan_steps
+from neon_services.pageserver.compaction.bookkeeping import Books, RecordsRead, books_of, planner_of
+from neon_services.pageserver.compaction.image_creation import rewrite_shrunk, write_images
+from neon_services.pageserver.compaction.plan import CreateImages, MergeLayers, Plan, Planner, Step
 from neon_services.pageserver.compaction.wal_retention import needed_wal
 from neon_services.pageserver.compaction.worker import SpareWorker
 from neon_services.pageserver.layers import merge
@@ -69,10 +70,10 @@ async def _forget(timeline: Timeline, horizon_bytes: int) -> list[Layer]:
     kept = timeline.retention.advance(cutoff, time.time_ns() // 1_000_000)
     timeline.publish_layers()
     kept += [branch.ancestor_lsn for branch in timeline.branches]
-    view, cutoff = timeline.layer_map.view, timeline.retention.cutoff_lsn
-    removed = await run_to_end(timeline.layer_map.environment.writers, view.unreachable, cutoff, kept)
-    removed.sort(key=lambda layer: layer.name.lsn_start)  # so that a crash leaves no gap in level 0
-    for first in range(0, len(removed), _REMOVED_AT_ONCE):
+    layer_map, find = timeline.layer_map, books_of(timeline).garbage.find
+    cutoff = timeline.retention.cutoff_lsn
+    removed = await run_to_end(layer_map.environment.writers, find, layer_map.view, layer_map.listing, cutoff, kept)
+    for first in range(0, len(removed), _REMOVED_AT_ONCE):  # oldest first, so that a crash leaves no gap in level 0
         timeline.replace_layers(remove=removed[first : first + _REMOVED_AT_ONCE])
         await asyncio.sleep(0)
     if removed:
@@ -106,10 +107,13 @@ async def _cutoff(timeline: Timeline, horizon_bytes: int) -> Lsn:
 async def _next_step(without_images: set[int], timeline: Timeline) -> bool:
     steps = timeline.planned_steps
     if not steps or timeline.layer_map.view.level0_count >= timeline.conf.integer("compaction_threshold"):
-        planned = await run_to_end(timeline.layer_map.environment.writers, _plan, timeline, frozenset(without_images))
+        work = partial(_plan, timeline, books_of(timeline), planner_of(timeline), frozenset(without_images))
+        planned = await run_to_end(timeline.layer_map.environment.writers, work)
         steps = deque(planned.steps)
-        if timeline.has_wide_deltas != planned.has_wide_deltas:
-            timeline.has_wide_deltas = planned.has_wide_deltas
+        # the format of the index depends on it, and goes back only for a rollback
+        is_wide = planned.has_wide_deltas or (timeline.has_wide_deltas and timeline.conf.integer("compaction_fanout") > 1)
+        if timeline.has_wide_deltas != is_wide:
+            timeline.has_wide_deltas = is_wide
             timeline.uploads.upload([])
     timeline.planned_steps = deque()  # after a failure, a new plan is due
     if not steps:
@@ -126,33 +130,35 @@ async def _carry_out(timeline: Timeline, step: Step, without_images: set[int]) -
     try:
         if isinstance(step, MergeLayers):
             await _merge(timeline, step)
+            books_of(timeline).failing.difference_update(step.sources)
         else:
             timeline.replace_layers(add=await write_images(timeline, step.key_start, step.key_end, step.lsn, step.source_bytes))
     except (NeonError, OSError):
         if isinstance(step, MergeLayers):
-            timeline.layer_map.view.layers[step.sources[0]].has_failed_merge = True
+            books_of(timeline).failing.add(step.sources[0])
         else:
             without_images.add(step.key_start)
         raise
 
 
-def _plan(timeline: Timeline, without_images: frozenset[int]) -> Plan:
-    inherited = [] if timeline.ancestor is None else partitions_of(timeline.ancestor)
-    layers = timeline.layer_map.view.layers
-    planned = plan_steps(
-        [(name, layer.file_size) for name, layer in layers.items()],
-        inherited,
-        threshold=timeline.conf.integer("compaction_threshold"),
-        target_bytes=timeline.conf.integer("compaction_target_size"),
-        fanout=timeline.conf.integer("compaction_fanout"),
-        without_images=without_images,
-        records_read={name: count for name, layer in layers.items() if (count := layer.shared.records_read)},
-        failing={name for name, layer in layers.items() if layer.has_failed_merge},
-    )
-    if not planned.steps and timeline.branches and len(timeline.lineage()) % DEPTH_MAX == 0:
-        lacking = [x for x in partitions_of(timeline) if not x.image_lsn and x.key_start not in without_images]
-        # uncut, however large: what lies above has this key range
-        planned.steps.extend(CreateImages(x.key_start, x.key_end, timeline.ancestor_lsn, 0) for x in lacking)
+def _plan(
+    timeline: Timeline, books: Books, turn: contextlib.AbstractContextManager[Planner], without_images: frozenset[int]
+) -> Plan:
+    view, reads = timeline.layer_map.view, timeline.thread_reads
+    with turn as planner:
+        planned = planner.plan(
+            threshold=timeline.conf.integer("compaction_threshold"),
+            target_bytes=timeline.conf.integer("compaction_target_size"),
+            fanout=timeline.conf.integer("compaction_fanout"),
+            without_images=without_images,
+            records_read=RecordsRead(view),
+            read_lately=books.read_lately(view, 0 if reads is None else reads.records_read.value),
+            failing=books.failing,
+        )
+        if not planned.steps and timeline.branches and len(timeline.lineage()) % DEPTH_MAX == 0:
+            lacking = [x for x in planner.layout if not x.image_lsn and x.key_start not in without_images]
+            # uncut, however large: what lies above has this key range
+            planned.steps.extend(CreateImages(x.key_start, x.key_end, timeline.ancestor_lsn, 0) for x in lacking)
     return planned
 
 

@@ -11,7 +11,8 @@ import logging
 import time
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -20,13 +21,15 @@ import numpy as np
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.pageserver import keys
-from neon_services.pageserver.compaction.partitions import RELATIONS_END, Partition, partitions
-from neon_services.pageserver.keys import SIZE_BLOCK
+from neon_services.pageserver.compaction.bookkeeping import planner_of
+from neon_services.pageserver.compaction.partitions import RELATIONS_END, Layout, Partition
+from neon_services.pageserver.compaction.plan import Planner
+from neon_services.pageserver.keys import SIZE_BLOCK, RelTag
 from neon_services.pageserver.layers.block_packing import pack_blocks
 from neon_services.pageserver.layers.image import ImageLayerWriter
 from neon_services.pageserver.layers.layer import Layer, run_to_end
 from neon_services.pageserver.layers.names import LayerName
-from neon_services.pageserver.layers.values import MissingKey, U64Array, split_key
+from neon_services.pageserver.layers.values import KEY_MIN, MissingKey, U64Array, split_key
 from neon_services.pageserver.read.ancestry import keys_in_range
 from neon_services.pageserver.read.reconstruct import RedoFailed
 from neon_services.pageserver.read.thread_reads import are_pages
@@ -45,10 +48,10 @@ _BLOCK = np.uint64(0xFFFF_FFFF)
 
 def partitions_of(timeline: Timeline) -> list[Partition]:
     """The partitions of a timeline as its layers and its ancestors' say. Takes time: threads may call it."""
-    found: list[Partition] = []
+    layout = None
     for level in reversed(timeline.lineage()):
-        found = partitions([(name, layer.file_size) for name, layer in level.layer_map.view.layers.items()], found)
-    return found
+        layout = Layout(((name, x.file_size) for name, x in level.layer_map.listing.items()), layout)
+    return list(layout or ())
 
 
 async def create_image_layers(timeline: Timeline) -> list[Layer]:
@@ -60,7 +63,7 @@ async def _image_everything(timeline: Timeline) -> list[Layer]:
     lsn = await timeline.freeze_and_flush()
     created: list[Layer] = []
     try:
-        for partition in partitions_of(timeline):
+        for partition in await run_to_end(timeline.layer_map.environment.writers, partitions_of, timeline):
             if partition.image_lsn != lsn:
                 created += await write_images(timeline, partition.key_start, partition.key_end, lsn, partition.size)
     except BaseException:
@@ -73,27 +76,34 @@ async def _image_everything(timeline: Timeline) -> list[Layer]:
 async def rewrite_shrunk(timeline: Timeline) -> None:
     """Write new images where most of the last one is pages of relations that were truncated or dropped since."""
     lsn = timeline.disk_consistent_lsn
-    sizes = sorted(
-        (*keys.relation_block(tag, 0), blocks) for tag, blocks in (await timeline.relations.relation_sizes(lsn)).items()
-    )
-    starts = [high << 64 | low for high, low, _ in sizes]
-    for partition in partitions_of(timeline):
-        if partition.key_start >= RELATIONS_END or not partition.image_lsn < lsn or partition.image_lsn == INVALID_LSN:
-            continue
-        first, last = max(0, bisect_right(starts, partition.key_start) - 1), bisect_left(starts, partition.key_end)
-        live = sum(
-            max(0, min(start + blocks, partition.key_end) - max(start, partition.key_start))
-            for start, (_, _, blocks) in zip(starts[first:last], sizes[first:last], strict=True)
+    sizes = await timeline.relations.relation_sizes(lsn)
+    for partition, live in await run_to_end(timeline.layer_map.environment.writers, _shrunk, planner_of(timeline), sizes, lsn):
+        created = await write_images(timeline, partition.key_start, partition.key_end, lsn, partition.size)
+        timeline.replace_layers(add=created)
+        log.info(
+            "timeline %s: compaction replaced an image of %d bytes, of which %d pages are still live",
+            timeline,
+            partition.image_bytes,
+            live,
         )
-        if partition.image_bytes > _SHRUNK * live * _PAGE_BYTES + _SHRUNK_MIN_BYTES:
-            created = await write_images(timeline, partition.key_start, partition.key_end, lsn, partition.size)
-            timeline.replace_layers(add=created)
-            log.info(
-                "timeline %s: compaction replaced an image of %d bytes, of which %d pages are still live",
-                timeline,
-                partition.image_bytes,
-                live,
-            )
+
+
+def _shrunk(turn: AbstractContextManager[Planner], sizes: Mapping[RelTag, int], lsn: Lsn) -> list[tuple[Partition, int]]:
+    """Each partition with the number of its live pages. Those inside one relation are full, and are not looked at."""
+    firsts = ((keys.relation_block(tag, 0), blocks) for tag, blocks in sizes.items())
+    extents = sorted((high << 64 | low, (high << 64 | low) + blocks) for (high, low), blocks in firsts)
+    starts, found = [start for start, _ in extents], []
+    with turn as planner:
+        layout = planner.layout
+        gaps = zip([KEY_MIN, *(end for _, end in extents)], [*starts, RELATIONS_END], strict=True)
+        numbers = {n for start, end in gaps for n in range(layout.number(start), layout.number(end - 1) + 1)}
+        for partition in map(layout.partition, sorted(numbers)):
+            near = extents[max(0, bisect_right(starts, partition.key_start) - 1) : bisect_left(starts, partition.key_end)]
+            live = sum(max(0, min(end, partition.key_end) - max(start, partition.key_start)) for start, end in near)
+            has_old_image = INVALID_LSN < partition.image_lsn < lsn
+            if has_old_image and partition.image_bytes > _SHRUNK * live * _PAGE_BYTES + _SHRUNK_MIN_BYTES:
+                found.append((partition, live))
+    return found
 
 
 async def write_images(timeline: Timeline, key_start: int, key_end: int, lsn: Lsn, source_bytes: int) -> list[Layer]:

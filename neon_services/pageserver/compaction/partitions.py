@@ -8,19 +8,25 @@ with a common key, the newer one covers all keys of the older one. No partition 
 pages of relations and everything else are always apart.
 
 Where the timeline's own layers say nothing, a branch has the partitions of its ancestor.
+
+A change of a layout costs in proportion to the layers that it concerns; when an ancestor gets other images or partitions, its
+branch looks at all of its own layers again.
 """
 
 import itertools
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from bisect import bisect_left, bisect_right, insort
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from neon_services.ground.lsn import INVALID_LSN, Lsn
+from neon_services.pageserver.compaction.key_ranges import KeyRange, KeyRanges
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.values import KEY_MAX, KEY_MIN
 
 RELATIONS_END = 1 << 120  #: keys of relations' pages and sizes are below
 _INHERITED_MAX = 4  # a delta of a branch is narrow until its ancestor has more partitions there
+_FIXED_EDGES = KEY_MIN, RELATIONS_END, KEY_MAX
 
 #: A layer file and its size.
 SizedLayer = tuple[LayerName, int]
@@ -47,44 +53,211 @@ class Partition:
         return Lsn(self.deltas[-1][0].lsn_end - 1) if self.deltas else self.image_lsn
 
 
-@dataclass(frozen=True, slots=True)
 class Layout:
-    partitions: list[Partition]  #: in key order
-    #: By the numbers of the partitions that they cover; oldest first.
-    stacks: dict[range, list[SizedLayer]] = field(default_factory=dict)
-    stack_ends: dict[int, set[int]] = field(default_factory=dict)  #: by the partition where the stacks begin
+    """The partitions and stacks of one timeline, which follow the changes of its layers."""
+
+    def __init__(self, layers: Iterable[SizedLayer] = (), ancestor: "Layout | None" = None) -> None:
+        self.ancestor = ancestor
+        self.level0: dict[LayerName, int] = {}
+        self.edges: list[int] = []  #: of the partitions, in order
+        self.stacks: list[KeyRange] = []  #: in order
+        #: Ranges of live layers at which something has changed, and keys near which it has; the planner empties both.
+        self.changed_ranges: set[KeyRange] = set()
+        self.changed_keys: set[int] = set()
+        self._version = 0  # of what a branch inherits
+        self._ancestor_version = -1
+        self._dead: dict[LayerName, int] = {}
+        self._live = KeyRanges[SizedLayer]()  # oldest first
+        for name, size in layers:
+            (self.level0 if name.is_l0 else self._dead)[name] = size
+        for layer in reversed(_live(list(self._dead.items()))):
+            del self._dead[layer[0]]
+            self._live.setdefault(_keys(layer[0])).append(layer)
+        self._edge_uses = Counter(edge for edges in (_FIXED_EDGES, *self._live) for edge in edges)
+        self._own_edges = sorted(self._edge_uses)
+        self._cut_all()
+
+    @classmethod
+    def of_partitions(cls, found: Sequence[Partition]) -> "Layout | None":
+        """An ancestor with these; None without any."""
+        return cls((LayerName.image(x.key_start, x.key_end, Lsn(1)), x.image_bytes) for x in found) if found else None
+
+    # -- questions
+
+    def __len__(self) -> int:
+        return len(self.edges) - 1
+
+    def __iter__(self) -> Iterator[Partition]:
+        return map(self.partition, range(len(self)))
+
+    def number(self, key: int) -> int:
+        """Of the partition that has the key; ``len`` for the end of all keys."""
+        return bisect_right(self.edges, key) - 1
+
+    def partition(self, number: int) -> Partition:
+        keys = self.edges[number], self.edges[number + 1]
+        image = self._newest_image(*keys)
+        if image is None:
+            return Partition(*keys, INVALID_LSN, self._inherited_bytes(*keys), self.deltas(keys))
+        return Partition(*keys, image[0].lsn_start, image[1], self.deltas(keys))
+
+    def deltas(self, keys: KeyRange) -> list[SizedLayer]:
+        """The live ones with exactly this range, oldest first."""
+        return [layer for layer in self._live.get(keys) if not layer[0].is_image]
+
+    def ranges_over(self, key: int) -> list[KeyRange]:
+        """Of the live layers that have the key."""
+        return self._live.over(key)
+
+    def is_stack(self, keys: KeyRange) -> bool:
+        at = bisect_left(self.stacks, keys)
+        return self.stacks[at : at + 1] == [keys]
+
+    def is_stack_edge(self, key: int) -> bool:
+        return any(key in keys and self.is_stack(keys) for near in (key - 1, key) for keys in self._live.over(near))
+
+    def _newest_image(self, start: int, end: int) -> SizedLayer | None:
+        """Of a range that no live layer cuts."""
+        # a live image of exactly these keys has no newer one above it
+        images = [layer for layer in self._live.get((start, end)) if layer[0].is_image]
+        images = images or [layer for keys in self._live.over(start) for layer in self._live.get(keys) if layer[0].is_image]
+        return max(images, key=_age, default=None)
+
+    def _inherited_bytes(self, start: int, end: int) -> int:
+        """Of the ancestor's partitions with any of these keys. No recursion: there may be hundreds of ancestors."""
+        total, ranges, level = 0, Counter([(start, end)]), self.ancestor
+        while ranges and level is not None:
+            without_image = Counter[KeyRange]()
+            for (first, last), times in ranges.items():
+                for keys in itertools.pairwise(level.edges[level.number(first) : level.number(last - 1) + 2]):
+                    if (image := level._newest_image(*keys)) is None:
+                        without_image[keys] += times
+                    else:
+                        total += times * image[1]
+            ranges, level = without_image, level.ancestor
+        return total
+
+    def _own_ranges(self, start: int, end: int) -> Iterator[KeyRange]:
+        """Between neighbouring edges of live layers, those with any of these keys."""
+        own = self._own_edges
+        return ((own[n], own[n + 1]) for n in range(max(0, bisect_right(own, start) - 1), bisect_left(own, min(end, KEY_MAX))))
+
+    def _is_covered(self, layer: SizedLayer) -> bool:
+        """Whether newer images have all its keys."""
+        return all(
+            any(x[0].is_image and _age(x) > _age(layer) for keys in self._live.over(start) for x in self._live.get(keys))
+            for start, _ in self._own_ranges(*_keys(layer[0]))
+        )
+
+    # -- changes
+
+    def change(self, added: Iterable[SizedLayer] = (), removed: Iterable[LayerName] = ()) -> None:
+        """Follow these changes, and those that the ancestor's layout has had. An added layer replaces one of its name."""
+        if self.ancestor is not None and self.ancestor._version != self._ancestor_version:
+            self._cut_all()
+        for layer in added:  # first, so that an image is dead when it is removed
+            self._remove(layer[0])
+            self._add(layer)
+        for name in removed:
+            self._remove(name)
+
+    def mark_all_changed(self) -> None:
+        self.changed_ranges.update(self._live)
+        self.changed_keys.update(self._own_edges)
+
+    def _add(self, layer: SizedLayer) -> None:
+        name, size = layer
+        if name.is_l0 or self._is_covered(layer):
+            (self.level0 if name.is_l0 else self._dead)[name] = size
+            return
+        older = [x for keys in self._ranges_in(name) for x in self._live.get(keys) if _age(x) < _age(layer)]
+        is_first = not self._live.get(_keys(name))
+        insort(self._live.setdefault(_keys(name)), layer, key=_age)
+        self._note(name, is_first)
+        for old in older:
+            if self._is_covered(old):
+                self._take_out(old)
+                self._dead[old[0]] = old[1]
+
+    def _remove(self, name: LayerName) -> None:
+        self.level0.pop(name, None)
+        self._dead.pop(name, None)
+        for layer in [x for x in self._live.get(_keys(name)) if x[0] == name]:
+            self._take_out(layer)
+            if name.is_image:  # rare: of two images at one LSN, garbage collection may keep the other one
+                for dead in [x for x in self._dead if x.key_start < name.key_end and name.key_start < x.key_end]:
+                    self._add((dead, self._dead.pop(dead)))
+
+    def _take_out(self, layer: SizedLayer) -> None:
+        keys = _keys(layer[0])
+        self._live.remove(keys, layer)
+        self._note(layer[0], 0 if self._live.get(keys) else -1)
+
+    def _ranges_in(self, name: LayerName) -> set[KeyRange]:
+        """Of the live layers that have a key in common with an image; none for a delta, which changes no other layer."""
+        if not name.is_image:
+            return set()
+        return {keys for start, _ in self._own_ranges(*_keys(name)) for keys in self._live.over(start)}
+
+    def _note(self, name: LayerName, more_ranges: int) -> None:
+        """A layer has become live or ceased to be, and with that its range if ``more_ranges`` is not 0."""
+        start, end = _keys(name)
+        concerned = {(start, end), *self._ranges_in(name)}
+        for edge in (start, end) if more_ranges else ():
+            self._edge_uses[edge] += more_ranges
+            if not self._edge_uses[edge]:
+                del self._edge_uses[edge], self._own_edges[bisect_left(self._own_edges, edge)]
+            elif self._edge_uses[edge] == more_ranges:
+                insort(self._own_edges, edge)
+        near = {keys for edge in (start, end) for keys in self._own_ranges(edge - 1, edge + 1)}
+        for keys in sorted(near):
+            first, last = (bisect_left(self.edges, edge) for edge in keys)
+            if self.edges[first:last] != (edges := self._cut(*keys)):
+                self.edges[first:last] = edges
+                self._version += 1
+            concerned.update(self._live.over(keys[0]))
+        self._version += name.is_image
+        self.changed_keys.update((start, end), *near, *(self._own_ranges(start, end) if name.is_image else ()))
+        self.changed_ranges |= concerned
+        for keys in concerned:
+            if self.is_stack(keys):
+                del self.stacks[bisect_left(self.stacks, keys)]
+            if self._is_wide(keys):
+                insort(self.stacks, keys)
+
+    def _cut_all(self) -> None:
+        self.edges = [*itertools.chain.from_iterable(itertools.starmap(self._cut, self._own_ranges(KEY_MIN, KEY_MAX))), KEY_MAX]
+        self.stacks = sorted(filter(self._is_wide, self._live))
+        self.mark_all_changed()
+        self._version += 1
+        self._ancestor_version = -1 if self.ancestor is None else self.ancestor._version
+
+    def _cut(self, start: int, end: int) -> list[int]:
+        """Where partitions begin between two neighbouring edges of live layers."""
+        if self.ancestor is None:
+            return [start]
+        inherited, layers = self.ancestor.edges, self._live.get((start, end))
+        first, last = bisect_right(inherited, start), bisect_left(inherited, end)
+        stays = any(name.is_image or last - first < _INHERITED_MAX for name, _ in layers)
+        return [start] if stays else [start, *inherited[first:last]]
+
+    def _is_wide(self, keys: KeyRange) -> bool:
+        return bool(self.deltas(keys)) and self.edges[self.number(keys[0]) + 1] != keys[1]
 
 
 def partitions(layers: Iterable[SizedLayer], inherited: Sequence[Partition] = ()) -> list[Partition]:
     """The partitions of a timeline with these layers, in key order; ``inherited`` are its ancestor's."""
-    return layout(layers, inherited).partitions
+    return list(Layout(layers, Layout.of_partitions(inherited)))
 
 
-def layout(layers: Iterable[SizedLayer], inherited: Sequence[Partition] = ()) -> Layout:
-    live = _live([x for x in layers if not x[0].is_l0])
-    edges = _edges([name for name, _ in live], [partition.key_start for partition in inherited])
-    found = Layout([Partition(start, end) for start, end in itertools.pairwise(edges)])
-    for partition in inherited:
-        for own in found.partitions[bisect_right(edges, partition.key_start) - 1 : bisect_left(edges, partition.key_end)]:
-            own.image_bytes += partition.image_bytes
-    number = {edge: n for n, edge in enumerate(edges)}
-    for name, size in reversed(live):
-        first, last = number[name.key_start], number[name.key_end]
-        if name.is_image:
-            for partition in found.partitions[first:last]:
-                partition.image_lsn, partition.image_bytes = name.lsn_start, size
-        elif last == first + 1:
-            found.partitions[first].deltas.append((name, size))
-        else:
-            found.stacks.setdefault(range(first, last), []).append((name, size))
-            found.stack_ends.setdefault(first, set()).add(last)
-    return found
+def _keys(name: LayerName) -> KeyRange:
+    return name.key_start, name.key_end
 
 
-def _age(layer: SizedLayer) -> tuple[Lsn, bool, int]:
+def _age(layer: SizedLayer) -> tuple[Lsn, bool, int, int]:
     """Orders layers from old to new; of images at one LSN, the one of joined partitions is the newest."""
     name, _ = layer
-    return name.lsn_end, name.is_image, name.key_end - name.key_start
+    return name.lsn_end, name.is_image, name.key_end - name.key_start, name.key_start
 
 
 def _live(layers: list[SizedLayer]) -> list[SizedLayer]:
@@ -98,16 +271,3 @@ def _live(layers: list[SizedLayer]) -> list[SizedLayer]:
             if name.is_image:
                 covered[first:last] = b"\1" * (last - first)
     return live
-
-
-def _edges(live: list[LayerName], inherited: list[int]) -> list[int]:
-    own = sorted({KEY_MIN, RELATIONS_END, KEY_MAX, *(edge for name in live for edge in (name.key_start, name.key_end))})
-    if not inherited:
-        return own
-    is_image = {(name.key_start, name.key_end): name.is_image for name in sorted(live, key=lambda name: name.is_image)}
-    edges = []
-    for start, end in itertools.pairwise(own):
-        inside = inherited[bisect_right(inherited, start) : bisect_left(inherited, end)]
-        stays = (start, end) in is_image and (is_image[start, end] or len(inside) < _INHERITED_MAX)
-        edges += [start] if stays else [start, *inside]
-    return [*edges, KEY_MAX]

@@ -11,18 +11,19 @@ and a record is rewritten once for each level, of which a terabyte has three.
 
 Reads can make any step due sooner: once they have applied about as many records of some layers as rewriting those would.
 
-Pure: what is there goes in, steps come out.
+Pure: what is there goes in, steps come out. A planner looks only where layers have changed or a step was due before.
 """
 
 import itertools
-from bisect import bisect_right
-from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from bisect import bisect_left, bisect_right
+from collections import Counter, deque
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from neon_services.ground.lsn import INVALID_LSN, Lsn
-from neon_services.pageserver.compaction.partitions import RELATIONS_END, Layout, Partition, SizedLayer, layout
+from neon_services.ground.lsn import Lsn
+from neon_services.pageserver.compaction.key_ranges import KeyRange
+from neon_services.pageserver.compaction.partitions import RELATIONS_END, Layout, Partition, SizedLayer
 from neon_services.pageserver.layers.names import LayerName
 
 DELTAS_MAX = 3
@@ -54,14 +55,20 @@ class MergeLayers:
             return self.edges
         ranges = [(bisect_right(self.edges, first) - 1, bisect_right(self.edges, last) - 1) for first, last in blocks]
         whole = Counter(first for first, last in ranges if first == last)
-        share, width, edges = sum(self.widths) / fanout, 0, {self.edges[0], self.edges[-1]}
-        for number, (start, end) in enumerate(itertools.pairwise(self.edges)):
-            if 2 * self.widths[number] >= share or whole[number] * fanout > len(ranges):
-                edges |= {start, end}
-            width = self.widths[number] + (0 if start in edges else width)
-            if width >= share or end == RELATIONS_END:
-                edges.add(end)
-        return tuple(sorted(edges))
+        before, count = [0, *itertools.accumulate(self.widths)], len(self.widths)  # partitions in front of each edge
+        share = before[-1] / fanout
+        # a range of half a share has one of these points
+        probed = {bisect_right(before, n * share / 2) - 1 for n in range(2 * fanout)}
+        alone = {n for n in probed if 2 * self.widths[n] >= share}
+        alone |= {n for n, found in whole.items() if found * fanout > len(ranges) and 0 <= n < count}
+        fixed = {count, *alone, *(n + 1 for n in alone)}
+        if self.edges[at := min(count, bisect_left(self.edges, RELATIONS_END))] == RELATIONS_END:
+            fixed.add(at)
+        cuts = [0]
+        for end in sorted(fixed):
+            while cuts[-1] < end:
+                cuts.append(min(end, bisect_left(before, before[cuts[-1]] + share)))
+        return tuple(self.edges[cut] for cut in cuts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,60 +91,79 @@ class Plan:
 
 
 def plan(layers: Iterable[SizedLayer], inherited: Sequence[Partition], **settings: Any) -> Step | None:
-    """The first step of ``plan_steps``, or None when all is well."""
-    return next(iter(plan_steps(layers, inherited, **settings).steps), None)
+    """The first step of a new planner, or None when all is well."""
+    return next(iter(Planner(Layout(layers, Layout.of_partitions(inherited))).plan(**settings).steps), None)
 
 
-def plan_steps(
-    layers: Iterable[SizedLayer],
-    inherited: Sequence[Partition],
-    *,
-    threshold: int,
-    target_bytes: int,
-    fanout: int = FANOUT,
-    without_images: Collection[int] = (),
-    records_read: Mapping[LayerName, int] | None = None,
-    failing: Collection[LayerName] = (),
-) -> Plan:
-    """All that can be done now. It looks at every layer, so one plan serves many steps.
+class Planner:
+    """Of one timeline, whose layout the caller keeps up to date."""
 
-    ``threshold`` layers of level 0 are merged; images should have ``target_bytes``. A ``fanout`` below 2 removes all wide
-    deltas. Partitions that begin at the keys ``without_images`` get none. ``records_read`` says how many records of each layer
-    reads have applied. A merge that begins with a ``failing`` layer comes last, so that it holds up no other step.
-    """
-    everything, read = list(layers), records_read or {}
-    present = layout(everything, inherited)
-    level0 = sorted((x for x in everything if x[0].is_l0), key=lambda x: x[0].lsn_start)
-    due = list(_due_below_level0(present, read, target_bytes, fanout, without_images))
-    failed = [step for step, _ in due if isinstance(step, MergeLayers) and step.sources[0] in failing]
-    due = [(step, deltas) for step, deltas in due if step not in failed]
-    overdue = [step for step, deltas in due if fanout > 1 and deltas >= _OVERDUE * fanout]
-    if overdue:
-        steps = overdue
-    elif len(level0) >= max(2, threshold) or _is_expensive(level0, sum(size for _, size in level0), read):
-        steps = [_split(present, range(len(present.partitions)), _oldest(level0, target_bytes, 2), fanout)]
-    else:
-        steps = [*(step for step, _ in due), *failed]
-    if not steps and not without_images and (join := _join(present, target_bytes // 2)):
-        steps = [join]
-    return Plan(steps, bool(present.stacks) or any(isinstance(step, MergeLayers) and step.widths for step in steps))
+    def __init__(self, layout: Layout) -> None:
+        self.layout = layout
+        self._without_images: frozenset[int] = frozenset()
+        self._settings: tuple[int, int] | None = None
+
+    def plan(
+        self,
+        *,
+        threshold: int,
+        target_bytes: int,
+        fanout: int = FANOUT,
+        without_images: Collection[int] = (),
+        records_read: Mapping[LayerName, int] | None = None,
+        read_lately: Iterable[LayerName] = (),
+        failing: Container[LayerName] = (),
+    ) -> Plan:
+        """All that can be done now.
+
+        ``threshold`` layers of level 0 are merged; images should have ``target_bytes``. A ``fanout`` below 2 removes all wide
+        deltas. Partitions that begin at the keys ``without_images`` get none. ``records_read`` says how many records of each
+        layer reads have applied; it is asked about layers near a change, and about those ``read_lately``. A merge that begins
+        with a ``failing`` layer comes last, so that it holds up no other step.
+        """
+        present, read = self.layout, {} if records_read is None else records_read
+        if self._settings not in (None, (target_bytes, fanout)):
+            present.mark_all_changed()
+        present.changed_ranges.update((name.key_start, name.key_end) for name in read_lately)
+        present.changed_ranges.update(keys for key in self._without_images for keys in present.ranges_over(key))
+        self._settings, self._without_images = (target_bytes, fanout), frozenset(without_images)
+        level0 = sorted(present.level0.items(), key=lambda x: x[0].lsn_start)
+        due = list(_due_below_level0(present, read, target_bytes, fanout, without_images))
+        failed = [step for step, _ in due if isinstance(step, MergeLayers) and step.sources[0] in failing]
+        due = [(step, deltas) for step, deltas in due if step not in failed]
+        overdue = [step for step, deltas in due if fanout > 1 and deltas >= _OVERDUE * fanout]
+        if overdue:
+            steps = overdue
+        elif len(level0) >= max(2, threshold) or _is_expensive(level0, sum(size for _, size in level0), read):
+            steps = [_split(present, (present.edges[0], present.edges[-1]), _oldest(level0, target_bytes, 2), fanout)]
+        else:
+            steps = [*(step for step, _ in due), *failed]
+        if not steps and not without_images and (join := _join(present, target_bytes // 2)):
+            steps = [join]
+        return Plan(steps, bool(present.stacks) or any(isinstance(step, MergeLayers) and step.widths for step in steps))
 
 
 def _due_below_level0(
     present: Layout, read: Mapping[LayerName, int], target_bytes: int, fanout: int, without_images: Collection[int]
 ) -> Iterator[tuple[Step, int]]:
-    """Each step with the number of deltas that wait for it; wider stacks first."""
-    taken = bytearray(len(present.partitions))
-    for covered, deltas in sorted(present.stacks.items(), key=lambda stack: (-len(stack[0]), stack[0].start)):
+    """Each step with the number of deltas that wait for it; wider stacks first. Other ranges cease to count as changed."""
+    taken: set[KeyRange] = set()
+    for keys in sorted(present.changed_ranges, key=lambda keys: (present.number(keys[0]) - present.number(keys[1]), keys)):
+        deltas = present.deltas(keys)
         size = sum(size for _, size in deltas)
-        is_due = len(deltas) >= fanout or size >= _MERGED_MAX * target_bytes or _is_expensive(deltas, size, read)
-        if is_due and not taken[covered.start]:
-            taken[covered.start : covered.stop] = b"\1" * len(covered)
-            yield _split(present, covered, _oldest(deltas, target_bytes, 1), fanout), len(deltas)
-    for partition, is_taken in zip(present.partitions, taken, strict=True):
-        may_have_image = partition.key_start not in without_images
-        if not is_taken and (step := _plan_partition(partition, read, may_have_image=may_have_image)):
-            yield step, len(partition.deltas)
+        step: Step | None = None
+        if present.is_stack(keys):
+            if len(deltas) >= fanout or size >= _MERGED_MAX * target_bytes or _is_expensive(deltas, size, read):
+                step = _split(present, keys, _oldest(deltas, target_bytes, 1), fanout)
+        elif deltas:
+            partition = present.partition(present.number(keys[0]))
+            step = _plan_partition(partition, read, may_have_image=keys[0] not in without_images)
+        if step is None:
+            present.changed_ranges.remove(keys)
+        elif taken.isdisjoint(present.ranges_over(keys[0])):
+            taken.add(keys)
+            yield step, len(deltas)
+    present.changed_ranges = set(present.changed_ranges)  # a set that was large stays slow to go through
 
 
 def _oldest(deltas: list[SizedLayer], target_bytes: int, at_least: int) -> tuple[LayerName, ...]:
@@ -147,34 +173,60 @@ def _oldest(deltas: list[SizedLayer], target_bytes: int, at_least: int) -> tuple
     return tuple(name for name, _ in deltas[:count])
 
 
-def _split(present: Layout, covered: range, sources: tuple[LayerName, ...], fanout: int) -> MergeLayers:
-    """The merge of deltas that cover these partitions. It cuts no stack below them."""
-    cuts = [covered.start]
-    while cuts[-1] < covered.stop:
-        ends = present.stack_ends.get(cuts[-1], ())
-        cuts.append(max((end for end in ends if end - cuts[-1] < len(covered) and end <= covered.stop), default=cuts[-1] + 1))
-    edges = (present.partitions[covered.start].key_start, *(present.partitions[cut - 1].key_end for cut in cuts[1:]))
+def _split(present: Layout, keys: KeyRange, sources: tuple[LayerName, ...], fanout: int) -> MergeLayers:
+    """The merge of deltas with this range. It cuts no stack below them."""
+    stacks, (first, last) = present.stacks, map(present.number, keys)
+    edges, widths, at = [keys[0]], list[int](), first
+    while at < last:
+        key = present.edges[at]
+        beginning = bisect_left(stacks, (key + 1, 0))
+        ends = [end for _, end in stacks[bisect_left(stacks, (key, 0)) : beginning] if end <= keys[1] and (key, end) != keys]
+        if ends:
+            stop = present.number(ends[-1])
+            edges.append(ends[-1])
+            widths.append(stop - at)
+        else:  # single partitions up to the next stack
+            stop = min(last, present.number(stacks[beginning][0])) if beginning < len(stacks) else last
+            edges += present.edges[at + 1 : stop + 1]
+            widths += [1] * (stop - at)
+        at = stop
     # Below that size, the deltas of single partitions are large enough, and another level would cost more than it saves.
-    is_large = fanout > 1 and len(covered) > fanout * fanout // 4
-    return MergeLayers(sources, edges, tuple(last - first for first, last in itertools.pairwise(cuts)) if is_large else ())
+    is_large = fanout > 1 and last - first > fanout * fanout // 4
+    return MergeLayers(sources, tuple(edges), tuple(widths) if is_large else ())
 
 
-def _join(found: Layout, limit_bytes: int) -> CreateImages | None:
-    """One image for many neighbours that are small together, if there are such."""
-    first, total, present = 0, 0, found.partitions
-    stack_edges = {edge for covered in found.stacks for edge in (covered.start, covered.stop)}
-    for last, partition in enumerate(present):
-        if partition.key_start == RELATIONS_END or last in stack_edges:
-            first, total = last, 0
-        total += partition.size
+def _join(present: Layout, limit_bytes: int) -> CreateImages | None:
+    """One image for many neighbours that are small together, if there are such. Keys without any cease to count as changed."""
+    step, keys = None, sorted(present.changed_keys, reverse=True)
+    while keys and not (step := _join_near(present, present.number(keys[-1]), limit_bytes)):
+        keys.pop()
+    present.changed_keys = set(keys)
+    return step
+
+
+def _join_near(present: Layout, number: int, limit_bytes: int) -> CreateImages | None:
+    """The first of those that have this partition or the one before."""
+    start, total = max(0, number - 1), 0
+    while start and (total := total + present.partition(start).size) <= limit_bytes and not _is_barrier(present, start):
+        start -= 1
+    joined, total = deque[Partition](), 0
+    for last in range(start, len(present)):
+        if joined and _is_barrier(present, last):
+            joined, total = deque(), 0
+        joined.append(present.partition(last))
+        total += joined[-1].size
         while total > limit_bytes:
-            total -= present[first].size
-            first += 1
-        joined = present[first : last + 1]
-        lsn = max((x.last_lsn for x in joined), default=INVALID_LSN)
-        if len(joined) >= _JOINED_MIN and lsn:
-            return CreateImages(joined[0].key_start, partition.key_end, lsn, total)
+            total -= joined.popleft().size
+        if last + 1 - len(joined) > number:
+            break
+        if len(joined) >= _JOINED_MIN and (lsn := max(x.last_lsn for x in joined)):
+            return CreateImages(joined[0].key_start, joined[-1].key_end, lsn, total)
     return None
+
+
+def _is_barrier(present: Layout, number: int) -> bool:
+    """Whether a partition is never joined with the one before."""
+    return present.edges[number] == RELATIONS_END or present.is_stack_edge(present.edges[number])
 
 
 def _is_expensive(deltas: Iterable[SizedLayer], rewritten_bytes: int, records_read: Mapping[LayerName, int]) -> bool:

@@ -17,7 +17,7 @@ from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.values import IndexArray, U64Array, in_key_order, split_key
 
 
-class _Interval:
+class Interval:
     """The layers that cover one interval of the key space."""
 
     __slots__ = ("delta_starts", "deltas", "image_lsns", "images")
@@ -43,6 +43,15 @@ class _Interval:
             return image, image.name.lsn_start
         return delta, max(delta.name.lsn_start, above_image)
 
+    def read_at(self, lsn: Lsn) -> Iterator[Layer]:
+        """The layers that a read may look into, newest first."""
+        ceiling = Lsn(lsn + 1)
+        while (chosen := self.choose(ceiling)) is not None:
+            layer, ceiling = chosen
+            yield layer
+            if layer.name.is_image:
+                return
+
 
 class KeyIntervals:
     """Some layers, by the intervals that they cover. Making it takes time that grows with their number."""
@@ -56,17 +65,17 @@ class KeyIntervals:
         self._list = list(layers.values())
         self._first = np.array([number[name.key_start] for name in layers], np.int64)
         self._last = np.array([number[name.key_end] for name in layers], np.int64)
-        self._intervals: dict[int, _Interval] = {}
+        self._intervals: dict[int, Interval] = {}
 
-    def _interval(self, number: int) -> _Interval:
+    def _interval(self, number: int) -> Interval:
         """The interval between edges ``number - 1`` and ``number``."""
         found = self._intervals.get(number)
         if found is None:
             covering = np.flatnonzero((self._first < number) & (self._last >= number)).tolist()
-            found = self._intervals[number] = _Interval(self._list[n] for n in covering)
+            found = self._intervals[number] = Interval(self._list[n] for n in covering)
         return found
 
-    def _all_intervals(self) -> Iterator[_Interval]:
+    def _all_intervals(self) -> Iterator[Interval]:
         """In one sweep: ``_interval`` looks at all layers for each."""
         changes: list[list[int]] = [[] for _ in self.edges]
         for n, (first, last) in enumerate(zip(self._first.tolist(), self._last.tolist(), strict=True)):
@@ -76,7 +85,7 @@ class KeyIntervals:
         for changed in changes[:-1]:
             for n in changed:
                 covering ^= {n}
-            yield _Interval(self._list[n] for n in sorted(covering))
+            yield Interval(self._list[n] for n in sorted(covering))
 
     def intervals(self) -> tuple[np.ndarray, IndexArray, IndexArray]:
         """The edges that cut the key space, as ``in_key_order`` gives them; and the first and the last edge of each layer."""
@@ -95,13 +104,7 @@ class KeyIntervals:
         needed = {name for name in self.layers if name.lsn_end > cutoff_lsn + 1}
         lsns = sorted({cutoff_lsn, *(lsn for lsn in kept_lsns if lsn < cutoff_lsn)})
         for interval in self._all_intervals():
-            for lsn in lsns:
-                ceiling = Lsn(lsn + 1)
-                while (chosen := interval.choose(ceiling)) is not None:
-                    layer, ceiling = chosen
-                    needed.add(layer.name)
-                    if layer.name.is_image:
-                        break
+            needed.update(layer.name for lsn in lsns for layer in interval.read_at(lsn))
         oldest = min((name.lsn_start for name in needed if name.is_l0), default=None)
         return [
             layer

@@ -126,7 +126,6 @@ class Layer:
         self.file_size = file_size
         self.resident = resident
         self.uploaded = False  #: an uploaded index names this layer
-        self.has_failed_merge = False  #: of which it was the oldest source
         self.residence_time = self.access_time = time.time()
         self._environment = environment
         self.path = directory / name.local(owner.generation)

@@ -70,6 +70,22 @@ def _changed(node: Node[V], changes: list[tuple[str, tuple[LayerName, V] | None]
     return _parents(children)
 
 
+def _height(node: Node[V]) -> int:
+    return 1 + _height(node.children[0]) if node.children else 0
+
+
+def _unshared_leaves(old: Node[V], new: Node[V]) -> list[list[Node[V]]]:
+    """Of each tree, in order."""
+    sides, heights = [[old], [new]], [_height(old), _height(new)]
+    while True:
+        shared = set(sides[0]).intersection(sides[1])
+        sides = [[node for node in side if node not in shared] for side in sides]
+        if not (top := max(heights)):
+            return sides
+        for n in (n for n in (0, 1) if heights[n] == top):
+            sides[n], heights[n] = [child for node in sides[n] for child in node.children], top - 1
+
+
 class _Items(ItemsView[LayerName, V]):
     _mapping: "LayerTree[V]"
 
@@ -98,6 +114,15 @@ class LayerTree(Mapping[LayerName, V]):
         while nodes and len(nodes[0].children) == 1:
             nodes = nodes[0].children
         return LayerTree(*nodes)
+
+    def changes_since(self, old: "LayerTree[V]") -> tuple[list[tuple[LayerName, V]], list[LayerName]]:
+        """What ``changed`` would make this tree of the old one with. Nodes that both share cost nothing."""
+        before, after = (
+            {text: item for leaf in side for text, item in zip(leaf.texts, leaf.items, strict=True)}
+            for side in _unshared_leaves(old.root, self.root)
+        )
+        added = [item for text, item in after.items() if before.get(text) != item]
+        return added, [name for text, (name, _) in before.items() if text not in after]
 
     def __getitem__(self, name: LayerName) -> V:
         node, text = self.root, str(name)

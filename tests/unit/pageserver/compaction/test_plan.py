@@ -2,95 +2,16 @@
 
 import itertools
 import random
-from dataclasses import dataclass, field
 
 import pytest
 
 from neon_services.ground.lsn import Lsn
-from neon_services.pageserver.compaction.partitions import Partition, layout, partitions
-from neon_services.pageserver.compaction.plan import DELTAS_MAX, FANOUT, CreateImages, MergeLayers, plan, plan_steps
+from neon_services.pageserver.compaction import key_ranges
+from neon_services.pageserver.compaction.partitions import RELATIONS_END, Layout
+from neon_services.pageserver.compaction.plan import FANOUT, RECORDS_READ_MIN, MergeLayers, plan
 from neon_services.pageserver.layers.names import LayerName
-from neon_services.pageserver.layers.values import KEY_MAX, KEY_MIN
-
-THRESHOLD, TARGET = 4, 1000
-
-
-@dataclass
-class Store:
-    """Layers of which only the sizes exist. Data lies evenly between the keys 0 and ``pages``, one byte a key."""
-
-    rng: random.Random
-    pages: int
-    ancestor: "Store | None" = None
-    layers: dict[LayerName, int] = field(default_factory=dict)
-    lsn: int = 8
-    flushed: int = 0
-    written: int = 0
-    fanout: int = FANOUT
-    target: int = TARGET
-    touched: float = 0.8  #: the share of key ranges in which a merge finds rows
-    most_outputs: int = 0
-
-    def partitions(self) -> list[Partition]:
-        return partitions(self.layers.items(), [] if self.ancestor is None else self.ancestor.partitions())
-
-    def flush(self, size: int) -> None:
-        self.layers[LayerName.level0(Lsn(self.lsn), Lsn(self.lsn + 8))] = size
-        self.lsn += 8
-        self.flushed += size
-
-    def live(self, start: int, end: int) -> int:
-        return max(0, min(end, self.pages) - max(start, 0))
-
-    def image(self, start: int, end: int, lsn: Lsn, source_bytes: int) -> None:
-        size = min(self.live(start, end), source_bytes)
-        parts = max(1, round(size / self.target))
-        edges = [start, *(max(start, 0) + self.live(start, end) * n // parts for n in range(1, parts)), end]
-        for old in [x for x in self.layers if start <= x.key_start and x.key_end <= end and x.lsn_end <= lsn + 1]:
-            del self.layers[old]  # as garbage collection would
-        for a, b in itertools.pairwise(edges):
-            self.layers[LayerName.image(a, b, lsn)] = 1 + self.live(a, b)
-            self.written += self.live(a, b)
-
-    def maintain(self) -> None:
-        """Until nothing is left to do."""
-        for _ in range(1000):
-            inherited = [] if self.ancestor is None else self.ancestor.partitions()
-            settings = {"threshold": THRESHOLD, "target_bytes": self.target, "fanout": self.fanout}
-            planned = plan_steps(self.layers.items(), inherited, **settings)
-            if not planned.steps:
-                self.check(planned.has_wide_deltas, inherited)
-                return
-            for step in planned.steps:
-                if isinstance(step, CreateImages):
-                    self.image(step.key_start, step.key_end, step.lsn, step.source_bytes)
-                else:
-                    self.merge(step)
-        raise AssertionError("the plan does not come to an end")
-
-    def merge(self, step: MergeLayers) -> None:
-        size, (first, *_, last) = sum(self.layers.pop(name) for name in step.sources), step.edges
-        lsns = step.sources[0].lsn_start, step.sources[-1].lsn_end
-        assert all(first <= name.key_start and name.key_end <= last for name in step.sources)
-        between = (x for x in self.layers if x.lsn_end > lsns[0] and x.lsn_start < lsns[1] and not x.is_image)
-        assert not [x for x in between if x.key_start < last and first < x.key_end]
-        self.written += size
-        ranges = [x for x in itertools.pairwise(step.grouped(self.fanout, [])) if self.live(*x)]
-        self.most_outputs = max(self.most_outputs, len(ranges))
-        for start, end in (x for x in ranges if self.rng.random() < self.touched):
-            self.layers[LayerName.delta(start, end, *lsns)] = max(1, size * self.live(start, end) // self.live(first, last))
-
-    def check(self, has_wide_deltas: bool, inherited: list[Partition]) -> None:
-        stacks = layout(self.layers.items(), inherited).stacks
-        assert has_wide_deltas == bool(stacks) and all(len(deltas) < self.fanout for deltas in stacks.values())
-        assert sum(name.is_l0 for name in self.layers) < THRESHOLD
-        found = self.partitions()
-        assert found[0].key_start == KEY_MIN and found[-1].key_end == KEY_MAX
-        for partition, following in itertools.pairwise(found):
-            assert partition.key_end == following.key_start
-        assert all(len(partition.deltas) <= DELTAS_MAX for partition in found)
-        size = sum(partition.size for partition in found)
-        assert len(found) <= 20 + 20 * size // self.target, "partitions in proportion to the data"
+from neon_services.pageserver.layers.values import KEY_MIN
+from tests.unit.pageserver.compaction.synthetic_store import TARGET, THRESHOLD, Store, scattered
 
 
 @pytest.mark.long
@@ -124,25 +45,13 @@ def test_a_year_of_updates_is_written_a_few_times():
     assert store.written <= 3 * store.flushed
 
 
-def scattered(partition_count: int, *, fanout: int = FANOUT, rounds: float = 2) -> Store:
-    """A database after evenly spread updates of some times its size."""
-    store = Store(random.Random(1), partition_count << 20, fanout=fanout, target=1 << 20, touched=1)
-    store.image(KEY_MIN, 1 << 120, Lsn(1), store.pages)
-    store.written = 0
-    for _ in range(int(rounds * partition_count)):
-        store.flush(store.target)
-        if store.flushed % (THRESHOLD * store.target) == 0:
-            store.maintain()
-    return store
-
-
 def test_a_merge_writes_few_layers_in_a_large_database():
     wide, narrow = (scattered(200, fanout=fanout, rounds=0.4) for fanout in (FANOUT, 0))
     assert wide.most_outputs <= FANOUT + 1 and narrow.most_outputs == 200
     assert wide.written < 0.7 * narrow.written
     wide.fanout = 0  # as before a rollback
     wide.maintain()
-    assert not layout(wide.layers.items()).stacks
+    assert not wide.full_layout().stacks
 
 
 def test_a_bulk_load_goes_straight_to_its_partition():
@@ -165,9 +74,82 @@ def test_a_merge_that_keeps_failing_does_not_hold_up_level_0():
     store = Store(random.Random(0), 4000)
     store.image(KEY_MIN, 1 << 120, Lsn(1), store.pages)
     stack = [LayerName.delta(0, 2000, Lsn(lsn), Lsn(lsn + 1)) for lsn in range(2, 60)]
-    store.layers |= dict.fromkeys(stack, 1)
+    store.change(dict.fromkeys(stack, 1))
     store.lsn = 60
     for _ in range(THRESHOLD):
         store.flush(1)
     first = [plan(store.layers.items(), [], threshold=THRESHOLD, target_bytes=TARGET, failing=x) for x in ((), stack[:1])]
     assert [step.sources[0].is_l0 for step in first] == [False, True]
+
+
+@pytest.mark.parametrize("seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(10, 200))])
+def test_it_plans_as_if_it_looked_at_all_layers(seed: int):
+    """Any layers come and go in three generations, also such as compaction never makes. ``Store.plan`` asks the oracle."""
+    rng, stores, read = random.Random(seed), list[Store](), {}
+    keys = rng.choice([8, 40])
+    for _ in range(3):
+        stores.append(Store(rng, keys, stores[-1] if stores else None, fanout=rng.choice([0, 2, 4]), target=400))
+    for lsn in range(10, 1500, 10):
+        store, lately = rng.choice(stores), []
+        start, age = rng.randrange(keys), rng.choice([0, 0, 0, rng.randrange(0, lsn, 10)])
+        end = start + rng.choice([1, 1, 1, 2, rng.randint(1, keys)])
+        match rng.choice(["image", "image", "delta", "delta", "flush", "remove", "read", "settings"]):
+            case "image":
+                store.change({LayerName.image(start, end, Lsn(lsn - age - 1)): rng.choice([1, 1, 20, 300])})
+            case "delta":
+                store.change(
+                    {LayerName.delta(start, end, Lsn(lsn - age - rng.randint(1, 9)), Lsn(lsn - age)): rng.choice([1, 50])}
+                )
+            case "flush":
+                store.flush(1)
+            case "remove":
+                store.change({}, [name for name in store.layers if name.is_l0 or rng.random() < 0.1])
+            case "read":
+                lately = [name for name in store.layers if not name.is_l0 and rng.random() < 0.1]
+                read |= {(id(store), name): RECORDS_READ_MIN for name in lately}
+            case "settings":
+                store.target = rng.choice([20, 400, 4000])
+        counts = {name: count for (owner, name), count in read.items() if owner == id(store)}
+        if lately or rng.random() < 0.7:
+            without_images = set(rng.sample(range(keys), rng.choice([0, 0, 4])))
+            store.plan(lately, records_read=counts, without_images=without_images)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_groups_are_as_wide_as_a_share_unless_a_range_stays_alone(seed: int):
+    rng = random.Random(seed)
+    widths = tuple(rng.choice([1] * 30 + [3, 40]) for _ in range(rng.randint(1, 300)))
+    edges, share = tuple(itertools.accumulate(widths, initial=RELATIONS_END - 100)), sum(widths) / FANOUT
+    expected, width = {edges[0], edges[-1]}, 0
+    for start, end in itertools.pairwise(edges):
+        if 2 * (end - start) >= share:
+            expected |= {start, end}
+        width = end - start + (0 if start in expected else width)
+        if width >= share or end == RELATIONS_END:
+            expected.add(end)
+    assert MergeLayers((), edges, widths).grouped(FANOUT, []) == tuple(sorted(expected))
+
+
+def test_what_a_plan_looks_at_does_not_depend_on_the_size(monkeypatch):
+    looks, get = [], key_ranges.KeyRanges.get
+    monkeypatch.setattr(key_ranges.KeyRanges, "get", lambda self, keys: looks.append(keys) or get(self, keys))
+
+    def looks_for_a_change(partition_count):
+        store = scattered(partition_count, rounds=0)
+        store.maintain()
+        looks.clear()
+        for _ in range(THRESHOLD):
+            store.flush(1)
+        store.change({LayerName.delta(5 << 20, 6 << 20, Lsn(2), Lsn(3)): 2 << 20})
+        store.maintain()
+        assert store.written > 1 << 20
+        return len(looks)
+
+    assert looks_for_a_change(2048) <= 1.2 * looks_for_a_change(128)
+
+
+def test_a_layout_may_have_a_thousand_ancestors():
+    layout = Layout([(LayerName.image(KEY_MIN, RELATIONS_END, Lsn(1)), 7)])
+    for _ in range(1000):
+        layout = Layout((), layout)
+    assert layout.partition(0).image_bytes == 7

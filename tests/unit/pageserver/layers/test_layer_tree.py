@@ -34,6 +34,9 @@ def test_it_holds_what_a_dictionary_holds_and_old_trees_stay(seed):
         tree, model = tree.changed(add.items(), remove), {name: model[name] for name in model.keys() - remove} | add
         assert len(nodes(tree.root)) <= 4 + len(model) // 2
         earlier.append((tree, model))
+    for (old, before), (new, after) in (rng.sample(earlier, 2) for _ in range(30)):
+        added, removed = new.changes_since(old)
+        assert dict(added) == dict(after.items() - before.items()) and set(removed) == before.keys() - after.keys()
     for tree, model in earlier[::5]:
         assert list(tree.items()) == sorted(model.items(), key=lambda item: str(item[0])) and len(tree) == len(model)
         assert all(tree[name] is model[name] for name in model) and LayerName.level0(1, 2) not in tree
