@@ -22,7 +22,7 @@ from tests.benchmarks.table import row
 from tests.s3_store import ENVIRONMENT
 from tests.support.cluster import temporary_cluster, wait_until
 
-_ROWS_PER_GB, _SCANNED_PAGES, _RANDOM_PAGES = 840_000, 1 << 16, 300
+_ROWS_PER_GB, _SCANNED_PAGES, _RANDOM_PAGES = 840_000, 1 << 16, 600
 #: A row has 1 kB, of which a sixth is random.
 _LOAD = """insert into t select md5(n::text)::uuid, 0, repeat(encode(sha512(int8send(n)) || sha512(int8send(-n)), 'hex'), 4)
 from generate_series({}::int8, {}) n"""
@@ -94,18 +94,26 @@ def evict_layers(cluster):
     layers = cluster.ask_pageserver("GET", path)["historic_layers"]
     for name in (layer["layer_file_name"] for layer in layers if not layer["remote"]):
         cluster.ask_pageserver("DELETE", f"{path}/{name}")
-    return len(layers), sum(layer["layer_file_size"] for layer in layers)
+    return layers
+
+
+def scans_s(compute, pages):
+    """Of three parts of the table."""
+    scan = "set max_parallel_workers_per_gather = 0; select count(*) from t where ctid between '({},1)' and '({},1)'"
+    length = min(pages // 3, _SCANNED_PAGES)
+    return [timed_s(compute.query, scan.format(first, first + length)) for first in (0, pages // 3, 2 * pages // 3)]
 
 
 def reads(compute, store):
     ((pages,),) = compute.query("select pg_relation_size('t') / 8192")
-    scan = f"set max_parallel_workers_per_gather = 0; select count(*) from t where ctid < '({min(pages, _SCANNED_PAGES)},1)'"
     cold_compute(compute)
-    local_s = timed_s(compute.query, scan)
+    local_s = statistics.median(scans_s(compute, pages))
     cold_compute(compute)
-    count, size = evict_layers(compute.cluster)
-    row("layers", f"{count}, with {size / 1e9:.1f} GB", "")
-    remote_s = timed_s(compute.query, scan)
+    layers = evict_layers(compute.cluster)
+    for kind in ("Image", "Delta"):
+        sizes = [layer["layer_file_size"] for layer in layers if layer["kind"] == kind]
+        row(f"{kind.lower()} layers", f"{len(sizes)}, with {sum(sizes) / 1e9:.2f} GB", "")
+    remote_s = statistics.median(scans_s(compute, pages))
     row(
         "a scan's speed from the bucket / from local layers",
         f"{local_s / remote_s:.2f}  ({local_s:.1f} / {remote_s:.1f} s)",
@@ -119,8 +127,8 @@ def reads(compute, store):
             before = store.requests["GetObject"]
             session.execute(f"select from t where ctid = '({page},1)'")
             gets.append(store.requests["GetObject"] - before)
-    first, later = (statistics.mean(some) for some in (gets[:100], gets[-100:]))
-    row("GETs for a random page: the first and the last hundred", f"{first:.1f}, {later:.1f}", "1.2")
+    means = (statistics.mean(gets[first : first + 100]) for first in range(0, len(gets), 100))
+    row("GETs for a random page, by hundreds", ", ".join(f"{mean:.2f}" for mean in means), "1.2")
 
 
 def large(gigabytes):

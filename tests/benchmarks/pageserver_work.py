@@ -26,5 +26,5 @@ def checkpoint(compute: Compute, query: str) -> None:
     http(
         "PUT",
         f"{cluster.pageserver_api}/v1/tenant/{cluster.tenant}/timeline/{cluster.timeline}/checkpoint?{query}",
-        timeout=900,
+        timeout=3600,
     )

@@ -34,6 +34,7 @@ from neon_services.pageserver.layers.memory import LayerMemory
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.precedence import Precedence
+from neon_services.pageserver.layers.read_ahead import Chunks
 from neon_services.pageserver.layers.reader import LayerFile
 from neon_services.pageserver.layers.remote_layout import layer_key
 from neon_services.pageserver.layers.remote_reader import RemoteLayerFile
@@ -95,6 +96,7 @@ class LayerEnvironment:
     remote_reads: int = 0  #: that remote storage has answered
     has_unanswered_read: bool = False  #: remote storage has answered no read since the last one was sent
     request_bytes: int = 1 << 20  #: what remote storage delivers in the time that a request takes
+    read_ahead: Chunks = field(default_factory=Chunks)
     short_of_disk: bool = False  #: layers are downloaded only where that cannot be avoided
     thread_resources: ThreadResources | None = None  #: None in the simulation, whose timelines read with read/oracle.py
     precedence: Precedence = field(default_factory=Precedence)
@@ -182,11 +184,13 @@ class Layer:
                 if remote is None:
                     raise
         gap_bytes = environment.request_bytes // 4
-        return await self._from_remote(
+        file = await self._from_remote(
             lambda: RemoteLayerFile.open_remote(
                 remote, key, self.file_size, self.name, self.owner.timeline_id, cache, gap_bytes
             )
         )
+        file.read_ahead(environment.read_ahead, self.file_size, 2 * environment.request_bytes)
+        return file
 
     async def _open_whole(self) -> LayerFile:
         await self._download()
@@ -248,9 +252,8 @@ class Layer:
         answer = await self._from_remote(lambda: operation(file))
         environment = self._environment
         environment.remote_reads += 1
-        spent_bytes = file.received_bytes + file.requests * environment.request_bytes
         if (
-            spent_bytes >= self.file_size
+            file.spent_bytes(environment.request_bytes) >= self.file_size
             and not environment.short_of_disk
             and self._opening is None
             and time.monotonic() >= self._no_download_before

@@ -1,22 +1,25 @@
 """Reading a layer in remote storage without fetching all of it: the directory once, then the blocks that are asked for.
 
 Every block is checked as on disk. Blocks that are near each other come with one request, others at the same time. Index blocks
-that arrive with the directory are kept, so a page of an image layer takes one request.
+that arrive with the directory are kept, so a page of an image layer takes one request. A scan finds its blocks read ahead.
 """
 
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import Executor
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 
 from neon_services.ground.disk import REAL_DISK
+from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.remote_storage import RemoteStorage
 from neon_services.pageserver.layers.format import FOOTER_SIZE, HEADER_SIZE, Directory, Footer, check_header
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.names import LayerName
+from neon_services.pageserver.layers.read_ahead import Chunks, ReadAhead
 from neon_services.pageserver.layers.reader import LayerFile
 
 _TAIL_MIN = 64 * 1024
@@ -36,8 +39,9 @@ class RemoteLayerFile(LayerFile):
         self._remote = remote
         self._key = key
         self._gap_bytes = 0
-        self.requests = 0
-        self.received_bytes = 0
+        self._ahead: ReadAhead | None = None
+        self.requests = 0  #: that reads have waited for
+        self.received_bytes = 0  #: by those
 
     @classmethod
     async def open_remote(
@@ -66,6 +70,22 @@ class RemoteLayerFile(LayerFile):
             file._keep_index(numbers, tail_start, tail)
         return file
 
+    def read_ahead(self, chunks: Chunks, size: int, chunk_bytes: int) -> None:
+        """From now on. ``size`` is the object's."""
+        self._ahead = ReadAhead(chunks, partial(self._remote.get, self._key), size, chunk_bytes)
+
+    def spent_bytes(self, request_bytes: int) -> int:
+        """How much could have been downloaded in the time that reads have waited."""
+        return self.received_bytes + self.requests * request_bytes + (0 if self._ahead is None else self._ahead.served_bytes)
+
+    async def stored_blocks(self, kind: int, numbers: list[int], threads: Executor) -> list[bytes | memoryview]:
+        try:
+            return await super().stored_blocks(kind, numbers, threads)
+        except CorruptionError:
+            if self._ahead is not None:
+                self._ahead.forget()  # the next answer may be right
+            raise
+
     def _runs(self, kind: int, numbers: list[int]) -> Iterator[tuple[list[int], int, int]]:
         offset, stored, _, _ = self._places(kind)
         starts = offset[numbers].tolist()
@@ -76,7 +96,11 @@ class RemoteLayerFile(LayerFile):
                 first = last + 1
 
     async def _read_all(self, places: list[tuple[int, int]], threads: Executor) -> list[bytes | bytearray]:
-        answers = await asyncio.gather(*(self._remote.get(self._key, start, start + size) for start, size in places))
-        self.requests += len(places)
-        self.received_bytes += sum(map(len, answers))
-        return list(answers)
+        return list(await asyncio.gather(*(self._read_range(start, start + size) for start, size in places)))
+
+    async def _read_range(self, start: int, end: int) -> bytes:
+        if self._ahead is None or (content := await self._ahead.read(start, end)) is None:
+            content = await self._remote.get(self._key, start, end)
+            self.requests += 1
+            self.received_bytes += len(content)
+        return content
