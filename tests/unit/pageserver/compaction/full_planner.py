@@ -53,10 +53,10 @@ def layout(layers: Iterable[SizedLayer], inherited: Sequence[Partition] = ()) ->
     return found
 
 
-def _age(layer: SizedLayer) -> tuple[Lsn, bool, int, int]:
+def _age(layer: SizedLayer) -> tuple[Lsn, bool, int, int, Lsn]:
     """Orders layers from old to new; of images at one LSN, the one of joined partitions is the newest."""
     name, _ = layer
-    return name.lsn_end, name.is_image, name.key_end - name.key_start, name.key_start
+    return name.lsn_end, name.is_image, name.key_end - name.key_start, name.key_start, name.lsn_start
 
 
 def _live(layers: list[SizedLayer]) -> list[SizedLayer]:
