@@ -12,7 +12,7 @@ from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import layer_key
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.remote.index_part import IndexPart, written_generations
+from neon_services.pageserver.remote.index_part import IndexPart, load_index, self_contained, written_generations
 from neon_services.pageserver.remote.restore import is_intact
 from neon_services.pageserver.remote.takeover import CLAIM, DELETED
 
@@ -22,7 +22,7 @@ _AT_ONCE = 2  # of one project, so that a large one leaves room for others
 @dataclass(frozen=True, slots=True)
 class Index:
     key: str
-    content: bytes
+    content: bytes  #: names all layers itself
     owner: LayerOwner
     parsed: IndexPart
 
@@ -35,7 +35,8 @@ async def read_index(source: RemoteStorage, ttid: TenantTimelineId) -> Index:
         if content.startswith(DELETED):
             break
         if content != CLAIM:
-            return Index(key, content, LayerOwner(shard, ttid.timeline_id, generation), IndexPart.parse(content, key))
+            parsed = await load_index(source, key, content)
+            return Index(key, await self_contained(parsed, content), LayerOwner(shard, ttid.timeline_id, generation), parsed)
     raise ObjectNotFound(f"timeline {ttid} has no index")
 
 

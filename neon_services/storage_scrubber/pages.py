@@ -17,7 +17,7 @@ from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import layer_key, timeline_prefix, timelines_prefix
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.maintenance.describe_loss import describe
-from neon_services.pageserver.remote.index_part import IndexPart, written_generations
+from neon_services.pageserver.remote.index_part import IndexPart, load_index, written_generations
 from neon_services.pageserver.remote.takeover import DELETED, read_newest
 from neon_services.storage_scrubber.findings import Damage, Findings
 
@@ -71,7 +71,7 @@ async def _newest_index(
         raise ObjectNotFound(f"timeline {shard}/{timeline_id} has no index")
     reader = LayerOwner(shard, timeline_id, written[-1][0])
     key, content = await read_newest(remote, reader)
-    return None if content.startswith(DELETED) else (reader, IndexPart.parse(content, key))
+    return None if content.startswith(DELETED) else (reader, await load_index(remote, key, content))
 
 
 async def _check_layers(remote: RemoteStorage, reader: LayerOwner, index: IndexPart, findings: Findings) -> None:

@@ -9,7 +9,7 @@ Mark and sweep: all objects are listed first, then every index is read. A layer 
 * it is older than the grace period.
 
 Invariant: of a timeline that is being made, or is without an index, or has one that cannot be read, nothing is deleted: its
-layers may be all that is left of it. Indexes are never deleted here.
+layers may be all that is left of it. Indexes and their lists are never deleted here.
 """
 
 import time
@@ -27,7 +27,7 @@ from neon_services.pageserver.layers.remote_layout import (
     timelines_prefix,
 )
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.remote.index_part import IndexPart
+from neon_services.pageserver.remote.index_part import load_index
 from neon_services.pageserver.remote.takeover import CLAIM, DELETED
 
 
@@ -106,7 +106,7 @@ async def _mark(
             if content == CLAIM:
                 continue
             if not content.startswith(DELETED):
-                index = IndexPart.parse(content, key)
+                index = await load_index(remote, key, content)
                 reader = LayerOwner(shard, timeline_id, generation)
                 named |= {layer_key(metadata.writer(reader), name) for name, metadata in index.layers.items()}
                 if newest:

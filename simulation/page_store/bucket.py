@@ -17,7 +17,7 @@ from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import layer_key, parse_index_generation
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.remote.index_part import IndexPart
+from neon_services.pageserver.remote.index_part import IndexPart, lists_named
 from neon_services.pageserver.remote.takeover import CLAIM, DELETED
 from simulation.bucket import Bucket, BucketFaults
 from simulation.loop import Clock
@@ -29,7 +29,7 @@ Fail = Callable[..., None]
 class _Index:
     generation: int
     lsn: Lsn
-    named: frozenset[str]  # the keys of its layers
+    named: frozenset[str]  # the keys of its layers and lists
 
 
 class PageStoreBucket(Bucket):
@@ -39,6 +39,7 @@ class PageStoreBucket(Bucket):
         super().__init__(clock, rng, faults)
         self._fail = fail
         self._indexes: dict[str, _Index] = {}  # the newest one, by the prefix of the timeline
+        self.indexes_with_lists = 0
         self.deleted: set[str] = set()  #: timelines whose deletion was asked for, by their prefix
 
     def store(self, key: str, content: bytes) -> None:
@@ -52,19 +53,26 @@ class PageStoreBucket(Bucket):
         elif content == CLAIM:
             assert generation is not None
         elif generation is not None:
-            self._check_index(prefix, generation, IndexPart.parse(content, key), key)
+            self._check_index(prefix, generation, content, key)
         elif self.objects.get(key, content) != content:
             self._fail("objects never change", "%s was replaced by other bytes", key)
         super().store(key, content)
 
-    def _check_index(self, prefix: str, generation: int, index: IndexPart, key: str) -> None:
+    def _check_index(self, prefix: str, generation: int, content: bytes, key: str) -> None:
         newest = self._indexes.get(prefix)
         if newest is not None and generation < newest.generation:
             return  # nobody reads it
+        lists = {name: f"{prefix}/{name}" for name in lists_named(content)}
+        if lost := set(lists.values()) - self.objects.keys():
+            if prefix not in self.deleted:
+                self._fail("an index names what is there", "%s names %s, which is not there", key, min(lost))
+            return
+        self.indexes_with_lists += bool(lists)
+        index = IndexPart.parse(content, key, {name: self.objects[list_key] for name, list_key in lists.items()})
         if newest is not None and generation == newest.generation and index.disk_consistent_lsn < newest.lsn:
             self._fail("an index never goes back", "%s went from %x to %x", key, newest.lsn, index.disk_consistent_lsn)
         tenant, timeline = prefix.split("/")[1], prefix.split("/")[3]
-        named = set()
+        named = set(lists.values())
         for layer, metadata in index.layers.items():
             owner = LayerOwner(TenantShardId.parse(tenant), TimelineId.parse(timeline), metadata.generation)
             named.add(layer_key(owner, layer))

@@ -15,6 +15,7 @@ _REQUIRED = {
     "detached": 0.1,
     "images": 0.1,
     "maintained": 0.25,
+    "indexes_with_lists": 0.08,
     "layers_forgotten": 0.2,
     "forgotten": 0.3,
     "leases": 0.35,

@@ -108,6 +108,7 @@ class Stats:
     detached: int = 0  #: from their ancestors
     images: int = 0
     maintained: int = 0  #: merges and images that were due
+    indexes_with_lists: int = 0
     layers_forgotten: int = 0
     forgotten: int = 0  #: reads of history that is not kept any more
     leases: int = 0

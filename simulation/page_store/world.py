@@ -179,6 +179,7 @@ class World(Schedule):
         stats, bucket = self.stats, self.bucket
         stats.events = self.clock.events
         stats.bucket_failures, stats.late_writes = bucket.failures, bucket.late
+        stats.indexes_with_lists = bucket.indexes_with_lists
         for node in self.nodes:
             faults = node.faults
             stats.disk_operations += faults.operations

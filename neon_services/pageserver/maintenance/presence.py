@@ -12,14 +12,16 @@ from dataclasses import dataclass
 from neon_services.ground.errors import NeonError
 from neon_services.ground.remote_storage import RemoteStorage
 from neon_services.ground.supervision import report_failure
+from neon_services.pageserver.layers.layer_map import LayerView
 from neon_services.pageserver.layers.names import LayerName
-from neon_services.pageserver.layers.remote_layout import index_key
+from neon_services.pageserver.layers.remote_layout import index_key, timeline_prefix
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.maintenance.repair import scrub_index, scrub_layer
 from neon_services.pageserver.timeline.timeline import Timeline
 
 PERIOD_S = 300.0
 _FIRST_DELAY_S = 60.0  # until tenants are loaded
+_FEW_LAYERS = 200  # more are listed in a thread
 _Layers = dict[str, tuple[LayerName, int]]  # name and size, by key
 
 
@@ -45,18 +47,19 @@ class PresenceCheck:
             if timeline.state == "Active" and timeline.uploads.remote_consistent_lsn and not timeline.uploads.paused:
                 groups[str(timeline.tenant_id)[0]].append(timeline)
         for timelines in groups.values():
-            expected = {timeline: _uploaded_layers(timeline) for timeline in timelines}  # before the listing begins
-            keys = [key for timeline, layers in expected.items() for key in (index_key(timeline.owner), *layers)]
+            expected = {timeline: await _uploaded_layers(timeline) for timeline in timelines}  # before the listing begins
+            indexes = {timeline: _index_keys(timeline) for timeline in timelines}
+            keys = [key for timeline, layers in expected.items() for key in (*indexes[timeline], *layers)]
             present = {one.key: one.size for one in await self.remote.list_objects(os.path.commonprefix(keys))}  # noqa: RUF071
             for timeline, layers in expected.items():
                 try:
-                    await self._repair(timeline, layers, present)
+                    await self._repair(timeline, indexes[timeline], layers, present)
                 except (NeonError, OSError) as error:
                     report_failure("repair of missing objects", error, subject=f"timeline {timeline}", then="; retrying")
 
-    async def _repair(self, timeline: Timeline, layers: _Layers, present: dict[str, int]) -> None:
+    async def _repair(self, timeline: Timeline, index: set[str], layers: _Layers, present: dict[str, int]) -> None:
         lost = timeline.uploads.lost
-        if index_key(timeline.owner) not in present or index_key(timeline.owner) in lost:
+        if any(key not in present for key in index & _index_keys(timeline)) or index_key(timeline.owner) in lost:
             shard = timeline.tenant_shard_id
             is_assigned = self.validate is not None and shard in await self.validate({shard: timeline.owner.generation})
             await scrub_index(timeline, is_assigned=is_assigned)
@@ -69,6 +72,17 @@ class PresenceCheck:
                 await scrub_layer(timeline, name)
 
 
-def _uploaded_layers(timeline: Timeline) -> _Layers:
+def _index_keys(timeline: Timeline) -> set[str]:
+    """With its lists."""
+    prefix = timeline_prefix(timeline.owner.shard, timeline.timeline_id)
+    return {index_key(timeline.owner), *(prefix + name for name in timeline.uploads.index_lists)}
+
+
+async def _uploaded_layers(timeline: Timeline) -> _Layers:
     """Not the layers themselves: holding them would keep them from being deleted."""
-    return {layer.remote_key: (layer.name, layer.file_size) for layer in timeline.layer_map.layers if layer.uploaded}
+
+    def listed(view: LayerView) -> _Layers:
+        return {layer.remote_key: (layer.name, layer.file_size) for layer in view.layers.values() if layer.uploaded}
+
+    view = timeline.layer_map.view
+    return await asyncio.to_thread(listed, view) if len(view.layers) > _FEW_LAYERS else listed(view)

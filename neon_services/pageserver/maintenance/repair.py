@@ -25,7 +25,7 @@ from neon_services.pageserver.layers.layer import Layer, LayerEnvironment
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.remote_layout import index_key, timeline_prefix
 from neon_services.pageserver.maintenance.describe_loss import describe
-from neon_services.pageserver.remote.index_part import IndexPart, newest_generation
+from neon_services.pageserver.remote.index_part import load_index, newest_generation
 from neon_services.pageserver.remote.restore import is_intact
 from neon_services.pageserver.timeline.timeline import Timeline
 
@@ -77,7 +77,7 @@ async def scrub_index(timeline: Timeline, *, is_assigned: bool = False) -> list[
     if remote is None or timeline.uploads.paused:
         return []
     try:
-        IndexPart.parse(await remote.get(key), key)
+        await load_index(remote, key, await remote.get(key))
         timeline.uploads.lost.pop(key, None)
         return []
     except ObjectNotFound:
@@ -93,7 +93,7 @@ async def scrub_index(timeline: Timeline, *, is_assigned: bool = False) -> list[
         what = str(error.__cause__ or error)
     if await newest_generation(remote, timeline.owner) > timeline.owner.generation or timeline.state != "Active":
         return []
-    timeline.uploads.upload([])
+    timeline.uploads.rewrite_index()
     await timeline.uploads.wait(_INDEX_UPLOAD_S)  # layers are repaired only for an index that is there
     timeline.uploads.lost.pop(key, None)
     return [_report(timeline, Finding("index", key, what, "it is rewritten", True))]

@@ -1,11 +1,12 @@
 """Local copies of a tenant's uploaded indexes, so that its files stay usable when the bucket loses those.
 
 Invariants: a copy is of an index that was in the bucket, and is written before any file or WAL that the previous one needs is
-released. It is read only to restore the bucket. A copy that is missing or torn counts as none.
+released. It is read only to restore the bucket. A copy that is missing or torn counts as none. The lists of an index
+are beside it, as ``<timeline>.<list>``.
 """
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,7 +14,8 @@ from neon_services.ground.disk import Disk, read_file
 from neon_services.ground.durable import replace_durably
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TimelineId
-from neon_services.pageserver.remote.index_part import IndexPart
+from neon_services.pageserver.remote.index_part import IndexPart, lists_named
+from neon_services.pageserver.remote.layer_lists import LIST_NAME, LayerList
 
 _GENERATION = "generation"
 
@@ -30,22 +32,42 @@ class IndexCopies:
         return int(text) if text.isdigit() else None
 
     def read(self, timeline_id: TimelineId) -> IndexPart | None:
+        content = self._read(str(timeline_id))
+        lists = {name: self.read_list(timeline_id, name) for name in lists_named(content)}
         with suppress(CorruptionError):
-            return IndexPart.parse(self._read(str(timeline_id)), str(self._directory / str(timeline_id)))
+            return IndexPart.parse(content, str(self._directory / str(timeline_id)), lists)
         return None
 
-    def write(self, timeline_id: TimelineId, content: bytes, *, sync: bool) -> None:
+    def read_list(self, timeline_id: TimelineId, name: str) -> bytes:
+        """Unchecked; empty when there is none."""
+        return self._read(f"{timeline_id}.{name}")
+
+    def timelines_with_lists(self) -> list[TimelineId]:
+        timelines = {name.partition(".")[0] for name in self._names() if f".{LIST_NAME}" in name}
+        return [TimelineId.parse(name) for name in sorted(timelines)]
+
+    def write(self, timeline_id: TimelineId, content: bytes, lists: Sequence[LayerList] = (), *, sync: bool) -> None:
+        wanted = {f"{timeline_id}.{one.name}": one for one in lists}
+        present = self._lists_of(timeline_id) if lists else []
+        for name, one in wanted.items():
+            if name not in present:
+                self._write(name, one.content(), sync=sync)
         self._write(str(timeline_id), content, sync=sync)
+        for name in present:
+            if name not in wanted:
+                self._disk.unlink(self._directory / name)
 
     def remove(self, timeline_id: TimelineId) -> None:
-        if self._disk.exists(path := self._directory / str(timeline_id)):
-            self._disk.unlink(path)
+        for name in (str(timeline_id), *self._lists_of(timeline_id)):
+            if self._disk.exists(path := self._directory / name):
+                self._disk.unlink(path)
 
     def renew(self, generation: int, indexes: Mapping[TimelineId, IndexPart]) -> None:
         """Keep exactly these, which an attachment has just read. A failover waits for this, so nothing is synced."""
         contents = {str(timeline_id): index.to_json() for timeline_id, index in indexes.items()}
-        for name in self._disk.names(self._directory) if self._disk.exists(self._directory) else ():
-            if name not in contents and name != _GENERATION:
+        lists = {f"{timeline_id}.{name}" for timeline_id, index in indexes.items() for name in index.lists}
+        for name in self._names():
+            if name not in contents and name not in lists and name != _GENERATION:
                 self._disk.unlink(self._directory / name)
         for name, content in (contents | {_GENERATION: b"%d" % generation}).items():
             if self._read(name) != content:
@@ -53,6 +75,13 @@ class IndexCopies:
 
     def clear(self) -> None:
         self._disk.remove_tree(self._directory, ignore_errors=True)
+
+    def _names(self) -> list[str]:
+        return self._disk.names(self._directory) if self._disk.exists(self._directory) else []
+
+    def _lists_of(self, timeline_id: TimelineId) -> list[str]:
+        prefix = f"{timeline_id}.{LIST_NAME}"
+        return [name for name in self._names() if name.startswith(prefix)]
 
     def _read(self, name: str) -> bytes:
         path = self._directory / name

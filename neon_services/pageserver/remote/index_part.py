@@ -1,30 +1,31 @@
 """``index_part.json``: the one truth about a timeline, in remote storage under a name that carries the writer's generation.
 
-Invariants: every layer that an uploaded index names has been uploaded before. A timeline exists exactly when it has an index.
+Invariants: every object that an uploaded index names was uploaded before. A timeline exists exactly when it has an index.
 Only the newest index is ever read, and only when nothing in it has changed since it was written (``checksum``; indexes from
 before there was one have none): an older one would skip WAL that safekeepers have dropped.
 """
 
 import asyncio
+import contextlib
 import json
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from crc32c import crc32c
 
-from neon_services.ground.errors import CorruptionError, StaleGeneration
+from neon_services.ground.errors import CorruptionError, StaleGeneration, invariant
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
-from neon_services.ground.remote_storage import RemoteStorage, StoredObject
+from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage, StoredObject
 from neon_services.pageserver.layers.layer import Layer
 from neon_services.pageserver.layers.layer_map import LayerMap
 from neon_services.pageserver.layers.layer_map import LayerMetadata as LayerMetadata
 from neon_services.pageserver.layers.layer_tree import LayerTree, Node
-from neon_services.pageserver.layers.names import LayerName, parse_layer_name
+from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import (
     INDEX_NAME,
@@ -33,6 +34,7 @@ from neon_services.pageserver.layers.remote_layout import (
     timelines_prefix,
 )
 from neon_services.pageserver.layers.shard import TenantShardId
+from neon_services.pageserver.remote.layer_lists import apply_entries, apply_list, entry, parse_list_generation
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +42,11 @@ INDEX_VERSION = 15
 #: Of a timeline with wide deltas, which the compaction of a release up to 0.3.0 would corrupt. Such a release refuses this
 #: version, because the metadata have another key.
 WIDE_INDEX_VERSION = 16
-_METADATA = {INDEX_VERSION: "metadata_bytes", WIDE_INDEX_VERSION: "timeline_metadata"}
+#: The same with most layers in lists (layer_lists.py). Code that knows none refuses it, because ``layer_metadata`` is missing.
+LISTS_INDEX_VERSION = 17
+_METADATA = {INDEX_VERSION: "metadata_bytes", WIDE_INDEX_VERSION: "timeline_metadata", LISTS_INDEX_VERSION: "timeline_metadata"}
+DELETED = b'{"deleted": '  #: how the mark begins that takes the place of a deleted timeline's index
+_LARGE_INDEX_BYTES = 32 << 10  # is parsed in a thread
 #: With more, one listing of all objects of a tenant is likely to be faster than one for each timeline.
 FEW_TIMELINES = 32
 _PARALLEL_REQUESTS = 8
@@ -64,10 +70,30 @@ class IndexPart:
     leased_lsns: tuple[Lsn, ...] = ()  #: below the cutoff, and kept for computes that read at them
     wal_arrivals: tuple[tuple[Lsn, int], ...] = ()  #: up to where WAL was here at a time, in seconds since 1970
     has_wide_deltas: bool = False  #: see compaction/partitions.py
+    lists: tuple[str, ...] = field(default=(), compare=False)  #: the names of those that it was read from or uploaded with
+    #: Not stored. An upload puts the layers into lists if it would have to name more itself; 0: never.
+    own_entries_max: int = field(default=0, compare=False)
 
     def to_json(self) -> bytes:
-        """The object's content."""
-        version = WIDE_INDEX_VERSION if self.has_wide_deltas else INDEX_VERSION
+        """The content of an object that names all layers itself."""
+        body = self._body(WIDE_INDEX_VERSION if self.has_wide_deltas else INDEX_VERSION)
+        tree = self.layers if isinstance(self.layers, LayerTree) else LayerTree[LayerMetadata]().changed(self.layers.items())
+        head = _canonical({key: value for key, value in body.items() if key < "layer_metadata"})
+        tail = _canonical({key: value for key, value in body.items() if key > "layer_metadata"})
+        layers = b",".join([leaf.derived(_members) for leaf in tree.root.leaves()])
+        parts, checksum = (head[1:-1], b',"layer_metadata":{', layers, b"},", tail[1:]), crc32c(b"{")
+        for part in parts:
+            checksum = crc32c(part, checksum)
+        return b"".join((b'{"checksum":"%08x",' % checksum, *parts))
+
+    def to_json_with_lists(self, lists: Sequence[str], entries: dict[str, Any]) -> bytes:
+        """The content of one whose layers are those of these lists, with these further changes."""
+        invariant(self.has_wide_deltas, "a rollback that removes wide deltas must also remove lists")
+        body = self._body(LISTS_INDEX_VERSION) | {"layer_lists": list(lists), "layer_changes": entries}
+        return _canonical(body | {"checksum": f"{crc32c(_canonical(body)):08x}"})
+
+    def _body(self, version: int) -> dict[str, Any]:
+        """All but the layers."""
         body: dict[str, Any] = {
             "version": version,
             **self.extra,
@@ -91,18 +117,11 @@ class IndexPart:
             body["deleted_at"] = self.deleted_at
         if self.archived_at is not None:
             body["archived_at"] = self.archived_at
-        tree = self.layers if isinstance(self.layers, LayerTree) else LayerTree[LayerMetadata]().changed(self.layers.items())
-        head = _canonical({key: value for key, value in body.items() if key < "layer_metadata"})
-        tail = _canonical({key: value for key, value in body.items() if key > "layer_metadata"})
-        layers = b",".join([leaf.derived(_members) for leaf in tree.root.leaves()])
-        parts, checksum = (head[1:-1], b',"layer_metadata":{', layers, b"},", tail[1:]), crc32c(b"{")
-        for part in parts:
-            checksum = crc32c(part, checksum)
-        return b"".join((b'{"checksum":"%08x",' % checksum, *parts))
+        return body
 
     @classmethod
-    def parse(cls, content: bytes, where: str) -> "IndexPart":
-        """Read an index. Raises CorruptionError naming the object and what is wrong with it."""
+    def parse(cls, content: bytes, where: str, lists: Mapping[str, bytes] = {}) -> "IndexPart":
+        """Read an index, given the lists that it names. Raises CorruptionError naming the object and what is wrong with it."""
         try:
             body = json.loads(content)
             checksum = body.pop("checksum", None)
@@ -112,13 +131,15 @@ class IndexPart:
             metadata = next((body[key] for key in (*_METADATA.values(), "metadata") if key in body), None)
             if not isinstance(metadata, dict):
                 raise CorruptionError(f"{where}: metadata of index version {body.get('version')} is not supported")
-            layers = {}
-            for text, entry in body["layer_metadata"].items():
-                name, _ = parse_layer_name(text)
-                layers[name] = LayerMetadata(int(entry["file_size"]), int(entry.get("generation", -1)), entry.get("shard"))
+            layers, names = dict[LayerName, LayerMetadata](), tuple(body.get("layer_lists", ()))
+            for name in names:
+                if name not in lists:
+                    raise ValueError(f"its list {name} is missing")
+                apply_list(layers, name, lists[name])
+            apply_entries(layers, body["layer_changes" if names else "layer_metadata"])
             prev, ancestor = metadata.get("prev_record_lsn"), metadata.get("ancestor_timeline")
             known = {"version", "layer_metadata", "disk_consistent_lsn", *_METADATA.values(), "metadata"}
-            known |= {"deleted_at", "archived_at", "leased_lsns", "wal_arrivals"}
+            known |= {"layer_lists", "layer_changes", "deleted_at", "archived_at", "leased_lsns", "wal_arrivals"}
             index = cls(
                 disk_consistent_lsn=parse_lsn(metadata["disk_consistent_lsn"]),
                 prev_record_lsn=None if prev is None else parse_lsn(prev),
@@ -134,6 +155,7 @@ class IndexPart:
                 leased_lsns=tuple(parse_lsn(lsn) for lsn in body.get("leased_lsns", ())),
                 wal_arrivals=tuple((parse_lsn(lsn), int(time_s)) for lsn, time_s in body.get("wal_arrivals", ())),
                 has_wide_deltas=has_wide_deltas,
+                lists=names,
             )
         except (KeyError, TypeError, AttributeError, ValueError) as error:
             raise CorruptionError(
@@ -145,6 +167,43 @@ class IndexPart:
         return index
 
 
+def lists_named(content: bytes) -> list[str]:
+    """By an index. None by one that is malformed, of which ``IndexPart.parse`` says more."""
+    try:
+        names = json.loads(content)["layer_lists"] if b'"layer_lists"' in content else []
+        return [name for name in names if parse_list_generation(name) is not None]
+    except (KeyError, TypeError, ValueError):
+        return []
+
+
+async def load_index(remote: RemoteStorage, key: str, content: bytes) -> IndexPart:
+    """The index with this content, and its lists. If its writer has deleted one meanwhile, the index that has replaced it.
+
+    Raises CorruptionError, RemoteStorageError, and ObjectNotFound when the timeline is deleted meanwhile.
+    """
+    prefix, lists = key[: key.rindex("/") + 1], dict[str, bytes]()
+
+    async def fetch(name: str) -> None:
+        with contextlib.suppress(ObjectNotFound):  # the parser names it
+            lists[name] = await remote.get(prefix + name)
+
+    while True:
+        names = lists_named(content)
+        await asyncio.gather(*(fetch(name) for name in names if name not in lists))
+        if lists.keys() >= set(names) or content == (content := await remote.get(key)):
+            break
+        if content.startswith(DELETED):
+            raise ObjectNotFound(f"the timeline of {key} has just been deleted")
+    if len(content) + sum(map(len, lists.values())) < _LARGE_INDEX_BYTES:
+        return IndexPart.parse(content, key, lists)
+    return await asyncio.to_thread(IndexPart.parse, content, key, lists)
+
+
+async def self_contained(index: IndexPart, content: bytes) -> bytes:
+    """Content that needs no list, of the index that ``load_index`` has made of this one."""
+    return await asyncio.to_thread(index.to_json) if lists_named(content) else content
+
+
 def _canonical(body: dict[str, Any]) -> bytes:
     """What the checksum (CRC-32C) is of: the same for the same content, however it was laid out."""
     return json.dumps(body, sort_keys=True, separators=(",", ":")).encode()
@@ -152,11 +211,7 @@ def _canonical(body: dict[str, Any]) -> bytes:
 
 def _members(leaf: Node[LayerMetadata]) -> bytes:
     """Its part of ``layer_metadata``."""
-    members = {
-        text: {"file_size": layer.file_size, "generation": layer.generation} | ({"shard": layer.shard} if layer.shard else {})
-        for text, (_, layer) in zip(leaf.texts, leaf.items, strict=True)
-    }
-    return _canonical(members)[1:-1]
+    return _canonical({text: entry(layer) for text, (_, layer) in zip(leaf.texts, leaf.items, strict=True)})[1:-1]
 
 
 def layer_metadata(layers: Iterable[Layer]) -> dict[LayerName, LayerMetadata]:

@@ -13,7 +13,7 @@ from pathlib import Path
 from neon_services.ground.disk import read_file
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TimelineId
-from neon_services.ground.remote_storage import RemoteStorage
+from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage
 from neon_services.pageserver.layers.check import find_damage
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.names import LayerName
@@ -21,7 +21,8 @@ from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import index_key, layer_key, timeline_prefix, timelines_prefix
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.remote.index_copies import IndexCopies
-from neon_services.pageserver.remote.index_part import IndexPart, newest_indexes
+from neon_services.pageserver.remote.index_part import lists_named, load_index, newest_indexes
+from neon_services.pageserver.remote.layer_lists import LIST_NAME, is_intact_list
 from neon_services.pageserver.remote.takeover import DELETED, read_newest
 
 log = logging.getLogger(__name__)
@@ -40,7 +41,7 @@ class Restore:
         return [TimelineId.parse(name) for name in names if re.fullmatch("[0-9a-f]{32}", name)]
 
     async def indexes(self, generation: int, existing: Collection[TimelineId] | None = None) -> int:
-        """Restore indexes for the attachment with this generation; how many.
+        """Restore indexes and their lists for the attachment with this generation; how many objects.
 
         Without the list of ``existing`` timelines, none is restored if another node has had the tenant since this one: that may
         have deleted a timeline so long ago that the mark is gone.
@@ -49,12 +50,30 @@ class Restore:
         if ours is None or ours > generation:
             return 0
         newest = {timeline: found for timeline, (found, _) in (await newest_indexes(self._remote, self._shard)).items()}
+        for timeline_id in self._copies.timelines_with_lists():
+            if newest.get(timeline_id, -1) >= ours:
+                restored += await self._lists_of(timeline_id, generation)
         if existing is None and any(ours < found < generation for found in newest.values()):
-            return 0
+            return restored
         for timeline_id in self.local_timelines():
             is_lost = newest.get(timeline_id, -1) < ours and (existing is None or timeline_id in existing)
             if is_lost and (index := self._copies.read(timeline_id)) is not None:
                 await self._put(index_key(LayerOwner(self._shard, timeline_id, ours)), index.to_json())
+                restored += 1
+        return restored
+
+    async def _lists_of(self, timeline_id: TimelineId, generation: int) -> int:
+        """Restore the missing ones that the newest index names."""
+        prefix, restored = timeline_prefix(self._shard, timeline_id), 0
+        try:
+            _, content = await read_newest(self._remote, LayerOwner(self._shard, timeline_id, generation))
+        except CorruptionError as error:
+            log.error("timeline %s: no list of layers is restored: %s", timeline_id, error)
+            return 0
+        present = await self._remote.list_keys(prefix + LIST_NAME)
+        for name in lists_named(content):
+            if prefix + name not in present and is_intact_list(name, copy := self._copies.read_list(timeline_id, name)):
+                await self._put(prefix + name, copy)
                 restored += 1
         return restored
 
@@ -75,8 +94,8 @@ class Restore:
         reader, disk, restored = LayerOwner(self._shard, timeline_id, generation), self._environment.disk, 0
         try:
             key, content = await read_newest(self._remote, reader)
-            layers = {} if content.startswith(DELETED) else IndexPart.parse(content, key).layers
-        except CorruptionError as error:
+            layers = {} if content.startswith(DELETED) else (await load_index(self._remote, key, content)).layers
+        except (CorruptionError, ObjectNotFound) as error:
             log.error("timeline %s: no layer is restored: %s", reader, error)
             return 0
         for name, metadata in layers.items():

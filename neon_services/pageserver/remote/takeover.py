@@ -23,12 +23,15 @@ from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import index_key, parse_index_generation, timeline_prefix
 from neon_services.pageserver.layers.remote_writes import RemoteWrites
 from neon_services.pageserver.layers.shard import TenantShardId
+from neon_services.pageserver.remote.index_part import DELETED as DELETED
 from neon_services.pageserver.remote.index_part import (
     FEW_TIMELINES,
     IndexPart,
     list_tenant,
     list_timelines,
+    load_index,
     newest_generation,
+    self_contained,
     written_generations,
 )
 
@@ -36,7 +39,6 @@ log = logging.getLogger(__name__)
 
 CLAIM = b'{"claimed": true}'
 _PARALLEL_REQUESTS = 8
-DELETED = b'{"deleted": '
 _MARK_KEPT_S = 24 * 3600  # an attachment that should have ended does not write for longer
 
 
@@ -105,7 +107,7 @@ async def _take_over(
             log.warning("objects of the deleted timeline %s stay for now: %s", owner, error)
         return None
     if found != key:
-        IndexPart.parse(content, found)
+        content = await self_contained(await load_index(remote, found, content), content)
         await writes.carry_out(key, remote.put(key, content))
     return key, content
 
@@ -140,7 +142,7 @@ async def read_indexes(
             if taken is None or taken[1].startswith(DELETED):
                 return
             key, content = taken
-            indexes[owner.timeline_id] = IndexPart.parse(content, key)
+            indexes[owner.timeline_id] = await load_index(remote, key, content)
         except CorruptionError as error:
             damaged[owner.timeline_id] = str(error)
 

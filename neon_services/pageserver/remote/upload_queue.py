@@ -1,6 +1,6 @@
 """The upload queue of one timeline.
 
-Invariants: a layer is uploaded before an index that names it, an object is deleted only after an index that does not name it
+Invariants: an object is uploaded before an index that names it, and is deleted only after an index that does not name it
 was uploaded, and an older index never lands after a newer one. Within that, layers are uploaded in parallel and indexes
 coalesce: each round takes all that is queued, uploads its layers, then the newest of its indexes, then releases its deletions.
 
@@ -9,18 +9,18 @@ is a layer that is written again under a key whose deletion is in flight: it wai
 
 Nothing is deleted once a newer attachment of the tenant has written an index: what ours does not need any more, its may name.
 
-A layer that was damaged on the disk since it was written is not uploaded: nobody would keep the WAL that has the same any more.
+A layer that was damaged on the disk is not uploaded: safekeepers would then drop the only good copy, its WAL.
 
 Failures are retried for ever with back-off: the object store being away stops nothing but the progress of
-``remote_consistent_lsn``, which keeps the WAL on the safekeepers. A round that fails in a way that nobody foresaw begins anew.
+``remote_consistent_lsn``, which keeps the WAL on the safekeepers. A round that fails in an unforeseen way begins anew.
 """
 
 import asyncio
 import contextlib
 import itertools
 import logging
-from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, field
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -30,10 +30,12 @@ from neon_services.ground.disk import REAL_DISK, Disk
 from neon_services.ground.errors import Cancelled, ClusterTakenOver, CorruptionError, NeonError
 from neon_services.ground.remote_storage import RemoteStorage, RemoteStorageError
 from neon_services.ground.supervision import supervise
+from neon_services.pageserver.layers.layer_tree import LayerTree
 from neon_services.pageserver.layers.owner import LayerOwner
-from neon_services.pageserver.layers.remote_layout import index_key
+from neon_services.pageserver.layers.remote_layout import index_key, timeline_prefix
 from neon_services.pageserver.layers.remote_writes import RemoteWrites
 from neon_services.pageserver.remote.index_part import IndexPart, newest_generation
+from neon_services.pageserver.remote.layer_lists import LayerList, entries_after, extended
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +45,7 @@ _BACKOFF_MAX_S = 10.0
 _WARN_AFTER = 3
 _WRITTEN_MAX = 10_000
 _DELETION_PATIENCE_S = 10.0
-#: An index lists all layers, with 5 MB for a terabyte. A large one is uploaded no faster, unless somebody waits for it.
+#: A large index without lists is uploaded no faster, except during ``wait_done``.
 INDEX_BYTES_PER_S = 256 << 10
 _LARGE_INDEX_LAYERS = 200
 
@@ -58,7 +60,7 @@ class UploadTimeout(NeonError):
 class _Round:
     layers: list[tuple[str, Path]] = field(default_factory=list)
     index: IndexPart | None = None
-    deletions: list[tuple[str, Path]] = field(default_factory=list)
+    deletions: list[tuple[str, Path | None]] = field(default_factory=list)
 
     def __bool__(self) -> bool:
         return bool(self.layers or self.index is not None or self.deletions)
@@ -69,10 +71,19 @@ class _Round:
         return _Round(self.layers + later.layers, later.index or self.index, deletions)
 
 
-def _without(deletions: list[tuple[str, Path]], layers: list[tuple[str, Path]]) -> list[tuple[str, Path]]:
+def _without(deletions: list[tuple[str, Path | None]], layers: list[tuple[str, Path]]) -> list[tuple[str, Path | None]]:
     """The deletions that are still right when these layers are uploaded after them."""
     uploaded = {key for key, _ in layers}
     return [(key, path) for key, path in deletions if key not in uploaded]
+
+
+def _encode(index: IndexPart, lists: list[LayerList], generation: int) -> tuple[bytes, list[LayerList], bytes | None]:
+    """The content of the index, the lists that it names, and the content of the last one if that is new."""
+    if not 0 < index.own_entries_max < len(index.layers):
+        return index.to_json(), [], None
+    assert isinstance(index.layers, LayerTree)
+    lists, new_list = extended(lists, index.layers, index.own_entries_max, generation)
+    return index.to_json_with_lists([one.name for one in lists], entries_after(lists, index.layers)), lists, new_list
 
 
 class UploadQueue:
@@ -88,12 +99,15 @@ class UploadQueue:
         check: Callable[[Path], Coroutine[Any, Any, None]],
         may_delete: bool = True,
         disk: Disk = REAL_DISK,
-        keep_index: Callable[[bytes], Coroutine[Any, Any, None]] | None = None,
+        keep_index: Callable[[bytes, Sequence[LayerList]], Coroutine[Any, Any, None]] | None = None,
     ) -> None:
         self._remote = remote
         self._disk = disk
         self._generation = owner.generation
         self._index_key = index_key(owner)
+        self._prefix = timeline_prefix(owner.shard, owner.timeline_id)
+        self._lists: list[LayerList] = []  # that the last uploaded index names
+        self._distrusted: set[str] = set()  # names of lists that may be lost
         self._newest_generation = partial(newest_generation, remote, owner)
         self._on_index_uploaded = on_index_uploaded
         self._writes = writes
@@ -106,7 +120,7 @@ class UploadQueue:
         self._in_flight: set[str] = set()  # keys of the deletion request that is under way
         self._wake = asyncio.Event()
         self._wake_deletions = asyncio.Event()
-        self._awaited = asyncio.Event()  # somebody waits for what is queued
+        self._awaited = asyncio.Event()  # ``wait_done`` waits for what is queued
         self._next_round_at = 0.0  # by the loop's clock
         self._scheduled = 0  # operations so far
         self._done = 0  # operations done, in the order in which they were scheduled
@@ -116,7 +130,7 @@ class UploadQueue:
         self._stopped = False
         self.superseded = False  #: a newer attachment of the tenant has written an index
         self._upload_failures = self._deletion_failures = 0
-        #: Keys of all layers that were ever scheduled; None: they were too many to remember.
+        #: Keys of all layers and lists that were ever scheduled; None: they were too many to remember.
         self.written: set[str] | None = set()
 
     def start(self) -> None:
@@ -152,11 +166,18 @@ class UploadQueue:
         self._queued.deletions = _without(self._queued.deletions, layer)
         self._released.pop(key, None)
         self._queued.layers += layer
+        self._note_written(key)
+        self._notify()
+
+    def _note_written(self, key: str) -> None:
         if self.written is not None:
             self.written.add(key)
             if len(self.written) > _WRITTEN_MAX:
                 self.written = None
-        self._notify()
+
+    def distrust_lists(self) -> None:
+        """The next index names none of the lists that have been uploaded so far."""
+        self._distrusted = {one.name for one in self._lists}
 
     def upload_index(self, index: IndexPart) -> None:
         """Upload this index."""
@@ -230,23 +251,17 @@ class UploadQueue:
     async def _carry_out_round(self) -> None:
         current, self._queued = self._queued, _Round()
         scheduled = self._scheduled
-        obsolete = {key for key, _ in current.deletions}  # the newest index does not name them: nobody will read them
+        obsolete = {key for key, _ in current.deletions}  # the newest index does not name them
         current.layers = [(key, path) for key, path in current.layers if key not in obsolete]
         try:
             await self._upload_layers(current.layers)
             current.layers = []
             if current.index is not None:
-                is_large = len(current.index.layers) >= _LARGE_INDEX_LAYERS
-                content = await asyncio.to_thread(current.index.to_json) if is_large else current.index.to_json()
-                await self._write("index", lambda: self._remote.put(self._index_key, content))
-                if len(content) > INDEX_BYTES_PER_S:
-                    self._next_round_at = asyncio.get_running_loop().time() + len(content) / INDEX_BYTES_PER_S
-                if self._keep_index is not None:
-                    await self._keep_index(content)
-                self._on_index_uploaded(current.index, await self._is_ours())
+                current.deletions += [(key, None) for key in await self._upload_index(current.index)]
                 current.index = None
             for key, path in _without(current.deletions, self._queued.layers):
-                self._disk.unlink(path)  # now, or a store that deletes nothing would fill the disk
+                if path is not None:
+                    self._disk.unlink(path)  # now, or a store that deletes nothing would fill the disk
                 self._released[key] = scheduled
                 self._wake_deletions.set()
         except BaseException:
@@ -256,6 +271,24 @@ class UploadQueue:
         async with self._progress:
             self._done = scheduled
             self._progress.notify_all()
+
+    async def _upload_index(self, index: IndexPart) -> list[str]:
+        """With a new list if one is due. The keys of the lists that it does not name any more."""
+        usable = [] if any(one.name in self._distrusted for one in self._lists) else self._lists
+        encode = partial(_encode, index, usable, self._generation)
+        content, lists, new_list = await asyncio.to_thread(encode) if len(index.layers) >= _LARGE_INDEX_LAYERS else encode()
+        names = tuple(one.name for one in lists)
+        if new_list is not None:
+            self._note_written(key := self._prefix + names[-1])
+            await self._write("list of layers", partial(self._remote.put, key, new_list))
+        await self._write("index", partial(self._remote.put, self._index_key, content))
+        if len(content) > INDEX_BYTES_PER_S:
+            self._next_round_at = asyncio.get_running_loop().time() + len(content) / INDEX_BYTES_PER_S
+        if self._keep_index is not None:
+            await self._keep_index(content, lists)
+        self._on_index_uploaded(replace(index, lists=names), await self._is_ours())
+        before, self._lists = self._lists, lists
+        return [self._prefix + one.name for one in before if one.name not in names]
 
     async def _work_on_deletions(self) -> None:
         while True:

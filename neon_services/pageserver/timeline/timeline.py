@@ -164,6 +164,9 @@ class Timeline:
 
     def index(self) -> IndexPart:
         """The index of the timeline's present state on disk."""
+        fanout = self.conf.integer("compaction_fanout")
+        # a deletion removes the lists before the index that says so
+        may_have_lists = self.has_wide_deltas and fanout > 1 and not self.is_deleted
         return dataclasses.replace(
             self._index,
             disk_consistent_lsn=self.disk_consistent_lsn,
@@ -173,6 +176,7 @@ class Timeline:
             wal_arrivals=tuple(self.wal_arrivals.notes),
             layers=self.layer_map.listing,
             has_wide_deltas=self.has_wide_deltas,
+            own_entries_max=fanout * fanout if may_have_lists else 0,
         )
 
     # -- life
@@ -338,6 +342,11 @@ class Timeline:
     def _flushed(self, added: list[Layer]) -> None:
         self.publish_layers()
         self.uploads.upload(added)
+
+    @property
+    def loaded_lists(self) -> tuple[str, ...]:
+        """The lists that the index named when the timeline was loaded."""
+        return self._index.lists
 
     @property
     def loaded_layers(self) -> dict[LayerName, int]:

@@ -7,7 +7,7 @@ Invariants:
   and where there is none, the bucket.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -20,6 +20,7 @@ from neon_services.pageserver.layers.layer_map import LayerMap
 from neon_services.pageserver.layers.names import parse_layer_name
 from neon_services.pageserver.remote.index_copies import IndexCopies
 from neon_services.pageserver.remote.index_part import IndexPart
+from neon_services.pageserver.remote.layer_lists import LayerList
 from neon_services.pageserver.remote.upload_queue import UploadQueue
 from neon_services.pageserver.timeline.lsn_waiters import LsnWaiters
 
@@ -36,6 +37,7 @@ class TimelineUploads:
         self._validated_lsn = INVALID_LSN
         #: The keys of objects that a scrub could not repair, each "missing" or "corrupt".
         self.lost: dict[str, str] = {}
+        self.index_lists: tuple[str, ...] = ()  #: that the index in remote storage names
 
     # -- positions
 
@@ -105,6 +107,12 @@ class TimelineUploads:
                 self._queue.upload_layer(layer.remote_key, layer.path)
             self._queue.upload_index(self._current_index())
 
+    def rewrite_index(self) -> None:
+        """Upload the index, relying on no part of it that is in remote storage."""
+        if self._queue is not None:
+            self._queue.distrust_lists()
+        self.upload([])
+
     async def wait(self, timeout_s: float | None = None) -> None:
         """Return when all layers and indexes that exist by now are in remote storage.
 
@@ -141,11 +149,11 @@ class TimelineUploads:
         else:
             self._queue.delete(key, path)
 
-    async def _keep_index(self, content: bytes) -> None:
+    async def _keep_index(self, content: bytes, lists: Sequence[LayerList]) -> None:
         environment, owner = self._layer_map.environment, self._layer_map.owner
         copies = IndexCopies(self._layer_map.directory.parent.parent, environment.disk)
         try:
-            await run_to_end(None, partial(copies.write, owner.timeline_id, content, sync=environment.sync))
+            await run_to_end(None, partial(copies.write, owner.timeline_id, content, lists, sync=environment.sync))
         except OSError as error:  # uploads must go on: they are what frees a full disk
             report_failure("copying an index to the disk", error, subject=f"timeline {owner}")
 
@@ -166,6 +174,7 @@ class TimelineUploads:
     def index_is_uploaded(self, index: IndexPart, newest: bool) -> None:
         """This index is in remote storage now, and ``newest``: nobody has attached the tenant with a newer generation."""
         self._layer_map.mark_uploaded(index.layers)
+        self.index_lists = index.lists
         self._remote_consistent.advance(index.disk_consistent_lsn)
         if newest and not self._needs_validation:
             self.validated(index.disk_consistent_lsn)
