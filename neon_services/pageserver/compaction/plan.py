@@ -33,6 +33,7 @@ _JOINED_MIN = 8  #: partitions are joined when so many neighbours together are s
 _MERGED_MAX = 4  #: times the size of an image: so much of level 0 at most is merged at a time
 _MERGED_LAYERS_MAX = 256  #: a merge has a block of each in memory, and reads it again and again when there are too many
 _SIMILAR = 4  #: a delta is merged with newer ones unless it is so many times larger than all of them
+_IMAGE_FOR_MERGE = 0.75  #: of an image: deltas that are so large get a new one in place of a merge
 _BYTES_PER_RECORD = 64  #: rewriting so much of a layer file costs about as much as applying one record
 RECORDS_READ_MIN = 100_000  #: fewer are not worth another object in the bucket
 
@@ -237,7 +238,8 @@ def _plan_partition(partition: Partition, records_read: Mapping[LayerName, int],
     deltas = partition.deltas
     if not deltas:
         return None
-    has_grown = sum(size for _, size in deltas) >= partition.image_bytes
+    share = _IMAGE_FOR_MERGE if len(deltas) > DELTAS_MAX else 1
+    has_grown = sum(size for _, size in deltas) >= share * partition.image_bytes
     if may_have_image and (has_grown or _is_expensive(deltas, partition.size, records_read)):
         return CreateImages(partition.key_start, partition.key_end, partition.last_lsn, partition.size)
     if len(deltas) <= DELTAS_MAX:

@@ -67,7 +67,12 @@ class Store:
         parts = max(1, round(size / self.target))
         edges = [start, *(max(start, 0) + self.live(start, end) * n // parts for n in range(1, parts)), end]
         images = {LayerName.image(a, b, lsn): 1 + self.live(a, b) for a, b in itertools.pairwise(edges)}
-        old = [x for x in self.layers if start <= x.key_start and x.key_end <= end and x.lsn_end <= lsn + 1]
+        near = (
+            self.layers
+            if self.is_checked
+            else [x for keys in self.layout.ranges_over(start) for x, _ in self.layout._live.get(keys)]
+        )
+        old = [x for x in near if start <= x.key_start and x.key_end <= end and x.lsn_end <= lsn + 1]
         self.change(images, [name for name in old if name not in images])  # as garbage collection would
         self.written += self.live(start, end)
 

@@ -8,7 +8,7 @@ import pytest
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.compaction import key_ranges
 from neon_services.pageserver.compaction.partitions import RELATIONS_END, Layout
-from neon_services.pageserver.compaction.plan import FANOUT, RECORDS_READ_MIN, MergeLayers, plan
+from neon_services.pageserver.compaction.plan import FANOUT, RECORDS_READ_MIN, CreateImages, MergeLayers, plan
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.values import KEY_MIN
 from tests.unit.pageserver.compaction.synthetic_store import TARGET, THRESHOLD, Store, scattered
@@ -52,6 +52,16 @@ def test_a_merge_writes_few_layers_in_a_large_database():
     wide.fanout = 0  # as before a rollback
     wide.maintain()
     assert not wide.full_layout().stacks
+
+
+@pytest.mark.parametrize(("delta_bytes", "expected"), [(180, MergeLayers), (190, CreateImages)])
+def test_an_image_takes_the_place_of_a_merge_that_is_nearly_as_large(delta_bytes, expected):
+    layers = [
+        (LayerName.image(0, 9, Lsn(1)), 1000),
+        *((LayerName.delta(0, 9, Lsn(n), Lsn(n + 1)), delta_bytes) for n in range(2, 6)),
+    ]
+    assert plan(layers[:-1], [], threshold=THRESHOLD, target_bytes=TARGET) is None
+    assert isinstance(plan(layers, [], threshold=THRESHOLD, target_bytes=TARGET), expected)
 
 
 def test_a_bulk_load_goes_straight_to_its_partition():
