@@ -95,7 +95,7 @@ visit(FileReader *files, const View *view, LayerSlot *slot, Key key, uint64_t fl
 	return found;
 }
 
-/* Search the layer files of one view, as _Interval.choose() in key_intervals.py picks them, and lower the ceiling. */
+/* Search the layer files of one view, as Interval.choose() in key_intervals.py picks them, and lower the ceiling. */
 static Found
 search_files(FileReader *files, const View *view, Key key, uint64_t floor, uint64_t *ceiling, History *history)
 {

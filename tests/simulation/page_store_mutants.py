@@ -170,7 +170,7 @@ def deletes_under_readers(self: Layer, call: Callable[..., None]) -> None:
 
 
 @_replaces((Timeline, "replace_layers"), within=20)
-def replaces_in_two_steps(self: Timeline, *, add: Any = (), remove: Any = ()) -> None:
+def replaces_in_two_steps(self: Timeline, *, add: Any = (), remove: Any = (), draft: Any = None) -> None:
     """Takes merged layers away a moment before the new one is there."""
     if add and remove:
         _replace_layers(self, remove=remove)

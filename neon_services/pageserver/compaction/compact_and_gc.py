@@ -24,8 +24,10 @@ from neon_services.pageserver.compaction.wal_retention import needed_wal
 from neon_services.pageserver.compaction.worker import SpareWorker
 from neon_services.pageserver.layers import merge
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment, local_copies, run_to_end
-from neon_services.pageserver.layers.layer_map import LayerView
+from neon_services.pageserver.layers.layer_map import Draft, LayerMetadata, LayerView
+from neon_services.pageserver.layers.layer_tree import LayerTree
 from neon_services.pageserver.layers.names import LayerName
+from neon_services.pageserver.read.published_view import FileTable
 from neon_services.pageserver.timeline.metrics import STORAGE_OPERATIONS
 from neon_services.pageserver.timeline.page_images import make_images
 from neon_services.pageserver.timeline.timeline import Timeline
@@ -74,8 +76,7 @@ async def _forget(timeline: Timeline, horizon_bytes: int) -> list[Layer]:
     cutoff = timeline.retention.cutoff_lsn
     removed = await run_to_end(layer_map.environment.writers, find, layer_map.view, layer_map.listing, cutoff, kept)
     for first in range(0, len(removed), _REMOVED_AT_ONCE):  # oldest first, so that a crash leaves no gap in level 0
-        timeline.replace_layers(remove=removed[first : first + _REMOVED_AT_ONCE])
-        await asyncio.sleep(0)
+        await _replace(timeline, [], removed[first : first + _REMOVED_AT_ONCE])
     if removed:
         size = sum(layer.file_size for layer in removed)
         log.info("timeline %s: garbage collection removed %d layers (%d bytes)", timeline, len(removed), size)
@@ -186,9 +187,25 @@ async def _merge(timeline: Timeline, step: MergeLayers) -> None:
         for layer in sources:
             await layer.verify()  # what is damaged here is downloaded again, for the next attempt
         raise
-    timeline.replace_layers(add=[layer_map.written(name, size) for name, size in written], remove=sources)
+    await _replace(timeline, [layer_map.written(name, size) for name, size in written], sources)
     STORAGE_OPERATIONS.labels("compact").observe(time.monotonic() - started)
     log.info("timeline %s: compaction merged %d layers into %d", timeline, len(sources), len(written))
+
+
+async def _replace(timeline: Timeline, add: list[Layer], remove: list[Layer]) -> None:
+    """Layers all over the key space change many nodes of the tree, so a thread makes those."""
+    layer_map = timeline.layer_map
+    draft = None
+    if layer_map.view.layers.root.children:
+        draft = await run_to_end(layer_map.environment.writers, drafted, layer_map.view, layer_map.listing, add, remove)
+    timeline.replace_layers(add=add, remove=remove, draft=draft)
+
+
+def drafted(view: LayerView, listing: LayerTree[LayerMetadata], add: list[Layer], remove: list[Layer]) -> Draft:
+    """With the tables that readers in C will need."""
+    draft = Draft(view, listing, add, remove)
+    FileTable(draft.view)
+    return draft
 
 
 def _check_nothing_between(view: LayerView, step: MergeLayers) -> None:

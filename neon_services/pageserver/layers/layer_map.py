@@ -4,7 +4,7 @@ Invariant: ``LayerView`` never changes. Readers keep the view they started with;
 grows with the logarithm of the number of layers.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -104,6 +104,23 @@ class LayerView:
         return await KeyIntervals(covering).keys_in_range(start, end, lsn)
 
 
+def _changed(
+    view: LayerView, listing: LayerTree[LayerMetadata], added: Collection[tuple[LayerName, Layer]], removed: list[LayerName]
+) -> tuple[LayerView, LayerTree[LayerMetadata]]:
+    listed = ((name, LayerMetadata.of(layer)) for name, layer in added)
+    return LayerView(view.layers.changed(added, removed)), listing.changed(listed, removed)
+
+
+class Draft:
+    """A view and its listing after a change that readers do not see yet. A thread may make it."""
+
+    def __init__(
+        self, base: LayerView, listing: LayerTree[LayerMetadata], add: Iterable[Layer], remove: Iterable[Layer]
+    ) -> None:
+        self.base = base
+        self.view, self.listing = _changed(base, listing, [(x.name, x) for x in add], [x.name for x in remove])
+
+
 class LayerMap:
     """The layer files of one timeline: the current view, its changes, and where new files are written."""
 
@@ -129,12 +146,17 @@ class LayerMap:
         """A layer whose file has just been written to ``directory``; readers see it after ``replace``."""
         return Layer(self.environment, self.directory, self.owner, name, size, resident=True)
 
-    def replace(self, *, add: Iterable[Layer] = (), remove: Iterable[Layer] = ()) -> None:
-        """Remove and add layers in one step that no reader sees half of."""
+    def replace(self, *, add: Iterable[Layer] = (), remove: Iterable[Layer] = (), draft: Draft | None = None) -> None:
+        """Remove and add layers in one step that no reader sees half of. A ``draft`` of this change saves most of the time."""
         added, removed = {layer.name: layer for layer in add}, [layer.name for layer in remove]
         invariant(all(name in self.view.layers for name in removed), "only a layer of the map can be removed")
-        self.view = LayerView(self.view.layers.changed(added.items(), removed))
-        self.listing = self.listing.changed(((name, LayerMetadata.of(layer)) for name, layer in added.items()), removed)
+        if draft is None:
+            self.view, self.listing = _changed(self.view, self.listing, added.items(), removed)
+        else:
+            since_added, since_removed = self.view.layers.changes_since(draft.base.layers)
+            others = {*since_removed, *(name for name, _ in since_added)}
+            invariant(others.isdisjoint((*added, *removed)), "changes that overlap in time have no layer in common")
+            self.view, self.listing = _changed(draft.view, draft.listing, since_added, since_removed)
         self._not_uploaded.difference_update(removed)
         self._not_uploaded.update(added)
         self.version += 1

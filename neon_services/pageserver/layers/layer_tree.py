@@ -31,7 +31,7 @@ class Node(Generic[V]):
 
     def derived(self, derive: "Callable[[Node[V]], T]") -> T:
         if derive not in self._derived:
-            self._derived[derive] = derive(self)
+            self._derived.setdefault(derive, derive(self))  # another thread may have been faster, and C may point to its value
         return cast(T, self._derived[derive])
 
     def leaves(self) -> "Iterator[Node[V]]":

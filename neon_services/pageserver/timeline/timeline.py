@@ -29,7 +29,7 @@ from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment
-from neon_services.pageserver.layers.layer_map import LayerMap
+from neon_services.pageserver.layers.layer_map import Draft, LayerMap
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
@@ -326,9 +326,9 @@ class Timeline:
                 if self._rewrite.done():
                     self._rewrite = None  # its result or traceback would keep removed layers from being deleted
 
-    def replace_layers(self, *, add: Sequence[Layer] = (), remove: Sequence[Layer] = ()) -> None:
+    def replace_layers(self, *, add: Sequence[Layer] = (), remove: Sequence[Layer] = (), draft: Draft | None = None) -> None:
         """Let readers change over to other layer files in one step; upload the new ones, and delete the old ones everywhere."""
-        self.layer_map.replace(add=add, remove=remove)
+        self.layer_map.replace(add=add, remove=remove, draft=draft)
         self.planned_steps = deque()
         self.publish_layers()
         self.uploads.upload(add)

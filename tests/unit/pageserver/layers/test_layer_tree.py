@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from neon_services.pageserver.layers import layer_tree
-from neon_services.pageserver.layers.layer_map import LayerMap, LayerMetadata
+from neon_services.pageserver.layers.layer_map import Draft, LayerMap, LayerMetadata
 from neon_services.pageserver.layers.layer_tree import LayerTree
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
@@ -53,6 +53,17 @@ def test_a_change_makes_a_few_nodes_however_many_layers_there_are():
     assert (layer_map.view.stored_bytes, layer_map.view.level0_count) == (before.stored_bytes - 5, 1)
     found = layer_map.view.overlapping(LayerName.delta(899, 902, 0, 9))
     assert [layer.name.key_start for layer in found] == [0, 899, 901]
+
+
+def test_a_draft_keeps_what_has_changed_since_it_was_made():
+    layer_map = LayerMap(None, Path("/nowhere"), LayerOwner(new_shard(), TimelineId.generate(), 1))
+    layers = [layer_map.written(LayerName.image(n, n + 1, 1), n) for n in range(100)]
+    layer_map.replace(add=layers[:90])
+    change = {"add": layers[90:95], "remove": layers[:5]}
+    draft = Draft(layer_map.view, layer_map.listing, **change)
+    layer_map.replace(add=layers[95:], remove=layers[5:10])
+    layer_map.replace(**change, draft=draft)
+    assert layer_map.layers == layers[10:] and dict(layer_map.listing) == {x.name: LayerMetadata.of(x) for x in layers[10:]}
 
 
 def test_a_release_that_knows_no_wide_deltas_finds_no_metadata():
