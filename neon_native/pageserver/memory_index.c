@@ -8,6 +8,7 @@
 #include <pthread.h>
 
 #define FIRST_SLOTS 256
+#define ROWS_AHEAD 8
 #define ROWS_MAX (UINT32_C(1) << 30)
 
 /* With part of the hash in the slot, probing and growing do not touch the columns. */
@@ -105,6 +106,25 @@ grow_slots(MemoryIndex *index)
 	return true;
 }
 
+/* Random keys miss the processor's cache: first at their slot, then at the row that it names.  GCC drops a call that only prefetches. */
+static inline __attribute__((always_inline)) void
+prefetch_after(const MemoryIndex *index, uint32_t row, uint64_t rows)
+{
+	uint32_t	mask = index->slot_count - 1,
+				newest;
+
+	if (row + 2 * ROWS_AHEAD > rows)
+		return;
+	__builtin_prefetch(&index->slots[hash_key(key_of(index, row + 2 * ROWS_AHEAD)) & mask]);
+	newest = index->slots[hash_key(key_of(index, row + ROWS_AHEAD)) & mask].newest;
+	if (newest != 0)
+	{
+		__builtin_prefetch(&index->columns.key_hi[newest - 1]);
+		__builtin_prefetch(&index->columns.key_lo[newest - 1]);
+		__builtin_prefetch(&index->columns.lsn[newest - 1]);
+	}
+}
+
 static bool
 add_rows(MemoryIndex *index, uint64_t rows)
 {
@@ -132,6 +152,7 @@ add_rows(MemoryIndex *index, uint64_t rows)
 		INVARIANT(lsn[row - 1] >= index->start_lsn);	/* or a search would pass the row by */
 		if (index->keys >= index->slot_count / 2 && !grow_slots(index))
 			return false;
+		prefetch_after(index, row, rows);
 		slot = slot_of(index, key, hash);
 		slot->hash = hash;
 		index->keys += slot->newest == 0;
