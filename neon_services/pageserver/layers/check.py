@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Executor
 from dataclasses import dataclass
 from pathlib import Path
+from typing import cast
 
 import numpy as np
 import zstandard
@@ -71,6 +72,22 @@ async def find_damage(read: Read, name: LayerName, timeline_id: TimelineId, file
         what = f"data block {number} at byte {int(directory.data_offset[number])} fails its checksum"
         damage.append(Damage(what, hull.of(number)))
     return damage
+
+
+def find_local_damage(disk: Disk, path: Path, name: LayerName, timeline_id: TimelineId) -> list[Damage]:
+    """The same for a file here, blocking. Raises OSError."""
+
+    async def read(start: int, end: int) -> bytes:
+        return disk.pread(descriptor, end - start, start)
+
+    descriptor = disk.open(path, 0)
+    try:
+        find_damage(read, name, timeline_id, disk.size(descriptor)).send(None)
+    except StopIteration as ended:
+        return cast(list[Damage], ended.value)
+    finally:
+        disk.close(descriptor)
+    raise AssertionError("a check waits for nothing but its reads")
 
 
 async def read_local(disk: Disk, threads: Executor | None, path: Path, start: int, end: int) -> bytes:

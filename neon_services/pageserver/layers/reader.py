@@ -56,8 +56,8 @@ from neon_services.pageserver.layers.values import (
 _DATA, _INDEX = 0, 1  # as BlockKind in layer_file.h
 _STORED_INDEX = 2  # in the cache
 _NEWEST_BLOCKS = 4  # of a key's index blocks are looked through before the others
-_SCANNED_BLOCKS = 8  # then other tenants get the event loop: the index of a large delta is slow to decompress
-_SCANNED_FAR_BLOCKS = 128  # each step waits for the bucket
+_FEW_BLOCKS = 8  # more of an index are scanned in a thread, and push nothing out of the cache
+_SCANNED_BLOCKS = 128  # at a time; then other reads get that thread
 _READ_BYTES_MAX = 1 << 20  # neighbouring blocks are read together up to this
 _file_numbers = itertools.count()
 
@@ -188,21 +188,33 @@ class LayerFile:
         first = bisect_left(self._directory.last_key, start[0] << 64 | start[1])
         last = bisect_left(self._directory.first_key, end[0] << 64 | end[1])
         his, los = [np.empty(0, np.uint64)], [np.empty(0, np.uint64)]
-        step = _SCANNED_FAR_BLOCKS if self.far else _SCANNED_BLOCKS
-        for some in range(first, last, step):
-            if some != first:
-                await asyncio.sleep(0)
-            for block in await self._index_blocks(list(range(some, min(some + step, last))), threads):
-                hi, lo, lsn = block["key_hi"], block["key_lo"], block["lsn"]
-                if floor > self.name.lsn_start or ceiling < self.name.lsn_end:
-                    inside = (lsn >= floor) & (lsn < ceiling)
-                    hi, lo = hi[inside], lo[inside]
-                hi, lo = without_repeats(hi, lo)
-                his.append(hi)
-                los.append(lo)
+        for some in range(first, last, _SCANNED_BLOCKS):
+            numbers = list(range(some, min(some + _SCANNED_BLOCKS, last)))
+            if last - first <= _FEW_BLOCKS:
+                hi, lo = self._keys_of(await self._index_blocks(numbers, threads), floor, ceiling)
+            else:
+                stored = await self.stored_blocks(_INDEX, numbers, threads) if self.far else None
+                hi, lo = await asyncio.get_running_loop().run_in_executor(threads, self._scan, numbers, stored, floor, ceiling)
+            his.append(hi)
+            los.append(lo)
         hi, lo = np.concatenate(his), np.concatenate(los)
         inside = keys_between(hi, lo, start, end)
         return hi[inside], lo[inside]
+
+    def _scan(
+        self, numbers: list[int], stored: Sequence[bytes | memoryview] | None, floor: Lsn, ceiling: Lsn
+    ) -> tuple[U64Array, U64Array]:
+        """The keys of these index blocks, which are read unless they are given. Blocking."""
+        blocks = self._stored_now(_INDEX, numbers) if stored is None else stored
+        raw = self._unpack(_INDEX, numbers, blocks, zstandard.ZstdDecompressor())  # ours is the event loop's
+        return self._keys_of([self._columns(*one) for one in zip(numbers, raw, strict=True)], floor, ceiling)
+
+    def _keys_of(self, blocks: list[IndexBlock], floor: Lsn, ceiling: Lsn) -> tuple[U64Array, U64Array]:
+        hi, lo, lsn = (np.concatenate([block[column] for block in blocks]) for column in ("key_hi", "key_lo", "lsn"))
+        if floor > self.name.lsn_start or ceiling < self.name.lsn_end:
+            inside = (lsn >= floor) & (lsn < ceiling)
+            hi, lo = hi[inside], lo[inside]
+        return without_repeats(hi, lo)
 
     async def fetch(self, position: U64Array, length: np.ndarray, threads: Executor) -> list[bytes]:
         """The bytes of rows that ``find`` named."""
@@ -269,10 +281,13 @@ class LayerFile:
             raise corrupt(str(self.path), f"data block {damaged} cannot be decompressed")
 
     def _load_now(self, kind: int, numbers: list[int]) -> list[bytes]:
-        answer: list[bytes] = []
+        return self._unpack(kind, numbers, self._stored_now(kind, numbers))
+
+    def _stored_now(self, kind: int, numbers: list[int]) -> list[memoryview]:
+        answer: list[memoryview] = []
         file = OpenFile(self.path, self._disk)
         for group, start, size in self._runs(kind, numbers):
-            answer += self._unpack(kind, group, self._checked(kind, group, start, self._disk.pread(file.number, size, start)))
+            answer += self._checked(kind, group, start, self._disk.pread(file.number, size, start))
         return answer
 
     # -- blocks
@@ -368,10 +383,17 @@ class LayerFile:
                 raise corrupt(str(self.path), f"{what} block {number} at byte {at} fails its checksum")
         return blocks
 
-    def _unpack(self, kind: int, numbers: list[int], blocks: Sequence[bytes | memoryview]) -> list[bytes]:
+    def _unpack(
+        self,
+        kind: int,
+        numbers: list[int],
+        blocks: Sequence[bytes | memoryview],
+        decompressor: zstandard.ZstdDecompressor | None = None,
+    ) -> list[bytes]:
         """Decompress blocks that have been checked."""
+        decompressor = decompressor or self._decompressor
         return [
-            bytes(block) if kind == _DATA and len(block) == raw else self._decompressor.decompress(block, max_output_size=raw)
+            bytes(block) if kind == _DATA and len(block) == raw else decompressor.decompress(block, max_output_size=raw)
             for block, raw in zip(blocks, self._places(kind)[2][numbers].tolist(), strict=True)
         ]
 

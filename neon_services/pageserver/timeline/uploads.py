@@ -14,7 +14,7 @@ from pathlib import Path
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.ground.supervision import report_failure
-from neon_services.pageserver.layers.check import Damage, find_damage, read_local
+from neon_services.pageserver.layers.check import Damage, find_local_damage
 from neon_services.pageserver.layers.layer import Layer, run_to_end
 from neon_services.pageserver.layers.layer_map import LayerMap
 from neon_services.pageserver.layers.names import parse_layer_name
@@ -23,6 +23,8 @@ from neon_services.pageserver.remote.index_part import IndexPart
 from neon_services.pageserver.remote.layer_lists import LayerList
 from neon_services.pageserver.remote.upload_queue import UploadQueue
 from neon_services.pageserver.timeline.lsn_waiters import LsnWaiters
+
+_SMALL_BYTES = 16 << 20
 
 
 class TimelineUploads:
@@ -160,9 +162,12 @@ class TimelineUploads:
     async def _check(self, path: Path) -> None:
         environment = self._layer_map.environment
         name, _ = parse_layer_name(path.name)
-        read = partial(read_local, environment.disk, None, path)  # readers must not stand behind it
+        # readers must not stand behind it, nor a small layer behind other tenants' flushes
+        threads = environment.writers if (environment.disk.size_of(path) or 0) > _SMALL_BYTES else None
         try:
-            damage = await find_damage(read, name, self._layer_map.owner.timeline_id, environment.disk.size_of(path) or 0)
+            damage = await run_to_end(
+                threads, find_local_damage, environment.disk, path, name, self._layer_map.owner.timeline_id
+            )
         except FileNotFoundError:
             damage = [Damage("it is missing", name)]
         if damage:
