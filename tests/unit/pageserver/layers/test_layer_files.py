@@ -1,7 +1,7 @@
 """Layer files: what was written is read; damage is found and named."""
 
-import asyncio
 import random
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -85,17 +85,15 @@ async def test_delta_layer_answers_as_the_memory_it_was_made_from(tmp_path: Path
     )
 
 
-async def test_listing_the_keys_of_a_large_layer_shares_the_event_loop(tmp_path: Path, monkeypatch):
+async def test_listing_the_keys_of_a_large_layer_leaves_the_event_loop_free(tmp_path: Path, monkeypatch):
     monkeypatch.setattr("neon_services.pageserver.layers.format.INDEX_BLOCK_ROWS", 16)
     layer, _ = random_layer(random.Random(7), 1600, 1)
     name, _ = write_level0(layer, tmp_path, OWNER, sync=False)
     file, everything = open_layer(tmp_path / name.local(1), name), ((0, 0), (9, 0), 0, layer.end_lsn, THREADS)
-    await file.keys(*everything)  # from now on it waits for no disk
-    listing, turns = asyncio.create_task(file.keys(*everything)), 0
-    while not listing.done():
-        await asyncio.sleep(0)
-        turns += 1
-    assert turns > 10 and len(listing.result()[0]) <= 102, "one of each key in each of 100 index blocks"
+    threads, columns = set(), file._columns
+    monkeypatch.setattr(file, "_columns", lambda *block: threads.add(threading.current_thread()) or columns(*block))
+    assert len((await file.keys(*everything))[0]) == 3
+    assert threads and threading.current_thread() not in threads
 
 
 async def test_the_newest_version_of_a_page_with_very_many_records(tmp_path: Path):
