@@ -143,10 +143,11 @@ stories: lab-check packages venv ext ## Long stories of operators on hosts of th
 bench: venv ext ## Print the performance table as ratios (takes minutes; needs a quiet machine)
 	python -m tests.benchmarks
 
-scale: venv ext ## Print what grows with the number of projects, on a slow bucket (PROJECTS=20 and ten times as many; 20 minutes)
+scale: venv ext ## Print what grows with the projects and with a database, on a slow bucket (PROJECTS=20 and ten times as many, GIGABYTES=2; 30 minutes)
 	python -m tests.benchmarks.bench_control_plane
 	python -m tests.benchmarks.bench_layer_map
 	python -m tests.benchmarks.bench_many_projects --projects $(or $(PROJECTS),20)
+	python -m tests.benchmarks.bench_large_database --gigabytes $(or $(GIGABYTES),2)
 
 simulate: venv ## Run SEEDS schedules of the consensus simulation (SEEDS=20000)
 	python -m simulation --schedules $(or $(SEEDS),20000) --first $(or $(FIRST),$(NEON_SEED),0)

@@ -68,7 +68,8 @@ def against_stock():
         stack.callback(stock.destroy)
         stock.initialise("autovacuum = off")
         stock.start()
-        stock_s = sum(timed_s(stock.query, sql) for sql in (*write, scan))
+        *writes_s, first_s, second_s = (timed_s(stock.query, sql) for sql in (*write, scan, scan))
+        stock_s = sum(writes_s) + first_s
         stock.stop()
         compute.start()
         with writing(compute, "two million inserts with uuid keys, and an UPDATE of all"):
@@ -87,6 +88,7 @@ def against_stock():
         "1.0",
     )
     row("its cold scan / a warm one", f"{cold_s / warm_s:.1f}  ({cold_s:.2f} / {warm_s:.2f} s)", "3")
+    row("stock Postgres's first scan / its second", f"{first_s / second_s:.1f}  ({first_s:.2f} / {second_s:.2f} s)", "")
 
 
 def evict_layers(cluster):
