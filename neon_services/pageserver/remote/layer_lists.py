@@ -43,7 +43,8 @@ def extended(
 ) -> tuple[list[LayerList], bytes | None]:
     """A chain from which these layers differ in at most ``own_max`` entries; the content of its last list if that is new."""
     kept = list(chain)
-    count = sum(map(len, layers.changes_since(_end(kept))))
+    added, removed = layers.changes_since(_end(kept))
+    count = len(added) + len(removed)
     if count <= own_max:
         return kept, None
     while kept and kept[-1].entry_count <= 2 * count:
