@@ -7,16 +7,20 @@ Background compaction is off, so that each state stays as it is named.
 
 import argparse
 import contextlib
+import statistics
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 from tests.benchmarks.pageserver_work import checkpoint, pageserver_cpu_s, wait_for_ingest
 from tests.benchmarks.table import row
+from tests.releases import RELEASES, released_python, released_tree
 from tests.support.cluster import Cluster, Compute, client_environment, temporary_cluster, wait_until
 
 _ROWS_PER_PAGE = 111  # of 44 bytes, at a fillfactor of 60: there is room for 70 more versions
+_RELEASE = "0.3.0"
 _LATEST = (1 << 64) - 1
 _LOADS = {"1 client": (1, 1), "8 clients": (8, 1), "queue of 32": (1, 32)}
 _QUIET = {"compaction_period": "0s", "gc_period": "0s", "checkpoint_timeout": "1 day", "compaction_threshold": 2}
@@ -104,6 +108,39 @@ def measure(program: Path, compute: Compute, load: tuple[int, int], seconds: flo
     return pages / elapsed, (pageserver_cpu_s(cluster) - used) / pages * 1e6
 
 
+def restart_pageserver(cluster: Cluster, cache_pages: int | None, release_libraries: Path | None) -> None:
+    """With a directory it is that of the release, whose libraries are built there: those of the tests are not optimized."""
+    process = cluster.pageserver
+    process.kill()
+    if cache_pages is not None:
+        settings = process.directory / "pageserver.toml"
+        settings.write_text(f"page_cache_size = {cache_pages}\n{settings.read_text()}")
+    if release_libraries is not None:
+        process.argv[0] = str(released_python(RELEASES[_RELEASE]).with_name("pageserver"))
+        process.environment["NEON_LIB_DIR"] = str(release_libraries)
+        build = ["make", "-s", f"PG_CONFIG={cluster.binary('pg_config')}", f"OUT={release_libraries}/pg{cluster.major}"]
+        subprocess.run(build, cwd=released_tree(RELEASES[_RELEASE]) / "postgres_ext", check=True)
+    process.start()
+    wait_until(cluster.timeline_detail, "the pageserver")
+
+
+def report(state: str, run: Callable[..., tuple[float, float]], compute: Compute) -> None:
+    for writing in (False, True):
+        for name, shape in _LOADS.items():
+            with writer(compute) if writing else contextlib.nullcontext():
+                rate, cpu = run(compute, shape)
+            what = f"{state}, {name}{', beside a writer' if writing else ''}"
+            row(what, f"{rate:,.0f} pages/s, {cpu:.0f} us of CPU each", "(stated)")
+
+
+def compare(state: str, run: Callable[..., tuple[float, float]], ours: Compute, released: Compute) -> None:
+    for name, shape in _LOADS.items():
+        pairs = [(run(ours, shape), run(released, shape)) for _ in range(5)]
+        speed = statistics.median(new[0] / old[0] for new, old in pairs)
+        new_us, old_us = (statistics.median(cpu for _, cpu in side) for side in zip(*pairs, strict=True))
+        row(f"{state}, {name} / {_RELEASE}", f"{speed:.2f}; CPU a page {new_us:.0f} / {old_us:.0f} us", "2")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--pages", type=int, default=36_000, help="of the table (default 36,000: 281 MiB)")
@@ -111,33 +148,26 @@ def main() -> None:
     parser.add_argument("--only", default="", help="measure only the states whose name contains this")
     parser.add_argument("--fixed-lsn", action="store_true", help="ask as our computes do; by default as Neon's, for the latest")
     parser.add_argument("--cache-pages", type=int, help="page_cache_size; 8 records for each of 36,000 pages are ten times 400")
+    parser.add_argument("--against-release", action="store_true", help=f"in turns with the pageserver of {_RELEASE}")
     options = parser.parse_args()
-    with (
-        tempfile.TemporaryDirectory() as scratch,
-        temporary_cluster("neon-bench-", safekeepers=1, safekeeper_options=()) as cluster,
-    ):
-        program = Path(scratch, "page_load")
+    with tempfile.TemporaryDirectory() as scratch, contextlib.ExitStack() as stack:
+        program, computes = Path(scratch, "page_load"), []
+        Path(scratch).chmod(0o755)
         subprocess.run(["cc", "-O2", "-Wall", "-Wextra", "-o", program, Path(__file__).with_name("page_load.c")], check=True)
-        if options.cache_pages is not None:
-            cluster.pageserver.kill()
-            settings = cluster.pageserver.directory / "pageserver.toml"
-            settings.write_text(f"page_cache_size = {options.cache_pages}\n{settings.read_text()}")
-            cluster.pageserver.start()
-            wait_until(cluster.timeline_detail, "the pageserver")
-        compute = load(cluster, options.pages)
+        for libraries in (None, Path(scratch)) if options.against_release else (None,):
+            cluster = stack.enter_context(temporary_cluster("neon-bench-", safekeepers=1, safekeeper_options=()))
+            restart_pageserver(cluster, options.cache_pages, libraries)
+            computes.append(load(cluster, options.pages))
         states = list(_STATES.items())
         wanted = [n for n, (name, _) in enumerate(states) if options.only in name]
         for state, make in states[wanted[0] if wanted[0] >= _CHAINED else 0 : wanted[-1] + 1]:
-            make(compute)
-            if options.only not in state:
-                continue
-            measure(program, compute, (2, 32), options.seconds, options.fixed_lsn)  # opens layers, starts helpers
-            for writing in (False, True):
-                for name, shape in _LOADS.items():
-                    with writer(compute) if writing else contextlib.nullcontext():
-                        rate, cpu = measure(program, compute, shape, options.seconds, options.fixed_lsn)
-                    what = f"{state}, {name}{', beside a writer' if writing else ''}"
-                    row(what, f"{rate:,.0f} pages/s, {cpu:.0f} us of CPU each", "(stated)")
+            for compute in computes:
+                make(compute)
+            if options.only in state:
+                run = partial(measure, program, seconds=options.seconds, fixed_lsn=options.fixed_lsn)
+                for compute in computes:
+                    run(compute, (2, 32))  # opens layers, starts helpers
+                (compare if options.against_release else report)(state, run, *computes)
 
 
 if __name__ == "__main__":
