@@ -29,7 +29,7 @@ from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment
-from neon_services.pageserver.layers.layer_map import LayerMap
+from neon_services.pageserver.layers.layer_map import Draft, LayerMap
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
@@ -164,6 +164,9 @@ class Timeline:
 
     def index(self) -> IndexPart:
         """The index of the timeline's present state on disk."""
+        fanout = self.conf.integer("compaction_fanout")
+        # a deletion removes the lists before the index that says so
+        may_have_lists = self.has_wide_deltas and fanout > 1 and not self.is_deleted
         return dataclasses.replace(
             self._index,
             disk_consistent_lsn=self.disk_consistent_lsn,
@@ -173,6 +176,7 @@ class Timeline:
             wal_arrivals=tuple(self.wal_arrivals.notes),
             layers=self.layer_map.listing,
             has_wide_deltas=self.has_wide_deltas,
+            own_entries_max=fanout * fanout if may_have_lists else 0,
         )
 
     # -- life
@@ -322,9 +326,9 @@ class Timeline:
                 if self._rewrite.done():
                     self._rewrite = None  # its result or traceback would keep removed layers from being deleted
 
-    def replace_layers(self, *, add: Sequence[Layer] = (), remove: Sequence[Layer] = ()) -> None:
+    def replace_layers(self, *, add: Sequence[Layer] = (), remove: Sequence[Layer] = (), draft: Draft | None = None) -> None:
         """Let readers change over to other layer files in one step; upload the new ones, and delete the old ones everywhere."""
-        self.layer_map.replace(add=add, remove=remove)
+        self.layer_map.replace(add=add, remove=remove, draft=draft)
         self.planned_steps = deque()
         self.publish_layers()
         self.uploads.upload(add)
@@ -338,6 +342,11 @@ class Timeline:
     def _flushed(self, added: list[Layer]) -> None:
         self.publish_layers()
         self.uploads.upload(added)
+
+    @property
+    def loaded_lists(self) -> tuple[str, ...]:
+        """The lists that the index named when the timeline was loaded."""
+        return self._index.lists
 
     @property
     def loaded_layers(self) -> dict[LayerName, int]:
