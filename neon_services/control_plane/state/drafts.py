@@ -15,7 +15,7 @@ from neon_services.control_plane.state.merge_patch import Document, make_patch
 from neon_services.control_plane.state.model import State
 
 K = TypeVar("K")
-S = TypeVar("S", bound=msgspec.Struct)
+V = TypeVar("V", bound=msgspec.Struct)
 
 
 @cache
@@ -25,24 +25,24 @@ def _maps_of(kind: type) -> dict[str, tuple[Any, ...]]:
     return {name: types for name, types in maps.items() if isinstance(types[1], type) and issubclass(types[1], msgspec.Struct)}
 
 
-def _copy(entry: S) -> S:
+def _copy(entry: V) -> V:
     return msgspec.convert(msgspec.to_builtins(entry), type(entry))
 
 
-class _DraftMap(dict[K, S]):
+class _DraftMap(dict[K, V]):
     """A map whose entries are copied when they are taken out."""
 
-    def __init__(self, entries: dict[K, S]) -> None:
+    def __init__(self, entries: dict[K, V]) -> None:
         super().__init__(entries)
         self._before = entries
         self._touched: dict[K, None] = {}  # in this order
 
-    def __getitem__(self, key: K) -> S:
+    def __getitem__(self, key: K) -> V:
         if key not in self._touched:
             self[key] = _copy(super().__getitem__(key))
         return super().__getitem__(key)
 
-    def __setitem__(self, key: K, value: S) -> None:
+    def __setitem__(self, key: K, value: V) -> None:
         self._touched[key] = None
         super().__setitem__(key, value)
 
@@ -91,7 +91,7 @@ def patch_of(draft: State) -> Document:
     return {name: patch for name, patch in patches.items() if patch}
 
 
-def _difference(old: S, new: S) -> Document:
+def _difference(old: V, new: V) -> Document:
     """The patch between their documents. Equal entries of maps, such as a thousand branches, are only compared."""
     maps: Document = {name: {} for name in _maps_of(type(old)) if getattr(old, name) and getattr(new, name)}
     patch = make_patch(msgspec.to_builtins(replace(old, **maps)), msgspec.to_builtins(replace(new, **maps)))
@@ -104,7 +104,7 @@ def _difference(old: S, new: S) -> Document:
     return patch
 
 
-def state_after(before: S, document: Document, patch: Document) -> S:
+def state_after(before: V, document: Document, patch: Document) -> V:
     """The state, or the part of it, that a document says, which a patch has made of the one before.
 
     Raises msgspec.ValidationError.
