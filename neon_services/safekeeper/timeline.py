@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from neon_services.consensus.acceptor import Acceptor, Effect, PeerInfo, ProposerConnection, run
-from neon_services.ground.errors import Cancelled, NeonError
+from neon_services.ground.errors import Cancelled, CorruptionError, NeonError
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.protocols.feedback import PageserverFeedback
@@ -30,7 +30,7 @@ from neon_services.safekeeper.connections import (
 )
 from neon_services.safekeeper.log.control_file import FILE_NAME, ControlFile, PartialSegment
 from neon_services.safekeeper.log.interpreted_chunks import InterpretedReaders
-from neon_services.safekeeper.log.offloaded_segment import bring_back
+from neon_services.safekeeper.log.offloaded_segment import DELETING, UPLOADED, bring_back
 from neon_services.safekeeper.log.remote_wal import RemoteWal
 from neon_services.safekeeper.log.timeline_storage import TimelineStorage
 from neon_services.safekeeper.log.wal_reader import WalReader
@@ -259,10 +259,18 @@ class Timeline(TimelineStorage):
             if not self.evicted:
                 return
             metrics.EVICTION_EVENTS_STARTED.labels("restore").inc()
-            await bring_back(self.directory, self.control, self.segment_size, self.remote, sync=self._sync)
+            own = {part.name for part in self.control.partial_backup if part.status == UPLOADED}
+            try:
+                is_from_peer = await bring_back(self.directory, self.control, self.segment_size, self.remote, sync=self._sync)
+            except CorruptionError:
+                self.lost_objects = sorted(own.union(self.lost_objects))
+                raise
             if self.cancelled:
                 raise Cancelled(f"timeline {self.ttid} is being deleted or shut down")
             self.save_eviction(None)
+            self.lost_objects = [name for name in self.lost_objects if name not in own]
+            if is_from_peer:  # so that it is uploaded again
+                self.save_partial_backup(tuple(replace(part, status=DELETING) for part in self.control.partial_backup))
             metrics.EVICTION_EVENTS_COMPLETED.labels("restore").inc()
 
     async def unbroken(self, work: Coroutine[Any, Any, Result]) -> Result:

@@ -1,15 +1,16 @@
-"""Finds misspelled fields in a request's body.
+"""Finds misspelled and misplaced fields in a request's body.
 
 Unknown fields are ignored, because Neon's clients send some. But ignoring ``source_timestmp`` would restore the wrong data.
 """
 
-import difflib
 import functools
+import os
+import re
 from collections.abc import Callable, Iterator
 
 import msgspec
 
-_SIMILAR = 0.93  # one missing or doubled letter in a name of eight, one wrong letter in a name of fifteen
+_LETTERS_MIN = 6  # shorter names that differ in one letter are different words
 
 #: msgspec evaluates the annotations at each call.
 fields_of: Callable[[type], tuple[msgspec.structs.FieldInfo, ...]] = functools.cache(msgspec.structs.fields)
@@ -21,16 +22,27 @@ def misspelled(decoded: object, given: object) -> Iterator[tuple[str, str]]:
         for pair in zip(decoded, given, strict=True):
             yield from misspelled(*pair)
     elif isinstance(decoded, msgspec.Struct) and isinstance(given, dict):
-        known = {field.encode_name: field.name for field in fields_of(type(decoded))}
-        absent = [name for name in known if name not in given]
+        known = _values(decoded)
         for name, value in given.items():
             if name in known:
-                yield from misspelled(getattr(decoded, known[name]), value)
-            elif similar := [one for one in absent if _resembles(name, one)]:
-                yield name, similar[0]
+                yield from misspelled(known[name], value)
+                continue
+            for other, inner in known.items():
+                if other not in given and _resembles(name, other):
+                    yield name, other
+                elif isinstance(inner, msgspec.Struct) and name in _values(inner) and name not in given.get(other, ()):
+                    yield name, f"{other}.{name}"
+
+
+def _values(decoded: msgspec.Struct) -> dict[str, object]:
+    return {field.encode_name: getattr(decoded, field.name) for field in fields_of(type(decoded))}
 
 
 def _resembles(name: str, known: str) -> bool:
-    """A longer form, such as a plural, may be a field of Neon's."""
-    is_near = abs(len(name) - len(known)) <= 1 and not name.startswith(known)
-    return is_near and difflib.SequenceMatcher(None, name, known).ratio() >= _SIMILAR
+    """Whether they differ only in case and separators, and by one edit or swap. A plural may be a field of Neon's."""
+    one, other = (re.sub("[_-]", "", text.lower()) for text in (name, known))
+    if len(other) < _LETTERS_MIN or one == f"{other}s":
+        return one == other
+    same = len(os.path.commonprefix([one, other]))  # noqa: RUF071
+    one, other = one[same:], other[same:]
+    return one[1:] in (other, other[1:]) or one == other[1:] or one == other[1::-1] + other[2:]

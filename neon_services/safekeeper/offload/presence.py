@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 
-from neon_services.ground.errors import NeonError
+from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import segment_file_name
 from neon_services.ground.remote_storage import RemoteStorage, StoredObject
 from neon_services.ground.supervision import report_failure
@@ -73,7 +73,7 @@ def _missing_pieces(timeline: Timeline, names: Collection[str]) -> list[str]:
     chain = [part for part in timeline.control.partial_backup if part.status == UPLOADED]
     if timeline.cancelled or not chain or chain[-1].flush_lsn < timeline.acceptor.backup_lsn:
         return []
-    return [part.name for part in chain if part.name not in names]
+    return [part.name for part in chain if part.name not in names or (timeline.evicted and part.name in timeline.lost_objects)]
 
 
 async def _repair(timeline: Timeline, suspected: Collection[int]) -> list[str]:
@@ -91,10 +91,13 @@ async def _repair(timeline: Timeline, suspected: Collection[int]) -> list[str]:
             log.warning("timeline %s: WAL segment %s was missing from the bucket: uploaded it again", timeline.ttid, name)
         else:
             lost.append(name)
-    if pieces and timeline.evicted and not local:
-        lost += pieces
-    elif pieces:
-        await _send_pieces_again(timeline, pieces)
+    if pieces:
+        try:
+            await _send_pieces_again(timeline, pieces)
+        except CorruptionError:
+            if not timeline.evicted:
+                raise
+            lost += pieces  # and no peer's objects have the same WAL
     if lost:
         log.error("timeline %s: %d WAL objects from %s on are missing, and not on this disk", timeline.ttid, len(lost), lost[0])
     return lost

@@ -45,7 +45,13 @@ def test_a_misspelled_field_is_refused_and_an_unknown_one_ignored():
         restore = {"source_branch_id": main, "source_timestmp": "2020-01-01T00:00:00Z", "preserve_under_name": "old"}
         for path, body, meant in (
             (f"/branches/{main}/restore", restore, "source_timestamp"),
-            ("/branches", {"branch": {"protcted": True}}, "protected"),
+            *(
+                ("/branches", {"branch": {typo: True}}, "protected")
+                for typo in ("protcted", "protectde", "protectedd", "prutected")
+            ),
+            ("/branches", {"branch": {"initSource": "schema-only"}}, "init_source"),
+            ("/branches", {"brnach": {}}, "branch"),
+            ("/branches", {"parent_lsn": "0/1"}, "branch.parent_lsn"),
             ("/branches", {"endpoints": [{"type": "read_write", "suspend_timeout_second": 60}]}, "suspend_timeout_seconds"),
         ):
             status, answer = await ask("POST", path, body)

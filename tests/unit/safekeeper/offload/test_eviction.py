@@ -14,7 +14,8 @@ from neon_services.safekeeper.api.status import memory_dump, timeline_status
 from neon_services.safekeeper.log import remote_wal
 from neon_services.safekeeper.log.control_file import ControlFile
 from neon_services.safekeeper.offload.eviction import EvictionView, evict, look, may_evict
-from neon_services.safekeeper.offload.partial_backup import back_up_partial, uploaded
+from neon_services.safekeeper.offload.partial_backup import back_up_partial, partial_name, uploaded
+from neon_services.safekeeper.offload.presence import check_presence
 from neon_services.safekeeper.offload.removal import remove_wal
 from neon_services.safekeeper.offload.wal_backup import upload_segment
 from tests.unit.safekeeper.offload.support import SEGMENT, START, World, failing
@@ -134,6 +135,37 @@ async def test_a_damaged_object_does_not_come_back(tmp_path: Path) -> None:
     path.write_bytes(good)
     async with world.timeline.residence():
         assert world.segments() == [5]
+
+
+@pytest.mark.parametrize("peer_has", ["the same", "a later term", "the full segment"])
+@pytest.mark.parametrize("is_missing", [False, True])
+async def test_a_peers_object_stands_in_for_a_damaged_one(tmp_path: Path, is_missing: bool, peer_has: str) -> None:
+    world = await idle_world(tmp_path)
+    assert await evicted(world)
+    timeline, part = world.timeline, uploaded(world.timeline.control.partial_backup)
+    (path,) = world.bucket.root.rglob(part.name)
+    good, segment, end = path.read_bytes(), part.name[:24], world.wal.end
+    path.with_name(partial_name(segment, part.term, end, end, 9)).write_bytes(bytes(len(good)))
+    path.with_name(partial_name(segment, part.term + 1, end, end - 8, 8)).write_bytes(good)  # its end may be another one
+    path.unlink() if is_missing else path.write_bytes(good[:-100] + bytes([good[-100] ^ 1]) + good[-99:])
+    with pytest.raises(CorruptionError, match="is lost"):
+        async with timeline.residence():
+            pass
+    assert timeline.lost_objects == [part.name]
+    await check_presence(world.bucket, [timeline])
+    assert timeline.evicted and timeline.lost_objects == [part.name]
+
+    if peer_has == "the same":
+        path.with_name(partial_name(segment, part.term, end, end - 8, 7)).write_bytes(good)
+    elif peer_has == "a later term":
+        world.wal.records(3)
+        later = partial_name(segment, part.term + 1, world.wal.end, world.wal.end, 7)
+        path.with_name(later).write_bytes(world.wal.slice(5 * SEGMENT, world.wal.end))
+    else:
+        path.with_name(segment).write_bytes(world.wal.until(6 * SEGMENT + 100, 1000).slice(5 * SEGMENT, 6 * SEGMENT))
+    await check_presence(world.bucket, [timeline])
+    assert not timeline.evicted and not timeline.lost_objects and path.read_bytes() == good
+    assert world.reboot().acceptor.flush_lsn == end
 
 
 async def test_no_wal_is_accepted_while_it_is_away(tmp_path: Path) -> None:
