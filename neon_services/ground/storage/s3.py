@@ -80,7 +80,7 @@ class S3Storage(Threaded):
             endpoint_url=endpoint,
             verify=chosen_ca or ssl.get_default_verify_paths().cafile,
             config=Config(
-                max_pool_connections=concurrency + max(1, concurrency // 4),
+                max_pool_connections=6 * concurrency,  # half are uploads, of which boto3 sends ten parts at once
                 retries={"max_attempts": 3, "mode": "standard"},
                 connect_timeout=5,
                 read_timeout=30,
