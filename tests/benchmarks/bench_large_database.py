@@ -37,6 +37,10 @@ def timed_s(work, *arguments):
     return time.monotonic() - began
 
 
+def configure(cluster, **settings):
+    cluster.ask_pageserver("PATCH", "/v1/tenant/config", {"tenant_id": str(cluster.tenant), **settings})
+
+
 @contextlib.contextmanager
 def writing(compute, what, store=None):
     """Prints what the pageserver has spent on the WAL of the block, until all of it is compacted and uploaded."""
@@ -48,7 +52,9 @@ def writing(compute, what, store=None):
 
     before = counters()
     yield
+    configure(cluster, compaction_threshold=2)  # or the next block would pay for what is left in level 0
     checkpoint(compute, "compact=true&wait_until_uploaded=true")
+    configure(cluster, compaction_threshold=None)
     wal, seconds, loop_s, cpu_s, uploaded = (now - then for now, then in zip(counters(), before, strict=True))
     print(f"-- {what}: {wal:,.0f} MB of WAL in {seconds:.0f} s", flush=True)
     row(
@@ -146,7 +152,7 @@ def large(gigabytes):
         cluster.pageserver.environment |= ENVIRONMENT
         cluster.pageserver.start()
         wait_until(cluster.timeline_detail, "the pageserver")
-        cluster.ask_pageserver("PATCH", "/v1/tenant/config", {"tenant_id": str(cluster.tenant), **_CONF})
+        configure(cluster, **_CONF)
         compute.start()
         compute.query("create table t (id uuid primary key, version int, filler text)")
         with writing(compute, "loading", store):

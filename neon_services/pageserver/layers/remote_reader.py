@@ -24,6 +24,7 @@ from neon_services.pageserver.layers.reader import LayerFile
 
 _TAIL_MIN = 64 * 1024
 _TAIL_SHARE = 256  # the directory of a large layer, and the index of an image, are rarely longer than this part of it
+_IMAGE_ROW_BYTES = 6  # in its compressed index; consecutive pages take a little over 4
 _REQUEST_BYTES_MAX = 1 << 20  # several requests at once are faster than a long one
 
 
@@ -63,7 +64,11 @@ class RemoteLayerFile(LayerFile):
         check_header(header, name, timeline_id, key)
         footer = Footer(tail[-FOOTER_SIZE:], tail_start + len(tail), key)
         start, end = footer.directory_offset, footer.directory_offset + footer.directory_stored
-        stored = tail[start - tail_start : end - tail_start] if start >= tail_start else await remote.get(key, start, end)
+        # an image that compresses well has a long directory, and an index that is still worth less than a request
+        index_bytes = min(_IMAGE_ROW_BYTES * footer.rows, 2 * gap_bytes) if name.is_image else 0
+        if (wanted := max(0, start - index_bytes)) < tail_start:
+            tail, tail_start = await remote.get(key, wanted, tail_start) + tail, wanted
+        stored = tail[start - tail_start : end - tail_start]
         file = cls(remote, key, name, Directory.unpack(stored, footer, key), footer.rows, cache)
         file._gap_bytes = gap_bytes
         if numbers := np.flatnonzero(file.directory.index_offset >= tail_start).tolist():
