@@ -182,8 +182,8 @@ class Handler(BaseHTTPRequestHandler):
         if not prefix.startswith(self.server.listable):
             return _error(403, "AccessDenied")
         rows = {}
-        start, objects = f"{self.key}/{prefix}", self.server.objects
-        for path, content in sorted(item for item in list(objects.items()) if item[0].startswith(start)):
+        start, objects = f"{self.key}/{prefix}", self.server.objects.copy()
+        for path, content in sorted((path, objects[path]) for path in objects if path.startswith(start)):
             key = path.removeprefix(f"{self.key}/")
             directory, slash, _ = key.removeprefix(prefix).partition("/")
             if slash and self.query.get("delimiter"):

@@ -115,9 +115,22 @@ def wakes(whole, store, projects):
     row("a wake with no layer on the disk", f"{max(gets)} GETs at most, {bucket_s:.2f} s", "25 GETs, 1 s")
 
 
+def _is_quiet(whole):
+    used_s = processor_s(whole.pageserver.popen.pid)
+    time.sleep(5)
+    return processor_s(whole.pageserver.popen.pid) - used_s < 0.25
+
+
+def gc_passes(whole):
+    return metric(f"{whole.pageserver_api}/metrics", 'pageserver_storage_operations_seconds_global_count{operation="gc"}')
+
+
 def many_branches(whole, store, project, count):
+    print("-- one project with a few branches", flush=True)
+    wakes(whole, store, [project] * _SAMPLES)
     with ThreadPoolExecutor(20) as threads:
         list(threads.map(lambda _: project.api("POST", f"{project.path}/branches", {}), range(count)))
+    wait_until(lambda: _is_quiet(whole), "the new timelines' first GC passes", 60 + count)
     print(f"-- one project with {count} more branches", flush=True)
     wakes(whole, store, [project] * _SAMPLES)
     restart(whole, project)
@@ -130,8 +143,7 @@ def sleeping(whole, used, count):
     size = f"{sum(path.stat().st_blocks for path in paths) * 512 / 1e6:.1f} MB, {len(held.intersection(paths))} descriptors"
     row("a project on its safekeepers, a minute after its suspension", size, "3 MB, none")
     time.sleep(LIVELY_S - 60)
-    passes = 'pageserver_storage_operations_seconds_global_count{operation="gc"}'
-    wait_until(lambda: metric(f"{whole.pageserver_api}/metrics", passes) >= count, "the first GC passes", count)
+    wait_until(lambda: gc_passes(whole) >= count, "the first GC passes", 60 + count)
     processes = (*whole.services, whole.control.process)
     used_s, each = cpu_s(), [processor_s(process.popen.pid) for process in processes]
     time.sleep(_IDLE_S)
@@ -161,14 +173,14 @@ def restart(whole, project):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--projects", type=int, default=20, help="N; each project takes 10 MB of disk")
+    parser.add_argument("--projects", type=int, default=20, help="N; each project takes 10 MB of disk; 0: only the branches")
     parser.add_argument("--branches", type=int, default=990)
     parser.add_argument("--resident-timelines", type=int, default=0, help="of the safekeepers, whose default is 500")
     options = parser.parse_args()
     count, projects = max(_SAMPLES, options.projects), []
     OnStore.safekeeper_flags = (f"--resident-timelines={options.resident_timelines}",)
     with services_on_slow_bucket() as store, running_whole("many", kind=OnStore) as whole:
-        for total in (count, 10 * count):
+        for total in (count, 10 * count) if options.projects else ():
             print(f"-- {total} projects", flush=True)
             projects += create(whole, total - len(projects))
             wakes(whole, store, projects[-_SAMPLES:])
@@ -176,7 +188,7 @@ def main():
             suspend(projects[-_SAMPLES])
             sleeping(whole, projects[-_SAMPLES], total)
             restart(whole, projects[-2])
-        many_branches(whole, store, projects[0], options.branches)
+        many_branches(whole, store, Project(whole, "branches"), options.branches)
 
 
 if __name__ == "__main__":
