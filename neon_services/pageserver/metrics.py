@@ -101,5 +101,10 @@ class EngineCollector(Collector):
                 count.add_metric([*labels, *kind], len(sizes))
                 size.add_metric([*labels, *kind], sum(sizes))
         wide = sum(timeline.has_wide_deltas for timeline in self._tenants.timelines())
-        yield GaugeMetricFamily("pageserver_wide_delta_timelines", "Timelines with index version 16, which 0.3.0 refuses", wide)
+        # a rollback waits for 0, so what is not known counts
+        wide += self._tenants.starting + sum(
+            one.state != "Active" or len(one.damaged) for one in self._tenants.tenants.values()
+        )
+        text = "Timelines with index version 16 or 17, which 0.3.0 refuses; also damaged ones, and tenants that are not loaded"
+        yield GaugeMetricFamily("pageserver_wide_delta_timelines", text, wide)
         yield from (last, disk, remote, resident, stored, count, size, failing)

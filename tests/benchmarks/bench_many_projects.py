@@ -80,7 +80,8 @@ def create(whole, count):
 def evict_layers(whole, project):
     path = "/v1/tenant/{}/timeline/{}/layer".format(*ids_of(whole, project))
     for layer in whole.ask_pageserver("GET", path)["historic_layers"]:
-        whole.ask_pageserver("DELETE", f"{path}/{layer['layer_file_name']}")
+        if not layer["remote"]:
+            whole.ask_pageserver("DELETE", f"{path}/{layer['layer_file_name']}")
 
 
 def ids_of(whole, project):

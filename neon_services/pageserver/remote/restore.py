@@ -1,10 +1,12 @@
 """Uploads what the bucket has lost from the files of a tenant that is not loaded: before an attachment, or on another node.
 
-Invariant: an object is written only where there is none, under its old key, from bytes that pass their checksums. An index is
-restored only if the bucket has neither an index nor a deletion mark of the same or a later generation.
+Invariant: an object is written only where there is none, or a list that fails the checksum in its name; under its old key, and
+from bytes that pass their checksums. An index is restored only if the bucket has neither an index nor a deletion mark of the
+same or a later generation.
 """
 
 import asyncio
+import contextlib
 import logging
 import re
 from collections.abc import Collection
@@ -22,7 +24,7 @@ from neon_services.pageserver.layers.remote_layout import index_key, layer_key, 
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.remote.index_copies import IndexCopies
 from neon_services.pageserver.remote.index_part import lists_named, load_index, newest_indexes
-from neon_services.pageserver.remote.layer_lists import LIST_NAME, is_intact_list
+from neon_services.pageserver.remote.layer_lists import is_intact_list
 from neon_services.pageserver.remote.takeover import DELETED, read_newest
 
 log = logging.getLogger(__name__)
@@ -63,17 +65,20 @@ class Restore:
         return restored
 
     async def _lists_of(self, timeline_id: TimelineId, generation: int) -> int:
-        """Restore the missing ones that the newest index names."""
+        """Restore the missing and the corrupt ones that the newest index names."""
         prefix, restored = timeline_prefix(self._shard, timeline_id), 0
         try:
             _, content = await read_newest(self._remote, LayerOwner(self._shard, timeline_id, generation))
         except CorruptionError as error:
             log.error("timeline %s: no list of layers is restored: %s", timeline_id, error)
             return 0
-        present = await self._remote.list_keys(prefix + LIST_NAME)
         for name in lists_named(content):
-            if prefix + name not in present and is_intact_list(name, copy := self._copies.read_list(timeline_id, name)):
-                await self._put(prefix + name, copy)
+            key, stored = prefix + name, b""
+            with contextlib.suppress(ObjectNotFound, CorruptionError):  # an encrypted bucket notices the damage itself
+                stored = await self._remote.get(key)
+            if not is_intact_list(name, stored) and is_intact_list(name, copy := self._copies.read_list(timeline_id, name)):
+                await self._environment.writes.carry_out(key, self._remote.put(key, copy))
+                log.warning("object %s was missing or corrupt: uploaded it again from this node's files", key)
                 restored += 1
         return restored
 

@@ -17,6 +17,7 @@ from neon_services.pageserver.location_config import TenantConf
 from neon_services.pageserver.maintenance.orphans import delete_unnamed_objects
 from neon_services.pageserver.maintenance.presence import PresenceCheck
 from neon_services.pageserver.maintenance.repair import scrub_index
+from neon_services.pageserver.metrics import EngineCollector
 from neon_services.pageserver.remote.index_part import IndexPart, load_index
 from neon_services.pageserver.remote.layer_lists import LIST_NAME, Listing, entries_after, extended
 from neon_services.storage_scrubber.pages import check_shard
@@ -173,6 +174,25 @@ async def test_an_attachment_restores_what_the_bucket_has_lost_from_the_disk(eng
     if with_the_index:
         await engine.remote.delete([index_key(timeline.owner)])
     await attached_again(engine, timeline, 2)
+
+
+async def test_an_attachment_replaces_a_corrupt_list_from_the_disk(engine, timeline):
+    for path in stored_lists(engine, timeline).values():
+        path.write_bytes(path.read_bytes().replace(b"1", b"2"))
+    await attached_again(engine, timeline, 2)
+
+
+async def test_the_gauge_for_a_rollback_is_not_0_before_the_tenant_is_loaded(engine, timeline):
+    def gauge(of):
+        families = EngineCollector(of.tenants, of.environment, 0).collect()
+        return next(one.samples[0].value for one in families if one.name == "pageserver_wide_delta_timelines")
+
+    assert gauge(engine) == 1
+    await engine.crash()
+    restarted = Engine(engine.base)
+    restarted.tenants.start()
+    assert not restarted.tenants.timelines() and gauge(restarted) == 1
+    await restarted.crash()
 
 
 async def test_the_disk_keeps_the_lists_through_a_restart(engine, timeline):
