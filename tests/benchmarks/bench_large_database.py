@@ -121,7 +121,14 @@ def reads(compute, store):
     for kind in ("Image", "Delta"):
         sizes = [layer["layer_file_size"] for layer in layers if layer["kind"] == kind]
         row(f"{kind.lower()} layers", f"{len(sizes)}, with {sum(sizes) / 1e9:.2f} GB", "")
+
+    def counters():
+        return store.requests["GetObject"], store.bytes_out / 1e6, pageserver_cpu_s(compute.cluster), time.process_time()
+
+    before = counters()
     remote_s = statistics.median(scans_s(compute, pages))
+    spent = ((now - then) / 3 for now, then in zip(counters(), before, strict=True))
+    row("a scan from the bucket", "{:.0f} GETs, {:.0f} MB; CPU of pageserver and mock: {:.1f}, {:.1f} s".format(*spent), "")
     row(
         "a scan's speed from the bucket / from local layers",
         f"{local_s / remote_s:.2f}  ({local_s:.1f} / {remote_s:.1f} s)",
