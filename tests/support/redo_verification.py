@@ -13,6 +13,7 @@ the SP-GiST metapage's cache of free pages (never logged).
 
 import argparse
 import asyncio
+import contextlib
 import os
 import random
 import shutil
@@ -23,6 +24,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from neon_services.wal.redo import RedoHelper, RedoRequest, RedoResult, RedoStatus
+from neon_services.wal.redo_helper import RedoHelperError
 from tests.support.redo_histories import FSM_FORK, VM_FORK, Directory, Histories, PageKey, redo_lsn_of
 from tests.unit.wal.stock_postgres import StockPostgres, bin_dir, stock_postgres
 
@@ -194,7 +196,7 @@ class Verification:
         else:
             self.report.problems.append(f"{key}: {len(differing)} bytes differ at the end, first at {differing[0]}")
 
-    async def drop_one_record(self, rng: random.Random, chains: int) -> tuple[int, int]:
+    async def drop_one_record(self, rng: random.Random, chains: int, start_helper) -> tuple[int, int]:
         """Negative control: (chains with one record left out, how many of them were noticed)."""
         candidates = [key for key in self.histories.pages if key.fork == 0]
         rng.shuffle(candidates)
@@ -205,9 +207,13 @@ class Verification:
                 continue
             del indexes[rng.randrange(1, len(indexes) - 1)]
             broken = self.request(key, base, indexes)
-            (result,) = await self._helper.verify([broken])
             tried += 1
-            noticed += result.status != RedoStatus.OK or result.mismatches > 0
+            try:
+                (result,) = await self._helper.verify([broken])
+                noticed += result.status != RedoStatus.OK or result.mismatches > 0
+            except RedoHelperError as error:  # Postgres's redo trusts the page, and may crash on the wrong one
+                print(f"{key} without one record: {error}")
+                self._helper = await start_helper()
             if tried == chains:
                 break
         return tried, noticed
@@ -215,13 +221,16 @@ class Verification:
 
 async def verify_cluster(server: StockPostgres, before: Path, pg_major: int, *, seed: int) -> tuple[Report, tuple[int, int]]:
     """Compare everything, then the negative control on 300 chains."""
-    helper = await RedoHelper.start(server.programs, pg_major)
-    try:
-        verification = Verification(server, before, pg_major, helper)
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def start_helper() -> RedoHelper:
+            helper = await RedoHelper.start(server.programs, pg_major)
+            stack.push_async_callback(helper.kill)
+            return helper
+
+        verification = Verification(server, before, pg_major, await start_helper())
         report = await verification.run()
-        return report, await verification.drop_one_record(random.Random(seed), 300)
-    finally:
-        await helper.kill()
+        return report, await verification.drop_one_record(random.Random(seed), 300, start_helper)
 
 
 def main() -> int:

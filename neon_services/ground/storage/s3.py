@@ -240,7 +240,7 @@ def _parse_timestamp(text: str) -> datetime:
     """botocore's general parser takes most of the time of a listing, which has a timestamp for each object."""
     try:
         return datetime.fromisoformat(text)
-    except ValueError:  # headers have the format of HTTP
+    except (TypeError, ValueError):  # headers have the format of HTTP, and JSON has numbers
         from botocore.utils import parse_timestamp
 
         parsed: datetime = parse_timestamp(text)

@@ -179,10 +179,19 @@ def further_committed(scene: Scene) -> None:
 )
 async def test_what_is_not_whole_leaves_nothing(scene: Scene, spoil: Callable[[Scene], None], said: str) -> None:
     spoil(scene)
+    for other in scene.part.parent.glob("*_sk1.partial"):  # which would stand in
+        other.unlink()
     with pytest.raises(urllib.error.HTTPError) as failure:
         await scene.pull()
     assert (failure.value.code, said in failure.value.msg) == (412, True), failure.value.msg
     nothing_left(scene)
+
+
+async def test_the_donors_own_object_stands_in_for_a_damaged_copy(scene: Scene) -> None:
+    flipped(scene)
+    ttid, end = scene.leader.ttid, scene.wal.end
+    assert await scene.pull() == scene.donor.url
+    assert scene.joiner.digest(ttid, START, end) == scene.fleet.nodes[0].digest(ttid, START, end)
 
 
 async def test_without_object_storage_it_is_refused(scene: Scene) -> None:

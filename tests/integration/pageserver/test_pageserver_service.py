@@ -605,6 +605,7 @@ async def test_a_little_wal_is_left_to_become_more_unless_somebody_waits(
     timeline: Timeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wal_connection, "GATHER_S", 3600.0)
+    monkeypatch.setattr(wal_connection, "GATHER_BYTES", 256 << 10)
     start, wal, ends = make_wal(timeline, 600)
     broker, safekeeper = FakeBroker(), FakeSafekeeper(start, wal[: ends[0] - start])
 
