@@ -28,9 +28,9 @@ from neon_services.safekeeper.connections import (
     aggregate_standby_feedback,
     standby_horizon,
 )
-from neon_services.safekeeper.log.control_file import FILE_NAME, ControlFile, PartialSegment
+from neon_services.safekeeper.log.control_file import DELETING, FILE_NAME, UPLOADED, ControlFile, PartialSegment
 from neon_services.safekeeper.log.interpreted_chunks import InterpretedReaders
-from neon_services.safekeeper.log.offloaded_segment import DELETING, UPLOADED, bring_back
+from neon_services.safekeeper.log.offloaded_segment import bring_back
 from neon_services.safekeeper.log.remote_wal import RemoteWal
 from neon_services.safekeeper.log.timeline_storage import TimelineStorage
 from neon_services.safekeeper.log.wal_reader import WalReader

@@ -71,7 +71,7 @@ class BrokerLoops:
 
 class SafekeeperServer:
     async def wait(self: Any) -> None:
-        """Until a background task is stopped; one that fails begins anew now. Raises NeonError."""
+        """Until a background task is stopped; one that fails restarts now. Raises NeonError."""
         running = {task for task in self._tasks if task.get_name() != "startup recovery"}  # that one is meant to end
         done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
         raise NeonError(f"the {done.pop().get_name()} task ended")

@@ -19,7 +19,7 @@ _FEW_KEYS = 200  # more are looked through in a thread
 
 
 async def delete_unnamed_objects(timeline: Timeline) -> None:
-    """Delete them, in the upload queue. The newest older index stays with its lists, for whoever has to mend a damaged one."""
+    """Delete them, in the upload queue. The newest older index stays with its lists, for the repair of a corrupt one."""
     remote, own = timeline.layer_map.environment.remote, timeline.owner
     if remote is None:
         return

@@ -12,7 +12,7 @@ Nothing is deleted once a newer attachment of the tenant has written an index: w
 A layer that was damaged on the disk is not uploaded: safekeepers would then drop the only good copy, its WAL.
 
 Failures are retried for ever with back-off: the object store being away stops nothing but the progress of
-``remote_consistent_lsn``, which keeps the WAL on the safekeepers. A round that fails in an unforeseen way begins anew.
+``remote_consistent_lsn``, which keeps the WAL on the safekeepers. A round that fails in an unforeseen way is restarted.
 """
 
 import asyncio

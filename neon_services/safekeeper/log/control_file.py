@@ -39,6 +39,10 @@ _U8, _U16, _U32, _U64 = struct.Struct("<B"), struct.Struct("<H"), struct.Struct(
 Value = TypeVar("Value")
 
 
+#: The status of a partial segment.
+IN_PROGRESS, UPLOADED, DELETING = range(3)
+
+
 @dataclass(frozen=True, slots=True)
 class PartialSegment:
     """One uploaded part of the segment that is being written. ``status`` indexes UPLOAD_STATES."""

@@ -13,14 +13,12 @@ from neon_services.ground.durable import sync_directory
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn, format_lsn, segment_file_name
 from neon_services.ground.remote_storage import ObjectNotFound
-from neon_services.safekeeper.log.control_file import ControlFile, PartialSegment
+from neon_services.safekeeper.log.control_file import UPLOADED, ControlFile, PartialSegment
 from neon_services.safekeeper.log.remote_wal import Offloaded, PartialObject, RemoteWal
 from neon_services.safekeeper.log.segment_check import check_wal, read_segment
 from neon_services.safekeeper.log.segments import DOWNLOAD_NAME, SegmentDirectory
 
 log = logging.getLogger(__name__)
-
-UPLOADED, DELETING = 1, 2
 
 
 def uploaded_partial(control: ControlFile, end: Lsn) -> PartialSegment | None:

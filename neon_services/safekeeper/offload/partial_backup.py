@@ -22,14 +22,13 @@ from dataclasses import replace
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import Lsn, segment_file_name
 from neon_services.safekeeper import metrics
-from neon_services.safekeeper.log.control_file import PartialSegment
+from neon_services.safekeeper.log.control_file import DELETING, IN_PROGRESS, UPLOADED, PartialSegment
 from neon_services.safekeeper.log.remote_wal import piece_start
 from neon_services.safekeeper.log.segment_check import read_segment
 from neon_services.safekeeper.timeline import Timeline
 
 log = logging.getLogger(__name__)
 
-IN_PROGRESS, UPLOADED, DELETING = range(3)
 #: With more entries than this that are not Uploaded (uploads kept failing), those become garbage before a new one is added.
 MAX_ENTRIES = 10
 #: From this length of the chain on, an upload replaces its last pieces.

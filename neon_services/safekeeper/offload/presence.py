@@ -15,8 +15,9 @@ from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import segment_file_name
 from neon_services.ground.remote_storage import RemoteStorage, StoredObject
 from neon_services.ground.supervision import report_failure
+from neon_services.safekeeper.log.control_file import DELETING, UPLOADED
 from neon_services.safekeeper.log.remote_wal import Offloaded, timeline_prefix, whole_names
-from neon_services.safekeeper.offload.partial_backup import DELETING, UPLOADED, awaits_full_segment, send_partial
+from neon_services.safekeeper.offload.partial_backup import awaits_full_segment, send_partial
 from neon_services.safekeeper.offload.removal import unneeded_below
 from neon_services.safekeeper.offload.wal_backup import upload_segment
 from neon_services.safekeeper.timeline import Timeline
