@@ -17,12 +17,13 @@ from tests.waiting import wait_until
 
 NAME = "recover"
 _KEPT = re.compile(r"shop/(\w+): kept up to LSN (\S+), with the last commit at ([^;]+); (?:lost up to LSN (\S+))?")
-_LIST = """
+_IN_BUCKET = """
 import asyncio, sys
+from neon_services.control_plane.reconcile.commit_watermarks import read_notes
 from neon_services.ground.remote_storage import RemoteStorageError, S3Storage
 storage = S3Storage(bucket="neon", region="us-east-1", endpoint=sys.argv[1])
 try:
-    print(*asyncio.run(storage.list_keys("safekeeper/")), sep="\\n")
+    print(*{}, sep="\\n")
 except RemoteStorageError as error:
     sys.exit(str(error))
 """
@@ -58,12 +59,18 @@ def run() -> None:
             cluster.make_hosts(*new)
             cluster.play("playbooks/recover.yml", fails_with="still respond")
             write_segments(log, 2)
-            say("without the broker the bucket gets no WAL, only notes of how far it is committed")
-            cluster.lab("exec", old[0], "--", "systemctl", "stop", "storage_broker")
+            say("no running safekeeper reaches the bucket, which gets only the control plane's commit positions")
+            cluster.lab("exec", old[0], "--", "systemctl", "stop", "safekeeper")
+            for host in old[1:]:
+                cluster.lab("exec", host, "--", "ip", "route", "add", "prohibit", store)
             write_segments(log, 2)
+            written = end_of(log)
+            wait_until(lambda: noted_lsn(cluster) >= written, "the control plane to record the commit position")
             say("the object store is gone for a while, and then every other host is cut off")
             cluster.lab("exec", "store", "--", "systemctl", "stop", "object_store")
-            cluster.lab("exec", old[0], "--", "systemctl", "start", "storage_broker")
+            for host in old[1:]:
+                cluster.lab("exec", host, "--", "ip", "route", "delete", "prohibit", store)
+            cluster.lab("exec", old[0], "--", "systemctl", "start", "safekeeper")
             write_segments(log, 1)
             cluster.lab("cut", *old)
             cluster.lab("exec", "store", "--", "systemctl", "start", "object_store")
@@ -136,11 +143,23 @@ def store_answers(cluster: Cluster) -> bool:
         return False
 
 
-def segments(cluster: Cluster) -> list[int]:
-    """Where the full segments of WAL begin that are in the bucket."""
+def in_bucket(cluster: Cluster, expression: str) -> str:
+    """The items of a Python expression over ``storage``, one a line."""
     names = {"AWS_ACCESS_KEY_ID": "remote_storage_access_key", "AWS_SECRET_ACCESS_KEY": "remote_storage_secret_key"}
     keys = [f"{name}={cluster.variables[variable]}" for name, variable in names.items()]
-    listed = cluster.lab("run", "--", "env", *keys, sys.executable, "-c", _LIST, cluster.variables["remote_storage_endpoint"])
+    script = _IN_BUCKET.format(expression)
+    return cluster.lab("run", "--", "env", *keys, sys.executable, "-c", script, cluster.variables["remote_storage_endpoint"])
+
+
+def noted_lsn(cluster: Cluster) -> int:
+    """The highest commit position that the control plane has recorded in the bucket."""
+    lsns = in_bucket(cluster, "(note.lsn for note in asyncio.run(read_notes(storage)).latest.values())")
+    return max(map(int, lsns.split()), default=0)
+
+
+def segments(cluster: Cluster) -> list[int]:
+    """Where the full segments of WAL begin that are in the bucket."""
+    listed = in_bucket(cluster, "asyncio.run(storage.list_keys('safekeeper/'))")
     found = re.findall(r"/[0-9A-F]{8}([0-9A-F]{8})([0-9A-F]{8})$", listed, re.MULTILINE)
     return [(int(high, 16) << 32) + int(low, 16) * WAL_SEGMENT_SIZE for high, low in found]
 
