@@ -40,8 +40,8 @@ from neon_services.pageserver.layers.values import IndexArray, U8Array, U32Array
 
 FORMAT_VERSION = 1
 INDEX_BLOCK_ROWS = 4096
-#: A read that misses the cache decompresses one in each delta. An image has few rows, whose blocks stay cached.
-DELTA_INDEX_BLOCK_ROWS = 512
+#: A read that misses the cache decompresses one in each layer: 20 µs, where the most rows take 110. Fewer compress worse.
+_WRITTEN_BLOCK_ROWS = 512
 DELTA_BLOCK_BYTES = 8 * 1024  # a random read decompresses one in each layer; 32 KiB would compress 5 to 25 % better
 IMAGE_BLOCK_BYTES = 8 * 1024  # a page of its own: a random page read decompresses nothing else
 _SLRU_FIELD1, _SLRU_BLOCK_FACTOR = 1, 8  # SLRUs are read whole, and larger blocks decompress twice as fast
@@ -189,7 +189,7 @@ class LayerWriter:
         self._file = disk.create(self._temp)
         self._compressor = zstandard.ZstdCompressor(level=1)
         self._target = IMAGE_BLOCK_BYTES if name.is_image else DELTA_BLOCK_BYTES
-        self._block_rows = INDEX_BLOCK_ROWS if name.is_image else min(INDEX_BLOCK_ROWS, DELTA_INDEX_BLOCK_ROWS)
+        self._block_rows = min(INDEX_BLOCK_ROWS, _WRITTEN_BLOCK_ROWS)
         self._blocks = [np.empty((0, 3), np.uint32)]  # stored, raw, crc
         self._block_count = 0
         self._index_blocks = bytearray()  # they come after the data; compressed, a row has some 10 bytes
