@@ -60,7 +60,7 @@ def run() -> None:
             cluster.play("playbooks/recover.yml", fails_with="still respond")
             write_segments(log, 2)
             say("no running safekeeper reaches the bucket, which gets only the control plane's commit positions")
-            cluster.lab("exec", old[0], "--", "systemctl", "stop", "safekeeper")
+            cluster.lab("exec", old[0], "--", "systemctl", "stop", "safekeeper@1")
             for host in old[1:]:
                 cluster.lab("exec", host, "--", "ip", "route", "add", "prohibit", store)
             write_segments(log, 2)
@@ -70,7 +70,7 @@ def run() -> None:
             cluster.lab("exec", "store", "--", "systemctl", "stop", "object_store")
             for host in old[1:]:
                 cluster.lab("exec", host, "--", "ip", "route", "delete", "prohibit", store)
-            cluster.lab("exec", old[0], "--", "systemctl", "start", "safekeeper")
+            cluster.lab("exec", old[0], "--", "systemctl", "start", "safekeeper@1")
             write_segments(log, 1)
             cluster.lab("cut", *old)
             cluster.lab("exec", "store", "--", "systemctl", "start", "object_store")
