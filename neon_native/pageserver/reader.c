@@ -179,8 +179,8 @@ request_redo(Reader *reader, Read *read, const CacheEntry *base)
 		return;
 	if ((at = frame_room(reader, bytes)) == NULL)
 		return;
-	/* the records of a page that was loaded in bulk fill their block, which only the next page may need again */
-	reader->files.single_pass = is_compaction(reader) ||
+	/* only the next page needs a block again in a scan, or if the records of a page that was loaded in bulk fill it */
+	reader->files.single_pass = is_compaction(reader) || reader->files.neighbours > 0 ||
 		(!request.has_base && request.record_bytes >= PAGE_BYTES / 2 && request.records <= LOADED_RECORDS);
 	at = body = mempcpy(at, &request, sizeof(request));
 	if (base != NULL)
