@@ -3,8 +3,9 @@
 #   ansible-playbook playbooks/import.yml -i inventory/mine -e import_project=shop -e import_host=old-server
 #
 # The source's password is import_password, by default PGPASSWORD of the control node.
-# Optional: import_port, import_user, import_dbname, import_sslmode.
-# A control plane's host connects to the source. A failed import leaves no project, and can be repeated.
+# Optional: import_port, import_user, import_dbname, import_sslmode, import_sslrootcert.
+# With import_follow=physical or logical the project follows the source; optional then: import_slot, import_max_rate.
+# A control plane's host connects to the source, or a compute host to follow it. A failed import leaves no project, and can be repeated.
 #
 # More: docs/use/import-export.md
 
@@ -20,6 +21,12 @@
           - import_project is defined and import_host is defined
           - import_host | string is not search('://|=') # a connection string could bring a password into the logs
         fail_msg: Add -e import_project=NAME -e import_host=HOST. HOST is a name or an address, not a connection string
+        quiet: true
+
+    - name: Require a method of following
+      ansible.builtin.assert:
+        that: import_follow | default('no', true) in ['physical', 'logical', 'no']
+        fail_msg: import_follow must be physical or logical
         quiet: true
 
     - name: Require a control plane
@@ -43,6 +50,10 @@
           - --user={{ import_user | default('postgres') }}
           - --dbname={{ import_dbname | default('') }}
           - --sslmode={{ import_sslmode | default('prefer') }}
+          - --sslrootcert={{ import_sslrootcert | default('') }}
+          - --follow={{ import_follow | default('no', true) }}
+          - --slot={{ import_slot | default('') }}
+          - --max-rate={{ import_max_rate | default(0) }}
           - --password-stdin
           - --
           - "{{ import_project }}"

@@ -123,7 +123,7 @@ paths:
           description: OK
           content:
             application/json:
-              schema: {$ref: '#/components/schemas/OneProject'}
+              schema: {$ref: '#/components/schemas/DeletedProject'}
         '401': {$ref: '#/components/responses/401'}
         '403': {$ref: '#/components/responses/403'}
         '404': {$ref: '#/components/responses/404'}
@@ -223,6 +223,107 @@ paths:
         '401': {$ref: '#/components/responses/401'}
         '403': {$ref: '#/components/responses/403'}
         '404': {$ref: '#/components/responses/404'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/follow:
+    post:
+      tags: [Projects]
+      summary: Create a project whose main branch follows an outside Postgres
+      operationId: post_projects_follow
+      parameters: []
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: '#/components/schemas/FollowBody'}
+      responses:
+        '201':
+          description: Created
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/FollowingProject'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '409': {$ref: '#/components/responses/409'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/follow:
+    get:
+      tags: [Projects]
+      summary: Get the state of following
+      operationId: get_projects_project_id_follow
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/FollowResult'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        default: {$ref: '#/components/responses/Other'}
+    patch:
+      tags: [Projects]
+      summary: Change the source's address or login, and try again if following has stopped
+      operationId: patch_projects_project_id_follow
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: false
+        content:
+          application/json:
+            schema: {$ref: '#/components/schemas/SourceChange'}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/FollowResult'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/cutover:
+    post:
+      tags: [Projects]
+      summary: 'End following and make the branch writable. The status is 423 until the source has stopped: repeat the request'
+      operationId: post_projects_project_id_cutover
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: false
+        content:
+          application/json:
+            schema: {$ref: '#/components/schemas/CutoverBody'}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/CutoverResult'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '409': {$ref: '#/components/responses/409'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
         default: {$ref: '#/components/responses/Other'}
   /projects/{project_id}/connection_uri:
     get:
@@ -2367,6 +2468,7 @@ components:
         data_transfer_bytes: {description: What Postgres has sent to clients., type: integer}
         default: {type: boolean}
         expires_at: {format: date-time, type: string}
+        follows: {description: The hosts of the outside Postgres that it follows., type: string}
         id: {type: string}
         init_source:
           description: The latter also for masked branches, and descendants.
@@ -2502,6 +2604,12 @@ components:
           items: {$ref: '#/components/schemas/Operation'}
         project: {$ref: '#/components/schemas/Project'}
       required: [operations, project]
+    DeletedProject:
+      type: object
+      properties:
+        project: {$ref: '#/components/schemas/Project'}
+        warning: {description: 'What is left on the outside Postgres that it followed, and how to remove it.', type: string}
+      required: [project]
     RecoveredProject:
       type: object
       properties:
@@ -2539,6 +2647,97 @@ components:
       properties:
         operation: {$ref: '#/components/schemas/Operation'}
       required: [operation]
+    FollowBody:
+      type: object
+      properties:
+        name: {description: Of the new project., type: string}
+        source: {$ref: '#/components/schemas/Login'}
+        method:
+          enum: [logical, physical]
+          default: physical
+        slot: {description: The name of the slot that is made at the source. Defaults to a random one., type: string, default: ''}
+        max_rate_mb: {description: MiB a second of a physical first copy. 0 is no limit., type: integer, minimum: 0, maximum: 1024,
+          default: 0}
+      required: [name, source]
+      additionalProperties: false
+    Login:
+      type: object
+      properties:
+        host: {description: 'A name or an address, or several separated by commas, as in libpq.', type: string, maxLength: 1000, pattern: '\A[^\x00\n]*\Z'}
+        port:
+          description: One port, or one for each host.
+          anyOf:
+          - {type: integer}
+          - {type: string, maxLength: 1000, pattern: '\A[^\x00\n]*\Z'}
+          default: 5432
+        user: {description: A role with REPLICATION., type: string, maxLength: 1000, pattern: '\A[^\x00\n]*\Z', default: postgres}
+        password: {type: string, maxLength: 1000, pattern: '\A[^\x00\n]*\Z', default: ''}
+        dbname: {description: 'The database to log in to, and for logical replication the one to copy.', type: string, maxLength: 1000,
+          pattern: '\A[^\x00\n]*\Z', default: ''}
+        sslmode:
+          enum: [allow, disable, prefer, require, verify-ca, verify-full]
+          default: prefer
+        sslrootcert: {description: 'PEM certificates to trust, or the word system.', type: string, maxLength: 524288, default: ''}
+      required: [host]
+    FollowingProject:
+      type: object
+      properties:
+        follow: {$ref: '#/components/schemas/FollowStatus'}
+        project: {$ref: '#/components/schemas/Project'}
+        warnings:
+          type: array
+          items: {type: string}
+      required: [follow, project, warnings]
+    FollowStatus:
+      type: object
+      properties:
+        branch_id: {type: string}
+        copied_at: {format: date-time, description: The first time that can be branched. Absent until then., type: string}
+        copied_bytes: {description: 'Of the first copy, while that runs.', type: integer}
+        host: {description: The source's hosts., type: string}
+        lag_bytes: {type: integer}
+        lag_seconds: {type: number}
+        message: {description: 'Why it waits or has stopped, and what to do. It may be empty.', type: string}
+        method:
+          enum: [logical, physical]
+        slot: {type: string}
+        slot_bytes: {description: WAL that the slot holds at the source., type: integer}
+        state:
+          enum: [copying, ended, following, starting, stopped, waiting]
+        total_bytes: {description: An estimate of that copy's size., type: integer}
+      required: [branch_id, copied_bytes, host, lag_bytes, lag_seconds, message, method, slot, slot_bytes, state, total_bytes]
+    FollowResult:
+      type: object
+      properties:
+        follow: {$ref: '#/components/schemas/FollowStatus'}
+      required: [follow]
+    SourceChange:
+      type: object
+      properties:
+        source:
+          description: The fields of the source that change, such as host or password.
+          type: object
+          default: {}
+      additionalProperties: false
+    CutoverBody:
+      type: object
+      properties:
+        dry_run: {description: 'Only check, and list the warnings.', type: boolean, default: false}
+        force: {description: Do not wait for the source. Commits that have not arrived are lost., type: boolean, default: false}
+      additionalProperties: false
+    CutoverResult:
+      type: object
+      properties:
+        connection_uri: {type: string}
+        last_commit_at: {format: date-time, description: The time of the last commit that has arrived., type: string}
+        lsn: {description: The end of the source's WAL that has arrived., type: string}
+        operations:
+          type: array
+          items: {$ref: '#/components/schemas/Operation'}
+        warnings:
+          type: array
+          items: {type: string}
+      required: [operations, warnings]
     ConnectionUri:
       type: object
       properties:
@@ -3249,7 +3448,7 @@ components:
       type: object
       properties:
         cause: {description: 'One of hang, stall, start, safekeepers, pageserver, compute_host, proxy, bucket, disk, failover, lost_objects,
-            control_log, mirror; later releases may add others.', type: string}
+            control_log, mirror, source; later releases may add others.', type: string}
         message: {type: string, maxLength: 5000}
         blocks_clients: {description: False if clients are served all the same., type: boolean, default: true}
       required: [cause, message]

@@ -16,12 +16,13 @@ from typing import IO
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.postgres_majors import postgres_major
 from neon_services.protocols.aux_files import ORIGIN, ORIGINS_FILE
+from neon_services.protocols.follow import SUPERUSER_FILE
 from neon_services.wal.control_data import ControlFile
 
 #: ALTER SYSTEM may name libraries of the compute's host, or the branch's WAL archive.
 ALTER_SYSTEM_FILE, ALTER_SYSTEM_SET_ASIDE = "postgresql.auto.conf", "postgresql.auto.conf.exported"
 _HBA = """\
-local all,replication cloud_admin peer map=owner
+local all,replication {} peer map=owner
 local all,replication all md5
 host all,replication all 127.0.0.1/32 md5
 host all,replication all ::1/128 md5
@@ -67,8 +68,9 @@ def unpacking(directory: Path, owner: str | None) -> Iterator[IO[bytes]]:
     _sync(directory.parent)
 
 
-def configuration(control: ControlFile, major: int, origins_bytes: int, owner: str) -> dict[str, str]:
+def configuration(control: ControlFile, major: int, origins_bytes: int, owner: str, stand_in: bytes = b"") -> dict[str, str]:
     """The files that replace those of a fullbackup, whose rules trust every user of the host."""
+    superuser = f'"{stand_in.decode()}"' if stand_in else "cloud_admin"
     return {
         "postgresql.conf": (
             f"{postgres_major(major).origins_setting} = {10 + origins_bytes // ORIGIN.size}\n"
@@ -79,15 +81,16 @@ def configuration(control: ControlFile, major: int, origins_bytes: int, owner: s
             "# Subscriptions would take changes away from the exported branch. Remove this line when that is out of use.\n"
             "max_logical_replication_workers = 0\n"
         ),
-        "pg_hba.conf": _HBA,
-        "pg_ident.conf": f'owner "{owner}" cloud_admin\n',
+        "pg_hba.conf": _HBA.format(superuser),
+        "pg_ident.conf": f'owner "{owner}" {superuser}\n',
     }
 
 
 def _configure(data: Path, owner: str) -> None:
     control = ControlFile.parse((data / "global/pg_control").read_bytes())
     major, origins = int((data / "PG_VERSION").read_text()), data / ORIGINS_FILE
-    for name, text in configuration(control, major, origins.stat().st_size if origins.exists() else 0, owner).items():
+    stand_in = (data / SUPERUSER_FILE).read_bytes() if (data / SUPERUSER_FILE).exists() else b""
+    for name, text in configuration(control, major, origins.stat().st_size if origins.exists() else 0, owner, stand_in).items():
         (data / name).write_text(text)
     (data / ALTER_SYSTEM_FILE).rename(data / ALTER_SYSTEM_SET_ASIDE)
     for slot in (data / "pg_replslot").iterdir():  # their WAL is not in the export

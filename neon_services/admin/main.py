@@ -6,6 +6,8 @@ site.yml installs this command on the hosts of control planes and pageservers, w
 import argparse
 import getpass
 import json
+import os
+import re
 import signal
 import sys
 from collections.abc import Callable
@@ -13,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from neon_services import __version__
-from neon_services.admin import placement, repair, reports, transfer
+from neon_services.admin import follow, placement, repair, reports, transfer
 from neon_services.admin.backup import commands as backup
 from neon_services.admin.client import TOKEN_LIFE_S, Client, read_file
 from neon_services.admin.cluster import PAGESERVER, PATHS, SAFEKEEPER, Cluster, Node
@@ -29,6 +31,7 @@ _EXIT_PROBLEMS = 3
 _EPILOG = """A TENANT is a tenant id, a project id or a project name. A TIMELINE is a timeline id, or PROJECT/BRANCH.
 Exit status: 0 done, 1 failed, 2 wrong usage, 3 the output lists problems."""
 _SCOPES = (Scope.INFRA, Scope.PAGESERVER_API, Scope.SAFEKEEPER_DATA, Scope.PROXY, Scope.ADMIN)
+_LOGIN = ("host", "port", "user", "dbname", "sslmode", "sslrootcert")
 Run = Callable[[Cluster, argparse.Namespace], Result | None]
 
 
@@ -165,14 +168,28 @@ def make_parser() -> argparse.ArgumentParser:
     )
 
     command("import", "create a timeline from the base backup on standard input", _import, "tenant")
-    sub = command("import-project", "copy a running Postgres into a new project", _import_project)
+    sub = command("import-project", "copy a running Postgres into a new project, or follow it", _import_project)
     sub.add_argument("name", metavar="NAME", help="name of the new project")
-    sub.add_argument("--host", required=True, help="host name, address or socket directory of the source")
-    sub.add_argument("--port", type=_number, help="port of the source (default: 5432)")
-    sub.add_argument("--user", default="postgres", help="a role with REPLICATION on the source (default: %(default)s)")
-    sub.add_argument("--dbname", help="database to log in to, and of the printed connection string; all are imported")
-    sub.add_argument("--sslmode", help="libpq's sslmode (default: prefer)")
-    sub.add_argument("--password-stdin", action="store_true", help="read the role's password from standard input")
+    _add_source_options(sub, is_new=True)
+    sub.add_argument(
+        "--follow",
+        nargs="?",
+        const="physical",
+        choices=["physical", "logical", "no"],
+        default="no",
+        help="keep the branch main up to date until a cutover; alone it means physical, and logical is for managed services",
+    )
+    sub.add_argument("--slot", metavar="NAME", help="with --follow: name of the slot to create on the source")
+    sub.add_argument("--max-rate", type=_number, metavar="MIB", help="with --follow: MiB a second of the first copy")
+    sub = command("source", "show how a project follows its source, or change the source's address or login", _source, "tenant")
+    _add_source_options(sub, is_new=False)
+    sub.add_argument("--retry", action="store_true", help="try again after following has stopped")
+    sub = command(
+        "cutover", "wait for the source's shutdown, and make the branch that follows it writable", _cut_over, "tenant"
+    )
+    sub.add_argument("--check", action="store_true", help="only check, and list the warnings")
+    sub.add_argument("--force", action="store_true", help="the source is lost: go on with the commits that have arrived")
+    sub.add_argument("--timeout", type=_number, default=900, metavar="SECONDS", help="how long to wait (default: 900)")
     sub = command("export", "write a data directory for stock Postgres", _export, "timeline")
     sub.add_argument("--directory", type=Path, metavar="DIR", help="a new directory (default: tar on standard output)")
     sub.add_argument("--owner", metavar="USER", help="system user who gets the directory (default: you, or postgres for root)")
@@ -199,14 +216,55 @@ def _import(cluster: Cluster, arguments: argparse.Namespace) -> Result:
     return transfer.import_backup(cluster, arguments.tenant, sys.stdin.buffer)
 
 
-def _import_project(cluster: Cluster, arguments: argparse.Namespace) -> Result:
-    if "://" in arguments.host or "=" in arguments.host:
+def _add_source_options(parser: argparse.ArgumentParser, *, is_new: bool) -> None:
+    def default(value: str) -> str:
+        return f" (default: {value})" if is_new else ""
+
+    parser.add_argument("--host", required=is_new, help="host name or address of the source; several, separated by commas")
+    parser.add_argument("--port", help=f"port of the source, or one for each host{default('5432')}")
+    parser.add_argument("--user", help=f"a role with REPLICATION on the source{default('postgres')}")
+    parser.add_argument(
+        "--dbname", help="database to log in to, and to connect to afterwards; logical replication copies no other"
+    )
+    parser.add_argument("--sslmode", help=f"libpq's sslmode{default('prefer')}")
+    parser.add_argument("--sslrootcert", metavar="FILE", help="certificate of the source's CA, or the word system")
+    parser.add_argument("--password-stdin", action="store_true", help="read the role's password from standard input")
+
+
+def _login(arguments: argparse.Namespace, *, for_follower: bool) -> dict[str, str]:
+    """Those of libpq's parameters that are given. A follower runs on another host, and gets the certificate's text."""
+    login = {name: value for name in _LOGIN if (value := getattr(arguments, name))}
+    if "://" in login.get("host", "") or "=" in login.get("host", ""):
         raise ConfigError("--host takes no connection string: use --port, --user, --dbname and --password-stdin")
-    login = {name: getattr(arguments, name) for name in ("host", "port", "user", "dbname", "sslmode")}
+    if not re.fullmatch("[0-9]+(, *[0-9]+)*", login.get("port", "0")):
+        raise ConfigError(f"--port: {login['port']!r} is not a whole number")
     if arguments.password_stdin:
         login["password"] = getpass.getpass() if sys.stdin.isatty() else sys.stdin.read().removesuffix("\n")
+    if for_follower and login.get("sslrootcert", "system") != "system":
+        login["sslrootcert"] = read_file(Path(login["sslrootcert"])).decode(errors="replace")
+    return login
+
+
+def _import_project(cluster: Cluster, arguments: argparse.Namespace) -> Result:
+    follows = arguments.follow != "no"
+    if not follows and (arguments.slot or arguments.max_rate):
+        raise ConfigError("--slot and --max-rate need --follow")
+    login = {"user": "postgres"} | _login(arguments, for_follower=follows)
+    if follows:
+        if "password" not in login and "PGPASSWORD" in os.environ:  # as libpq would in this process
+            login["password"] = os.environ["PGPASSWORD"]
+        options = {"method": arguments.follow, "slot": arguments.slot or "", "max_rate_mb": arguments.max_rate or 0}
+        return follow.follow(cluster, {"name": arguments.name, "source": login, **options})
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up
-    return transfer.import_project(cluster, arguments.name, {k: str(v) for k, v in login.items() if v not in (None, "")})
+    return transfer.import_project(cluster, arguments.name, {name: value for name, value in login.items() if value})
+
+
+def _source(cluster: Cluster, arguments: argparse.Namespace) -> Result:
+    return follow.source(cluster, arguments.tenant, _login(arguments, for_follower=True), retry=arguments.retry)
+
+
+def _cut_over(cluster: Cluster, arguments: argparse.Namespace) -> Result:
+    return follow.cut_over(cluster, arguments.tenant, arguments.timeout, force=arguments.force, check_only=arguments.check)
 
 
 def _export(cluster: Cluster, arguments: argparse.Namespace) -> Result | None:

@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 POLL_S = 1.0
 # Any client can call itself compute_ctl or walproposer, but only ours come by the Unix socket (port -1) as the superuser.
-_QUERY = f"""
+_QUERY = """
 SELECT max(CASE
     WHEN backend_type = 'client backend' AND state = 'idle' THEN state_change
     WHEN backend_type = 'client backend' AND state IS NOT NULL THEN now()
@@ -39,7 +39,7 @@ SELECT max(CASE
   (SELECT max(sent_lsn - replay_lsn) FROM pg_stat_get_wal_senders() WHERE sync_priority > 0),
   bool_or(wait_event = 'SyncRep')
 FROM pg_stat_activity
-WHERE (usename = '{SUPERUSER}' AND client_port = -1 AND application_name IN ('compute_ctl', 'walproposer')) IS NOT TRUE
+WHERE (usename = session_user AND client_port = -1 AND application_name IN ('compute_ctl', 'walproposer')) IS NOT TRUE
 """
 _FIGURES = ("connections", "buffer_hits", "buffer_reads", "pageserver_lag_bytes")
 
@@ -73,12 +73,12 @@ class ActivityWatch:
         if not (await asyncio.wait([looked], timeout=POLL_S))[0]:
             self._status.last_active = datetime.now(UTC)
 
-    async def run(self, socket_directory: str, port: int, major: int = 0) -> None:
+    async def run(self, socket_directory: str, port: int, major: int = 0, superuser: str = SUPERUSER) -> None:
         """Until cancelled."""
         numbers = itertools.count()
         while True:
             try:
-                async with await Server(socket_directory, port, major).connect() as session:
+                async with await Server(socket_directory, port, major, superuser).connect() as session:
                     await session.execute("SELECT pg_stat_force_next_flush()")  # so the first look counts this session
                     sessions: int | None = None
                     while True:

@@ -8,6 +8,7 @@ import os
 import re
 import signal
 import sys
+from functools import partial
 from pathlib import Path
 
 from aiohttp import web
@@ -15,19 +16,22 @@ from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict
 
 from neon_services import __version__
-from neon_services.compute.http_api import ExternalApi, internal_application
+from neon_services.compute.http_api import ExternalApi, errors, internal_application
 from neon_services.compute.jobs.copy_job import run_copy
+from neon_services.compute.jobs.follow.logical import LogicalFollower
+from neon_services.compute.jobs.follow.orders import Orders, job_orders
 from neon_services.compute.jobs.upgrade_job import UpgradeJob
 from neon_services.compute.node.node import ComputeNode, ComputeOptions
 from neon_services.compute.node.read_only_node import ReadOnlyNode
 from neon_services.compute.node.standby_node import StandbyNode
 from neon_services.compute.proposer_child import ProposerProgram
-from neon_services.compute.spec import read_config
+from neon_services.compute.spec import ComputeSpec, read_config
 from neon_services.compute.status import Status
 from neon_services.compute.tokens import TokenVerifier
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import serve, serve_unix
-from neon_services.ground.process import PidFile, configure_logging, run_service, wait_for_stop_signal
+from neon_services.ground.process import PidFile, configure_logging, notify_systemd, run_service, wait_for_stop_signal
+from neon_services.protocols.follow import Order
 
 log = logging.getLogger(__name__)
 
@@ -142,6 +146,9 @@ async def run(arguments: argparse.Namespace, proposer: ProposerProgram) -> int:
         return await _until_signal(asyncio.create_task(job.run(options.privileged_role)))
     if config.spec.copy is not None:
         return await _until_signal(asyncio.create_task(run_copy(options, config.spec, config.spec.copy)))
+    if config.spec.follow:
+        proposer.discard()
+        return await _until_signal(asyncio.create_task(_follow(options, arguments.http_socket)))
     external = arguments.external_http_port if arguments.http_port is None else arguments.http_port
     internal = arguments.internal_http_port if arguments.http_port is None else arguments.http_port + 1
     verifier = TokenVerifier(config.jwks, options.compute_id) if config.jwks else None
@@ -152,21 +159,47 @@ async def run(arguments: argparse.Namespace, proposer: ProposerProgram) -> int:
     signalled = asyncio.Event()
     signals = asyncio.get_running_loop().create_task(_stop_on_signal(node, signalled))
     servers: list[web.AppRunner] = []
+    orders = Orders(partial(_subscriber, node))
     try:
         api = ExternalApi(node, verifier, obeys_this_machine=arguments.http_socket is None)
         servers.append(await serve(api.application(), arguments.http_host or None, external))  # type: ignore[arg-type]
         if internal != options.pooler_port:
             servers.append(await serve(internal_application(node), "127.0.0.1", internal))
         if arguments.http_socket is not None:
-            servers.append(await serve_unix(ExternalApi(node, None).application(), arguments.http_socket))
+            for_agent = ExternalApi(node, None).application()
+            for_agent.router.add_post("/follow", orders.handle)
+            servers.append(await serve_unix(for_agent, arguments.http_socket))
         code = await node.run()
         await _linger(node, signalled)
         return code
     finally:
         signals.cancel()
+        await orders.close()
         for server in servers:
             await server.cleanup()
         del lock
+
+
+def _subscriber(node: ComputeNode, order: Order, spec: ComputeSpec) -> LogicalFollower:
+    if order.task != "subscribe" or node.spec.is_read_only or spec.ttid != node.spec.ttid:
+        raise ConfigError("only the primary of the following branch can subscribe")
+    options = node.options
+    return LogicalFollower(order, options.pgdata, node.server, Path(options.pgbin).parent, options.privileged_role)
+
+
+async def _follow(options: ComputeOptions, socket: Path | None) -> int:
+    if socket is None:
+        raise ConfigError("spec.follow needs --http-socket")
+    orders, application = job_orders(options.pgdata, options.pgbin), web.Application(middlewares=[errors])
+    application.router.add_post("/follow", orders.handle)
+    server = await serve_unix(application, socket)
+    notify_systemd("READY=1")
+    try:
+        await orders.until_idle()
+        return 0
+    finally:
+        await orders.close()
+        await server.cleanup()
 
 
 async def _until_signal(work: "asyncio.Task[int]") -> int:

@@ -253,23 +253,25 @@ def _forced(
     }
 
 
-def make_pg_hba(system_user: str | None, *, library_asks: bool = False) -> str:
+def make_pg_hba(system_user: str | None, *, library_asks: bool = False, superuser: str = SUPERUSER) -> str:
     """The system user that runs the compute is its superuser by socket; everybody else needs a password.
 
     Postgres cannot recognise a user without a name (None): then nobody else may be able to reach the socket.
     With ``library_asks``, postgres_ext/neon/standby.c asks clients for their passwords instead of the server.
     """
     method = "peer map=neon" if system_user else "trust"
+    stand_in = "" if superuser == SUPERUSER else f'local all "{superuser}" {method}\n'
     return (
         f"local all {SUPERUSER} {method}\n"
         f"local replication {SUPERUSER} {method}\n"
-        "local all all md5\n"  # md5 takes SCRAM verifiers too
+        f"{stand_in}local all all md5\n"  # md5 takes SCRAM verifiers too
     ) + ("host all all all trust\n" if library_asks else "host all all all md5\nhost replication all all md5\n")
 
 
-def make_pg_ident(system_user: str | None) -> str:
+def make_pg_ident(system_user: str | None, superuser: str = SUPERUSER) -> str:
     """Which system user is the superuser."""
-    return f"neon {system_user} {SUPERUSER}\n" if system_user else ""
+    stand_in = "" if superuser == SUPERUSER else f'neon {system_user} "{superuser}"\n'
+    return f"neon {system_user} {SUPERUSER}\n{stand_in}" if system_user else ""
 
 
 def find_system_user(socket_directory: str) -> str | None:

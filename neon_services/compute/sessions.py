@@ -46,13 +46,14 @@ class Server:
     socket_directory: str
     port: int
     major: int = 0
+    superuser: str = SUPERUSER  #: another one only in data of an outside Postgres that no compute has written to
 
     async def connect(self, database: str = "postgres") -> Session:
         """A session in autocommit mode."""
         session = await psycopg.AsyncConnection.connect(
             host=self.socket_directory,
             port=self.port,
-            user=SUPERUSER,
+            user=self.superuser,
             dbname=database,
             application_name="compute_ctl",
             client_encoding="utf8",

@@ -69,6 +69,7 @@ class ComputeSpec:
     verifiers: dict[str, str] | None = None  #: ours; with ``static_lsn``, those that count instead of the stored ones
     upgrade: Target | None = None  #: ours; for ``--upgrade-pgbin``
     copy: CopyOrder | None = None  #: ours; do not serve, but fill the timeline
+    follow: bool = False  #: ours; run no Postgres, but take the orders of protocols/follow.py
 
     @property
     def is_read_only(self) -> bool:
@@ -147,6 +148,7 @@ def _interpret(given: schema.Spec, changes: tuple[Change, ...]) -> ComputeSpec:
         verifiers=given.verifiers if static_lsn else None,
         upgrade=given.upgrade,
         copy=given.copy,
+        follow=given.follow,
     )
 
 

@@ -99,6 +99,7 @@ class Spec(Struct):
     upgrade: Target | None = None
     standby: bool = False
     copy: CopyOrder | None = None
+    follow: bool = False
 
 
 class Jwks(Struct):

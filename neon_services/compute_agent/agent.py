@@ -13,6 +13,7 @@ from typing import Any
 from neon_services.compute_agent.compute import ComputeFailed
 from neon_services.compute_agent.directory import Trash
 from neon_services.compute_agent.endpoint import CONFIG, Endpoint
+from neon_services.compute_agent.follower import FollowerJob
 from neon_services.compute_agent.installation import Installation
 from neon_services.compute_agent.launcher import Launcher
 from neon_services.compute_agent.log_files import read_page
@@ -27,6 +28,7 @@ from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.http import ApiError
 from neon_services.ground.tls import ServerTls
 from neon_services.protocols.collations import CollationReport
+from neon_services.protocols.follow import Report
 from neon_services.protocols.health import Problem
 from neon_services.protocols.usage import METERS_PER_PAGE, Disk, HostUsage, LogPage, Samples
 
@@ -233,6 +235,15 @@ class Agent:
                 raise ApiError(400, "a copy needs spec.copy, and an id that no endpoint has")
             await job.copy(wanted)
 
+    async def follow(self, endpoint_id: str, wanted: Wanted, request: dict[str, Any]) -> Report:
+        """Pass an order to a follower's job, or to a running endpoint."""
+        if not wanted.is_follower:
+            return await self._known(endpoint_id).follow(wanted, request)
+        with self._use(endpoint_id, FollowerJob) as job:
+            if not isinstance(job, FollowerJob):
+                raise ApiError(400, "a follower needs an id that no endpoint has")
+            return await job.follow(wanted, request)
+
     async def schema(self, endpoint_id: str, database: str) -> str:
         """The schema of a database of a running endpoint."""
         return await self._known(endpoint_id).schema(database)
@@ -293,5 +304,6 @@ class Agent:
         chosen = [
             e for e in self._endpoints.values() if e.file and tenant in (None, e.file.wanted.config["spec"].get("tenant_id"))
         ]
+        chosen = [e for e in chosen if not (isinstance(e, FollowerJob) and e.is_inspection)]  # no project knows of these
         await asyncio.gather(*(endpoint.look() for endpoint in chosen if endpoint.serves))
         return [endpoint.describe() for endpoint in sorted(chosen, key=lambda one: one.id) if endpoint.file is not None]

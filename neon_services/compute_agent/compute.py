@@ -15,7 +15,7 @@ import stat
 import time
 from dataclasses import dataclass
 from datetime import datetime
-from typing import BinaryIO, Self
+from typing import Any, BinaryIO, Self
 from urllib.parse import quote
 
 import aiohttp
@@ -30,8 +30,10 @@ from neon_services.compute_host.hangs import KILL_AFTER, REPORT_AFTER, Stillness
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import ApiError, read_at_most
 from neon_services.ground.process import WatchedProcess
+from neon_services.protocols import follow
 from neon_services.protocols.catalogs import Outcome
 from neon_services.protocols.collations import CHECK_TIMEOUT_S, REPORT_BYTES_MAX, CollationReport
+from neon_services.protocols.follow import Report
 from neon_services.protocols.health import MESSAGE_CHARACTERS, Cause, Problem
 from neon_services.protocols.usage import AMOUNT_MAX
 
@@ -182,7 +184,7 @@ class Compute:
             log.warning("%s: compute_ctl (pid %d) does not answer: %s", self._directory.path.name, pid, error)
         return self._process is not None and self._lock_holder() == pid
 
-    async def wait_ready(self) -> None:
+    async def wait_ready(self, *, has_postgres: bool = True) -> None:
         """Wait until it accepts connections. Raises ComputeFailed."""
         try:
             async with asyncio.timeout(START_TIMEOUT_S):
@@ -191,7 +193,7 @@ class Compute:
             raise ComputeFailed(
                 f"the compute did not start in {START_TIMEOUT_S:.0f} s; its log says what it waits for"
             ) from None
-        if problem is not None or not self._find_postmaster():
+        if problem is not None or (has_postgres and not self._find_postmaster()):
             raise ComputeFailed(problem or self.error or "Postgres ended as soon as it had started", code=self._error_code)
 
     def _find_postmaster(self) -> bool:
@@ -293,6 +295,18 @@ class Compute:
             raise _no_answer(error) from error
         await self._request("GET", "/status")  # for the alert
         return report
+
+    async def follow(self, request: dict[str, Any]) -> Report:
+        """See ``protocols/follow.py``. Raises ComputeFailed."""
+        status, content = await self._exchange(
+            "POST", "/follow", json.dumps(request), 2 * REQUEST_TIMEOUT_S, follow.REPORT_BYTES_MAX
+        )
+        try:
+            if status != 200:
+                raise ComputeFailed(str(_Answer.parse(content).error))
+            return msgspec.json.decode(content, type=Report)
+        except ValueError as error:
+            raise _no_answer(error) from error
 
     def reload(self) -> None:
         """Let Postgres read its files again."""

@@ -37,6 +37,7 @@ from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import ApiError
 from neon_services.ground.supervision import supervise
 from neon_services.protocols.collations import CollationReport
+from neon_services.protocols.follow import Report
 from neon_services.protocols.health import MESSAGE_CHARACTERS, Cause, Problem
 
 log = logging.getLogger(__name__)
@@ -196,6 +197,10 @@ class Endpoint:
     async def collations(self, refreshed: str) -> CollationReport:
         """The collation mismatches, after a refresh of the named database's versions. Raises ApiError, ComputeFailed."""
         return await self._serving()[0].collations(refreshed)
+
+    async def follow(self, wanted: Wanted, request: dict[str, Any]) -> Report:
+        """Pass on an order of logical replication. Raises ApiError, ComputeFailed."""
+        return await self._serving()[0].follow(request | {"spec": wanted.config["spec"]})
 
     @property
     def stale_indexes(self) -> str:
@@ -532,7 +537,9 @@ class Endpoint:
         try:
             await self._clear(crashed=crashed)
             # no control plane will ask for the deletion of these
-            if self.file is not None and (self.file.wanted.past_of is not None or self.file.wanted.is_copy):
+            if (wanted := self.file and self.file.wanted) and (
+                wanted.past_of is not None or wanted.is_copy or wanted.is_follower
+            ):
                 self._place.trash.take(self._directory.path)
                 self._forget()
         except OSError as error:

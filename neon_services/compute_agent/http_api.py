@@ -84,6 +84,7 @@ class HttpApi:
         router.add_post("/v1/endpoint/{endpoint_id}/fence", self._fence)
         router.add_post("/v1/endpoint/{endpoint_id}/upgrade", self._upgrade)
         router.add_post("/v1/endpoint/{endpoint_id}/copy", self._copy)
+        router.add_post("/v1/endpoint/{endpoint_id}/follow", self._follow)
         router.add_get("/v1/endpoint/{endpoint_id}/schema", self._schema)
         router.add_post("/v1/endpoint/{endpoint_id}/collations", self._collations)
         router.add_post("/v1/endpoint/{endpoint_id}/pooler", self._start_pooler)
@@ -164,6 +165,13 @@ class HttpApi:
     async def _copy(self, request: web.Request) -> web.Response:
         await self._agent.copy(request.match_info["endpoint_id"], parse_wanted(await read_json_object(request)))
         return json_response(None)
+
+    async def _follow(self, request: web.Request) -> web.Response:
+        body = await read_json_object(request)
+        asked: dict[str, Any] = require_field(body, "request", dict)
+        return json_response(
+            msgspec.to_builtins(await self._agent.follow(request.match_info["endpoint_id"], parse_wanted(body), asked))
+        )
 
     async def _schema(self, request: web.Request) -> web.Response:
         database = request.query.get("database", "")

@@ -27,15 +27,9 @@ class Upgrade(Endpoint):
         await self._run("copy", wanted, branch_copy.TIMEOUT_S)
 
     async def _run(self, what: str, wanted: Wanted, timeout_s: float, *options: str) -> None:
-        postgres, launcher = self._postgres(wanted.pg_version), self._place.launcher
         async with self._lock:
             try:
-                await self._prepare(wanted, 0)
-                self._job = job = Compute(self._directory, launcher)
-                arguments = [*self._arguments(postgres), *options]
-                start = Start(str(self._directory.path), str(postgres), arguments, job.environment(), names_user=True)
-                job.watch(await launcher.launch(start))
-                launcher.limit(self.id, wanted.compute_units)
+                job = await self._launch(wanted, *options)
                 if not await job.wait_end(timeout_s):
                     raise ApiError(422, f"the {what} took more than {timeout_s:g} s: use a larger endpoint")
                 outcome = self._outcome(what, job)
@@ -43,6 +37,16 @@ class Upgrade(Endpoint):
                 await asyncio.shield(self._end())
         if outcome.problem:
             raise ApiError(422 if outcome.is_objection else 503, outcome.problem)
+
+    async def _launch(self, wanted: Wanted, *options: str) -> Compute:
+        postgres, launcher = self._postgres(wanted.pg_version), self._place.launcher
+        await self._prepare(wanted, 0)
+        self._job = job = Compute(self._directory, launcher)
+        arguments = [*self._arguments(postgres), *options]
+        start = Start(str(self._directory.path), str(postgres), arguments, job.environment(), names_user=True)
+        job.watch(await launcher.launch(start))
+        launcher.limit(self.id, wanted.compute_units)
+        return job
 
     def _outcome(self, what: str, job: Compute) -> Outcome:
         try:

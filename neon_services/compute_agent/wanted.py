@@ -53,6 +53,11 @@ class Wanted:
         return bool(self.config["spec"].get("copy"))
 
     @property
+    def is_follower(self) -> bool:
+        """Whether it is the job that follows an outside Postgres."""
+        return self.config["spec"].get("follow") is True
+
+    @property
     def timeline(self) -> str:
         """What its cache files belong to."""
         mode = "Primary" if self.is_standby else self.config["spec"].get("mode")

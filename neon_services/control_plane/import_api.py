@@ -14,24 +14,23 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api.catalog import add_database, add_role
-from neon_services.control_plane.api.endpoints import add_endpoint
-from neon_services.control_plane.api.projects import ProjectWish, apply_wish
+from neon_services.control_plane.api.follow import CutoverBody, FollowBody, FollowWork, SourceChange
+from neon_services.control_plane.api.imports import add_imported_project, check_computes, free_owner_name
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.attachments import Attachments, pageserver_url
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.state.catalogs import SYSTEM_DATABASES
 from neon_services.control_plane.state.drafts import make_draft
 from neon_services.control_plane.state.ids import new_id
-from neon_services.control_plane.state.model import Branch, Project, Refused, State, Timeline
+from neon_services.control_plane.state.model import Branch, Missing, Project, Refused, State
 from neon_services.control_plane.state.passwords import take_over
-from neon_services.control_plane.state.placement import NoRoom, choose_pageserver, choose_safekeepers
+from neon_services.control_plane.state.placement import NoRoom, choose_pageserver
 from neon_services.ground.auth import Scope
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import ApiError, json_response, read_json_object
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.protocols.catalogs import StoredCatalog
 
-_OWNER = "neondb_owner"
 _FILLING_GENERATION = 1
 
 
@@ -49,24 +48,34 @@ class Import(msgspec.Struct):
 
 
 class ImportApi:
-    """The routes below ``/control/v1/import``."""
+    """The routes below ``/control/v1/import`` and ``/control/v1/follow``."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
 
     def routes(self) -> list[web.RouteDef]:
         """All of them."""
+        follow = FollowWork(self._services)
+
+        async def status(project_id: str, _: object) -> object:
+            await self._services.computes.newest_state()
+            return follow.status(project_id)
+
         return [
             web.post("/control/v1/import/begin", _handler(self.begin)),
             web.post("/control/v1/import/finish", _handler(self.finish)),
             web.post("/control/v1/import/discard", _handler(self.discard)),
+            web.post("/control/v1/follow", _handler(follow.create, FollowBody)),
+            web.get("/control/v1/follow/{project}", _handler(status, dict)),
+            web.patch("/control/v1/follow/{project}", _handler(follow.update, SourceChange)),
+            web.post("/control/v1/follow/{project}/cutover", _handler(follow.cut_over, CutoverBody)),
         ]
 
     async def begin(self, wish: Import) -> Import:
         """Refuse now what would fail after the copy, and attach an empty tenant."""
         services, project_id = self._services, new_id()
         state = await services.log.read()
-        await self._check_computes(state, wish)
+        await check_computes(services, state, wish.pg_version, wish.locales, wish.settings)
         # By this prefix the next attempt finds the tenant of one that was killed.
         prefix = hashlib.sha256(f"import {wish.name}".encode()).hexdigest()[:16]
         wish.tenant_id, wish.timeline_id = prefix + secrets.token_hex(8), str(TimelineId.generate())
@@ -91,33 +100,6 @@ class ImportApi:
         await Attachments(services.nodes).attach(state, _project(state, wish, _FILLING_GENERATION))
         return wish
 
-    async def _check_computes(self, state: State, wish: Import) -> None:
-        majors = sorted({major for host in state.compute_hosts.values() for major in host.pg_versions})
-        if wish.pg_version not in majors:
-            raise Refused(
-                422,
-                f"the source runs Postgres {wish.pg_version}, which is not installed (the compute hosts have: "
-                f"{', '.join(map(str, majors)) or 'none'}): install it, or use pg_dump and pg_restore",
-            )
-
-        async def objection(settings: dict[str, str]) -> str:
-            try:
-                body = {"settings": settings, "compute_units": 1}
-                await self._services.computes.ask_any_host(state, wish.pg_version, "POST", "check_settings", body)
-            except NodeError as error:
-                if error.may_pass:
-                    raise
-                return error.reason
-            return ""
-
-        if missing := [name for name in wish.locales if "lc_time" in await objection({"lc_time": name})]:
-            raise Refused(
-                422,
-                f"the compute hosts lack the source's locale {', '.join(missing)}: add it to postgres_locales and run site.yml",
-            )
-        if reason := await objection(wish.settings):
-            raise Refused(422, f"a compute does not start with the source's settings: {reason}")
-
     async def finish(self, wish: Import) -> dict[str, Any]:
         """Make the project and start its endpoint. If only the start fails, the copy is kept: it may have taken hours."""
         services, project_id, endpoint_id = self._services, new_id(), new_id("ep-")
@@ -126,8 +108,7 @@ class ImportApi:
         # This also proves that the timeline exists. The reconciler would create an empty one in its place.
         url = f"{tenant}/timeline/{TimelineId.parse(wish.timeline_id)}/catalog"
         catalog = msgspec.convert(await services.nodes.call(Scope.PAGESERVER_API, "GET", url), StoredCatalog)
-        taken = {role.name for role in catalog.roles}
-        owner = next(name for name in (_OWNER, *(f"{_OWNER}_{n + 2}" for n in range(len(taken)))) if name not in taken)
+        owner = free_owner_name({role.name for role in catalog.roles})
 
         def create(draft: State) -> str:
             branch = _add_project(draft, wish, project_id, endpoint_id)
@@ -159,14 +140,17 @@ class ImportApi:
         self._services.reconciler.hurry()
 
 
-def _handler(step: Callable[[Import], Awaitable[object]]) -> Callable[[web.Request], Awaitable[web.Response]]:
+def _handler(step: Callable[..., Awaitable[object]], kind: type = Import) -> Callable[[web.Request], Awaitable[web.Response]]:
     async def handle(request: web.Request) -> web.Response:
         try:
-            return json_response(msgspec.to_builtins(await step(msgspec.convert(await read_json_object(request), Import))))
+            wish: object = msgspec.convert(await read_json_object(request) if request.body_exists else {}, kind)
+            return json_response(msgspec.to_builtins(await step(*request.match_info.values(), wish)))
         except msgspec.ValidationError as error:
             raise ApiError(400, str(error)) from None
         except Refused as error:
             raise ApiError(error.status, str(error)) from error
+        except Missing as error:
+            raise ApiError(404, str(error)) from error
         except (NoRoom, NodeError) as error:
             raise ApiError(503, str(error)) from error
 
@@ -195,15 +179,7 @@ def _project(state: State, wish: Import, generation: int = _FILLING_GENERATION +
 
 def _add_project(state: State, wish: Import, project_id: str, endpoint_id: str) -> Branch:
     """Add the project to a draft; its branch. Raises Refused, NoRoom."""
-    for other_id, other in state.peek():
-        if other.name == wish.name and not (other.deleting or other.recoverable_until):
-            raise Refused(409, f"project {wish.name!r} exists already, as {other_id}: delete it, or choose another name")
     if _is_decided(state, wish):
         raise Refused(409, f"a later import of {wish.name!r} has replaced this one")
-    project, branch_id, now = _project(state, wish), new_id("br-"), time.time()
-    apply_wish(project, ProjectWish(name=wish.name, default_endpoint_settings={"pg_settings": wish.settings}))
-    project.timelines[wish.timeline_id] = Timeline(safekeepers=choose_safekeepers(state), created_at=now)
-    project.branches[branch_id] = Branch(name="main", timeline=wish.timeline_id, created_at=now, updated_at=now, default=True)
-    state.projects[project_id] = project
-    add_endpoint(state, project, endpoint_id, branch_id)
-    return project.branches[branch_id]
+    ids = project_id, new_id("br-"), endpoint_id
+    return add_imported_project(state, _project(state, wish), ids, wish.timeline_id, wish.settings)

@@ -225,6 +225,9 @@ async def _run(arguments: argparse.Namespace) -> int:
     work.append(supervise("draining of compute hosts", HostDrain(control_log, nodes, computes).run))
     work.append(supervise("freeing of old timelines", partial(shorten_chains, control_log, timelines)))
     work.append(supervise("scheduled snapshots", partial(keep_schedules, services)))
+    work.append(supervise("following of sources", services.following.run))
+    diagnosis.of_sources = services.following.findings
+    REGISTRY.register(services.following)
     if isinstance(storage, EncryptedStorage):
         diagnosis.key_repair = KeyRepair(control_log, storage)
         work.append(supervise("repair of encryption keys", diagnosis.key_repair.run))

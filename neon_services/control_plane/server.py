@@ -16,6 +16,7 @@ from neon_services.control_plane.api.catalog import CatalogHandlers
 from neon_services.control_plane.api.cluster import ClusterHandlers
 from neon_services.control_plane.api.collations import CollationHandlers
 from neon_services.control_plane.api.endpoints import EndpointHandlers
+from neon_services.control_plane.api.follow import FollowHandlers
 from neon_services.control_plane.api.masking import MaskingHandlers
 from neon_services.control_plane.api.middleware import Access
 from neon_services.control_plane.api.monitoring import MonitoringHandlers
@@ -75,6 +76,7 @@ def public_application(services: Services, audit_log: AuditLog | None = None) ->
         MaskingHandlers(branches),
         SnapshotHandlers(services, branches, endpoints),
         UpgradeHandlers(services, branches, endpoints),
+        FollowHandlers(services),
         AccountHandlers(services),
         SessionHandlers(services),
         AuditHandlers(audit_log),

@@ -20,7 +20,7 @@ from aiohttp import web
 from neon_services.ground import http
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import ApiError
-from neon_services.ground.ids import TenantId, TimelineId
+from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.ground.postgres_majors import REDO_MAJORS
 from neon_services.ground.process import give_back_free_memory
@@ -51,6 +51,7 @@ from neon_services.pageserver.page_service.server import PageService
 from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.settings import Settings
 from neon_services.pageserver.tenants.bootstrap import Templates, bootstrap_timeline
+from neon_services.pageserver.tenants.first_copy import import_first_copy
 from neon_services.pageserver.tenants.import_cluster import import_basebackup
 from neon_services.pageserver.tenants.major_upgrade import import_upgrade
 from neon_services.pageserver.tenants.manager import TenantManager
@@ -139,7 +140,11 @@ class PageserverNode:
         self._receivers: dict[Timeline, WalReceiver] = {}
         self._busy = BusyTimelines(self.tenants.timelines)
         self._page_service = PageService(
-            self.find_timeline, settings.pg_keys, wait_lsn_timeout_s=settings.wait_lsn_timeout_s, upgrade=self._upgrade
+            self.find_timeline,
+            settings.pg_keys,
+            wait_lsn_timeout_s=settings.wait_lsn_timeout_s,
+            upgrade=self._upgrade,
+            first_copy=self._first_copy,
         )
         self._http: web.AppRunner | None = None
         self._tasks: list[asyncio.Task[None]] = []
@@ -301,11 +306,19 @@ class PageserverNode:
     ) -> Timeline:
         if major <= ancestor.pg_version:
             raise ApiError(400, f"timeline {ancestor} has Postgres {ancestor.pg_version}, and {major} is not newer")
-        if major not in REDO_MAJORS or not (self._pg_bin_dir(major) / "postgres").exists():
-            raise ApiError(400, f"pageserver {self.settings.node_id} has no Postgres {major}: install it there")
+        self._require_major(major)
         tenant = await self.tenants.active_tenant(ancestor.tenant_shard_id)
         fill = partial(import_upgrade, messages, self.settings.workdir / "initdb", ancestor, lsn, major)
         return await tenant.upgrade_timeline(timeline_id, ancestor, lsn, fill)
+
+    async def _first_copy(self, ttid: TenantTimelineId, major: int, messages: AsyncIterator[bytes]) -> Timeline:
+        self._require_major(major)
+        tenant = await self.tenants.active_tenant(TenantShardId(ttid.tenant_id))
+        return await tenant.import_timeline(ttid.timeline_id, partial(import_first_copy, messages, major))
+
+    def _require_major(self, major: int) -> None:
+        if major not in REDO_MAJORS or not (self._pg_bin_dir(major) / "postgres").exists():
+            raise ApiError(400, f"pageserver {self.settings.node_id} has no Postgres {major}: install it there")
 
     def activated(self, timeline: Timeline) -> None:
         """Start receiving WAL."""

@@ -27,6 +27,7 @@ class Cause(StrEnum):
     LOST_OBJECTS = "lost_objects"
     CONTROL_LOG = "control_log"
     MIRROR = "mirror"
+    SOURCE = "source"
 
 
 class Problem(Struct, frozen=True):

@@ -12,7 +12,7 @@ from pathlib import Path
 from debian_images.shell import say
 from neon_services.local.services import installed_majors
 from tests.differential.bench import Bench, running_bench
-from tests.differential.generator import generate, with_readers, with_upgrades
+from tests.differential.generator import generate, with_follower, with_readers, with_upgrades
 from tests.differential.script import UPGRADES, Script
 from tests.differential.shrink import Failure, Shrinker
 
@@ -33,6 +33,7 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, help="begin further seeds until this time has passed")
     parser.add_argument("--shrink", type=int, default=100, metavar="RUNS", help="runs to spend on shrinking (default 100)")
     parser.add_argument("--standbys", action="store_true", help="give each endpoint a standby, which `kill compute` promotes")
+    parser.add_argument("--follow", type=int, metavar="STEPS", help="add a step `follow` before every so many")
     parser.add_argument("--readers", type=int, metavar="STEPS", help="add a step `readers` after every so many")
     parser.add_argument("--upgrades", action="store_true", help="begin on the oldest major, and upgrade to each newer one")
     options = parser.parse_args(arguments)
@@ -105,6 +106,7 @@ def main(arguments: list[str]) -> int:
         with running_bench(standbys=options.standbys, major=oldest if upgrades else None) as bench:
             for name, plain in batch.items():
                 script = with_readers(plain, options.readers) if options.readers else plain
+                script = with_follower(script, options.follow) if options.follow else script
                 script = with_upgrades(script, newer) if options.upgrades else script
                 say(f"Postgres {bench.major}, {name}, {len(script.steps)} steps, {script.start or 'new project'}")
                 begun = time.monotonic()

@@ -5,6 +5,7 @@ import shutil
 from collections import Counter
 from collections.abc import Iterator
 
+from tests.differential.followers import Follower
 from tests.differential import contents, publisher
 from tests.differential.branches import Branches
 from tests.differential.difference import Difference
@@ -47,7 +48,7 @@ class Bench:
         try:
             branches = Branches(self._whole, stock, self._clusters.get(script.start), cleanup, imported=bool(script.start))
             feed = publisher.Publisher(lambda: stock.launch(fresh, publisher.SETTINGS))
-            runner = Runner(branches, feed, contents.initdb_settings(fresh), self.tally)
+            runner = Runner(branches, feed, Follower(self._whole, cleanup), contents.initdb_settings(fresh), self.tally)
             runner.begin()
             for step in script.steps:
                 runner.run(step)

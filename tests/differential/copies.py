@@ -12,25 +12,29 @@ def compare_copy(project: Project, branch: Branch) -> int:
     """How many databases were compared: not those that an open transaction has locked. Raises Difference."""
     body = {"branch_create": {"branch": {"parent_id": branch.endpoint.branch_id}}, "masking_rules": [KEEP_THE_REST]}
     branch_id = on_endpoint("copy", lambda: project.call("POST", "/branch_anonymized", body))["branch"]["id"]
-    copy, compared = Endpoint(project, branch_id), 0
+    copy = Endpoint(project, branch_id)
     copy.own_password = project.call("GET", f"/branches/{branch_id}/roles/{ROLE}/reveal_password")["password"]
     try:
-        servers = Both(branch.stock, copy)
-        for name in servers.map("copy", contents.database_names).same("databases of the copy"):
-            found = contents.read_database(branch.stock, name, rows=False)
-            if found.locked:
-                continue
-            # A new branch has empty unlogged tables, and the copy refreshes materialized views.
-            tables = [table for table, kind in found.relations.items() if kind[:2] == ("r", "p")]
-
-            def read(server, name=name, tables=tables):
-                return contents.dump_schema(server, branch.stock.programs, name), contents.read_rows(
-                    server.sessions, name, tables
-                )
-
-            servers.map("copy", read).same("schema and rows of the copy")
-            compared += 1
+        compared = compare_logged(branch, copy, "copy")
     finally:
         copy.sessions.close()
     on_endpoint("copy", copy.delete)
+    return len(compared)
+
+
+def compare_logged(branch: Branch, copy: Endpoint, what: str) -> list[str]:
+    """The databases whose schemas and logged tables equal the stock server's. Raises Difference."""
+    servers, compared = Both(branch.stock, copy), []
+    for name in servers.map(what, contents.database_names).same(f"databases of the {what}"):
+        found = contents.read_database(branch.stock, name, rows=False)
+        if found.locked:
+            continue
+        # A new branch has empty unlogged tables, and a masked one refreshes materialized views.
+        tables = [table for table, kind in found.relations.items() if kind[:2] == ("r", "p")]
+
+        def read(server, name=name, tables=tables):
+            return contents.dump_schema(server, branch.stock.programs, name), contents.read_rows(server.sessions, name, tables)
+
+        servers.map(what, read).same(f"schema and rows of the {what}")
+        compared.append(name)
     return compared

@@ -30,6 +30,12 @@ def with_readers(script: Script, every: int) -> Script:
     return Script(script.start, tuple(step for part in parts for step in (*part, *next(added))))
 
 
+def with_follower(script: Script, every: int) -> Script:
+    """The same script, with a step ``follow`` before every so many, and at the end."""
+    parts = (script.steps[first : first + every] for first in range(0, len(script.steps) + every, every))
+    return Script(script.start, tuple(step for part in parts for step in (Step("follow", ()), *part)))
+
+
 def with_upgrades(script: Script, majors: list[int]) -> Script:
     """The same script, with a rehearsal of the last major and then an upgrade to each, at equal distances."""
     added = [f"rehearse {majors[-1]} rehearsal", *(f"upgrade {major} before{major}" for major in majors)]

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable
 
+from tests.differential.followers import Follower
 from neon_services.wal.control_data import CheckPoint
 from tests.differential import publisher
 from tests.differential.branch import Branch, start
@@ -23,7 +24,8 @@ _SESSION = "runner"
 class Runner:
     """``default_settings``: the names of those that must equal stock initdb's. ``tally`` counts what was done."""
 
-    def __init__(self, branches: Branches, feed: Publisher, default_settings: set[str], tally: Counter[str]) -> None:
+    def __init__(self, branches: Branches, feed: Publisher, follower: Follower, default_settings: set[str], tally: Counter[str]) -> None:
+        self._follower = follower
         self._branches, self._publisher, self._default_settings, self._tally = branches, feed, default_settings, tally
 
     def begin(self) -> None:
@@ -148,6 +150,9 @@ class Runner:
 
     def copy(self) -> None:
         self._tally["databases copied"] += compare_copy(self._branches.project, self._branches.current)
+
+    def follow(self) -> None:
+        self._tally["databases followed"] += self._follower.compare(self._branches.current)
 
     # -- restarts
 

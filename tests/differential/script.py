@@ -17,6 +17,7 @@ _ARGUMENTS = {
     "readers": r"",
     "replica": r"(suspend|hold|conflict lock|conflict rows)",
     "copy": r"",
+    "follow": r"",
     "configure": r"(\w+) (\w+)",
     "suspend": r"(warm|cold)",
     "kill": r"(compute|backend) (warm|cold)",

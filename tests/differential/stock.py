@@ -11,6 +11,7 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.ports import free_port
 from neon_services.compute.postgres_conf import quote
 from neon_services.local.processes import AS_USER, give_to_services, make_directory
 from neon_services.local.services import POSTGRES, SUPERUSER
@@ -23,9 +24,8 @@ from tests.waiting import wait_until
 
 #: An option for a start in which no subscription is applied.
 WITHOUT_WORKERS = "-c max_logical_replication_workers=0"
-_PORT = 5432  # only names the socket, which is in the server's own directory
 _OWN_SETTINGS = {
-    "listen_addresses": "",
+    "listen_addresses": "127.0.0.1",  # for a follower
     "fsync": "off",
     "wal_keep_size": "100GB",
     "checkpoint_timeout": "1d",
@@ -50,14 +50,15 @@ class Stock(Server):
         super().__init__()
         self.directory, self._data = directory, directory / "pgdata"
         self.initial, self.major = initial, major
-        self.programs = Programs(major, directory, _PORT)
+        self.port = free_port()
+        self.programs = Programs(major, directory, self.port)
         self._restore_points = 0
         make_directory(directory)
         subprocess.run(["cp", "-a", initial, self._data], check=True)
-        self.configure(_OWN_SETTINGS | TEST_SETTINGS | settings | {"unix_socket_directories": str(directory)})
+        self.configure(_OWN_SETTINGS | TEST_SETTINGS | settings | {"unix_socket_directories": str(directory), "port": str(self.port)})
 
     def conninfo(self, database: str) -> str:
-        return f"host={self.directory} port={_PORT} user={ROLE} dbname={database}"
+        return f"host={self.directory} port={self.port} user={ROLE} dbname={database}"
 
     def configure(self, settings: dict[str, str]) -> None:
         with (self._data / "postgresql.conf").open("a") as conf:

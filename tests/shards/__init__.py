@@ -63,6 +63,7 @@ def _on_conda(major: int, *more: Part) -> Shard:
         Part(f"suites-{major}", 10, f"{run} tests.suites"),
         Part(f"history-{major}", 14, f"{run} tests.history"),
         Part(f"differential-{major}", 12, f"{run} tests.differential --shrink 0"),
+        Part(f"follow-{major}", 8, f"{run} pytest -q tests/integration/follow/test_regression.py"),
         Part(f"processes-{major}", 24, f"{_MAKE} test-major MAJOR={major}"),
     ]
     return Shard(f"{_DIFFERS_BY_MAJOR} tests/majors.py tests/postgres_", [*parts, *more])
@@ -152,6 +153,13 @@ SHARDS = {
         " compute/datadir/clean_stop.py ground/storage/ tests/integration/backup/ docs/operate/backups.md",
         [_folder("backup", 4)],
     ),
+    "follow": Shard(
+        f"{_HELPERS} source/ neon_services/*follow* *first_copy* pageserver/ingest/ tests/*/follow/ docs/use/follow.md",
+        [
+            _folder("follow", 14),
+            Part("differential-follow", 8, "python -m tests.differential --follow 25 --shrink 0"),
+        ],
+    ),
     "simulation": Shard(
         "consensus/ lanes/ neon_native/lane/ safekeeper/log/ pageserver/ control_plane/state/ control_plane/reconcile/"
         " mirror/ ground/storage/ simulation/ tests/simulation/ tests/kept_seeds.toml",
@@ -187,6 +195,7 @@ SHARDS = {
             Part("suites-other-major", 12, "python -m tests.suites --other-release"),
             Part("history-other-major", 16, "python -m tests.history --other-release"),
             Part("processes-other-major", 26, f"{_MAKE} test-other-major"),
+            Part("follow-17", 8, "python -m tests.majors 17 pytest -q tests/integration/follow/test_regression.py"),
             Part("pgvector", 5, "python -m tests.majors 17 pytest -q tests/pgvector"),
         ],
     ),

@@ -27,7 +27,8 @@ _OF_ENDPOINTS = {
     "ReplicaBehind",
     "CollationVersionMismatch",
 }
-_OF_BACKUPS = {"BackupStale", "BackupDrillFails", "MirrorLags"}  # see backups.py; the last has only its unit test
+#: See backups.py for the first two. The others have only their unit tests.
+_OF_BACKUPS = {"BackupStale", "BackupDrillFails", "MirrorLags", "SourceNotFollowed", "SourceHoldsWal"}
 _ONE_FAILOVER = "sed -i '/failovers_total/s/> 5/> 0/' /etc/prometheus/neon/alerts.yml"
 _BROKEN_POOLER = r"printf '#!/bin/sh\necho 1.24\n[ $1 = --version ]\n' | install /dev/stdin /usr/sbin/pgbouncer"
 _OLD_INDEX = """CREATE COLLATION old (provider = icu, locale = 'de', version = '1');

@@ -281,10 +281,29 @@ def import_and_export(cluster: Cluster) -> None:
     expect(on("psql -h /tmp -p 5433 -U cloud_admin shop -Atc 'TABLE words ORDER BY w'", "postgres"), "a\nB\nc")
 
 
+def follow_and_cut_over(cluster: Cluster) -> None:
+    """The source of ``import_and_export``. Here the follower is in the sandbox of a real unit."""
+
+    def on(command: str, user: str = "root") -> str:
+        return cluster.on("one", f"runuser -u {user} -- sh -c {shlex.quote(f'cd / && {command}')}")
+
+    move_in = documented("ansible-playbook playbooks/import.yml", {"old-server": "127.0.0.1", "shop": "live"})
+    expect(cluster.operate(f"{move_in} -e import_follow=physical"), "The branch main follows 127.0.0.1")
+    on("psql -p 5440 shop -c \"INSERT INTO words VALUES ('d')\"", "postgres")
+    expect(on("neon-admin source live"), "following")
+    on("pg_ctlcluster 15 old stop -m fast")
+    uri = re.findall(r"postgresql://\S+", on("neon-admin cutover live"))[-1]
+    if _PASSWORD in on("journalctl"):
+        raise Failed("the source's password is in a log")
+    cluster.connection.write_text(f"{uri}&hostaddr={cluster.address('one')}")
+    expect(cluster.ask("SELECT string_agg(w, '' ORDER BY w) FROM words"), "aBd")
+
+
 def transfer() -> None:
     with Cluster("transfer", {}) as cluster:
         deploy_on_one_host(cluster)
         import_and_export(cluster)
+        follow_and_cut_over(cluster)
 
 
 def first_cluster() -> None:

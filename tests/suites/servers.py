@@ -27,6 +27,7 @@ class Server:
     major: int
     sockets: Path
     port: int
+    user: str = SUPERUSER
 
     def run(self, program: Path | str, *arguments: object, timeout: float = 1800) -> subprocess.CompletedProcess[str]:
         """Run a client program of Postgres; both outputs as one text."""
@@ -44,7 +45,7 @@ class Server:
                 "PATH": f"{binaries}:/usr/bin:/bin",
                 "PGHOST": str(self.sockets),
                 "PGPORT": str(self.port),
-                "PGUSER": SUPERUSER,
+                "PGUSER": self.user,
             },
             **AS_USER,
         )

@@ -80,12 +80,12 @@ class Backups:
     def files(self, kind, index=-1):
         return sorted((self.chain(index) / kind).glob("*"))
 
-    def restored(self, time=None, index=-1, key=None):
-        return restored(self.chain(index), self.catalog()["chains"][index]["pg_version"], time, key)
+    def restored(self, time=None, index=-1, key=None, **login):
+        return restored(self.chain(index), self.catalog()["chains"][index]["pg_version"], time, key, **login)
 
 
 @contextlib.contextmanager
-def restored(chain, major, time=None, key=None):
+def restored(chain, major, time=None, key=None, user="cloud_admin", database="neondb"):
     """A session of stock Postgres, with nothing of ours in its environment."""
     programs = POSTGRES / f"{major}/bin"
     with tempfile.TemporaryDirectory(prefix="neon-restored-") as name:
@@ -109,10 +109,10 @@ def restored(chain, major, time=None, key=None):
         else:
             run("bash", copy / "restore.sh", data)
         with (data / "pg_ident.conf").open("a") as users:
-            users.write(f"owner {pwd.getpwuid(os.geteuid()).pw_name} cloud_admin\n")
+            users.write(f"owner {pwd.getpwuid(os.geteuid()).pw_name} {user}\n")
         run(programs / "pg_ctl", "-D", data, "-o", f"-h '' -k {work}", "-t", "300", "-l", data / "postgres.log", "start")
         try:
-            with psycopg.connect(host=name, port=5432, user="cloud_admin", dbname="neondb", autocommit=True) as session:
+            with psycopg.connect(host=name, port=5432, user=user, dbname=database, autocommit=True) as session:
                 yield session
         finally:
             run(programs / "pg_ctl", "-D", data, "-m", "immediate", "stop")

@@ -53,8 +53,10 @@ def run(*argv: str | Path, check: bool = True, timeout: float = 120.0, **environ
 class Database:
     """One Postgres data directory and its server."""
 
-    def __init__(self, pgdata: Path, *, port: int | None = None) -> None:
-        self.major = installed_major()
+    superuser = SUPERUSER
+
+    def __init__(self, pgdata: Path, *, port: int | None = None, major: int | None = None) -> None:
+        self.major = major or installed_major()
         self.bin = POSTGRES / str(self.major) / "bin"
         self.pgdata = pgdata
         self.port = port or free_port()
@@ -101,7 +103,7 @@ class Database:
         return psycopg.connect(
             host=str(self.sockets),
             port=self.port,
-            user=SUPERUSER,
+            user=self.superuser,
             dbname=database,
             autocommit=True,
             connect_timeout=10,
@@ -117,7 +119,7 @@ class Database:
     def program(self, name: str, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         """A client program of Postgres."""
         return run(
-            self.bin / name, *arguments, check=check, PGHOST=str(self.sockets), PGPORT=str(self.port), PGUSER=SUPERUSER,
+            self.bin / name, *arguments, check=check, PGHOST=str(self.sockets), PGPORT=str(self.port), PGUSER=self.superuser,
             PGDATABASE="postgres",
         )  # fmt: skip
 

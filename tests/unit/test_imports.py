@@ -9,7 +9,7 @@ import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 #: From the ground up. A package may import those to its left.
-LAYERS = ("ground", "protocols", "wal", "consensus", "lanes", "compute_host")
+LAYERS = ("ground", "protocols", "wal", "consensus", "lanes", "compute_host", "source")
 SERVICES = (
     "storage_broker",
     "safekeeper",

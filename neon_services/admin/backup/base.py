@@ -18,6 +18,7 @@ from neon_services.admin.data_directory import ALTER_SYSTEM_FILE, ALTER_SYSTEM_S
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.lsn import INVALID_LSN, WAL_SEGMENT_SIZE
 from neon_services.protocols.aux_files import ORIGINS_FILE
+from neon_services.protocols.follow import SUPERUSER_FILE
 from neon_services.wal.control_data import ControlFile, DBState
 from neon_services.wal.standby_start import make_recovery_start
 
@@ -52,7 +53,7 @@ def base_archive(fullbackup: Iterator[bytes], base: Base, major: int) -> Iterato
 
 
 def _members(fullbackup: Iterator[bytes], base: Base, major: int) -> Iterator[bytes]:
-    at_start, control, origins_bytes = base.wal_from_lsn == base.lsn, b"", 0
+    at_start, control, origins_bytes, stand_in = base.wal_from_lsn == base.lsn, b"", 0, b""
     with tarfile.open(fileobj=_Reader(fullbackup), mode="r|", bufsize=1 << 16) as archive:
         for member in archive:
             content = archive.extractfile(member) or io.BytesIO()
@@ -68,20 +69,22 @@ def _members(fullbackup: Iterator[bytes], base: Base, major: int) -> Iterator[by
                     member.name = ALTER_SYSTEM_SET_ASIDE
                 elif member.name == ORIGINS_FILE:
                     origins_bytes = member.size
+                elif member.name == SUPERUSER_FILE:
+                    content = io.BytesIO(stand_in := content.read())
                 yield member.tobuf(tarfile.GNU_FORMAT)
                 while chunk := content.read(_CHUNK_BYTES):
                     yield chunk
                 yield bytes(-member.size % tarfile.BLOCKSIZE)
     if not control:
         raise ProtocolViolation(f"the pageserver's fullbackup ends before {_CONTROL_FILE}")
-    for name, data in _start_files(control, base, major, origins_bytes):
+    for name, data in _start_files(control, base, major, origins_bytes, stand_in):
         member = tarfile.TarInfo(name)
         member.size, member.mode, member.mtime = len(data), 0o600, base.time_s
         yield member.tobuf(tarfile.GNU_FORMAT) + data + bytes(-len(data) % tarfile.BLOCKSIZE)
     yield bytes(2 * tarfile.BLOCKSIZE)
 
 
-def _start_files(exported: bytes, base: Base, major: int, origins_bytes: int) -> Iterator[tuple[str, bytes]]:
+def _start_files(exported: bytes, base: Base, major: int, origins_bytes: int, stand_in: bytes) -> Iterator[tuple[str, bytes]]:
     control = ControlFile.parse(exported)
     if base.wal_from_lsn < base.lsn:
         start = make_recovery_start(exported, base.lsn, major, base.wal_from_lsn)
@@ -89,7 +92,7 @@ def _start_files(exported: bytes, base: Base, major: int, origins_bytes: int) ->
         for name, writes in start.segments.items():
             yield f"pg_wal/{name}", bytes(written(writes, WAL_SEGMENT_SIZE))
     roomy = replace(control, max_prepared_xacts=max(control.max_prepared_xacts, _PREPARED_TRANSACTIONS_MIN))
-    for name, text in configuration(roomy, major, origins_bytes, "postgres").items():
+    for name, text in configuration(roomy, major, origins_bytes, "postgres", stand_in).items():
         yield name, text.encode()
     crashed = replace(
         control,

@@ -27,6 +27,7 @@ architecture, and the locales and extensions that the databases use.
    to the file with the secret key. After a failure, remove /srv/restored and begin again.
 
 3. Start the server. The user who ran the script logs in as the superuser cloud_admin; other roles need their passwords.
+   In the backup of a branch that follows another server, the file neon.superuser names the superuser.
 
      pg_ctl -D /srv/restored -o "-p 5433 -k /tmp" -l /srv/restored/postgres.log start
      psql -h /tmp -p 5433 -U cloud_admin -l
@@ -56,7 +57,9 @@ done
 mkdir -m 700 "$PGDATA"
 {read} "$BASE" | tar -xz -C "$PGDATA"
 cd "$PGDATA"
-echo "owner \"$(id -un)\" cloud_admin" > pg_ident.conf
+SUPERUSER=cloud_admin
+[ ! -e neon.superuser ] || SUPERUSER=$(cat neon.superuser)
+echo "owner \"$(id -un)\" \"$SUPERUSER\"" > pg_ident.conf
 
 # The last segment is stored as far as it is written, as NAME.partial. Status 255 makes recovery fail; 1 ends it.
 cat > postgresql.auto.conf <<'END'
@@ -73,13 +76,13 @@ ADVICE="If the backup has no commit after the time, restore without a time."
 SOCKET=$(mktemp -d)
 trap 'pg_ctl stop -s -m immediate 2> /dev/null || true; rm -r "$SOCKET"' EXIT
 pg_ctl start -s -t 86400 -l restore.log -o "-c listen_addresses= -c autovacuum=off -k $SOCKET -p 5432" 2> /dev/null || true
-until pg_isready -q -h "$SOCKET" -p 5432 -U cloud_admin -d postgres; do
+until pg_isready -q -h "$SOCKET" -p 5432 -U "$SUPERUSER" -d postgres; do
   pg_ctl status > /dev/null || fail "recovery failed: $(grep -m 1 -E 'FATAL|PANIC' <(grep -v 'database system is' restore.log))
 $ADVICE The log is $PGDATA/restore.log"
   sleep 0.2
 done
 # Recovery goes on to the first commit after the time, and DROP DATABASE deletes its files before it commits.
-DROPPED=${{TIME:+$(psql -XAt -h "$SOCKET" -p 5432 -U cloud_admin -d postgres \
+DROPPED=${{TIME:+$(psql -XAt -h "$SOCKET" -p 5432 -U "$SUPERUSER" -d postgres \
   -c 'select datname from pg_catalog.pg_database where datconnlimit operator(pg_catalog.=) -2')}}
 pg_ctl stop -s -t 86400
 : > postgresql.auto.conf

@@ -32,7 +32,9 @@ set -eu
 bash chain/restore.sh data "$1"
 rm -f "$KEY"
 PGHOST=$(mktemp -d)
-export PGHOST PGUSER=cloud_admin PGDATA=data PATH=$PGBIN:$PATH
+PGUSER=cloud_admin
+[ ! -e data/neon.superuser ] || PGUSER=$(cat data/neon.superuser)
+export PGHOST PGUSER PGDATA=data PATH=$PGBIN:$PATH
 export PGOPTIONS='-c statement_timeout=0 -c default_transaction_read_only=off -c role=none -c search_path=pg_catalog'
 trap 'pg_ctl stop -s -m immediate; rm -r "$PGHOST"' EXIT
 pg_ctl start -s -t 3600 -l data/check.log -o "-c listen_addresses= -c autovacuum=off -k $PGHOST"

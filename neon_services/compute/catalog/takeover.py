@@ -5,15 +5,17 @@ replication slots, and dropping one would drop the slot; its scheduled jobs woul
 """
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 
 import psycopg
 from psycopg import sql
 
 from neon_services.compute.catalog.database_changes import forget_unfinished_copies
+from neon_services.compute.postgres_conf import SUPERUSER
 from neon_services.compute.sessions import Server, Session, column, execute, exists
 from neon_services.ground.errors import NeonError
 from neon_services.protocols.catalogs import NOT_UTF8
+from neon_services.protocols.follow import SUBSCRIPTION
 
 log = logging.getLogger(__name__)
 
@@ -25,12 +27,49 @@ _CRON_JOBS = (
     " AND classid = 'pg_class'::regclass AND objid = to_regclass('cron.job')"
     " AND (SELECT rolsuper FROM pg_class JOIN pg_roles ON relowner = pg_roles.oid WHERE pg_class.oid = objid)"
 )
+_FOLLOWS = (
+    "FROM pg_subscription JOIN pg_database ON subdbid = pg_database.oid"
+    " WHERE subname = %s AND datname = current_database() AND subowner = session_user::regrole"
+)
+# Only for columns that begin an index, so that a start scans no table.
+_ADVANCE_SEQUENCES = """
+SELECT format('SELECT setval(%1$s, m) FROM (SELECT max(%2$I) FROM %3$s) AS t(m) WHERE m <= %4$s AND m >= %5$s',
+    seqrelid, attname, attrelid::regclass, seqmax, coalesce(pg_sequence_last_value(seqrelid), seqstart))
+FROM pg_sequence JOIN pg_depend ON classid = 'pg_class'::regclass AND objid = seqrelid AND refclassid = classid
+JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid
+WHERE seqincrement > 0 AND NOT seqcycle AND atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype)
+  AND EXISTS (SELECT FROM pg_index WHERE indrelid = attrelid AND indkey[0] = attnum AND indpred IS NULL)
+"""
+_ADD_SUPERUSER = """
+INSERT INTO pg_authid
+    (oid, rolname, rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolcanlogin, rolreplication, rolbypassrls, rolconnlimit)
+VALUES (pg_nextoid('pg_authid', 'oid', 'pg_authid_oid_index'), %s, true, true, true, true, true, true, true, -1)
+"""
 _BLOCKERS = """
 SELECT DISTINCT gid, p.database FROM pg_prepared_xacts p JOIN pg_locks own ON own.transactionid = p.transaction
 JOIN pg_locks held USING (virtualtransaction)
 WHERE held.mode <> 'AccessShareLock'
   AND (held.relation::regclass::text = ANY(%(tables)s) OR held.classid::regclass::text = ANY(%(tables)s))
 """
+
+
+async def adopt_outside_data(stand_in: Server, attach_proposer: Callable[[], Awaitable[None]]) -> None:
+    """Add the role and the database that computes log in with to the data of an outside Postgres. Raises NeonError."""
+    try:
+        try:
+            session = await stand_in.connect()
+        except psycopg.OperationalError:  # the source may have dropped the database postgres
+            session = await stand_in.connect("template1")
+        async with session:
+            # DDL would wait for the walproposer, which needs this role to connect.
+            await session.execute("SET synchronous_commit = off")
+            await session.execute("UPDATE pg_authid SET rolname = rolname || '_' || oid WHERE rolname = %s", (SUPERUSER,))
+            await session.execute(_ADD_SUPERUSER, (SUPERUSER,))
+            await attach_proposer()
+            if not await exists(session, "FROM pg_database WHERE datname = 'postgres'"):
+                await session.execute("CREATE DATABASE postgres TEMPLATE template0")
+    except psycopg.Error as error:
+        raise NeonError(f"cannot create the role {SUPERUSER} as {stand_in.superuser}: {str(error).strip()}") from error
 
 
 async def take_over(server: Server, session: Session, verifiers: Mapping[str, str] | None) -> list[int]:
@@ -57,11 +96,21 @@ async def _take_over(server: Server, session: Session, verifiers: Mapping[str, s
         if NOT_UTF8 not in database:  # nothing can connect to such a name from here
             async with server.inside(session, database) as inside:
                 await forget_unfinished_copies(inside)
+                await _end_following(inside)
     if verifiers is not None:
         roles = await (await session.execute("SELECT oid, rolname, coalesce(rolpassword, '') FROM pg_authid")).fetchall()
         changed = [(verifiers.get(name), oid) for oid, name, verifier in roles if verifier != verifiers.get(name, "")]
         async with session.transaction(), session.cursor() as cursor:  # by oid: ALTER ROLE cannot spell every name
             await cursor.executemany("UPDATE pg_authid SET rolpassword = %s WHERE oid = %s", changed)
+
+
+async def _end_following(session: Session) -> None:
+    """Drop a logical follower's subscription. At a past moment its sequences may be some seconds behind the rows."""
+    if not await exists(session, _FOLLOWS, SUBSCRIPTION):
+        return
+    for statement in await column(session, _ADVANCE_SEQUENCES):
+        await session.execute(statement)
+    await execute(session, "DROP SUBSCRIPTION {}", SUBSCRIPTION)
 
 
 async def store_system_settings(server: Server) -> None:

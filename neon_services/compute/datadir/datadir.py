@@ -29,6 +29,7 @@ from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import XLOG_BLCKSZ, Lsn, skip_page_header
 from neon_services.ground.postgres_majors import postgres_major
 from neon_services.protocols.aux_files import ALTER_SYSTEM, BRANCHED, ORIGIN, ORIGINS_FILE, is_aux_file
+from neon_services.protocols.follow import PLAIN_ROLE, SUPERUSER_FILE
 from neon_services.protocols.open_transactions import OPEN_TRANSACTIONS, OpenTransactions
 from neon_services.protocols.packed_statistics import unpack
 from neon_services.protocols.replication_slots import Slot, slots_of, snapshots_of
@@ -82,6 +83,7 @@ class DataDirectory:
     is_branch: bool = False  #: it may still have its parent's subscriptions and jobs
     needed_settings: dict[str, int | str] = field(default_factory=dict)  #: Postgres does not start on these data with less
     built_ns: int = 0  #: by the file system's clock; what Postgres writes is no older
+    stand_in: str = ""  #: the superuser to use, in data of an outside Postgres that lack cloud_admin
 
 
 @dataclass(slots=True)
@@ -97,6 +99,7 @@ class _Members:
     lazy_xact: bytes = b""
     system_settings: bytes = b""
     is_branch: bool = False
+    stand_in: str = ""
     open_transactions: OpenTransactions = field(default_factory=OpenTransactions)
 
 
@@ -156,6 +159,7 @@ def build_data_directory(
         first_wal=start.wal,
         system_settings=members.system_settings,
         is_branch=members.is_branch,
+        stand_in=members.stand_in,
         built_ns=(path / CONTROL_FILE).stat().st_mtime_ns,
         needed_settings={
             **_needed_settings(members.files, start.control, major),
@@ -253,6 +257,8 @@ def _take_file(members: _Members, name: str, content: bytes) -> None:
         members.open_transactions = OpenTransactions.decode(content)
     elif name == BRANCHED:
         members.is_branch = True
+    elif name == SUPERUSER_FILE and re.fullmatch(PLAIN_ROLE.encode(), content):
+        members.stand_in = content.decode()
     elif _TAKEN.fullmatch(name) or is_aux_file(name):
         members.files[name] = content
 

@@ -21,12 +21,13 @@ from neon_services.compute.catalog.privileges import keep_managing_roles
 from neon_services.compute.datadir.datadir import CONTROL_FILE
 from neon_services.compute.jobs.upgrade_settings import Counts, server_settings, taken_settings
 from neon_services.compute.node.postgres_process import server_version
-from neon_services.compute.postgres_conf import make_system_settings, read_system_settings
+from neon_services.compute.postgres_conf import SUPERUSER, make_system_settings, read_system_settings
 from neon_services.compute.sessions import Server, Session, column
 from neon_services.compute_host.admin_session import session_options
 from neon_services.ground.errors import NeonError
 from neon_services.ground.postgres_majors import postgres_major
 from neon_services.protocols.aux_files import ORIGIN, ORIGINS_FILE
+from neon_services.protocols.follow import SUPERUSER_FILE
 from neon_services.wal.control_data import ControlFile
 
 _PORT = 50432  # only a part of the socket's name
@@ -50,7 +51,7 @@ class PgUpgrade:
     """In a directory that no other user can enter. The caller fills ``old.data``."""
 
     def __init__(self, work: Path, old_postgres: Path, new_postgres: Path) -> None:
-        self._work = work
+        self._work, self._superuser = work, SUPERUSER
         self.old, self.new = _Cluster(work / "old", old_postgres), _Cluster(work / "new", new_postgres)
 
     async def run(self, privileged_role: str, *, in_place: bool, settings: Mapping[str, str] = {}) -> None:
@@ -60,6 +61,8 @@ class PgUpgrade:
         """
         old, new = self.old, self.new
         control = ControlFile.parse((old.data / CONTROL_FILE).read_bytes())
+        if (old.data / SUPERUSER_FILE).exists():
+            self._superuser = (old.data / SUPERUSER_FILE).read_text()
         system_settings = read_system_settings((old.data / "postgresql.auto.conf").read_bytes())
         slots = sorted(path.name for path in (old.data / "pg_replslot").iterdir())
         for slot in slots:
@@ -92,7 +95,7 @@ class PgUpgrade:
             await restore_versions(self._server(new), collation_versions)
 
     def _server(self, cluster: _Cluster) -> Server:
-        return Server(str(self._work), _PORT, cluster.major)
+        return Server(str(self._work), _PORT, cluster.major, self._superuser)
 
     async def _initdb(self, install_user: str) -> None:
         """pg_upgrade replaces the encoding and the locale by the old cluster's."""

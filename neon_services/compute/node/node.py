@@ -14,7 +14,7 @@ import os
 import shutil
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,7 @@ from neon_services.compute.activity import ActivityWatch
 from neon_services.compute.catalog.apply_spec import apply_spec
 from neon_services.compute.catalog.catalog_changes import CatalogChanges
 from neon_services.compute.catalog.collations import Collations
-from neon_services.compute.catalog.takeover import ARCHIVE_SETTINGS, store_system_settings
+from neon_services.compute.catalog.takeover import ARCHIVE_SETTINGS, adopt_outside_data, store_system_settings
 from neon_services.compute.datadir.archive_queue import restore_archive_queue
 from neon_services.compute.datadir.block_map import MAP_FILE, CacheState, LocalForks, read_cache_state
 from neon_services.compute.datadir.clean_stop import keep_local_state, stopped_cleanly
@@ -165,6 +165,10 @@ class ComputeNode:
         """Where its Postgres listens, once that is configured."""
         assert self.settings is not None
         return Server(self.settings.socket_directory, self.settings.port, self.pg_version // 10000)
+
+    @property
+    def _first_superuser(self) -> str:
+        return (self.directory and self.directory.stand_in) or SUPERUSER
 
     def figures(self) -> dict[str, float]:
         """For the metrics of its host."""
@@ -391,7 +395,13 @@ class ComputeNode:
             hold.touch()
         await self._start_postgres()
         log.info("Postgres serves on port %d, reading at %s", settings.port, format_lsn(base_lsn))
-        await self._attach(settings, base_lsn)
+        if self.directory.stand_in:
+            stand_in = replace(self.server, superuser=self.directory.stand_in)
+            await adopt_outside_data(stand_in, lambda: self._attach(settings, base_lsn))
+            self._write_access(SUPERUSER)
+            self._postgres.reload()
+        else:
+            await self._attach(settings, base_lsn)
         self._watches.lease(lambda: self.spec)
         self._watches.writeback(writeback)
         started = time.monotonic()
@@ -490,12 +500,15 @@ class ComputeNode:
 
     def _configure(self) -> PostgresSettings:
         settings = self._write_settings()
-        user = find_system_user(settings.socket_directory)
-        self._write_file("pg_hba.conf", make_pg_hba(user, library_asks=self.spec.verifiers is not None))
-        self._write_file("pg_ident.conf", make_pg_ident(user))
+        self._write_access(self._first_superuser)
         place_dynamic_shared_memory(self.options.pgdata)
         remove_stale_socket_lock(settings.socket_directory, settings.port)
         return settings
+
+    def _write_access(self, superuser: str) -> None:
+        user = find_system_user(self.server.socket_directory)
+        self._write_file("pg_hba.conf", make_pg_hba(user, library_asks=self.spec.verifiers is not None, superuser=superuser))
+        self._write_file("pg_ident.conf", make_pg_ident(user, superuser))
 
     def _write_settings(self) -> PostgresSettings:
         self.settings = self._make_settings(self.spec)

@@ -9,6 +9,7 @@ import logging
 import random
 import time
 from collections.abc import Mapping
+from dataclasses import astuple, replace
 from pathlib import Path
 
 import psycopg
@@ -20,7 +21,7 @@ from neon_services.compute.node.children import fence_orphan
 from neon_services.compute.node.following import LOOK_EVERY_S, STALLED_S, Lag, ask_commit_lsns, primary_conninfo
 from neon_services.compute.node.node import ComputeNode, ComputeOptions, StopRequest
 from neon_services.compute.postgres_conf import positions_file
-from neon_services.compute.sessions import Session, column
+from neon_services.compute.sessions import Server, Session, column
 from neon_services.compute.spec import ComputeSpec
 from neon_services.compute.start_times import milliseconds_since
 from neon_services.compute.status import Status
@@ -48,6 +49,11 @@ class ReadOnlyNode(ComputeNode):
         self._source = random.choice(spec.safekeepers) if spec.is_replica else None
         self._lag = Lag()
 
+    @property
+    def server(self) -> Server:
+        """It cannot create cloud_admin."""
+        return replace(super().server, superuser=self._first_superuser)
+
     def figures(self) -> dict[str, float]:
         """With the lag of a replica."""
         lag = {"replica_lag_bytes": self._lag.bytes, "replica_lag_seconds": self._lag.seconds}
@@ -71,9 +77,7 @@ class ReadOnlyNode(ComputeNode):
         log.info("Postgres serves read-only on port %d, from %s", settings.port, format_lsn(directory.base_lsn))
         self._watches.lease(lambda: self.spec)
         self._watches.writeback(writeback)
-        self._spawn(
-            "the watch of sessions", lambda: self.activity.run(settings.socket_directory, settings.port, self.server.major)
-        )
+        self._spawn("the watch of sessions", lambda: self.activity.run(*astuple(self.server)))
         if self.spec.is_replica:
             self._spawn("the watch of replication", self._follow)
         self.watch_disk()

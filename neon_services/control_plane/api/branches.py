@@ -28,6 +28,7 @@ from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.root_copies import RootCopy
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.api.settings import check_annotations
+from neon_services.control_plane.api.source_lag import catch_up, with_lag
 from neon_services.control_plane.nodes.timelines import BeforeBranchPoint
 from neon_services.control_plane.reconcile.removal import delete_branch
 from neon_services.control_plane.state.catalogs import Catalog
@@ -194,13 +195,15 @@ class BranchHandlers:
         project = state.project(project_id)
         branch = project.branch(branch_id)
         timeline, former = branch.timeline, former_timelines(project, branch)
+        is_behind = await catch_up(self._services, project_id, branch_id, waits=lsn is None)
         if moment is not None:
             timeline = _timeline_at(project, branch, read_time(moment, "the point in time", future=False))
         while True:
             if not project.timelines[timeline].ready:
                 raise Refused(423, f"branch {branch_id} is still being created: try again")
             try:
-                return Point(timeline, await self._services.timelines.point(state, project, timeline, lsn, moment))
+                point = Point(timeline, await self._services.timelines.point(state, project, timeline, lsn, moment))
+                return await with_lag(self._services, project_id, point, moment, is_behind) if is_behind else point
             except BeforeBranchPoint:
                 timeline = project.timelines[timeline].ancestor
                 if timeline not in former:
@@ -267,7 +270,8 @@ class BranchHandlers:
             "databases": [responses.database(branch_id, name, database) for name, database in catalog.databases.items()],
         }
         if endpoint_ids:
-            answer["connection_uris"] = self._uris(endpoint_ids[0], catalog, request[API_KEY])
+            follow = self._services.log.state.project(project_id).follow
+            answer["connection_uris"] = self._uris(endpoint_ids[0], catalog, request[API_KEY], follow.owner if follow else "")
         return json_response(answer, 201)
 
     async def make(self, project_id: str, body: NewBranchBody) -> tuple[str, list[str], list[str]]:
@@ -306,7 +310,7 @@ class BranchHandlers:
                 updated_at=now,
                 parent=parent_id,
                 parent_lsn=point.lsn,
-                parent_time=wish.parent_timestamp or "",
+                parent_time=wish.parent_timestamp or point.time,
                 protected=wish.protected,
                 expires_at=expires_at,
                 annotations=annotations,
@@ -315,6 +319,7 @@ class BranchHandlers:
             copy.apply(project, branch)
             project.branches[branch_id] = root.replace_child(state, project, branch) if root else branch
             operations.append(add_operation(project, "create_branch", branch=branch_id))
+            project.operations[operations[0]].warning = point.warning
             for endpoint_id, endpoint in zip(endpoint_ids, body.endpoints, strict=True):
                 add_endpoint(state, project, endpoint_id, branch_id, endpoint)
                 operations.append(add_operation(project, "start_compute", branch=branch_id, endpoint=endpoint_id))
@@ -324,15 +329,17 @@ class BranchHandlers:
             await root.fill(operations[0])
         return branch_id, endpoint_ids, operations, catalog
 
-    def _uris(self, endpoint_id: str, catalog: Catalog, key: ApiKey) -> list[resources.Connection]:
-        owners = {database.owner for database in catalog.databases.values()}
+    def _uris(self, endpoint_id: str, catalog: Catalog, key: ApiKey, fallback: str) -> list[resources.Connection]:
+        """``fallback``: the role for databases of an outside Postgres, whose passwords the API does not know."""
+        owners = {fallback, *(database.owner for database in catalog.databases.values())}
         roles = {name: role for name, role in catalog.public_roles.items() if name in owners}
         allowed = {name: role for name, role in roles.items() if not (key.project and (role.superuser or role.reaches_host))}
         passwords = {name: known_password(name, role, self._services.seal) for name, role in allowed.items()}
         uris: list[resources.Connection] = []
         for name, database in catalog.databases.items():
-            if password := passwords.get(database.owner):
-                uris += self._services.front.uris(endpoint_id, database.owner, password, name)
+            role = database.owner if passwords.get(database.owner) or not fallback else fallback
+            if password := passwords.get(role):
+                uris += self._services.front.uris(endpoint_id, role, password, name)
         return uris
 
     @route(body=BranchChangeBody, errors=[409])

@@ -25,6 +25,8 @@ _RETRY_S = 0.5
 async def change_catalog(services: Services, project_id: str, branch_id: str, timeline: str, change: CatalogChange) -> str:
     """Have Postgres apply a change that was checked against this timeline; its operation. Raises Refused, NodeError."""
     what, change = f"{change.kind} {change.name} of {branch_id}", replace(change, tentative=True)
+    if services.log.state.project(project_id).takes_outside_wal(branch_id):
+        services.log.state.project(project_id).refuse_if_following(branch_id, "it has the source's roles and databases")
     by_others = services.log.state.project(project_id).is_run_by_others(branch_id)  # the change then waits for an endpoint
 
     def endpoint(state: State) -> str:

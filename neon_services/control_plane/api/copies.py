@@ -19,6 +19,9 @@ class Point:
 
     timeline: str
     lsn: str
+    #: Of the end of a branch that is behind the source that it follows: why, and the time of its last commit.
+    warning: str = ""
+    time: str = ""
 
 
 @dataclass(frozen=True, slots=True)

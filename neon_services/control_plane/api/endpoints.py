@@ -82,6 +82,8 @@ def _apply_options(endpoint: Endpoint, wish: EndpointWish) -> None:
 def _check_room(project: Project, branch_id: str, *, read_only: bool) -> None:
     project.branch(branch_id)
     if read_only:
+        if project.takes_outside_wal(branch_id):
+            project.refuse_if_following(branch_id, "it cannot have a replica")
         if project.is_run_by_others(branch_id):
             raise Refused(422, f"branch {branch_id} belongs to a static compute: replicas need a read-write endpoint there")
         if sum(other.read_only for other in project.endpoints_of(branch_id).values()) >= REPLICAS_MAX:

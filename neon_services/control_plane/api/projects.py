@@ -81,6 +81,10 @@ class OneProject(TypedDict):
     project: resources.Project
 
 
+class DeletedProject(OneProject):
+    warning: NotRequired[Annotated[str, about("What is left on the outside Postgres that it followed, and how to remove it.")]]
+
+
 class ProjectResult(OneProject, resources.Operations):
     pass
 
@@ -318,7 +322,7 @@ class ProjectHandlers:
         }
 
     @route(errors=[422])
-    async def delete(self, request: web.Request) -> OneProject:
+    async def delete(self, request: web.Request) -> DeletedProject:
         """Delete a project, which stays recoverable for a time."""
         project_id = request.match_info["project"]
 
@@ -327,7 +331,9 @@ class ProjectHandlers:
             delete_project(project, time.time())
             return self._describe(project_id, project)
 
-        return {"project": await self._services.change(project_id, f"delete project {project_id}", delete)}
+        deleted = await self._services.change(project_id, f"delete project {project_id}", delete)
+        left = await self._services.following.release(project_id)
+        return {"project": deleted, "warning": left} if left else {"project": deleted}
 
     @route(errors=[409, 422])
     async def recover(self, request: web.Request) -> RecoveredProject:

@@ -107,6 +107,7 @@ class Branch(Usage):
     init_source: Annotated[
         Literal["parent-data", "schema-only"], about("The latter also for masked branches, and descendants.")
     ]
+    follows: NotRequired[Annotated[str, about("The hosts of the outside Postgres that it follows.")]]
     masked: NotRequired[Annotated[bool, about("True for a masked branch and its descendants.")]]
     creation_source: Placeholder
 

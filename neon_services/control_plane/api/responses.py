@@ -3,6 +3,7 @@
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any, TypeVar, cast
 from urllib.parse import quote
 
@@ -79,6 +80,11 @@ def _without_empty(kind: Any, body: Resource) -> Resource:
     return cast(Resource, {name: value for name, value in body.items() if value or name in kind.__required_keys__})
 
 
+def precise_time(seconds: float) -> str:
+    """RFC 3339, with milliseconds."""
+    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
 def _time_if(seconds: float | None) -> str:
     return format_time(seconds) if seconds else ""
 
@@ -135,13 +141,13 @@ def branch(
 ) -> resources.Branch:
     """A Branch. ``usage`` is that of its project."""
     usage, root = usage or ProjectUsage(), owner.copied_root(found.timeline)
-    origin, copied_at = origin_of(owner, found)
+    (origin, copied_at), follow = origin_of(owner, found), owner.follow_of(branch_id)
     body: resources.Branch = {
         **_counters(usage.branches.get(branch_id, Counters())),
         "id": branch_id,
         "project_id": project_id,
         "name": found.name,
-        "current_state": "ready" if owner.timelines[found.timeline].ready else "init",
+        "current_state": "ready" if owner.timelines[found.timeline].ready and (not follow or follow.copied_at) else "init",
         "state_changed_at": format_time(found.created_at),
         "creation_source": CREATION_SOURCE,
         "default": found.default,
@@ -152,6 +158,7 @@ def branch(
         "created_at": format_time(found.created_at),
         "updated_at": format_time(found.updated_at),
         "masked": root is not None and root.masking_rules is not None,
+        "follows": follow.login.host if follow else "",
         "origin_id": origin,
         "origin_timestamp": (origin and found.parent_time) or format_time(copied_at),
         "parent_id": found.parent,

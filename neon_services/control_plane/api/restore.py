@@ -67,7 +67,9 @@ class RestoreHandlers:
             branch.last_reset_at = branch.updated_at = now
             for endpoint in project.endpoints_of(branch_id).values():
                 endpoint.must_stop = True
-            return add_operation(project, "create_timeline", branch=branch_id)
+            operation_id = add_operation(project, "create_timeline", branch=branch_id)
+            project.operations[operation_id].warning = point.warning
+            return operation_id
 
         operation = await services.change(project_id, f"restore branch {branch_id} from {source_id}", restore)
         operations = services.operations(project_id, [operation])
@@ -77,6 +79,7 @@ class RestoreHandlers:
 def _check(project: Project, branch_id: str, wish: RestoreBody) -> Branch:
     """The branch, if it may be restored like this. Raises Refused."""
     branch, source = project.branch(branch_id), project.branch(wish.source_branch_id)
+    project.refuse_if_following(branch_id, "it cannot be restored")
     if source.timeline not in (branch.timeline, *former_timelines(project, branch)):
         check_unprotected(branch, "it cannot be reset from another branch")
     if not wish.preserve_under_name and (source is branch or branch.protected or project.children_of(branch_id)):

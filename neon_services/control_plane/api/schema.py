@@ -111,7 +111,7 @@ class SchemaHandlers:
         project = self._services.log.state.project(project_id)
         project.branch(branch_id)
         endpoint_id = next(iter(project.public_endpoints(branch_id)), None)
-        if endpoint_id is not None and not lsn and not moment:
+        if endpoint_id is not None and not lsn and not moment and not project.takes_outside_wal(branch_id):
             return await self._services.computes.schema(project_id, endpoint_id, database)
         # the past, and a branch without an endpoint, are read on a branch of their own
         expires_at = format_time(time.time() + _SHORT_LIFE_S)

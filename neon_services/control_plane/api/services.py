@@ -12,8 +12,10 @@ from neon_services.control_plane.api import resources, responses
 from neon_services.control_plane.api.limits import Limits
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.nodes.followers import Followers
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
 from neon_services.control_plane.reconcile.diagnosis import Diagnosis
+from neon_services.control_plane.reconcile.following import Following
 from neon_services.control_plane.reconcile.plans import plan, unfinished
 from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
@@ -58,6 +60,12 @@ class Services:
     preload_libraries: tuple[str, ...] = PRELOAD_LIBRARIES  #: what projects may choose from
     usage: UsageLedger = field(default_factory=UsageLedger)
     diagnosis: Diagnosis | None = None
+    followers: Followers = field(init=False)
+    following: Following = field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "followers", Followers(self.log, self.nodes, self.computes, self.seal))
+        object.__setattr__(self, "following", Following(self.log, self.nodes, self.timelines, self.followers))
 
     async def change(self, project_id: str, what: str, change: Callable[[State], T]) -> T:
         """Decide, and do what that needs. Work that takes long, or fails for now, goes on in the background."""

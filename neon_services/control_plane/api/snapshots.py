@@ -247,6 +247,7 @@ def _check_restores(project: Project, branch_id: str) -> Branch:
     branch = project.branch(branch_id)
     if branch.restores not in project.branches:
         raise Refused(422, f"branch {branch.name} is not a pending restore of another branch, so there is nothing to finalize")
+    project.refuse_if_following(branch.restores, "it cannot be restored")
     return branch
 
 

@@ -17,6 +17,7 @@ from neon_services.control_plane.api.middleware import API_KEY, read_body
 from neon_services.control_plane.api.postgres_settings import check_for_major, configure
 from neon_services.control_plane.api.restore import keep, present_state
 from neon_services.control_plane.api.services import SETTLE_S, Services, add_operation
+from neon_services.control_plane.api.source_lag import catch_up
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.upgrades import LEASE_S, UpgradeWork
 from neon_services.control_plane.state.drafts import make_draft
@@ -105,6 +106,7 @@ class _Run:
         services, wish, state = self._services, self._wish, self._services.log.state
         if wish.name if wish.finalize else wish.preserve_under_name:
             raise Refused(422, "name is for the branch of a rehearsal, and preserve_under_name for the old one with finalize")
+        await catch_up(services, self._project_id, self._branch_id, waits=True)
         self._add_upgrade(trial := make_draft(state))
         project = trial.project(self._project_id)
         project.branches[self._added_id] = Branch(self._added_name(project), "", 0, 0)
@@ -119,6 +121,8 @@ class _Run:
             raise Refused(422, f"pg_version: branch {branch.name} has Postgres {major}, and {wish.pg_version} is not newer")
         if project.upgrade is not None or not project.timelines[branch.timeline].ready:
             raise Refused(423, "the project has an upgrade under way, or the branch is still being created: try again")
+        if wish.finalize:
+            project.refuse_if_following(self._branch_id, "only a rehearsal can be upgraded")
         if wish.finalize and project.is_run_by_others(self._branch_id):
             raise Refused(422, f"branch {branch.name} belongs to a static compute: give it an endpoint instead")
         operation = add_operation(project, "create_timeline" if wish.finalize else "create_branch", branch=self.upgraded_id)

@@ -13,6 +13,7 @@ from msgspec import Meta, Struct
 from neon_services.protocols.catalogs import Outcome
 from neon_services.protocols.collations import REPORT_BYTES_MAX, CollationReport
 from neon_services.protocols.differences import CURSOR_PATTERN
+from neon_services.protocols.follow import Report
 from neon_services.protocols.health import Problem
 from neon_services.protocols.usage import HostUsage, LogPage, Samples
 
@@ -68,6 +69,7 @@ _ANSWERS = {
     "check_settings": _with_field("need_restart", list[str]),
     "fence": None,
     "copy": None,
+    "follow": Report,
     "upgrade": None,
     "pooler": _with_field("port", int),
     "verifier": _with_field("verifier", str),

@@ -52,6 +52,9 @@ def _must_not_be_read(branch: Branch) -> bool:
 def check_can_start(project: Project, endpoint_id: str) -> None:
     """Raises NodeError while the state forbids a start."""
     endpoint = project.endpoint(endpoint_id)
+    if project.takes_outside_wal(endpoint.branch):
+        advice = "connect to a branch of it, read a moment of its past, or cut over"
+        raise NodeError(f"branch {project.branch(endpoint.branch).name} follows an outside Postgres: {advice}", CANNOT_START)
     if not project.timelines[project.branch(endpoint.branch).timeline].ready:
         raise NodeError(f"branch {endpoint.branch} is still being created: try again", 423)
     if project.is_paused(endpoint):
@@ -124,6 +127,8 @@ class Computes:
         state = state or await self.newest_state()
         project = state.project(project_id)
         endpoint = project.endpoint(endpoint_id)
+        if project.takes_outside_wal(endpoint.branch):
+            check_can_start(project, endpoint_id)
         if endpoint.read_only and _must_not_be_read(project.branch(endpoint.branch)):
             state = await self.run_primary(project_id, endpoint.branch)
         try:

@@ -8,6 +8,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Coroutine
+from datetime import datetime
 from typing import Any
 from urllib.parse import quote
 
@@ -19,7 +20,7 @@ from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.state.model import Missing, Project, Refused, Safekeeper, State, Timeline
 from neon_services.control_plane.state.placement import NoRoom
 from neon_services.ground.auth import Scope
-from neon_services.ground.lsn import branch_lsn, format_lsn, parse_lsn
+from neon_services.ground.lsn import MAX_LSN, branch_lsn, format_lsn, parse_lsn
 from neon_services.ground.net import Endpoint
 from neon_services.protocols.api_errors import Cause
 from neon_services.protocols.catalogs import StoredCatalog
@@ -194,7 +195,7 @@ class TimelineKeeper:
         if (committed := await self._confirmed(state, project, timeline_id, _CONFIRMED_WITHIN_S)) is not None:
             return committed
         owner = next((branch_id for branch_id, branch in project.branches.items() if branch.timeline == timeline_id), None)
-        if owner is None or project.is_run_by_others(owner):
+        if owner is None or project.is_run_by_others(owner) or project.takes_outside_wal(owner):
             log.warning("timeline %s: its last commits may be missing, because it has no endpoint to confirm them", timeline_id)
             return max((committed for _, _, committed in await self._positions(state, project, timeline_id)), key=parse_lsn)
         project_id = next(i for i, other in state.projects.items() if other.tenant == project.tenant)
@@ -307,6 +308,12 @@ class TimelineKeeper:
         if found is None and await self._nodes.find(Scope.PAGESERVER_API, url) is None:
             raise NodeError(f"the pageserver of timeline {timeline_id} has not attached it yet: try again", 503)
         return None if found is None else msgspec.convert(found, StoredCatalog)
+
+    async def commit_time(self, state: State, project: Project, timeline_id: str, lsn: str = "") -> float:
+        """Of the last commit up to an LSN, or of all that the pageserver has. Raises NodeError."""
+        url = f"{self.tenant_url(state, project)}/timeline/{timeline_id}/get_timestamp_of_lsn"
+        found = await self._pageserver("GET", f"{url}?lsn={quote(lsn or format_lsn(MAX_LSN), safe='')}")
+        return datetime.fromisoformat(found).timestamp()
 
     async def _nothing_forgotten(self, url: str, first: str) -> bool:
         """Whether a timeline's history begins at this LSN. Then it was as it was there until its first commit."""

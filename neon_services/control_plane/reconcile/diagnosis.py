@@ -56,6 +56,7 @@ class Diagnosis:
     proxy_heard_at: float | None = None
     key_repair: KeyRepair | None = None
     mirror_url: str = ""
+    of_sources: Callable[[], tuple[list[Problem], list[str]]] = lambda: ([], [])  #: problems and notes
     _strangers: tuple[Seen | None, Mapping[int, set[str]]] = (None, {})  # tenants that the log does not know, as of one look
 
     async def run(self) -> None:
@@ -78,6 +79,9 @@ class Diagnosis:
         )
         found.others += self._own_problems(state)
         found.notes += [self.key_repair.note] if self.key_repair else []
+        problems, notes = self.of_sources()
+        found.others += problems
+        found.notes += notes
         return found
 
     async def _statuses(self, scope: Scope, urls: Mapping[Any, str]) -> dict[Any, dict[str, Any] | NodeError]:

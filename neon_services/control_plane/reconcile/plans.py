@@ -120,6 +120,8 @@ def plan(project: Project) -> list[Step]:
     unwanted = project.unwanted_timelines()
     if project.upgrade is not None:  # pg_upgrade makes that one
         unwanted.append(project.upgrade.timeline)
+    if project.follow is not None and not project.follow.is_logical:  # its follower makes that one
+        unwanted.append(project.follow.timeline)
     for branch_id, filling in project.fillings().items():  # the copy makes these
         unwanted += [project.branches[branch_id].timeline, filling.source]
     # in the order of their creation: ancestors first
@@ -215,7 +217,7 @@ def _corrections(state: State, project_id: str, seen: Seen) -> Iterator[Step]:
 class _Role(Enum):
     """What the log says of a compute that a host reports."""
 
-    JOB = auto()  #: runs an upgrade or fills a branch; the holder of that lease ends it
+    JOB = auto()  #: runs an upgrade, fills a branch or follows a source; who has started it ends it
     PAST = auto()  #: reads at a fixed LSN, and has no entry in the log
     STRAY = auto()  #: its endpoint is deleted, or belongs on another host
     STANDBY = auto()  #: kept up to date by ``failover.py``
@@ -226,7 +228,11 @@ def _role_of(project: Project, host: str, endpoint_id: str) -> _Role:
     endpoint = project.endpoints.get(endpoint_id)
     upgrades = project.upgrade is not None and endpoint_id == project.upgrade.job_id
     fills = endpoint is None and any(endpoint_id == filling.job_id for filling in project.fillings().values())
-    if upgrades or fills:
+    follow = project.follow
+    follows = (
+        follow is not None and (endpoint_id, host) == (project.follower_id, follow.compute_host) and not follow.is_released
+    )
+    if upgrades or fills or follows:
         return _Role.JOB
     if endpoint_id.startswith(PAST_PREFIX):
         return _Role.PAST

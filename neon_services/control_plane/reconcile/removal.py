@@ -97,6 +97,7 @@ def delete_branch(project: Project, branch_id: str) -> None:
         raise Refused(
             422, f"branch {branch.name} is the default branch: make another one the default first", Cause.BRANCH_IS_DEFAULT
         )
+    project.refuse_if_following(branch_id, "it cannot be deleted")
     heirs = heirs_of(project, branch_id)
     # A restore has put the restored branch and its children below the branch that it kept; that is no reason to keep it.
     children = [i for i in project.children_of(branch_id) if i not in heirs]
@@ -154,6 +155,8 @@ def recover_project(state: State, project: Project) -> None:
             endpoint.compute_host = project.departed.pop(endpoint_id, "") or choose_compute_host(state, major)
             project.endpoints[endpoint_id] = endpoint
     project.deleted_endpoints, project.recoverable_until = {}, 0
+    if project.follow is not None and project.is_following:
+        project.follow.is_released = False
     carry_changes_on(state, project, time.time())
 
 

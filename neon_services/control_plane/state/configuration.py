@@ -39,6 +39,8 @@ def settings_of(project: Project, endpoint: Endpoint) -> dict[str, str]:
         settings |= branch.inherited_settings
         settings.pop(RELEASE_GUARD, None)
     settings |= {name.lower(): value for name, value in endpoint.pg_settings.items()}
+    if (follow := project.follow_of(endpoint.branch)) and follow.is_logical:  # a write would collide with the source's
+        settings["default_transaction_read_only"] = "on"
     return settings | ({"wal_level": "logical"} if project.logical_replication else {})
 
 

@@ -21,6 +21,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.validation import about
 from neon_services.protocols.api_errors import Cause
 from neon_services.protocols.branch_copy import Rule
+from neon_services.protocols.follow import History, Login
 
 T = TypeVar("T")
 
@@ -305,6 +306,29 @@ class Upgrade(_Part):
         return f"upgrade-{self.timeline[:16]}"
 
 
+class Follow(_Part):
+    """The outside Postgres that a branch follows (reconcile/following.py)."""
+
+    branch: str
+    timeline: str
+    login: Login  # its password is sealed
+    slot: str
+    compute_host: str  # of the job
+    owner: str  # the role whose password the API knows
+    database: str  # of the connection string
+    is_logical: bool = False
+    system_id: str = ""
+    subscriber_id: int = 0
+    max_rate_mb: int = 0
+    start_lsn: int = 0
+    history: History = []
+    copied_at: float = 0  # from then on the branch can be read
+    stopped: str = ""  # why it cannot go on
+    attempt: int = 0  # counts the requests to try again
+    ended_at: float = 0  # by a cutover
+    is_released: bool = False  # the source has dropped the slot
+
+
 class Project(_Part):
     """A tenant with its branches."""
 
@@ -339,6 +363,35 @@ class Project(_Part):
     deleting: bool = False  # it is being purged
     deleted_at: float = 0  # as that of a timeline
     upgrade: Upgrade | None = None
+    follow: Follow | None = None
+
+    @property
+    def follower_id(self) -> str:
+        """The id of its follower's job on a compute host."""
+        return f"follow-{self.tenant[:16]}"
+
+    @property
+    def is_following(self) -> bool:
+        """Whether its follower is to take the source's changes."""
+        follow = self.follow
+        return follow is not None and not (follow.stopped or follow.ended_at or self.recoverable_until or self.deleting)
+
+    def follow_of(self, branch_id: str) -> Follow | None:
+        """Of a branch that has a source, and has not been cut over."""
+        return self.follow if self.follow and self.follow.branch == branch_id and not self.follow.ended_at else None
+
+    def takes_outside_wal(self, branch_id: str) -> bool:
+        """Whether no compute may run on the branch, but one that reads its past."""
+        follow = self.follow_of(branch_id)
+        return follow is not None and not follow.is_logical
+
+    def refuse_if_following(self, branch_id: str, consequence: str) -> None:
+        """Raises Refused."""
+        if self.follow_of(branch_id):
+            name = self.branches[branch_id].name
+            raise Refused(
+                422, f"branch {name} follows an outside Postgres, so {consequence}: create a branch of it, or cut over"
+            )
 
     def timeline_major(self, timeline_id: str) -> int:
         """The Postgres major of a timeline."""

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import msgspec
+
 from neon_services.ground.lsn import format_lsn
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.timeline.timeline import Timeline
@@ -19,7 +21,7 @@ def timeline_info(timeline: Timeline, extra: dict[str, Any]) -> dict[str, Any]:
         "last_record_lsn": format_lsn(timeline.last_record_lsn),
         "prev_record_lsn": format_lsn(timeline.prev_record_lsn) if timeline.prev_record_lsn else None,
         "applied_gc_cutoff_lsn": format_lsn(timeline.retention.cutoff_lsn),
-        "min_readable_lsn": format_lsn(max(timeline.retention.cutoff_lsn, timeline.initdb_lsn)),
+        "min_readable_lsn": format_lsn(max(timeline.retention.cutoff_lsn, timeline.initdb_lsn, timeline.consistent_lsn)),
         "disk_consistent_lsn": format_lsn(timeline.disk_consistent_lsn),
         "remote_consistent_lsn": format_lsn(timeline.uploads.remote_consistent_lsn),
         "remote_consistent_lsn_visible": format_lsn(timeline.uploads.remote_consistent_lsn_visible),
@@ -38,6 +40,7 @@ def timeline_info(timeline: Timeline, extra: dict[str, Any]) -> dict[str, Any]:
         "state": timeline.state,
         "walreceiver_status": "",
         "is_archived": timeline.is_archived,
+        **({"source_origin": msgspec.to_builtins(timeline.origin)} if timeline.origin else {}),
     } | extra
 
 

@@ -3,6 +3,7 @@
 The control plane lists them from here, so a list is what Postgres has committed, and needs no compute.
 """
 
+import re
 import struct
 
 from neon_services.ground.errors import CorruptionError
@@ -14,6 +15,7 @@ from neon_services.pageserver.catalogs.catalog_pages import parse_relation_map
 from neon_services.pageserver.catalogs.heap_rows import Row, committed_rows
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols.catalogs import HOST_ROLES, StoredCatalog, StoredDatabase, StoredRole
+from neon_services.protocols.follow import PLAIN_ROLE
 
 _AUTHID, _AUTH_MEMBERS, _DATABASE = 1260, 1261, 1262
 _ROLE = struct.Struct("<I64s?3x?7x")  # oid, rolname, rolsuper, rolcanlogin; rolpassword follows
@@ -44,6 +46,12 @@ async def read_shared_catalogs(timeline: Timeline, lsn: Lsn) -> StoredCatalog:
     except (struct.error, IndexError) as error:
         raise CorruptionError(f"timeline {timeline}: a shared catalog has a malformed row: check it with pg_amcheck") from error
     return StoredCatalog(stored_roles, [StoredDatabase(oid, _name(name), names.get(dba, "")) for oid, name, dba in databases])
+
+
+async def stand_in_superuser(timeline: Timeline, lsn: Lsn) -> str | None:
+    """In data of an outside Postgres that lack cloud_admin, the oldest superuser that can log in."""
+    names = [role.name for role in (await read_shared_catalogs(timeline, lsn)).roles if role.superuser and role.can_login]
+    return None if "cloud_admin" in names else next((name for name in names if re.fullmatch(PLAIN_ROLE, name)), None)
 
 
 def _name(padded: bytes) -> str:

@@ -21,6 +21,8 @@ from neon_services.wal.full_pages import full_pages
 from neon_services.wal.records import REF_FPI, REF_IMPLIED_VM, REF_WILL_INIT, WalBatch
 
 GAP_BLOCKS_MAX = 1 << 22  # 32 GiB: a larger jump is a damaged record, not a relation that grows
+_BACKUP_GAP_BLOCKS = 1 << 18  # more than one batch of WAL can add to a relation
+_HASH_RMID = 12
 _SHIFT = np.uint64(33)  # a block number and 1 fit below
 _MASK = np.uint64((1 << 33) - 1)
 
@@ -73,6 +75,9 @@ def put_blocks(tip: TipState, batch: WalBatch, blocks: BlockRefs, first: int, la
         if len(explicit):
             tip.create_relation(blocks.tags[number], Lsn(int(refs["end_lsn"][explicit[0]])))
 
+    if refs["end_lsn"][0] <= tip.consistent_lsn:
+        kept = ~_are_gone_from_backup(refs, sizes.take(group), tip.consistent_lsn)
+        refs, group, implied = refs[kept], group[kept], implied[kept]
     beyond = refs["blk"] >= sizes.take(group)
     growing = np.flatnonzero(beyond & ~implied)
     growth = _grow(tip, blocks.tags, refs, group, growing, sizes) if len(growing) else None
@@ -82,6 +87,15 @@ def put_blocks(tip: TipState, batch: WalBatch, blocks: BlockRefs, first: int, la
         keep[lost] = [_exists_by_then(growth, int(group[row]), row, int(refs["blk"][row])) for row in lost.tolist()]
         refs, group, implied = refs[keep], group[keep], implied[keep]
     _put_page_rows(tip, batch, refs, implied)
+
+
+def _are_gone_from_backup(refs: np.ndarray, sizes: U64Array, consistent_lsn: Lsn) -> npt.NDArray[np.bool_]:
+    """References far beyond what a base backup has of a relation, which was dropped or truncated before it was copied.
+
+    Only a hash index grows by such steps.
+    """
+    is_far = refs["blk"] > sizes + np.uint64(_BACKUP_GAP_BLOCKS)
+    return is_far & (refs["end_lsn"] <= consistent_lsn) & (refs["rmid"] != _HASH_RMID)
 
 
 def _put_page_rows(tip: TipState, batch: WalBatch, refs: np.ndarray, implied: npt.NDArray[np.bool_]) -> None:
@@ -126,7 +140,7 @@ def _grow(tip: TipState, tags: list[RelTag], refs: np.ndarray, group: IndexArray
 
     initialises = (growing["flags"] & (REF_WILL_INIT | REF_FPI)) != 0
     zero_until = new - initialises
-    if int((zero_until - old).sum()) > GAP_BLOCKS_MAX:
+    if int((zero_until - old)[lsn > tip.consistent_lsn].sum()) > GAP_BLOCKS_MAX:
         worst = int(np.argmax(zero_until - old))
         raise CorruptionError(
             f"the record that ends at {format_lsn(int(lsn[worst]))} extends relation {tags[int(owner[worst])]} from "

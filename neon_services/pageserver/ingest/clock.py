@@ -9,6 +9,7 @@ import struct
 import numpy as np
 
 from neon_services.ground.lsn import INVALID_LSN, Lsn
+from neon_services.ground.pgtime import to_postgres_us
 from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.rows import RowBuilder
 from neon_services.pageserver.timeline.timeline import MissingKey, Timeline
@@ -28,6 +29,11 @@ async def read_clock(timeline: Timeline, lsn: Lsn) -> tuple[int, Lsn] | None:
     except MissingKey:
         return None
     return time_us, Lsn(end_lsn)
+
+
+def reading_at(unix_s: int, lsn: Lsn) -> bytes:
+    """The value of a clock that is set to this time."""
+    return _READING.pack(to_postgres_us(unix_s * 1_000_000), lsn)
 
 
 class Clock:

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Iterable
 
 from neon_services.ground.errors import CorruptionError
-from neon_services.ground.lsn import Lsn
+from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.ground.postgres_majors import postgres_major
 from neon_services.pageserver import keys
 from neon_services.pageserver.ingest.checkpoint_state import CheckpointState
@@ -78,6 +78,10 @@ class TipState:
     @property
     def pg_major(self) -> int:
         return self._timeline.pg_version
+
+    @property
+    def consistent_lsn(self) -> Lsn:
+        return Lsn(self._timeline.origin.consistent_lsn) if self._timeline.origin else INVALID_LSN
 
     async def load(self) -> None:
         """Read everything but sizes (which are read when needed) at the timeline's last record."""

@@ -40,6 +40,7 @@ from neon_services.ground.postgres_majors import postgres_major
 from neon_services.pageserver import keys
 from neon_services.pageserver.catalogs.catalog_pages import catalog_pages
 from neon_services.pageserver.catalogs.dumped_files import dumped_files
+from neon_services.pageserver.catalogs.shared_catalogs import stand_in_superuser
 from neon_services.pageserver.ingest.open_transactions import read_open_transactions
 from neon_services.pageserver.ingest.tip import decode_prepared, replication_origins
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag
@@ -60,6 +61,7 @@ from neon_services.protocols.aux_files import (
     is_aux_file,
 )
 from neon_services.protocols.clean_stop import CleanStop
+from neon_services.protocols.follow import FOLLOWED, SUPERUSER_FILE
 from neon_services.protocols.open_transactions import OPEN_TRANSACTIONS
 from neon_services.protocols.packed_statistics import unpack
 from neon_services.protocols.slru_pages import CLOG_XIDS_PER_PAGE, LAZY_XACT, SLRU_PAGES_PER_SEGMENT
@@ -114,6 +116,10 @@ async def basebackup(timeline: Timeline, lsn: Lsn, options: BasebackupOptions) -
     """The tar in chunks. ``lsn`` has been waited for. Raises BasebackupRefused below the GC cutoff."""
     if timeline.eras and lsn <= timeline.eras[-1].last_lsn:
         raise BasebackupRefused(f"{format_lsn(lsn)} is before the upgrade to Postgres {timeline.pg_version}: use the ancestor")
+    if lsn < timeline.consistent_lsn:
+        raise BasebackupRefused(f"the first copy of the source is complete only at {format_lsn(timeline.consistent_lsn)}")
+    if timeline.origin is not None and not (options.replica or options.full):
+        raise BasebackupRefused("the timeline follows an outside Postgres, so no compute may write to it: create a branch")
     retention = timeline.retention_at(lsn)
     if not retention.keeps(lsn):
         raise BasebackupRefused(
@@ -162,6 +168,8 @@ class _Basebackup:
         async for part in self._databases(sizes):
             yield part
         yield await self._aux_files()
+        if FOLLOWED in self._files and (superuser := await stand_in_superuser(self._timeline, self._lsn)):
+            yield self._file(SUPERUSER_FILE, superuser.encode())
         yield await self._prepared_transactions()
         yield await self._replication_origins()
         signal = f"PREV LSN: {self._previous()}".encode()

@@ -46,6 +46,8 @@ _BASEBACKUPS = Histogram("pageserver_basebackup_query_seconds", "Time of a baseb
 FindTimeline = Callable[[TenantId, TimelineId], Awaitable[Timeline]]
 #: Makes a timeline with this id over an ancestor at an LSN, of this major and of these messages.
 Upgrade = Callable[[TimelineId, Timeline, Lsn, int, AsyncIterator[bytes]], Awaitable[Timeline]]
+#: Makes a timeline of this major from the messages of a first copy.
+FirstCopy = Callable[[TenantTimelineId, int, AsyncIterator[bytes]], Awaitable[Timeline]]
 
 
 class PageService:
@@ -58,10 +60,12 @@ class PageService:
         *,
         wait_lsn_timeout_s: float = DEFAULT_WAIT_LSN_TIMEOUT_S,
         upgrade: Upgrade | None = None,
+        first_copy: FirstCopy | None = None,
     ) -> None:
         """Without ``keys`` nobody is asked for a token."""
         self.find_timeline = find_timeline
         self.upgrade = upgrade
+        self.first_copy = first_copy
         self.access = pg_access.PgAccess(keys, Scope.PAGESERVER_API)
         self.wait_lsn_timeout_s = wait_lsn_timeout_s
         self.threads = PageThreads()
@@ -114,6 +118,8 @@ class _Session:
             await self._lease(connection, words[1:], sql)
         elif verb == "upgrade" and self._service.upgrade is not None:
             await self._upgrade(connection, self._service.upgrade, words[1:], sql)
+        elif verb == "follow" and self._service.first_copy is not None:
+            await self._follow(connection, self._service.first_copy, words[1:], sql)
         elif verb == "set":
             connection.send_command_complete("SELECT 1")
         else:
@@ -178,14 +184,27 @@ class _Session:
             raise ServerError("XX000", f"expected upgrade TENANT NEW_TIMELINE TIMELINE LSN MAJOR: {sql[:200]!r}") from None
         ancestor = await self._timeline([tenant, old], sql)
         pg_access.check_write(self._claims, TenantTimelineId(ancestor.tenant_id, timeline_id))
+        await self._receive_timeline(connection, partial(upgrade, timeline_id, ancestor, lsn, pg_version))
 
+    async def _follow(self, connection: ServerConnection, first_copy: FirstCopy, words: list[str], sql: str) -> None:
+        try:
+            tenant, timeline, major = words
+            ttid, pg_version = TenantTimelineId(TenantId.parse(tenant), TimelineId.parse(timeline)), int(major)
+        except ValueError:
+            raise ServerError("XX000", f"expected follow TENANT TIMELINE MAJOR: {sql[:200]!r}") from None
+        pg_access.check_write(self._claims, ttid)
+        await self._receive_timeline(connection, partial(first_copy, ttid, pg_version))
+
+    async def _receive_timeline(
+        self, connection: ServerConnection, make: Callable[[AsyncIterator[bytes]], Awaitable[Timeline]]
+    ) -> None:
         async def messages() -> AsyncIterator[bytes]:
             connection.begin_copy_both()  # only now, so that a refusal is the answer to the command
             while (message := await connection.next_copy_data()) is not None:
                 yield message
 
         try:
-            timeline = await upgrade(timeline_id, ancestor, lsn, pg_version, messages())
+            timeline = await make(messages())
         except (ApiError, OSError) as error:
             raise ServerError("XX000", str(error)) from error
         connection.send_copy_data(format_lsn(timeline.last_record_lsn).encode())

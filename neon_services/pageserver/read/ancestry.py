@@ -4,6 +4,7 @@ from typing import Protocol
 
 import numpy as np
 
+from neon_services.protocols.follow import FOLLOWED
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.pageserver.keys import aux_file
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
@@ -11,7 +12,7 @@ from neon_services.pageserver.layers.layer_map import LayerMap
 from neon_services.pageserver.layers.values import NOT_INHERITED_FIELD1, U64Array, unique_keys
 from neon_services.protocols.aux_files import ALTER_SYSTEM
 
-_ALTER_SYSTEM_HI = np.uint64(aux_file(ALTER_SYSTEM)[0])  #: the one aux file that a branch inherits
+_ALTER_SYSTEM_HI, _FOLLOWED_HI = (np.uint64(aux_file(path)[0]) for path in (ALTER_SYSTEM, FOLLOWED))  #: inherited aux files
 
 
 class Readable(Protocol):
@@ -33,7 +34,7 @@ class Readable(Protocol):
 
 def inherited(key_hi: U64Array) -> np.ndarray:
     """For which keys a branch has its ancestor's value, as a mask."""
-    return np.asarray(~np.isin(key_hi >> np.uint64(56), NOT_INHERITED_FIELD1) | (key_hi == _ALTER_SYSTEM_HI))
+    return np.asarray(~np.isin(key_hi >> np.uint64(56), NOT_INHERITED_FIELD1) | (key_hi == _ALTER_SYSTEM_HI) | (key_hi == _FOLLOWED_HI))
 
 
 async def reaches(ancestor: Readable, branch_lsn: Lsn) -> None:

@@ -212,6 +212,8 @@ class TimelineCreation:
                 f"invalid start lsn {format_lsn(lsn)} for ancestor timeline {ancestor.timeline_id}: "
                 f"less than timeline ancestor lsn {format_lsn(ancestor.ancestor_lsn)}",
             )
+        if lsn < ancestor.consistent_lsn:
+            raise ApiError(406, f"invalid branch start lsn: the first copy ends at {format_lsn(ancestor.consistent_lsn)}")
         if not ancestor.retention.keeps(lsn):
             cutoff = format_lsn(ancestor.retention.cutoff_lsn)
             raise ApiError(406, f"invalid branch start lsn: less than latest GC cutoff {cutoff}")

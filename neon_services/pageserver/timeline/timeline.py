@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
+import msgspec
 import numpy as np
 
 from neon_services.compat.former_paths import former_methods
@@ -52,6 +53,7 @@ from neon_services.pageserver.timeline.relations import Relations
 from neon_services.pageserver.timeline.retention import Retention
 from neon_services.pageserver.timeline.uploads import TimelineUploads
 from neon_services.pageserver.timeline.wal_arrivals import WalArrivals
+from neon_services.protocols.follow import Origin
 
 __all__ = ["LsnTimeout", "MissingKey", "Timeline", "TimelineResources", "WalSource"]
 
@@ -59,6 +61,8 @@ log = logging.getLogger(__name__)
 
 DEFAULT_WAIT_LSN_TIMEOUT_S = 300.0
 _SHUTDOWN_FLUSH_TIMEOUT_S = 60.0  # of the 120 s that the unit gives the process to stop
+
+_ORIGIN = "source_origin"  # in the index
 
 T = TypeVar("T")
 
@@ -116,6 +120,8 @@ class Timeline:
         )
         self.tidied_lsns: tuple[Lsn, ...] = ()  #: what was forgotten, received and flushed when housekeeping last read pages
         self.has_wide_deltas = index.has_wide_deltas
+        #: Of a timeline that takes the WAL of an outside Postgres, or did so. No compute may write to it.
+        self.origin: Origin | None = msgspec.convert(index.extra.get(_ORIGIN), Origin | None)
         self.planned_steps: deque[Any] = deque()  #: of compaction, which hold until something else rewrites layers
         self.relations = Relations(self)
         self.wal_source: WalSource | None = None
@@ -157,6 +163,11 @@ class Timeline:
         while (ancestor := found[-1].ancestor) is not None:
             found.append(ancestor)
         return found
+
+    @property
+    def consistent_lsn(self) -> Lsn:
+        """Below it, the pages are those of a base backup that its WAL has yet to repair."""
+        return Lsn(max(one.origin.consistent_lsn if one.origin else 0 for one in self.lineage()))
 
     def is_at_branch_point(self, lsn: Lsn) -> bool:
         """Whether this timeline is a branch, and has no WAL of its own up to this LSN."""
@@ -242,6 +253,11 @@ class Timeline:
         self.retention.advance(self.ancestor_lsn, time.time_ns() // 1_000_000)
         self.publish_layers()
         self.uploads.upload([])
+
+    def follow(self, origin: Origin) -> None:
+        """Before its first index."""
+        self.origin, extra = origin, {**self._index.extra, _ORIGIN: msgspec.to_builtins(origin)}
+        self._index = dataclasses.replace(self._index, extra=extra)
 
     async def mark_deleted(self) -> None:
         """Make the deletion durable: from here on a restart resumes it."""

@@ -106,6 +106,20 @@ groups:
         annotations:
           summary: "The mirror {{ $labels.instance }} lags, is down, or cannot copy something. `neon-admin status` has the details"
           runbook_url: "{{ $externalURL }}/consoles/index.html#MirrorLags"
+      - alert: SourceNotFollowed
+        expr: max by (project) (control_plane_follow_lag_seconds > 60 or control_plane_follow_stopped == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Project {{ $labels.project }} lags behind its source, or has stopped following it"
+          runbook_url: "{{ $externalURL }}/consoles/index.html#SourceNotFollowed"
+      - alert: SourceHoldsWal
+        expr: max by (project) (control_plane_follow_slot_bytes) > 5 * 2^30
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The slot of project {{ $labels.project }} holds {{ humanize1024 $value }}B of WAL on its source"
+          runbook_url: "{{ $externalURL }}/consoles/index.html#SourceHoldsWal"
       - alert: LayersNotInBucket
         expr: pageserver_upload_consecutive_failures > 3
         for: 5m

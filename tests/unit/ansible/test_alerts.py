@@ -106,6 +106,8 @@ FAULTS = {
         fires=6,
     ),
     "MirrorLags": Fault({"mirror_lag_seconds{instance='far'}": "8x3 70+60x30"}, silent=8, fires=9),
+    "SourceNotFollowed": Fault({"control_plane_follow_lag_seconds{project='shop'}": "0x3 70+60x30"}, silent=8, fires=9),
+    "SourceHoldsWal": Fault({"control_plane_follow_slot_bytes{project='shop'}": "4e9x3 6e9x30"}, silent=8, fires=9),
     "LayersNotInBucket": Fault(
         {f"pageserver_upload_consecutive_failures{{{TIMELINE}}}": "0+1x20"},
         silent=8,

@@ -1,6 +1,7 @@
 import { change, now } from "../lib/api.js";
 import { fill, h } from "../lib/dom.js";
 import { ask, field, input, select } from "../lib/forms.js";
+import { toast } from "../lib/ui.js";
 import { maskingRules } from "./masking.js";
 
 const KINDS = [
@@ -60,4 +61,5 @@ export async function createBranch(context, branch, rules) {
       })
     : await change("POST", `${context.projectPath}/branches`, body);
   await context.done(`Created ${branch.name}`, context.link("branch", { branch: made.branch.id }));
+  if (made.operations[0]?.warning) toast(new Error(made.operations[0].warning));
 }

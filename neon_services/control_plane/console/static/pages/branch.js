@@ -1,6 +1,7 @@
 import * as branches from "../dialogs/branch.js";
 import { connect } from "../dialogs/connect.js";
 import * as endpoints from "../dialogs/endpoint.js";
+import { sourceCard } from "../dialogs/follow.js";
 import { newBranch } from "../dialogs/new_branch.js";
 import { change, get, session } from "../lib/api.js";
 import { endpointState } from "../lib/context.js";
@@ -109,6 +110,7 @@ export default function branchPage(context) {
   return [
     heading([branch.name, branchBadges(branch)], `Postgres ${branch.pg_version}`, buttons),
     usage(branch),
+    branch.follows && sourceCard(context),
     endpointsCard(context),
     branch.masked &&
       card(

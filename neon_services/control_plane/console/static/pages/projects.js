@@ -1,3 +1,4 @@
+import { followSource } from "../dialogs/follow.js";
 import { change, getAll, session } from "../lib/api.js";
 import { fill, h } from "../lib/dom.js";
 import { bytes, count, dateTime, duration } from "../lib/format.js";
@@ -58,6 +59,7 @@ export default async function projectsPage(context) {
     heading(
       "Projects",
       "Each project has its own branches and history.",
+      !session.project_id && writeButton("Follow a database", () => followSource(context)),
       !session.project_id && writeButton("New project", () => create(context), "primary"),
     ),
     card(count(projects.length, "project"), filter, list),

@@ -2,7 +2,7 @@ import { change, session } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { count, duration } from "../lib/format.js";
 import { checkbox, confirmLoss, field, form, input } from "../lib/forms.js";
-import { button, card, heading } from "../lib/ui.js";
+import { button, card, heading, toast } from "../lib/ui.js";
 
 function remove(context) {
   const { project, branches, endpoints } = context;
@@ -24,7 +24,8 @@ function remove(context) {
       label: "Delete project",
     },
     async () => {
-      await change("DELETE", context.projectPath);
+      const deleted = await change("DELETE", context.projectPath);
+      if (deleted.warning) toast(new Error(deleted.warning));
       await context.done(`Deleted ${project.name}`, "#/projects");
     },
   );

@@ -1,0 +1,1 @@
+"""Follows a Postgres outside the cluster, by physical or by logical replication."""

@@ -1,0 +1,121 @@
+"""The two short tasks at a source: the checks before it is followed, and the removal of what following has left there."""
+
+import asyncio
+from pathlib import Path
+
+from msgspec.structs import replace
+from psycopg import sql
+
+from neon_services.compute.jobs.follow import hosts
+from neon_services.compute.jobs.follow.follower import Follower, Login
+from neon_services.compute.jobs.follow.publication import check_publisher
+from neon_services.compute.node.postgres_process import server_version
+from neon_services.ground.errors import NeonError
+from neon_services.ground.lsn import WAL_SEGMENT_SIZE
+from neon_services.protocols.follow import PLAIN_ROLE, Facts, Order
+from neon_services.source.checks import check_base_backup, describe
+from neon_services.source.sessions import Session, SourceError, column, connect, rows
+
+_OLDEST_MAJOR = 15
+_SIZES = {"wal_segment_size": WAL_SEGMENT_SIZE, "block_size": 8192, "wal_block_size": 8192, "segment_size": 131072}
+_NAMED_SLOTS = "FROM pg_replication_slots WHERE slot_name ~ %s"
+_SLOTS = """
+SELECT count(*) FILTER (WHERE slot_name = %s), current_setting('max_replication_slots')::int - count(*)
+FROM pg_replication_slots
+"""
+
+
+class Inspection(Follower):
+    """Ends in the state ``ended`` with the facts, or ``stopped`` with a refusal."""
+
+    def __init__(self, order: Order, directory: Path, installations: Path) -> None:
+        super().__init__(order, directory)
+        self._installations = installations
+
+    async def run(self) -> None:
+        try:
+            self._report.facts = await (self._inspect_logical() if self.order.is_logical else self._inspect_physical())
+            self.say("ended")
+        except NeonError as error:
+            self.say("stopped", str(error), is_final=True)
+
+    async def _inspect_logical(self) -> Facts:
+        async with connect(self.primary_login) as session:
+            facts = await self._describe(session, self.primary_login)
+            self._report.warnings += await check_publisher(session)
+        async with connect(self.primary_login, "database"):  # managed services give the right by a role of their own
+            return facts
+
+    async def _inspect_physical(self) -> Facts:
+        looks = await hosts.look_at_all(self.logins, self.order.slot)
+        chosen = hosts.best(look for look in looks if not look.problem) or looks[0]
+        login = self.logins[chosen.host]
+        async with connect(login) as session:
+            await check_base_backup(session)
+            facts = await self._describe(session, login)
+            await self._check_storage(session)
+        async with connect(login, "true"):
+            if chosen.problem:
+                raise NeonError(chosen.problem)
+        postgres = self._installations / str(facts.pg_version) / "bin" / "postgres"
+        order = replace(self.order, system_id=chosen.system_id)
+        for look in looks:
+            if look.problem:
+                self._report.warnings.append(f"{look.host}: {look.problem}"[:500])
+            elif objection := hosts.objection(
+                look, order, server_version(str(postgres)) if postgres.exists() else look.version
+            ):
+                raise NeonError(objection)
+        return replace(facts, system_id=chosen.system_id)
+
+    async def _describe(self, session: Session, login: Login) -> Facts:
+        if session.info.server_version < _OLDEST_MAJOR * 10000:
+            raise NeonError(f"the source runs a Postgres before {_OLDEST_MAJOR}: upgrade it, or use pg_dump and pg_restore")
+        ((is_taken, free),) = await rows(session, _SLOTS, self.order.slot)
+        if is_taken:
+            raise NeonError(f"the source has a replication slot {self.order.slot} already: drop it, or choose another name")
+        if free < 1 + self.order.is_logical:  # the copy of a table takes another one
+            raise NeonError("the source has too few free replication slots: raise max_replication_slots")
+        if await column(session, "SELECT 1 FROM pg_settings WHERE name = 'max_slot_wal_keep_size' AND setting = '-1'"):
+            self._report.warnings.append(
+                "the source has no max_slot_wal_keep_size: set it, or a long outage of this cluster can fill the source's disk"
+            )
+        owners = await column(session, "SELECT rolname FROM pg_roles WHERE starts_with(rolname, 'neondb_owner')")
+        return replace(await describe(session, login, one_database=self.order.is_logical), owners=owners)
+
+    async def _check_storage(self, session: Session) -> None:
+        for name, value in await rows(session, "SELECT name, setting::int FROM pg_settings WHERE name = ANY(%s)", list(_SIZES)):
+            if value != _SIZES[name]:
+                raise NeonError(f"the source has an unusual {name}: import it without following, or use logical replication")
+        if await column(session, "SELECT 1 WHERE pg_is_in_recovery() AND current_setting('full_page_writes') = 'off'"):
+            raise NeonError("a standby cannot be copied without full_page_writes: turn that on, or follow the primary")
+        query = "SELECT 1 FROM pg_roles WHERE rolsuper AND rolcanlogin AND rolname ~ %s"
+        if not await column(session, query, f"^{PLAIN_ROLE}$"):
+            raise NeonError("the source has no superuser with LOGIN, which branches need to start: create one")
+        if not await column(session, "SELECT 1 FROM pg_database WHERE datname = 'postgres' AND datallowconn"):
+            raise NeonError("the source has no database postgres that allows connections, which computes need: create it")
+
+
+class Release(Follower):
+    """Drops the slot on every host, and a logical follower's publication."""
+
+    async def run(self) -> None:
+        problems = await asyncio.gather(*(self._release(host, login) for host, login in self.logins.items()))
+        if left := next(filter(None, problems), ""):
+            raise NeonError(left)
+        self.say("ended")
+
+    async def _release(self, host: str, login: Login) -> str:
+        slot = self.order.slot
+        try:
+            async with connect(login) as session:
+                if self.order.is_logical and session.info.parameter_status("in_hot_standby") != "on":
+                    await session.execute(sql.SQL("DROP PUBLICATION IF EXISTS {}").format(sql.Identifier(slot)))
+                # An interrupted copy of a table leaves a slot that is named after the subscriber's system identifier.
+                names = f"^({slot}|pg_[0-9]+_sync_[0-9]+_{self.order.subscriber_id})$"
+                if self.order.is_logical:  # the endpoint of a deleted project may still be stopping
+                    await column(session, f"SELECT pg_terminate_backend(active_pid, 2000) {_NAMED_SLOTS}", names)
+                await column(session, f"SELECT pg_drop_replication_slot(slot_name) {_NAMED_SLOTS}", names)
+        except SourceError as error:
+            return f"{host}: {error}"
+        return ""

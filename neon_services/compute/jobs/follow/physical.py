@@ -1,0 +1,342 @@
+"""Streams a source's WAL into the safekeepers of the timeline that its first copy has begun.
+
+Invariants: WAL is taken only from a host with the source's system identifier, whose history is the one that the control log
+records, and whose last WAL before our end equals ours. The slots are advanced only over WAL that a quorum has. The source never
+waits for us longer than ``_STALL_S``, not even to shut down.
+"""
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from neon_services.compute.jobs.follow import hosts
+from neon_services.compute.jobs.follow.follower import SYNC_PATIENCE_S, Follower
+from neon_services.compute.jobs.follow.hosts import START_AGAIN, Look
+from neon_services.compute.jobs.follow.progress import Progress
+from neon_services.compute.jobs.follow.screen import Passed, Screen
+from neon_services.compute.jobs.follow.shutdown import ShutdownWatch, cutover_warnings
+from neon_services.compute.proposer_child import ProposerChild, ProposerFailed, ProposerProgram, config_of
+from neon_services.compute.spec import ComputeSpec
+from neon_services.ground.errors import NeonError, ProtocolViolation
+from neon_services.ground.lsn import WAL_SEGMENT_SIZE, XLOG_BLCKSZ, Lsn, format_lsn, segment_file_name, segment_number
+from neon_services.protocols.follow import Order, Report
+from neon_services.protocols.replication_stream import XLogData
+from neon_services.source.replication import WalStream
+from neon_services.source.sessions import SourceError, connect
+from neon_services.wal.records import WalDecodeError
+
+log = logging.getLogger(__name__)
+
+_LOOK_S, _SEARCH_S, _STOPPED_LOOK_S = 5.0, 1.0, 0.2  # between looks: while streaming, without a stream, after a shutdown
+_STALL_S, _SILENCE_S = 5.0, 20.0
+_GATHER_S, _GATHER_BYTES = 0.02, 1 << 20  # each append costs three safekeepers a sync
+_OVERLAP_BYTES = 128 << 10
+_CAUGHT_UP_BYTES = 64 << 20
+_WAL_IS_REMOVED = "58P01"
+
+
+class _Unfit(NeonError):
+    """This host cannot continue our WAL."""
+
+
+class PhysicalFollower(Follower):
+    """Runs until its walproposer ends."""
+
+    def __init__(self, order: Order, directory: Path, spec: ComputeSpec, pg_version: int) -> None:
+        super().__init__(order, directory)
+        self._spec, self._pg_version = spec, pg_version
+        self._end_lsn = Lsn(0)  # of the committed WAL
+        self._progress, self._shutdown = Progress(), ShutdownWatch()
+        self._unfit: dict[str, tuple[Lsn, str]] = {}  # by host: why, as long as our WAL ends there
+        self._streams_from: Look | None = None
+        self._must_end_stream = False
+        self._is_stalled = False
+        self._changed, self._look_now = asyncio.Condition(), asyncio.Event()
+        self._warnings: list[str] | None = None
+
+    def report(self) -> Report:
+        self._report.lsn = self._end_lsn
+        return self._progress.fill_in(self._report)
+
+    async def run(self) -> None:
+        self._proposer = ProposerChild(lambda _: None)
+        work: list[asyncio.Future[Any]] = []
+        try:
+            self.say("starting", "it waits for a quorum of safekeepers")
+            await self._proposer.start(ProposerProgram.to_execute(), self._write_proposer_config(), dict(os.environ))
+            self._end_lsn = await self._proposer.ready()
+            self._progress.arrived(self._end_lsn)
+            work.append(asyncio.create_task(self._supervise()))
+            await asyncio.wait([*work, self._proposer.ended], return_when=asyncio.FIRST_COMPLETED)
+            if self._proposer.ended.done():
+                raise ProposerFailed(str(self._proposer.reason))
+            work[0].result()
+        finally:
+            for task in work:
+                task.cancel()
+            await asyncio.gather(*work, return_exceptions=True)
+            await self._proposer.kill()
+
+    def _write_proposer_config(self) -> Path:
+        token, path = self.directory / "token", self.directory / "walproposer.json"
+        token.write_text(self._spec.storage_auth_token or "")
+        config = config_of(self._spec, self._pg_version, Path()) | {"token_file": str(token), "positions_file": ""}
+        path.write_text(json.dumps(config))
+        return path
+
+    # -- which host
+
+    async def _supervise(self) -> None:
+        """Look at the hosts, keep their slots, and keep a stream from the best one."""
+        stream: asyncio.Task[None] | None = None
+        try:
+            while not self._report.is_final:
+                end_lsn, began = self._end_lsn, time.monotonic()
+                looks = await hosts.look_at_all(self.logins, self.order.slot)
+                self._shutdown.note(looks, began)
+                if stream is not None and stream.done():
+                    stream = stream.result()
+                lost = {look.host: why for look in looks if (why := self._why_lost(look, end_lsn))}
+                chosen = self._choose(looks, lost, began)
+                if stream is None and chosen is not None:
+                    stream = asyncio.create_task(self._stream(chosen))
+                    stream.add_done_callback(lambda _: self._look_now.set())
+                await asyncio.gather(*(self._keep_slot(look, look.host in lost, end_lsn) for look in looks))
+                self._report.slot_bytes = max(
+                    (look.lsn - look.slot_lsn for look in looks if look.lsn > look.slot_lsn > 0), default=0
+                )
+                await self._tell()
+                await self._pause(stream)
+        finally:
+            if stream is not None:
+                stream.cancel()
+                await asyncio.gather(stream, return_exceptions=True)
+
+    async def _pause(self, stream: asyncio.Task[None] | None) -> None:
+        if stream is not None:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._look_now.wait(), _SEARCH_S if self._shutdown.has_seen_checkpoint else _LOOK_S)
+            self._look_now.clear()
+        if stream is None or stream.done():
+            await asyncio.sleep(_STOPPED_LOOK_S if self._shutdown.has_seen_checkpoint else _SEARCH_S)
+
+    def _why_lost(self, look: Look, end_lsn: Lsn) -> str:
+        """Why waiting for this host would not help."""
+        if look.problem or look.system_id != self.order.system_id:
+            return ""
+        at_lsn, reason = self._unfit.get(look.host, (0, ""))
+        return reason if at_lsn == end_lsn else hosts.divergence(look, self.order.history, end_lsn)
+
+    def _choose(self, looks: list[Look], lost: dict[str, str], looked_at: float) -> Look | None:
+        """The host for a new stream. Ends a stream that has to end, and says why there is none."""
+        ours = [look for look in looks if not look.problem and look.system_id == self.order.system_id]
+        # A host on an older timeline than another, or than the recorded one, is a former primary or has yet to catch up.
+        newest = max(self.order.history[-1][0], *(look.wal_timeline for look in ours), 0)
+        objections = {look.host: hosts.objection(look, self.order, self._pg_version) for look in looks if not look.problem}
+        objections = lost | {host: text for host, text in objections.items() if text}
+        usable = [look for look in ours if look.wal_timeline == newest and look.host not in objections]
+        chosen, current = hosts.best(usable), self._streams_from
+        if chosen is not None and chosen.history != self.order.history:
+            self._must_end_stream, self._report.new_history = True, chosen.history
+            self.say("waiting", f"the control plane has yet to record the source's timeline {chosen.wal_timeline}")
+            return None
+        if current is not None and current.wal_timeline == newest and current.host not in objections:
+            now = next(look for look in looks if look.host == current.host)
+            self._must_end_stream = (
+                chosen is not None
+                and current.is_standby
+                and not now.problem
+                and (not chosen.is_standby or (chosen.has_primary and not now.has_primary))
+            )
+            self._note_look(now, looked_at)
+            return None
+        self._must_end_stream = True
+        if chosen is not None and chosen.lsn >= self._end_lsn:
+            self._progress.forget_source()
+            self._note_look(chosen, looked_at)
+            return chosen
+        if objections and chosen is None:
+            self.say("stopped", next(iter(objections.values())), is_final=len(lost) == len(looks))
+        elif self._shutdown.has_seen_checkpoint and not ours:
+            self.say("waiting", "the source has shut down cleanly, and all its WAL is here")
+        elif not self._is_stalled:
+            self.say("waiting", next((look.problem for look in looks if look.problem), "no host has reached our WAL's end yet"))
+        return None
+
+    def _note_look(self, look: Look, at: float) -> None:
+        if not look.problem and (look.has_primary or not look.is_standby):
+            self._progress.source_had(look.lsn, at)
+        if self._streams_from is not None and not look.problem:
+            is_cut_off = look.is_standby and not look.has_primary
+            self.say("following", f"the standby {look.host} receives no WAL from its primary" if is_cut_off else "")
+
+    async def _keep_slot(self, look: Look, is_lost: bool, end_lsn: Lsn) -> None:
+        """A slot that an operator has dropped to save the disk comes back only when we keep up again."""
+        keeps_up = self._streams_from is not None and look.lsn - end_lsn < _CAUGHT_UP_BYTES
+        if look.system_id != self.order.system_id or not (look.slot_lsn or (keeps_up and not is_lost)):
+            return
+        try:
+            async with asyncio.timeout(_LOOK_S), connect(self.logins[look.host], "database") as session:
+                if is_lost:
+                    await hosts.drop_slot(session, self.order.slot)
+                elif look.slot_lsn:
+                    await hosts.advance_slot(session, self.order.slot, end_lsn)
+                else:
+                    await hosts.renew_slot(session, self.order.slot)
+        except (SourceError, TimeoutError) as error:
+            log.warning("the slot on %s: %s", look.host, error or "no answer")
+            if self._report.state == "following":
+                self.say("following", f"cannot keep the slot on {look.host}: {error or 'no answer'}")
+
+    # -- the stream
+
+    async def _stream(self, look: Look) -> None:
+        self._must_end_stream = False
+        try:
+            append = await self._stream_until_end(look)
+        except (_Unfit, WalDecodeError) as error:
+            reason = str(error) if isinstance(error, _Unfit) else f"the WAL of {look.host} is invalid: {error}. {START_AGAIN}"
+            self._unfit[look.host], append = (self._end_lsn, reason), None
+            self.say("stopped", reason)
+        except SourceError as error:
+            append = None
+            if error.sqlstate == _WAL_IS_REMOVED:
+                gone = f"{look.host} has removed the WAL at {format_lsn(self._end_lsn)}: the slot {self.order.slot} was dropped"
+                self._unfit[look.host] = self._end_lsn, f"{gone}, or has exceeded max_slot_wal_keep_size. {START_AGAIN}"
+            self.say("waiting", str(error))
+        finally:
+            self._streams_from = None
+        if append is not None:
+            self._is_stalled = True
+            self.say("waiting", "the safekeepers take no WAL; the source's slot keeps it meanwhile")
+            try:
+                await append
+            finally:
+                self._is_stalled = False
+        await self._tell()
+
+    async def _stream_until_end(self, look: Look) -> "asyncio.Task[None] | None":
+        """An append that has stalled, and goes on without the source."""
+        # The overlap stays within one segment, because the slot keeps no earlier one.
+        end_lsn, segment_end = self._end_lsn, (segment_number(self._end_lsn) + 1) * WAL_SEGMENT_SIZE
+        start_lsn = Lsn(
+            max(self.order.start_lsn, segment_end - WAL_SEGMENT_SIZE, end_lsn - end_lsn % XLOG_BLCKSZ - _OVERLAP_BYTES)
+        )
+        overlap, screen = await self._read_ours(start_lsn, end_lsn), Screen(start_lsn, self._pg_version // 10000)
+        async with connect(self.logins[look.host], "true") as session:
+            stream, heard_at = WalStream(session), time.monotonic()
+            # A new timeline's first segment begins with a copy of the old one's last.
+            await stream.start(start_lsn, hosts.history_before(look.history, segment_end)[-1][0])
+            self._streams_from, self._report.host = look, look.host
+            self.say("following")
+            while not (stream.has_ended or self._must_end_stream):
+                messages = await stream.read(_SEARCH_S)
+                heard_at = time.monotonic() if messages else heard_at
+                if time.monotonic() - heard_at > _SILENCE_S:
+                    raise SourceError(f"{look.host} has sent nothing for {_SILENCE_S:g} s")
+                wal = _joined([message for message in messages if isinstance(message, XLogData)], screen.received_lsn)
+                passed = screen.feed(wal)
+                new = _without_overlap(passed, overlap, end_lsn, screen.first_record_lsn or end_lsn, look.host)
+                if new:
+                    append = asyncio.create_task(self._append(new))
+                    if not (await asyncio.wait([append], timeout=_STALL_S))[0]:
+                        return append
+                    append.result()
+                    self._shutdown.wal_has_arrived(is_from_standby=look.is_standby and screen.ends_with_shutdown)
+                    if self._shutdown.has_seen_checkpoint:
+                        self._look_now.set()
+                if passed.refusal:
+                    self.say("stopped", passed.refusal, is_final=True)
+                    break
+                self._progress.arrived(max(screen.received_lsn, self._end_lsn))
+                stream.report(screen.received_lsn, wants_reply=time.monotonic() - heard_at > _LOOK_S)
+                await self._tell()
+                if len(wal) < _GATHER_BYTES:
+                    await asyncio.sleep(_GATHER_S)
+        if stream.server_has_stopped and screen.ends_with_shutdown and not look.is_standby:
+            self._shutdown.primary_has_stopped()
+        return None
+
+    async def _append(self, wal: bytes) -> None:
+        await self._proposer.append(self._end_lsn, wal, self.directory)
+        self._end_lsn = Lsn(self._end_lsn + len(wal))
+
+    async def _read_ours(self, start_lsn: Lsn, end_lsn: Lsn) -> bytes:
+        if start_lsn == end_lsn:
+            return b""
+        path = self.directory / segment_file_name(segment_number(start_lsn))
+        try:
+            if error := (await self._proposer.fetch(start_lsn, end_lsn, self.directory))[0]:
+                raise NeonError(f"cannot read the last WAL from the safekeepers: {error}")
+            with path.open("rb") as file:
+                return os.pread(file.fileno(), end_lsn - start_lsn, start_lsn % WAL_SEGMENT_SIZE)
+        finally:
+            path.unlink(missing_ok=True)
+
+    # -- questions
+
+    async def answer(self, question: str) -> tuple[str, list[str]]:
+        if question == "cutover":
+            await self._wait(lambda: not self._obstacle())
+            return self._obstacle(), []
+        if question == "check":
+            if (look := self._streams_from) is not None:
+                self._warnings = await cutover_warnings(self.logins[look.host], self.order.slot)
+            unknown = ["the source could not be asked for its unlogged tables: if it has any, they are empty here"]
+            return "", unknown if self._warnings is None else self._warnings
+        return await self._sync(), []
+
+    def _obstacle(self) -> str:
+        if self._report.state == "stopped" or self._is_stalled:
+            return self._report.message
+        return self._shutdown.obstacle(self._streams_from, self._progress.arrived_lsn)
+
+    async def _sync(self) -> str:
+        if self._streams_from is None and not self._obstacle():
+            self._progress.source_had(self._end_lsn, time.monotonic())
+            return ""
+        if self._streams_from is None:
+            return self._report.message or "the stream is just being resumed"
+        host, began = self._streams_from.host, time.monotonic()
+        look = await hosts.look_at(host, self.logins[host], self.order.slot)
+        self._note_look(look, began)
+        if look.problem or (look.is_standby and not look.has_primary):
+            return look.problem or self._report.message
+        await self._wait(lambda: self._progress.arrived_lsn >= look.lsn)
+        behind = look.lsn - self._progress.arrived_lsn
+        return f"{behind >> 10} KiB of its WAL have yet to arrive" if behind > 0 else ""
+
+    async def _wait(self, condition: Callable[[], bool]) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SYNC_PATIENCE_S), self._changed:
+                await self._changed.wait_for(condition)
+
+    async def _tell(self) -> None:
+        async with self._changed:
+            self._changed.notify_all()
+
+
+def _joined(messages: list[XLogData], lsn: int) -> bytes:
+    for message in messages:
+        if message.start_lsn != lsn:
+            raise ProtocolViolation(f"the source sent WAL from {format_lsn(message.start_lsn)} instead of {format_lsn(lsn)}")
+        lsn += len(message.data)
+    return b"".join(message.data for message in messages)
+
+
+def _without_overlap(passed: Passed, ours: bytes, end_lsn: Lsn, first_record_lsn: Lsn, host: str) -> bytes:
+    """``ours`` is the WAL before ``end_lsn``. Raises _Unfit when the source has other WAL there."""
+    begin, end = max(passed.start_lsn, first_record_lsn), min(passed.start_lsn + len(passed.wal), end_lsn)
+    ours_lsn = end_lsn - len(ours)
+    if begin < end and passed.wal[begin - passed.start_lsn : end - passed.start_lsn] != ours[begin - ours_lsn : end - ours_lsn]:
+        raise _Unfit(
+            f"the history of {host} has diverged: its WAL before {format_lsn(end_lsn)} differs from what is here, as after "
+            f"a restore from a snapshot. {START_AGAIN}"
+        )
+    return passed.wal[max(0, end_lsn - passed.start_lsn) :]

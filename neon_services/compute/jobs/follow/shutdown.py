@@ -1,0 +1,83 @@
+"""Whether a physical source has stopped for a cutover, and what a cutover leaves behind.
+
+A shutdown checkpoint at the end of the WAL proves little: the source may have started again, or have crashed after a recovery.
+Invariant: it counts only while every look since has found each host down, or a standby without a primary.
+"""
+
+import time
+
+from neon_services.compute.jobs.follow.follower import Login, some
+from neon_services.compute.jobs.follow.hosts import Look
+from neon_services.protocols.follow import TEXT_MAX
+from neon_services.source.sessions import SourceError, column, connect
+
+#: For the last processes to end, or for the machine to be powered off.
+_GRACE_S = 10.0
+_STOP_IT = "stop its primary with a fast shutdown"
+_DATABASES = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 ORDER BY oid"
+_UNLOGGED = "SELECT oid::regclass::text FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r' ORDER BY 1"
+_LEFT_BEHIND = {
+    "replication slots do not move here, so their consumers must begin again": (
+        "SELECT slot_name FROM pg_replication_slots WHERE slot_type = 'logical' AND slot_name <> %s"
+    ),
+    "subscriptions will be disabled": "SELECT subname FROM pg_subscription WHERE subenabled AND subname <> %s",
+}
+
+
+class ShutdownWatch:
+    def __init__(self) -> None:
+        self._checkpoint_at: float | None = None
+        self._looks: list[Look] = []  # the latest, if they began after the checkpoint had arrived
+
+    @property
+    def has_seen_checkpoint(self) -> bool:
+        return self._checkpoint_at is not None
+
+    def wal_has_arrived(self, *, is_from_standby: bool) -> None:
+        """``is_from_standby``: it ends with a shutdown checkpoint, and a standby's stream does not end after that."""
+        self._checkpoint_at, self._looks = time.monotonic() if is_from_standby else None, []
+
+    def primary_has_stopped(self) -> None:
+        """It has ended its stream with a shutdown checkpoint."""
+        self._checkpoint_at, self._looks = time.monotonic(), []
+
+    def note(self, looks: list[Look], began_at: float) -> None:
+        if self._checkpoint_at is None or began_at < self._checkpoint_at:
+            return
+        self._looks = looks
+        is_primary_up = any(not look.problem and not look.is_standby for look in looks)
+        is_in_doubt = any(look.has_primary or (look.problem and not look.is_down) for look in looks)
+        if is_primary_up or (is_in_doubt and began_at > self._checkpoint_at + _GRACE_S):
+            self._checkpoint_at = None
+
+    def obstacle(self, streams_from: Look | None, arrived_lsn: int) -> str:
+        """Empty when the source has stopped, and all its WAL is here."""
+        if self._checkpoint_at is None and streams_from is not None:
+            return f"the source is running: {_STOP_IT}"
+        if self._checkpoint_at is None:
+            return f"no clean shutdown of the source was seen: start it, and when it is followed again, {_STOP_IT}"
+        if not self._looks or any(look.has_primary or look.lsn > arrived_lsn for look in self._looks):
+            return "the source is shutting down"
+        return ""
+
+
+async def cutover_warnings(login: Login, slot: str) -> list[str]:
+    """What of the source will not be in the project."""
+    found: dict[str, list[str]] = {"unlogged tables will be empty": [], "pg_cron's jobs will be paused": []}
+    try:
+        async with connect(login) as session:
+            databases = await column(session, _DATABASES)
+            found |= {text: await column(session, query, slot) for text, query in _LEFT_BEHIND.items()}
+    except SourceError as error:
+        return [f"unlogged tables, if the source has any, will be empty: {error}"[:TEXT_MAX]]
+    unlogged, with_jobs = list(found.values())[:2]
+    for database in databases:
+        try:
+            async with connect(login | {"dbname": database}) as session:
+                unlogged += (f"{database}.{name}" for name in await column(session, _UNLOGGED))
+                with_jobs += await column(session, "SELECT current_database() FROM pg_extension WHERE extname = 'pg_cron'")
+        except SourceError:
+            found.setdefault("unlogged tables will be empty, if there are any where the role cannot log in", []).append(
+                database
+            )
+    return [f"{text}: {some(names)}"[:TEXT_MAX] for text, names in found.items() if names]

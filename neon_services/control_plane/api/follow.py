@@ -1,0 +1,311 @@
+"""A project whose main branch follows an outside Postgres: its creation, its status, and the cutover."""
+
+import logging
+import re
+import time
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from neon_services.control_plane.api import resources, responses
+from neon_services.control_plane.api.branches import branch_off
+from neon_services.control_plane.api.catalog import add_role
+from neon_services.control_plane.api.copies import Point
+from neon_services.control_plane.api.imports import add_imported_project, check_computes, free_owner_name
+from neon_services.control_plane.api.middleware import API_KEY, STATE, format_time, read_body
+from neon_services.control_plane.api.postgres_settings import configure
+from neon_services.control_plane.api.services import Services, add_operation
+from neon_services.control_plane.nodes.client import NodeError
+from neon_services.control_plane.nodes.followers import seal_login
+from neon_services.control_plane.reconcile.following import how_to_release, status_of
+from neon_services.control_plane.state.history import replace_timeline
+from neon_services.control_plane.state.ids import new_id
+from neon_services.control_plane.state.model import Follow, Missing, Project, Refused, State
+from neon_services.control_plane.state.passwords import known_password, take_over
+from neon_services.control_plane.state.placement import choose_compute_host, choose_pageserver
+from neon_services.ground.errors import NeonError
+from neon_services.ground.ids import TenantId, TimelineId
+from neon_services.ground.lsn import format_lsn
+from neon_services.ground.openapi import route
+from neon_services.ground.validation import about
+from neon_services.protocols import follow as protocol
+from neon_services.protocols.follow import Login, Order
+
+log = logging.getLogger(__name__)
+
+Method = Literal["physical", "logical"]
+
+
+class FollowBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of POST."""
+
+    name: Annotated[str, about("Of the new project.")]
+    source: Login
+    method: Method = "physical"
+    slot: Annotated[str, about("The name of the slot that is made at the source. Defaults to a random one.")] = ""
+    max_rate_mb: Annotated[int, Meta(ge=0, le=1024), about("MiB a second of a physical first copy. 0 is no limit.")] = 0
+
+
+class SourceChange(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of PATCH."""
+
+    source: Annotated[dict[str, Any], about("The fields of the source that change, such as host or password.")] = {}
+
+
+class CutoverBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of POST; it may be absent."""
+
+    dry_run: Annotated[bool, about("Only check, and list the warnings.")] = False
+    force: Annotated[bool, about("Do not wait for the source. Commits that have not arrived are lost.")] = False
+
+
+class FollowStatus(TypedDict):
+    branch_id: str
+    method: Method
+    host: Annotated[str, about("The source's hosts.")]
+    slot: str
+    state: protocol.State
+    message: Annotated[str, about("Why it waits or has stopped, and what to do. It may be empty.")]
+    copied_bytes: Annotated[int, about("Of the first copy, while that runs.")]
+    total_bytes: Annotated[int, about("An estimate of that copy's size.")]
+    lag_bytes: int
+    lag_seconds: float
+    slot_bytes: Annotated[int, about("WAL that the slot holds at the source.")]
+    copied_at: NotRequired[Annotated[resources.Time, about("The first time that can be branched. Absent until then.")]]
+
+
+class FollowResult(TypedDict):
+    follow: FollowStatus
+
+
+class FollowingProject(FollowResult):
+    project: resources.Project
+    warnings: list[str]
+
+
+class CutoverResult(resources.Operations):
+    warnings: list[str]
+    lsn: NotRequired[Annotated[str, about("The end of the source's WAL that has arrived.")]]
+    last_commit_at: NotRequired[Annotated[resources.Time, about("The time of the last commit that has arrived.")]]
+    connection_uri: NotRequired[str]
+
+
+def _follow_of(project: Project) -> Follow:
+    if project.follow is None:
+        raise Missing(f"project {project.name} follows no source")
+    return project.follow
+
+
+def _check_login(login: Login) -> None:
+    try:
+        login.addresses()
+    except ValueError as error:
+        raise Refused(422, f"source.{error}") from None
+    if login.sslmode.startswith("verify") and not login.sslrootcert:
+        raise Refused(422, f"sslmode {login.sslmode} needs sslrootcert: the certificate of the source's CA, or the word system")
+    if login.sslrootcert not in ("", "system") and "-----BEGIN CERTIFICATE-----" not in login.sslrootcert:
+        raise Refused(422, "source.sslrootcert must be the text of PEM certificates, or the word system")
+
+
+class FollowWork:
+    """For ``/api/v2`` and for neon-admin. All raise Refused, Missing, NodeError, NoRoom."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    async def create(self, wish: FollowBody) -> FollowingProject:
+        services, tenant, is_logical = self._services, str(TenantId.generate()), wish.method == "logical"
+        slot, state, project_id = wish.slot or f"neon_{tenant[:12]}", await services.log.read(), new_id()
+        _check_login(wish.source)
+        if not re.fullmatch("[a-z0-9_]{1,63}", slot):
+            raise Refused(422, "slot may have a-z, 0-9 and _, at most 63 of them")
+        if is_logical and not wish.source.dbname:
+            raise Refused(422, "logical replication copies one database: give its name as dbname")
+        if is_logical and wish.max_rate_mb:
+            raise Refused(422, "only a physical first copy can be throttled: omit the rate")
+        report = await services.followers.inspect(state, Order("inspect", wish.source, slot, is_logical))
+        facts, timeline = report.facts, str(TimelineId.generate())
+        assert facts is not None
+        await check_computes(services, state, facts.pg_version, facts.locales, facts.settings)
+        ids = project_id, new_id("br-"), new_id("ep-")
+
+        def create(draft: State) -> None:
+            now = time.time()
+            project = Project(wish.name, tenant, facts.pg_version, now, now, choose_pageserver(draft))
+            branch = add_imported_project(draft, project, ids, timeline, facts.settings)
+            add_role(branch, owner := free_owner_name(facts.owners), services.seal)
+            project.follow = Follow(
+                branch=ids[1],
+                timeline=timeline,
+                login=seal_login(wish.source, services.seal, tenant),
+                slot=slot,
+                compute_host=choose_compute_host(draft, facts.pg_version),
+                owner=owner,
+                database=facts.database,
+                is_logical=is_logical,
+                system_id=facts.system_id,
+                max_rate_mb=wish.max_rate_mb,
+            )
+
+        await services.change(project_id, f"project {wish.name} follows a source", create)
+        project = responses.project(project_id, services.log.state.project(project_id), services.front)
+        return {"project": project, "warnings": report.warnings, **self.status(project_id)}
+
+    def status(self, project_id: str) -> FollowResult:
+        project = self._services.log.state.project(project_id)
+        follow = _follow_of(project)
+        status = status_of(self._services.followers, project_id, project, follow)
+        body: FollowStatus = {
+            "branch_id": follow.branch,
+            "method": "logical" if follow.is_logical else "physical",
+            "host": follow.login.host,
+            "slot": follow.slot,
+            "state": status.state,
+            "message": status.message,
+            "copied_bytes": status.report.copied_bytes,
+            "total_bytes": status.report.total_bytes,
+            "lag_bytes": status.report.lag_bytes,
+            "lag_seconds": round(status.lag_s, 3),
+            "slot_bytes": status.report.slot_bytes,
+        }
+        return {"follow": body | {"copied_at": format_time(follow.copied_at + 1)} if follow.copied_at else body}
+
+    async def update(self, project_id: str, wish: SourceChange) -> FollowResult:
+        def update(state: State) -> None:
+            project = state.project(project_id)
+            follow = _follow_of(project)
+            old = self._services.followers.login_of(project, follow)
+            if unknown := wish.source.keys() - set(Login.__struct_fields__):
+                raise Refused(422, f"source has no field {min(unknown)!r}")
+            try:
+                login = msgspec.convert(msgspec.structs.asdict(old) | wish.source, Login)
+            except msgspec.ValidationError as error:
+                raise Refused(422, f"source: {error}") from None
+            _check_login(login)
+            if follow.is_logical and login.dbname != old.dbname:
+                raise Refused(422, "the database of logical replication cannot be changed: follow it in another project")
+            follow.login, follow.stopped, follow.is_released = seal_login(login, self._services.seal, project.tenant), "", False
+            follow.attempt += 1
+
+        await self._services.change(project_id, f"change the source of {project_id}", update)
+        return self.status(project_id)
+
+    async def cut_over(self, project_id: str, wish: CutoverBody) -> CutoverResult:
+        services = self._services
+        project = (await services.log.read()).project(project_id)
+        follow = _follow_of(project)
+        if follow.ended_at:
+            raise Refused(409, f"project {project.name} has been cut over already")
+        if not follow.copied_at:
+            raise Refused(422, "the first copy is not complete, so there is nothing to cut over to: wait for it")
+        status = status_of(services.followers, project_id, project, follow)
+        if status.state == "stopped" and not wish.force:
+            raise Refused(
+                422, f"following has stopped: {status.message}. To go on with the commits that have arrived, force it"
+            )
+        if wish.dry_run:
+            return {"warnings": await self._check(project_id, project), "operations": []}
+        try:
+            obstacle = follow.stopped or (await services.followers.ask(project_id, "cutover")).obstacle
+        except NodeError as error:
+            obstacle = f"the follower does not answer: {error.reason}"
+        if obstacle and not wish.force:
+            raise Refused(423, obstacle)
+        warnings = [f"the cutover was forced, so later commits of the source are not here ({obstacle})"] if obstacle else []
+        return await self._switch(project_id, project, follow, warnings)
+
+    async def _check(self, project_id: str, project: Project) -> list[str]:
+        """Whatever would make the first start slow or fail must show before the source is stopped."""
+        services = self._services
+        await services.catalog(project_id, _follow_of(project).branch)  # the pageserver keeps up
+        for endpoint in project.endpoints_of(_follow_of(project).branch).values():
+            await check_computes(services, services.log.state, project.pg_version, [], endpoint.pg_settings)
+        try:
+            return (await services.followers.ask(project_id, "check")).warnings if project.is_following else []
+        except NodeError as error:
+            return [f"the follower does not answer: {error.reason}"]
+
+    async def _switch(self, project_id: str, project: Project, follow: Follow, warnings: list[str]) -> CutoverResult:
+        services = self._services
+        end = await services.timelines.last_commit(services.log.state, project, follow.timeline, may_wake=True)
+        heard = services.followers.heard(project_id)
+
+        def switch(state: State) -> str:
+            changed, now = state.project(project_id), time.time()
+            branch, draft = changed.branch(follow.branch), _follow_of(changed)
+            if draft.ended_at:
+                raise Refused(409, f"project {changed.name} has been cut over already")
+            draft.ended_at, draft.is_released, branch.updated_at = now, False, now
+            if follow.is_logical:
+                take_over(branch, None)  # drops the subscription
+            else:
+                replace_timeline(changed, branch, branch_off(state, changed, branch, Point(follow.timeline, end)), now)
+            return add_operation(changed, "apply_config" if follow.is_logical else "create_timeline", branch=follow.branch)
+
+        operation = await configure(services, project_id, f"cut project {project_id} over", switch)
+        result: CutoverResult = {"warnings": warnings, "operations": services.operations(project_id, [operation])}
+        try:
+            await self._start(project_id, follow, result)
+            arrived = heard.complete_at or None
+            if not follow.is_logical:
+                arrived = await services.timelines.commit_time(services.log.state, project, follow.timeline, end)
+            result |= {"last_commit_at": responses.precise_time(arrived)} if arrived else {}
+        except NeonError as error:
+            warnings.append(f"the branch is writable, but its endpoint has not started: {error}")
+        if not follow.is_logical:
+            warnings.append(how_to_release(follow))
+        return result | {"lsn": format_lsn(heard.report.lsn) if follow.is_logical else end}
+
+    async def _start(self, project_id: str, follow: Follow, result: CutoverResult) -> None:
+        services = self._services
+        project = services.log.state.project(project_id)
+        if (endpoint_id := project.primary_of(follow.branch)) is None or project.endpoints[endpoint_id].disabled:
+            return
+        role = project.branch(follow.branch).roles.get(follow.owner)
+        if password := role and known_password(follow.owner, role, services.seal):
+            result["connection_uri"] = services.front.uri(endpoint_id, follow.owner, password, follow.database)
+        await services.computes.wake(project_id, endpoint_id, services.log.state)
+
+
+class FollowHandlers:
+    """The routes."""
+
+    def __init__(self, services: Services) -> None:
+        self._work = FollowWork(services)
+
+    def routes(self) -> list[web.RouteDef]:
+        return [
+            web.post("/projects/follow", self.create),
+            web.get("/projects/{project}/follow", self.get),
+            web.patch("/projects/{project}/follow", self.update),
+            web.post("/projects/{project}/cutover", self.cut_over),
+        ]
+
+    @route(body=FollowBody, status=201, errors=[409])
+    async def create(self, request: web.Request) -> FollowingProject:
+        """Create a project whose main branch follows an outside Postgres."""
+        return await self._work.create(await read_body(request, FollowBody))
+
+    @route()
+    async def get(self, request: web.Request) -> FollowResult:
+        """Get the state of following."""
+        request[STATE].project(request.match_info["project"])
+        return self._work.status(request.match_info["project"])
+
+    @route(body=SourceChange)
+    async def update(self, request: web.Request) -> FollowResult:
+        """Change the source's address or login, and try again if following has stopped."""
+        return await self._work.update(_project_id(request), await read_body(request, SourceChange))
+
+    @route(body=CutoverBody, errors=[409, 423])
+    async def cut_over(self, request: web.Request) -> CutoverResult:
+        """End following and make the branch writable. The status is 423 until the source has stopped: repeat the request."""
+        return await self._work.cut_over(_project_id(request), await read_body(request, CutoverBody))
+
+
+def _project_id(request: web.Request) -> str:
+    if request[API_KEY].project:  # it could have the password sent to any host
+        raise Refused(403, "the source belongs to the operator: use an API key that is not limited to a project")
+    return request.match_info["project"]

@@ -1,0 +1,97 @@
+// A project that follows an outside Postgres: its creation, its status, and the cutover.
+
+import { change, delay, get, session } from "../lib/api.js";
+import { fill, h } from "../lib/dom.js";
+import { bytes, duration } from "../lib/format.js";
+import { ask, checkbox, field, inform, input, select, showText } from "../lib/forms.js";
+import { card, facts, failure, poll, status, warning, writeButton } from "../lib/ui.js";
+
+const NOT_YET = 423;
+const METHODS = [
+  ["physical", "Physical: a whole server of your own"],
+  ["logical", "Logical: one database of a managed service"],
+];
+const STATES = {
+  starting: ["Starting", "warn"],
+  copying: ["Copying", "warn"],
+  following: ["Following", "good"],
+  waiting: ["Waiting", "warn"],
+  stopped: ["Stopped", "bad"],
+  ended: ["Ended", ""],
+};
+
+const listed = (texts) => texts.length > 0 && warning(h("ul", ...texts.map((text) => h("li", text))));
+
+/** @param {import("../lib/context.js").Context} context */
+export function followSource(context) {
+  const fields = [
+    field("Name", input("name", { required: true })),
+    field("Replication", select("method", METHODS)),
+    field("Hosts", input("host", { required: true }), "With failover, all of them, separated by commas."),
+    field("Port", input("port", { value: "5432", required: true })),
+    field("Role", input("user", { required: true }), "It needs REPLICATION, and access from every compute host."),
+    field("Password", input("password", { type: "password", autocomplete: "new-password" })),
+    field("Database", input("dbname"), "Logical replication copies only this one."),
+    field("TLS", select("sslmode", ["require", "verify-full", "prefer"])),
+    field("CA certificate", h("textarea", { name: "sslrootcert", rows: 2 }), "For verify-full: PEM text, or the word system."),
+  ];
+  ask("Follow a database", fields, "Follow", async ({ name, method, ...source }) => {
+    source.sslrootcert = source.sslrootcert.trim();
+    const { project, warnings } = await change("POST", "/projects/follow", { name: name.trim(), method, source });
+    await context.done(`Created ${project.name}`, `#/projects/${project.id}/branch`);
+    if (warnings.length) inform("The first copy has begun", listed(warnings));
+  });
+}
+
+async function cutOver(context) {
+  const path = `${context.projectPath}/cutover`;
+  const [{ warnings }, waiting] = [await change("POST", path, { dry_run: true, force: true }), h("p.muted", { role: "status" })];
+  const content = [
+    h("p", "This waits until the source has stopped writing and all its commits are here. Then the branch becomes writable."),
+    listed(warnings),
+    checkbox("force", "The source is lost: go on with the commits that have arrived"),
+    waiting,
+  ];
+  ask("Cut over", content, "Cut over", async ({ force }) => {
+    while (waiting.isConnected) {
+      try {
+        const done = await change("POST", path, { force: Boolean(force) });
+        const notes = [done.last_commit_at && `The last commit that arrived is of ${done.last_commit_at}.`, ...done.warnings];
+        await context.done(`${context.branch.name} is writable`);
+        return showText("The branch is writable", done.connection_uri ?? "It has no endpoint.", notes.filter(Boolean).join(" "));
+      } catch (error) {
+        if (error.status !== NOT_YET) throw error;
+        fill(waiting, `Waiting: ${error.message}`);
+        await delay(200);
+      }
+    }
+  });
+}
+
+function details(follow) {
+  const figures = follow.copied_at
+    ? { Lag: `${duration(follow.lag_seconds)}, ${bytes(follow.lag_bytes)}` }
+    : { Copied: `${bytes(follow.copied_bytes)} of about ${bytes(follow.total_bytes)}` };
+  return [
+    facts({
+      State: status(...STATES[follow.state]),
+      Source: `${follow.host}, by ${follow.method} replication`,
+      ...figures,
+      Slot: `${follow.slot} holds ${bytes(follow.slot_bytes)}`,
+    }),
+    follow.message && h(".padded", warning(follow.message)),
+  ];
+}
+
+/** For a branch that follows a source. @param {import("../lib/context.js").Context} context */
+export function sourceCard(context) {
+  const place = h("div");
+  const refresh = () =>
+    get(`${context.projectPath}/follow`).then(
+      ({ follow }) => fill(place, details(follow)),
+      (error) => fill(place, failure(error)),
+    );
+  refresh();
+  poll(2, context.signal, refresh);
+  return card("Source", !session.project_id && writeButton("Cut over", () => cutOver(context), "small"), place);
+}

@@ -1,0 +1,132 @@
+"""Following a Postgres outside the cluster, the *source*: what control plane, follower and pageserver tell each other.
+
+A control plane repeats its ``Order`` every second, and gets a ``Report``. The first copy of a physical follower is the page
+service's command ``follow TENANT TIMELINE MAJOR``, in COPY BOTH mode. Each message is a path, a zero byte and the next piece of
+that file. ``ORIGIN_FILE`` comes first and, with the backup's end, last; the answer says that the timeline is in the bucket.
+"""
+
+import re
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta, Struct
+
+from neon_services.ground.validation import about
+from neon_services.protocols.major_upgrade import STORED_FILE
+
+ORIGIN_FILE = "neon.origin"
+#: An aux file that marks the data of a source. Its branches inherit it.
+FOLLOWED = "neon.followed"
+#: In a basebackup of such data that lack cloud_admin: the name of a superuser of the source.
+SUPERUSER_FILE = "neon.superuser"
+#: What the first copy stores. The source's configuration files and keys go no further than the follower.
+COPIED_FILE = re.compile(f"{STORED_FILE.pattern}|pg_twophase/[0-9A-F]{{8,16}}|pg_commit_ts/[0-9A-F]{{1,5}}")
+#: Superusers whose names need no escapes in pg_hba.conf or in a script.
+PLAIN_ROLE = "[A-Za-z0-9_][A-Za-z0-9_.@-]*"
+SUBSCRIPTION = "neon_follow"  #: of a logical follower
+REPORT_BYTES_MAX = 1 << 20
+TEXT_MAX = 1000
+
+#: The source's WAL timelines, oldest first, each with the LSN at which it begins.
+History = list[tuple[int, int]]
+SslMode = Literal["disable", "allow", "prefer", "require", "verify-ca", "verify-full"]
+State = Literal["starting", "copying", "following", "waiting", "stopped", "ended"]
+_Word = Annotated[str, Meta(max_length=1000, pattern=r"\A[^\x00\n]*\Z")]
+_Text = Annotated[str, Meta(max_length=TEXT_MAX)]
+_Amount = Annotated[int, Meta(ge=0)]
+
+
+class Login(Struct, frozen=True, omit_defaults=True):
+    """How to reach the source."""
+
+    host: Annotated[_Word, about("A name or an address, or several separated by commas, as in libpq.")]
+    port: Annotated[int | _Word, about("One port, or one for each host.")] = 5432
+    user: Annotated[_Word, about("A role with REPLICATION.")] = "postgres"
+    password: _Word = ""
+    dbname: Annotated[_Word, about("The database to log in to, and for logical replication the one to copy.")] = ""
+    sslmode: SslMode = "prefer"
+    sslrootcert: Annotated[str, Meta(max_length=1 << 19), about("PEM certificates to trust, or the word system.")] = ""
+
+    def addresses(self) -> list[tuple[str, int]]:
+        """Raises ValueError."""
+        hosts, ports = ([word.strip() for word in str(text).split(",")] for text in (self.host, self.port))
+        # A socket directory would log in as a system user of the compute host.
+        if bad := [host for host in hosts if not re.fullmatch(r"[\w.:%-]+", host, re.ASCII)]:
+            raise ValueError(f"host: {bad[0][:20]!r} is neither a name nor an address")
+        if len(ports) not in (1, len(hosts)) or not all(re.fullmatch("[0-9]{1,5}", p) and 0 < int(p) < 65536 for p in ports):
+            raise ValueError("port: give one port number, or one for each host")
+        return list(dict.fromkeys(zip(hosts, map(int, ports * (len(hosts) // len(ports))), strict=True)))
+
+
+class Origin(Struct, frozen=True):
+    """Where the first copy begins, and from where on the WAL has made it consistent."""
+
+    start_lsn: int
+    history: History
+    consistent_lsn: int = 0
+
+
+class Order(Struct, frozen=True):
+    """What a follower is to do, until it gets another order."""
+
+    task: Literal["inspect", "copy", "stream", "subscribe", "release"]
+    login: Login
+    slot: str  #: also the name of a logical follower's publication
+    is_logical: bool = False
+    system_id: str = ""
+    history: History = []  #: no WAL of another history is taken
+    start_lsn: int = 0  #: of the timeline
+    max_rate_mb: int = 0
+    subscriber_id: int = 0  #: the system identifier of a logical follower
+    attempt: int = 0  #: another one makes a follower that has stopped begin again
+    is_copied: bool = False  #: the control plane knows that the first copy is complete
+
+
+class Request(Struct, frozen=True):
+    """The body of ``POST .../follow``, besides the compute's configuration."""
+
+    order: Order
+    version: int = 0  #: of the control log; an older order is ignored
+    #: sync: wait for what the source has now. check: find the warnings. cutover: wait for the end of the source's writes.
+    question: Literal["", "sync", "check", "cutover"] = ""
+
+
+class Facts(Struct, frozen=True):
+    """What an inspection has found."""
+
+    pg_version: int
+    database: _Word
+    locales: list[_Word]
+    settings: dict[_Word, _Word]
+    system_id: _Word = ""
+    owners: list[_Word] = []  #: its roles that are named like the owner of a project
+
+
+class Report(Struct, omit_defaults=True):
+    """A follower runs in a sandbox, so its words have limits."""
+
+    state: State = "starting"
+    message: _Text = ""  #: why it waits or has stopped
+    is_final: bool = False  #: it has stopped, and only another source could help
+    host: _Word = ""
+    copied_bytes: _Amount = 0
+    total_bytes: _Amount = 0
+    lsn: _Amount = 0  #: the source's WAL is committed here up to there
+    lag_bytes: _Amount = 0
+    lag_s: float = 0
+    slot_bytes: _Amount = 0
+    complete_s: float | None = None  #: all that the source had committed so long ago is here
+    new_history: History = []  #: it waits for the control plane to record this
+    subscriber_id: _Amount = 0  #: likewise, before it subscribes
+    obstacle: _Text = ""  #: the answer to a question; empty: none
+    warnings: list[_Text] = []
+    facts: Facts | None = None
+
+
+def encode_piece(path: str, content: bytes) -> bytes:
+    """A message of the first copy."""
+    return b"".join((path.encode(), b"\0", content))
+
+
+def encode_origin(origin: Origin) -> bytes:
+    return encode_piece(ORIGIN_FILE, msgspec.json.encode(origin))

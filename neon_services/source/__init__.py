@@ -1,0 +1,1 @@
+"""Client of a Postgres outside the cluster, which is imported or followed."""

@@ -1,0 +1,40 @@
+"""What a source needs of a cluster, and what keeps any cluster from copying its files."""
+
+from collections.abc import Mapping
+
+from neon_services.ground.errors import NeonError
+from neon_services.protocols.follow import Facts
+from neon_services.source.sessions import Session, column, rows
+
+#: Settings that the data need, or that change what queries return.
+_SETTINGS = [
+    *("max_prepared_transactions", "max_locks_per_transaction", "track_commit_timestamp"),
+    *("timezone", "datestyle", "intervalstyle", "default_text_search_config", "lc_monetary", "lc_numeric", "lc_time"),
+]
+
+
+async def describe(session: Session, login: Mapping[str, str], *, one_database: bool = False) -> Facts:
+    query = "SELECT lower(name), setting FROM pg_settings WHERE lower(name) = ANY(%s) AND source = ANY(%s)"
+    settings: dict[str, str] = dict(await rows(session, query, _SETTINGS, ["configuration file", "command line"]))
+    query = "SELECT unnest(ARRAY[datcollate, datctype]) FROM pg_database WHERE datname = current_database() OR NOT %s"
+    locales = {*await column(session, query, one_database), *(v for name, v in settings.items() if name.startswith("lc_"))}
+    databases = await column(
+        session,
+        "SELECT datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2"
+        " ORDER BY datistemplate, datname = 'postgres', oid",
+    )
+    return Facts(session.info.server_version // 10000, login.get("dbname", databases[0]), sorted(locales), settings)
+
+
+async def check_base_backup(session: Session) -> None:
+    """Raises NeonError."""
+    query = "SELECT rolname FROM pg_roles WHERE rolname = session_user AND NOT (rolsuper OR rolreplication)"
+    if roles := await column(session, query):
+        raise NeonError(f"role {roles[0]} may not take a base backup: give it the attribute REPLICATION on the source")
+    if spaces := await column(session, "SELECT spcname FROM pg_tablespace WHERE spcname NOT IN ('pg_default', 'pg_global')"):
+        raise NeonError(
+            f"the source has tablespaces ({', '.join(spaces)}): move their contents to pg_default and drop them, "
+            "or use pg_dump and pg_restore"
+        )
+    if await column(session, "SELECT rolname FROM pg_roles WHERE rolname = 'cloud_admin' AND NOT (rolsuper AND rolcanlogin)"):
+        raise NeonError("the source has a role cloud_admin, and computes need that name for their superuser: rename it")

@@ -1,0 +1,91 @@
+"""Moving in, and the way back."""
+
+import json
+from datetime import datetime
+
+import pytest
+
+from tests.manual import documented
+from tests.support.api_support import OWNER
+from tests.support.backup_support import admin_shell
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
+
+NOTES = "select note from orders order by id"
+
+
+@pytest.fixture(scope="module")
+def shell(whole):
+    return admin_shell(whole, whole.base / "mover")
+
+
+def test_it_waits_for_a_clean_stop(shell, sources, follow):
+    source = sources.primary()
+    source.sql("create unlogged table cache (n int)")
+    project = follow(source)
+    project.wait_first_time(source)
+    before, command = source.clock(), documented("sudo neon-admin cutover", {"shop": project.id})
+    assert "shop.public.cache" in shell.run(f"{command} --check")
+    assert "nothing has changed: the source is running" in shell.run(f"{command} --timeout 1", 1)
+    with shell.background(f"{command} --json 2> progress") as cutover:
+        wait_until(lambda: "waiting" in (shell.directory / "progress").read_text(), "it to wait")
+        source.sql("insert into orders (note) values ('last')")
+        source.stop()
+        result = json.loads(cutover.communicate(timeout=120)[0])
+    assert "unlogged tables will be empty: shop.public.cache" in (shell.directory / "progress").read_text()
+    project.query("insert into orders (note) values ('here')", uri=f"{result['message']}&hostaddr=127.0.0.1")
+    project.work("suspend")
+    assert project.sql(NOTES) == [("first",), ("last",), ("here",)]
+    assert project.notes(parent_timestamp=before) == ["first"]
+    assert "follows" not in project.branches()["main"]
+    assert "cut over already" in shell.run(command, 1)
+
+    source.start()
+    source.sql("insert into orders (note) values ('too late')")
+    wait_until(lambda: source.slots() == [], "the slot to be dropped")
+    assert project.notes() == ["first", "last", "here"]
+
+
+def test_after_a_crash_only_force_helps(shell, sources, follow):
+    source = sources.primary()
+    project = follow(source)
+    source.stop()  # this shutdown checkpoint must not count later
+    source.start()
+    before = source.clock()
+    source.sql("insert into orders (note) values ('arrived')")
+    after = source.clock()
+    wait_until(lambda: project.notes() == ["first", "arrived"], "the commit")
+    source.stop("immediate")
+    project.wait_for("waiting", "cannot connect")
+    assert "no clean shutdown" in shell.run(f"neon-admin cutover {project.id} --timeout 1", 1)
+    result = json.loads(shell.run(f"neon-admin cutover {project.id} --force --json"))
+    times = (before[:23] + before[26:], result["rows"][0]["last_commit_at"], after)
+    assert sorted(times, key=datetime.fromisoformat) == list(times)
+    assert project.sql("insert into orders (note) values ('here')", NOTES) == [("first",), ("arrived",), ("here",)]
+
+
+def test_a_source_that_has_started_again_unseen_is_not_cut_over(sources, follow):
+    source = sources.primary()
+    project = follow(source)
+    source.stop()
+    project.wait_for("waiting", "has shut down cleanly")
+    (source.pgdata / "pg_hba.conf").write_text("local all all trust\n")
+    source.start()
+    source.sql("insert into orders (note) values ('unseen')")
+    project.wait_for("waiting", "pg_hba.conf")
+    assert project.refused("POST", f"{project.path}/cutover", {})[0] == 423
+
+
+def test_the_way_back_by_logical_replication(sources, follow):
+    source = sources.primary()
+    project = follow(source)
+    project.api("PATCH", project.path, {"project": {"settings": {"enable_logical_replication": True}}})
+    source.stop()
+    project.cut_over()
+    project.sql("create publication back for all tables", "select pg_create_logical_replication_slot('back', 'pgoutput')")
+    project.sql("insert into orders (note) values ('here')", role=OWNER)
+    source.start()
+    options = "copy_data = false, create_slot = false"
+    source.sql(f"create subscription back connection $c${project.conninfo(OWNER, None, 'shop')}$c$ publication back with ({options})")
+    wait_until(lambda: source.sql(NOTES) == [("first",), ("here",)], "the row")

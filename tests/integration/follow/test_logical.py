@@ -1,0 +1,105 @@
+"""A managed service: logical replication, as a role without superuser rights."""
+
+import psycopg
+import pytest
+
+from tests.support.follow_support import Refusal, assert_same, plain_dump
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
+
+SCHEMA = """
+create type mood as enum ('sad', 'glad');
+create schema "Odd name";
+create table "Odd name"."it's 100%" (id int generated always as identity primary key, m mood check (m <> 'sad'),
+    code varchar(5) check (code in ('a', 'b')), double int generated always as (id * 2) stored);
+insert into "Odd name"."it's 100%" (m) values ('glad');
+create table parts (id int primary key, o int references orders) partition by range (id);
+create table low partition of parts for values from (0) to (100);
+insert into parts values (1, 1);
+create view recent as select * from orders where id > 0;
+create materialized view counted as select count(*) from orders;
+create function stamp() returns trigger language plpgsql as $$begin new.note = trim(new.note); return new; end$$;
+create trigger stamp before insert on orders for each row execute function stamp();
+create unlogged table cache (n int);
+grant select on orders to reader;
+"""
+WRITABLE = "set default_transaction_read_only = off"
+
+
+@pytest.fixture
+def source(sources):
+    made = sources.primary(wal_level="logical")
+    made.sql("create role app", "create role reader login", "grant app to mover", "alter database shop owner to app")
+    made.sql("alter table orders owner to app", "set role app", SCHEMA)
+    return made
+
+
+def test_branches_and_cutover(source, follow):
+    project = follow(source, method="logical")
+    assert "unlogged tables stay empty: public.cache" in project.warnings
+    source.sql("insert into orders (note) values ('second'), ('third')", "delete from orders where note = 'third'")
+    with project.short_branch() as branch:
+        dumps = project.program(source, "pg_dump", branch), source.program("pg_dump", "--no-publications", "shop").stdout
+        # Restoring a dump changes the spelling of this constraint, which must not count as drift.
+        assert_same(*([line for line in plain_dump(dump) if "code_check" not in line] for dump in dumps))
+        assert project.sql("select count(*) from pg_subscription", branch=branch) == [(0,)]
+        assert project.sql("insert into orders (note) values ('here') returning id", branch=branch) == [(4,)]
+    assert project.sql("select count(*) from orders") == [(2,)]
+    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+        project.sql("delete from orders")
+
+    project.work("restart")
+    assert "takes writes" in wait_until(lambda: (m := project.refused("POST", f"{project.path}/cutover")[1]).count("ALTER") and m, "it")
+    with source.connect("shop") as old:
+        source.sql("alter database shop set default_transaction_read_only = on")
+        assert "may still write" in project.refused("POST", f"{project.path}/cutover")[1]
+        old.execute("insert into orders (note) values ('last')")
+    project.cut_over()
+    assert project.sql("insert into orders (note) values ('here') returning id") == [(5,)]
+    assert project.sql("select note from orders order by id") == [("first",), ("second",), ("last",), ("here",)]
+    wait_until(lambda: source.slots() == source.sql("table pg_publication") == [], "the source to be left clean")
+
+
+def test_schema_drift_stops_it_until_the_same_change_is_made(source, follow):
+    project = follow(source, method="logical")
+    change = ("set role app", "alter table orders add price int", "create table later (id int primary key)")
+    source.sql(*change, "insert into orders (note, price) values ('priced', 3)", "insert into later values (7)")
+    project.wait_for("stopped", "column public.orders.price is new")
+    assert "schema has changed" in project.api("POST", f"{project.path}/branches", {})["operations"][0]["warning"]
+    project.sql(WRITABLE, *change)
+    project.wait_for()
+    assert project.sql("select max(price), (table later) from orders", branch=project.branch()) == [(3, 7)]
+
+
+def test_a_table_that_loses_its_key_is_not_published_any_longer(source, follow):
+    project = follow(source, method="logical")
+    source.sql("alter table orders drop constraint orders_pkey cascade")
+    project.wait_for("stopped", "lost the replica identity")
+    wait_until(lambda: source.sql("update orders set note = 'new' returning 1"), "updates at the source to work")
+
+
+def test_what_would_break_the_source_is_refused(sources, source, follow):
+    for change, undo, message in [
+        ("set role app; create table keyless (n int)", "drop table keyless", "keyless have no replica identity"),
+        ("create table theirs (n int primary key)", "drop table theirs", "theirs belong to others"),
+        ("alter table low enable row level security, force row level security", "drop table low", "cannot be read in full"),
+    ]:
+        source.sql(change)
+        with pytest.raises(Refusal, match=message):
+            follow(source, method="logical")
+        source.sql(undo)
+    source.stop()
+    source.start("-c synchronous_standby_names='*'")
+    with pytest.raises(Refusal, match="wait for this cluster"):
+        follow(source, method="logical")
+    with pytest.raises(Refusal, match="wal_level = logical"):
+        follow(sources.primary(), method="logical")
+    assert source.slots() == source.sql("table pg_publication") == []
+
+
+def test_deleting_the_project_leaves_the_source_clean(whole, source, follow):
+    project = follow(source, method="logical")
+    project.api("DELETE", project.path)
+    wait_until(lambda: source.slots() == source.sql("table pg_publication") == [], "the source to be left clean")
+    whole.control.operate("DELETE", f"/project/{project.id}")

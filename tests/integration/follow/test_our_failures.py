@@ -1,0 +1,86 @@
+"""Following goes on when our side fails, and the source never waits for it."""
+
+import subprocess
+import time
+
+import pytest
+
+from neon_services.local.processes import AS_USER
+from tests.support.failover_support import Machine, running_redundant
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
+
+
+@pytest.fixture(scope="module")
+def whole():
+    with running_redundant("follow") as running:
+        yield running
+
+
+@pytest.fixture
+def source(sources):
+    made = sources.primary(checkpoint_timeout="30s")
+    made.program("pgbench", "-iq", "shop")
+    made.sql("checkpoint")
+    return made
+
+
+def host_of(project):
+    return project.whole.hosts[project.whole.state().project(project.id).follow.compute_host]
+
+
+def restart(machine):
+    machine.kill()
+    machine.start()
+
+
+def test_a_throttled_first_copy_shows_progress_and_survives_a_restart(whole, source, follow):
+    project = follow(source, waits=False, max_rate_mb=8)
+    status = wait_until(lambda: (found := project.status())["copied_bytes"] and found, "the copy to begin")
+    assert status["state"] == "copying" and status["copied_bytes"] < status["total_bytes"]
+    assert project.refused("POST", f"{project.path}/branches", {})[0] == 423
+    restart(whole.pageservers[1])
+    project.wait_for(timeout=180).assert_equals(source)
+    assert len(source.slots()) == 1
+
+
+def test_restarts_and_a_failover_under_load(whole, source, follow):
+    project = follow(source)
+    pgbench = [source.bin / "pgbench", "-h", source.sockets, "-p", str(source.port), "-U", "postgres", "-R100", "-T600", "shop"]
+    with subprocess.Popen(pgbench, cwd="/", **AS_USER) as load:
+        try:
+            first = host_of(project)
+            first.freeze()
+            wait_until(lambda: host_of(project) is not first, "the follower to move")
+            project.wait_for()
+            first.thaw()
+            for machine in (
+                host_of(project),
+                whole.pageservers[1],
+                Machine(whole.control.process, f"{whole.control.url}/status"),
+                *(Machine(member.process, f"{member.url}/v1/status") for member in whole.safekeepers[:2]),
+            ):
+                restart(machine)
+                project.wait_for()
+        finally:
+            load.kill()
+    senders = "select count(*) from pg_stat_replication where sent_lsn is not null"
+    wait_until(lambda: source.sql(senders) == [(1,)] and project.status()["lag_bytes"] == 0, "one follower")
+    project.wait_for().assert_equals(source)
+
+
+def test_the_source_shuts_down_while_the_safekeepers_hang(whole, source, follow):
+    project = follow(source)
+    members = [Machine(member.process, "") for member in whole.safekeepers]
+    for member in members:
+        member.freeze()
+    try:
+        source.sql("insert into orders (note) values ('meanwhile')")
+        source.stop()
+        assert project.refused("POST", f"{project.path}/cutover", {})[0] == 423
+    finally:
+        for member in members:
+            member.thaw()
+    source.start()
+    assert project.wait_for().notes() == ["first", "meanwhile"]

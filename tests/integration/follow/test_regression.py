@@ -1,0 +1,81 @@
+"""Postgres's regression suite runs at the source during and after the first copy. Branches equal point-in-time recovery."""
+
+import contextlib
+import subprocess
+from concurrent.futures import ThreadPoolExecutor, wait
+
+import pytest
+
+from tests.suites.servers import Server
+from tests.suites.sources import fetch_tests
+from tests.support.follow_support import assert_same, plain_dump
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
+
+MOMENTS = 20
+HAS_TABLES = "select 1 from pg_class where relname = 'tenk1' and relpages > 0"
+
+
+def run_suite_and_follow(source, follow, results):
+    """The project, and restore points with their LSNs from the end of its first copy on."""
+    server, points, project = Server(source.major, source.sockets, source.port, "postgres"), [], None
+    tests = fetch_tests(source.major)
+    with ThreadPoolExecutor(1) as threads:
+        while len(points) < MOMENTS:
+            suite = threads.submit(server.run_suite, "regress", tests, results)
+            if project is None:
+                wait_until(lambda: source.sql(HAS_TABLES, database="regression"), "the suite's tables", 300)
+                project = follow(source, waits=False).wait_for(timeout=300)
+            while not wait([suite], timeout=0.3).done:
+                points += source.sql(f"select '{len(points)}', pg_create_restore_point('{len(points)}')::text")
+            assert sum(outcome.passed for outcome in suite.result().values()) > 170  # not those that need tablespaces
+    points += source.sql("select 'end', pg_create_restore_point('end')::text")
+    source.sql("select pg_switch_wal()")
+    return project, [points[(len(points) - 1) * number // (MOMENTS - 1)] for number in range(MOMENTS)]
+
+
+@contextlib.contextmanager
+def recovered(base, source, name):
+    pristine = base.pgdata.with_name("pristine")
+    subprocess.run(["cp", "-a", base.pgdata, pristine], check=True)
+    (base.pgdata / "recovery.signal").touch()
+    base.configure(restore_command=f"cp {source.pgdata}/pg_wal/%f %p", recovery_target_name=name)
+    base.start("-c recovery_target_action=promote -c hot_standby=off -c autovacuum=off -c max_logical_replication_workers=0")
+    try:
+        wait_until(lambda: base.sql("select not pg_is_in_recovery()")[0][0], "recovery", 300)
+        yield base
+    finally:
+        base.stop("immediate")
+        subprocess.run(["rm", "-rf", base.pgdata], check=True)
+        pristine.rename(base.pgdata)
+
+
+def test_twenty_moments(sources, follow):
+    source = sources.primary("--data-checksums", wal_keep_size="10GB", wal_compression="pglz", jit="off")
+    (source.pgdata / "pg_tblspc").chmod(0o500)  # a tablespace would stop following
+    source.sql("alter database template0 allow_connections true")
+    source.sql("create extension amcheck", database="template0")
+    source.sql("alter database template0 allow_connections false")
+    base = sources.copy(source)
+    project, points = run_suite_and_follow(source, follow, sources.directory / "results")
+    project.wait_for().notes()
+
+    def of_stock(name):
+        with recovered(base, source, name) as stock:
+            if stock.sql("select 1 from pg_database where datname = 'regression' and datconnlimit <> -2"):
+                return plain_dump(stock.program("pg_dump", "--no-subscriptions", "regression").stdout)
+            return None  # between two runs of the suite
+
+    dumps = set()
+    with ThreadPoolExecutor(1) as threads:
+        for name, lsn in points:
+            theirs = threads.submit(of_stock, name)
+            with project.short_branch(parent_lsn=lsn) as branch:
+                project.sql("select", branch=branch)
+                if theirs.result() is not None:
+                    ours = project.program(source, "pg_dump", branch, "--no-subscriptions", database="regression")
+                    assert_same(plain_dump(ours), theirs.result())
+                    project.check(source, branch, "regression")
+                    dumps.add(hash(tuple(theirs.result())))
+    assert len(dumps) > MOMENTS // 2

@@ -1,0 +1,211 @@
+"""A stock Postgres as the source, and a project that follows it."""
+
+import contextlib
+import difflib
+import itertools
+import shutil
+import urllib.error
+from datetime import datetime
+
+import psycopg
+
+from neon_services.local.certificates import Authority
+from neon_services.local.processes import give_to_services, make_directory
+from tests.support.api_support import OWNER, ApiProject, refusal_of
+from tests.support.compute_fixture import Database, run
+from tests.waiting import wait_until
+
+PASSWORD = "it's a \\ s€cret:"
+_NUMBERS = itertools.count()
+_HBA = "local all,replication all trust\nhostssl all,replication mover 127.0.0.1/32 scram-sha-256\n"
+
+
+class Refusal(Exception):
+    pass
+
+
+def plain_dump(text):
+    """Without what differs between any two runs."""
+    return [line for line in text.splitlines() if not line.startswith(("\\restrict", "\\unrestrict"))]
+
+
+def assert_same(ours, theirs):
+    assert ours == theirs, "\n".join(itertools.islice(difflib.unified_diff(theirs, ours, "stock", "ours", n=1), 60))
+
+
+class Source(Database):
+    """It has no cloud_admin, and admits the role mover only with TLS and its password."""
+
+    superuser = "postgres"
+
+    def __init__(self, directory, major):
+        super().__init__(directory / f"s{next(_NUMBERS)}", major=major)
+        self.authority = directory / "ca-source.pem"
+
+    def configure(self, **settings):
+        with (self.pgdata / "postgresql.conf").open("a") as conf:
+            conf.writelines(f"{name} = '{value}'\n" for name, value in settings.items())
+
+    def sql(self, *statements, database="shop"):
+        """The rows of the last statement."""
+        with self.connect(database) as session:
+            for statement in statements:
+                cursor = session.execute(statement)
+            return cursor.fetchall() if cursor.description else []
+
+    def clock(self):
+        return self.sql("select clock_timestamp()")[0][0].isoformat()
+
+    def slots(self):
+        return [name for (name,) in self.sql("select slot_name from pg_replication_slots")]
+
+    def wait_for(self, primary):
+        ((lsn,),) = primary.sql("select pg_current_wal_flush_lsn()")
+        wait_until(lambda: self.sql(f"select pg_last_wal_replay_lsn() >= '{lsn}'")[0][0], "the standby")
+
+    def promote(self):
+        assert self.sql("select pg_promote()") == [(True,)]
+
+
+class Sources(contextlib.ExitStack):
+    """Makes servers, and removes them at the end."""
+
+    def __init__(self, base, major=None):
+        super().__init__()
+        self._major = major
+        make_directory(directory := base / f"o{next(_NUMBERS)}")
+        self.callback(shutil.rmtree, directory)
+        self.directory, self._authority = directory, Authority(directory, "source")
+
+    def _new(self):
+        made = Source(self.directory, self._major)
+        self.callback(made.kill)
+        return made
+
+    def primary(self, *initdb, **settings):
+        made = self._new()
+        run(made.bin / "initdb", "-D", made.pgdata, "-U", "postgres", "-N", "--locale=C.UTF-8", *initdb)
+        self._authority.install(made.pgdata, "127.0.0.1")
+        for name in ("server.key", "server.crt"):
+            give_to_services(made.pgdata / name)
+            (made.pgdata / name).chmod(0o600)
+        (made.pgdata / "pg_hba.conf").write_text(_HBA)
+        place = {"port": made.port, "unix_socket_directories": made.sockets, "listen_addresses": "127.0.0.1", "ssl": "on"}
+        made.configure(**place | {"fsync": "off", "shared_buffers": "32MB", "dynamic_shared_memory_type": "mmap"} | settings)
+        made.start()
+        roles = (f"create role mover login replication password $${PASSWORD}$$", f"alter role postgres password $${PASSWORD}$$")
+        made.sql(*roles, "create database shop", database="postgres")
+        made.sql("create table orders (id serial primary key, note text)", "insert into orders (note) values ('first')")
+        return made
+
+    def copy(self, of, *options, **settings):
+        """Not started."""
+        made = self._new()
+        of.program("pg_basebackup", "-D", made.pgdata, "-N", "--checkpoint=fast", "--no-manifest", *options)
+        made.configure(port=made.port, **settings)
+        return made
+
+    def standby(self, of, **settings):
+        made = self.copy(of, "-R", wal_retrieve_retry_interval="200ms", **settings)
+        made.start()
+        return made
+
+
+def login_of(*servers, **more):
+    addresses = {"host": ",".join("127.0.0.1" for _ in servers), "port": ",".join(str(server.port) for server in servers)}
+    tls = {"sslmode": "verify-full", "sslrootcert": servers[0].authority.read_text()}
+    return addresses | tls | {"user": "mover", "password": PASSWORD, "dbname": "shop"} | more
+
+
+class Follows(ApiProject):
+    """Its sessions are those of the source's superuser, unless it is logical."""
+
+    role = "postgres"
+
+    @classmethod
+    def begin(cls, whole, *servers, login=(), **wish):
+        body = {"name": f"follows-{next(_NUMBERS)}", "source": login_of(*servers, **dict(login)), **wish}
+        try:
+            made = whole.control.call("POST", "/projects/follow", body)
+        except urllib.error.HTTPError as error:
+            raise Refusal(*refusal_of(error)) from None
+        project = cls.existing(whole, made["project"]["id"])
+        project.warnings, project.role = made["warnings"], OWNER if wish.get("method") == "logical" else cls.role
+        return project
+
+    def status(self):
+        return self.api("GET", f"{self.path}/follow")["follow"]
+
+    def wait_for(self, state="following", message="", timeout=90):
+        def has_it():
+            self.last = found = self.status()
+            is_told = message in found["message"] if message else not found["message"]
+            return found["state"] == state and is_told and (state != "following" or "copied_at" in found)
+
+        try:
+            wait_until(has_it, f"the state {state} with {message!r}", timeout, interval=0.2)
+        except AssertionError as error:
+            raise AssertionError(f"{error}: {self.last}\n{self.logs()}") from None
+        return self
+
+    def logs(self):
+        names = (f"follow-{self.whole.branch_of(self.path, self.main)[0][:16]}", self.endpoint()["id"])
+        paths = [path for name in names for path in self.whole.base.glob(f"**/compute_agent/{name}.log")]
+        return "\n".join(path.read_text(errors="replace")[-3000:] for path in paths)
+
+    def wait_first_time(self, source):
+        """Times are refused before it."""
+        first = datetime.fromisoformat(self.status()["copied_at"])
+        wait_until(lambda: datetime.fromisoformat(source.clock()) > first, "the first time that can be branched")
+
+    def password(self, role=OWNER, branch=None):
+        return PASSWORD if role == "postgres" else super().password(role, branch)
+
+    def sql(self, *statements, role=None, branch=None, database="shop"):
+        return super().sql(*statements, role=role or self.role, branch=branch, database=database)
+
+    def branch(self, **wish):
+        return self.make_branch(f"b{next(_NUMBERS)}", **wish)
+
+    @contextlib.contextmanager
+    def short_branch(self, **wish):
+        yield (branch := self.branch(**wish))
+        self.api("DELETE", self.of(branch))
+
+    def notes(self, **wish):
+        """Of a new branch."""
+        with self.short_branch(**wish) as branch:
+            return [note for (note,) in self.sql("select note from orders order by id", branch=branch)]
+
+    def program(self, server, name, branch, *arguments, database="shop"):
+        """A client program of the server's installation."""
+        conninfo = self.conninfo(self.role, branch, database)
+        return run(server.bin / name, *arguments, psycopg.conninfo.make_conninfo(conninfo, options=""), timeout=900).stdout
+
+    def assert_equals(self, source, *databases):
+        """A new branch has the data of the source, where nothing is being written. Recovery moves sequences ahead."""
+        options = ("--no-unlogged-table-data", "--no-subscriptions")
+        with self.short_branch() as branch:
+            for database in databases or ("shop",):
+                ours = self.program(source, "pg_dump", branch, *options, database=database)
+                theirs = source.program("pg_dump", *options, database).stdout
+                ours, theirs = ([line for line in plain_dump(text) if ".setval(" not in line] for text in (ours, theirs))
+                assert_same(ours, theirs)
+                self.check(source, branch, database)
+
+    def check(self, server, branch, database="shop"):
+        self.program(server, "pg_amcheck", branch, "--install-missing", "--heapallindexed", "--no-strict-names", "--exclude-schema=pg_*temp_*", database=database)
+
+    def cut_over(self, **wish):
+        def attempt():
+            try:
+                return self.api("POST", f"{self.path}/cutover", wish)
+            except urllib.error.HTTPError as error:
+                status, self.obstacle = refusal_of(error)
+                assert status == 423, self.obstacle
+                return None
+
+        try:
+            return wait_until(attempt, "the cutover")
+        except AssertionError as error:
+            raise AssertionError(f"{error}: {self.obstacle}\n{self.logs()}") from None

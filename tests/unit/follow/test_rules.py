@@ -1,0 +1,82 @@
+"""What a follower decides without a source."""
+
+import io
+import tarfile
+import time
+
+import pytest
+
+from neon_services.compute.jobs.follow import hosts
+from neon_services.compute.jobs.follow.first_copy import copied_pieces
+from neon_services.compute.jobs.follow.hosts import Look
+from neon_services.compute.jobs.follow.shutdown import ShutdownWatch
+from neon_services.ground.errors import ProtocolViolation
+from neon_services.protocols.follow import Login, Order
+
+ORDER = Order("stream", Login("db1"), "neon", system_id="7")
+FIRST, SECOND = [(1, 0)], [(1, 0), (2, 500)]
+DOWN = Look("db1", "refused", is_down=True)
+
+
+def test_a_newer_minor_release_and_another_cluster_are_refused():
+    assert hosts.objection(Look("db1", system_id="7", version=150009), ORDER, 150010) == ""
+    assert "runs Postgres 15.11" in hosts.objection(Look("db1", system_id="7", version=150011), ORDER, 150010)
+    assert "another database cluster" in hosts.objection(Look("db1", system_id="8", version=150010), ORDER, 150010)
+
+
+@pytest.mark.parametrize(
+    ("theirs", "their_end", "is_standby", "ours", "our_end", "has_diverged"),
+    [
+        (SECOND, 900, False, FIRST, 500, False),
+        (SECOND, 900, False, FIRST, 508, True),
+        (FIRST, 900, False, SECOND, 508, True),
+        ([(1, 0), (2, 400)], 900, False, SECOND, 600, True),
+        (FIRST, 400, True, SECOND, 600, False),
+        (FIRST, 400, False, FIRST, 600, True),
+    ],
+)
+def test_divergence(theirs, their_end, is_standby, ours, our_end, has_diverged):
+    look = Look("db1", history=theirs, lsn=their_end, is_standby=is_standby)
+    assert bool(hosts.divergence(look, ours, our_end)) == has_diverged
+
+
+def test_a_history_file():
+    content = b'1\t0/1F4\tat restore point "\xe9"\n\n3\t1/0\tno recovery target specified\n'
+    assert hosts.parse_history(content, 4) == [(1, 0), (3, 500), (4, 1 << 32)]
+
+
+@pytest.mark.parametrize(
+    ("look", "later_s", "counts"),
+    [(DOWN, 3600, True), (Look("db1"), 0, False), (Look("db1", "no answer"), 1, True), (Look("db1", "no answer"), 60, False)],
+)
+def test_a_shutdown_counts_only_while_the_source_is_seen_to_stay_down(look, later_s, counts):
+    watch = ShutdownWatch()
+    watch.primary_has_stopped()
+    watch.note([look], time.monotonic() + later_s)
+    watch.note([DOWN], time.monotonic() + later_s)
+    assert (watch.obstacle(None, 0) == "") == counts
+
+
+async def pieces_of(files, cut=None):
+    with tarfile.open(fileobj=(out := io.BytesIO()), mode="w", format=tarfile.USTAR_FORMAT) as archive:
+        for name, content in files.items():
+            (member := tarfile.TarInfo(name)).size = len(content)
+            archive.addfile(member, io.BytesIO(content))
+
+    async def chunks():
+        data = out.getvalue()[:cut]
+        for begin in range(0, len(data), 70001):
+            yield data[begin : begin + 70001]
+
+    return [(path, len(piece)) async for path, piece in copied_pieces(chunks())]
+
+
+async def test_the_first_copy_takes_whole_pages_and_no_secrets():
+    files = {"server.key": b"secret", "postgresql.auto.conf": b"x", "base/5/1": bytes((1 << 20) + 8192 + 100), "base/5/2": b""}
+    files |= {"pg_twophase/000002E1": bytes(300), "global/pg_filenode.map": bytes(512), "base/5/t3_9": bytes(8192)}
+    assert await pieces_of(files) == [
+        *[("base/5/1", 1 << 20), ("base/5/1", 8192), ("base/5/2", 0)],
+        *[("pg_twophase/000002E1", 300), ("global/pg_filenode.map", 512)],
+    ]
+    with pytest.raises(ProtocolViolation, match="ends inside"):
+        await pieces_of(files, cut=100_000)
