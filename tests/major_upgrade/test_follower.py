@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support.control_plane_support import running_whole
 from neon_services.local.services import installed_majors
 from tests.support.follow_support import Follows, Sources
 from tests.support.upgrade_support import Upgradable, UpgradeFailed
@@ -9,9 +10,9 @@ from tests.support.upgrade_support import Upgradable, UpgradeFailed
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 
 
-def test_a_rehearsal_leaves_following_alone(whole):
+def test_a_rehearsal_leaves_following_alone():
     newest = max(installed_majors())
-    with Sources(whole.base, min(installed_majors())) as sources:
+    with running_whole("followed") as whole, Sources(whole.base, min(installed_majors())) as sources:
         source = sources.primary()
         project = Follows.begin(whole, source).wait_for()
         source.sql("insert into orders (note) values ('before')")

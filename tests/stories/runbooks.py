@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 
+from functools import partial
 from tests.manual import documented
 from tests.manual.shell import Shell
 from tests.stories.cluster import LAB, REPOSITORY, Cluster, Failed, Groups, say
@@ -254,12 +255,13 @@ def deploy_on_one_host(cluster: Cluster) -> None:
     cluster.play("site.yml")
 
 
+def _on_one(cluster: Cluster, command: str, user: str = "root") -> str:
+    return cluster.lab("exec", "one", "--", "/usr/sbin/runuser", "-l", user, "-c", command, patience_s=600)
+
+
 def import_and_export(cluster: Cluster) -> None:
     """Debian's own server becomes a project, and that a directory again."""
-
-    def on(command: str, user: str = "root") -> str:
-        return cluster.lab("exec", "one", "--", "/usr/sbin/runuser", "-l", user, "-c", command, patience_s=600)
-
+    on = partial(_on_one, cluster)
     on("localedef -i en_US -f UTF-8 en_US.UTF-8 && pg_createcluster 15 old --locale en_US.UTF-8 --port 5440 --start -- -k")
     on("createdb -p 5440 shop && psql -p 5440 shop -c \"CREATE TABLE words AS SELECT unnest('{a,B}'::text[]) w\"", "postgres")
     on(f"psql -p 5440 -c \"ALTER ROLE postgres PASSWORD '{_PASSWORD}'\"", "postgres")
@@ -283,10 +285,7 @@ def import_and_export(cluster: Cluster) -> None:
 
 def follow_and_cut_over(cluster: Cluster) -> None:
     """The source of ``import_and_export``. Here the follower is in the sandbox of a real unit."""
-
-    def on(command: str, user: str = "root") -> str:
-        return cluster.on("one", f"runuser -u {user} -- sh -c {shlex.quote(f'cd / && {command}')}")
-
+    on = partial(_on_one, cluster)
     move_in = documented("ansible-playbook playbooks/import.yml", {"old-server": "127.0.0.1", "shop": "live"})
     expect(cluster.operate(f"{move_in} -e import_follow=physical"), "The branch main follows 127.0.0.1")
     on("psql -p 5440 shop -c \"INSERT INTO words VALUES ('d')\"", "postgres")

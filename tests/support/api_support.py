@@ -64,7 +64,7 @@ class ApiProject(Project):
             password=password or self.password(role, branch),
             dbname=database,
             sslmode="require",
-            connect_timeout=int(__import__('os').environ.get('CT', 60)),
+            connect_timeout=60,
             options="-c lock_timeout=60s",
         )
 
