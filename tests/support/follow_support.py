@@ -16,6 +16,7 @@ from tests.support.compute_fixture import Database, run
 from tests.waiting import wait_until
 
 PASSWORD = "it's a \\ s€cret:"
+AMCHECK = ("pg_amcheck", "--install-missing", "--heapallindexed", "--no-strict-names", "--exclude-schema=pg_*temp_*")
 _NUMBERS = itertools.count()
 _HBA = "local all,replication all trust\nhostssl all,replication mover 127.0.0.1/32 scram-sha-256\n"
 
@@ -177,10 +178,12 @@ class Follows(ApiProject):
         with self.short_branch(**wish) as branch:
             return [note for (note,) in self.sql("select note from orders order by id", branch=branch)]
 
-    def program(self, server, name, branch, *arguments, database="shop"):
+    def program(self, server, name, branch, *arguments, database="shop", statuses=(0,)):
         """A client program of the server's installation."""
         conninfo = self.conninfo(self.role, branch, database)
-        return run(server.bin / name, *arguments, psycopg.conninfo.make_conninfo(conninfo, options=""), timeout=900).stdout
+        done = run(server.bin / name, *arguments, psycopg.conninfo.make_conninfo(conninfo, options=""), check=False, timeout=900)
+        assert done.returncode in statuses and (done.stdout or not done.returncode), done.stderr
+        return done.stdout
 
     def assert_equals(self, source, *databases):
         """A new branch has the data of the source, where nothing is being written. Recovery moves sequences ahead."""
@@ -191,10 +194,11 @@ class Follows(ApiProject):
                 theirs = source.program("pg_dump", *options, database).stdout
                 ours, theirs = ([line for line in plain_dump(text) if ".setval(" not in line] for text in (ours, theirs))
                 assert_same(ours, theirs)
-                self.check(source, branch, database)
+                assert self.check(source, branch, database) == ""
 
     def check(self, server, branch, database="shop"):
-        self.program(server, "pg_amcheck", branch, "--install-missing", "--heapallindexed", "--no-strict-names", "--exclude-schema=pg_*temp_*", database=database)
+        """The complaints of pg_amcheck."""
+        return self.program(server, AMCHECK[0], branch, *AMCHECK[1:], database=database, statuses=(0, 2))
 
     def cut_over(self, **wish):
         def attempt():

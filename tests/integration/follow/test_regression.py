@@ -8,7 +8,7 @@ import pytest
 
 from tests.suites.servers import Server
 from tests.suites.sources import fetch_tests
-from tests.support.follow_support import assert_same, plain_dump
+from tests.support.follow_support import AMCHECK, assert_same, plain_dump
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -76,6 +76,8 @@ def test_twenty_moments(sources, follow):
                 if theirs.result() is not None:
                     ours = project.program(source, "pg_dump", branch, "--no-subscriptions", database="regression")
                     assert_same(plain_dump(ours), theirs.result())
-                    project.check(source, branch, "regression")
+                    if complaints := project.check(source, branch, "regression"):  # some tests make indexes that fail
+                        with recovered(base, source, name) as stock:
+                            assert complaints == stock.program(*AMCHECK, "regression", check=False).stdout
                     dumps.add(hash(tuple(theirs.result())))
     assert len(dumps) > MOMENTS // 2
