@@ -5,10 +5,10 @@ import shutil
 from collections import Counter
 from collections.abc import Iterator
 
-from tests.differential.followers import Follower
 from tests.differential import contents, publisher
 from tests.differential.branches import Branches
 from tests.differential.difference import Difference
+from tests.differential.followers import Follower
 from tests.differential.initial import InitialClusters
 from tests.differential.runner import Runner
 from tests.differential.script import Script

@@ -42,7 +42,9 @@ class Follower:
             made = self.whole.control.call("POST", "/projects/follow", {"name": "follower", "source": login})
             self._source, self._project = stock, Follows.existing(self.whole, made["project"]["id"])
         endpoint = Endpoint(self, self._project.wait_for().branch())
-        endpoint.own_password = self.call("POST", f"/branches/{endpoint.branch_id}/roles/{ROLE}/reset_password")["role"]["password"]
+        endpoint.own_password = self.call("POST", f"/branches/{endpoint.branch_id}/roles/{ROLE}/reset_password")["role"][
+            "password"
+        ]
         return endpoint
 
     def _end(self) -> None:

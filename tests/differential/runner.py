@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Callable
 
-from tests.differential.followers import Follower
 from neon_services.wal.control_data import CheckPoint
 from tests.differential import publisher
 from tests.differential.branch import Branch, start
@@ -11,6 +10,7 @@ from tests.differential.branches import Branches
 from tests.differential.copies import compare_copy
 from tests.differential.counters import Next
 from tests.differential.difference import Both, Difference, on_endpoint
+from tests.differential.followers import Follower
 from tests.differential.publisher import DATABASE, Publisher
 from tests.differential.readers import compare_readers
 from tests.differential.replicas import Primary, Replicas
@@ -24,7 +24,9 @@ _SESSION = "runner"
 class Runner:
     """``default_settings``: the names of those that must equal stock initdb's. ``tally`` counts what was done."""
 
-    def __init__(self, branches: Branches, feed: Publisher, follower: Follower, default_settings: set[str], tally: Counter[str]) -> None:
+    def __init__(
+        self, branches: Branches, feed: Publisher, follower: Follower, default_settings: set[str], tally: Counter[str]
+    ) -> None:
         self._follower = follower
         self._branches, self._publisher, self._default_settings, self._tally = branches, feed, default_settings, tally
 

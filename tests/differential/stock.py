@@ -11,13 +11,13 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.ports import free_port
 from neon_services.compute.postgres_conf import quote
 from neon_services.local.processes import AS_USER, give_to_services, make_directory
 from neon_services.local.services import POSTGRES, SUPERUSER
 from neon_services.pageserver.tenants.bootstrap import run_initdb
 from tests.differential.server import TEST_SETTINGS, Server
 from tests.differential.sessions import DEADLINE_S, ROLE
+from tests.ports import free_port
 from tests.suites.servers import Server as Programs
 from tests.support.upgrade_support import run_client
 from tests.waiting import wait_until
@@ -55,7 +55,9 @@ class Stock(Server):
         self._restore_points = 0
         make_directory(directory)
         subprocess.run(["cp", "-a", initial, self._data], check=True)
-        self.configure(_OWN_SETTINGS | TEST_SETTINGS | settings | {"unix_socket_directories": str(directory), "port": str(self.port)})
+        self.configure(
+            _OWN_SETTINGS | TEST_SETTINGS | settings | {"unix_socket_directories": str(directory), "port": str(self.port)}
+        )
 
     def conninfo(self, database: str) -> str:
         return f"host={self.directory} port={self.port} user={ROLE} dbname={database}"

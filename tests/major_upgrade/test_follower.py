@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support.control_plane_support import running_whole
 from neon_services.local.services import installed_majors
+from tests.support.control_plane_support import running_whole
 from tests.support.follow_support import Follows, Sources
 from tests.support.upgrade_support import Upgradable, UpgradeFailed
 
@@ -20,7 +20,9 @@ def test_a_rehearsal_leaves_following_alone():
             Upgradable.upgrade(project, newest, finalize=True)
         rehearsal = Upgradable.upgrade(project, newest)
         source.sql("insert into orders (note) values ('after')")
-        found = project.sql("select array_agg(note), current_setting('server_version_num')::int / 10000 from orders", branch=rehearsal)
+        found = project.sql(
+            "select array_agg(note), current_setting('server_version_num')::int / 10000 from orders", branch=rehearsal
+        )
         assert found == [(["first", "before"], newest)]
         assert project.notes() == ["first", "before", "after"]
         project.purge()

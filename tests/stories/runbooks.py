@@ -6,8 +6,8 @@ import shlex
 import shutil
 import subprocess
 import sys
-
 from functools import partial
+
 from tests.manual import documented
 from tests.manual.shell import Shell
 from tests.stories.cluster import LAB, REPOSITORY, Cluster, Failed, Groups, say

@@ -181,7 +181,9 @@ class Follows(ApiProject):
     def program(self, server, name, branch, *arguments, database="shop", statuses=(0,)):
         """A client program of the server's installation."""
         conninfo = self.conninfo(self.role, branch, database)
-        done = run(server.bin / name, *arguments, psycopg.conninfo.make_conninfo(conninfo, options=""), check=False, timeout=900)
+        done = run(
+            server.bin / name, *arguments, psycopg.conninfo.make_conninfo(conninfo, options=""), check=False, timeout=900
+        )
         assert done.returncode in statuses and (done.stdout or not done.returncode), done.stderr
         return done.stdout
 

@@ -4,13 +4,13 @@ from typing import Protocol
 
 import numpy as np
 
-from neon_services.protocols.follow import FOLLOWED
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.pageserver.keys import aux_file
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
 from neon_services.pageserver.layers.layer_map import LayerMap
 from neon_services.pageserver.layers.values import NOT_INHERITED_FIELD1, U64Array, unique_keys
 from neon_services.protocols.aux_files import ALTER_SYSTEM
+from neon_services.protocols.follow import FOLLOWED
 
 _ALTER_SYSTEM_HI, _FOLLOWED_HI = (np.uint64(aux_file(path)[0]) for path in (ALTER_SYSTEM, FOLLOWED))  #: inherited aux files
 
@@ -34,7 +34,9 @@ class Readable(Protocol):
 
 def inherited(key_hi: U64Array) -> np.ndarray:
     """For which keys a branch has its ancestor's value, as a mask."""
-    return np.asarray(~np.isin(key_hi >> np.uint64(56), NOT_INHERITED_FIELD1) | (key_hi == _ALTER_SYSTEM_HI) | (key_hi == _FOLLOWED_HI))
+    return np.asarray(
+        ~np.isin(key_hi >> np.uint64(56), NOT_INHERITED_FIELD1) | (key_hi == _ALTER_SYSTEM_HI) | (key_hi == _FOLLOWED_HI)
+    )
 
 
 async def reaches(ancestor: Readable, branch_lsn: Lsn) -> None:

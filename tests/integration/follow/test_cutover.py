@@ -87,5 +87,7 @@ def test_the_way_back_by_logical_replication(sources, follow):
     project.sql("insert into orders (note) values ('here')", role=OWNER)
     source.start()
     options = "copy_data = false, create_slot = false"
-    source.sql(f"create subscription back connection $c${project.conninfo(OWNER, None, 'shop')}$c$ publication back with ({options})")
+    source.sql(
+        f"create subscription back connection $c${project.conninfo(OWNER, None, 'shop')}$c$ publication back with ({options})"
+    )
     wait_until(lambda: source.sql(NOTES) == [("first",), ("here",)], "the row")

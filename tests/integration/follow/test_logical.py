@@ -50,7 +50,9 @@ def test_branches_and_cutover(source, follow):
         project.sql("delete from orders")
 
     project.work("restart")
-    assert "takes writes" in wait_until(lambda: (m := project.refused("POST", f"{project.path}/cutover")[1]).count("ALTER") and m, "it")
+    assert "takes writes" in wait_until(
+        lambda: (m := project.refused("POST", f"{project.path}/cutover")[1]).count("ALTER") and m, "it"
+    )
     with source.connect("shop") as old:
         source.sql("alter database shop set default_transaction_read_only = on")
         assert "may still write" in project.refused("POST", f"{project.path}/cutover")[1]

@@ -1,7 +1,6 @@
 """Following goes on when our side fails, and the source never waits for it."""
 
 import subprocess
-import time
 
 import pytest
 

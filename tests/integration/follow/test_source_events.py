@@ -1,15 +1,12 @@
 """Restarts and failovers of the source, and what cannot be followed."""
 
-import os
 import shutil
 import subprocess
 
 import pytest
 
-from neon_services.ground.auth import Scope
-from neon_services.local.processes import AS_USER
 from tests.support.failover_support import metric
-from tests.support.follow_support import Refusal, login_of
+from tests.support.follow_support import Refusal
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -87,7 +84,9 @@ def test_a_standby_on_a_later_timeline(sources, follow):
     with project.short_branch() as branch:
         project.sql("insert into orders (note) values ('here')", branch=branch)
         replica = project.endpoint(branch)["host"].replace(project.endpoint(branch)["id"], project.add_replica(branch))
-        assert project.query("select count(*) from orders", uri=f"{project.conninfo('postgres', branch, 'shop')} host={replica}") == [(3,)]
+        assert project.query(
+            "select count(*) from orders", uri=f"{project.conninfo('postgres', branch, 'shop')} host={replica}"
+        ) == [(3,)]
     second.stop()
     project.cut_over()
     assert project.sql("select note from orders order by id") == [("first",), ("second",)]

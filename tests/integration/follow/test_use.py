@@ -125,7 +125,9 @@ def test_the_past(source, shop):
     with shop.short_branch(parent_timestamp=before) as branch:
         assert shop.sql("table dropped", branch=branch) == [("kept",)]
     host = shop.endpoint()["host"].replace(shop.endpoint()["id"], shop.main)
-    past = psycopg.conninfo.make_conninfo(shop.conninfo("postgres", None, "shop"), host=host, options=f"neon_timestamp:{before}")
+    past = psycopg.conninfo.make_conninfo(
+        shop.conninfo("postgres", None, "shop"), host=host, options=f"neon_timestamp:{before}"
+    )
     assert shop.query("table dropped", uri=past) == [("kept",)]
     status, message = shop.refused("POST", f"{shop.path}/branches", {"branch": {"parent_timestamp": "2020-01-01T00:00:00Z"}})
     assert status in (400, 422), message
@@ -167,7 +169,9 @@ def test_an_export_is_the_way_back(whole, shell, source, shop):
 def test_the_slot_advances_and_is_measured(whole, source, shop):
     source.sql("create table bulk as select generate_series(1, 100000)")
     ((lsn,),) = source.sql("select pg_current_wal_flush_lsn()")
-    wait_until(lambda: source.sql(f"select restart_lsn >= '{lsn}' from pg_replication_slots where slot_name = 'ours'")[0][0], "it")
+    wait_until(
+        lambda: source.sql(f"select restart_lsn >= '{lsn}' from pg_replication_slots where slot_name = 'ours'")[0][0], "it"
+    )
     url = f"{whole.control.url}/metrics"
     source.sql("insert into bulk table bulk")
     wait_until(lambda: metric(url, 'control_plane_follow_slot_bytes{project="shop"') > 1 << 20, "the metric")
