@@ -153,7 +153,7 @@ SHARDS = {
         " compute/datadir/clean_stop.py ground/storage/ tests/integration/backup/ docs/operate/backups.md",
         [_folder("backup", 4)],
     ),
-    "follow": Shard(
+    "following": Shard(
         f"{_HELPERS} source/ neon_services/*follow* *first_copy* pageserver/ingest/ tests/*/follow/ docs/use/follow.md",
         [
             _folder("follow", 14),

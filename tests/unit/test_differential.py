@@ -58,7 +58,7 @@ def test_marks_are_set_before_they_are_used() -> None:
 
 def test_the_fixed_run_does_everything() -> None:
     scripts = fixed_run().values()
-    generated = ACTIONS - {"copy"}  # that is in a regression script
+    generated = ACTIONS - {"copy", "follow"}  # those are in regression scripts
     assert {step.action for script in scripts for step in script.steps} == generated - UPGRADES
     assert {step.action for script in scripts for step in with_upgrades(script, [17]).steps} == generated
     assert any(script.start is None for script in scripts)

@@ -19,9 +19,11 @@ from schemathesis.generation import GenerationMode
 from schemathesis.specs.openapi.checks import response_schema_conformance
 
 from neon_services.control_plane.server import public_application
+from neon_services.local.processes import SCRIPTS
 from tests.manual import documented
 from tests.manual.shell import Shell
 from tests.support.control_plane_support import Project, Whole, running_whole
+from tests.support.follow_support import PASSWORD, Sources
 from tests.waiting import wait_until
 
 pytestmark = [
@@ -136,7 +138,7 @@ def test_the_commands_of_the_manual(packages: Path, tmp_path: Path) -> None:
         shell.run(documented("neonctl branches add-compute"))
         replica = shell.run("neonctl connection-string main --endpoint-type read_only")
         assert project.query("select pg_is_in_recovery(), count(*) from t", uri=f"{replica.strip()}&{address}") == [(True, 2)]
-        shell.run(documented("npx neonctl branches create"))
+        shell.run(documented("npx neonctl branches create --name"))
         shell.run("neonctl branches delete dev")
         shell.run(documented("neonctl branches create --name dev"))
         shell.run(documented("neonctl branches create --name before", then))
@@ -159,6 +161,17 @@ def test_the_commands_of_the_manual(packages: Path, tmp_path: Path) -> None:
         assert project_id in shell.run(documented("neonctl projects list"))
         shell.run(documented("neonctl projects recover", {"ID": project_id}))
         assert count("main") == 1
+
+        options = f"--signing-key {whole.tokens.signing_key} --control-plane {whole.control.url}"
+        shell.install("neon-admin", "sh", "-c", f'shift; exec {SCRIPTS}/neon-admin {options} "$@"', "without --local")
+        with Sources(whole.base) as sources:
+            follow = documented("neon-admin --local import-project", {"db1": "127.0.0.1", "5432": sources.primary().port})
+            (tmp_path / "password").write_text(PASSWORD)
+            project.api("DELETE", project.path)  # it has the name
+            names = {"ID": json.loads(shell.run(f"{follow} --json < password"))["rows"][0]["project_id"]}
+            shell.run(documented("npx neonctl branches create --project-id", names))
+            uri = shell.run(documented("npx neonctl connection-string dev", names)).strip()
+            assert project.query("select note from orders", uri=f"{uri}&{address}") == [("first",)]
 
 
 def test_the_python_client(whole: Whole, tmp_path: Path) -> None:

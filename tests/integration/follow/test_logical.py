@@ -1,9 +1,13 @@
 """A managed service: logical replication, as a role without superuser rights."""
 
+import json
+
 import psycopg
 import pytest
 
-from tests.support.follow_support import Refusal, assert_same, plain_dump
+from tests.manual import documented
+from tests.support.backup_support import admin_shell
+from tests.support.follow_support import PASSWORD, Follows, Refusal, assert_same, plain_dump
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -100,8 +104,12 @@ def test_what_would_break_the_source_is_refused(sources, source, follow):
     assert source.slots() == source.sql("table pg_publication") == []
 
 
-def test_deleting_the_project_leaves_the_source_clean(whole, source, follow):
-    project = follow(source, method="logical")
+def test_deleting_the_project_leaves_the_source_clean(whole, source):
+    shell = admin_shell(whole, whole.base / "subscriber", PGPASSWORD=PASSWORD)
+    command = documented("sudo neon-admin import-project shop --follow=logical", {"db1": "127.0.0.1", "5432": source.port})
+    made = shell.run(f'printf %s "$PGPASSWORD" | {command} --json')
+    project = Follows.existing(whole, json.loads(made)["rows"][0]["project_id"])
+    assert len(source.slots()) == 1
     project.api("DELETE", project.path)
     wait_until(lambda: source.slots() == source.sql("table pg_publication") == [], "the source to be left clean")
     whole.control.operate("DELETE", f"/project/{project.id}")

@@ -60,7 +60,7 @@ def test_a_branch_has_each_commit_of_the_source(shell, source, shop):
     source.sql("alter table orders add price int default 3", "create index on orders (note)", "delete from orders where id > 1")
     source.sql("vacuum orders")
     shop.assert_equals(source)
-    assert "following" in shell.run(documented("sudo neon-admin source"))
+    assert "following" in shell.run(documented("sudo neon-admin source shop"))
     assert shop.branches()["main"]["follows"] == "127.0.0.1"
 
 

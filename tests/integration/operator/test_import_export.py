@@ -88,7 +88,7 @@ def old(whole):
 
 def command(source, name, user="mover"):
     names = {"shop": name, "old-server": "127.0.0.1", "5432": source.port, "postgres": user}
-    return f"{documented('sudo neon-admin import-project', names)} < password"
+    return f"{documented('sudo neon-admin import-project shop --host', names)} < password"
 
 
 def imported(whole, shell, line):

@@ -9,8 +9,11 @@ import jsonschema
 import msgspec
 import yaml
 
+from neon_services.control_plane.state.log import ControlLog
 from neon_services.protocols.collations import CollationReport, Mismatch
+from neon_services.protocols.follow import Facts, Report
 from neon_services.protocols.usage import Sample, Samples
+from simulation.bucket import BucketClient
 from simulation.control_plane import process
 from simulation.control_plane.catalogs import Roles
 from simulation.control_plane.nodes import ComputeHost
@@ -167,6 +170,21 @@ async def use_masking(call, project):
         await call(f"GET {project}/branches/{made['branch']['id']}/{rest}")
 
 
+async def use_following(call):
+    made = await call("POST /projects/follow", {"name": "old", "method": "logical", "source": {"host": "db", "dbname": "a"}})
+    project = f"/projects/{made['project']['id']}"
+    await call(f"PATCH {project}/follow", {"source": {"password": "new"}})
+    await call(f"POST {project}/cutover", error=422)
+
+    def finish_copy(state):
+        state.project(made["project"]["id"]).follow.copied_at = time.time()
+
+    log = ControlLog(BucketClient(call.world.bucket, call.world.clients.loop), writer="tests", now=time.time)
+    await log.decide("the first copy is complete", finish_copy)
+    await call(f"GET {project}/follow")
+    await call(f"POST {project}/cutover", {"force": True})
+
+
 async def use_everything(call, monkeypatch):
     fields = {
         "settings": {"allowed_ips": {"ips": ["192.0.2.0/24"]}},
@@ -190,6 +208,7 @@ async def use_everything(call, monkeypatch):
     await use_snapshots(call, project, f"{project}/branches/{main_id}")
     await use_masking(call, project)
     await use_upgrade(call, project)
+    await use_following(call)
     assert all(node["reachable"] for node in (await call("GET /cluster"))["nodes"]), "although the models report no usage"
     for action in ("drain", "activate"):
         await call(f"POST /cluster/nodes/compute_host/ch1/{action}")
@@ -217,6 +236,7 @@ def complete_the_models(monkeypatch):
     answers["collations"] = msgspec.to_builtins(CollationReport([Mismatch("neondb", "default", "2.36", "2.41", 1, ["i"])]))
     answers["logs"] = {"lines": ["LOG:  checkpoint starting"], "cursor": "0123abcd-64"}
     answers["metrics"] = msgspec.to_builtins(Samples(10, [Sample(1, 0.5, 1 << 20, 2, None, 0)]))
+    answers["follow"] = msgspec.to_builtins(Report("following", facts=Facts(15, "a", [], {})))
     databases = [{"oid": 16384, "name": "neondb", "owner": "neondb_owner"}]
     monkeypatch.setattr(
         ComputeHost, "handle", lambda host, method, path, body: answers.get(path[-1]) or modelled(host, method, path, body)

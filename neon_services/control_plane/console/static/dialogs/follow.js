@@ -6,11 +6,15 @@ import { bytes, duration } from "../lib/format.js";
 import { ask, checkbox, field, inform, input, select, showText } from "../lib/forms.js";
 import { card, facts, failure, poll, status, warning, writeButton } from "../lib/ui.js";
 
+/** @typedef {import("../lib/context.js").Context & {signal: AbortSignal}} Context */
+/** @typedef {Record<string, any>} Values of a form, or of the API */
+
 const NOT_YET = 423;
 const METHODS = [
   ["physical", "Physical: a whole server of your own"],
   ["logical", "Logical: one database of a managed service"],
 ];
+/** @type {Record<string, [string, "" | "good" | "warn" | "bad"]>} */
 const STATES = {
   starting: ["Starting", "warn"],
   copying: ["Copying", "warn"],
@@ -20,9 +24,10 @@ const STATES = {
   ended: ["Ended", ""],
 };
 
+/** @param {string[]} texts */
 const listed = (texts) => texts.length > 0 && warning(h("ul", ...texts.map((text) => h("li", text))));
 
-/** @param {import("../lib/context.js").Context} context */
+/** @param {Context} context */
 export function followSource(context) {
   const fields = [
     field("Name", input("name", { required: true })),
@@ -35,7 +40,7 @@ export function followSource(context) {
     field("TLS", select("sslmode", ["require", "verify-full", "prefer"])),
     field("CA certificate", h("textarea", { name: "sslrootcert", rows: 2 }), "For verify-full: PEM text, or the word system."),
   ];
-  ask("Follow a database", fields, "Follow", async ({ name, method, ...source }) => {
+  ask("Follow a database", fields, "Follow", async (/** @type {Values} */ { name, method, ...source }) => {
     source.sslrootcert = source.sslrootcert.trim();
     const { project, warnings } = await change("POST", "/projects/follow", { name: name.trim(), method, source });
     await context.done(`Created ${project.name}`, `#/projects/${project.id}/branch`);
@@ -43,6 +48,7 @@ export function followSource(context) {
   });
 }
 
+/** @param {Context} context */
 async function cutOver(context) {
   const path = `${context.projectPath}/cutover`;
   const [{ warnings }, waiting] = [await change("POST", path, { dry_run: true, force: true }), h("p.muted", { role: "status" })];
@@ -52,14 +58,14 @@ async function cutOver(context) {
     checkbox("force", "The source is lost: go on with the commits that have arrived"),
     waiting,
   ];
-  ask("Cut over", content, "Cut over", async ({ force }) => {
+  ask("Cut over", content, "Cut over", async (/** @type {Values} */ { force }) => {
     while (waiting.isConnected) {
       try {
         const done = await change("POST", path, { force: Boolean(force) });
         const notes = [done.last_commit_at && `The last commit that arrived is of ${done.last_commit_at}.`, ...done.warnings];
         await context.done(`${context.branch.name} is writable`);
         return showText("The branch is writable", done.connection_uri ?? "It has no endpoint.", notes.filter(Boolean).join(" "));
-      } catch (error) {
+      } catch (/** @type {any} */ error) {
         if (error.status !== NOT_YET) throw error;
         fill(waiting, `Waiting: ${error.message}`);
         await delay(200);
@@ -68,6 +74,7 @@ async function cutOver(context) {
   });
 }
 
+/** @param {Values} follow */
 function details(follow) {
   const figures = follow.copied_at
     ? { Lag: `${duration(follow.lag_seconds)}, ${bytes(follow.lag_bytes)}` }
@@ -83,15 +90,16 @@ function details(follow) {
   ];
 }
 
-/** For a branch that follows a source. @param {import("../lib/context.js").Context} context */
+/** For a branch that follows a source. @param {Context} context */
 export function sourceCard(context) {
   const place = h("div");
   const refresh = () =>
     get(`${context.projectPath}/follow`).then(
-      ({ follow }) => fill(place, details(follow)),
-      (error) => fill(place, failure(error)),
+      ({ follow }) => void fill(place, details(follow)),
+      (error) => void fill(place, failure(error)),
     );
   refresh();
   poll(2, context.signal, refresh);
-  return card("Source", !session.project_id && writeButton("Cut over", () => cutOver(context), "small"), place);
+  const isOperator = !(/** @type {Values} */ (session).project_id);
+  return card("Source", isOperator && writeButton("Cut over", () => cutOver(context), "small"), place);
 }
