@@ -183,6 +183,17 @@ def test_a_new_tablespace_stops_it(sources, follow):
         follow(source)
 
 
+def test_a_large_copy_of_a_database_by_files_stops_it(sources, follow):
+    source = sources.primary()
+    project = follow(source)
+    add(source, "before")
+    with (source.pgdata / "base/1/ballast").open("wb") as file:
+        file.truncate(1 << 30)
+    source.sql("create database twin strategy file_copy")
+    project.wait_for("stopped", "FILE_COPY")
+    assert project.notes() == ["first", "before"]
+
+
 def test_a_custom_resource_manager_stops_it(sources, follow):
     source, library = sources.primary(), sources.directory / "custom.so"
     headers = source.program("pg_config", "--includedir-server").stdout.strip()

@@ -28,7 +28,7 @@ from neon_services.ground.lsn import WAL_SEGMENT_SIZE, XLOG_BLCKSZ, Lsn, format_
 from neon_services.protocols.follow import Order, Report
 from neon_services.protocols.replication_stream import XLogData
 from neon_services.source.replication import WalStream
-from neon_services.source.sessions import SourceError, connect
+from neon_services.source.sessions import SourceError, column, connect
 from neon_services.wal.records import WalDecodeError
 
 log = logging.getLogger(__name__)
@@ -39,6 +39,10 @@ _GATHER_S, _GATHER_BYTES = 0.02, 1 << 20  # each append costs three safekeepers 
 _OVERLAP_BYTES = 128 << 10
 _CAUGHT_UP_BYTES = 64 << 20
 _WAL_IS_REMOVED = "58P01"
+_IS_LARGE = """
+SELECT 1 FROM pg_database
+WHERE CASE WHEN oid = %s::oid AND has_database_privilege(oid, 'CONNECT') THEN pg_database_size(oid) > 2^30 END
+"""
 
 
 class _Unfit(NeonError):
@@ -241,7 +245,7 @@ class PhysicalFollower(Follower):
                 if time.monotonic() - heard_at > _SILENCE_S:
                     raise SourceError(f"{look.host} has sent nothing for {_SILENCE_S:g} s")
                 wal = _joined([message for message in messages if isinstance(message, XLogData)], screen.received_lsn)
-                passed = screen.feed(wal)
+                passed = await self._without_large_copies(screen.feed(wal), look.host)
                 new = _without_overlap(passed, overlap, end_lsn, screen.first_record_lsn or end_lsn, look.host)
                 if new:
                     append = asyncio.create_task(self._append(new))
@@ -262,6 +266,15 @@ class PhysicalFollower(Follower):
         if stream.server_has_stopped and screen.ends_with_shutdown and not look.is_standby:
             self._shutdown.primary_has_stopped()
         return None
+
+    async def _without_large_copies(self, passed: Passed, host: str) -> Passed:
+        """The pageserver, which other projects share, makes such a copy in its memory."""
+        for lsn, template in (copy for copy in passed.file_copies if copy[0] >= self._end_lsn):
+            async with connect(self.logins[host]) as session:
+                if await column(session, _IS_LARGE, template):
+                    cause = f"at {format_lsn(lsn)} the source has copied a database of over 1 GiB with STRATEGY FILE_COPY"
+                    return passed.until(lsn, f"{cause}, which the WAL does not contain. {START_AGAIN}, and use WAL_LOG")
+        return passed
 
     async def _append(self, wal: bytes) -> None:
         await self._proposer.append(self._end_lsn, wal, self.directory)

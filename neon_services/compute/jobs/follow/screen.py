@@ -13,14 +13,14 @@ from neon_services.compute.jobs.follow.hosts import START_AGAIN
 from neon_services.ground.lsn import TLI, XLOG_BLCKSZ, Lsn, format_lsn, skip_page_header
 from neon_services.wal.decoder import WalDecoder
 from neon_services.wal.framing import record_crc
-from neon_services.wal.record_kinds import TABLESPACE, XLOG, are_shutdown_checkpoints
+from neon_services.wal.record_kinds import TABLESPACE, XLOG, are_database_copies, are_shutdown_checkpoints
 from neon_services.wal.records import WalBatch
 
 _FIRST_CUSTOM_RMID = 128
 _CREATE_TABLESPACE, _PARAMETER_CHANGE = 0x00, 0x60
 _NAME_TIMELINES = (0x00, 0x10, 0x90)  # both checkpoints, and the end of recovery
 _TIMELINES, _TIMELINES_AT = struct.pack("<II", TLI, TLI), 8  # in their main data: this one, and the one before
-_WAL_LEVEL_AT, _CRC_AT, _PAGE_TIMELINE_AT = 20, 20, 4
+_WAL_LEVEL_AT, _TEMPLATE_AT, _CRC_AT, _PAGE_TIMELINE_AT = 20, 8, 20, 4
 _U32 = struct.Struct("<I")
 
 
@@ -31,6 +31,10 @@ class Passed:
     start_lsn: Lsn
     wal: bytes
     refusal: str = ""  #: why nothing may follow it
+    file_copies: tuple[tuple[int, int], ...] = ()  #: of databases: the end of the record before, and the template's OID
+
+    def until(self, lsn: int, refusal: str) -> "Passed":
+        return Passed(self.start_lsn, self.wal[: max(0, lsn - self.start_lsn)], refusal)
 
 
 class Screen:
@@ -60,7 +64,7 @@ class Screen:
         # A switch of segments passes with all its padding, in which no stream could resume.
         size = max(0, end_lsn - self._start_lsn) if end_lsn <= self.received_lsn else 0
         self._move_pages(size)
-        passed = Passed(self._start_lsn, bytes(self._held[:size]), refusal)
+        passed = Passed(self._start_lsn, bytes(self._held[:size]), refusal, _file_copies(batch, self._start_lsn, end_lsn))
         del self._held[:size]
         self._start_lsn = Lsn(self._start_lsn + size)
         return passed
@@ -85,17 +89,31 @@ class Screen:
         held[pages[:, None] + (_PAGE_TIMELINE_AT + np.arange(4))] = np.frombuffer(_U32.pack(TLI), np.uint8)
 
 
+def _main_word(batch: WalBatch, row: int, at: int) -> int:
+    return int(
+        _U32.unpack_from(batch.blob, int(batch.records["blob_off"][row]) + 8 + int(batch.records["main_off"][row]) + at)[0]
+    )
+
+
+def _file_copies(batch: WalBatch, start_lsn: int, end_lsn: int) -> tuple[tuple[int, int], ...]:
+    records = batch.records
+    are_copies = are_database_copies(records) & (records["end_lsn"] <= end_lsn)
+    return tuple(
+        (int(records["end_lsn"][row - 1]) if row else start_lsn, _main_word(batch, row, _TEMPLATE_AT))
+        for row in np.flatnonzero(are_copies).tolist()
+    )
+
+
 def _first_refused(batch: WalBatch) -> tuple[int, str]:
     records = batch.records
     rmid, opcode = records["rmid"], records["info"] & 0xF0
     suspects = (rmid >= _FIRST_CUSTOM_RMID) | ((rmid == TABLESPACE) & (opcode == _CREATE_TABLESPACE))
     for row in np.flatnonzero(suspects | ((rmid == XLOG) & (opcode == _PARAMETER_CHANGE))).tolist():
-        main_at = int(records["blob_off"][row]) + 8 + int(records["main_off"][row])
         if rmid[row] == TABLESPACE:
             cause, fix = "created a tablespace, which a project cannot have", "drop the tablespace"
         elif rmid[row] != XLOG:
             cause, fix = f"written WAL of the custom resource manager {rmid[row]}", "stop using its extension"
-        elif _U32.unpack_from(batch.blob, main_at + _WAL_LEVEL_AT) == (0,):
+        elif _main_word(batch, row, _WAL_LEVEL_AT) == 0:
             cause, fix = "run with wal_level = minimal, so its WAL lacks changes", "raise wal_level"
         else:
             continue
