@@ -270,7 +270,7 @@ paths:
         default: {$ref: '#/components/responses/Other'}
     patch:
       tags: [Projects]
-      summary: Change the source's address or login, and try again if following has stopped
+      summary: Check and change the source's address or login, or try again after following has stopped
       operationId: patch_projects_project_id_follow
       parameters:
       - name: project_id
@@ -2715,7 +2715,7 @@ components:
       type: object
       properties:
         source:
-          description: The fields of the source that change, such as host or password.
+          description: The fields that change, such as host or password. Without any, it tries again.
           type: object
           default: {}
       additionalProperties: false

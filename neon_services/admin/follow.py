@@ -32,9 +32,8 @@ def follow(cluster: Cluster, body: dict[str, Any]) -> Result:
     while "copied_at" not in (status := cluster.control("GET", f"{_PATH}/{project['id']}")["follow"]):
         if status["state"] in ("stopped", "ended"):
             return Result([_row(name, status)], problems=[status["message"]])
-        text = (
-            printable(status["message"]) or f"copied {status['copied_bytes'] >> 20} of about {status['total_bytes'] >> 20} MiB"
-        )
+        copied = f"copied {status['copied_bytes'] >> 20} of about {status['total_bytes'] >> 20} MiB"
+        text = printable(status["message"]) or (copied if status["total_bytes"] else "waiting for the source's data or WAL")
         if text != shown and time.monotonic() > shown_at + _SHOWN_EVERY_S:
             progress.step(shown := text)
             shown_at = time.monotonic()
@@ -46,7 +45,7 @@ def follow(cluster: Cluster, body: dict[str, Any]) -> Result:
 def source(cluster: Cluster, name: str, changes: dict[str, Any], *, retry: bool) -> Result:
     path = _path(cluster, name)
     if changes or retry:
-        cluster.control("PATCH", path, {"source": changes})
+        cluster.control("PATCH", path, {"source": changes}, timeout_s=300)
         return Result(message=f"The follower connects again: `neon-admin source {name}` shows how it fares.")
     status = cluster.control("GET", path)["follow"]
     if status["state"] in ("waiting", "stopped"):

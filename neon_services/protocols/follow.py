@@ -79,7 +79,7 @@ class Order(Struct, frozen=True):
     max_rate_mb: int = 0
     subscriber_id: int = 0  #: the system identifier of a logical follower
     attempt: int = 0  #: another one makes a follower that has stopped begin again
-    is_copied: bool = False  #: the control plane knows that the first copy is complete
+    is_copied: bool = False  #: the control plane knows that the first copy is complete; for an inspection: only check the login
 
 
 class Request(Struct, frozen=True):

@@ -51,7 +51,9 @@ class FollowBody(msgspec.Struct, forbid_unknown_fields=True):
 class SourceChange(msgspec.Struct, forbid_unknown_fields=True):
     """The body of PATCH."""
 
-    source: Annotated[dict[str, Any], about("The fields of the source that change, such as host or password.")] = {}
+    source: Annotated[
+        dict[str, Any], about("The fields that change, such as host or password. Without any, it tries again.")
+    ] = {}
 
 
 class CutoverBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -173,21 +175,27 @@ class FollowWork:
         return {"follow": body | {"copied_at": format_time(follow.copied_at + 1)} if follow.copied_at else body}
 
     async def update(self, project_id: str, wish: SourceChange) -> FollowResult:
+        state = await self._services.log.read()
+        project = state.project(project_id)
+        known = _follow_of(project)
+        old = self._services.followers.login_of(project, known)
+        if unknown := wish.source.keys() - set(Login.__struct_fields__):
+            raise Refused(422, f"source has no field {min(unknown)!r}")
+        try:
+            login = msgspec.convert(msgspec.structs.asdict(old) | wish.source, Login)
+        except msgspec.ValidationError as error:
+            raise Refused(422, f"source: {error}") from None
+        _check_login(login)
+        if known.is_logical and login.dbname != old.dbname:
+            raise Refused(422, "the database of logical replication cannot be changed: follow it in another project")
+        if wish.source:
+            check = Order("inspect", login, known.slot, known.is_logical, known.system_id, is_copied=True)
+            await self._services.followers.inspect(state, check)
+
         def update(state: State) -> None:
-            project = state.project(project_id)
-            follow = _follow_of(project)
-            old = self._services.followers.login_of(project, follow)
-            if unknown := wish.source.keys() - set(Login.__struct_fields__):
-                raise Refused(422, f"source has no field {min(unknown)!r}")
-            try:
-                login = msgspec.convert(msgspec.structs.asdict(old) | wish.source, Login)
-            except msgspec.ValidationError as error:
-                raise Refused(422, f"source: {error}") from None
-            _check_login(login)
-            if follow.is_logical and login.dbname != old.dbname:
-                raise Refused(422, "the database of logical replication cannot be changed: follow it in another project")
+            follow = _follow_of(state.project(project_id))
             follow.login, follow.stopped, follow.is_released = seal_login(login, self._services.seal, project.tenant), "", False
-            follow.attempt += 1
+            follow.attempt += not wish.source
 
         await self._services.change(project_id, f"change the source of {project_id}", update)
         return self.status(project_id)
@@ -201,12 +209,14 @@ class FollowWork:
         if not follow.copied_at:
             raise Refused(422, "the first copy is not complete, so there is nothing to cut over to: wait for it")
         status = status_of(services.followers, project_id, project, follow)
-        if status.state == "stopped" and not wish.force:
+        is_stuck = status.state == "stopped" or (wish.dry_run and follow.is_logical and status.state == "waiting")
+        if is_stuck and not wish.force:
             raise Refused(
                 422, f"following has stopped: {status.message}. To go on with the commits that have arrived, force it"
             )
         if wish.dry_run:
-            return {"warnings": await self._check(project_id, project), "operations": []}
+            interruption = [f"the follower is {status.state}: {status.message}"] if status.message else []
+            return {"warnings": interruption + await self._check(project_id, project), "operations": []}
         try:
             obstacle = follow.stopped or (await services.followers.ask(project_id, "cutover")).obstacle
         except NodeError as error:
@@ -296,7 +306,7 @@ class FollowHandlers:
 
     @route(body=SourceChange)
     async def update(self, request: web.Request) -> FollowResult:
-        """Change the source's address or login, and try again if following has stopped."""
+        """Check and change the source's address or login, or try again after following has stopped."""
         return await self._work.update(_project_id(request), await read_body(request, SourceChange))
 
     @route(body=CutoverBody, errors=[409, 423])

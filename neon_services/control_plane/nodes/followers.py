@@ -61,7 +61,7 @@ class Followers:
                 problem = error
                 continue
             await self._nodes.call_agent(name, "DELETE", url)
-            if report.facts is None:
+            if report.state != "ended":
                 raise Refused(422, report.message or "the source does not answer in time")
             return report
         raise problem

@@ -69,8 +69,9 @@ def status_of(followers: Followers, project_id: str, project: Project, follow: F
 
 def how_to_release(follow: Follow) -> str:
     publication = f"; DROP PUBLICATION {follow.slot}" if follow.is_logical else ""
+    hosts = " or ".join(f"{host}:{port}" for host, port in follow.login.addresses())
     return (
-        f"The slot {follow.slot} may still hold WAL on {follow.login.host}. It is dropped when that answers; or run there: "
+        f"The slot {follow.slot} may still hold WAL on {hosts}. It is dropped when that answers; or run there: "
         f"SELECT pg_drop_replication_slot('{follow.slot}'){publication}"
     )
 

@@ -73,8 +73,22 @@ def test_a_source_that_has_started_again_unseen_is_not_cut_over(sources, follow)
     (source.pgdata / "pg_hba.conf").write_text("local all all trust\n")
     source.start()
     source.sql("insert into orders (note) values ('unseen')")
-    project.wait_for("waiting", "pg_hba.conf")
-    assert project.refused("POST", f"{project.path}/cutover", {})[0] == 423
+    status, message = project.refused("POST", f"{project.path}/cutover", {})
+    assert status == 423 and "no clean shutdown" in message
+
+
+def test_a_switchover_is_no_cutover(sources, follow):
+    old = sources.primary()
+    new = sources.standby(old)
+    project = follow(old, new)
+    old.stop()
+    wait_until(lambda: "could still be promoted" in project.refused("POST", f"{project.path}/cutover", {})[1], "the obstacle")
+    new.promote()
+    new.sql("insert into orders (note) values ('after')")
+    wait_until(lambda: project.notes() == ["first", "after"], "the new primary's commit")
+    new.stop()
+    project.cut_over()
+    assert project.sql(NOTES) == [("first",), ("after",)]
 
 
 def test_the_way_back_by_logical_replication(sources, follow):

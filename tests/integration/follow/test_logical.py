@@ -78,11 +78,73 @@ def test_schema_drift_stops_it_until_the_same_change_is_made(source, follow):
     assert project.sql("select max(price), (table later) from orders", branch=project.branch()) == [(3, 7)]
 
 
-def test_a_table_that_loses_its_key_is_not_published_any_longer(source, follow):
+def drift_of(project):
+    return project.api("POST", f"{project.path}/branches", {})["operations"][0].get("warning", "")
+
+
+def test_changes_of_access_and_behaviour_are_drift(source, follow):
+    source.sql(
+        "create policy own on parts to reader, app using (id in (select 1))", "revoke connect on database shop from public"
+    )
+    source.sql("alter role reader set work_mem = '5MB'", "alter role app in database shop set search_path = 'Odd name', public")
+    source.sql("alter database shop set lock_timeout = '1h'")
     project = follow(source, method="logical")
-    source.sql("alter table orders drop constraint orders_pkey cascade")
-    project.wait_for("stopped", "lost the replica identity")
-    wait_until(lambda: source.sql("update orders set note = 'new' returning 1"), "updates at the source to work")
+    settings = "select setrole::regrole::text, setdatabase <> 0, setconfig from pg_db_role_setting order by 1"
+    for query in (settings, "select has_database_privilege('reader', 'shop', 'connect')"):
+        assert project.sql(query) == source.sql(query)
+    for change, named in [
+        ("alter policy own on parts using (id = 2)", "policy own"),
+        ("revoke select on orders from reader", "a privilege of public.orders"),
+        ("grant update (note) on orders to reader", "a privilege of column"),
+        ("create or replace view recent as select * from orders where id > 5", "view public.recent"),
+        ("alter table orders disable trigger stamp", "trigger stamp"),
+        ("alter sequence orders_id_seq increment 5", "sequence public.orders_id_seq"),
+    ]:
+        source.sql(change)
+        assert named in drift_of(project)
+        project.sql(WRITABLE, change)
+    project.wait_for()
+
+
+def test_ddl_that_changes_rows_has_the_table_copied_again(source, follow):
+    source.sql("set role app", "create table d (id int primary key references orders, a int, b text)")
+    source.sql("insert into d values (1, 1, 'one')")
+    project = follow(source, method="logical")
+    filled = "alter table d add c timestamptz default now()"
+    for change in ("alter table d alter a type int using a * 100", "alter table d drop b, add b text", filled):
+        source.sql(change)
+        if change == filled:
+            project.sql(WRITABLE, change)
+        assert "being copied" in drift_of(project)
+        project.wait_for()
+        assert project.sql("table d") == source.sql("table d")
+    source.sql("truncate d", "vacuum full orders")
+    assert drift_of(project) == ""
+
+
+def test_a_retry_gets_past_changes_that_cannot_be_applied(source, follow):
+    project = follow(source, method="logical")
+    source.sql("begin; insert into low values (2); alter table low rename to lower; insert into lower values (3); commit")
+    project.wait_for("stopped", "relation public.lower is new")
+    project.sql(WRITABLE, "alter table low rename to lower")
+    source.sql("alter table orders add gone int", "update orders set gone = 1", "alter table orders drop gone")
+    project.wait_for("waiting", "copies all tables again")
+    assert project.refused("POST", f"{project.path}/cutover", {"dry_run": True})[0] == 422
+    project.api("PATCH", f"{project.path}/follow", {})
+    wait_until(lambda: project.sql("select id from parts order by 1") == [(1,), (2,), (3,)], "the rows")
+    source.sql("insert into orders (note) values ('later')")
+    assert project.wait_for().notes() == ["first", "later"]
+
+
+def test_a_table_that_loses_its_key_is_unpublished_until_it_has_one(source, follow):
+    project = follow(source, method="logical")
+    source.sql('alter table "Odd name"."it\'s 100%" drop constraint "it\'s 100%_pkey"')
+    project.wait_for("stopped", "is gone")
+    source.sql(
+        """update "Odd name"."it's 100%" set code = 'a'""", """alter table "Odd name"."it's 100%" add primary key (id)"""
+    )
+    project.wait_for()
+    assert project.sql("""select code from "Odd name"."it's 100%" """) == [("a",)]
 
 
 def test_what_would_break_the_source_is_refused(sources, source, follow):

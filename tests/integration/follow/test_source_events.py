@@ -212,12 +212,29 @@ def test_a_custom_resource_manager_stops_it(sources, follow):
 def test_another_server_at_the_address_and_a_new_address(sources, follow):
     source, stranger = sources.primary(), sources.primary()
     project = follow(source)
-    project.api("PATCH", f"{project.path}/follow", {"source": {"port": stranger.port}})
+    assert "is another database" in project.refused("PATCH", f"{project.path}/follow", {"source": {"port": stranger.port}})[1]
+    for server in (source, stranger):
+        server.stop()
+    source.port, stranger.port = stranger.port, source.port
+    for server in (source, stranger):
+        server.start(f"-p {server.port}")
     project.wait_for("stopped", "is another database cluster")
     add(source, "meanwhile")
     project.api("PATCH", f"{project.path}/follow", {"source": {"port": source.port}})
     assert project.wait_for().notes() == ["first", "meanwhile"]
     assert stranger.slots() == []
+
+
+def test_a_changed_password_is_reported_although_the_stream_goes_on(sources, follow):
+    source = sources.primary()
+    project = follow(source)
+    source.sql("alter role mover password 'new'", "select pg_switch_wal()")
+    add(source, "in the next segment")
+    project.wait_for("following", "cannot be advanced")
+    wait_until(lambda: project.status()["slot_bytes"] > 8 << 20, "the slot's growth to show")
+    assert "authentication failed" in project.refused("PATCH", f"{project.path}/follow", {"source": {"password": "typo"}})[1]
+    project.api("PATCH", f"{project.path}/follow", {"source": {"password": "new"}})
+    project.wait_for()
 
 
 def test_what_is_refused_leaves_nothing(whole, sources, follow):

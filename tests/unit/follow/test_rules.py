@@ -15,7 +15,7 @@ from neon_services.protocols.follow import Login, Order
 
 ORDER = Order("stream", Login("db1"), "neon", system_id="7")
 FIRST, SECOND = [(1, 0)], [(1, 0), (2, 500)]
-DOWN = Look("db1", "refused", is_down=True)
+DOWN = Look("db1", "refused", "down")
 
 
 def test_a_newer_minor_release_and_another_cluster_are_refused():
@@ -47,7 +47,11 @@ def test_a_history_file():
 
 @pytest.mark.parametrize(
     ("look", "later_s", "counts"),
-    [(DOWN, 3600, True), (Look("db1"), 0, False), (Look("db1", "no answer"), 1, True), (Look("db1", "no answer"), 60, False)],
+    [
+        *[(DOWN, 3600, True), (Look("db1"), 0, False), (Look("db1", "wrong password"), 0, False)],
+        *[(Look("db1", "no answer", "silent"), 1, True), (Look("db1", "no answer", "silent"), 60, False)],
+        (Look("db1", "shutting down", "busy"), 60, True),
+    ],
 )
 def test_a_shutdown_counts_only_while_the_source_is_seen_to_stay_down(look, later_s, counts):
     watch = ShutdownWatch()

@@ -9,10 +9,12 @@ import contextlib
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from typing import Literal
 
 from neon_services.compute.jobs.follow.follower import Login
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.protocols.follow import History, Order
+from neon_services.protocols.pgwire import startup_message
 from neon_services.source.sessions import Session, SourceError, column, connect, rows
 
 _LOOK_TIMEOUT_S = 8.0
@@ -25,6 +27,10 @@ SELECT pg_replication_slot_advance(slot_name, target) FROM pg_replication_slots,
 WHERE slot_name = %s AND restart_lsn <= target AND NOT active
 """
 START_AGAIN = "Branches and the history so far stay usable. To go on, follow it under a new project name"
+_CANNOT_CONNECT_NOW = b"\0C57P03\0"
+
+#: up: a server runs, even if it refuses us. busy: it starts, stops or hangs. down: nothing listens at its port.
+Reach = Literal["up", "busy", "silent", "down"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +39,7 @@ class Look:
 
     host: str
     problem: str = ""  #: why nothing else is known
-    is_down: bool = False  #: nothing listens at its port
+    reach: Reach = "up"
     system_id: str = ""
     version: int = 0
     history: History = field(default_factory=list)
@@ -54,9 +60,9 @@ async def look_at(host: str, login: Login, slot: str) -> Look:
             ((is_standby, has_primary, slot_lsn),) = await rows(session, _STATE, slot)
             history, version = await _history(session, int(timeline)), session.info.server_version
     except (SourceError, TimeoutError) as error:
-        return Look(host, str(error) or "the source does not answer", await _refuses_connections(login))
+        return Look(host, str(error) or "the source does not answer", await _ping(login))
     return Look(
-        host, "", False, system_id, version, history, parse_lsn(lsn), is_standby, has_primary, parse_lsn(slot_lsn or "0/0")
+        host, "", "up", system_id, version, history, parse_lsn(lsn), is_standby, has_primary, parse_lsn(slot_lsn or "0/0")
     )
 
 
@@ -64,17 +70,22 @@ async def look_at_all(logins: Mapping[str, Login], slot: str) -> list[Look]:
     return await asyncio.gather(*(look_at(host, login, slot) for host, login in logins.items()))
 
 
-async def _refuses_connections(login: Login) -> bool:
-    """libpq tells this only in words. A name may have several addresses, of which each must refuse."""
+async def _ping(login: Login) -> Reach:
+    """libpq's own ping blocks. A name may have several addresses, of which each must refuse."""
+    reach: Reach = "silent"
     try:
         async with asyncio.timeout(_PROBE_TIMEOUT_S):
             for *_, address in await asyncio.get_running_loop().getaddrinfo(login["host"], None, proto=6):
                 with contextlib.suppress(ConnectionRefusedError):
-                    (await asyncio.open_connection(str(address[0]), int(login["port"])))[1].close()
-                    return False
+                    reader, writer = await asyncio.open_connection(str(address[0]), int(login["port"]))
+                    with contextlib.closing(writer):
+                        reach = "busy"
+                        writer.write(startup_message({"user": login["user"], "database": login.get("dbname", "postgres")}))
+                        answer = await reader.read(1000)
+                    return "busy" if _CANNOT_CONNECT_NOW in answer else "up" if answer else "silent"  # a proxy just closes
     except (OSError, UnicodeError):  # also a timeout
-        return False
-    return True
+        return reach
+    return "down"
 
 
 async def _history(session: Session, timeline: int) -> History:

@@ -26,7 +26,7 @@ FROM pg_replication_slots
 
 
 class Inspection(Follower):
-    """Ends in the state ``ended`` with the facts, or ``stopped`` with a refusal."""
+    """Ends in the state ``ended``, with the facts of a new source, or ``stopped`` with a refusal."""
 
     def __init__(self, order: Order, directory: Path, installations: Path) -> None:
         super().__init__(order, directory)
@@ -34,10 +34,22 @@ class Inspection(Follower):
 
     async def run(self) -> None:
         try:
-            self._report.facts = await (self._inspect_logical() if self.order.is_logical else self._inspect_physical())
+            if self.order.is_copied:
+                await self._check_login()
+            else:
+                self._report.facts = await (self._inspect_logical() if self.order.is_logical else self._inspect_physical())
             self.say("ended")
         except NeonError as error:
             self.say("stopped", str(error), is_final=True)
+
+    async def _check_login(self) -> None:
+        """A new one, of a source that is followed."""
+        looks = await hosts.look_at_all(self.logins, self.order.slot)
+        for look in looks:
+            if look.problem and (look.reach == "up" or all(other.problem for other in looks)):
+                raise NeonError(look.problem)
+            if not look.problem and (objection := hosts.objection(look, self.order, look.version)):
+                raise NeonError(objection)
 
     async def _inspect_logical(self) -> Facts:
         async with connect(self.primary_login) as session:

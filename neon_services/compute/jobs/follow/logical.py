@@ -13,7 +13,7 @@ import psycopg
 from psycopg import sql
 from psycopg.conninfo import make_conninfo
 
-from neon_services.compute.jobs.follow import publication, schema_copy
+from neon_services.compute.jobs.follow import publication, recopy, schema_copy
 from neon_services.compute.jobs.follow.follower import APPLICATION_NAME, SYNC_PATIENCE_S, Follower, some, write_secret
 from neon_services.compute.jobs.follow.hosts import START_AGAIN, drop_slot
 from neon_services.compute.jobs.follow.progress import Progress
@@ -52,6 +52,10 @@ SELECT pid, backend_xid IS NOT NULL FROM pg_stat_activity
 WHERE datname = current_database() AND usesysid IS NOT NULL AND application_name <> %s
     AND pid NOT IN (SELECT pid FROM pg_stat_replication)
 """
+_IS_STUCK = (
+    "the subscription does not apply the source's changes, and the endpoint's log says why. If they are for a table or a "
+    "column that a migration has removed, retry: that copies all tables again"
+)
 
 
 class LogicalFollower(Follower):
@@ -64,6 +68,7 @@ class LogicalFollower(Follower):
         self._progress, self._one_look = Progress(), asyncio.Lock()
         self._sequences: dict[str, tuple[int, bool]] = {}  # as set here
         self._errors: int | None = None
+        self._cost_s = 0.0  # of the last look
         self._writers: set[int] | None = None  # sessions that are older than the source's fence
         parameters = {name: value for name, value in self.primary_login.items() if name != "password"}
         password = order.login.password.replace("\\", "\\\\").replace(":", "\\:")
@@ -75,12 +80,9 @@ class LogicalFollower(Follower):
 
     async def run(self) -> None:
         while not self._report.is_final:
-            began = time.monotonic()
             await self._look(waits=False)
             usual_s = _LOOK_S if self._report.state in ("following", "stopped") else _COPY_LOOK_S
-            await asyncio.sleep(
-                usual_s if not self.order.is_copied else max(usual_s, _REST_FACTOR * (time.monotonic() - began))
-            )
+            await asyncio.sleep(max(usual_s, _REST_FACTOR * self._cost_s) if self.order.is_copied else usual_s)
 
     async def answer(self, question: str) -> tuple[str, list[str]]:
         if not self.order.is_copied:
@@ -137,20 +139,24 @@ class LogicalFollower(Follower):
         began = time.monotonic()
         # The source's session would turn an error of ours into one of its own.
         ours, copied = await publication.read_schema(here), dict(await rows(here, _TABLES))
+        memory, applied = await recopy.recall(here), parse_lsn((await rows(here, _APPLIED))[0][0])
+        if skips := memory.attempt != self.order.attempt and memory.stuck_lsn >= applied:
+            await self._enable(here, False)
         async with connect(self.primary_login) as source:
             position = await rows(source, _SLOT, self.order.slot)
-            endangered = await publication.endangered(source, self.order.slot)
-            obstacle = await self._obstacle(source, ours)
-            tables = await publication.read_tables(source, self.order.slot)
+            tables = await self._published_tables(source, memory, skips=skips and bool(position))
+            theirs = await publication.read_schema(source)
+            obstacle = await self._obstacle(source, theirs, memory.accepting(theirs, ours))
             is_complete = copied.keys() == tables.keys() and all(copied.values()) and all(tables.values())
             sizes = [] if is_complete else await column(source, _SIZES, list(tables))
             # After the position, so that they are not behind the rows up to there.
             sequences = {} if obstacle else await publication.read_sequences(source)
-        if not position or endangered:
+        memory.attempt, self._cost_s = self.order.attempt, time.monotonic() - began
+        await recopy.remember(here, memory)
+        if not position:
             lost = f"the slot {self.order.slot} was dropped, is on a former primary, or has exceeded max_slot_wal_keep_size"
-            cause = f"{some(endangered)} lost the replica identity, so publishing would break updates" if endangered else lost
-            await execute(here, "ALTER SUBSCRIPTION {} DISABLE", SUBSCRIPTION)
-            self.say("stopped", f"{cause}. {START_AGAIN}", is_final=True)
+            await self._enable(here, False)
+            self.say("stopped", f"{lost}. {START_AGAIN}", is_final=True)
             return 0
         lsn = parse_lsn(position[0][0])
         self._report.slot_bytes = max(0, lsn - parse_lsn(position[0][1]))
@@ -164,18 +170,31 @@ class LogicalFollower(Follower):
             self._report.total_bytes = sum(sizes)
             self._report.copied_bytes = sum(size for name, size in zip(tables, sizes, strict=True) if copied.get(name))
         failure = await self._wait_for(here, lsn, SYNC_PATIENCE_S if is_complete else 0)
+        memory.stuck_lsn = self._progress.arrived_lsn if failure else -1
+        await recopy.remember(here, memory)
         await self._set_sequences(here, sequences, commits=waits)
         if is_complete and not self.order.is_copied:
             await _refresh_views(here)
-        copying = "" if is_complete or not self.order.is_copied else "new tables are being copied"
+        copying = "" if is_complete or not self.order.is_copied else "tables are being copied, and lack rows until then"
         self.say("waiting" if failure else "following" if is_complete else "copying", failure or copying)
         return max(0, lsn - self._progress.arrived_lsn)
 
-    async def _obstacle(self, source: Session, ours: publication.Schema) -> str:
-        if differences := publication.drift(await publication.read_schema(source), ours):
+    async def _published_tables(self, source: Session, memory: recopy.Memory, *, skips: bool) -> dict[str, bool]:
+        """With whether each is published. One that is taken out of the publication is copied again later."""
+        slot = self.order.slot
+        unfit = {*await publication.endangered(source, slot), *await memory.note_shapes(source)}
+        tables = await publication.read_tables(source, slot)
+        removed = {name for name, is_published in tables.items() if is_published and (skips or name in unfit)}
+        await publication.alter(source, slot, "DROP", removed)
+        if skips:  # it fails until the worker has ended, and the next look repeats it
+            await column(source, "SELECT pg_replication_slot_advance(%s, pg_current_wal_flush_lsn())", slot)
+        return tables | dict.fromkeys(removed, False)
+
+    async def _obstacle(self, source: Session, theirs: publication.Schema, ours: publication.Schema) -> str:
+        if differences := publication.drift(theirs, ours):
             return (
                 f"the source's schema has changed: {some(differences)}. Following goes on when you have made the same change "
-                "on this branch, after SET default_transaction_read_only = off"
+                "on the branch that follows, after SET default_transaction_read_only = off"
             )
         return await publication.would_be_synchronous(source) or await publication.unpublishable(source)
 
@@ -191,10 +210,11 @@ class LogicalFollower(Follower):
         new = [name for name, is_published in tables.items() if not is_published]
         if new:
             await execute(here, "ALTER SUBSCRIPTION {} REFRESH PUBLICATION", SUBSCRIPTION)
+            await here.execute("SET session_replication_role = replica")  # as in the subscription: no triggers, no foreign keys
             for name in new:
                 await here.execute(f"DELETE FROM ONLY {name}".encode())
             async with connect(self.primary_login) as source:
-                await publication.publish(source, self.order.slot, new)
+                await publication.alter(source, self.order.slot, "ADD", new)
         if new or copied.keys() != tables.keys():
             await execute(here, "ALTER SUBSCRIPTION {} REFRESH PUBLICATION", SUBSCRIPTION)
 
@@ -212,7 +232,7 @@ class LogicalFollower(Follower):
             has_new_errors or (not has_worker and patience_s > 0) or (errors and not patience_s and self._report.message)
         )
         if is_failing and (self._progress.arrived_lsn < lsn or not patience_s):
-            return "the subscription does not apply the source's changes: the endpoint's log says why"
+            return _IS_STUCK
         return ""
 
     async def _set_sequences(self, here: Session, sequences: dict[str, tuple[int, bool]], *, commits: bool) -> None:

@@ -58,6 +58,7 @@ class PhysicalFollower(Follower):
         self._end_lsn = Lsn(0)  # of the committed WAL
         self._progress, self._shutdown = Progress(), ShutdownWatch()
         self._unfit: dict[str, tuple[Lsn, str]] = {}  # by host: why, as long as our WAL ends there
+        self._slot_lsns: dict[str, int] = {}
         self._streams_from: Look | None = None
         self._must_end_stream = False
         self._is_stalled = False
@@ -112,15 +113,25 @@ class PhysicalFollower(Follower):
                     stream = asyncio.create_task(self._stream(chosen))
                     stream.add_done_callback(lambda _: self._look_now.set())
                 await asyncio.gather(*(self._keep_slot(look, look.host in lost, end_lsn) for look in looks))
-                self._report.slot_bytes = max(
-                    (look.lsn - look.slot_lsn for look in looks if look.lsn > look.slot_lsn > 0), default=0
-                )
+                self._note_slots(looks)
                 await self._tell()
                 await self._pause(stream)
         finally:
             if stream is not None:
                 stream.cancel()
                 await asyncio.gather(stream, return_exceptions=True)
+
+    def _note_slots(self, looks: list[Look]) -> None:
+        """A stream outlives a change of the password, but the sessions that advance the slot fail."""
+        self._slot_lsns |= {look.host: look.slot_lsn for look in looks if not look.problem}
+        running = [look for look in looks if look.reach == "up" and self._slot_lsns.get(look.host)]
+        self._report.slot_bytes = max([0, *((look.lsn or self._end_lsn) - self._slot_lsns[look.host] for look in running)])
+        streams_from = self._streams_from and self._streams_from.host
+        for look in looks:
+            if look.problem and streams_from and (look.reach == "up" or look.host == streams_from):
+                self.say(
+                    "following", f"the slot on {look.host} cannot be advanced, and holds more and more WAL: {look.problem}"
+                )
 
     async def _pause(self, stream: asyncio.Task[None] | None) -> None:
         if stream is not None:
@@ -148,7 +159,7 @@ class PhysicalFollower(Follower):
         chosen, current = hosts.best(usable), self._streams_from
         if chosen is not None and chosen.history != self.order.history:
             self._must_end_stream, self._report.new_history = True, chosen.history
-            self.say("waiting", f"the control plane has yet to record the source's timeline {chosen.wal_timeline}")
+            self.say("starting", f"it switches to the source's timeline {chosen.wal_timeline}")
             return None
         if current is not None and current.wal_timeline == newest and current.host not in objections:
             now = next(look for look in looks if look.host == current.host)
@@ -167,7 +178,7 @@ class PhysicalFollower(Follower):
             return chosen
         if objections and chosen is None:
             self.say("stopped", next(iter(objections.values())), is_final=len(lost) == len(looks))
-        elif self._shutdown.has_seen_checkpoint and not ours:
+        elif not self._shutdown.obstacle(None, self._progress.arrived_lsn):
             self.say("waiting", "the source has shut down cleanly, and all its WAL is here")
         elif not self._is_stalled:
             self.say("waiting", next((look.problem for look in looks if look.problem), "no host has reached our WAL's end yet"))
@@ -302,7 +313,10 @@ class PhysicalFollower(Follower):
             if (look := self._streams_from) is not None:
                 self._warnings = await cutover_warnings(self.logins[look.host], self.order.slot)
             unknown = ["the source could not be asked for its unlogged tables: if it has any, they are empty here"]
-            return "", unknown if self._warnings is None else self._warnings
+            standbys = ["the cutover waits until all listed hosts have stopped: stop the standbys first"] * (
+                len(self.logins) > 1
+            )
+            return "", (unknown if self._warnings is None else self._warnings) + standbys
         return await self._sync(), []
 
     def _obstacle(self) -> str:

@@ -22,10 +22,25 @@ from neon_services.source.sessions import Session, column, rows
 _ROLES = "SELECT rolname, rolcanlogin, rolinherit, rolbypassrls FROM pg_roles WHERE rolname !~ '^pg_'"
 _MEMBERS = "SELECT pg_get_userbyid(roleid), pg_get_userbyid(member) FROM pg_auth_members"
 _DATABASE = """
-SELECT to_jsonb(d), pg_get_userbyid(datdba), pg_encoding_to_char(encoding), ARRAY(
-    SELECT setting FROM pg_db_role_setting, unnest(setconfig) setting
-    WHERE setdatabase = d.oid AND setrole = 0 AND setting !~ '^default_transaction_read_only=|_libraries=|^default_tablespace='
-) FROM pg_database d WHERE datname = current_database()
+SELECT to_jsonb(d), pg_get_userbyid(datdba), pg_encoding_to_char(encoding) FROM pg_database d WHERE datname = current_database()
+"""
+_GRANTS = """
+SELECT privilege_type, rolname FROM pg_database, aclexplode(coalesce(datacl, acldefault('d', datdba)))
+LEFT JOIN pg_roles r ON r.oid = grantee WHERE datname = current_database()
+"""
+#: Of the database, of roles, and of roles in the database.
+_SETTINGS = """
+SELECT datname, rolname, array_agg(setting) FROM pg_db_role_setting CROSS JOIN unnest(setconfig) setting
+LEFT JOIN pg_database d ON d.oid = setdatabase LEFT JOIN pg_roles r ON r.oid = setrole
+WHERE (datname = current_database() OR (setdatabase = 0 AND setrole <> 0)) AND (rolname <> ALL(%s) OR setrole = 0)
+    AND setting !~ '_libraries=|^default_tablespace=' AND NOT (setrole = 0 AND setting ~ '^default_transaction_read_only=')
+GROUP BY 1, 2
+"""
+#: ALTER DATABASE and ALTER ROLE would need each list taken apart.
+_SET = """
+INSERT INTO pg_db_role_setting
+SELECT coalesce((SELECT oid FROM pg_database WHERE datname = %s), 0), coalesce((SELECT oid FROM pg_roles WHERE rolname = %s), 0),
+    %s::text[]
 """
 _PROVIDERS = {"i": "LOCALE_PROVIDER icu ICU_LOCALE {}", "b": "LOCALE_PROVIDER builtin BUILTIN_LOCALE {}"}
 _DUMP = ("--schema-only", "--no-publications", "--no-subscriptions", "--no-tablespaces", "--no-security-labels")
@@ -47,19 +62,22 @@ async def copy_roles(source: Session, admin: Session, privileged_role: str) -> N
 
 
 async def copy_database(source: Session, admin: Session, privileged_role: str) -> None:
-    """An empty one like the source's."""
-    ((found, owner, encoding, settings),) = await rows(source, _DATABASE)
+    """An empty one like the source's, and the settings that apply in it."""
+    ((found, owner, encoding),) = await rows(source, _DATABASE)
+    grants, settings = await rows(source, _GRANTS), await rows(source, _SETTINGS, [SUPERUSER, privileged_role, LOGICAL_ROLE])
     name = found["datname"]
     if not await exists(admin, "FROM pg_database WHERE datname = %s", name):
         statement = "CREATE DATABASE {} TEMPLATE template0 ENCODING {} LC_COLLATE {} LC_CTYPE {} "
         values = [encoding, found["datcollate"], found["datctype"], found.get("datlocale") or found.get("daticulocale")]
         await execute(admin, statement + _PROVIDERS.get(found["datlocprovider"], ""), name, *map(sql.Literal, values))
     async with admin.transaction():
-        await execute(admin, "ALTER DATABASE {0} OWNER TO {1}; GRANT ALL ON DATABASE {0} TO {2}", name, owner, privileged_role)
-        if settings:  # ALTER DATABASE would need each list taken apart
-            insert = "INSERT INTO pg_db_role_setting SELECT oid, 0, %s::text[] FROM pg_database WHERE datname = %s"
-            await execute(admin, "ALTER DATABASE {} RESET ALL", name)
-            await admin.execute(insert, (settings, name))
+        await execute(admin, "ALTER DATABASE {0} OWNER TO {1}; REVOKE ALL ON DATABASE {0} FROM PUBLIC", name, owner)
+        for privilege, role in [*grants, ("ALL", privileged_role)]:
+            await execute(admin, "GRANT {} ON DATABASE {} TO {}", sql.SQL(privilege), name, role or sql.SQL("PUBLIC"))
+        for database, role, values in settings:
+            where = sql.SQL("IN DATABASE {}").format(sql.Identifier(database)) if database else sql.SQL("")
+            await execute(admin, "ALTER ROLE {} {} RESET ALL", role or sql.SQL("ALL"), where)
+            await admin.execute(_SET, (database, role, values))
 
 
 async def copy_schema(server: Server, programs: Path, database: str, conninfo: str, slot: str) -> None:

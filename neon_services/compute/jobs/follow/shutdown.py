@@ -1,7 +1,7 @@
 """Whether a physical source has stopped for a cutover, and what a cutover leaves behind.
 
 A shutdown checkpoint at the end of the WAL proves little: the source may have started again, or have crashed after a recovery.
-Invariant: it counts only while every look since has found each host down, or a standby without a primary.
+Invariant: it counts only while no look since has found a host that may take writes.
 """
 
 import time
@@ -11,7 +11,7 @@ from neon_services.compute.jobs.follow.hosts import Look
 from neon_services.protocols.follow import TEXT_MAX
 from neon_services.source.sessions import SourceError, column, connect
 
-#: For the last processes to end, or for the machine to be powered off.
+#: For a standby to notice, or for a cutover right after the machine was powered off.
 _GRACE_S = 10.0
 _STOP_IT = "stop its primary with a fast shutdown"
 _DATABASES = "SELECT datname FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 ORDER BY oid"
@@ -27,6 +27,7 @@ _LEFT_BEHIND = {
 class ShutdownWatch:
     def __init__(self) -> None:
         self._checkpoint_at: float | None = None
+        self._certain_at = 0.0  # every host was accounted for
         self._looks: list[Look] = []  # the latest, if they began after the checkpoint had arrived
 
     @property
@@ -45,9 +46,10 @@ class ShutdownWatch:
         if self._checkpoint_at is None or began_at < self._checkpoint_at:
             return
         self._looks = looks
-        is_primary_up = any(not look.problem and not look.is_standby for look in looks)
-        is_in_doubt = any(look.has_primary or (look.problem and not look.is_down) for look in looks)
-        if is_primary_up or (is_in_doubt and began_at > self._checkpoint_at + _GRACE_S):
+        if not any(look.has_primary or look.reach == "silent" for look in looks):
+            self._certain_at = began_at
+        may_write = any(look.reach == "up" and not look.is_standby for look in looks)
+        if may_write or began_at > max(self._checkpoint_at, self._certain_at) + _GRACE_S:
             self._checkpoint_at = None
 
     def obstacle(self, streams_from: Look | None, arrived_lsn: int) -> str:
@@ -56,8 +58,11 @@ class ShutdownWatch:
             return f"the source is running: {_STOP_IT}"
         if self._checkpoint_at is None:
             return f"no clean shutdown of the source was seen: start it, and when it is followed again, {_STOP_IT}"
-        if not self._looks or any(look.has_primary or look.lsn > arrived_lsn for look in self._looks):
-            return "the source is shutting down"
+        if not self._looks or any(look.has_primary or look.reach == "busy" or look.lsn > arrived_lsn for look in self._looks):
+            return "the source is shutting down, or starting"
+        # A switchover begins with a clean shutdown, too.
+        if len(self._looks) > 1 and (standbys := [look.host for look in self._looks if look.is_standby]):
+            return f"the standby {some(standbys)} could still be promoted: stop it, too"
         return ""
 
 
