@@ -2715,7 +2715,7 @@ components:
       type: object
       properties:
         source:
-          description: The fields that change, such as host or password. Without any, it tries again.
+          description: The fields that change, such as host. Without any, it tries again.
           type: object
           default: {}
       additionalProperties: false

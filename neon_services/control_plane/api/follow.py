@@ -51,9 +51,7 @@ class FollowBody(msgspec.Struct, forbid_unknown_fields=True):
 class SourceChange(msgspec.Struct, forbid_unknown_fields=True):
     """The body of PATCH."""
 
-    source: Annotated[
-        dict[str, Any], about("The fields that change, such as host or password. Without any, it tries again.")
-    ] = {}
+    source: Annotated[dict[str, Any], about("The fields that change, such as host. Without any, it tries again.")] = {}
 
 
 class CutoverBody(msgspec.Struct, forbid_unknown_fields=True):

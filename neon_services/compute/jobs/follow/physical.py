@@ -313,9 +313,7 @@ class PhysicalFollower(Follower):
             if (look := self._streams_from) is not None:
                 self._warnings = await cutover_warnings(self.logins[look.host], self.order.slot)
             unknown = ["the source could not be asked for its unlogged tables: if it has any, they are empty here"]
-            standbys = ["the cutover waits until all listed hosts have stopped: stop the standbys first"] * (
-                len(self.logins) > 1
-            )
+            standbys = ["all listed hosts must stop, so stop the standbys first"] if len(self.logins) > 1 else []
             return "", (unknown if self._warnings is None else self._warnings) + standbys
         return await self._sync(), []
 

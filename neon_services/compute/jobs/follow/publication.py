@@ -45,8 +45,9 @@ _WARNINGS = {
     "the rows of extensions' tables are not copied": "SELECT unnest(extconfig)::regclass::text FROM pg_extension",
 }
 _NOT_OF_EXTENSION = "{0}.oid >= 16384 AND NOT EXISTS (SELECT FROM pg_depend WHERE objid = {0}.oid AND deptype = 'e')"
-_GRANTS = """(SELECT string_agg(format('%s:%s', grantee::regrole, privilege_type), ',' ORDER BY grantee::regrole::text COLLATE "C",
-    privilege_type COLLATE "C") FROM aclexplode(coalesce({0}, acldefault(({1})::"char", {2}))))"""
+_GRANTS = """(SELECT string_agg(format('%s:%s', grantee::regrole, privilege_type), ','
+    ORDER BY grantee::regrole::text COLLATE "C", privilege_type COLLATE "C")
+    FROM aclexplode(coalesce({0}, acldefault(({1})::"char", {2}))))"""
 _SCHEMA = f"""
 WITH c AS (SELECT * FROM {_RELATIONS})
 SELECT 'relation ' || name, concat(relkind, relpersistence, relrowsecurity, relforcerowsecurity, pg_get_expr(relpartbound, oid))
@@ -143,9 +144,8 @@ def drift(theirs: Schema, ours: Schema) -> list[str]:
     found = {name: "is new" if name not in ours else "has changed" for name in theirs if theirs[name] != ours.get(name)}
     found |= {name: "is gone" for name in ours if name not in theirs and "public.health_check" not in name}
     # A relation that is new or gone stands for its parts.
-    whole = tuple(
-        name.removeprefix("relation") for name in found if name.startswith("relation ") and found[name] != "has changed"
-    )
+    relations = [name for name, text in found.items() if name.startswith("relation ") and text != "has changed"]
+    whole = tuple(name.removeprefix("relation") for name in relations)
     found = {name: text for name, text in found.items() if name.startswith("relation ") or not name.endswith(whole)}
     return [f"{name} {found[name]}" for name in sorted(found, key=lambda name: (not name.startswith("relation"), name))]
 

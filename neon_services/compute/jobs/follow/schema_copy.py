@@ -39,8 +39,8 @@ GROUP BY 1, 2
 #: ALTER DATABASE and ALTER ROLE would need each list taken apart.
 _SET = """
 INSERT INTO pg_db_role_setting
-SELECT coalesce((SELECT oid FROM pg_database WHERE datname = %s), 0), coalesce((SELECT oid FROM pg_roles WHERE rolname = %s), 0),
-    %s::text[]
+SELECT coalesce((SELECT oid FROM pg_database WHERE datname = %s), 0),
+    coalesce((SELECT oid FROM pg_roles WHERE rolname = %s), 0), %s::text[]
 """
 _PROVIDERS = {"i": "LOCALE_PROVIDER icu ICU_LOCALE {}", "b": "LOCALE_PROVIDER builtin BUILTIN_LOCALE {}"}
 _DUMP = ("--schema-only", "--no-publications", "--no-subscriptions", "--no-tablespaces", "--no-security-labels")
