@@ -56,7 +56,7 @@ class Server:
         assert done.returncode == 0, f"pg_dump of {database} failed:\n{done.stdout[-3000:]}"
         return "\n".join(line for line in done.stdout.splitlines() if not line.startswith(("\\restrict", "\\unrestrict")))
 
-    def run_suite(self, suite: str, tests: Path, results: Path) -> dict[str, Outcome]:
+    def run_suite(self, suite: str, tests: Path, results: Path, *options: str) -> dict[str, Outcome]:
         """Run one of Postgres's suites; its files stay in ``results``."""
         shutil.rmtree(results, ignore_errors=True)
         make_directory(results)
@@ -65,7 +65,7 @@ class Server:
         report = self.run(
             POSTGRES / str(self.major) / "lib/pgxs/src/test" / program, f"--inputdir={tests / suite}", f"--outputdir={results}",
             f"--dlpath={tests / 'regress'}", f"--bindir={tests}", f"--schedule={schedule}",
-            "--max-concurrent-tests=20", f"--dbname={DATABASES[suite]}",
+            "--max-concurrent-tests=20", f"--dbname={DATABASES[suite]}", *options,
         ).stdout  # fmt: skip
         (results / "report").write_text(report)
         passed = read_results(report)

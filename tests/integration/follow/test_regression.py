@@ -2,6 +2,7 @@
 
 import contextlib
 import subprocess
+import uuid
 from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
@@ -15,22 +16,33 @@ pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 
 MOMENTS = 20
 HAS_TABLES = "select 1 from pg_class where relname = 'tenk1' and relpages > 0"
+#: Tests that are borrowed from a later minor release can crash a stock server. The next ones wait for its recovery.
+AFTER_A_CRASH = 'for _ in $(seq 600); do pg_isready -q && exec "$@"; sleep 0.1; done; exit 1'
+
+
+def restore_point(source):
+    """Its name and LSN. The commit writes it out."""
+    name = uuid.uuid4().hex
+    return name, source.sql(f"select pg_create_restore_point('{name}')::text, txid_current()")[0][0]
 
 
 def run_suite_and_follow(source, follow, results):
     """The project, and restore points with their LSNs from the end of its first copy on."""
     server, points, project = Server(source.major, source.sockets, source.port, "postgres"), [], None
-    tests = fetch_tests(source.major)
+    tests, launcher = fetch_tests(source.major), results.with_name("launcher")
+    launcher.write_text(AFTER_A_CRASH)
     with ThreadPoolExecutor(1) as threads:
         while len(points) < MOMENTS:
-            suite = threads.submit(server.run_suite, "regress", tests, results)
+            suite = threads.submit(server.run_suite, "regress", tests, results, f"--launcher=sh {launcher}")
             if project is None:
                 wait_until(lambda: source.sql(HAS_TABLES, database="regression"), "the suite's tables", 300)
                 project = follow(source, waits=False).wait_for(timeout=300)
             while not wait([suite], timeout=0.3).done:
-                points += source.sql(f"select '{len(points)}', pg_create_restore_point('{len(points)}')::text")
-            assert sum(outcome.passed for outcome in suite.result().values()) > 170  # not those that need tablespaces
-    points += source.sql("select 'end', pg_create_restore_point('end')::text")
+                points.append(wait_until(lambda: restore_point(source), "a restore point"))
+            passed = [outcome.passed for outcome in suite.result().values()]
+            print(f"{sum(passed)} of {len(passed)} tests pass, with {source.log_text().count('by signal')} crashes")
+            assert sum(passed) > len(passed) * 2 / 3  # not those that need tablespaces
+    points.append(restore_point(source))
     source.sql("select pg_switch_wal()")
     return project, [points[(len(points) - 1) * number // (MOMENTS - 1)] for number in range(MOMENTS)]
 
