@@ -295,7 +295,7 @@ def follow_and_cut_over(cluster: Cluster) -> None:
     if _PASSWORD in on("journalctl"):
         raise Failed("the source's password is in a log")
     cluster.connection.write_text(f"{uri}&hostaddr={cluster.address('one')}")
-    expect(cluster.ask("SELECT string_agg(w, '' ORDER BY w) FROM words"), "aBd")
+    expect(str(cluster.ask("SELECT string_agg(w, '' ORDER BY w) FROM words")), "aBd")
 
 
 def transfer() -> None:

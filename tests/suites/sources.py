@@ -59,7 +59,8 @@ def _borrow_tests(major: int) -> Path:
     target = STORE / f"{release}-for-{sh(programs / 'pg_config', '--version').stdout.split()[1]}"
     with built_once(target) as scratch:
         if scratch:
-            with download_source(f"postgresql-{source_major}", release) as archive:
+            # conda-forge lags behind Debian, and the tests of later fixes crash its servers
+            with download_source(f"postgresql-{source_major}", release, oldest=True) as archive:
                 _unpack(archive, scratch)
             _compile(major, scratch / "regress")
             if source_major != major:

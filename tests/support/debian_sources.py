@@ -32,12 +32,13 @@ def source_lists(directory: Path, release: str | None = None) -> list[str]:
 
 
 @contextmanager
-def download_source(package: str, release: str) -> Iterator[Path]:
-    """The upstream archive of the first listed version that the mirror has, in a temporary directory. Raises UserError."""
+def download_source(package: str, release: str, *, oldest: bool = False) -> Iterator[Path]:
+    """The upstream archive of the newest or oldest version that the mirror has, in a temporary directory. Raises UserError."""
     with tempfile.TemporaryDirectory(prefix="sources-") as directory:
         apt = source_lists(Path(directory), release)
         shown = sh("apt-cache", *apt, "showsrc", "--only-source", package).stdout
-        for version in (line.split()[1] for line in shown.splitlines() if line.startswith("Version:")):
+        versions = [line.split()[1] for line in shown.splitlines() if line.startswith("Version:")]
+        for version in reversed(versions) if oldest else versions:
             fetch = ["env", "-C", directory, "apt-get", *apt, "source", "--download-only", f"{package}={version}"]
             if sh(*fetch, check=False).returncode == 0:
                 yield min(Path(directory).glob(f"*_{version.partition('-')[0]}.orig.tar.*"))  # before its signature
