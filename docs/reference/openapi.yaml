@@ -2491,6 +2491,7 @@ components:
         protected: {type: boolean}
         state_changed_at: {format: date-time, type: string}
         stored_size: {description: Bytes of its own layer files., type: integer}
+        ttl_interval_seconds: {description: 'With an expiry: the time that a reset or restore gives it again.', type: integer}
         updated_at: {format: date-time, type: string}
         written_data_bytes: {description: WAL written., type: integer}
       required: [active_time_seconds, compute_time_seconds, cpu_used_sec, created_at, creation_source, current_state, data_transfer_bytes,

@@ -5,6 +5,7 @@ import csv
 import pytest
 from playwright.sync_api import expect
 
+from tests.support.console_support import Project
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long]
@@ -105,3 +106,35 @@ def test_slow_queries_include_those_from_before_the_extension(tab, project):
     tab.click("Create the extension")
     expect(tab.row("culprit")).to_be_visible()
     assert tab.row("console").count() == 0
+    assert project.sql("SELECT 1 FROM pg_class WHERE relkind = 'v' AND relnamespace = 'public'::regnamespace") == []
+
+
+def test_a_draft_and_a_replica_belong_to_their_branch(tab, site):
+    project = Project(site, "steering")
+    staging = project.add_branch("staging")
+    project.api("PATCH", f"/branches/{project.main}", {"branch": {"protected": True}})
+    replica = project.api("POST", "/endpoints", {"endpoint": {"branch_id": project.main, "type": "read_only"}})["endpoint"][
+        "id"
+    ]
+    text, endpoint, header = (
+        tab.page.get_by_label("SQL", exact=True),
+        tab.page.get_by_label("Endpoint"),
+        tab.page.locator(".top"),
+    )
+    tab.open(f"{project.path}/sql?branch={staging}")
+    text.fill("TRUNCATE orders")
+    expect(header).not_to_contain_text("protected")
+    tab.open(f"{project.path}/sql")
+    expect(text).to_have_value("SELECT version();")
+    expect(header).to_contain_text("protected")
+    tab.photograph("protected")
+    endpoint.select_option(replica)
+    tab.open(f"{project.path}/sql?branch={staging}")
+    expect(text).to_have_value("TRUNCATE orders")
+    tab.open(f"{project.path}/sql")
+    expect(endpoint).to_have_value(replica)
+    project.api("DELETE", f"/endpoints/{replica}")
+    tab.open(f"{project.path}/sql")
+    tab.run("CREATE TABLE astray ()")
+    expect(endpoint).to_contain_text("(deleted)")
+    assert project.sql("SELECT to_regclass('astray')") == [(None,)]

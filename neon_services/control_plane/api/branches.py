@@ -163,6 +163,10 @@ def check_free(project: Project, name: str, but: str = "") -> str:
     return check_name(name, "branch name")
 
 
+def _time_to_live(expires_at: float) -> int:
+    return max(0, round(expires_at - time.time()))
+
+
 class BranchHandlers:
     """The routes of branches."""
 
@@ -313,6 +317,7 @@ class BranchHandlers:
                 parent_time=wish.parent_timestamp or point.time,
                 protected=wish.protected,
                 expires_at=expires_at,
+                ttl_s=_time_to_live(expires_at),
                 annotations=annotations,
             )
             copy.check(project)
@@ -358,6 +363,7 @@ class BranchHandlers:
                 branch.protected = wish.protected
             if wish.expires_at is not msgspec.UNSET:
                 branch.expires_at = read_time(wish.expires_at, "expires_at", future=True) if wish.expires_at else 0
+                branch.ttl_s = _time_to_live(branch.expires_at)
             newly = wish.expires_at is not msgspec.UNSET and project.children_of(branch_id)
             if branch.expires_at and (branch.default or branch.protected or newly):
                 raise Refused(422, "a branch that is the default, protected, or has children cannot expire")

@@ -107,6 +107,7 @@ class Branch(Usage):
     init_source: Annotated[
         Literal["parent-data", "schema-only"], about("The latter also for masked branches, and descendants.")
     ]
+    ttl_interval_seconds: NotRequired[Annotated[int, about("With an expiry: the time that a reset or restore gives it again.")]]
     follows: NotRequired[Annotated[str, about("The hosts of the outside Postgres that it follows.")]]
     masked: NotRequired[Annotated[bool, about("True for a masked branch and its descendants.")]]
     creation_source: Placeholder

@@ -158,6 +158,7 @@ def branch(
         "created_at": format_time(found.created_at),
         "updated_at": format_time(found.updated_at),
         "masked": root is not None and root.masking_rules is not None,
+        "ttl_interval_seconds": found.ttl_s if found.expires_at else 0,
         "follows": follow.login.host if follow else "",
         "origin_id": origin,
         "origin_timestamp": (origin and found.parent_time) or format_time(copied_at),

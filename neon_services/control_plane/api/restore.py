@@ -65,6 +65,8 @@ class RestoreHandlers:
                 branch.parent = kept_id
             branch.parent_lsn, branch.parent_time = wish.source_lsn or "", wish.source_timestamp or ""
             branch.last_reset_at = branch.updated_at = now
+            if branch.expires_at:
+                branch.expires_at = max(branch.expires_at, now + branch.ttl_s)
             for endpoint in project.endpoints_of(branch_id).values():
                 endpoint.must_stop = True
             operation_id = add_operation(project, "create_timeline", branch=branch_id)

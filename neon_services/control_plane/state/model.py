@@ -209,6 +209,7 @@ class Branch(_Part):
     default: bool = False
     protected: bool = False
     expires_at: float = 0
+    ttl_s: int = 0  # it had so long when that was set, and has again after a reset
     last_reset_at: float = 0
     restores: str = ""  # the branch whose place it takes when the restore of a snapshot is finalized
     restores_other: bool = False  # its data do not come from that branch

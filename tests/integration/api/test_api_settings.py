@@ -1,6 +1,7 @@
 """Settings: stock defaults, checked by Postgres, in effect when the call returns, and carried along with the data."""
 
 import re
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import psycopg
@@ -227,3 +228,13 @@ def test_accepted_fields_have_their_effect_and_others_are_refused(running):
     assert project.refused("PATCH", endpoint, {"endpoint": {"type": "read_only"}})[0] == 422
     sized = project.api("POST", "/projects", {"project": {"autoscaling_limit_max_cu": 2}})
     assert sized["endpoints"][0]["autoscaling_limit_max_cu"] == 2
+
+
+def test_a_reset_renews_the_expiry(new_project):
+    project = new_project()
+    branch = project.make_branch("pr-1", expires_at=(datetime.now(UTC) + timedelta(hours=1)).isoformat())
+    before = project.branches()["pr-1"]
+    assert 3500 < before["ttl_interval_seconds"] <= 3600
+    wait_until(lambda: project.restore(branch, project.main)["expires_at"] > before["expires_at"], "a later expiry", 30)
+    project.api("PATCH", project.of(branch), {"branch": {"expires_at": None}})
+    assert not {"expires_at", "ttl_interval_seconds"} & project.restore(branch, project.main).keys()

@@ -50,7 +50,8 @@ function breadcrumbs(context) {
   const options = branches.map(({ id, name }) => [id, name]).sort((a, b) => a[1].localeCompare(b[1]));
   const onchange = (event) => location.assign(context.link(context.page, { branch: event.target.value }));
   const switcher = select("", options, branch.id, { id: "switcher", "aria-label": "Branch", onchange });
-  return [home, h("span.muted", "/"), switcher, h(".wide", endpointState(context.branchEndpoints[0]))];
+  const mark = branch.protected && badge("protected", "warn");
+  return [home, h("span.muted", "/"), switcher, mark, h(".wide", endpointState(context.branchEndpoints[0]))];
 }
 
 /** @param {import("./lib/context.js").Context} context @param {import("./lib/dom.js").Content} [page] */
@@ -75,8 +76,9 @@ export function shell(context, page) {
     h("span.wide", "Postgres console"),
   );
   const theme = button(icon("moon"), switchTheme, "quiet", { "aria-label": "Switch theme" });
+  const isProtected = context.branch?.protected && PAGES.get(context.page)?.group === "Branch";
   const top = h(
-    "header.top",
+    isProtected ? "header.top.protected" : "header.top",
     brand,
     h(".crumbs", context.branch && breadcrumbs(context)),
     actions(session.read_only && badge("Read-only", "wide"), theme, menu),

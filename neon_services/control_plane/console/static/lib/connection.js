@@ -14,7 +14,15 @@ export const uriPart = (text) => encodeURIComponent(text).replace(/[!'()*]/g, (m
 /** A select of the branch's endpoints, hidden when there is no choice. @param {Context} context @param {() => void} onchange */
 export function endpointPicker(context, onchange) {
   const options = context.branchEndpoints.map((endpoint) => [endpoint.id, endpointName(endpoint)]);
-  const control = select("endpoint", options, context.query.get("endpoint"), { onchange });
+  const memory = `endpoint ${context.branch.id}`;
+  const chosen = context.query.get("endpoint") ?? sessionStorage.getItem(memory);
+  // SQL that was meant for a replica must not fall back to the primary.
+  if (chosen && !options.some(([id]) => id === chosen)) options.push([chosen, `${chosen} (deleted)`]);
+  function remember() {
+    sessionStorage.setItem(memory, control.value);
+    onchange();
+  }
+  const control = select("endpoint", options, chosen, { onchange: remember });
   return { control, field: options.length > 1 && field("Endpoint", control) };
 }
 
@@ -51,7 +59,7 @@ export class Connection {
 
   constructor(context, databases, roles) {
     if (!roles.length) throw new Error("This branch has no role that can log in. Create one under Roles & databases.");
-    const memory = `login ${context.project.id}`;
+    const memory = `login ${context.branch.id}`;
     const [lastDatabase, lastRole] = JSON.parse(sessionStorage.getItem(memory) ?? "[]");
     const onchange = () => {
       this.#typedPassword = undefined;

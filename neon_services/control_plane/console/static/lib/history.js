@@ -7,9 +7,10 @@ const TEXT_MAX = 20_000;
 const isStorable = (text) => text.length <= TEXT_MAX && !/password|:\/\/\S*@/i.test(text);
 
 export class History {
-  /** @param {string} projectId */
-  constructor(projectId) {
+  /** A draft belongs to its branch, so that switching never makes it ready to run elsewhere. @param {string} projectId @param {string} branchId */
+  constructor(projectId, branchId) {
     this.name = `sql ${session.key_name} ${projectId}`;
+    this.draftName = `${this.name} ${branchId}`;
   }
 
   /** @returns {{text: string, branch: string, time: number}[]} */
@@ -28,10 +29,10 @@ export class History {
   }
 
   get draft() {
-    return sessionStorage.getItem(this.name);
+    return sessionStorage.getItem(this.draftName);
   }
 
   set draft(text) {
-    sessionStorage.setItem(this.name, isStorable(text) ? text : "");
+    sessionStorage.setItem(this.draftName, isStorable(text) ? text : "");
   }
 }

@@ -14,6 +14,8 @@ const ORDERS = [
 ];
 const SCHEMA =
   "SELECT nspname FROM pg_extension e JOIN pg_namespace n ON n.oid = e.extnamespace WHERE extname = 'pg_stat_statements'";
+// Migration tools take views in the application's schema for drift.
+const INSTALL = "CREATE SCHEMA IF NOT EXISTS neon_console; CREATE EXTENSION IF NOT EXISTS pg_stat_statements SCHEMA neon_console";
 const RUNNING = `SELECT query, pid, usename, extract(epoch FROM clock_timestamp() - query_start) AS seconds, concat_ws(': ', state, wait_event) AS state
 FROM pg_stat_activity WHERE datname = current_database() AND state <> 'idle' AND backend_type = 'client backend'
   AND pid <> pg_backend_pid() AND usename <> 'cloud_admin' ORDER BY query_start LIMIT 50`;
@@ -51,9 +53,7 @@ export default async function queriesPage(context) {
   const reload = () => connection.onchange();
   const order = select("", ORDERS, "", { onchange: reload });
   async function install() {
-    const { error } = await connection.use((uri) =>
-      runScript(uri, "CREATE EXTENSION IF NOT EXISTS pg_stat_statements", context.signal),
-    );
+    const { error } = await connection.use((uri) => runScript(uri, INSTALL, context.signal));
     if (error) throw error;
     reload();
   }
@@ -63,7 +63,7 @@ export default async function queriesPage(context) {
       return empty(
         "queries",
         "This database needs pg_stat_statements",
-        "The extension shows the statistics that Postgres has collected so far.",
+        "The extension shows the statistics that Postgres has collected so far. It goes into a schema of its own, neon_console.",
         button("Create the extension", install, "primary"),
       );
     const rows = await lookUp(uri, slowest(extension.nspname, order.value), context);

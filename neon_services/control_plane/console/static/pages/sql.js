@@ -30,7 +30,7 @@ const plan = (options, note) => async (uri, text, signal) => {
 
 /** @param {import("../lib/context.js").Context} context */
 export default async function sqlPage(context) {
-  const [connection, history] = [await Connection.open(context), new History(context.project.id)];
+  const [connection, history] = [await Connection.open(context), new History(context.project.id, context.branch.id)];
   const sql = editor(history.draft ?? "SELECT version();", {
     rows: 9,
     run: () => starters[0].click(),
