@@ -15,6 +15,8 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 
 MOMENTS = 20
+#: After recovery, some minor releases of stock Postgres have no row in an unlogged sequence.
+DUMP = ("--no-subscriptions", "--no-unlogged-table-data")
 HAS_TABLES = "select 1 from pg_class where relname = 'tenk1' and relpages > 0"
 #: Tests that are borrowed from a later minor release can crash a stock server. The next ones wait for its recovery.
 AFTER_A_CRASH = 'for _ in $(seq 600); do pg_isready -q && exec "$@"; sleep 0.1; done; exit 1'
@@ -33,7 +35,9 @@ def run_suite_and_follow(source, follow, results):
     launcher.write_text(AFTER_A_CRASH)
     with ThreadPoolExecutor(1) as threads:
         while len(points) < MOMENTS:
-            suite = threads.submit(server.run_suite, "regress", tests, results, f"--launcher=sh {launcher}")
+            suite = threads.submit(
+                server.run_suite, "regress", tests, results, f"--launcher=sh {launcher}", "--max-connections=3"
+            )
             if project is None:
                 wait_until(lambda: source.sql(HAS_TABLES, database="regression"), "the suite's tables", 300)
                 project = follow(source, waits=False).wait_for(timeout=300)
@@ -76,7 +80,7 @@ def test_twenty_moments(sources, follow):
     def of_stock(name):
         with recovered(base, source, name) as stock:
             if stock.sql("select 1 from pg_database where datname = 'regression' and datconnlimit <> -2"):
-                return plain_dump(stock.program("pg_dump", "--no-subscriptions", "regression").stdout)
+                return plain_dump(stock.program("pg_dump", *DUMP, "regression").stdout)
             return None  # between two runs of the suite
 
     dumps = set()
@@ -86,7 +90,7 @@ def test_twenty_moments(sources, follow):
             with project.short_branch(parent_lsn=lsn) as branch:
                 project.sql("select", branch=branch)
                 if theirs.result() is not None:
-                    ours = project.program(source, "pg_dump", branch, "--no-subscriptions", database="regression")
+                    ours = project.program(source, "pg_dump", branch, *DUMP, database="regression")
                     assert_same(plain_dump(ours), theirs.result())
                     if complaints := project.check(source, branch, "regression"):  # some tests make indexes that fail
                         with recovered(base, source, name) as stock:
