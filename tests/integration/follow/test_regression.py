@@ -45,7 +45,7 @@ def run_suite_and_follow(source, follow, results):
                 points.append(wait_until(lambda: restore_point(source), "a restore point"))
             passed = [outcome.passed for outcome in suite.result().values()]
             print(f"{sum(passed)} of {len(passed)} tests pass, with {source.log_text().count('by signal')} crashes")
-            assert sum(passed) > len(passed) * 2 / 3  # not those that need tablespaces
+            assert sum(passed) > len(passed) / 2  # as in tests.suites; tablespaces and borrowed tests fail
     points.append(restore_point(source))
     source.sql("select pg_switch_wal()")
     return project, [points[(len(points) - 1) * number // (MOMENTS - 1)] for number in range(MOMENTS)]
