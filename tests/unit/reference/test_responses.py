@@ -236,7 +236,7 @@ def complete_the_models(monkeypatch):
     answers["collations"] = msgspec.to_builtins(CollationReport([Mismatch("neondb", "default", "2.36", "2.41", 1, ["i"])]))
     answers["logs"] = {"lines": ["LOG:  checkpoint starting"], "cursor": "0123abcd-64"}
     answers["metrics"] = msgspec.to_builtins(Samples(10, [Sample(1, 0.5, 1 << 20, 2, None, 0)]))
-    answers["follow"] = msgspec.to_builtins(Report("following", facts=Facts(15, "a", [], {})))
+    answers["follow"] = msgspec.to_builtins(Report("ended", facts=Facts(15, "a", [], {})))
     databases = [{"oid": 16384, "name": "neondb", "owner": "neondb_owner"}]
     monkeypatch.setattr(
         ComputeHost, "handle", lambda host, method, path, body: answers.get(path[-1]) or modelled(host, method, path, body)

@@ -23,4 +23,4 @@ async def test_the_index_of_an_image_that_compresses_well_comes_with_its_directo
     file = await RemoteLayerFile.open_remote(remote, key, size, name, OWNER.timeline_id, LruCache(1 << 20), 1 << 18)
     assert len(requests) == 3, "header, tail, and what of index and directory is in front of that"
     blocks = list(range(len(file.directory.index_offset)))
-    assert len(await file.stored_blocks(1, blocks, THREADS)) == 5 and len(requests) == 3
+    assert len(await file.stored_blocks(1, blocks, THREADS)) == -(-PAGES // 512) and len(requests) == 3
