@@ -228,9 +228,8 @@ class LogicalFollower(Follower):
                 break
             await asyncio.sleep(_POLL_S)
         has_new_errors, self._errors = self._errors is not None and errors > self._errors, errors
-        is_failing = (
-            has_new_errors or (not has_worker and patience_s > 0) or (errors and not patience_s and self._report.message)
-        )
+        stays_stuck = not patience_s and self._report.message == _IS_STUCK  # a failed copy is repeated only every few seconds
+        is_failing = has_new_errors or (not has_worker and patience_s > 0) or stays_stuck
         if is_failing and (self._progress.arrived_lsn < lsn or not patience_s):
             return _IS_STUCK
         return ""

@@ -59,6 +59,7 @@ class PhysicalFollower(Follower):
         self._progress, self._shutdown = Progress(), ShutdownWatch()
         self._unfit: dict[str, tuple[Lsn, str]] = {}  # by host: why, as long as our WAL ends there
         self._slot_lsns: dict[str, int] = {}
+        self._looks_made = 0
         self._streams_from: Look | None = None
         self._must_end_stream = False
         self._is_stalled = False
@@ -105,6 +106,7 @@ class PhysicalFollower(Follower):
                 end_lsn, began = self._end_lsn, time.monotonic()
                 looks = await hosts.look_at_all(self.logins, self.order.slot)
                 self._shutdown.note(looks, began)
+                self._looks_made += 1
                 if stream is not None and stream.done():
                     stream = stream.result()
                 lost = {look.host: why for look in looks if (why := self._why_lost(look, end_lsn))}
@@ -307,8 +309,9 @@ class PhysicalFollower(Follower):
 
     async def answer(self, question: str) -> tuple[str, list[str]]:
         if question == "cutover":
-            await self._wait(lambda: not self._obstacle())
-            return self._obstacle(), []
+            known = self._looks_made  # the source may have started since that one
+            await self._wait(lambda: self._looks_made > known and not self._obstacle())
+            return self._obstacle() or ("" if self._looks_made > known else "the source's hosts are being checked"), []
         if question == "check":
             if (look := self._streams_from) is not None:
                 self._warnings = await cutover_warnings(self.logins[look.host], self.order.slot)

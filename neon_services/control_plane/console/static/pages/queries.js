@@ -15,7 +15,8 @@ const ORDERS = [
 const SCHEMA =
   "SELECT nspname FROM pg_extension e JOIN pg_namespace n ON n.oid = e.extnamespace WHERE extname = 'pg_stat_statements'";
 // Migration tools take views in the application's schema for drift.
-const INSTALL = "CREATE SCHEMA IF NOT EXISTS neon_console; CREATE EXTENSION IF NOT EXISTS pg_stat_statements SCHEMA neon_console";
+const INSTALL = `CREATE /* console */ SCHEMA IF NOT EXISTS neon_console;
+CREATE /* console */ EXTENSION IF NOT EXISTS pg_stat_statements SCHEMA neon_console`;
 const RUNNING = `SELECT query, pid, usename, extract(epoch FROM clock_timestamp() - query_start) AS seconds, concat_ws(': ', state, wait_event) AS state
 FROM pg_stat_activity WHERE datname = current_database() AND state <> 'idle' AND backend_type = 'client backend'
   AND pid <> pg_backend_pid() AND usename <> 'cloud_admin' ORDER BY query_start LIMIT 50`;
