@@ -4,6 +4,7 @@ The orders reach it by its socket, so the source's password is in no file of the
 """
 
 import asyncio
+import contextlib
 from typing import Any
 
 from neon_services.compute_agent.compute import Compute, ComputeFailed
@@ -43,13 +44,12 @@ class FollowerJob(Upgrade):
         async with self._lock:
             if self._job is not None and not await self._job.wait_end(0):
                 return self._job
-            try:
+            async with contextlib.AsyncExitStack() as on_failure:
+                on_failure.push_async_callback(self._end)
                 await self._end()
                 job = await self._launch(wanted)
                 await job.wait_ready(has_postgres=False)
-            except BaseException:
-                await self._end()
-                raise
+                on_failure.pop_all()
         self._unanswered = 0
         supervise("follower", lambda: self._watch_end(job), subject=self.id)
         return job

@@ -199,7 +199,7 @@ class BranchHandlers:
         project = state.project(project_id)
         branch = project.branch(branch_id)
         timeline, former = branch.timeline, former_timelines(project, branch)
-        is_behind = await catch_up(self._services, project_id, branch_id, waits=lsn is None)
+        why_behind = await catch_up(self._services, project_id, branch_id, waits=lsn is None)
         if moment is not None:
             timeline = _timeline_at(project, branch, read_time(moment, "the point in time", future=False))
         while True:
@@ -207,7 +207,7 @@ class BranchHandlers:
                 raise Refused(423, f"branch {branch_id} is still being created: try again")
             try:
                 point = Point(timeline, await self._services.timelines.point(state, project, timeline, lsn, moment))
-                return await with_lag(self._services, project_id, point, moment, is_behind) if is_behind else point
+                return await with_lag(self._services, project_id, point, moment, why_behind) if why_behind else point
             except BeforeBranchPoint:
                 timeline = project.timelines[timeline].ancestor
                 if timeline not in former:

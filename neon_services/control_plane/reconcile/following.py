@@ -245,7 +245,7 @@ class Following(Collector):
             "lag_seconds": "Age of the oldest WAL of the source that has not arrived, or time since following was interrupted",
             "lag_bytes": "WAL of the source that has not arrived",
             "slot_bytes": "WAL that the slot holds on the source, as of the follower's last look",
-            "stopped": "1 if following has stopped until somebody acts",
+            "stopped": "1 if following has stopped until an operator acts",
         }
         families = [
             GaugeMetricFamily(f"control_plane_follow_{n}", text, labels=["project", "project_id"]) for n, text in texts.items()

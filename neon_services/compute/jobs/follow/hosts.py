@@ -123,7 +123,7 @@ def divergence(look: Look, history: History, end_lsn: Lsn) -> str:
 
 
 def objection(look: Look, order: Order, our_version: int) -> str:
-    """Why a host that answers cannot be followed, until somebody changes it or this cluster."""
+    """Why a host that answers cannot be followed, until an operator changes it or this cluster."""
     if order.system_id and look.system_id != order.system_id:
         return f"{look.host} is another database cluster, with the system identifier {look.system_id}: correct the address"
     if look.version > our_version:

@@ -1,6 +1,6 @@
 """The beginning of logical replication: the source's roles, database and schema, and a subscription that is not enabled.
 
-Invariant: the schema and the subscription are one transaction, so whoever finds the subscription finds the schema.
+Invariant: the schema and the subscription are one transaction, so a follower that finds the subscription finds the schema.
 """
 
 import asyncio

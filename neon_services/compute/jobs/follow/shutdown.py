@@ -68,14 +68,14 @@ class ShutdownWatch:
 
 async def cutover_warnings(login: Login, slot: str) -> list[str]:
     """What of the source will not be in the project."""
-    found: dict[str, list[str]] = {"unlogged tables will be empty": [], "pg_cron's jobs will be paused": []}
+    unlogged, with_jobs = list[str](), list[str]()
+    found = {"unlogged tables will be empty": unlogged, "pg_cron's jobs will be paused": with_jobs}
     try:
         async with connect(login) as session:
             databases = await column(session, _DATABASES)
             found |= {text: await column(session, query, slot) for text, query in _LEFT_BEHIND.items()}
     except SourceError as error:
         return [f"unlogged tables, if the source has any, will be empty: {error}"[:TEXT_MAX]]
-    unlogged, with_jobs = list(found.values())[:2]
     for database in databases:
         try:
             async with connect(login | {"dbname": database}) as session:
