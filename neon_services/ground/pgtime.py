@@ -13,3 +13,8 @@ def to_postgres_us(unix_us: int) -> int:
 def to_datetime(postgres_us: int) -> datetime:
     """A Postgres timestamp as an aware datetime."""
     return datetime.fromtimestamp((postgres_us + POSTGRES_EPOCH_US) / 1e6, tz=UTC)
+
+
+def precise_time(unix_s: float) -> str:
+    """RFC 3339, with milliseconds."""
+    return datetime.fromtimestamp(unix_s, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -29,6 +29,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import format_lsn
 from neon_services.ground.openapi import route
+from neon_services.ground.pgtime import precise_time
 from neon_services.ground.validation import about
 from neon_services.protocols import follow as protocol
 from neon_services.protocols.follow import Login, Order
@@ -259,7 +260,7 @@ class FollowWork:
             arrived = heard.complete_at or None
             if not follow.is_logical:
                 arrived = await services.timelines.commit_time(services.log.state, project, follow.timeline, end)
-            result |= {"last_commit_at": responses.precise_time(arrived)} if arrived else {}
+            result |= {"last_commit_at": precise_time(arrived)} if arrived else {}
         except NeonError as error:
             warnings.append(f"the branch is writable, but its endpoint has not started: {error}")
         if not follow.is_logical:

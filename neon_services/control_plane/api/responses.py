@@ -3,7 +3,6 @@
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from typing import Any, TypeVar, cast
 from urllib.parse import quote
 
@@ -78,11 +77,6 @@ def _counters(used: Counters) -> resources.Usage:
 def _without_empty(kind: Any, body: Resource) -> Resource:
     """Without those optional fields of this TypedDict that are empty or false."""
     return cast(Resource, {name: value for name, value in body.items() if value or name in kind.__required_keys__})
-
-
-def precise_time(seconds: float) -> str:
-    """RFC 3339, with milliseconds."""
-    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _time_if(seconds: float | None) -> str:

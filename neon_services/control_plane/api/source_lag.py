@@ -4,10 +4,10 @@ from dataclasses import replace
 
 from neon_services.control_plane.api.copies import Point
 from neon_services.control_plane.api.middleware import read_time
-from neon_services.control_plane.api.responses import precise_time
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.state.model import Refused
+from neon_services.ground.pgtime import precise_time
 
 
 async def catch_up(services: Services, project_id: str, branch_id: str, *, waits: bool) -> str:

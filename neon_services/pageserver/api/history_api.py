@@ -6,7 +6,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -14,6 +14,7 @@ from aiohttp import web
 
 from neon_services.ground.http import ApiError, json_response, optional_field, query_flag, read_json_object, require_field
 from neon_services.ground.lsn import Lsn, branch_lsn, format_lsn, parse_lsn
+from neon_services.ground.pgtime import precise_time
 from neon_services.pageserver.catalogs.shared_catalogs import read_shared_catalogs
 from neon_services.pageserver.catalogs.timestamps import find_lsn, newest_commit_us
 from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
@@ -186,7 +187,7 @@ def parse_time(text: str | None, what: str) -> int:
 
 
 def _format_time(time_us: int) -> str:
-    return datetime.fromtimestamp(time_us / 1e6, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return precise_time(time_us / 1e6)
 
 
 def _lease(timeline: Timeline, lsn: Lsn) -> str:
