@@ -2057,30 +2057,6 @@ paths:
         '403': {$ref: '#/components/responses/403'}
         '404': {$ref: '#/components/responses/404'}
         default: {$ref: '#/components/responses/Other'}
-  /projects/{project_id}/branches/{branch_id}/credentials:
-    get:
-      tags: [Compatibility]
-      summary: List credentials (always empty)
-      operationId: get_projects_project_id_branches_branch_id_credentials
-      parameters:
-      - name: project_id
-        in: path
-        required: true
-        schema: {type: string}
-      - name: branch_id
-        in: path
-        required: true
-        schema: {type: string}
-      responses:
-        '200':
-          description: OK
-          content:
-            application/json:
-              schema: {$ref: '#/components/schemas/Credentials'}
-        '401': {$ref: '#/components/responses/401'}
-        '403': {$ref: '#/components/responses/403'}
-        '404': {$ref: '#/components/responses/404'}
-        default: {$ref: '#/components/responses/Other'}
   /auth:
     get:
       tags: [Compatibility]
@@ -3639,14 +3615,6 @@ components:
           type: array
           items: {type: object}
       required: [functions]
-    Credentials:
-      type: object
-      properties:
-        credentials:
-          description: Always empty.
-          type: array
-          items: {type: object}
-      required: [credentials]
     Authentication:
       type: object
       properties:

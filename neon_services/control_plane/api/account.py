@@ -125,7 +125,7 @@ class AccountHandlers:
             web.get("/users/me/organizations", _empty_list("organizations")),
             web.get(f"{branch}/buckets", _empty_list("buckets")),
             web.get(f"{branch}/functions", _empty_list("functions")),
-            web.get(f"{branch}/credentials", _empty_list("credentials")),
+            web.get(f"{branch}/credentials", _no_credentials),
             web.get("/auth", self.check_key),
             web.get("/regions", self.regions),
             web.get("/users/me", self.me),
@@ -244,6 +244,11 @@ def _key(number: str, key: ApiKey) -> _Key:
         "project_id": key.project or None,
         "read_only": key.read_only,
     }
+
+
+async def _no_credentials(_: web.Request) -> web.StreamResponse:
+    """``neon env pull`` goes on after these words. After an empty list it tries to create a credential, and stops."""
+    raise Refused(404, "platform credentials not available: this cluster has no AI gateway and no object storage for branches")
 
 
 def _empty_list(name: str) -> Handler:

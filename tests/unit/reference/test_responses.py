@@ -129,7 +129,7 @@ async def use_branches(call, project, main_id):
     await use_endpoints(call, project, branch_id)
     await call(f"PATCH {branch}", {"branch": {"expires_at": None}})
     await call(f"POST {branch}/restore", {"source_branch_id": main_id})
-    for rest in ("", "/buckets", "/functions", "/credentials", "/schema?db_name=neondb", "/compare_schema?db_name=neondb"):
+    for rest in ("", "/buckets", "/functions", "/schema?db_name=neondb", "/compare_schema?db_name=neondb"):
         await call(f"GET {branch}{rest}")
     await call(f"GET {project}/branches/{main_id}/collations")
     await call(f"POST {project}/branches/{main_id}/collations/refresh", {"database": "neondb"})
