@@ -146,6 +146,8 @@ _PG_init(void)
 	neon_replace_import(dlsym, neon_dlsym, "dlsym");
 	neon_guard_slot_functions();
 	neon_allow_extensions();
+	neon_guard_event_triggers();
+	neon_watch_pooling();
 	neon_guard_local_logins();
 	neon_hide_secrets();
 	neon_guard_standby();

@@ -14,6 +14,11 @@
 /* ---- utility.c: statements that would copy files behind the storage manager */
 extern void neon_install_utility_hook(void);
 
+/* ---- idle_sessions.c: sessions in a pool do not block statements about their database */
+extern void neon_watch_pooling(void);
+extern void neon_note_discard(void);
+extern void neon_close_idle_sessions(const Node *statement);
+
 /* ---- worker.c: self-test, then files for all relations */
 extern void neon_register_worker(void);
 extern PGDLLEXPORT void neon_worker_main(Datum arg);

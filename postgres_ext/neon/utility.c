@@ -12,6 +12,7 @@
 #include "commands/defrem.h"
 #include "commands/extension.h"
 #include "fmgr.h"
+#include "miscadmin.h"
 #include "nodes/parsenodes.h"
 #include "tcop/tcopprot.h"
 #include "tcop/utility.h"
@@ -137,6 +138,47 @@ check_nesting(Node *statement, ProcessUtilityContext context)
 				 errmsg("a function cannot run DDL while \"neon.forbid_nested_ddl\" is on")));
 }
 
+/* Neon's tools send these options for counters that only Neon's computes have. */
+static Node *
+without_neon_options(const ExplainStmt *statement)
+{
+	ExplainStmt *plain = memcpy(palloc(sizeof(ExplainStmt)), statement, sizeof(ExplainStmt));
+	ListCell   *cell;
+
+	plain->options = NIL;
+	foreach(cell, statement->options)
+	{
+		DefElem    *option = lfirst_node(DefElem, cell);
+
+		if (strcmp(option->defname, "filecache") == 0 || strcmp(option->defname, "prefetch") == 0)
+			(void) defGetBoolean(option);
+		else
+			plain->options = lappend(plain->options, option);
+	}
+	return (Node *) plain;
+}
+
+static void
+run_statement(const NeonUtility *call, Node *statement)
+{
+	Oid			outer_user = neon_statement_user;
+
+	neon_statement_user = GetUserId();
+	PG_TRY();
+	{
+		if (IsA(statement, ExplainStmt))
+			neon_run_utility(call, without_neon_options((ExplainStmt *) statement));
+		else if (!neon_run_role_statement(call, statement) && !neon_run_publication_statement(call, statement) &&
+				 !neon_run_extension_statement(call, statement) && !neon_run_event_trigger_statement(call, statement))
+			neon_run_utility(call, statement);
+	}
+	PG_FINALLY();
+	{
+		neon_statement_user = outer_user;
+	}
+	PG_END_TRY();
+}
+
 static void
 neon_process_utility(PlannedStmt *pstmt, const char *query, bool read_only_tree, ProcessUtilityContext context,
 					 ParamListInfo params, QueryEnvironment *environment, DestReceiver *dest, QueryCompletion *completion)
@@ -145,6 +187,7 @@ neon_process_utility(PlannedStmt *pstmt, const char *query, bool read_only_tree,
 	Node	   *statement = pstmt->utilityStmt;
 	bool		alters_system = IsA(statement, AlterSystemStmt);
 	bool		is_commit_prepared = commits_prepared(statement);
+	bool		discards_all = IsA(statement, DiscardStmt) && ((DiscardStmt *) statement)->target == DISCARD_ALL;
 
 	if (synchronous_commit == SYNCHRONOUS_COMMIT_OFF && is_always_durable(statement))
 		set_config_option("synchronous_commit", "on", PGC_USERSET, PGC_S_SESSION, GUC_ACTION_LOCAL, true, 0, false);
@@ -158,15 +201,18 @@ neon_process_utility(PlannedStmt *pstmt, const char *query, bool read_only_tree,
 		check_alterdb((AlterDatabaseStmt *) statement);
 	else if (IsA(statement, DropdbStmt))
 		prepare_dropdb((DropdbStmt *) statement);
+	else if (IsA(statement, CreateExtensionStmt) && strcmp(((CreateExtensionStmt *) statement)->extname, "neon") == 0)
+		refuse("extension \"neon\"", "Leave it out. The console and the API show an endpoint's cache hit ratio.");
 	else if (IsA(statement, LockStmt))
 		neon_check_locks((LockStmt *) statement);
 	else if (is_commit_prepared)
 		neon_hold_signals();	/* the end of this statement's own transaction releases them */
 	else if (IsA(statement, CreateTableSpaceStmt) && !neon_regress_test_mode)
 		refuse("CREATE TABLESPACE", "Data of a compute lives in the storage, not in directories.");
-	if (!neon_run_role_statement(&call, statement) && !neon_run_publication_statement(&call, statement) &&
-		!neon_run_extension_statement(&call, statement))
-		neon_run_utility(&call, statement);
+	neon_close_idle_sessions(statement);
+	run_statement(&call, statement);
+	if (discards_all)
+		neon_note_discard();
 	if (is_commit_prepared)
 		neon_check_acknowledgement(XactLastRecEnd);
 	if (alters_system)

@@ -1,5 +1,6 @@
 """What an owner could do before an upgrade, and the way back."""
 
+import psycopg
 import pytest
 
 from neon_services.protocols.pgwire import ServerError
@@ -28,6 +29,11 @@ def whole():
 def project(whole):
     made = Upgradable(whole)
     made.sql("create role staff; create role app in role staff, pg_read_all_data; create extension pg_trgm")
+    made.sql(
+        "create function veto() returns event_trigger language plpgsql as $$ begin raise 'vetoed'; end $$",
+        "create event trigger veto on ddl_command_start when tag in ('CREATE DOMAIN') execute function veto()",
+        "alter event trigger veto enable always",
+    )
     made.old_snapshot = made.api("POST", f"{made.of()}/snapshot")["snapshot"]["id"]
     made.upgrade(17, finalize=True)
     return made
@@ -54,6 +60,14 @@ def test_the_owner_keeps_its_extensions(project):
     owned = "select count(*) from pg_shdepend where classid = 'pg_extension'::regclass and refobjid = current_user::regrole"
     assert project.sql("alter extension pg_trgm update", owned) == [(1,)]
     assert project.sql("drop extension pg_trgm", owned) == [(0,)]
+
+
+def test_the_owner_keeps_its_event_triggers(project):
+    owned = "select evtenabled::text from pg_event_trigger t join pg_shdepend on objid = t.oid and refobjid = evtowner"
+    assert project.sql(f"{owned} where evtowner = current_user::regrole") == [("A",)]
+    with pytest.raises(psycopg.errors.RaiseException, match="vetoed"):
+        project.sql("create domain d as int")
+    project.sql("drop event trigger veto")
 
 
 def test_collation_mismatches_stay_visible_and_unused_collations_get_the_new_version(whole):

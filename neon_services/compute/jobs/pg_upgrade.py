@@ -15,6 +15,7 @@ from pathlib import Path
 from subprocess import DEVNULL
 
 from neon_services.compute.catalog.collations import read_versions, restore_versions
+from neon_services.compute.catalog.event_trigger_owners import disarm_triggers, restore_triggers
 from neon_services.compute.catalog.extension_owners import read_owners, restore_owners
 from neon_services.compute.catalog.ledger import Ledger, read_ledger, write_ledger
 from neon_services.compute.catalog.privileges import keep_managing_roles
@@ -74,6 +75,7 @@ class PgUpgrade:
             (install_user,) = await column(session, "SELECT rolname FROM pg_authid WHERE oid = 10")
             ledger = await read_ledger(session)
             owners = await read_owners(self._server(old), session)
+            triggers = await disarm_triggers(self._server(old), session)
             collation_versions = await read_versions(self._server(old), session)
             counts = await _count(self._server(old), session, origins)
             if in_place:
@@ -93,6 +95,7 @@ class PgUpgrade:
             await keep_managing_roles(session, privileged_role, old.major)
             await restore_owners(self._server(new), owners)
             await restore_versions(self._server(new), collation_versions)
+            await restore_triggers(self._server(new), triggers)
 
     def _server(self, cluster: _Cluster) -> Server:
         return Server(str(self._work), _PORT, cluster.major, self._superuser)

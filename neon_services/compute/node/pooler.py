@@ -103,7 +103,7 @@ class Pooler:
             await self._renew(server)
 
     def note_stale_plan(self) -> None:
-        """A prepared statement no longer fits its table, and would fail for every client of its backend. For any thread."""
+        """A prepared statement no longer fits its table, or idle backends block a statement: replace them. For any thread."""
         if self._runs:
             self._loop.call_soon_threadsafe(self._has_stale_plans.set)
 

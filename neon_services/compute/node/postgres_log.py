@@ -9,14 +9,15 @@ from collections.abc import Callable
 from neon_services.compute_host.postgres_messages import complaints
 
 _TAIL_BYTES = 16 << 10
-_STALE_PLAN = b"cached plan must not change result type"
+#: The second is from our library, before a statement that needs a database without other sessions.
+_STALE_BACKENDS = (b"cached plan must not change result type", b"asking pools to close their idle sessions")
 
 
 class PostgresLog:
     """A pipe for the server's standard error. A thread empties it, so that a busy event loop never holds up a backend."""
 
     def __init__(self, on_stale_plan: Callable[[], object] = lambda: None) -> None:
-        """``on_stale_plan`` is called in the thread when a prepared statement has failed because its table has changed."""
+        """``on_stale_plan`` is called in the thread when the pooler's backends have to be replaced."""
         self._on_stale_plan = on_stale_plan
         self._reader, self.writer = os.pipe()
         self._tail = b""
@@ -25,7 +26,7 @@ class PostgresLog:
 
     def _pass_on(self) -> None:
         while content := os.read(self._reader, 1 << 16):
-            if _STALE_PLAN in self._tail[1 - len(_STALE_PLAN) :] + content:
+            if any(words in self._tail[1 - len(words) :] + content for words in _STALE_BACKENDS):
                 self._on_stale_plan()
             self._tail = (self._tail + content)[-_TAIL_BYTES:]
             with contextlib.suppress(OSError):  # a full disk must not stop the server, and there is nowhere to report it

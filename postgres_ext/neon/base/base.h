@@ -62,6 +62,7 @@ extern int	neon_cache_limit;	/* MB; 0: the disk */
 extern char *neon_positions_file;
 extern bool neon_regress_test_mode;
 extern bool neon_forbid_nested_ddl;
+extern bool neon_event_triggers;
 extern char *neon_privileged_role;
 extern char *neon_allowed_extensions;
 extern void neon_define_settings(void);

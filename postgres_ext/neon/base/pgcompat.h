@@ -36,6 +36,8 @@ typedef RelFileLocator NeonLocator;
 #define NeonRelNumber(file)		((file).locator.relNumber)
 #define NeonBufferDbOid(tag)	((tag).dbOid)
 #define NeonIsTemp(file)		RelFileLocatorBackendIsTemp(file)
+#define pg_proc_aclcheck(function, role, mode)		object_aclcheck(ProcedureRelationId, function, role, mode)
+#define pg_database_aclcheck(database, role, mode)	object_aclcheck(DatabaseRelationId, database, role, mode)
 #else
 typedef RelFileNodeBackend NeonRelFile;
 typedef char *NeonWriteBuffer;

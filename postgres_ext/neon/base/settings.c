@@ -39,6 +39,7 @@ bool		neon_regress_test_mode = false;
 char	   *neon_privileged_role = NULL;
 char	   *neon_allowed_extensions = NULL;
 bool		neon_forbid_nested_ddl = false;
+bool		neon_event_triggers = true;
 
 static bool
 check_list(char **newval, void **extra, GucSource source)
@@ -141,7 +142,6 @@ static AcceptedSetting accepted[] = {
 	{.name = "neon.allow_replica_misconfig",.type = ACCEPTED_BOOL,.default_number = 1},
 	{.name = "neon.monitor_query_exec_time",.type = ACCEPTED_BOOL},
 	{.name = "neon.forward_ddl",.type = ACCEPTED_BOOL,.default_number = 1},
-	{.name = "neon.event_triggers",.type = ACCEPTED_BOOL,.default_number = 1},
 	{.name = "neon.allow_unstable_extensions",.type = ACCEPTED_BOOL},
 	{.name = "neon.lakebase_mode",.type = ACCEPTED_BOOL},
 };
@@ -227,6 +227,8 @@ neon_define_settings(void)
 							   &neon_positions_file, "", PGC_POSTMASTER, GUC_SUPERUSER_ONLY, NULL, NULL, NULL);
 	DefineCustomBoolVariable("neon.forbid_nested_ddl", "Refuses DDL inside functions, for the sessions that copy a branch.",
 							 NULL, &neon_forbid_nested_ddl, false, PGC_BACKEND, 0, NULL, NULL, NULL);
+	DefineCustomBoolVariable("neon.event_triggers", "With off, the event triggers of owners do not fire in an owner's session.",
+							 NULL, &neon_event_triggers, true, PGC_USERSET, 0, NULL, NULL, NULL);
 	DefineCustomBoolVariable("neon.regress_test_mode",
 							 "Allow tablespaces, which the regression tests need and the storage does not keep.", NULL,
 							 &neon_regress_test_mode, false, PGC_SUSET, 0, NULL, NULL, NULL);

@@ -184,7 +184,14 @@ neon_run_extension_statement(const NeonUtility *call, Node *statement)
 					(errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 					 errmsg("permission denied to add objects to extension \"%s\"", alter->extname)));
 	}
-	if (!(IsA(statement, CreateExtensionStmt) || IsA(statement, AlterExtensionStmt)) || owner_installs || !neon_acts_as_owner())
+	if (!(IsA(statement, CreateExtensionStmt) || IsA(statement, AlterExtensionStmt)))
+		return false;
+	/* an event trigger of the owner's, whose statement would share the checks that are made once for the outer one */
+	if (owner_installs && !superuser())
+		ereport(ERROR,
+				(errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
+				 errmsg("permission denied to install an extension while another is being installed")));
+	if (!neon_acts_as_owner())
 		return false;
 	if (IsA(statement, CreateExtensionStmt))
 		check_version(((CreateExtensionStmt *) statement)->extname, ((CreateExtensionStmt *) statement)->options);

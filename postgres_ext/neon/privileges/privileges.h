@@ -58,6 +58,8 @@ typedef struct NeonIdentity
 	int			context;		/* SECURITY_... flags */
 } NeonIdentity;
 
+extern bool neon_is_owner(Oid role);
+extern bool neon_outranks(Oid role, Oid author);
 extern bool neon_acts_as_owner(void);
 extern bool neon_acts_as_superuser(void);
 extern bool neon_is_logical_only(Oid role);
@@ -82,6 +84,12 @@ extern void neon_guard_scripts(void);
 extern List *neon_end_script_guard(void);
 extern Oid	neon_script_installer(void);
 extern void neon_refuse_in_script(const char *what, const char *reason);
+
+/* ---- event_triggers.c: an owner's event trigger never runs as a superuser */
+extern Oid	neon_statement_user;	/* who runs the innermost utility statement; InvalidOid outside one */
+extern void neon_guard_event_triggers(void);
+extern bool neon_is_event_trigger_function(Oid function);
+extern bool neon_run_event_trigger_statement(const NeonUtility *call, Node *statement);
 
 /* ---- cron.c: a job runs as the role that has scheduled it */
 extern bool neon_cron_writes;	/* one of pg_cron's functions that write cron.job is running */

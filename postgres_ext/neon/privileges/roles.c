@@ -40,13 +40,19 @@
 #define can_become(member, role)	is_member_of_role_nosuper(member, role)
 #endif
 
+bool
+neon_is_owner(Oid role)
+{
+	Oid			privileged = get_role_oid(neon_privileged_role, true);
+
+	return OidIsValid(privileged) && !superuser_arg(role) && has_privs_of_role(role, privileged);
+}
+
 /* Is the current user an owner? */
 bool
 neon_acts_as_owner(void)
 {
-	Oid			privileged = get_role_oid(neon_privileged_role, true);
-
-	return OidIsValid(privileged) && !superuser() && has_privs_of_role(GetUserId(), privileged);
+	return neon_is_owner(GetUserId());
 }
 
 /* Like superuser(), but also outside a transaction, where replication commands run. */
@@ -155,6 +161,20 @@ powerful_roles(void)
 	table_close(catalog, AccessShareLock);
 #endif
 	return roles;
+}
+
+/* Would code of "author" gain something powerful by running as "role"? */
+bool
+neon_outranks(Oid role, Oid author)
+{
+	ListCell   *cell;
+
+	if (role == author)
+		return false;
+	foreach(cell, powerful_roles())
+		if (is_member_of_role_nosuper(role, lfirst_oid(cell)) && !can_become(author, lfirst_oid(cell)))
+			return true;
+	return superuser_arg(role);
 }
 
 static void

@@ -36,10 +36,6 @@
 #include "utils/snapmgr.h"
 #include "utils/syscache.h"
 
-#if PG_VERSION_NUM >= 160000
-#define pg_proc_aclcheck(function, role, mode)	object_aclcheck(ProcedureRelationId, function, role, mode)
-#endif
-
 static Oid	installer = InvalidOid; /* the owner, while its statement has been lent trust */
 static ErrorContextCallback *script_context;	/* what runs in another one was called by the script */
 static List *extensions = NIL;	/* OIDs of those whose scripts have begun, in TopTransactionContext */
@@ -201,7 +197,7 @@ check_object_access(ObjectAccessType access, Oid catalog, Oid object, int part, 
 static bool
 check_function_lookup(Oid function)
 {
-	if (in_script())
+	if (in_script() && !neon_is_event_trigger_function(function))	/* event_triggers.c skips those of owners */
 		check_function_owner(function);
 	return previous_needs_fmgr != NULL && previous_needs_fmgr(function);
 }

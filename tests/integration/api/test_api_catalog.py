@@ -173,3 +173,17 @@ def test_names_in_other_encodings(new_project):
     assert project.sql("select 1") == [(1,)]
     status, message = project.refused("DELETE", f"{project.of()}/roles/ren%EF%BF%BD")
     assert (status, "not UTF-8" in message, project.roles()) == (422, True, [OWNER, "ren\ufffd", "root"])
+
+
+def test_a_deleted_roles_event_trigger_goes_to_its_heir(new_project):
+    project = new_project()
+    project.add_role("leaver")
+    project.sql(
+        "create schema mine",
+        "create function mine.veto() returns event_trigger language plpgsql as $$ begin raise 'vetoed'; end $$",
+        "create event trigger veto on ddl_command_start execute function mine.veto()",
+        "alter event trigger veto enable always",
+        role="leaver",
+    )
+    project.api("DELETE", f"{project.of()}/roles/leaver")
+    assert project.sql("select evtowner::regrole::text from pg_event_trigger") == [("neondb_owner",)]

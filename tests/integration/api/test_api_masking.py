@@ -67,6 +67,11 @@ def project(whole):
     project.add_role("root", superuser=True)
     project.sql((REPOSITORY / "tests/support/masking_schema.sql").read_text())
     project.sql(BY_THE_SUPERUSER, role="root")
+    project.sql(
+        "create function mine() returns event_trigger language plpgsql as 'begin perform public.assert_unprivileged(); end'",
+        "create event trigger of_owner on ddl_command_end execute function mine()",
+        "alter event trigger of_owner enable always",
+    )
     project.sql("insert into roots values (1, '{2}')")
     project.sql(f"""create database "{LATIN}" template template0 encoding 'latin1' locale 'C'""")
     project.sql("create table t as select 'MARKER1@shop.test' as secret, 'café' as olé", database=LATIN)

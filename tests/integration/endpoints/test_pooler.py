@@ -221,7 +221,12 @@ def test_idle_backends_are_not_in_the_way_of_their_database(project):
     project.api("PATCH", f"{databases}/one", {"database": {"name": "two"}})
     assert project.connects_as_expected(dbname="two")
     wait_until(lambda: not project.query("select 1 from pg_stat_activity where datname = 'two'"), "the idle backend's end")
+    assert project.connects_as_expected(dbname="two")
+    project.query("create database three template two")
+    assert project.connects_as_expected(dbname="two")
     project.query("drop database two")
+    log = project.api("GET", f"{project.path}/endpoints/{project.id}/logs")["lines"]
+    assert any("asking pools to close" in line for line in log) or not HAS_POOLER
 
 
 def _set_timeout(state, endpoint_id, seconds):
