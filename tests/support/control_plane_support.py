@@ -31,12 +31,12 @@ class Whole(Cluster):
     Without ``agent_options`` every start is cold, so that what a test reads after a suspension comes from the storage.
     """
 
-    def __init__(self, base: Path, agent_options: Sequence[str] = ("--no-warm-wake",)) -> None:
+    def __init__(self, base: Path, agent_options: Sequence[str] = ("--no-warm-wake",), proxy_port: int = 0) -> None:
         make_directory(base)
         tokens = Tokens(base)
         super().__init__(base, safekeepers=4, tokens=tokens)
         self.control = ControlPlane(
-            base, tokens, free_port(), free_port(), free_port(), free_port(), first_port=first_agent_port()
+            base, tokens, free_port(), free_port(), proxy_port or free_port(), free_port(), first_port=first_agent_port()
         )
         self.control.agent.argv += agent_options
         self.control_plane_port = self.control.port
@@ -88,6 +88,16 @@ class Whole(Cluster):
     def logs(self) -> str:
         ours = [self.control.process, self.control.agent, self.control.proxy]
         return "\n".join([super().logs(), *(f"--- {p.name}\n{p.tail(25)}" for p in ours)])
+
+
+class LikeLocal(Whole):
+    """Its proxy also serves HTTPS, and takes clients without TLS, as that of neon-local does."""
+
+    def __init__(self, base: Path, proxy_port: int = 0, https_port: int = 0) -> None:
+        super().__init__(base, (), proxy_port)
+        self.https_port = https_port or free_port()
+        self.control.proxy.argv += ["--wss", f"127.0.0.1:{self.https_port}", "--allow-cleartext"]
+        self.control.proxy.argv += [f"--control-plane={self.control.url}"]
 
 
 class Project:

@@ -21,7 +21,16 @@ from neon_services.control_plane.state import audit_log, backup_schedule, model,
 from neon_services.ground import http
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE
 from neon_services.proxy import main as proxy_main
-from neon_services.proxy.https import api_forward, preauth_limit, sql_http, sql_pool, sql_session, websocket
+from neon_services.proxy.https import (
+    api_forward,
+    large_bodies,
+    preauth_limit,
+    sql_answers,
+    sql_http,
+    sql_pool,
+    sql_session,
+    websocket,
+)
 from neon_services.proxy.tcp import cancel
 from neon_services.safekeeper import disk_guard
 from neon_services.walproposer.config import MAX_SAFEKEEPERS
@@ -101,7 +110,14 @@ def _connections() -> Rows:
 def _sql() -> Rows:
     yield "`/sql` request body", _size(sql_http.MAX_REQUEST_BYTES), "413", _FIXED
     yield "`/sql` result, all statements together", _size(sql_session.MAX_ANSWER_BYTES), "507", _FIXED
-    yield "`/sql` streamed result, one row", _size(sql_session.MAX_ANSWER_BYTES), "The stream ends with an error.", _FIXED
+    yield "The same as JSON", _size(sql_answers.MAX_JSON_BYTES), "507", _FIXED
+    small, waits = _size(large_bodies.SMALL_BYTES), f"Others wait {_time(large_bodies.WAIT_S)}, then get 503 or 507."
+    turns = f"{large_bodies.AT_ONCE}, and {large_bodies.AT_ONCE_PER_ENDPOINT} per endpoint"
+    yield f"Requests with a body or result over {small}, per proxy", turns, waits, _FIXED
+    yield "Time to receive such a result", _time(sql_http.SEND_TIMEOUT_S), "The proxy disconnects.", _FIXED
+    yield "Request body outside of JSON strings", small, "400", _FIXED
+    yield "A row with JSON or arrays, without `Neon-Raw-Text-Output`", small, "400", _FIXED
+    yield "`/sql` streamed result, one row", small, "The stream ends with an error.", _FIXED
     yield "Time to send the request body", _time(sql_http.BODY_TIMEOUT_S), "400", _FIXED
     yield "Parameters per statement", f"{SQL_PARAMETERS:,}", "400", _FIXED
     yield "Idle pooled sessions per endpoint", str(sql_pool.MAX_IDLE_PER_ENDPOINT), "Others close after their request.", _FIXED

@@ -5,6 +5,7 @@ of them.
 """
 
 import asyncio
+import contextlib
 import json
 import logging
 import urllib.parse
@@ -15,21 +16,24 @@ from typing import Any
 from aiohttp import web
 
 from neon_services.ground.errors import NeonError
-from neon_services.protocols.pgwire import ServerError, parse_data_row
+from neon_services.protocols.pgwire import ServerError
 from neon_services.proxy import refusals
-from neon_services.proxy.https.sql_pool import Login, SqlPool
-from neon_services.proxy.https.sql_session import AnswerTooLarge, Result, SqlSession, StatementFailed
-from neon_services.proxy.https.sql_values import to_json, to_text
+from neon_services.proxy.https.large_bodies import SMALL_BYTES, LargeBodies, NoTurn, Turn, structure_bytes
+from neon_services.proxy.https.sql_answers import describe as describe
+from neon_services.proxy.https.sql_answers import encode_answer
+from neon_services.proxy.https.sql_pool import MAX_IDLE_PER_ENDPOINT, Login, SqlPool
+from neon_services.proxy.https.sql_session import AnswerTooLarge, NotBegun, Result, SqlSession, StatementFailed
+from neon_services.proxy.https.sql_values import to_text
 from neon_services.proxy.metrics import FAILURES
 from neon_services.proxy.naming import endpoint_of_host, read_options, target_of
 from neon_services.proxy.refusals import SQLSTATE_OF_CODE, Refusal
 
 log = logging.getLogger(__name__)
 
-MAX_REQUEST_BYTES = 10 * 1024 * 1024
+MAX_REQUEST_BYTES = 64 * 1024 * 1024
 #: Larger requests are only received from clients that may log in.
 _UNPROVEN_BYTES = 64 * 1024
-BODY_TIMEOUT_S = 60.0
+BODY_TIMEOUT_S, SEND_TIMEOUT_S = 60.0, 300.0
 #: Larger answers are put into JSON on another thread, so that others need not wait for it.
 _INLINE_BYTES = 64 * 1024
 STREAM_TYPE = "application/x-postgres-messages"
@@ -140,43 +144,13 @@ def begin(headers: Mapping[str, str]) -> str:
     return command + (" DEFERRABLE" if headers.get(_DEFERRABLE) == "true" else "")
 
 
-def describe(result: Result, *, raw: bool, arrays: bool) -> dict[str, Any]:
-    """A statement's answer as JSON. Raises ValueError."""
-    columns = result.columns
-    rows: list[Any] = [parse_data_row(row) for row in result.rows]
-    if not raw:
-        oids = [column.type_oid for column in columns]
-        rows = [[to_json(text, oid) for text, oid in zip(row, oids, strict=True)] for row in rows]
-    if not arrays:
-        names = [column.name for column in columns]
-        rows = [dict(zip(names, row, strict=True)) for row in rows]
-    command, *counts = result.tag.split(" ")
-    return {
-        "fields": [
-            {
-                "name": column.name,
-                "dataTypeID": column.type_oid,
-                "tableID": column.table_oid,
-                "columnID": column.number,
-                "dataTypeSize": column.size,
-                "dataTypeModifier": column.modifier,
-                "format": "text",
-            }
-            for column in columns
-        ],
-        "rows": rows,
-        "command": command,
-        "rowCount": int(counts[-1]) if counts and counts[-1].isdecimal() else None,
-        "rowAsArray": arrays,
-    }
-
-
 class SqlOverHttp:
     """The request handlers."""
 
     def __init__(self, zone: str, pool: SqlPool) -> None:
         self._zone = zone
         self._pool = pool
+        self._large_bodies = LargeBodies()
 
     async def preflight(self, _: web.Request) -> web.Response:
         """OPTIONS /sql: any web page may ask."""
@@ -197,6 +171,8 @@ class SqlOverHttp:
             kind, status, fields = "user", 400, {"M": str(error), "C": error.sqlstate, "S": error.severity}
         except web.HTTPRequestEntityTooLarge:
             kind, status, fields = "client", 413, {"M": f"request is too large (max is {MAX_REQUEST_BYTES} bytes)"}
+        except NoTurn as error:
+            kind, status, fields = "limit", 503, {"M": str(error)}
         except AnswerTooLarge as error:
             kind, status, fields = "client", 507, {"M": str(error)}
         except (NeonError, OSError) as error:
@@ -219,38 +195,87 @@ class SqlOverHttp:
         if request.content_length is None or request.content_length > _UNPROVEN_BYTES:
             async with self._pool.session(login, request.remote or ""):
                 pass  # it waits for the statements
-        try:
-            async with asyncio.timeout(BODY_TIMEOUT_S):
-                body = json.loads(await request.read())
-        except TimeoutError:
-            raise BadRequest(f"the body did not arrive within {BODY_TIMEOUT_S:.0f} s") from None
-        except (ValueError, RecursionError) as error:
-            raise BadRequest(f"invalid body: {error}") from None
+        with Turn(self._large_bodies, login.target.endpoint) as turn:
+            return await self._serve(request, login, turn)
+
+    async def _serve(self, request: web.Request, login: Login, turn: Turn) -> web.StreamResponse:
+        headers, body = request.headers, await _read_body(request, turn)
         batch = body.get("queries") if isinstance(body, dict) else None
         queries = batch if isinstance(batch, list) else [body]
         statements = [read_statement(query) for query in queries]
         opening = begin(headers) if isinstance(batch, list) else None
-        streams = headers.get("Accept") == STREAM_TYPE
-        if streams and (opening is not None or statements[0][1]):
-            raise BadRequest(f"{STREAM_TYPE} takes one 'query' without 'params'; separate its statements by semicolons")
-        async with self._pool.session(login, request.remote or "") as session:
-            if streams:
+        if headers.get("Accept") == STREAM_TYPE:
+            if opening is not None or statements[0][1]:
+                raise BadRequest(f"{STREAM_TYPE} takes one 'query' without 'params'; separate its statements by semicolons")
+            async with self._pool.session(login, request.remote or "") as session:
                 return await _stream(request, session, statements[0][0])
-            results = await (session.execute(statements) if opening is None else _transaction(session, opening, statements))
+        results = await self._execute(login, request.remote or "", opening, statements, turn)
         modes = [_array_mode(query, headers) for query in queries]
-        raw = headers.get(_RAW) == "true"
 
-        def encode() -> str:
-            described = [describe(result, raw=raw, arrays=arrays) for result, arrays in zip(results, modes, strict=True)]
-            return json.dumps(described[0] if opening is None else {"results": described}, ensure_ascii=False)
+        def encode() -> list[bytes]:
+            return encode_answer(results, modes, raw=headers.get(_RAW) == "true", is_batch=opening is not None)
 
         large = sum(len(row) for result in results for row in result.rows) > _INLINE_BYTES
         try:
-            answer = await asyncio.to_thread(encode) if large else encode()
+            parts = await asyncio.to_thread(encode) if large else encode()
         except (ValueError, RecursionError) as error:
             raise BadRequest(f"the answer cannot be put into JSON (ask for {_RAW}): {error}") from None
         echoed = {} if opening is None else {name: headers[name] for name in _BATCH_HEADERS if name in headers}
-        return web.Response(text=answer, content_type="application/json", headers=_FROM_ANYWHERE | echoed)
+        sent = _FROM_ANYWHERE | echoed | {"Content-Type": "application/json; charset=utf-8"}
+        return await _send(request, parts, sent) if turn.is_taken else web.Response(body=b"".join(parts), headers=sent)
+
+    async def _execute(
+        self, login: Login, address: str, opening: str | None, statements: list[Statement], turn: Turn
+    ) -> list[Result]:
+        """The compute ends the pool's sessions when a statement needs their database, so any of them can be gone."""
+        for _ in range(MAX_IDLE_PER_ENDPOINT + 1):
+            with contextlib.suppress(NotBegun):
+                async with self._pool.session(login, address) as session:
+                    if opening is None:
+                        return await session.execute(statements, turn)
+                    return await _transaction(session, opening, statements, turn)
+        raise ConnectionResetError("the compute ends each session before its first statement")
+
+
+async def _read_body(request: web.Request, turn: Turn) -> Any:
+    """Raises BadRequest, NoTurn or HTTPRequestEntityTooLarge."""
+    content = bytearray()
+    try:
+        async with asyncio.timeout(BODY_TIMEOUT_S) as timeout:
+            async for chunk in request.content.iter_any():
+                content += chunk
+                if max(len(content), request.content_length or 0) > MAX_REQUEST_BYTES:
+                    raise web.HTTPRequestEntityTooLarge(MAX_REQUEST_BYTES, len(content))
+                if len(content) > SMALL_BYTES and not turn.is_taken:
+                    timeout.reschedule(None)
+                    await turn.take()
+                    timeout.reschedule(asyncio.get_running_loop().time() + BODY_TIMEOUT_S)
+        if not turn.is_taken:
+            return json.loads(content)
+        if await asyncio.to_thread(structure_bytes, content, SMALL_BYTES) > SMALL_BYTES:
+            raise BadRequest(f"invalid body: more than {SMALL_BYTES} bytes are outside of strings; send large values as text")
+        return json.loads(content.decode())  # as it was counted: json.loads() would take UTF-16, too
+    except TimeoutError:
+        raise BadRequest(f"the body did not arrive within {BODY_TIMEOUT_S:.0f} s") from None
+    except (ValueError, RecursionError) as error:
+        raise BadRequest(f"invalid body: {error}") from None
+
+
+async def _send(request: web.Request, parts: list[bytes], headers: dict[str, str]) -> web.StreamResponse:
+    """While the request has its turn, which a slow client must not keep."""
+    response = web.StreamResponse(headers=headers)
+    response.content_length = sum(map(len, parts))
+    try:
+        async with asyncio.timeout(SEND_TIMEOUT_S):
+            await response.prepare(request)
+            for part in parts:
+                for at in range(0, len(part), _INLINE_BYTES):
+                    await response.write(part[at : at + _INLINE_BYTES])
+    except OSError as error:
+        log.info("sending a large answer to %s: %s", request.remote, str(error) or type(error).__name__)
+        if request.transport is not None:
+            request.transport.abort()
+    return response
 
 
 async def _stream(request: web.Request, session: SqlSession, script: str) -> web.StreamResponse:
@@ -266,10 +291,10 @@ async def _stream(request: web.Request, session: SqlSession, script: str) -> web
     return response
 
 
-async def _transaction(session: SqlSession, opening: str, statements: list[Statement]) -> list[Result]:
+async def _transaction(session: SqlSession, opening: str, statements: list[Statement], turn: Turn) -> list[Result]:
     """All or nothing."""
     try:
-        return (await session.execute([(opening, []), *statements, ("COMMIT", [])]))[1:-1]
+        return (await session.execute([(opening, []), *statements, ("COMMIT", [])], turn))[1:-1]
     except StatementFailed:
         if session.in_transaction:
             await session.command("ROLLBACK")

@@ -144,7 +144,8 @@ class SqlPool:
     def _give_back(self, login: Login, pooled: _Pooled) -> None:
         old = pooled.expires.when() <= asyncio.get_running_loop().time()
         full = self._idle_of_endpoint[login.target.endpoint] >= MAX_IDLE_PER_ENDPOINT
-        if old or full or not login.keep or pooled.session.closed or pooled.session.in_transaction:
+        session = pooled.session
+        if old or full or not login.keep or session.closed or session.in_transaction or session.has_large_buffer:
             self._end(pooled)
             return
         pooled.reset = asyncio.get_running_loop().create_task(self._reset(login, pooled))

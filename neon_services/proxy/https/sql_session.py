@@ -17,18 +17,19 @@ from neon_services.protocols.pgwire import message
 from neon_services.protocols.scram import Keys
 from neon_services.proxy.computes import send_cancel
 from neon_services.proxy.control_plane import Compute
+from neon_services.proxy.https.large_bodies import SMALL_BYTES, NoTurn, Turn
 
 log = logging.getLogger(__name__)
 
 LOGIN_TIMEOUT_S = 15.0
-MAX_ANSWER_BYTES = 10 * 1024 * 1024
+MAX_ANSWER_BYTES = 64 * 1024 * 1024
 _BUFFER_BYTES = 16 * 1024  # many sessions wait in the pool; one that gets a larger message makes it larger
 _MESSAGE_BYTES = 50  # what Python needs to keep a message, besides its content
 _STATUS, _KEY, _READY, _ERROR, _DESCRIPTION, _ROW, _COMPLETE, _COPY_IN, _EMPTY = b"SKZETDCGI"
 _FIELD = struct.Struct("!ihihih")  # what follows a column's name
 _TEXT_RESULT = struct.pack("!hh", 1, 0)
 _BIND_WITHOUT_NAMES = b"\0\0" + struct.pack("!h", 0)  # portal, statement, parameters all in text
-_CANNOT_CONNECT_NOW = "57P03"
+_CANNOT_CONNECT_NOW, _IDLE_TIMEOUT = "57P03", "57P05"
 _SYNC = message(b"S")
 _COPY_FAIL = message(b"f", b"COPY FROM STDIN is not possible here\0")
 _CHUNK, _LAST_CHUNK = 0, 1  # tags in the queue that no message of Postgres has
@@ -36,6 +37,10 @@ _CHUNK, _LAST_CHUNK = 0, 1  # tags in the queue that no message of Postgres has
 
 class AnswerTooLarge(NeonError):
     """The answer does not fit into its limit."""
+
+
+class NotBegun(ConnectionResetError):
+    """The session had ended before the statements reached it, so another one can run them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +71,8 @@ class _Answer:
     done: "asyncio.Future[None]"
     results: list[Result]
     room: int
+    turn: Turn | None = None  #: what it needs to grow beyond SMALL_BYTES
+    waiting: "asyncio.Task[None] | None" = None  #: for that turn
     current: Result = field(default_factory=Result)
     error: dict[str, str] | None = None
 
@@ -83,7 +90,6 @@ class SqlSession(pgclient.PgClient):
 
     def __init__(self, compute: Compute) -> None:
         super().__init__(_BUFFER_BYTES)
-        self._max_message_bytes = MAX_ANSWER_BYTES
         self.compute = compute
         self._answer: _Answer | None = None
         self._chunk: bytearray | None = None  # while it streams: the messages of one read
@@ -94,7 +100,33 @@ class SqlSession(pgclient.PgClient):
         #: Ends what the compute does for a request that was cancelled.
         self.cancelling: asyncio.Task[None] | None = None
 
+    @property
+    def has_large_buffer(self) -> bool:
+        return len(self._buffer) > SMALL_BYTES
+
     # -- receiving
+
+    def buffer_updated(self, nbytes: int) -> None:
+        super().buffer_updated(nbytes)
+        answer = self._answer
+        if answer is None or answer.turn is None or answer.waiting or answer.done.done():
+            return
+        if MAX_ANSWER_BYTES - answer.room + self._filled > SMALL_BYTES and self.transport is not None:
+            self.transport.pause_reading()
+            answer.waiting = asyncio.get_running_loop().create_task(self._read_on(answer.turn, answer.done))
+
+    async def _read_on(self, turn: Turn, done: "asyncio.Future[None]") -> None:
+        try:
+            await turn.take()
+        except NoTurn as error:
+            if not done.done():
+                done.set_exception(AnswerTooLarge(f"{error}; the statement may have taken effect"))
+            self.abort()
+        self._resume()
+
+    def _resume(self) -> None:
+        if self.transport is not None and not self.closed:
+            self.transport.resume_reading()
 
     def on_message(self, tag: int, body: memoryview) -> None:
         if self._chunk is not None:
@@ -114,6 +146,8 @@ class SqlSession(pgclient.PgClient):
             if tag == _KEY:
                 self._key = bytes(body)
             super().on_message(tag, body)
+            if tag == _ERROR and _error_fields(bytes(body)).get("C") == _IDLE_TIMEOUT:
+                self.abort()
             return
         answer.room -= len(body) + _MESSAGE_BYTES
         if answer.room < 0:
@@ -128,6 +162,10 @@ class SqlSession(pgclient.PgClient):
             answer.current = Result()
         elif tag == _ERROR and answer.error is None:
             answer.error = _error_fields(bytes(body))
+            is_first = answer.room + len(body) + _MESSAGE_BYTES == MAX_ANSWER_BYTES  # not even ParseComplete has come
+            if is_first and answer.error.get("C") == _IDLE_TIMEOUT and not answer.done.done():
+                answer.done.set_exception(NotBegun("the compute ended the idle session"))
+                self.abort()
         elif tag == _COPY_IN:  # there is nothing to copy; the Sync that was sent has been swallowed
             self.write(_COPY_FAIL + _SYNC)
         elif tag == _READY:
@@ -143,7 +181,7 @@ class SqlSession(pgclient.PgClient):
     def on_violation(self, error: ProtocolViolation) -> None:
         """A message, or all of them together, are larger than an answer may be."""
         if self._chunk is not None:
-            self._chunk += pgwire.error_response(f"a row is too large (max is {MAX_ANSWER_BYTES} bytes)", "54000", "FATAL")
+            self._chunk += pgwire.error_response(f"a row is too large (max is {SMALL_BYTES} bytes)", "54000", "FATAL")
             self.on_batch_end()
         if self._answer is not None and not self._answer.done.done():
             self._answer.done.set_exception(AnswerTooLarge(f"response is too large (max is {MAX_ANSWER_BYTES} bytes)"))
@@ -155,13 +193,13 @@ class SqlSession(pgclient.PgClient):
 
     # -- statements
 
-    async def execute(self, statements: Sequence[tuple[str, Sequence[str | None]]]) -> list[Result]:
+    async def execute(self, statements: Sequence[tuple[str, Sequence[str | None]]], turn: Turn | None = None) -> list[Result]:
         """Run statements with parameters in text, one behind the other; the first that fails ends it.
 
         All are sent at once, so it takes one round trip. Raises StatementFailed, AnswerTooLarge or ConnectionError. When this
         is cancelled, the compute is asked to cancel, too.
         """
-        return await self._run(b"".join(_extended(sql, parameters) for sql, parameters in statements) + _SYNC)
+        return await self._run(b"".join(_extended(sql, parameters) for sql, parameters in statements) + _SYNC, turn)
 
     async def command(self, sql: str) -> None:
         """Run a command of ours. Raises StatementFailed or ConnectionError."""
@@ -172,7 +210,7 @@ class SqlSession(pgclient.PgClient):
 
         Raises ConnectionError when the session ends before ReadyForQuery. Any failure cancels the script.
         """
-        self._chunk = bytearray()
+        self._chunk, self._max_message_bytes = bytearray(), SMALL_BYTES
         self.write(pgwire.query(sql))
         try:
             while (queued := await self.next_message()) is not None:
@@ -190,11 +228,12 @@ class SqlSession(pgclient.PgClient):
         # a task of its own: whoever was cancelled once may be cancelled again, and this must not be
         self.cancelling = asyncio.get_running_loop().create_task(self._cancel())
 
-    async def _run(self, request: bytes) -> list[Result]:
+    async def _run(self, request: bytes, turn: Turn | None = None) -> list[Result]:
         if self.closed:
-            raise ConnectionResetError("the compute ended the session")
+            raise NotBegun("the compute ended the session")
         assert self._answer is None, "one at a time"
-        answer = self._answer = _Answer(asyncio.get_running_loop().create_future(), [], MAX_ANSWER_BYTES)
+        answer = self._answer = _Answer(asyncio.get_running_loop().create_future(), [], MAX_ANSWER_BYTES, turn)
+        self._max_message_bytes = MAX_ANSWER_BYTES
         self.write(request)
         try:
             await answer.done
@@ -203,6 +242,8 @@ class SqlSession(pgclient.PgClient):
             raise
         finally:
             self._answer = None
+            if answer.waiting is not None and answer.waiting.cancel():
+                self._resume()
         if answer.error is not None:
             raise StatementFailed(answer.error)
         return answer.results

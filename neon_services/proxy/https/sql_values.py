@@ -35,6 +35,11 @@ def _array_item(value: Any) -> str:
     return _dump(value)
 
 
+def is_nested(type_oid: int) -> bool:
+    """Whether ``to_json`` parses values of this type into lists and objects."""
+    return type_oid in _JSON or type_oid in _ELEMENT
+
+
 def to_json(text: str | None, type_oid: int) -> Any:
     """Postgres's text as JSON. What JSON cannot say without loss stays text. Raises ValueError."""
     if text is None:

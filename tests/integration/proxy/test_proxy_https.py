@@ -194,16 +194,37 @@ async def test_many_at_once(front: Front, sql: Sql) -> None:
 
 
 async def test_large_requests_and_answers(sql: Sql) -> None:
-    text = "x" * 9_000_000
-    assert (await sql({"query": "select length($1) as n", "params": [text]}))["rows"] == [{"n": len(text)}]
-    assert (await sql({"query": "select repeat('x', 9000000) as t"}))["rows"] == [{"t": text}]
-    assert "too large" in (await sql({"query": "select 1", "params": [text * 2]}, status=413))["message"]
+    text = "x" * 64_000_000
+    assert (await sql({"query": "select $1::text as t", "params": [text]}))["rows"] == [{"t": text}]
+    many = {"query": "select n, repeat('é', 500) as t from generate_series(1, 30000) n"}
+    for result in (await sql({"queries": [many, many]}))["results"]:
+        assert result["rowCount"] == 30000 and result["rows"] == [{"n": n + 1, "t": "é" * 500} for n in range(30000)]
+    assert "too large" in (await sql({"query": "select 1", "params": [text, text[:4_000_000]]}, status=413))["message"]
+    assert "outside of strings" in (await sql({"query": "select $1", "params": [[[]] * 3_000_000]}, status=400))["message"]
+    nested = {"query": "select to_json(repeat('x', 11000000))"}
+    assert "Neon-Raw-Text-Output" in (await sql(nested, status=400))["message"]
+    assert (await sql(nested, Neon_Raw_Text_Output="true"))["rowCount"] == 1
     for query in (
-        "select repeat('x', 11000000)",
-        "select repeat('x', 1000) from generate_series(1, 20000)",
-        "select from generate_series(1, 300000)",
+        "select repeat('x', 68000000)",
+        "select repeat('x', 1000) from generate_series(1, 70000)",
+        "select from generate_series(1, 1400000)",
+        "select repeat(chr(1), 1000) from generate_series(1, 50000)",
     ):
         assert "too large" in (await sql({"query": query}, status=507))["message"]
+
+
+async def test_large_answers_wait_for_their_turn_and_small_ones_do_not(front: Front, sql: Sql) -> None:
+    def sessions(event: str) -> int:
+        return front.server.query(f"select count(*) from pg_stat_activity where wait_event = '{event}'")[0][0]
+
+    large = "select repeat('x', 1000) from generate_series(1, 40000) union all select pg_advisory_xact_lock_shared(7)::text"
+    with psycopg.connect(front.connstr(), autocommit=True) as holder:
+        holder.execute("select pg_advisory_lock(7)")
+        answers = asyncio.gather(*(sql({"query": large}) for _ in range(4)))
+        await until(lambda: (sessions("advisory"), sessions("ClientWrite")) == (2, 2), "two answers to wait", 60)
+        assert (await sql({"query": "select 1 as n"}))["rows"] == [{"n": 1}]
+        assert sessions("advisory") == 2
+    assert [answer["rowCount"] for answer in await answers] == [40001] * 4
 
 
 async def test_a_client_that_leaves_cancels_its_query(front: Front, sql: Sql) -> None:

@@ -1,0 +1,80 @@
+"""Sessions that wait in the pool of SQL over HTTP block no statement about their database."""
+
+import json
+import ssl
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+
+import psycopg
+import pytest
+
+from tests.support.control_plane_support import LikeLocal, Project
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster(kind=LikeLocal)]
+
+
+@pytest.fixture(scope="module")
+def project(whole):
+    return Project(whole, "idle")
+
+
+@pytest.fixture(scope="module")
+def http(whole, project):
+    tls = ssl.create_default_context(cafile=whole.base / "tls/ca-local.pem")
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=tls))
+    uri = project.uri()
+
+    def ask(database, query):
+        headers = {"Neon-Connection-String": uri.replace("/neondb?", f"/{database}?")}
+        request = urllib.request.Request(
+            f"https://127.0.0.1:{whole.https_port}/sql", json.dumps({"query": query}).encode(), headers
+        )
+        with opener.open(request, timeout=60) as answer:
+            return json.load(answer)["rows"]
+
+    return ask
+
+
+def test_a_database_is_copied_renamed_and_dropped(project, http):
+    project.query("create database one")
+    http("one", "create table t as select 1 as n")
+    elsewhere = http("neondb", "select pg_backend_pid()")
+    project.query("create database two template one")
+    assert http("two", "table t") == [{"n": 1}]
+    http("neondb", "alter database two rename to three")
+    assert http("three", "table t") == http("one", "table t")
+    project.query("drop database three")
+    project.api("PATCH", f"{project.path}/branches/{project.main}/databases/one", {"database": {"name": "four"}})
+    http("template1", "select")
+    project.query("create database five")
+    assert http("neondb", "select pg_backend_pid()") == elsewhere
+
+
+def test_a_running_request_is_not_interrupted(project, http):
+    project.query("create database busy")
+    with ThreadPoolExecutor() as pool, psycopg.connect(project.uri(dbname="busy"), autocommit=True) as holder:
+        holder.execute("select pg_advisory_lock(1)")
+        http("busy", "select")
+        waiting = pool.submit(http, "busy", "select 1 as n from pg_advisory_xact_lock(1)")
+        wait_until(lambda: project.query("select 1 from pg_locks where not granted"), "the request to wait")
+        with pytest.raises(psycopg.errors.ObjectInUse):
+            project.query("drop database busy")
+        holder.close()
+        assert waiting.result() == [{"n": 1}]
+    project.query("drop database busy")
+
+
+def test_requests_that_cross_the_end_of_their_session_run_once(project, http):
+    project.query("create database raced")
+    http("raced", "create table t (n int)")
+    project.query("create role plain login password 'a long password'")
+    uri = project.uri(user="plain", password="a%20long%20password")
+    with ThreadPoolExecutor() as pool, psycopg.connect(uri, autocommit=True) as other:
+        inserts = [pool.submit(lambda: [http("raced", "insert into t values (1)") for _ in range(100)]) for _ in range(2)]
+        while not all(insert.done() for insert in inserts):
+            with pytest.raises(psycopg.errors.InsufficientPrivilege):  # it asks the sessions to end, and does not wait
+                other.execute("drop database raced")
+            other.execute("select pg_sleep(0.01)")
+    assert [len(insert.result()) for insert in inserts] == [100, 100]
+    assert http("raced", "select count(*)::int from t") == [{"count": 200}]
