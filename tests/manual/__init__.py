@@ -78,3 +78,9 @@ def replace(command: str, names: Mapping[str, object]) -> str:
 def documented(beginning: str, names: Mapping[str, object] | None = None) -> str:
     """A command of the manual, for a shell. ``beginning`` must be a literal, so that the call can be found in the source."""
     return replace(find(beginning), names or {})
+
+
+def example_files(page: str) -> dict[str, str]:
+    """The code blocks of a page below docs/ whose first line is a comment with only a file's name, by that name."""
+    blocks = (block for _, block in _FENCED.findall((REPOSITORY / "docs" / page).read_text()))
+    return {named[1]: block for block in blocks if (named := re.match(r"(?:#|//|--) ([\w./-]*\.\w+)\n", block))}

@@ -27,6 +27,7 @@ READERS = {
     "storage_scrubber": ("safekeeper", "pageserver"),
     "mirror": ("safekeeper", "pageserver", "control_plane"),
     "admin": ("local",),
+    "pytest_plugin": ("local",),
 }
 PACKAGES = (*LAYERS, *SERVICES, *TOOLS, *READERS)
 FOLDERS = sorted(

@@ -1,0 +1,160 @@
+"""One worker's branches.
+
+All begin in the run's *template*, which one worker migrates. Each worker has an idle child below it, so that the API lets only
+the last worker delete it. Every branch expires unless it is renewed, in case this process is killed, too.
+"""
+
+import contextlib
+import fcntl
+import itertools
+import os
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
+from typing import Any
+from urllib.parse import urlencode, urlsplit
+
+import msgspec
+
+from neon_services.local.control_plane import ZONE, for_drivers
+from neon_services.pytest_plugin.api import Api, ApiFailure
+
+LIFETIME = timedelta(minutes=15)
+
+Branch = dict[str, str]  #: the fields of ``plugin.Branch``
+
+
+class Settings(msgspec.Struct):
+    project: str
+    parent: str
+    database: str
+    ahead: int
+    run: str
+    lock: str  #: a directory
+
+
+def _expiry() -> dict[str, str]:
+    return {"expires_at": f"{datetime.now(UTC) + LIFETIME:%Y-%m-%dT%H:%M:%SZ}"}
+
+
+def _only(found: list[Any], kind: str, wanted: str, option: str) -> str:
+    if len(found) != 1:
+        named = f" called {wanted!r}" if wanted else ""
+        raise ApiFailure(f"the API key sees {len(found)} {kind}{named}: set {option} to the ID of one")
+    return str(found[0]["id"])
+
+
+class Branches:
+    """Every method raises ApiFailure."""
+
+    def __init__(self, api: Api, settings: Settings) -> None:
+        self._api, self._settings = api, settings
+        self._project = self._find_project(settings.project or os.environ.get("NEON_PROJECT_ID", ""))
+        self._path = f"/projects/{self._project}/branches"
+        self._template_name = f"pytest-{settings.run}"
+        self._prefix = f"{self._template_name}-{os.getpid()}-"
+        self._template = ""
+        self._numbers = itertools.count(1)
+        self._prepared: deque[Future[Branch]] = deque()
+        self._creating, self._deleting = ThreadPoolExecutor(max(1, settings.ahead)), ThreadPoolExecutor(4)
+
+    def begin(self, migrate: Callable[[Branch], None]) -> None:
+        """Find or make the template, and return when the first branches are prepared."""
+        with self._alone():
+            self._template = self._find_template() or self._make_template(migrate)
+            self._create("hold", self._template, [])
+        self._prepared.extend(self._creating.submit(self._prepare) for _ in range(self._settings.ahead))
+        for branch in self._prepared:
+            branch.result()
+
+    def take(self) -> Branch:
+        self._prepared.append(self._creating.submit(self._prepare))
+        return self._prepared.popleft().result()
+
+    def delete_soon(self, branch_id: str) -> None:
+        """If that fails, ``end`` tries again and reports it."""
+        self._deleting.submit(self._delete, branch_id)
+
+    def renew(self) -> None:
+        for branch_id in self._own():
+            with _unless(404, 422):  # it was deleted meanwhile, or has children, which keep it
+                self._api("PATCH", f"{self._path}/{branch_id}", {"branch": _expiry()})
+
+    def end(self) -> None:
+        """By name, which also finds a branch whose creation was not answered."""
+        self._creating.shutdown(cancel_futures=True)
+        self._deleting.shutdown()
+        with ThreadPoolExecutor(4) as pool:
+            deletions = [pool.submit(self._delete, branch_id) for branch_id in self._own()]
+        with self._alone(), _unless(422):  # another worker still has children below it
+            if template := self._find_template():
+                self._delete(template)
+        for deletion in deletions:
+            deletion.result()
+
+    @contextlib.contextmanager
+    def _alone(self) -> Iterator[None]:
+        descriptor = os.open(self._settings.lock, os.O_RDONLY)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(descriptor)
+
+    def _find_project(self, wanted: str) -> str:
+        query = urlencode({"limit": 400, "search": wanted})
+        found = [one for one in self._api("GET", f"/projects?{query}")["projects"] if wanted in ("", one["id"], one["name"])]
+        return _only(found, "projects", wanted, "neon_project")
+
+    def _search(self, text: str) -> list[Any]:
+        return list(self._api("GET", f"{self._path}?{urlencode({'search': text})}")["branches"])
+
+    def _own(self) -> list[str]:
+        return [one["id"] for one in self._search(self._prefix) if one["name"].startswith(self._prefix)]
+
+    def _find_template(self) -> str:
+        return next((one["id"] for one in self._search(self._template_name) if one["name"] == self._template_name), "")
+
+    def _make_template(self, migrate: Callable[[Branch], None]) -> str:
+        """It gets its name last, so that no worker takes one whose migration has failed."""
+        wanted = self._settings.parent
+        found = [one for one in self._search(wanted) if (wanted in (one["id"], one["name"]) if wanted else one["default"])]
+        parent = _only(found, "branches" if wanted else "default branches", wanted, "neon_parent")
+        branch, endpoint = self._start("migrating", parent)
+        migrate(branch)
+        self._api.change("POST", f"{endpoint}/suspend")
+        self._api("PATCH", f"{self._path}/{branch['id']}", {"branch": {"name": self._template_name, **_expiry()}})
+        return branch["id"]
+
+    def _prepare(self) -> Branch:
+        return self._start(str(next(self._numbers)), self._template)[0]
+
+    def _create(self, name: str, parent: str, endpoints: list[Any]) -> Any:
+        branch = {"name": self._prefix + name, "parent_id": parent, **_expiry()}
+        return self._api.change("POST", self._path, {"branch": branch, "endpoints": endpoints})
+
+    def _start(self, name: str, parent: str) -> tuple[Branch, str]:
+        """A running branch, and the path of its endpoint."""
+        made, wanted = self._create(name, parent, [{"type": "read_write"}]), self._settings.database
+        uris = [one for one in made.get("connection_uris", ()) if wanted in ("", one["connection_parameters"]["database"])]
+        if not uris:
+            raise ApiFailure(f"the API knows the owner's password of no database {wanted!r}: check neon_database, or reset it")
+        endpoint = f"/projects/{self._project}/endpoints/{made['endpoints'][0]['id']}"
+        self._api.change("POST", f"{endpoint}/start")
+        uri = uris[0]["connection_uri"]
+        uri = for_drivers(uri) if (urlsplit(uri).hostname or "").endswith(f".{ZONE}") else uri
+        return {"id": made["branch"]["id"], "project_id": self._project, "connection_string": uri}, endpoint
+
+    def _delete(self, branch_id: str) -> None:
+        with _unless(404):
+            self._api("DELETE", f"{self._path}/{branch_id}?hard_delete=true")
+
+
+@contextlib.contextmanager
+def _unless(*statuses: int) -> Iterator[None]:
+    try:
+        yield
+    except ApiFailure as failure:
+        if failure.status not in statuses:
+            raise
