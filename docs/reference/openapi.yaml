@@ -751,6 +751,112 @@ paths:
         '422': {$ref: '#/components/responses/422'}
         '423': {$ref: '#/components/responses/423'}
         default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/logs/query:
+    post:
+      tags: [Branches]
+      summary: Search the logs of a branch's endpoints
+      operationId: post_projects_project_id_branches_branch_id_logs_query
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: false
+        content:
+          application/json:
+            schema: {$ref: '#/components/schemas/LogQuery'}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/LogRecords'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/logs/fields:
+    get:
+      tags: [Branches]
+      summary: List the fields of log records whose values can be listed
+      operationId: get_projects_project_id_branches_branch_id_logs_fields
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/LogFields'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/logs/fields/{field_name}/values:
+    get:
+      tags: [Branches]
+      summary: List the values of such a field, by default in the last six hours
+      operationId: get_projects_project_id_branches_branch_id_logs_fields_field_name_values
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: field_name
+        in: path
+        required: true
+        schema: {type: string}
+      - name: since
+        in: query
+        required: false
+        schema: {description: 'The length of the window, such as 30m, instead of start_time.', type: string}
+      - name: start_time
+        in: query
+        required: false
+        schema: {format: date-time, type: string}
+      - name: end_time
+        in: query
+        required: false
+        schema: {format: date-time, type: string}
+      - name: source
+        in: query
+        required: false
+        schema:
+          enum: [function, pg_endpoint, storage]
+      - name: limit
+        in: query
+        required: false
+        schema: {description: 'The most values to return, from 1 to 1000. Defaults to 100.', type: integer}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/LogFieldValues'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '422': {$ref: '#/components/responses/422'}
+        default: {$ref: '#/components/responses/Other'}
   /projects/{project_id}/branches/{branch_id}/restore:
     post:
       tags: [Branches]
@@ -2057,6 +2163,25 @@ paths:
         '403': {$ref: '#/components/responses/403'}
         '404': {$ref: '#/components/responses/404'}
         default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/credentials:
+    get:
+      tags: [Compatibility]
+      summary: List credentials (never available)
+      operationId: get_projects_project_id_branches_branch_id_credentials
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      responses:
+        '404': {$ref: '#/components/responses/404'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        default: {$ref: '#/components/responses/Other'}
   /auth:
     get:
       tags: [Compatibility]
@@ -2991,6 +3116,119 @@ components:
         database: {type: string, maxLength: 63, pattern: '^[^\x00]+$'}
       required: [database]
       additionalProperties: false
+    LogQuery:
+      type: object
+      properties:
+        since:
+          anyOf:
+          - {description: 'The length of the window, such as 30m, instead of start_time.', type: string}
+          - {type: 'null'}
+          default: null
+        start_time:
+          anyOf:
+          - {format: date-time, type: string}
+          - {type: 'null'}
+          default: null
+        end_time:
+          description: Exclusive. Defaults to now.
+          anyOf:
+          - {format: date-time, type: string}
+          - {type: 'null'}
+          default: null
+        limit: {type: integer, minimum: 1, maximum: 1000, default: 100}
+        cursor:
+          description: The next_cursor of the previous page.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        sort_order:
+          enum: [asc, desc]
+          default: desc
+        source:
+          anyOf:
+          - enum: [function, pg_endpoint, storage]
+          - {type: 'null'}
+          default: null
+        service_name:
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        minimum_severity:
+          anyOf:
+          - enum: [debug, error, fatal, info, trace, warn]
+          - {type: 'null'}
+          default: null
+        severity_text:
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        body_contains:
+          description: Case-sensitive.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        scope_name:
+          description: No record has one.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        trace_id:
+          description: No record has one.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        logql:
+          description: Not supported.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+    LogRecords:
+      type: object
+      properties:
+        is_truncated: {type: boolean}
+        logs:
+          type: array
+          items: {$ref: '#/components/schemas/LogRecord'}
+        next_cursor: {type: string}
+      required: [is_truncated, logs]
+    LogRecord:
+      type: object
+      properties:
+        timestamp: {type: string}
+        message: {description: 'With Postgres''s detail, hint, context and statement.', type: string}
+        source:
+          enum: [pg_endpoint]
+        entity_id: {description: The endpoint., type: string}
+        service_name: {description: 'postgres, pgbouncer or compute_ctl.', type: string}
+        severity_text: {description: 'DEBUG, INFO, WARN, ERROR or FATAL.', type: string}
+        severity_number: {type: integer}
+        attributes:
+          description: Always empty.
+          type: object
+          additionalProperties: {type: string}
+      required: [timestamp, message, source, entity_id, service_name, severity_text, severity_number, attributes]
+    LogFields:
+      type: object
+      properties:
+        fields:
+          type: array
+          items: {type: string}
+      required: [fields]
+    LogFieldValues:
+      type: object
+      properties:
+        is_truncated: {type: boolean}
+        values:
+          type: array
+          items: {type: string}
+      required: [is_truncated, values]
     RestoreBody:
       type: object
       properties:

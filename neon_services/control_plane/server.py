@@ -11,6 +11,7 @@ from neon_services.control_plane.api.account import AccountHandlers
 from neon_services.control_plane.api.audit import AuditHandlers
 from neon_services.control_plane.api.auditing import Auditing
 from neon_services.control_plane.api.backup_schedule import ScheduleHandlers
+from neon_services.control_plane.api.branch_logs import BranchLogHandlers
 from neon_services.control_plane.api.branches import BranchHandlers
 from neon_services.control_plane.api.catalog import CatalogHandlers
 from neon_services.control_plane.api.cluster import ClusterHandlers
@@ -70,6 +71,7 @@ def public_application(services: Services, audit_log: AuditLog | None = None) ->
         *handlers,
         CollationHandlers(services),
         MonitoringHandlers(services),
+        BranchLogHandlers(services),
         ClusterHandlers(services),
         ScheduleHandlers(services),
         RestoreHandlers(services, branches),

@@ -139,9 +139,13 @@ SHARDS = {
         ],
     ),
     "control-plane": Shard(
-        "control_plane/ compute/catalog/ compute/jobs/ postgres_ext/neon/privileges/ tests/integration/api/"
+        "control_plane/ compute/catalog/ compute/jobs/ postgres_ext/neon/privileges/ tests/integration/api/ pytest_plugin/"
         f" {_HELPERS} tests/unit/control_plane/ tests/unit/reference/",
         [_folder("api", 32), _slow_units("control-plane", 1, "control_plane reference")],
+    ),
+    "clients": Shard(
+        f"{_HELPERS} control_plane/api/ proxy/https/ docs/guides/ tests/clients/",
+        [Part("published-clients", 10, "python -m tests.clients pytest -q --durations=5 tests/clients")],
     ),
     "manual": Shard(
         "admin/ local/ compat/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"

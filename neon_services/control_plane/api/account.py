@@ -246,7 +246,8 @@ def _key(number: str, key: ApiKey) -> _Key:
     }
 
 
-async def _no_credentials(_: web.Request) -> web.StreamResponse:
+@route(summary="List credentials (never available)", status=404, errors=[404])
+async def _no_credentials(_: web.Request) -> None:
     """``neon env pull`` goes on after these words. After an empty list it tries to create a credential, and stops."""
     raise Refused(404, "platform credentials not available: this cluster has no AI gateway and no object storage for branches")
 

@@ -174,3 +174,37 @@ def test_metrics_show_the_load_and_do_not_keep_the_endpoint_awake(whole, new_pro
     wait_until(lambda: 0 in [one["lag_bytes"] for one in project.api("GET", f"{replica}/metrics")["samples"]], "a replica", 60)
     times = [datetime.fromisoformat(one["time"]).timestamp() for one in samples()]
     assert times == sorted(times) and times[-1] <= suspended_at
+
+
+def test_the_logs_of_a_branch_are_searched_in_pages(new_project):
+    project = new_project()
+    path = f"{project.of()}/logs"
+
+    def found(**query):
+        return project.api("POST", f"{path}/query", query)
+
+    project.sql("do $$ begin for n in 1..2500 loop raise warning 'number %', n; end loop; end $$")
+    with pytest.raises(psycopg.errors.UndefinedObject):
+        project.sql("alter role nobody\npassword 'secret'")
+    (error,) = wait_until(lambda: found(minimum_severity="error", body_contains="redacted")["logs"], "the error")
+    assert error["message"] == 'role "nobody" does not exist\nSTATEMENT:  alter role nobody\npassword [redacted]'
+    assert (error["service_name"], error["severity_text"], error["entity_id"]) == (
+        "postgres",
+        "ERROR",
+        project.endpoint()["id"],
+    )
+    assert found(body_contains="'secret")["logs"] == found(source="function")["logs"] == []
+    assert found(end_time=error["timestamp"], body_contains="nobody")["logs"] == []
+    assert found(start_time=error["timestamp"], body_contains="nobody")["logs"] == [error]
+    for order, expected in (("asc", range(1, 2501)), ("desc", range(2500, 0, -1))):
+        pages = [found(severity_text="WARN", body_contains="number", limit=1000, sort_order=order)]
+        while pages[-1]["is_truncated"]:
+            cursor = pages[-1]["next_cursor"]
+            pages.append(found(severity_text="WARN", body_contains="number", limit=1000, sort_order=order, cursor=cursor))
+        assert [int(record["message"].split()[1]) for page in pages for record in page["logs"]] == list(expected)
+    assert project.api("GET", f"{path}/fields/service_name/values")["values"] == ["compute_ctl", "postgres"]
+    for wrong in ({"since": "soon"}, {"logql": "{}"}, {"start_time": "2999-01-01T00:00:00Z"}, {"cursor": "x"}, {"limit": 0}):
+        assert project.refused("POST", f"{path}/query", wrong)[0] == 422
+    assert project.refused("GET", f"{path}/fields/message/values")[0] == 422
+    reader = project.api("POST", "/api_keys", {"key_name": "reader", "read_only": True})["key"]
+    assert project.refused("GET", f"{path}/fields/source/values", key=reader)[0] == 403

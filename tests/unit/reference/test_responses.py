@@ -61,7 +61,7 @@ class Client:
         status, answer = await self.world.ask(method, f"/api/v2{url}", {} if body is None else body, timeout_s=200)
         assert status == error if error else status < 300, (line, status, answer)
         validate(answer, operation["responses"][str(status)])
-        if error is None:
+        if error is None or min(operation["responses"]) >= "400":  # such a route has no success
             self.succeeded.add((path, method.lower()))
         return answer
 
@@ -102,6 +102,10 @@ async def use_endpoints(call, project, branch_id):
         f"{project}/branches/{branch_id}/endpoints",
     ):
         await call(f"GET {path}")
+    logs = f"{project}/branches/{branch_id}/logs"
+    assert (await call(f"POST {logs}/query", {"start_time": "2000-01-01T00:00:00Z"}))["logs"]
+    await call(f"GET {logs}/fields")
+    await call(f"GET {logs}/fields/source/values")
     await call(f"DELETE {endpoint}")
 
 
@@ -131,6 +135,7 @@ async def use_branches(call, project, main_id):
     await call(f"POST {branch}/restore", {"source_branch_id": main_id})
     for rest in ("", "/buckets", "/functions", "/schema?db_name=neondb", "/compare_schema?db_name=neondb"):
         await call(f"GET {branch}{rest}")
+    await call(f"GET {branch}/credentials", error=404)
     await call(f"GET {project}/branches/{main_id}/collations")
     await call(f"POST {project}/branches/{main_id}/collations/refresh", {"database": "neondb"})
     await call(f"POST {branch}/set_as_primary")
@@ -200,7 +205,8 @@ async def use_everything(call, monkeypatch):
         for parameter in item.get("get", {}).get("parameters", ()):
             if parameter["name"] == "limit":
                 most = int(re.search(r"from 1 to (\d+)", parameter["schema"]["description"])[1])
-                url = path.format(project_id=made["project"]["id"], endpoint_id=made["endpoints"][0]["id"])
+                ids = {"project_id": made["project"]["id"], "endpoint_id": made["endpoints"][0]["id"], "branch_id": main_id}
+                url = path.format(**ids, field_name="source")
                 await call(f"GET {url}?limit={most}")
                 await call(f"GET {url}?limit={most + 1}", error=422)
     await use_catalog(call, f"{project}/branches/{main_id}")
@@ -234,7 +240,7 @@ def complete_the_models(monkeypatch):
     modelled, stored = ComputeHost.handle, Roles.stored
     answers = {"schema": {"sql": "CREATE TABLE t ();\n"}, "libraries": {"libraries": {"pg_cron": "1.6"}}}
     answers["collations"] = msgspec.to_builtins(CollationReport([Mismatch("neondb", "default", "2.36", "2.41", 1, ["i"])]))
-    answers["logs"] = {"lines": ["LOG:  checkpoint starting"], "cursor": "0123abcd-64"}
+    answers["logs"] = {"lines": ["2001-01-01 00:00:00.000 UTC [1] LOG:  checkpoint starting"], "cursor": "0123abcd-64"}
     answers["metrics"] = msgspec.to_builtins(Samples(10, [Sample(1, 0.5, 1 << 20, 2, None, 0)]))
     answers["follow"] = msgspec.to_builtins(Report("ended", facts=Facts(15, "a", [], {})))
     databases = [{"oid": 16384, "name": "neondb", "owner": "neondb_owner"}]

@@ -3,7 +3,6 @@
 import itertools
 import json
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -20,32 +19,23 @@ from schemathesis.specs.openapi.checks import response_schema_conformance
 
 from neon_services.control_plane.server import public_application
 from neon_services.local.processes import SCRIPTS
+from tests.clients import INSTALLED
 from tests.manual import documented
 from tests.manual.shell import Shell
 from tests.support.control_plane_support import Project, Whole, running_whole
 from tests.support.follow_support import PASSWORD, Sources
 from tests.waiting import wait_until
 
-pytestmark = [
-    pytest.mark.long,
-    pytest.mark.cluster,
-    pytest.mark.postgres,
-    pytest.mark.skipif(shutil.which("npm") is None, reason="needs Node.js"),
-]
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
-CLI, OLD_CLI, API_DOCUMENT = "neon@6.2.3", "neonctl@2.22.0", "@neondatabase/api-client@2.7.3"
 EXAMPLES = 10
 #: The CLI expects this class to be global, as it is from Node.js 20 on. Debian 12 has Node.js 18.
 _FILE_CLASS = "data:text/javascript,import { File } from 'node:buffer'; Object.assign(globalThis, { File })"
 
 
 @pytest.fixture(scope="module")
-def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with the packages of npm."""
-    directory = tmp_path_factory.mktemp("npm")
-    install = ["npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", str(directory), CLI, OLD_CLI, API_DOCUMENT]
-    subprocess.run(install, check=True, timeout=300)
-    return directory / "node_modules"
+def packages() -> Path:
+    return INSTALLED / "cli/node_modules"
 
 
 class Client:
@@ -174,10 +164,7 @@ def test_the_commands_of_the_manual(packages: Path, tmp_path: Path) -> None:
             assert project.query("select note from orders", uri=f"{uri}&{address}") == [("first",)]
 
 
-def test_the_python_client(whole: Whole, tmp_path: Path) -> None:
-    subprocess.run(
-        [sys.executable, "-m", "pip", "install", "--quiet", "--target", str(tmp_path), "neon-api==0.3.0"], check=True
-    )
+def test_the_python_client(whole: Whole) -> None:
     project = Project(whole, "from python")
     script = """
 import os
@@ -190,7 +177,7 @@ print(neon.roles(project.id, made.branch.id).roles[0].name, neon.databases(proje
 print(neon.connection_uri(project.id, "neondb", "neondb_owner").uri, neon.operations(project.id).operations[0].action)
 """
     environment = {
-        "PYTHONPATH": str(tmp_path),
+        "PYTHONPATH": str(INSTALLED / "python"),
         "KEY": whole.control.key,
         "URL": f"{whole.control.url}/api/v2/",
         "PATH": "/usr/bin",
