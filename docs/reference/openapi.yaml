@@ -1517,7 +1517,7 @@ paths:
   /projects/{project_id}/endpoints/{endpoint_id}/metrics:
     get:
       tags: [Endpoints]
-      summary: Get the CPU, memory, connections, cache hit ratio and lag of the last hour
+      summary: Get the CPU, memory, connections, cache hit ratio and lag of up to a week, with their limits
       operationId: get_projects_project_id_endpoints_endpoint_id_metrics
       parameters:
       - name: project_id
@@ -1528,6 +1528,10 @@ paths:
         in: path
         required: true
         schema: {type: string}
+      - name: hours
+        in: query
+        required: false
+        schema: {description: 'How far back, from 1 to 168. Defaults to 1.', type: integer}
       responses:
         '200':
           description: OK
@@ -1537,6 +1541,7 @@ paths:
         '401': {$ref: '#/components/responses/401'}
         '403': {$ref: '#/components/responses/403'}
         '404': {$ref: '#/components/responses/404'}
+        '422': {$ref: '#/components/responses/422'}
         default: {$ref: '#/components/responses/Other'}
   /projects/{project_id}/branches/{branch_id}/roles:
     get:
@@ -3503,7 +3508,7 @@ components:
     Metrics:
       type: object
       properties:
-        interval_seconds: {type: integer}
+        interval_seconds: {description: '10 for one hour. For more it is 300, with means of CPU and hit ratio, else peaks.', type: integer}
         samples:
           description: Oldest first. There are none for suspended time.
           type: array
@@ -3536,6 +3541,24 @@ components:
           anyOf:
           - {type: integer, minimum: 0}
           - {type: 'null'}
+        cpu_limit_cores:
+          description: Its maximum compute units at that time.
+          anyOf:
+          - {type: number, minimum: 0, maximum: 9.223372036854776e+18}
+          - {type: 'null'}
+          default: null
+        memory_limit_bytes:
+          description: The memory of those units.
+          anyOf:
+          - {type: integer, minimum: 0}
+          - {type: 'null'}
+          default: null
+        connections_limit:
+          description: Postgres's max_connections.
+          anyOf:
+          - {type: integer, minimum: 0}
+          - {type: 'null'}
+          default: null
       required: [time, cpu_cores, memory_bytes, connections, cache_hit_ratio, lag_bytes]
     RoleList:
       type: object

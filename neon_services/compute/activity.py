@@ -37,11 +37,12 @@ SELECT max(CASE
   (SELECT sum(pg_stat_get_db_blocks_fetched(oid) - pg_stat_get_db_blocks_hit(oid)) FROM pg_database),
   -- the walproposer reports as replayed what the pageserver has received
   (SELECT max(sent_lsn - replay_lsn) FROM pg_stat_get_wal_senders() WHERE sync_priority > 0),
+  current_setting('max_connections')::int,
   bool_or(wait_event = 'SyncRep')
 FROM pg_stat_activity
 WHERE (usename = session_user AND client_port = -1 AND application_name IN ('compute_ctl', 'walproposer')) IS NOT TRUE
 """
-_FIGURES = ("connections", "buffer_hits", "buffer_reads", "pageserver_lag_bytes")
+_FIGURES = ("connections", "buffer_hits", "buffer_reads", "pageserver_lag_bytes", "max_connections")
 
 
 class ActivityWatch:

@@ -136,8 +136,10 @@ class Agent:
         page = ids if after is None else sorted(i for i in ids if i > after)[:METERS_PER_PAGE]
         return HostUsage({i: self._metering.meters[i] for i in page}, Disk(disk.free, disk.total))
 
-    def samples(self, endpoint_id: str) -> Samples:
-        """An endpoint's recent metrics; none if it has not run here."""
+    async def samples(self, endpoint_id: str, hours: int = 1) -> Samples:
+        """An endpoint's metrics; none if it has not run here."""
+        if hours > 1 and ENDPOINT_ID.fullmatch(endpoint_id):
+            return await self._metering.history(endpoint_id, time.time() - hours * 3600)
         return self._metering.samples(endpoint_id, time.time())
 
     async def log_page(self, endpoint_id: str, limit: int, cursor: str) -> LogPage:

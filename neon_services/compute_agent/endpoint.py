@@ -396,6 +396,8 @@ class Endpoint:
         self.file = None
         for suffix in (".log", ".log.old", ".log.new", ".new", ".fence", ".json"):
             self._file_path.with_suffix(suffix).unlink(missing_ok=True)
+        if self._place.metering is not None:
+            self._place.metering.delete_samples(self.id)
 
     def _drop_cache(self) -> None:
         if self._place.parking is not None:

@@ -17,7 +17,7 @@ from neon_services.compute_host.pgbouncer import NoPooler, find_pgbouncer
 from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application, query_int, read_json_object, require_field
 from neon_services.protocols.differences import Journal
-from neon_services.protocols.usage import LOG_LINES_MAX
+from neon_services.protocols.usage import HISTORY_HOURS, LOG_LINES_MAX
 
 _LATE_S = 2.0  # less than a control plane waits before a failover
 _OPEN_PATHS = frozenset({"/metrics", "/v1/status"})
@@ -117,7 +117,8 @@ class HttpApi:
         return json_response(msgspec.to_builtins(page))
 
     async def _samples(self, request: web.Request) -> web.Response:
-        return json_response(msgspec.to_builtins(self._agent.samples(request.match_info["endpoint_id"])))
+        hours = min(query_int(request, "hours") or 1, HISTORY_HOURS)
+        return json_response(msgspec.to_builtins(await self._agent.samples(request.match_info["endpoint_id"], hours)))
 
     async def _list(self, request: web.Request) -> web.Response:
         endpoints = await self._agent.describe_all(request.query.get("tenant_id"))

@@ -7,6 +7,7 @@ used in between, and nothing twice.
 import asyncio
 import logging
 import secrets
+import time
 from collections import deque
 from collections.abc import Mapping, Set
 from dataclasses import dataclass, replace
@@ -15,6 +16,8 @@ from pathlib import Path
 import msgspec
 
 from neon_services.compute_agent.resources import Resources
+from neon_services.compute_agent.sample_history import SLOT_S, SampleHistory
+from neon_services.compute_agent.sizing import UNIT_MEMORY_BYTES
 from neon_services.ground.durable import replace_durably
 from neon_services.protocols.usage import METER_LIFE_S, Counters, Meter, Sample, Samples
 
@@ -51,7 +54,8 @@ def _sample(before: Reading, now: Reading) -> Sample:
         if min(hits, reads) >= 0 and hits + reads:  # statistics can be reset
             ratio = round(hits / (hits + reads), 4)
     lag = now.figures.get("replica_lag_bytes", now.figures.get("pageserver_lag_bytes"))
-    return Sample(now.at, cores, now.resources.memory_bytes, now.figures.get("connections"), ratio, lag)
+    limits = now.units, int(now.units * UNIT_MEMORY_BYTES), now.figures.get("max_connections")
+    return Sample(now.at, cores, now.resources.memory_bytes, now.figures.get("connections"), ratio, lag, *limits)
 
 
 class Metering:
@@ -70,6 +74,9 @@ class Metering:
         self._saving = asyncio.Lock()
         self._meter_ids = {(meter.project, meter.branch): i for i, meter in self.meters.items()}
         self._recent: dict[str, tuple[Reading, deque[Sample]]] = {}
+        self._history = SampleHistory(path.with_name("_metrics"))
+        self._unsaved: list[tuple[str, Sample]] = []
+        self._expired_at = 0.0
 
     @property
     def meters(self) -> dict[str, Meter]:
@@ -97,11 +104,22 @@ class Metering:
             before = replace(reading, at=reading.started_at, resources=Resources(cpu_s=0), figures={})
         samples.append(_sample(before, reading))
         self._recent[endpoint_id] = reading, samples
+        self._unsaved.append((endpoint_id, samples[-1]))
 
     def samples(self, endpoint_id: str, now: float) -> Samples:
         """Those of the last ``WINDOW_S``."""
         kept = self._recent[endpoint_id][1] if endpoint_id in self._recent else ()
         return Samples(INTERVAL_S, [sample for sample in kept if sample.time > now - WINDOW_S])
+
+    async def history(self, endpoint_id: str, since: float) -> Samples:
+        """The saved samples, merged into longer intervals. Raises OSError."""
+        async with self._saving:
+            return Samples(SLOT_S, await asyncio.to_thread(self._history.read, endpoint_id, since))
+
+    def delete_samples(self, endpoint_id: str) -> None:
+        """Those of a deleted endpoint. Raises OSError."""
+        self._unsaved = [entry for entry in self._unsaved if entry[0] != endpoint_id]
+        self._history.delete(endpoint_id)
 
     def prune(self, running: Set[str], now: float) -> None:
         """Drop ended runs, and old meters and samples."""
@@ -111,7 +129,7 @@ class Metering:
         self._recent = {i: recent for i, recent in self._recent.items() if recent[0].at > now - WINDOW_S}
 
     async def save(self) -> None:
-        """Write the file if it has changed. On a full disk, metering continues in memory."""
+        """Write the meters if they have changed, and the new samples. On a full disk, metering continues in memory."""
         async with self._saving:
             if (content := msgspec.json.encode(self._saved)) != self._written:
                 try:
@@ -119,3 +137,11 @@ class Metering:
                     self._written = content
                 except OSError as error:
                     log.warning("cannot save the usage of endpoints: %s", error)
+            samples, self._unsaved = self._unsaved, []
+            try:
+                if (now := time.time()) > self._expired_at + WINDOW_S:
+                    self._expired_at = now
+                    await asyncio.to_thread(self._history.expire, now)
+                await asyncio.to_thread(self._history.add, samples)
+            except OSError as error:
+                log.warning("cannot save the metrics of endpoints, so their history gets a gap: %s", error)

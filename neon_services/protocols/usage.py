@@ -12,6 +12,7 @@ from neon_services.ground.validation import about
 AMOUNT_MAX = 2.0**63
 METERS_PER_PAGE = 10_000
 METER_LIFE_S = 7 * 86400  #: an agent drops a meter that has not advanced for this long
+HISTORY_HOURS = 7 * 24  #: of metrics
 LOG_LINES_MAX = 1000
 LOG_CURSOR = r"\A[0-9a-f]{8}-[0-9]{1,15}\Z"
 
@@ -80,6 +81,9 @@ class Sample(Struct):
         Annotated[float, Meta(ge=0, le=1)] | None, about("The share of block accesses that shared buffers served.")
     ]
     lag_bytes: Annotated[Count | None, about("WAL that the pageserver has not received, or a replica not replayed.")]
+    cpu_limit_cores: Annotated[Amount | None, about("Its maximum compute units at that time.")] = None
+    memory_limit_bytes: Annotated[Count | None, about("The memory of those units.")] = None
+    connections_limit: Annotated[Count | None, about("Postgres's max_connections.")] = None
 
 
 class Samples(Struct):

@@ -15,7 +15,7 @@ from neon_services.control_plane.nodes.usage import TIMEOUT_S
 from neon_services.control_plane.state.model import Refused
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
-from neon_services.protocols.usage import LOG_CURSOR, LOG_LINES_MAX, Sample, Samples
+from neon_services.protocols.usage import HISTORY_HOURS, LOG_CURSOR, LOG_LINES_MAX, Sample, Samples
 
 _DEFAULT_LINES = 200
 _PASSWORD = re.compile(r"""(\bpassword\s*)(?:[=$%]|(?:E|U&)?['"]).*|(://[^\s:@/]*:)[^\s@/]*(?=@)""", re.IGNORECASE)
@@ -35,7 +35,7 @@ class MetricsSample(Sample):
 
 
 class Metrics(TypedDict):
-    interval_seconds: int
+    interval_seconds: Annotated[int, about("10 for one hour. For more it is 300, with means of CPU and hit ratio, else peaks.")]
     samples: Annotated[list[MetricsSample], about("Oldest first. There are none for suspended time.")]
 
 
@@ -67,10 +67,11 @@ class MonitoringHandlers:
         lines = await asyncio.to_thread(without_passwords, page["lines"])
         return {"lines": lines, "pagination": {"cursor": page["cursor"]} if page.get("cursor") else {}}
 
-    @route()
+    @route(query={"hours": Annotated[int, about(f"How far back, from 1 to {HISTORY_HOURS}. Defaults to 1.")]}, errors=[422])
     async def metrics(self, request: web.Request) -> Metrics:
-        """Get the CPU, memory, connections, cache hit ratio and lag of the last hour."""
-        found = msgspec.convert(await self._ask(request, "metrics"), Samples)
+        """Get the CPU, memory, connections, cache hit ratio and lag of up to a week, with their limits."""
+        hours = query_number(request, "hours", 1, HISTORY_HOURS)
+        found = msgspec.convert(await self._ask(request, f"metrics?hours={hours}"), Samples)
         samples = [
             MetricsSample(**msgspec.structs.asdict(sample) | {"time": format_time(sample.time)}) for sample in found.samples
         ]

@@ -156,6 +156,8 @@ def test_metrics_show_the_load_and_do_not_keep_the_endpoint_awake(whole, new_pro
         wait_for_sample("the load", lambda one: one["connections"] == 2 and one["cache_hit_ratio"] > 0.5)
         wait_until(lambda: sum(one["cpu_cores"] for one in samples()) >= 0.2, "the CPU time", 30)
         assert 20 << 20 < samples()[-1]["memory_bytes"] < 1 << 30
+        assert samples()[-1]["connections_limit"] == int(session.execute("show max_connections").fetchone()[0])
+        assert samples()[-1]["cpu_limit_cores"] == project.endpoint()["autoscaling_limit_max_cu"]
         session.execute("insert into t select * from t limit 1")
         pageserver.freeze()
         try:
@@ -174,6 +176,10 @@ def test_metrics_show_the_load_and_do_not_keep_the_endpoint_awake(whole, new_pro
     wait_until(lambda: 0 in [one["lag_bytes"] for one in project.api("GET", f"{replica}/metrics")["samples"]], "a replica", 60)
     times = [datetime.fromisoformat(one["time"]).timestamp() for one in samples()]
     assert times == sorted(times) and times[-1] <= suspended_at
+    week = project.api("GET", f"{path}/metrics?hours=168")
+    assert week["interval_seconds"] == 300
+    assert max(one["lag_bytes"] or 0 for one in week["samples"]) == max(one["lag_bytes"] or 0 for one in samples())
+    assert [project.refused("GET", f"{path}/metrics?hours={hours}")[0] for hours in (0, 169)] == [422, 422]
 
 
 def test_the_logs_of_a_branch_are_searched_in_pages(new_project):

@@ -39,9 +39,9 @@ def test_samples_are_rates_within_a_run(tmp_path):
     metering.add_sample("ep", reading(130, None, buffer_hits=0, buffer_reads=0))
     metering.add_sample("ep", reading(502, 2, started_at=500, buffer_hits=5, buffer_reads=5))
     assert metering.samples("ep", 115 + WINDOW_S).samples == [
-        Sample(120, 0.5, 4096, 3, 0.75, 8),
-        Sample(130, None, 4096, None, None, None),
-        Sample(502, 1, 4096, None, None, None),
+        Sample(120, 0.5, 4096, 3, 0.75, 8, 2, 8 << 30),
+        Sample(130, None, 4096, None, None, None, 2, 8 << 30),
+        Sample(502, 1, 4096, None, None, None, 2, 8 << 30),
     ]
 
 
