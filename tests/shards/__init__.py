@@ -98,7 +98,7 @@ SHARDS = {
     ),
     "console": Shard(
         "control_plane/console/ proxy/https/ tests/console/ tests/support/console_support.py tools/javascript/",
-        [Part("browser", 6, "pytest -q tests/console")],
+        [Part("browser", 9, "pytest -q tests/console")],
         kind="browser",
     ),
     "safekeepers": Shard(
