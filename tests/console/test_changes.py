@@ -30,6 +30,11 @@ def test_a_project_is_created_connected_to_deleted_and_recovered(tab):
     expect(tab.dialog).to_contain_text("History older than 2 days is deleted")
     tab.submit("Save")
     expect(tab.page.get_by_label("Days of history")).to_have_value("2")
+    tab.page.get_by_label("Logical replication").check()
+    tab.click("Save")
+    expect(tab.dialog).to_contain_text("cannot be turned off again")
+    tab.submit("Save")
+    expect(tab.page.get_by_label("Logical replication")).to_be_disabled()
     tab.click("Delete project")
     tab.click("Delete project", tab.dialog)
     expect(tab.dialog.get_by_role("alert")).to_contain_text("Nothing was changed")
@@ -76,6 +81,7 @@ def test_after_restores_the_tree_follows_the_data(tab, site):
     tab.open(project.path)
     assert tab.page.locator(".tree a").evaluate_all("all => all.map(a => a.style.getPropertyValue('--depth'))") == [*"0111"]
     tab.open(f"{project.path}/branch?branch={child}")
+    expect(tab.main).to_contain_text("is the state that a restore or reset replaced")
     tab.click("Reset")
     expect(tab.dialog.get_by_label("Copy the current data of")).to_have_value("")
 
@@ -111,7 +117,8 @@ def test_endpoint_settings_and_replicas(tab, project):
     tab.open(f"{project.path}/branch")
     tab.click("Edit")
     tab.photograph("endpoint")
-    tab.submit("Save", {"Postgres settings": "work_mem = '9MB'\n\n", "Suspend after": "-1"})
+    expect(tab.dialog.get_by_label("Suspend").locator(":checked")).to_have_text("After 5 min idle (default)")
+    tab.submit("Save", {"Postgres settings": "work_mem = '9MB'\n\n", "Suspend": "Never"})
     assert project.sql("SHOW work_mem") == [("9MB",)]
     expect(tab.row("Primary")).to_contain_text("Never")
     tab.click("Add read replica")
@@ -128,6 +135,36 @@ def test_endpoint_settings_and_replicas(tab, project):
     assert [found["current_state"] for found in project.api("GET", f"/branches/{project.main}/endpoints")["endpoints"]] == [
         "idle"
     ]
+
+
+def test_pooling_is_offered_only_where_there_is_a_pooler(tab, project):
+    def with_notice(route):
+        """The API's own notice depends on this machine's PgBouncer."""
+        answer = route.fetch().json()
+        route.fulfill(json={"endpoints": [one | {"pooler_notice": notice} for one in answer["endpoints"]]})
+
+    def check(shown, reason):
+        tab.open(f"{project.path}/branch")
+        expect(tab.row("Primary").locator("[data-title=Pooling]")).to_contain_text(shown)
+        tab.click("Connect")
+        expect(tab.dialog.get_by_label("Connection pooling")).to_be_enabled(enabled=not reason)
+        expect(tab.dialog).to_contain_text(reason)
+
+    notice = None
+    tab.page.route(lambda url: url.endswith("/endpoints?"), with_notice)
+    check("On", "")
+    project.api("PATCH", project.endpoint, {"endpoint": {"pooler_enabled": False}})
+    check("Off", "it is turned off")
+    project.api("PATCH", project.endpoint, {"endpoint": {"pooler_enabled": True}})
+    notice = "PgBouncer is missing"
+    check("Unavailable", notice)
+    tab.click("Close", tab.dialog)
+    tab.click("Edit")
+    expect(tab.dialog).to_contain_text(f"Connection pooling is unavailable: {notice}")
+    tab.submit("Save", {"Suspend": "900"})
+    saved = project.api("GET", project.endpoint)["endpoint"]
+    assert (saved["pooler_enabled"], saved["suspend_timeout_seconds"], saved["has_minimum"]) == (True, 900, False)
+    tab.page.unroute_all(behavior="wait")
 
 
 def test_roles_and_databases(tab, project):

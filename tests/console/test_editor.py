@@ -1,6 +1,7 @@
-"""The SQL editor, the table browser and slow queries."""
+"""The SQL editor and slow queries."""
 
 import csv
+import re
 
 import pytest
 from playwright.sync_api import expect
@@ -86,20 +87,6 @@ def test_history_outlives_a_reload_and_has_no_passwords(editor):
     expect(editor.cells).to_have_text(["42"])
 
 
-def test_a_table_is_paged_and_sorted(tab, project):
-    project.sql(
-        "CREATE TABLE paged (id int PRIMARY KEY, down int); INSERT INTO paged SELECT g, -g FROM generate_series(1, 300) g"
-    )
-    tab.open(f"{project.path}/tables")
-    tab.main.get_by_role("button", name="paged").click()
-    tab.click("Next")
-    expect(tab.cells.first).to_have_text("201")
-    tab.click("down")
-    expect(tab.cells.first).to_have_text("300")
-    tab.click("Structure")
-    expect(tab.dialog).to_contain_text("CREATE UNIQUE INDEX paged_pkey")
-
-
 def test_slow_queries_include_those_from_before_the_extension(tab, project):
     project.sql("SELECT pg_sleep(0.5) AS culprit")
     tab.open(f"{project.path}/queries")
@@ -138,3 +125,121 @@ def test_a_draft_and_a_replica_belong_to_their_branch(tab, site):
     tab.run("CREATE TABLE astray ()")
     expect(endpoint).to_contain_text("(deleted)")
     assert project.sql("SELECT to_regclass('astray')") == [(None,)]
+
+
+def test_line_numbers_follow_the_text(editor):
+    text, gutter = editor.page.get_by_label("SQL"), editor.page.locator(".gutter pre")
+    text.fill("SELECT\n" * 120)
+    assert gutter.text_content().split() == [str(number) for number in range(1, 122)]
+    text.press("Control+End")
+    wait_until(lambda: gutter.bounding_box()["y"] < -1000, "the numbers to scroll")
+    assert gutter.bounding_box()["y"] == editor.page.locator(".text pre").bounding_box()["y"]
+
+
+def test_completion_offers_the_names_that_fit(editor, project):
+    project.sql(
+        """CREATE TABLE invoices (id int, amount numeric, "Due Date" date); CREATE SCHEMA crm;
+        CREATE TABLE crm."Leads" (id int, amber text); INSERT INTO invoices VALUES (1, 2, '2030-01-02')"""
+    )
+    text, options = editor.page.get_by_label("SQL"), editor.page.get_by_role("listbox").locator("code")
+    for script, offered in (
+        ("SELECT * FROM inv|", ["invoices"]),
+        ("SELECT * FROM lea|", ['crm."Leads"']),
+        ("SELECT * FROM crm.|", ['"Leads"']),
+        ('SELECT l.| FROM invoices i, crm."Leads" AS l', ["id", "amber"]),
+        ('TABLE crm."Leads"; SELECT \';\', am| FROM Invoices; TABLE crm."Leads"', ["amount"]),
+        ('SELECT "Du| FROM invoices', ['"Due Date"']),
+        ("SEL|", ["SELECT"]),
+        ("SELECT 'inv|", []),
+    ):
+        text.fill(script.replace("|", ""))
+        text.evaluate("(area, at) => area.setSelectionRange(at, at)", script.index("|"))
+        text.press("Control+Space")
+        expect(editor.page.locator(".suggestions")).to_contain_text("Tab inserts" if offered else "Nothing matches")
+        expect(options).to_have_text(offered)
+    text.fill("SELECT  FROM invoices i")
+    text.evaluate("area => area.setSelectionRange(7, 7)")
+    text.press_sequentially("i.")
+    expect(options).to_have_text(["id", "amount", '"Due Date"'])
+    editor.photograph("completion")
+    for key in ("ArrowUp", "Enter", "Control+Enter"):
+        text.press(key)
+    expect(editor.cells).to_have_text(["2030-01-02"])
+    editor.run("CREATE TABLE fresh ()")
+    text.fill("")
+    text.press_sequentially("table fre")
+    expect(options).to_have_text(["fresh"])
+    text.press("Tab")
+    text.press_sequentially(" li\n")
+    expect(text).to_have_value("table fresh li\n")
+
+
+def test_typing_starts_no_endpoint(editor, project):
+    project.api("POST", f"{project.endpoint}/suspend")
+    editor.page.get_by_label("SQL").press_sequentially("sel")
+    expect(editor.page.locator(".suggestions")).to_contain_text("The endpoint is suspended")
+    assert project.api("GET", project.endpoint)["endpoint"]["current_state"] == "idle"
+
+
+def test_a_saved_query_survives_a_logout_and_loading_does_not_run_it(editor, project, site):
+    text, saved = editor.page.get_by_label("SQL"), editor.page.get_by_role("region", name="Saved")
+    text.fill("ALTER ROLE app PASSWORD 'secret'")
+    editor.click("Save")
+    expect(editor.page.locator(".toast")).to_contain_text("stores no query with the word password")
+    text.fill("CREATE TABLE unasked ()")
+    editor.click("Save")
+    expect(editor.dialog).to_contain_text("in this browser only")
+    editor.submit("Save", {"Name": "setup"})
+    editor.click("Log out", editor.page)
+    editor.page.get_by_label("API key").wait_for()
+    editor.log_in(site.key)
+    editor.open(f"{project.path}/sql")
+    editor.click("Save")
+    editor.dialog.get_by_label("Name").fill("setup")
+    editor.click("Save", editor.dialog)
+    expect(editor.dialog.get_by_role("alert")).to_contain_text("Another query has the name setup")
+    editor.click("Cancel", editor.dialog)
+    editor.click("setup saved on main")
+    expect(text).to_have_value("CREATE TABLE unasked ()")
+    with editor.page.expect_download() as download:
+        editor.click("Download", saved)
+    assert download.value.path().read_text() == "-- setup\nCREATE TABLE unasked ()\n\n"
+    editor.click("Delete setup")
+    editor.submit("Delete query")
+    expect(saved).not_to_contain_text("setup")
+    assert project.sql("SELECT to_regclass('unasked')") == [(None,)]
+
+
+def test_a_plan_is_a_tree_that_shows_where_the_time_went(editor, project):
+    project.sql("CREATE TABLE planned AS SELECT g AS id, g % 2 AS odd FROM generate_series(1, 4000) g; ANALYZE planned")
+    query = "SELECT a.odd, count(*) FROM planned a JOIN planned b USING (id), pg_sleep(1)\nWHERE a.id % 2 = 0 GROUP BY 1"
+    editor.run(query, "Analyze")
+    editor.photograph("plan")
+    steps = editor.page.locator(".step")
+    assert steps.count() == 1 + sum("->" in line for (line,) in project.sql(f"EXPLAIN {query}"))
+    slowest = max(steps.all_inner_texts(), key=lambda step: int(re.search(r"(\d+)%\s*$", step)[1]))
+    assert "Function Scan on pg_sleep" in slowest
+    scan = editor.page.locator(".plan li li .step").filter(has_text="Seq Scan on planned a")
+    expect(scan).to_contain_text("100 × the estimated rows")
+    scan.click()
+    expect(editor.dialog).to_contain_text("Shared Hit Blocks")
+
+
+def test_running_explain_analyze_of_a_write_asks_first(editor, project):
+    project.sql("CREATE TABLE analyzed AS SELECT 1")
+    editor.run("/* slow? */ EXPLAIN (ANALYZE) DELETE FROM analyzed")
+    expect(editor.dialog).to_contain_text("Run commits its changes on main")
+    assert project.sql("TABLE analyzed") == [(1,)]
+    editor.submit("Run and commit")
+    assert project.sql("TABLE analyzed") == []
+    asks = {
+        "SELECT 1; explain analyse WITH d AS (UPDATE t SET i = 1 RETURNING i) TABLE d": True,
+        "BEGIN; EXPLAIN ANALYZE INSERT INTO t VALUES (1); COMMIT; ROLLBACK": True,
+        "SAVEPOINT s; EXPLAIN ANALYZE DELETE FROM t; SAVEPOINT u; ROLLBACK TO u": True,
+        "SELECT E'\\''; /* /* */ ' */ EXPLAIN ANALYZE DELETE FROM t": True,
+        "BEGIN; EXPLAIN ANALYZE DELETE FROM t; ROLLBACK": False,
+        "EXPLAIN DELETE FROM t": False,
+        "EXPLAIN ANALYZE SELECT 'delete', $x$; insert $x$ FROM t FOR UPDATE -- merge": False,
+    }
+    judge = "async scripts => scripts.map((await import('/lib/lexer.js')).commitsAnalyzedWrite)"
+    assert dict(zip(asks, editor.page.evaluate(judge, list(asks)), strict=True)) == asks

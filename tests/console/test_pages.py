@@ -56,6 +56,30 @@ def test_every_page_fits_and_labels_its_controls(browser, site, shop, look):
             assert tab.page.locator("button, input, select, textarea").evaluate_all(unnamed) == [], name
 
 
+def test_the_editing_tools_fit_a_phone(browser, site, shop):
+    with new_tab(browser, site, **LOOKS["phone"]) as tab:
+
+        def check(name):
+            tab.photograph(f"phone-{name}")
+            too_wide = "all => all.filter(e => e.scrollWidth > e.clientWidth).map(e => e.tagName + ' ' + e.className)"
+            assert tab.page.locator("html, dialog, .card, .stats > div").evaluate_all(too_wide) == [], name
+
+        shop.api("POST", f"{shop.endpoint}/start")
+        tab.log_in(site.key)
+        tab.open(f"{shop.path}/branches?view=list")
+        check("list")
+        tab.open(f"{shop.path}/sql")
+        tab.run("SELECT email, sum(total) FROM orders JOIN customers c ON c.id = customer GROUP BY 1", "Analyze")
+        check("plan")
+        tab.open(f"{shop.path}/tables")
+        check("rows")
+        tab.click("Insert row")
+        check("insert")
+        tab.open(f"{shop.path}/restore")
+        tab.click("Restore…")
+        check("restore-dialog")
+
+
 def test_looking_wakes_no_endpoint(tab, shop):
     shop.api("POST", f"{shop.endpoint}/suspend")
     for name in visit_all(tab, shop):

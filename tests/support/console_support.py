@@ -8,6 +8,7 @@ import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
+import psycopg
 from playwright.sync_api import expect, sync_playwright
 
 from neon_services.local.control_plane import for_drivers
@@ -52,9 +53,15 @@ class Project:
         body = {"branch": {"name": name, **wish}, "endpoints": [{"type": "read_write"}]}
         return self.api("POST", "/branches", body)["branch"]["id"]
 
+    def uri(self, branch=""):
+        query = f"database_name=neondb&role_name=neondb_owner&branch_id={branch}"
+        return for_drivers(self.api("GET", f"/connection_uri?{query}")["uri"])
+
+    def connect(self):
+        return psycopg.connect(self.uri(), autocommit=True)
+
     def sql(self, text, branch=""):
-        uri = self.api("GET", f"/connection_uri?database_name=neondb&role_name=neondb_owner&branch_id={branch}")["uri"]
-        return execute(for_drivers(uri), text)
+        return execute(self.uri(branch), text)
 
 
 class Tab:

@@ -2,11 +2,41 @@
 
 import { change, now, session } from "../lib/api.js";
 import { h } from "../lib/dom.js";
-import { bytes, dateTime, stamp } from "../lib/format.js";
+import { bytes, dateTime, localTime, stamp } from "../lib/format.js";
 import { ask, checkbox, confirmLoss, field, input, select } from "../lib/forms.js";
 import { warning } from "../lib/ui.js";
 
 /** @typedef {import("../lib/context.js").Context} Context */
+
+export const AFTER_DELETION = "This cannot be undone.";
+
+/** @param {object} branch */
+export const deletionObstacle = (branch) =>
+  (branch.default && "The default branch cannot be deleted.") ||
+  (branch.protected && "A protected branch cannot be deleted.") ||
+  (branch.follows && "A branch that follows a database cannot be deleted.");
+
+/** What keeping the present state as another branch does to later resets. @param {Context} context */
+export function keptStateEffects({ branch, branches }) {
+  const children = branches.filter((other) => other.parent_id === branch.id).map(({ name }) => name);
+  const moved = [branch.name, ...children.slice(0, 3), ...(children.length > 3 ? [`${children.length - 3} more`] : [])];
+  const advice = children.length ? ` To give a child the new data, reset it from ${branch.name} by name.` : "";
+  return `The branch that keeps the present state becomes the parent of ${new Intl.ListFormat("en").format(moved)}. A later reset from the parent, as by neonctl branches reset --parent, then copies the old data.${advice}`;
+}
+
+/** @param {Context} context */
+export function setExpiry(context) {
+  const { name, expires_at: expiry } = context.branch;
+  const value = localTime(expiry ? Date.parse(expiry) : now() + 86_400_000).slice(0, 16);
+  const control = field(
+    `Delete at (${Intl.DateTimeFormat().resolvedOptions().timeZone})`,
+    input("time", { type: "datetime-local", required: true, value }),
+    "The branch is then deleted with its data, unless it has children. A reset or restore starts this period again.",
+  );
+  ask(`Expiry of ${name}`, control, "Set expiry", ({ time }) =>
+    update(context, { expires_at: new Date(time) }, `${name} expires at ${dateTime(time)}`),
+  );
+}
 
 /** @param {Context} context @param {object} branch @param {string} message */
 export const update = (context, branch, message) =>
@@ -43,11 +73,13 @@ export function reset(context) {
   const losses = [
     `All data in ${branch.name} is replaced. Its own changes since ${dateTime(branch.last_reset_at ?? branch.created_at)} are lost unless you keep them.`,
     "Its connections are closed.",
+    branch.expires_at && "Its time until expiry starts again.",
   ];
   const hasChildren = branches.some((other) => other.parent_id === branch.id);
   const more = [
     field("Copy the current data of", select("source", sources, parent?.id, { required: true })),
     checkbox("keep", `Keep the present state as ${kept}`, hasChildren || branch.default),
+    h("small.muted.if-checked", keptStateEffects(context)),
   ];
   confirmLoss({ title: `Reset ${branch.name}`, losses, more, label: "Reset branch" }, async ({ source, keep }) => {
     if (hasChildren && !keep) throw new Error(`${branch.name} has child branches, so its present state must be kept.`);
@@ -86,7 +118,7 @@ export function upgrade(context) {
 export function remove(context) {
   const { name, logical_size: size } = context.branch;
   const losses = [
-    `All databases of ${name}${size ? ` (${bytes(size)})` : ""} and their history are deleted. This cannot be undone.`,
+    `All databases of ${name}${size ? ` (${bytes(size)})` : ""} and their history are deleted. ${AFTER_DELETION}`,
     ...context.branchEndpoints.map((endpoint) => `Connection strings for ${endpoint.id} stop working.`),
   ];
   confirmLoss({ title: `Delete ${name}`, losses, typed: name, label: "Delete branch" }, async () => {

@@ -1,8 +1,9 @@
 import { get } from "../lib/api.js";
 import { Connection } from "../lib/connection.js";
-import { h } from "../lib/dom.js";
+import { fill, h } from "../lib/dom.js";
 import { checkbox, field, inform, select } from "../lib/forms.js";
 import { code, copyButton, show } from "../lib/ui.js";
+import { noPoolerReason } from "./endpoint.js";
 
 const js = JSON.stringify;
 const shell = (text) => `'${text.replaceAll("'", "'\\''")}'`;
@@ -38,13 +39,18 @@ export async function connect(context) {
     checkbox("", "Connection pooling"),
     checkbox("", "Show password"),
   ];
-  const place = h("div");
+  const [place, noPooler] = [h("div"), h("small.muted")];
   let [text, turns] = ["", 0];
   const copy = copyButton(() => text);
   async function snippet() {
     const turn = ++turns;
     copy.disabled = true;
     const { endpoint, database, role } = connection;
+    const chosen = context.endpoints.find(({ id }) => id === endpoint.value);
+    const obstacle = chosen && (chosen.pooler_enabled ? noPoolerReason(chosen) : "it is turned off in the endpoint's settings");
+    fill(noPooler, obstacle && `This endpoint has no pooling: ${obstacle}.`).hidden = !obstacle;
+    pooled.control.disabled = Boolean(obstacle);
+    pooled.control.checked &&= !obstacle;
     const query = {
       endpoint_id: endpoint.value,
       database_name: database.value,
@@ -55,7 +61,7 @@ export async function connect(context) {
     if (turn === turns) [text, copy.disabled] = [DRIVERS[driver.value](uri), false];
     return code(reveal.control.checked ? text : DRIVERS[driver.value](uri.replace(/:[^:@]*@/, ":••••••••@")));
   }
-  const choices = [h(".fields", connection.fields), field("Driver", driver), h(".fields", pooled, reveal)];
+  const choices = [h(".fields", connection.fields), field("Driver", driver), h(".fields", pooled, reveal), noPooler];
   await show(place, snippet);
   inform(
     `Connect to ${context.branch.name}`,

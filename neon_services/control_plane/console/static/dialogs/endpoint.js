@@ -2,12 +2,22 @@
 
 import { change } from "../lib/api.js";
 import { h } from "../lib/dom.js";
-import { ask, checkbox, confirmLoss, field, input } from "../lib/forms.js";
+import { duration } from "../lib/format.js";
+import { ask, checkbox, confirmLoss, field, input, select } from "../lib/forms.js";
 
 /** @typedef {import("../lib/context.js").Context} Context */
 
 const pathOf = (context, endpoint) => `${context.projectPath}/endpoints/${endpoint.id}`;
 const CLOSES = "Its connections are closed, and their open transactions are rolled back.";
+
+const IDLE_TIMES_S = [60, 0, 900, 1800, 3600, 21600, 86400, 604800, -1];
+
+/** In the API, 0 is the default and -1 is never. @param {number} seconds */
+export const idleTime = (seconds) =>
+  seconds < 0 ? "Never" : `After ${duration(seconds || 300)} idle${seconds ? "" : " (default)"}`;
+
+/** Why the endpoint has no pooler although it is meant to have one. @param {object} endpoint */
+export const noPoolerReason = ({ pooler_notice: notice }) => notice?.replace(/^the -pooler name connects directly: /, "");
 
 function parseSettings(text) {
   const lines = text
@@ -29,13 +39,20 @@ export function edit(context, endpoint) {
   const settings = Object.entries(endpoint.settings.pg_settings)
     .map(([name, value]) => `${name} = '${value.replaceAll("'", "''")}'`)
     .join("\n");
+  const idleTimes = [...new Set([...IDLE_TIMES_S, endpoint.suspend_timeout_seconds])].map((time) => [time, idleTime(time)]);
   const fields = [
     h(
       ".fields",
       field(
         "Minimum compute units",
-        numeric("autoscaling_limit_min_cu", { min: 0, step: "any" }),
-        "Reserved on the host: at least 0.25, or 0 for none.",
+        numeric("autoscaling_limit_min_cu", {
+          min: 0,
+          step: "any",
+          required: false,
+          placeholder: "None",
+          value: shown.autoscaling_limit_min_cu || "",
+        }),
+        "Reserved on the host; from 0.25.",
       ),
       field(
         "Maximum compute units",
@@ -44,16 +61,18 @@ export function edit(context, endpoint) {
       ),
     ),
     field(
-      "Suspend after idle seconds",
-      numeric("suspend_timeout_seconds", { min: -1 }),
-      "0 is the default of 5 minutes, and -1 is never.",
+      "Suspend",
+      select("suspend_timeout_seconds", idleTimes, endpoint.suspend_timeout_seconds),
+      "A suspended endpoint uses no CPU or memory. The next connection starts it.",
     ),
     field(
       "Postgres settings",
       h("textarea", { name: "settings", rows: 4, placeholder: "work_mem = 16MB" }, settings),
       "Some settings restart the endpoint.",
     ),
-    checkbox("pooler_enabled", "Connection pooling", endpoint.pooler_enabled),
+    endpoint.pooler_notice
+      ? h("small.muted", `Connection pooling is unavailable: ${noPoolerReason(endpoint)}.`)
+      : checkbox("pooler_enabled", "Connection pooling", endpoint.pooler_enabled),
     endpoint.type === "read_write" && checkbox("standby", "Standby on another host, for faster failover", endpoint.standby),
     checkbox("disabled", "Disabled: close and refuse all connections", endpoint.disabled),
   ];
@@ -63,7 +82,7 @@ export function edit(context, endpoint) {
         name,
         Number(values[name]),
       ]),
-      ...["pooler_enabled", "standby", "disabled"].map((name) => [name, name in values]),
+      ...["standby", "disabled", ...(endpoint.pooler_notice ? [] : ["pooler_enabled"])].map((name) => [name, name in values]),
     ];
     const changed = Object.fromEntries(entered.filter(([name, value]) => value !== shown[name]));
     if (values.settings !== settings) changed.settings = { pg_settings: parseSettings(values.settings) };

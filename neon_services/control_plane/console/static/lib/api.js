@@ -2,8 +2,10 @@
 
 const CSRF = "csrf";
 const POLL_MS = 1000;
+/** Of the entries in localStorage that the user has saved on purpose, which a logout keeps. */
+export const SAVED_PREFIX = "saved ";
 
-/** The answer of GET /session; empty when nobody is logged in. */
+/** The answer of GET /session; empty when nobody is logged in. @type {Record<string, any>} */
 export const session = {};
 let clockOffset = 0;
 
@@ -99,7 +101,7 @@ export async function logIn(key) {
 
 export async function logOut() {
   await request("DELETE", "/session");
-  for (const name of Object.keys(localStorage)) if (name !== "theme") localStorage.removeItem(name);
+  for (const name of Object.keys(localStorage)) if (name !== "theme" && !name.startsWith(SAVED_PREFIX)) localStorage.removeItem(name);
   sessionStorage.clear();
   history.replaceState(null, "", "#");
   endSession("");

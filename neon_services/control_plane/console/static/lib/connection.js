@@ -69,23 +69,42 @@ export class Connection {
     const endpoints = endpointPicker(context, onchange);
     this.context = context;
     this.endpoint = endpoints.control;
-    this.database = select("database", [...databases.map((database) => database.name), "postgres"], lastDatabase, { onchange });
+    const [names, linked] = [[...databases.map((database) => database.name), "postgres"], context.query.get("database")];
+    // A link to a table must not open the table of that name in another database.
+    if (linked && !names.includes(linked)) names.push([linked, `${linked} (not found)`]);
+    this.database = select("database", names, linked ?? lastDatabase, { onchange });
     const owner = databases.find((database) => database.name === this.database.value)?.owner_name;
     this.role = select("role", roles, roles.includes(lastRole) ? lastRole : owner, { onchange });
     this.fields = [endpoints.field, field("Database", this.database), field("Role", this.role)];
   }
 
   /** Asks the API each time, so that a revoked key stops working in an open page too. */
-  async #password() {
+  async #knownPassword() {
     try {
       return (await get(`${this.context.branchPath}/roles/${segment(this.role.value)}/reveal_password`)).password;
     } catch (error) {
       if (error.status !== 412) throw error;
-      return (this.#typedPassword ??= await askPassword(this.role.value));
+      return this.#typedPassword;
     }
   }
 
-  /** Calls `work` with a connection string, for the present or for a past time. @param {(uri: string) => Promise} work @param {number} [time] */
+  async #password() {
+    return (await this.#knownPassword()) ?? (this.#typedPassword = await askPassword(this.role.value));
+  }
+
+  /** Whether use() works without a question to the user. */
+  async knowsPassword() {
+    return (await this.#knownPassword()) !== undefined;
+  }
+
+  /** The chosen endpoint as it is now. Asking neither starts it nor counts as use. */
+  async readEndpoint() {
+    const { endpoint } = await get(`${this.context.projectPath}/endpoints/${this.endpoint.value}`);
+    if (endpoint.host_unreachable) throw new Error("The endpoint's compute host does not answer.");
+    return endpoint;
+  }
+
+  /** Calls `work` with a connection string, for the present or for a past time. @param {(uri: string) => Promise<any>} work @param {number} [time] */
   async use(work, time) {
     const { branch, project } = this.context;
     const options = time ? `?options=${uriPart(`neon_timestamp:${new Date(time).toISOString()}`)}` : "";
@@ -104,9 +123,7 @@ export class Connection {
     const start = button("Start endpoint", () => show(place, make, loading("Starting the endpoint…")), "primary");
     this.onchange = () =>
       show(place, async () => {
-        const { endpoint } = await get(`${this.context.projectPath}/endpoints/${this.endpoint.value}`);
-        if (endpoint.host_unreachable) throw new Error("The endpoint's compute host does not answer.");
-        return endpoint.current_state === "active"
+        return (await this.readEndpoint()).current_state === "active"
           ? make()
           : h(".card", empty("moon", "The endpoint is suspended", `Start it to read ${what}.`, start));
       });

@@ -12,13 +12,18 @@ const STATES = {
 };
 
 export class Context {
+  /** @type {any} */ project;
+  /** @type {any} */ branch;
+  /** @type {any[]} */ branches;
   /** @param {string} hash @param {AbortSignal} signal aborts when the page is left @param {() => Promise<void>} render */
   constructor(hash, signal, render) {
     const [path, query] = hash.split("?");
     const [, first, projectId, page] = path.split("/");
     this.projectId = first === "projects" && projectId;
     this.page = this.projectId ? page || "branches" : first || "projects";
-    Object.assign(this, { query: new URLSearchParams(query), signal, render });
+    this.query = new URLSearchParams(query);
+    this.signal = signal;
+    this.render = render;
   }
 
   async load() {
@@ -53,6 +58,13 @@ export class Context {
   /** @param {string} page */
   link(page, query = {}) {
     return `#${this.projectPath}/${page}?${search({ branch: this.branch?.id, ...query })}`;
+  }
+
+  /** Puts choices into the address without loading the page again; an empty value removes one. @param {object} values */
+  remember(values, how = "replaceState") {
+    if (this.signal.aborted) return;
+    this.query = search({ ...Object.fromEntries(this.query), ...values });
+    history[how](null, "", this.link(this.page, Object.fromEntries(this.query)));
   }
 
   /** Reports a change and shows its result, unless the user has gone elsewhere. @param {string} message @param {string} [link] */

@@ -1,13 +1,10 @@
 // A textarea above a highlighted copy of its text, so that typing, undo and screen readers work natively.
 
+import { KEYWORDS } from "./completion.js";
 import { fill, h } from "./dom.js";
+import { suggestions } from "./suggestions.js";
 
 const HIGHLIGHT_MAX = 20_000;
-const KEYWORDS =
-  `add all alter analyze and as asc begin between by case check column commit constraint copy create cross default delete
-desc distinct do drop else end exists explain extension false foreign from full function grant group having if ilike in index inner
-insert into is join key left like limit not null offset on or order over partition primary references returning revoke right rollback
-schema select set show table then to true truncate union unique update using vacuum values view when where with`.split(/\s/);
 const TOKEN = new RegExp(String.raw`(--.*|/\*[^]*?\*/)|('[^']*'|\b\d+\b)|("[^"]*")|\b(${KEYWORDS.join("|")})\b`, "i");
 const KINDS = [null, "muted", "literal", null, "keyword"];
 
@@ -19,12 +16,26 @@ export function highlight(text) {
     .map((part, index) => (part && KINDS[index % KINDS.length] ? h(`span.${KINDS[index % KINDS.length]}`, part) : part));
 }
 
-/** @param {string} text @param {{run: () => void, changed?: (text: string) => void, rows: number}} options */
-export function editor(text, { run, changed, rows }) {
-  const copy = h("pre", { "aria-hidden": "true" });
-  const onscroll = () => (copy.style.translate = `${-area.scrollLeft}px ${-area.scrollTop}px`);
-  function oninput() {
+/** @param {string} text @param {{run: () => void, changed?: (text: string) => void, rows: number, catalog?: () => Promise<any>}} options */
+export function editor(text, { run, changed, rows, catalog }) {
+  const [copy, numbers] = [h("pre", { "aria-hidden": "true" }), h("pre")];
+  function onscroll() {
+    copy.style.translate = `${-area.scrollLeft}px ${-area.scrollTop}px`;
+    numbers.style.translate = `0 ${-area.scrollTop}px`;
+  }
+  function positionOf(index) {
+    const marker = h("span", " ");
+    fill(copy, area.value.slice(0, index), marker);
+    onscroll();
+    const position = marker.getBoundingClientRect();
     fill(copy, highlight(area.value));
+    return position;
+  }
+  function oninput() {
+    const lines = area.value.split("\n");
+    fill(copy, highlight(area.value));
+    fill(numbers, lines.map((_, index) => index + 1).join("\n"));
+    element.style.setProperty("--digits", Math.max(2, String(lines.length).length));
     changed?.(area.value);
   }
   function onkeydown(event) {
@@ -47,7 +58,9 @@ export function editor(text, { run, changed, rows }) {
     onscroll,
     onkeydown,
   });
+  const gutter = h(".gutter", { "aria-hidden": "true" }, numbers);
+  const element = h(".editor", gutter, h(".text", copy, area), catalog && suggestions(area, positionOf, catalog));
   area.value = text;
   oninput();
-  return { element: h(".editor", copy, area), area, set };
+  return { element, area, set };
 }

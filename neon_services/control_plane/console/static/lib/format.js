@@ -32,6 +32,15 @@ export function duration(seconds) {
   return `${Math.floor(total / 60)} ${large}${total % 60 ? ` ${total % 60} ${small}` : ""}`;
 }
 
+/** In one unit. @param {number} seconds */
+export function roughly(seconds) {
+  if (seconds >= 47.5 * 3600) return `${Math.round(seconds / 86400)} days`;
+  return seconds >= 3540 ? `${Math.round(seconds / 3600)} h` : `${Math.ceil(seconds / 60)} min`;
+}
+
+/** A time as a datetime-local field takes it, to the millisecond. @param {number} time */
+export const localTime = (time) => new Date(time - new Date(time).getTimezoneOffset() * 60_000).toISOString().slice(0, -1);
+
 const STEPS_S = [5, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 10800, 21600, 43200, 86400, 172800, 604800];
 
 /** Round local times for an axis. @param {number} from @param {number} to @param {number} most */

@@ -29,7 +29,7 @@ export const searchBox = (label, oninput) => input("", { type: "search", placeho
 /** @param {string} name @param {string} label @param {boolean} [checked] */
 export const checkbox = (name, label, checked) => h("label.check", h("input", { type: "checkbox", name, checked }), label);
 
-/** @param {string} name @param {Array} options values, or pairs of value and label @param {string | number} [chosen] */
+/** @param {string} name @param {Array} options values, or pairs of value and label @param {string | number} [chosen] @returns {HTMLSelectElement} */
 export function select(name, options, chosen, attributes = {}) {
   const pairs = options.map((option) => (Array.isArray(option) ? option : [option, option]));
   return h(

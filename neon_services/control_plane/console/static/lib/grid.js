@@ -18,14 +18,35 @@ function columnWidths({ fields, rows }) {
   );
 }
 
-/** @param {import("./sql.js").Result} result @param {{first?: number, title?: (name: string) => Node}} options */
-export function grid(result, { first = 1, title = (name) => name } = {}) {
+/**
+ * @typedef {object} Options
+ * @property {number} [first] the number of the first row
+ * @property {(name: string) => Node} [title]
+ * @property {(row: number, column: number) => Node | null} [mark] what a cell shows beside its value
+ * @property {(row: number, column: number) => void} [open] instead of showing the whole value
+ * @property {{rows: Set<number>, changed: () => void}} [selection] gives each row a checkbox
+ */
+
+/** @param {import("./sql.js").Result} result @param {Options} options */
+export function grid(result, { first = 1, title = (name) => name, mark, open: openCell, selection } = {}) {
   const { fields, rows } = result;
   const activeId = `grid-${++grids}`;
   let [activeRow, activeColumn] = [0, 0];
   const aligned = fields.map((field) => (isNumeric(field) ? "numeric" : ""));
   const body = h(".rows", { role: "rowgroup", style: { height: `${rows.length * ROW_PX}px` } });
-  const open = () => showText(fields[activeColumn].name, rows[activeRow][activeColumn] ?? "NULL");
+  const open = () =>
+    openCell ? openCell(activeRow, activeColumn) : showText(fields[activeColumn].name, rows[activeRow][activeColumn] ?? "NULL");
+
+  function toggle(row) {
+    if (!selection.rows.delete(row)) selection.rows.add(row);
+    selection.changed();
+  }
+
+  function rowHeader(row) {
+    if (!selection) return row + first;
+    const state = { type: "checkbox", tabindex: -1, checked: selection.rows.has(row), onchange: () => toggle(row) };
+    return h("label", h("input", { ...state, "aria-label": `Select row ${row + first}` }), row + first);
+  }
 
   function cell(text, row, column) {
     function onclick() {
@@ -38,6 +59,7 @@ export function grid(result, { first = 1, title = (name) => name } = {}) {
     return h(
       `.${aligned[column]}`,
       { role: "gridcell", id, onclick, ondblclick: open },
+      mark?.(row, column),
       shown?.replaceAll("\n", "↵") ?? h("i.muted", "NULL"),
     );
   }
@@ -49,7 +71,7 @@ export function grid(result, { first = 1, title = (name) => name } = {}) {
       h(
         ".row",
         { role: "row", "aria-rowindex": row + 2 },
-        h(".numeric.muted", { role: "rowheader" }, row + first),
+        h(".numeric.muted", { role: "rowheader" }, rowHeader(row)),
         values.map((text, column) => cell(text, row, column)),
       );
     fill(
@@ -63,9 +85,11 @@ export function grid(result, { first = 1, title = (name) => name } = {}) {
       event.key
     ];
     const right = { ArrowLeft: -1, ArrowRight: 1 }[event.key];
-    if (event.target !== element || !rows.length || !(down || right || event.key === "Enter")) return;
+    const toggles = selection && event.key === " ";
+    if (event.target !== element || !rows.length || !(down || right || toggles || event.key === "Enter")) return;
     event.preventDefault();
     if (event.key === "Enter") return open();
+    if (toggles) toggle(activeRow);
     activeRow = Math.max(0, Math.min(rows.length - 1, activeRow + (down ?? 0)));
     activeColumn = Math.max(0, Math.min(fields.length - 1, activeColumn + (right ?? 0)));
     element.scrollTop = Math.min(
@@ -76,7 +100,7 @@ export function grid(result, { first = 1, title = (name) => name } = {}) {
     body.querySelector("[id]").scrollIntoView({ block: "nearest", inline: "nearest" });
   }
 
-  const widths = [String(first + rows.length).length, ...columnWidths(result)];
+  const widths = [String(first + rows.length).length + (selection ? 3 : 0), ...columnWidths(result)];
   const style = {
     "--columns": widths.map((width) => `calc(${width}ch + 28px)`).join(" "),
     "--row": `${ROW_PX}px`,

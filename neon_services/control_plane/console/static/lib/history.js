@@ -4,7 +4,8 @@ import { now, session } from "./api.js";
 
 const ENTRIES_MAX = 50;
 const TEXT_MAX = 20_000;
-const isStorable = (text) => text.length <= TEXT_MAX && !/password|:\/\/\S*@/i.test(text);
+/** @param {string} text */
+export const isStorable = (text) => text.length <= TEXT_MAX && !/password|:\/\/\S*@/i.test(text);
 
 export class History {
   /** A draft belongs to its branch, so that switching never makes it ready to run elsewhere. @param {string} projectId @param {string} branchId */

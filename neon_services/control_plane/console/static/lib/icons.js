@@ -2,11 +2,15 @@ import { svg } from "./dom.js";
 
 const ring = (x, y, r) => `M${x - r} ${y}a${r} ${r} 0 1 0 ${2 * r} 0a${r} ${r} 0 1 0 ${-2 * r} 0`;
 const PATHS = {
+  activity: `${ring(10, 10, 7.2)}M8.3 7l4.5 3-4.5 3z`,
   alert: "M10 3l8 14H2zM10 8.5v3.5M10 14.5v.1",
+  arrow: "M4 10h12M11 5l5 5-5 5",
   audit: "M5 2.5h10v15H5zM7.5 8l1.7 1.7 3.3-3.4M8 13.5h4",
   branch: "M3 3h14v14H3zM3 8h14M9 8v9",
   branches: `M2 6h12M5 6v4a4 4 0 0 0 4 4h5${ring(16, 6, 2)}${ring(16, 14, 2)}`,
+  close: "M6 6l8 8M14 6l-8 8",
   cluster: "M3 3h14v6H3zM3 11h14v6H3zM6 6h.1M6 14h.1",
+  diff: "M10 3v8M6 7h8M6 16h8",
   keys: `${ring(6.5, 13.5, 3.5)}M9 11l8-8M14 6l2.5 2.5`,
   lock: "M5 9h10v8H5zM7 9V6a3 3 0 0 1 6 0v3",
   logs: "M3 4h14M3 8h9M3 12h14M3 16h7",

@@ -2,7 +2,7 @@
 
 import { send } from "./api.js";
 
-/** @typedef {{fields: {name: string, dataTypeID: number}[], rows: ?string[][], tag?: string}} Result */
+/** @typedef {{fields: {name: string, dataTypeID: number}[], rows: (string | null)[][], tag?: string}} Result */
 
 const ROWS_MAX = 500_000;
 const BYTES_MAX = 128 * 2 ** 20;
@@ -24,7 +24,7 @@ const post = (uri, body, signal, headers) =>
     headers: { "Neon-Connection-String": uri, "Neon-Pool-Opt-In": "false", ...headers },
   });
 
-/** Runs exactly one statement and rolls it back; its rows as objects. @param {string} uri @param {string} query */
+/** Runs exactly one statement and rolls it back; its rows as objects. @param {string} uri @param {string} query @param {{params?: unknown[], signal?: AbortSignal}} [options] */
 export async function lookUp(uri, query, { params, signal } = {}) {
   // The comment keeps the console's own statements off its list of slow queries.
   // Without the chained transaction, the proxy's COMMIT would put a warning into the log.

@@ -3,7 +3,7 @@
 import { now } from "./api.js";
 import { endpointState } from "./context.js";
 import { h, svg } from "./dom.js";
-import { bytes, dateTime, ticks } from "./format.js";
+import { bytes, dateTime, roughly, ticks } from "./format.js";
 import { badge, status } from "./ui.js";
 
 const INDENT_MAX = 4;
@@ -11,11 +11,17 @@ const INDENT_MAX = 4;
 /** @param {object} branch */
 export const branchBadges = (branch) => [
   branch.default && badge("default", "good"),
-  branch.protected && badge("protected"),
+  branch.protected && badge("protected", "warn"),
   branch.follows && badge("follows"),
   branch.masked ? badge("masked") : branch.init_source === "schema-only" && badge("schema only"),
-  branch.expires_at && badge("expires", "warn"),
+  branch.expires_at && badge(expiry(Date.parse(branch.expires_at) - now())),
 ];
+
+const expiry = (milliseconds) => (milliseconds > 0 ? `expires in ${roughly(milliseconds / 1000)}` : "expired");
+
+/** @param {object} branch @param {string} text */
+export const branchMatches = ({ id, name, created_by: creator }, text) =>
+  id === text || [name, creator?.name].some((part) => part?.toLowerCase().includes(text.toLowerCase()));
 
 /** The rows that match, with their ancestors. Later forks come first among siblings, so that no two lines cross. */
 function arrange(branches, matches) {
@@ -61,7 +67,7 @@ function stems(rows, from, x) {
 
 /** Null when no branch matches. @param {import("./context.js").Context} context @param {string} text @param {number} hours 0 shows all time */
 export function tree(context, text, hours) {
-  const rows = arrange(context.branches, ({ id, name }) => name.toLowerCase().includes(text.toLowerCase()) || id === text);
+  const rows = arrange(context.branches, (branch) => branchMatches(branch, text));
   if (!rows.length) return null;
   const to = now();
   const from = hours ? to - hours * 3_600_000 : Math.min(to - 10_000, ...rows.map((row) => row.start));
@@ -70,9 +76,10 @@ export function tree(context, text, hours) {
   const endpoints = Map.groupBy(context.endpoints, (endpoint) => endpoint.branch_id);
   function line({ branch, start, depth, rise }) {
     const style = { "--start": x(start), "--depth": Math.min(depth, INDENT_MAX) };
+    const title = `${branch.name}, from ${dateTime(start)}${branch.created_by ? `, created by ${branch.created_by.name}` : ""}`;
     return h(
       "a",
-      { href: context.link("branch", { branch: branch.id }), title: `${branch.name}, from ${dateTime(start)}`, style },
+      { href: context.link("branch", { branch: branch.id }), title, style },
       h(".name", h("span", branch.name), branchBadges(branch)),
       h(".lane", h(start < from ? "i" : rise ? "i.fork" : "i.root")),
       h(".numeric", bytes(branch.logical_size)),

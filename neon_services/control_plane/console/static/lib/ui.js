@@ -96,7 +96,7 @@ export function failure(error, retry) {
 
 const latest = new WeakMap();
 
-/** Shows what `make` returns, or its error; a later call supersedes this one. @param {Element} place @param {() => Content | Promise<Content>} make */
+/** Shows what `make` returns, or its error; a later call supersedes this one. @param {Element} place @param {() => Content | Promise<Content>} make @param {Content} [meanwhile] */
 export async function show(place, make, meanwhile = loading()) {
   const turn = Symbol();
   latest.set(place, turn);

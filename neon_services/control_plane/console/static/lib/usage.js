@@ -5,9 +5,9 @@ import { facts } from "./ui.js";
 export function usage(measured) {
   const figures = {
     [measured.project_id ? "Logical size" : "Logical size, all branches added up"]: bytes(measured.logical_size),
-    "Stored size": bytes(measured.stored_size),
-    "Compute time": duration(measured.compute_time_seconds),
-    "Data written": bytes(measured.written_data_bytes),
+    [measured.project_id ? "Stored size, without shared data" : "Stored size, compressed"]: bytes(measured.stored_size),
+    "Time running, all endpoints": duration(measured.active_time_seconds),
+    "WAL written": bytes(measured.written_data_bytes),
   };
   return facts(figures, "stats.card");
 }

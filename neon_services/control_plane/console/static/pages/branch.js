@@ -6,30 +6,38 @@ import { newBranch } from "../dialogs/new_branch.js";
 import { change, get, session } from "../lib/api.js";
 import { endpointState } from "../lib/context.js";
 import { h } from "../lib/dom.js";
-import { dateTime, duration } from "../lib/format.js";
+import { bytes, count, dateTime } from "../lib/format.js";
 import { branchBadges } from "../lib/tree.js";
-import { actions, button, card, deferred, empty, facts, heading, table, writeButton } from "../lib/ui.js";
+import { actions, button, card, deferred, empty, facts, heading, status, table, warning, writeButton } from "../lib/ui.js";
 import { usage } from "../lib/usage.js";
+
+const STANDBY = { active: "standby running", idle: "standby not running", unplaced: "no host for its standby" };
 
 function endpointsCard(context) {
   const all = context.branchEndpoints;
   const columns = {
     Endpoint: ({ id, type, standby_state: standby }) => [
       h("strong", type === "read_write" ? "Primary" : "Read replica"),
-      standby && ` · standby ${standby}`,
+      standby && ` · ${STANDBY[standby] ?? `standby ${standby}`}`,
       h("small.muted", id),
     ],
-    State: endpointState,
-    Size: (endpoint) => `${endpoint.autoscaling_limit_max_cu} CU`,
-    "Suspends after": ({ suspend_timeout_seconds: seconds }) => (seconds < 0 ? "Never" : duration(seconds || 300)),
+    State: (endpoint) => [endpointState(endpoint), endpoint.problem && h("small.bad.toned", endpoint.problem)],
+    "Size limit": ({ autoscaling_limit_max_cu: units }) => [
+      count(units, "compute unit"),
+      h("small.muted", `${units} CPU · ${bytes(units * 2 ** 32)}`),
+    ],
+    Suspends: ({ suspend_timeout_seconds: seconds }) => endpoints.idleTime(seconds),
+    Pooling: ({ pooler_enabled: isOn, pooler_notice: notice }) =>
+      notice ? status("Unavailable", "warn") : isOn ? "On" : "Off",
     Actions: (endpoint) =>
       actions(
-        writeButton("Start", () => endpoints.start(context, endpoint), "small.if-suspended"),
+        !endpoint.disabled && writeButton("Start", () => endpoints.start(context, endpoint), "small.if-suspended"),
         writeButton("Suspend", () => endpoints.suspend(context, endpoint), "small.if-active"),
         writeButton("Edit", () => endpoints.edit(context, endpoint), "small"),
         writeButton("Delete", () => endpoints.remove(context, endpoint), "small.bad"),
       ),
   };
+  const noPooler = [...new Set(all.map(endpoints.noPoolerReason))].filter(Boolean).join("; ");
   const buttons = [
     all[0]?.type !== "read_write" && writeButton("Add endpoint", () => endpoints.add(context, "read_write"), "small.primary"),
     writeButton("Add read replica", () => endpoints.add(context, "read_only"), "small"),
@@ -40,6 +48,7 @@ function endpointsCard(context) {
     all.length
       ? table(all, columns)
       : empty("moon", "No endpoint", "The data is safe in storage. Add an endpoint to connect to it."),
+    noPooler && h("small.footnote.muted", `No pooling, so the -pooler host name connects directly: ${noPooler}.`),
   );
 }
 
@@ -68,20 +77,38 @@ function manageCard(context) {
   const noReset = branch.protected
     ? "A protected branch cannot be reset."
     : !branches.resetSources(context).length && "There is no other branch to reset from.";
-  const noDeletion = branch.default
-    ? "The default branch cannot be deleted."
-    : branch.protected && "A protected branch cannot be deleted.";
+  const noDeletion = branches.deletionObstacle(branch);
+  const noExpiry =
+    (branch.default && "The default branch cannot expire.") ||
+    (branch.protected && "A protected branch cannot expire.") ||
+    (context.branches.some((other) => other.parent_id === branch.id) && "A branch with children cannot get an expiry.");
+  const mustKeep = branch.expires_at && "Cancel its expiry first, with Keep.";
   const tasks = [
     task("Rename", "Connection strings stay the same.", branches.rename),
-    !branch.default && task("Make default", "Clients get it when they name no branch.", makeDefault),
+    !branch.default &&
+      task(
+        "Make default",
+        "The API and neonctl use it when no branch is named. Connection strings stay with their branches.",
+        makeDefault,
+        mustKeep,
+      ),
+    task(
+      branch.expires_at ? "Change expiry" : "Set expiry",
+      "Delete it automatically at a chosen time.",
+      branches.setExpiry,
+      noExpiry,
+    ),
     branch.expires_at &&
       task("Keep", "Cancel the automatic deletion.", () =>
         branches.update(context, { expires_at: null }, `${branch.name} no longer expires`),
       ),
     branch.protected
       ? task("Unprotect", "Allow resets and deletion again.", branches.unprotect)
-      : task("Protect", "Prevent resets and deletion.", () =>
-          branches.update(context, { protected: true }, `${branch.name} is protected`),
+      : task(
+          "Protect",
+          "Prevent its deletion, and resets from other branches. SQL can still change its data.",
+          () => branches.update(context, { protected: true }, `${branch.name} is protected`),
+          mustKeep,
         ),
     task("Upgrade", "Move to a newer Postgres major version.", branches.upgrade, noUpgrade),
     task("Reset", "Replace its data with another branch's.", branches.reset, noReset, "bad"),
@@ -98,8 +125,9 @@ export default function branchPage(context) {
     ID: h("code", branch.id),
     Parent: parent ? h("a", { href: context.link("branch", { branch: parent.id }) }, parent.name) : "None",
     Created: dateTime(branch.created_at),
+    "Created by": branch.created_by?.name,
     Children: String(context.branches.filter((other) => other.parent_id === branch.id).length),
-    "Copied from": branch.parent_timestamp && dateTime(branch.parent_timestamp),
+    "Has the data of": branch.parent_timestamp && dateTime(branch.parent_timestamp),
     "Last reset or restore": branch.last_reset_at && dateTime(branch.last_reset_at),
     Expires: branch.expires_at && dateTime(branch.expires_at),
   };
@@ -109,6 +137,15 @@ export default function branchPage(context) {
   ];
   return [
     heading([branch.name, branchBadges(branch)], `Postgres ${branch.pg_version}`, buttons),
+    branch.lost_objects > 0 &&
+      warning(
+        `${count(branch.lost_objects, "stored object")} of this branch could not be found or repaired. Reads may fail: tell the operator.`,
+      ),
+    parent?.created_at > branch.created_at &&
+      h(
+        "p.muted",
+        `Its parent, ${parent.name}, is the state that a restore or reset replaced. A reset from the parent copies that old data.`,
+      ),
     usage(branch),
     branch.follows && sourceCard(context),
     endpointsCard(context),

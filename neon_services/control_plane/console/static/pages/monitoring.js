@@ -2,44 +2,71 @@ import { get, now } from "../lib/api.js";
 import { chart } from "../lib/chart.js";
 import { endpointPicker } from "../lib/connection.js";
 import { h } from "../lib/dom.js";
-import { bytes, number, percent } from "../lib/format.js";
+import { bytes, duration, number, percent } from "../lib/format.js";
+import { field, select } from "../lib/forms.js";
 import { empty, heading, poll, show } from "../lib/ui.js";
 
 const FIGURES = {
-  cpu_cores: { title: "CPU cores", format: number, least: 0.5 },
-  memory_bytes: { title: "Memory", format: bytes, least: 2 ** 26 },
-  connections: { title: "Connections", format: number, least: 10 },
-  cache_hit_ratio: { title: "Cache hit rate", format: percent, least: 1 },
+  cpu_cores: { title: "CPU cores", format: number, least: 0.5, limit: "cpu_limit_cores" },
+  memory_bytes: { title: "Memory", format: bytes, least: 2 ** 26, limit: "memory_limit_bytes" },
+  connections: { title: "Connections", format: number, least: 10, limit: "connections_limit" },
+  cache_hit_ratio: { title: "Shared buffer hit rate", format: percent, least: 1 },
   lag_bytes: { title: "WAL lag", format: bytes, least: 2 ** 20 },
 };
+const RANGES = [
+  ["1", "Last hour"],
+  ["6", "Last 6 hours"],
+  ["24", "Last 24 hours"],
+  ["168", "Last 7 days"],
+];
 
 /** @param {import("../lib/context.js").Context} context */
 export default function monitoringPage(context) {
   const [place, endpoints] = [h("div"), endpointPicker(context, () => show(place, charts))];
+  const range = select("hours", RANGES, context.query.get("hours"), { onchange });
+  function onchange() {
+    context.remember({ hours: range.value });
+    show(place, charts);
+  }
   async function charts() {
+    const hours = Number(range.value);
     const { samples, interval_seconds: interval } = await get(
       `${context.projectPath}/endpoints/${endpoints.control.value}/metrics`,
+      { hours },
     );
     if (!samples.length)
       return h(
         ".card",
         empty(
           "monitoring",
-          "No measurements in the last hour",
-          "Charts appear while the endpoint runs. This page does not start it.",
+          "No measurements in this range",
+          "A longer range may have some. New ones appear while the endpoint runs; this page does not start it.",
         ),
       );
-    const span = { from: Math.min(Date.parse(samples[0].time), now() - 120_000), to: now(), gap: 2500 * interval };
-    const points = (name) =>
+    const from = hours > 1 ? now() - hours * 3_600_000 : now() - 120_000;
+    const span = { from: Math.min(Date.parse(samples[0].time), from), to: now(), gap: (interval + 15) * 1000 };
+    const points = (name, limit) =>
       samples
         .filter((sample) => sample[name] != null)
-        .map((sample) => ({ time: Date.parse(sample.time), value: sample[name] }));
+        .map((sample) => ({ time: Date.parse(sample.time), value: sample[name], limit: sample[limit] }));
+    const merged = interval > 10 && ": the mean of CPU and hit rate, and the peak of the others";
     return h(
-      ".columns",
-      Object.entries(FIGURES).map(([name, figure]) => chart(figure, points(name), span)),
+      ".stack",
+      h(
+        ".columns",
+        Object.entries(FIGURES).map(([name, figure]) => chart(figure, points(name, figure.limit), span)),
+      ),
+      h(
+        "p.muted",
+        `A point stands for ${duration(interval)}`,
+        merged,
+        ". The history starts again when the endpoint moves to another host.",
+      ),
     );
   }
   show(place, charts);
-  poll(10, context.signal, () => show(place, charts, null));
-  return [heading("Monitoring", "The last hour. Lines break while the endpoint is suspended.", endpoints.field), place];
+  poll(10, context.signal, () => range.value === "1" && show(place, charts, null));
+  poll(60, context.signal, () => range.value !== "1" && show(place, charts, null));
+  const subtitle = "Dashed lines are limits. Lines break while the endpoint is suspended.";
+  return [heading("Monitoring", subtitle, endpoints.field, field("Range", range)), place];
 }

@@ -9,9 +9,9 @@ const SHOWN_MAX = 500;
 const COLUMNS = {
   Name: ({ id, name }) => [h("a", { href: `#/projects/${id}` }, name), h("small.muted", id)],
   Postgres: (project) => project.pg_version,
-  "Logical size": (project) => bytes(project.logical_size),
+  "Logical size, all branches": (project) => bytes(project.logical_size),
   "Stored size": (project) => bytes(project.stored_size),
-  "Compute time": (project) => duration(project.compute_time_seconds),
+  "Time running": (project) => duration(project.active_time_seconds),
   Created: (project) => dateTime(project.created_at),
 };
 

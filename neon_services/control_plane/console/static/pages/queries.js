@@ -17,9 +17,6 @@ const SCHEMA =
 // Migration tools take views in the application's schema for drift.
 const INSTALL = `CREATE /* console */ SCHEMA IF NOT EXISTS neon_console;
 CREATE /* console */ EXTENSION IF NOT EXISTS pg_stat_statements SCHEMA neon_console`;
-const RUNNING = `SELECT query, pid, usename, extract(epoch FROM clock_timestamp() - query_start) AS seconds, concat_ws(': ', state, wait_event) AS state
-FROM pg_stat_activity WHERE datname = current_database() AND state <> 'idle' AND backend_type = 'client backend'
-  AND pid <> pg_backend_pid() AND usename <> 'cloud_admin' ORDER BY query_start LIMIT 50`;
 const slowest = (
   schema,
   order,
@@ -32,13 +29,6 @@ ORDER BY ${identifier(order)} DESC LIMIT 100`;
 
 const statement = ({ query }) =>
   h("button.statement", { onclick: () => showText("Query", query) }, h("code", highlight((query ?? "").slice(0, 300))));
-const RUNNING_COLUMNS = {
-  Query: statement,
-  Duration: (row) => duration(row.seconds),
-  State: (row) => row.state,
-  Role: (row) => row.usename,
-  PID: (row) => row.pid,
-};
 const COLUMNS = {
   Query: statement,
   "Total time": (row) => [duration(row.total_exec_time / 1000), h("span.meter", { style: { "--part": `${row.share ?? 0}%` } })],
@@ -72,16 +62,14 @@ export default async function queriesPage(context) {
       ? table(rows, COLUMNS)
       : empty("queries", "No queries yet", "Statements appear here when they have finished.");
   }
-  async function cards(uri) {
-    const running = await lookUp(uri, RUNNING, context);
-    return h(
-      ".stack",
-      running.length > 0 && card("Running now", null, table(running, RUNNING_COLUMNS)),
-      card("Top 100", button("Refresh", reload, "small"), await statistics(uri)),
-    );
-  }
+  const cards = async (uri) => card("Top 100", button("Refresh", reload, "small"), await statistics(uri));
   return [
-    heading("Slow queries", "Where Postgres spends its time.", connection.fields, field("Sort by", order)),
+    heading(
+      "Slow queries",
+      "Finished statements, since the statistics were last reset.",
+      connection.fields,
+      field("Sort by", order),
+    ),
     connection.whenRunning("its query statistics", () => connection.use(cards)),
   ];
 }

@@ -1,15 +1,17 @@
+import { keptStateEffects } from "../dialogs/branch.js";
 import { createBranch } from "../dialogs/new_branch.js";
 import { change, delay, get, now } from "../lib/api.js";
 import { lastTimeThat } from "../lib/bisect.js";
 import { Connection } from "../lib/connection.js";
+import { diffView } from "../lib/diff.js";
 import { fill, h } from "../lib/dom.js";
 import { editor } from "../lib/editor.js";
-import { dateTime, duration, stamp } from "../lib/format.js";
+import { dateTime, duration, localTime, stamp } from "../lib/format.js";
 import { ask, confirmLoss, field, input } from "../lib/forms.js";
 import { History } from "../lib/history.js";
 import { outcomeView } from "../lib/results.js";
 import { lookUp, runScript } from "../lib/sql.js";
-import { actions, button, card, code, empty, heading, loading, show, warning } from "../lib/ui.js";
+import { actions, button, card, empty, heading, loading, show, warning } from "../lib/ui.js";
 
 const EXAMPLE = "SELECT schemaname, relname\nFROM pg_stat_user_tables\nORDER BY 1, 2;";
 const SHORTCUTS = { "1 min ago": 60, "15 min ago": 900, "1 hour ago": 3600, "1 day ago": 86400 };
@@ -19,9 +21,6 @@ const MISSING = new Set(["42P01", "42703", "42883", "42704", "3F000", "3D000"]);
 const isMissing = ({ code, routine }) => MISSING.has(code) || (code === "55000" && !routine);
 const TOO_MANY_PAST_READS = "53400"; // the SQLSTATE that the proxy sends for it
 const BUSY_RETRIES = 10;
-const BOILERPLATE =
-  /^.?(--|-- (Name:|PostgreSQL database dump) .*|SET default_tablespace = '';|SET default_table_access_method = heap;)?$|^ SET /;
-const DIFF_LINES_MAX = 5000;
 
 /** The time is kept as a number, because a local time is ambiguous when daylight saving time ends. */
 function timePicker(earliest, changed) {
@@ -39,7 +38,7 @@ function timePicker(earliest, changed) {
   function set(chosen, rewrite = true) {
     slider.value = time = chosen;
     slider.ariaValueText = dateTime(time);
-    if (rewrite) exact.value = new Date(time - new Date(time).getTimezoneOffset() * 60_000).toISOString().slice(0, -1);
+    if (rewrite) exact.value = localTime(time);
     fill(utc, time ? `${new Date(time).toISOString()} in UTC` : "Enter a date and a time.");
     changed();
   }
@@ -91,17 +90,7 @@ async function schemaDiff(context, database, time) {
     timestamp: new Date(time).toISOString(),
   });
   if (!diff) return empty("tables", "The schema is the same", `A restore changes only the rows of ${database}.`);
-  const lines = diff
-    .split("\n")
-    .slice(2)
-    .filter((line) => !BOILERPLATE.test(line));
-  const shown = lines
-    .slice(0, DIFF_LINES_MAX)
-    .map((line) => h(`div.${{ "+": "good", "-": "bad" }[line[0]] ?? ""}`, line[0] === "@" ? "⋯" : line));
-  return [
-    code(shown),
-    lines.length > shown.length && warning("The diff is cut off. neonctl branches schema-diff prints all of it."),
-  ];
+  return diffView(diff);
 }
 
 function branchAt(context, time) {
@@ -120,9 +109,10 @@ function confirmRestore(context, time) {
   const losses = [
     `Every database of ${name} loses what was committed after ${dateTime(time)}: the last ${duration((now() - time) / 1000)}.`,
     "Connections are closed and unlogged tables are emptied. Replication slots are dropped; subscriptions and pg_cron jobs are disabled.",
+    keptStateEffects(context),
   ];
   const kept = input("kept", { required: true, value: `${name.slice(0, 200)}_old_${stamp(now())}` });
-  const more = field("Keep the present state as", kept, "To undo the restore, reset from this branch.");
+  const more = field("Keep the present state as", kept, `To undo the restore, reset ${name} from that branch.`);
   confirmLoss({ title: `Restore ${name}`, losses, more, label: "Restore branch" }, async () => {
     await change("POST", `${context.branchPath}/restore`, {
       source_branch_id: id,
@@ -194,7 +184,7 @@ export default async function restorePage(context) {
 
   const picker = timePicker(earliest, forget);
   const previewButton = button("Preview", preview, "primary");
-  const history = new History(`${context.project.id} restore`);
+  const history = new History(`${context.project.id} restore`, context.branch.id);
   const sql = editor(history.draft || EXAMPLE, {
     rows: 3,
     changed: (text) => (history.draft = text),

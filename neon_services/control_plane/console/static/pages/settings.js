@@ -37,7 +37,9 @@ function submit(context, values) {
   const project = { name: values.name.trim(), history_retention_seconds: Math.round(values.days * 86400), settings: {} };
   const losses = [];
   if (project.history_retention_seconds < retention)
-    losses.push(`History older than ${duration(project.history_retention_seconds)} is deleted and cannot be restored.`);
+    losses.push(
+      `${project.history_retention_seconds ? `History older than ${duration(project.history_retention_seconds)}` : "All history"} is deleted and cannot be restored.`,
+    );
   if (ips.join() !== settings.allowed_ips.ips.join()) {
     project.settings.allowed_ips = { ips };
     losses.push(
@@ -46,9 +48,9 @@ function submit(context, values) {
         : "Clients can connect from any address.",
     );
   }
-  if (logical !== settings.enable_logical_replication) {
+  if (logical) {
     project.settings.enable_logical_replication = logical;
-    losses.push(`Running endpoints restart and close their connections.${logical ? "" : " Subscribers get no more changes."}`);
+    losses.push("Running endpoints restart and close their connections. Logical replication cannot be turned off again.");
   }
   const save = () => change("PATCH", context.projectPath, { project }).then(() => context.done("Saved the settings"));
   return losses.length ? confirmLoss({ title: "Change the settings", losses, label: "Save" }, save) : save();
@@ -57,19 +59,21 @@ function submit(context, values) {
 /** @param {import("../lib/context.js").Context} context */
 export default function settingsPage(context) {
   const { id, name, settings, history_retention_seconds: retention } = context.project;
+  const logical = checkbox("logical", "Logical replication", settings.enable_logical_replication);
+  logical.control.disabled = settings.enable_logical_replication;
   const fields = [
     field("Name", input("name", { required: true, value: name })),
     field(
       "Days of history",
       input("days", { type: "number", min: 0, step: "any", required: true, value: retention / 86400 }),
-      "How far back you can restore or branch.",
+      "How far back you can restore or branch. With 0, only snapshots reach into the past.",
     ),
     field(
       "Allowed IP addresses",
       h("textarea", { name: "ips", rows: 3 }, settings.allowed_ips.ips.join("\n")),
       "One address or network per line. An empty list allows all.",
     ),
-    checkbox("logical", "Logical replication", settings.enable_logical_replication),
+    h("div", logical, h("small.muted", "Lets subscribers read changes. Once it is on, it cannot be turned off.")),
   ];
   const deletion = h(
     "div",

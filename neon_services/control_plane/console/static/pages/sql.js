@@ -1,11 +1,16 @@
+import { savedQueries } from "../dialogs/saved_queries.js";
+import { CATALOG } from "../lib/completion.js";
 import { Connection } from "../lib/connection.js";
 import { fill, h } from "../lib/dom.js";
 import { editor } from "../lib/editor.js";
 import { dateTime } from "../lib/format.js";
+import { confirmLoss } from "../lib/forms.js";
 import { History } from "../lib/history.js";
+import { commitsAnalyzedWrite } from "../lib/lexer.js";
+import { planView } from "../lib/plan.js";
 import { outcomeView } from "../lib/results.js";
 import { lookUp, runScript } from "../lib/sql.js";
-import { actions, button, card, code, empty, failure, heading, loading, toast, warning } from "../lib/ui.js";
+import { actions, button, card, empty, failure, heading, loading, toast, warning } from "../lib/ui.js";
 
 async function script(uri, text, signal, firstLine) {
   const began = performance.now();
@@ -19,20 +24,28 @@ async function script(uri, text, signal, firstLine) {
 
 const plan = (options, note) => async (uri, text, signal) => {
   if (/^\s*explain\b/i.test(text)) throw new Error("This statement has its own EXPLAIN. Use Run, or remove it.");
-  const rows = await lookUp(uri, `EXPLAIN (${options}) ${text}`, { signal }).catch((error) => {
+  const rows = await lookUp(uri, `EXPLAIN (FORMAT JSON, ${options}) ${text}`, { signal }).catch((error) => {
     throw error.routine === "exec_parse_message" ? new Error("EXPLAIN takes one statement. Select it in the editor.") : error;
   });
-  return [
-    h(".toolbar", h("strong", "Query plan"), h("span.muted", note)),
-    code(rows.map((row) => row["QUERY PLAN"]).join("\n")),
-  ];
+  return planView(rows[0]["QUERY PLAN"], note);
 };
+
+/** The names for completion, or why there are none. Typing starts no endpoint and opens no dialog. */
+async function readCatalog(connection, signal) {
+  if ((await connection.readEndpoint()).current_state !== "active")
+    return "The endpoint is suspended: names appear after a run.";
+  if (!(await connection.knowsPassword())) return "This role needs its password: names appear after a run.";
+  return (await connection.use((uri) => lookUp(uri, CATALOG, { signal }))).map((row) => JSON.parse(row.relation));
+}
 
 /** @param {import("../lib/context.js").Context} context */
 export default async function sqlPage(context) {
   const [connection, history] = [await Connection.open(context), new History(context.project.id, context.branch.id)];
+  let catalog;
+  connection.onchange = () => (catalog = null);
   const sql = editor(history.draft ?? "SELECT version();", {
-    rows: 9,
+    rows: 10,
+    catalog: () => (catalog ??= readCatalog(connection, context.signal).catch((error) => `No names: ${error.message}`)),
     run: () => starters[0].click(),
     changed: (text) => (history.draft = text),
   });
@@ -55,9 +68,22 @@ export default async function sqlPage(context) {
     fill(list, history.entries.length ? history.entries.map(entry) : h("p.padded.muted", "Queries that you run appear here."));
   }
 
-  async function run(work) {
+  function chosenText() {
     const { value, selectionStart: from, selectionEnd: to } = sql.area;
-    const [text, firstLine] = from < to ? [value.slice(from, to), value.slice(0, from).split("\n").length] : [value, 1];
+    return from < to ? [value.slice(from, to), value.slice(0, from).split("\n").length] : [value, 1];
+  }
+
+  function runScriptOrAsk() {
+    if (!commitsAnalyzedWrite(chosenText()[0])) return run(script);
+    const losses = [
+      `EXPLAIN ANALYZE executes the statement, and Run commits its changes on ${context.branch.name}.`,
+      "For the plan alone, remove EXPLAIN ANALYZE and choose Analyze, which rolls back.",
+    ];
+    confirmLoss({ title: "This EXPLAIN changes data", losses, label: "Run and commit" }, () => void run(script));
+  }
+
+  async function run(work) {
+    const [text, firstLine] = chosenText();
     if (running) return;
     running = new AbortController();
     const signal = AbortSignal.any([running.signal, context.signal]);
@@ -69,7 +95,7 @@ export default async function sqlPage(context) {
       if (context.signal.aborted && error.status !== 401) toast(new Error("Leaving the SQL editor cancelled its query."));
       fill(output, signal.aborted ? warning("Cancelled. Postgres rolls back what it had not committed yet.") : failure(error));
     }
-    [running, cancel.hidden] = [null, true];
+    [running, cancel.hidden, catalog] = [null, true, null];
     if (context.signal.aborted) return;
     history.add(text, context.branch.name);
     drawHistory();
@@ -83,19 +109,29 @@ export default async function sqlPage(context) {
 
   const cancel = button("Cancel", () => running.abort(), "bad", { hidden: true });
   const starters = [
-    button("Run", () => run(script), "primary"),
+    button("Run", runScriptOrAsk, "primary"),
     button("Explain", () => run(plan("COSTS", "Estimated; the statement did not run."))),
     button("Analyze", () => run(plan("ANALYZE, BUFFERS", "The statement ran and was rolled back."))),
   ];
   addEventListener("beforeunload", (event) => running && event.preventDefault(), { signal: context.signal });
   drawHistory();
+  const saved = savedQueries(context, sql);
   const input = h(
     ".card",
     sql.element,
-    h(".toolbar", starters, cancel, actions(h("small.muted.wide", "Ctrl+Enter or ⌘+Enter runs"))),
+    h(
+      ".toolbar",
+      starters,
+      cancel,
+      actions(h("small.muted.wide", "Ctrl+Enter runs · Ctrl+Space completes"), button("Save", saved.save)),
+    ),
   );
   return [
     heading("SQL editor", `Runs on ${context.branch.name}.`, connection.fields),
-    h(".aside-right", h(".stack", input, output), card("History", button("Clear", clearHistory, "small"), list)),
+    h(
+      ".aside-right",
+      h(".stack", input, output),
+      h(".stack", saved.element, card("History", button("Clear", clearHistory, "small"), list)),
+    ),
   ];
 }

@@ -1,88 +1,59 @@
 import { Connection } from "../lib/connection.js";
 import { fill, h } from "../lib/dom.js";
-import { bytes, number } from "../lib/format.js";
-import { inform, searchBox } from "../lib/forms.js";
-import { grid } from "../lib/grid.js";
-import { csvButton } from "../lib/results.js";
-import { identifier, lookUp, runScript } from "../lib/sql.js";
-import { actions, badge, button, card, code, empty, heading, show, table } from "../lib/ui.js";
+import { count } from "../lib/format.js";
+import { searchBox } from "../lib/forms.js";
+import { describe, KINDS } from "../lib/relations.js";
+import { lookUp } from "../lib/sql.js";
+import { badge, card, deferred, empty, heading, show } from "../lib/ui.js";
+import { rowsTab } from "./table/rows.js";
+import { columnsTab, constraintsTab, foreignKeysTab, indexesTab, policiesTab, triggersTab } from "./table/structure.js";
 
-const PAGE_ROWS = 200;
 const LISTED_MAX = 500;
-const KINDS = { r: "table", p: "partitioned table", v: "view", m: "materialized view", f: "foreign table" };
 // It takes no lock on a table, so a migration does not block the list.
-const TABLES = `SELECT c.oid, n.nspname AS schema, c.relname AS name, c.relkind AS kind, c.reltuples::bigint AS estimate
+const TABLES = `SELECT n.nspname AS schema, c.relname AS name, c.relkind AS kind, c.reltuples::bigint AS estimate
 FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
 WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND n.nspname !~ '^pg_|^information_schema$'
   AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
-ORDER BY n.nspname <> 'public', 2, 3`;
-const COLUMNS = `SELECT attname AS name, format_type(atttypid, atttypmod) AS type, attnotnull AS required, pg_get_expr(adbin, adrelid) AS default,
-  (SELECT array_position(conkey, attnum) FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p') AS key
-FROM pg_attribute LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
-WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped ORDER BY attnum`;
-const STORAGE = `SELECT pg_total_relation_size($1::oid) AS size,
-  (SELECT string_agg(pg_get_indexdef(indexrelid), E'\\n') FROM pg_index WHERE indrelid = $1) AS indexes`;
-const STRUCTURE = {
-  Column: (column) => [column.name, " ", column.key && badge("primary key")],
-  Type: (column) => h("code", column.type),
-  Nullable: (column) => (column.required === "t" ? "No" : "Yes"),
-  Default: (column) => column.default && h("code", column.default),
-};
+ORDER BY n.nspname <> 'public', 1, 2`;
+const TABS = new Map([
+  ["rows", ["Rows", rowsTab]],
+  ["columns", ["Columns", columnsTab]],
+  ["indexes", ["Indexes", indexesTab]],
+  ["foreign-keys", ["Foreign keys", foreignKeysTab]],
+  ["constraints", ["Constraints", constraintsTab]],
+  ["triggers", ["Triggers", triggersTab]],
+  ["policies", ["Policies", policiesTab]],
+]);
+const NO_TABLE = { schema: null, table: null, tab: null, filter: null, sort: null, descending: null, offset: null };
 
-async function tableView(connection, { oid, schema, name }, signal) {
-  const about = (query) => connection.use((uri) => lookUp(uri, query, { params: [oid], signal }));
-  const columns = await about(COLUMNS);
-  const key = columns
-    .filter((column) => column.key)
-    .sort((a, b) => a.key - b.key)
-    .map((column) => identifier(column.name));
-  const place = h("div");
-
-  async function load(offset, sorted, descending) {
-    const order = [sorted && `${identifier(sorted)} ${descending ? "DESC" : ""}`, ...key].filter(Boolean).join();
-    const query = `SELECT /* console */ * FROM ${identifier(schema)}.${identifier(name)} ${order && `ORDER BY ${order}`} LIMIT ${PAGE_ROWS + 1} OFFSET ${offset}`;
-    const { results, error } = await connection.use((uri) => runScript(uri, `SET TRANSACTION READ ONLY; ${query}`, signal));
-    if (error) throw error;
-    const result = results.at(-1);
-    const hasMore = result.rows.splice(PAGE_ROWS).length > 0;
-    if (!result.rows.length && !offset)
-      return fill(place, empty("tables", "No rows", "This table is empty, or this role may see none of its rows."));
-    const title = (column) =>
-      button(
-        [column, column === sorted && (descending ? " ↓" : " ↑")],
-        () => load(0, column, column === sorted && !descending),
-        "bare",
-      );
-    const turn = (label, by, disabled) => button(label, () => load(offset + by, sorted, descending), "small", { disabled });
-    const buttons = actions(
-      csvButton(result, `${name}_rows_${offset + 1}-${offset + result.rows.length}`, "Download page"),
-      turn("Previous", -PAGE_ROWS, !offset),
-      turn("Next", PAGE_ROWS, !hasMore),
+async function tableView(connection, link, signal) {
+  const { query } = connection.context;
+  const [schema, table, tab] = [query.get("schema") ?? "public", query.get("table"), query.get("tab") ?? "rows"];
+  if (!table) return h(".card", empty("tables", "Choose a table", "Its rows appear here."));
+  const relation = await connection.use((uri) => describe(uri, schema, table, signal));
+  if (!relation)
+    return h(
+      ".card",
+      empty("alert", "No such table", `${connection.database.value} has no ${schema}.${table} on this branch.`),
     );
-    const [rows, hadFocus] = [grid(result, { first: offset + 1, title }), place.contains(document.activeElement)];
-    fill(
-      place,
-      h(".toolbar", h("span.muted", `Rows ${number(offset + 1)} to ${number(offset + result.rows.length)}`), buttons),
-      rows,
-    );
-    if (hadFocus) rows.focus();
-  }
-
-  async function structure() {
-    const [{ size, indexes }] = await about(STORAGE);
-    inform(
-      `${schema}.${name}`,
-      h(".stack", h("p.muted", `${bytes(size)} with its indexes`), table(columns, STRUCTURE), indexes && code(indexes)),
-    );
-  }
-
-  await load(0);
-  return card(`${schema}.${name}`, button("Structure", structure, "small"), place);
+  const tabs = [...TABS].map(([name, [title]]) =>
+    Object.assign(link({ schema, table, tab: name }, title), { ariaCurrent: name === tab ? "page" : null }),
+  );
+  const content = TABS.get(tab)?.[1] ?? (() => h("p.padded.muted", "There is no such tab."));
+  return card(
+    `${schema}.${table}`,
+    [relation.kind !== "r" && badge(KINDS[relation.kind]), relation.row_security && badge("row-level security")],
+    h(".tabs", tabs),
+    deferred(() => content({ connection, relation, signal, link })),
+  );
 }
 
 async function browser(context, connection) {
+  const database = connection.database.value;
   const tables = await connection.use((uri) => lookUp(uri, TABLES, context));
-  if (!tables.length)
+  if (context.signal.aborted || database !== connection.database.value) return null;
+  if ((context.query.get("database") ?? database) !== database) context.remember({ ...NO_TABLE, database });
+  if (!tables.length && !context.query.has("table"))
     return h(
       ".card",
       empty(
@@ -92,33 +63,46 @@ async function browser(context, connection) {
         h("a.button", { href: context.link("sql") }, "Open the SQL editor"),
       ),
     );
-  const [list, view, filter] = [
-    h(".list"),
-    h("div", h(".card", empty("tables", "Choose a table", "Its rows appear here."))),
-    searchBox("Search tables", draw),
-  ];
+  const [list, view, filter] = [h(".list"), h("div"), searchBox("Search tables", draw)];
   let reading;
-  function entry(found) {
-    function onclick() {
-      for (const other of list.children) other.ariaCurrent = other === this ? "true" : null;
-      reading?.abort();
-      reading = new AbortController();
-      show(view, () => tableView(connection, found, AbortSignal.any([reading.signal, context.signal])));
-    }
-    return h(
-      "button",
-      { onclick },
-      found.name,
-      h("small.muted", `${found.schema} · ${found.estimate > 0 ? `about ${number(found.estimate)} rows` : KINDS[found.kind]}`),
-    );
+
+  function open() {
+    reading?.abort();
+    reading = new AbortController();
+    draw();
+    show(view, () => tableView(connection, link, AbortSignal.any([reading.signal, context.signal])));
   }
+
+  /** A plain click keeps the list and its search, instead of loading the page again. */
+  function link(query, ...content) {
+    function onclick(event) {
+      if (event.ctrlKey || event.metaKey || event.shiftKey) return;
+      event.preventDefault();
+      context.remember({ ...NO_TABLE, database, ...query }, "pushState");
+      open();
+    }
+    return h("a", { href: context.link("tables", { database, ...query }), onclick }, content);
+  }
+
+  function entry({ schema, name, kind, estimate }) {
+    const note = h("small.muted", `${schema} · ${estimate > 0 ? `about ${count(Number(estimate), "row")}` : KINDS[kind]}`);
+    const isOpen = name === context.query.get("table") && schema === (context.query.get("schema") ?? "public");
+    return Object.assign(link({ schema, table: name }, name, note), { ariaCurrent: isOpen ? "true" : null });
+  }
+
   function draw() {
     const found = tables.filter(({ schema, name }) => `${schema}.${name}`.toLowerCase().includes(filter.value.toLowerCase()));
     const note = found.length > LISTED_MAX ? "Search to find the others." : !found.length && "No table matches.";
+    const hadFocus = list.contains(document.activeElement);
     fill(list, found.slice(0, LISTED_MAX).map(entry), note && h("p.padded.muted", note));
+    if (hadFocus) list.querySelector("[aria-current]")?.focus();
   }
-  draw();
-  if (tables[0].kind === "r") list.firstChild.click(); // a view may run any query
+
+  // A view may run any query, so it opens only when the user chooses it.
+  if (!context.query.has("table") && tables[0].kind === "r")
+    context.remember({ schema: tables[0].schema, table: tables[0].name });
+  context.remember({ database });
+  open();
   return h(".aside-left", h(".card", h("header", filter), list), view);
 }
 
@@ -126,7 +110,7 @@ async function browser(context, connection) {
 export default async function tablesPage(context) {
   const connection = await Connection.open(context);
   return [
-    heading("Tables", "Browse rows without changing them.", connection.fields),
+    heading("Tables", `On ${context.branch.name}. Each change shows its SQL first.`, connection.fields),
     connection.whenRunning("its tables", () => browser(context, connection)),
   ];
 }

@@ -1,0 +1,127 @@
+// Draws the output of EXPLAIN (FORMAT JSON) as a tree, with each node's own share of the time or cost.
+
+import { h } from "./dom.js";
+import { count, duration, number, percent } from "./format.js";
+import { showText } from "./forms.js";
+import { actions, badge, button } from "./ui.js";
+
+/** @typedef {Record<string, any>} Plan one node, with Postgres's field names */
+/** @typedef {{plan: Plan, total: number, own: number, children: Measured[]}} Measured */
+
+const CONDITIONS = /(^Filter|Join Filter|One-Time Filter|Cond|(Sort|Group|Cache) Key|^Sort Method|^Rows Removed.*)$/;
+/** @type {Record<string, string>} */
+const AGGREGATES = { Hashed: "HashAggregate", Sorted: "GroupAggregate", Mixed: "MixedAggregate" };
+
+/** As the text format names it. @param {Plan} plan */
+function title(plan) {
+  const type = plan["Node Type"];
+  const name = type === "ModifyTable" ? plan.Operation : (type === "Aggregate" && AGGREGATES[plan.Strategy]) || type;
+  const target = plan["Relation Name"] ?? plan["CTE Name"] ?? plan["Function Name"];
+  const words = [
+    plan["Parallel Aware"] && "Parallel",
+    plan["Partial Mode"] !== "Simple" && plan["Partial Mode"],
+    name,
+    plan["Join Type"] && plan["Join Type"] !== "Inner" && `(${plan["Join Type"]})`,
+    plan["Index Name"] && `using ${plan["Index Name"]}`,
+    target && `on ${target}`,
+    plan.Alias !== target && plan.Alias,
+  ];
+  return words.filter(Boolean).join(" ");
+}
+
+/** Postgres reports the mean time of a loop, and parallel processes run their loops at once. @param {Plan} plan @returns {Measured} */
+function measure(plan, processes = 1) {
+  const below = "Workers Launched" in plan ? plan["Workers Launched"] + 1 : processes;
+  const children = /** @type {Plan[]} */ (plan.Plans ?? []).map((child) =>
+    measure(child, child["Parent Relationship"] === "InitPlan" ? processes : below),
+  );
+  const loops = plan["Actual Loops"];
+  const total =
+    loops === undefined ? plan["Total Cost"] : (plan["Actual Total Time"] * loops) / Math.min(processes, loops || 1);
+  return { plan, total, children, own: Math.max(0, total - children.reduce((sum, child) => sum + child.total, 0)) };
+}
+
+/** @param {Measured} node @returns {number} */
+const sumOfOwn = (node) => node.children.reduce((sum, child) => sum + sumOfOwn(child), node.own);
+
+/** @param {Plan} plan */
+const excess = (plan) => plan["Actual Rows"] / Math.max(1, plan["Plan Rows"]);
+
+/** @param {Plan} plan */
+function rowsText(plan) {
+  const [loops, estimate] = [plan["Actual Loops"], plan["Plan Rows"]];
+  if (loops === undefined) return `about ${count(estimate, "row")}`;
+  if (!loops) return "never executed";
+  return `${count(plan["Actual Rows"], "row")}${loops > 1 ? ` × ${number(loops)} loops` : ""} · ${number(estimate)} estimated`;
+}
+
+/** @param {Measured} node @param {number} whole @returns {HTMLElement} */
+function nodeView({ plan, own, children }, whole) {
+  const [share, factor] = [whole ? own / whole : 0, excess(plan)];
+  // The nodes above a wrong estimate inherit it, so only its origin is marked.
+  const isMisjudged = factor >= 10 && !children.some((child) => excess(child.plan) >= 10);
+  const fields = Object.entries(plan).filter(([name]) => name !== "Plans");
+  /** @param {[string, any]} field */
+  const line = ([name, value]) =>
+    `${name}: ${[value]
+      .flat()
+      .map((part) => (typeof part === "object" ? JSON.stringify(part) : part))
+      .join(", ")}`;
+  const step = h(
+    "button.step",
+    { onclick: () => showText(title(plan), fields.map(line).join("\n")) },
+    h(
+      "span",
+      h("strong", title(plan)),
+      plan["Subplan Name"] && badge(plan["Subplan Name"]),
+      isMisjudged && badge(`${number(Math.round(factor))} × the estimated rows`, "warn"),
+      (plan["Sort Space Type"] === "Disk" || plan["Hash Batches"] > 1 || plan["Disk Usage"] > 0) &&
+        badge("spilled to disk", "warn"),
+      h("small.muted", rowsText(plan)),
+      fields.filter(([name, value]) => value && CONDITIONS.test(name)).map((field) => h("code.muted", line(field))),
+    ),
+    h(
+      "span.share",
+      `${"Actual Loops" in plan ? duration(own / 1000) : `cost ${number(own)}`} · ${percent(Math.round(share * 100) / 100)}`,
+      h(`span.meter.${share >= 0.5 ? "warn" : ""}`, { style: { "--part": `${share * 100}%` } }),
+    ),
+  );
+  return h(
+    "li",
+    step,
+    children.length > 0 &&
+      h(
+        "ul",
+        children.map((child) => nodeView(child, whole)),
+      ),
+  );
+}
+
+/** @param {string} json @param {string} note */
+export function planView(json, note) {
+  // A rule can turn one statement into several, or into none.
+  const plans = /** @type {Plan[]} */ (JSON.parse(json)).filter((explained) => explained.Plan);
+  const trees = plans.map((explained) => {
+    const root = measure(explained.Plan);
+    const times = [
+      ...["Planning Time", "Execution Time"].filter((name) => name in explained).map((name) => [name, explained[name]]),
+      .../** @type {Plan[]} */ (explained.Triggers ?? []).map((one) => [
+        `Trigger ${one["Constraint Name"] ?? one["Trigger Name"]}`,
+        one.Time,
+      ]),
+    ];
+    return [
+      h("ul.plan", { "aria-label": "Query plan" }, nodeView(root, sumOfOwn(root))),
+      times.length > 0 &&
+        h(
+          ".toolbar.muted",
+          times.map(([name, time]) => h("span", `${name}: ${duration(time / 1000)}`)),
+        ),
+    ];
+  });
+  const raw = button("Show JSON", () => showText("Query plan", json), "small");
+  return [
+    h("header", h("div", h("h2", "Query plan"), h("small.muted", note, " A figure omits the steps below it.")), actions(raw)),
+    plans.length ? trees : h("p.padded.muted", "This statement has no plan."),
+  ];
+}
