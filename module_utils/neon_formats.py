@@ -45,6 +45,12 @@ _FORMATS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "bucket_mirror_endpoint": (_matches(r"|None|(?i:https?)://\S+"), "a URL such as https://s3.example.org, or '' for AWS"),
     "postgres_repository_url": (_matches(r"|None|[\w+]+:/\S+"), "the URL of an apt repository, or '' for none"),
     "remote_storage_bucket": (_matches(r"[\w.:-]*"), "the bucket's name alone, such as my-neon-bucket"),
+    "control_plane_oidc_issuer": (_matches(r"|None|https://\S+"), "the provider's issuer URL, which begins with https://"),
+    "control_plane_console_url": (_matches(r"https://\S+\s*"), "a URL such as https://console.db.example.org/"),
+    "control_plane_oidc_ca_certificate": (
+        _matches(r"(?s)|.*-----BEGIN CERTIFICATE-----.*"),
+        "the text of a certificate, such as \"{{ lookup('file', 'ca.pem') }}\"",
+    ),
     "firewall_other_ports": (_matches("open|closed"), "open or closed"),
     "firewall_client_networks": (_are_networks, "a list of networks such as 192.0.2.0/24"),
     "neon_projects": (

@@ -16,6 +16,7 @@ from typing import Any
 
 from neon_services import __version__
 from neon_services.admin import follow, placement, repair, reports, transfer
+from neon_services.admin.audit import audited
 from neon_services.admin.backup import commands as backup
 from neon_services.admin.client import TOKEN_LIFE_S, Client, read_file
 from neon_services.admin.cluster import PAGESERVER, PATHS, SAFEKEEPER, Cluster, Node
@@ -96,7 +97,7 @@ def make_parser() -> argparse.ArgumentParser:
 
     def command(name: str, text: str, run: Run, *positionals: str, under: Any = commands) -> argparse.ArgumentParser:
         sub: argparse.ArgumentParser = under.add_parser(name, help=text, description=text, epilog=_EPILOG, allow_abbrev=False)
-        sub.set_defaults(run=run)
+        sub.set_defaults(run=run, command=f"neon-admin {name}" if under is commands else f"neon-admin move {name}")
         sub.add_argument("--json", action="store_true", default=argparse.SUPPRESS, help="print JSON")
         for positional in positionals:
             sub.add_argument(positional, metavar=positional.upper(), help=f"the {positional.replace('_', ' ')} to act on")
@@ -311,7 +312,10 @@ def main(argv: list[str] | None = None) -> int:
     """The console script."""
     arguments = make_parser().parse_args(argv)
     try:
-        result: Result | None = arguments.run(find_cluster(arguments) if arguments.needs_cluster else None, arguments)
+        cluster = find_cluster(arguments) if arguments.needs_cluster else None
+        with audited(cluster, arguments, sys.argv[1:] if argv is None else argv) as command:
+            result: Result | None = arguments.run(cluster, arguments)
+            command.outcome = "failed" if result and result.problems else "succeeded"
         if result is None:
             return 0
         print(result.as_json() if arguments.json else result.as_text(), flush=True)

@@ -29,8 +29,14 @@ NAMES: dict[str, dict[str, str]] = {
     ".compute.walproposer": {".compat.lazy_member": "LAZY_MARGIN_S PAGESERVER_READS_S"},
     ".compute.walproposer_main": {".walproposer.main": "DEFAULT_STOP_TIMEOUT_S emit log main propose synchronise"},
     ".consensus.acceptor": {_SAFEKEEPER: "Acceptor.feedback_response"},
+    ".control_plane.api.account": {
+        ".control_plane.api.keys": "KeyBody CreatedKey ListedKey RevokedKey add_api_key"
+        " AccountHandlers.list_keys=KeyHandlers.list_keys AccountHandlers.create_key=KeyHandlers.create_key"
+        " AccountHandlers.revoke_key=KeyHandlers.revoke_key"
+    },
     ".control_plane.api.branches": {_CONTROL_PLANE: "keep_passwords BranchHandlers.restore"},
     ".control_plane.api.catalog": {_CONSTANTS: "T"},
+    ".control_plane.api.sessions": {".control_plane.state.users": "SESSIONS_MAX"},
     ".pageserver.api.http_api": {_PAGESERVER: "ManagementApi.checkpoint"},
     ".pageserver.bootstrap": {_PAGESERVER: "initdb_archive_key"},
     ".pageserver.checkpoint_state": {_CONSTANTS: "CHECKPOINT_BYTES"},

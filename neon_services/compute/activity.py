@@ -16,15 +16,17 @@ from datetime import UTC, datetime
 
 import psycopg
 
+from neon_services.compute.personal_sessions import end_expired_sessions
 from neon_services.compute.postgres_conf import SUPERUSER
 from neon_services.compute.sessions import Server, Session
 from neon_services.compute.status import ComputeStatus
+from neon_services.protocols.personal_logins import PREFIX
 
 log = logging.getLogger(__name__)
 
 POLL_S = 1.0
 # Any client can call itself compute_ctl or walproposer, but only ours come by the Unix socket (port -1) as the superuser.
-_QUERY = """
+_QUERY = f"""
 SELECT max(CASE
     WHEN backend_type = 'client backend' AND state = 'idle' THEN state_change
     WHEN backend_type = 'client backend' AND state IS NOT NULL THEN now()
@@ -38,7 +40,7 @@ SELECT max(CASE
   -- the walproposer reports as replayed what the pageserver has received
   (SELECT max(sent_lsn - replay_lsn) FROM pg_stat_get_wal_senders() WHERE sync_priority > 0),
   current_setting('max_connections')::int,
-  bool_or(wait_event = 'SyncRep')
+  bool_or(wait_event = 'SyncRep'), bool_or(starts_with(usename, '{PREFIX}'))
 FROM pg_stat_activity
 WHERE (usename = session_user AND client_port = -1 AND application_name IN ('compute_ctl', 'walproposer')) IS NOT TRUE
 """
@@ -88,7 +90,9 @@ class ActivityWatch:
                         self.query_number = next(numbers)
                         row = await (await session.execute(_QUERY)).fetchone()
                         assert row is not None
-                        used, now, counted, *figures, waiting_commits = row
+                        used, now, counted, *figures, waiting_commits, has_personal_logins = row
+                        if has_personal_logins:
+                            await end_expired_sessions(session)
                         self.has_waiting_commits, self.query_number = bool(waiting_commits), None
                         self.figures = {name: int(n) for name, n in zip(_FIGURES, figures, strict=True) if n is not None}
                         new = 0 if sessions is None else counted - sessions

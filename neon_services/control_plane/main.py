@@ -9,6 +9,7 @@ import socket
 import sys
 from functools import partial
 from pathlib import Path
+from typing import get_args
 
 from aiohttp import web
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -17,9 +18,11 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from prometheus_client import REGISTRY
 
 from neon_services import __version__
-from neon_services.control_plane.api.account import add_api_key
+from neon_services.control_plane.admin_audit import event_of
 from neon_services.control_plane.api.backup_schedule import keep_schedules
+from neon_services.control_plane.api.keys import KeyBody, add_key, keep_saving_key_uses, make_key, save_key_uses
 from neon_services.control_plane.api.limits import Limits
+from neon_services.control_plane.api.oidc import Provider, read_oidc_settings
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.api.services import PRELOAD_LIBRARIES, Services
 from neon_services.control_plane.nodes.attachments import Attachments
@@ -34,7 +37,9 @@ from neon_services.control_plane.reconcile.commit_watermarks import keep_notes
 from neon_services.control_plane.reconcile.diagnosis import Diagnosis
 from neon_services.control_plane.reconcile.failover import Failover
 from neon_services.control_plane.reconcile.host_drain import HostDrain
+from neon_services.control_plane.reconcile.logins import keep_logins_current
 from neon_services.control_plane.reconcile.metrics import BranchCollector
+from neon_services.control_plane.reconcile.quotas import keep_quotas
 from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.reconcile.running_notes import keep_running
 from neon_services.control_plane.reconcile.secondaries import Secondaries
@@ -46,10 +51,11 @@ from neon_services.control_plane.state.log import ControlLog, check_store
 from neon_services.control_plane.state.log_copy import LogCopy
 from neon_services.control_plane.state.log_pruning import keep_pruning, refuse_unreadable
 from neon_services.control_plane.state.log_repair import LogRepair
+from neon_services.control_plane.state.people import ProjectRole
 from neon_services.control_plane.state.secrets import PasswordSeal, new_api_key
 from neon_services.ground.auth import KeyRing
 from neon_services.ground.cluster_epoch import wait_for_end
-from neon_services.ground.errors import ConfigError
+from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.http import serve
 from neon_services.ground.net import parse_host_port
 from neon_services.ground.process import configure_logging, notify_systemd, run_service
@@ -58,12 +64,14 @@ from neon_services.ground.remote_storage import RemoteStorage, open_remote_stora
 from neon_services.ground.storage.encrypted import EncryptedStorage
 from neon_services.ground.storage.filling import refuse_incomplete
 from neon_services.ground.supervision import supervise
+from neon_services.protocols.admin_commands import Command, operator_name
 
 log = logging.getLogger(__name__)
 
 _RELOAD_PERIOD_S = 60.0
 # Each poll of the nodes allocates several objects for each project. By default that would traverse the whole state every time.
 _ALLOCATIONS_PER_COLLECTION = 100_000
+_STOP_PATIENCE_S = 2.0
 _HANG_S = 10.0  # of a pageserver that takes connections
 _OFFLINE_MIN_S = 1.5  # a node that is well can be unheard of for two probes
 
@@ -132,6 +140,9 @@ def make_parser() -> argparse.ArgumentParser:
     run.add_argument(
         "--mirror-url", default="", metavar="URL", help="of neon-mirror, whose status is then part of the cluster's"
     )
+    run.add_argument(
+        "--oidc-config", type=Path, metavar="FILE", help="JSON file with the OIDC provider that users sign in with"
+    )
     usual = Limits()
     for option, default, what in (
         ("--projects-limit", usual.projects_limit, "maximum number of projects"),
@@ -156,6 +167,9 @@ def make_parser() -> argparse.ArgumentParser:
     key.add_argument("--name", required=True, help="name that describes the key's purpose")
     key.add_argument("--project", default="", metavar="ID", help="restrict the key to this project")
     key.add_argument("--read-only", action="store_true", help="restrict the key to read-only requests")
+    key.add_argument("--role", choices=get_args(ProjectRole), help="restrict the key to this role")
+    key.add_argument("--branch", default="", metavar="ID", help="restrict the key to this branch and its descendants")
+    key.add_argument("--expires-at", metavar="TIME", help="when the key expires, such as 2030-01-31T00:00:00Z")
     return parser
 
 
@@ -183,6 +197,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         raise ConfigError(f"--state-dir: {arguments.state_dir} is not a directory: create it")
     seal, nodes = PasswordSeal.read(arguments.password_key_file), NodeClient(_tokens(arguments.auth_private_key_file))
     keys = None if arguments.auth_public_key_path is None else KeyRing(arguments.auth_public_key_path, "--auth-public-key-path")
+    provider = None if arguments.oidc_config is None else Provider(read_oidc_settings(arguments.oidc_config))
     storage = _open_storage(arguments.remote_storage)
     await refuse_incomplete(storage)
     await check_store(storage)
@@ -211,7 +226,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     diagnosis.mirror_url = arguments.mirror_url
     libraries = arguments.preload_libraries
     services = Services(control_log, nodes, timelines, computes, reconciler, seal, front, limits, libraries, usage, diagnosis)
-    server: web.AppRunner = await serve(make_server(services, keys, audit_log, failover), host, port)
+    server: web.AppRunner = await serve(make_server(services, keys, audit_log, failover, provider), host, port)
     work = [supervise("reconciling", reconciler.run), supervise("noting of commits", partial(keep_notes, storage, watch))]
     work += [supervise("writing the audit log", audit_log.keep_writing), supervise("audit retention", audit_log.keep_pruning)]
     work += [supervise("repair of the control log", log_repair.run), supervise("audit repair", audit_log.keep_present)]
@@ -226,6 +241,9 @@ async def _run(arguments: argparse.Namespace) -> int:
     work.append(supervise("freeing of old timelines", partial(shorten_chains, control_log, timelines)))
     work.append(supervise("scheduled snapshots", partial(keep_schedules, services)))
     work.append(supervise("following of sources", services.following.run))
+    work.append(supervise("saving the use of keys", partial(keep_saving_key_uses, services)))
+    work.append(supervise("revoking of personal logins", partial(keep_logins_current, control_log, reconciler)))
+    work.append(supervise("enforcing of quotas", partial(keep_quotas, control_log, usage, reconciler)))
     diagnosis.of_sources = services.following.findings
     REGISTRY.register(services.following)
     if isinstance(storage, EncryptedStorage):
@@ -246,7 +264,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         await asyncio.gather(*work, return_exceptions=True)
         await memberships.stop()
         await server.cleanup()
-        await audit_log.close()
+        await asyncio.gather(audit_log.close(), _save_key_uses(services))
         await probes.close()
         await nodes.close()
         await storage.close()
@@ -255,17 +273,27 @@ async def _run(arguments: argparse.Namespace) -> int:
     return 0
 
 
+async def _save_key_uses(services: Services) -> None:
+    try:
+        await asyncio.wait_for(save_key_uses(services), _STOP_PATIENCE_S)
+    except (NeonError, TimeoutError) as error:
+        log.warning("the last uses of API keys are not stored: %s", str(error) or "the bucket does not answer")
+
+
 async def _make_key(arguments: argparse.Namespace) -> int:
     storage, key = _open_storage(arguments.remote_storage), new_api_key()
     control_log = ControlLog(storage, writer=f"{socket.gethostname()} api-key")
     await refuse_unreadable(control_log)
-    await control_log.decide(
-        f"API key {arguments.name}",
-        lambda state: add_api_key(
-            state, key, arguments.name, project=arguments.project, read_only=arguments.read_only, after=control_log.number
-        ),
+    wish = KeyBody(
+        arguments.name, arguments.project, arguments.read_only, arguments.role, arguments.expires_at, arguments.branch
     )
+    made = make_key(key, wish)
+    await control_log.decide(f"API key {arguments.name}", lambda state: add_key(state, made, control_log.number))
     print(key)
+    audit_log = AuditLog(storage)
+    command = Command("neon-api-key", operator_name(), subject=arguments.name, project=arguments.project, outcome="succeeded")
+    audit_log.record(event_of(command, audit_log.new_id(), control_log.state))
+    await audit_log.close()
     await storage.close()
     return 0
 

@@ -359,7 +359,8 @@ def _majors(project: Project) -> dict[str, list[str]]:
 
 def _placement(project: Project) -> list[dict[str, Any]]:
     """The branch and the safekeepers of each timeline that is not being deleted."""
-    names = {branch.timeline: branch.name for branch in (*project.snapshots.values(), *project.branches.values())}
+    names = {branch.timeline: branch.name for branch in project.holders_of_timelines()}
+    names |= {one.branch.timeline: f"{one.branch.name} (deleted)" for one in project.deleted_branches.values()}
     ids = {branch.timeline: branch_id for branch_id, branch in project.branches.items()}
     defaults = {branch.timeline for branch in project.branches.values() if branch.default}
     unwanted = set(project.unwanted_timelines())

@@ -7,26 +7,35 @@ from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 
+from neon_services.control_plane.admin_audit import AdminAudit
 from neon_services.control_plane.api.account import AccountHandlers
 from neon_services.control_plane.api.audit import AuditHandlers
 from neon_services.control_plane.api.auditing import Auditing
 from neon_services.control_plane.api.backup_schedule import ScheduleHandlers
 from neon_services.control_plane.api.branch_logs import BranchLogHandlers
+from neon_services.control_plane.api.branch_recovery import BranchRecoveryHandlers
 from neon_services.control_plane.api.branches import BranchHandlers
 from neon_services.control_plane.api.catalog import CatalogHandlers
 from neon_services.control_plane.api.cluster import ClusterHandlers
 from neon_services.control_plane.api.collations import CollationHandlers
+from neon_services.control_plane.api.consumption import ConsumptionHandlers
 from neon_services.control_plane.api.endpoints import EndpointHandlers
 from neon_services.control_plane.api.follow import FollowHandlers
+from neon_services.control_plane.api.grants import GrantHandlers
+from neon_services.control_plane.api.keys import KeyHandlers
+from neon_services.control_plane.api.logins import LoginHandlers
 from neon_services.control_plane.api.masking import MaskingHandlers
 from neon_services.control_plane.api.middleware import Access
 from neon_services.control_plane.api.monitoring import MonitoringHandlers
+from neon_services.control_plane.api.oidc import Provider
+from neon_services.control_plane.api.organization import OrganizationHandlers
 from neon_services.control_plane.api.past import Past
 from neon_services.control_plane.api.projects import ProjectHandlers
 from neon_services.control_plane.api.restore import RestoreHandlers
 from neon_services.control_plane.api.schema import SchemaHandlers
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.api.sessions import SessionHandlers
+from neon_services.control_plane.api.sign_in import OAUTH_PATH, SignIn
 from neon_services.control_plane.api.snapshots import SnapshotHandlers
 from neon_services.control_plane.api.upgrade import UpgradeHandlers
 from neon_services.control_plane.console.files import console_routes
@@ -40,6 +49,7 @@ from neon_services.control_plane.state.audit_log import AuditLog
 from neon_services.control_plane.state.model import Refused
 from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application
+from neon_services.ground.openapi import route
 from neon_services.protocols.api_errors import Cause
 
 #: What a service must show, by the beginning of the path. Admin tokens open everything here.
@@ -52,6 +62,7 @@ _SCOPES = {
 _OPEN = ("/status", "/metrics", "/console/")
 
 
+@route(role="member")
 async def _unknown(request: web.Request) -> web.StreamResponse:
     raise Refused(
         404,
@@ -63,7 +74,8 @@ async def _unknown(request: web.Request) -> web.StreamResponse:
 def public_application(services: Services, audit_log: AuditLog | None = None) -> web.Application:
     """``/api/v2``."""
     audit_log = audit_log or AuditLog(services.log.storage)
-    application = web.Application(middlewares=[Access(services.computes, Auditing(audit_log)).middleware])
+    access = Access(services.computes, Auditing(audit_log, services.log), services.key_uses)
+    application = web.Application(middlewares=[access.middleware])
     endpoints = EndpointHandlers(services)
     branches = BranchHandlers(services, endpoints)
     handlers = (ProjectHandlers(services), branches, endpoints, CatalogHandlers(services), SchemaHandlers(services, branches))
@@ -79,7 +91,13 @@ def public_application(services: Services, audit_log: AuditLog | None = None) ->
         SnapshotHandlers(services, branches, endpoints),
         UpgradeHandlers(services, branches, endpoints),
         FollowHandlers(services),
+        BranchRecoveryHandlers(services, branches, endpoints),
         AccountHandlers(services),
+        KeyHandlers(services),
+        OrganizationHandlers(services),
+        GrantHandlers(services),
+        LoginHandlers(services),
+        ConsumptionHandlers(services),
         SessionHandlers(services),
         AuditHandlers(audit_log),
     ):
@@ -93,10 +111,14 @@ def make_server(
     keys: KeyRing | None,
     audit_log: AuditLog | None = None,
     failover: Failover | None = None,
+    provider: Provider | None = None,
 ) -> web.Application:
     """Everything on one port. Without keys nobody asks services for tokens."""
     application = make_application()
     application.middlewares.append(_check_tokens(keys))
+    audit_log = audit_log or AuditLog(services.log.storage)
+    application.add_subapp(OAUTH_PATH, SignIn(services, audit_log, provider).application())
+    application.add_routes(AdminAudit(audit_log, services.log).routes())
     application.add_subapp("/api/v2", public_application(services, audit_log))
     application.add_routes(console_routes())
     proxies, past = web.Application(), Past(services, BranchHandlers(services, EndpointHandlers(services)))

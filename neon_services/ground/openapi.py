@@ -39,6 +39,7 @@ class Operation:
     status: int = 200
     also: Mapping[int, str] = field(default_factory=dict)  #: other successes, which have no body
     media_type: str = "application/json"
+    role: str = ""  #: the least that a caller needs, in an API that has roles
 
 
 def route(**declared: Any) -> Callable[[Callable[P, Awaitable[object]]], Callable[P, Awaitable[web.StreamResponse]]]:
@@ -67,7 +68,7 @@ def operations_of(router: web.UrlDispatcher) -> dict[tuple[str, str], Operation]
     return {
         (route.method, route.resource.canonical): route.handler.operation
         for route in router.routes()
-        if route.resource is not None and route.method != "HEAD" and hasattr(route.handler, "operation")
+        if route.resource is not None and route.method not in ("HEAD", "*") and hasattr(route.handler, "operation")
     }
 
 

@@ -37,7 +37,14 @@ class StoredCatalog(msgspec.Struct, frozen=True):
 
 
 Action = Literal[
-    "create_role", "set_password", "delete_role", "create_database", "alter_database", "delete_database", "take_over"
+    "create_role",
+    "set_password",
+    "delete_role",
+    "create_database",
+    "alter_database",
+    "delete_database",
+    "take_over",
+    "personal_login",
 ]
 
 
@@ -59,6 +66,7 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     may_reach_host: bool = False  #: the caller is allowed to have a role that reaches the compute host
     lenient: bool = False  #: creating what exists alters it
     verifiers: dict[str, str] | None = None
+    until: int = 0  #: the expiry of a personal login, which acts as the role ``owner``
 
 
 class Outcome(msgspec.Struct, frozen=True, omit_defaults=True):

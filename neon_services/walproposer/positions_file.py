@@ -6,18 +6,22 @@ from pathlib import Path
 
 from neon_services.protocols.feedback import PageserverFeedback
 
+_BYTES = 24
+
 
 class PositionsFile:
-    """Two LSNs in shared memory: what the slowest shard has on its disk, and in object storage; 0 while none has told.
+    """In shared memory: what the slowest shard has on its disk and in object storage, and the logical size; 0 until known.
 
-    compute_ctl makes the file. Each LSN is one aligned 64-bit word, so that a reader never sees half of a change.
+    compute_ctl makes the file. Each value is one aligned 64-bit word, so that a reader never sees half of a change.
     """
 
     def __init__(self, path: Path) -> None:
         with path.open("r+b") as file:
-            self._words = memoryview(mmap.mmap(file.fileno(), 16)).cast("Q")
+            file.truncate(_BYTES)  # it may be shorter
+            self._words = memoryview(mmap.mmap(file.fileno(), _BYTES)).cast("Q")
 
     def write(self, shards: Collection[PageserverFeedback]) -> None:
         """Say what all these shards have."""
         self._words[0] = min((shard.disk_consistent_lsn for shard in shards), default=0)
         self._words[1] = min((shard.remote_consistent_lsn for shard in shards), default=0)
+        self._words[2] = sum(shard.current_timeline_size for shard in shards)

@@ -149,6 +149,7 @@ _PG_init(void)
 	neon_guard_event_triggers();
 	neon_watch_pooling();
 	neon_guard_local_logins();
+	neon_guard_personal_logins();
 	neon_hide_secrets();
 	neon_guard_standby();
 	neon_hold_logins();

@@ -68,7 +68,10 @@ def look_around(operator: Operator) -> None:
     expect(on("one", documented("sudo neon-admin status")), "Tenants: 2, timelines: 3. Healthy.")
     expect(on("two", documented("sudo neon-admin status")), "(on this host's pageserver). Healthy.")
     expect(on("one", "setpriv --reuid nobody neon-admin status", 2), "run neon-admin with sudo")
-    expect(on("one", documented("sudo neon-api-key", {"YOU": "operator"})), "napi_")
+    expect(on("one", documented("sudo neon-api-key --name YOU", {"YOU": "operator"})), "napi_")
+    timelines = json.loads(on("one", "neon-admin timelines --json"))["rows"]
+    project_id = next(row["project_id"] for row in timelines if row["project"] == "shop")
+    expect(on("one", documented("sudo neon-api-key --name ci", {"ID": project_id})), "napi_")
     expect(on("one", "neon-api-key --version"), on("one", "neon-admin --version").replace("neon-admin", "neon-api-key"))
     expect(on("one", documented("systemctl list-units")), "safekeeper@1", "control_plane", "storage_broker", "proxy")
     expect(on("three", documented("systemctl list-units")), "compute@three", "compute_agent")

@@ -9,6 +9,10 @@ from neon_services.compute_agent import schema as agent_schema
 from neon_services.control_plane.api import (
     catalog,
     endpoints,
+    grants,
+    keys,
+    logins,
+    oidc,
     postgres_settings,
     projects,
     schema,
@@ -17,7 +21,8 @@ from neon_services.control_plane.api import (
     settings,
 )
 from neon_services.control_plane.api.limits import Limits
-from neon_services.control_plane.state import audit_log, backup_schedule, model, placement
+from neon_services.control_plane.reconcile import removal
+from neon_services.control_plane.state import audit_log, backup_schedule, model, placement, users
 from neon_services.ground import http
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE
 from neon_services.proxy import main as proxy_main
@@ -66,6 +71,15 @@ def _objects() -> Rows:
     retention = f"0 to {_time(projects.HISTORY_MAX_S)}; default {_time(model.DEFAULT_RETENTION_S)}"
     yield "Point-in-time restore window (`history_retention_seconds`)", retention, "422", _FIXED
     yield "Recovery window of a deleted project", _time(model.RECOVERY_WINDOW_S), "Its data is deleted.", _FIXED
+    window = f"{model.BRANCH_RECOVERY_WINDOW_S // 3600} hours"
+    yield "Recovery window of a deleted branch", window, "Its data is deleted.", _FIXED
+    yield "Recoverable branches per project", str(removal.DELETED_BRANCHES_MAX), "The oldest is deleted for good.", _FIXED
+    yield "Users", f"{users.USERS_MAX:,}", "403 at the first sign-in", _FIXED
+    yield "Groups of a user", f"{oidc.GROUPS_MAX:,}", "403 at sign-in", _FIXED
+    yield "Users and groups with a role in a project", str(grants.GRANTS_MAX), "422", _FIXED
+    yield "Personal API keys per user", str(keys.PERSONAL_KEYS_MAX), "422", _FIXED
+    life = f"{logins.LIFE_MAX_S // 3600} hours; default {logins.LIFE_S // 3600}"
+    yield "Lifetime of a personal database login", life, "422", _FIXED
     yield "Entries of a snapshot schedule", str(backup_schedule.ITEMS_MAX), "422", _FIXED
     kept = f"{_time(backup_schedule.RETENTION_MIN_S)} to {_time(backup_schedule.RETENTION_MAX_S)}"
     yield "Retention of a scheduled snapshot", f"{kept}; default {_time(backup_schedule.RETENTION_DEFAULT_S)}", "422", _FIXED
@@ -84,8 +98,8 @@ def _requests() -> Rows:
     yield "Wait for operations", _time(services.SETTLE_S), "The response lists them as `running`.", _FIXED
     yield "Proxy's wait for a read", _time(api_forward.READ_TIMEOUT_S), "It tries the next control plane, then 503.", _FIXED
     yield "Proxy's wait for a change", _time(api_forward.CHANGE_TIMEOUT_S), "502; the change may have been made.", _FIXED
-    yield "Console session", f"{sessions.LIFETIME_S // 3600} hours", "401; log in again.", _FIXED
-    yield "Console sessions per API key", str(sessions.SESSIONS_MAX), "The oldest ends.", _FIXED
+    yield "Session of the console or `neonctl auth`", f"{sessions.LIFETIME_S // 3600} hours", "401; log in again.", _FIXED
+    yield "Sessions per API key or user", str(users.SESSIONS_MAX), "The oldest ends.", _FIXED
     yield "Audit log retention", _time(audit_log.RETENTION_S), "Events are deleted.", _FIXED
     yield "Audit events waiting for the bucket", f"{audit_log.PENDING_MAX:,}", "They go to the service's log instead.", _FIXED
     yield "Time to dump a schema", _time(agent_schema._TIMEOUT_S), "The request fails.", _FIXED

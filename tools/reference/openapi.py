@@ -12,6 +12,7 @@ import yaml
 
 from neon_services.control_plane.api.settings import EndpointSettings
 from neon_services.control_plane.server import public_application
+from neon_services.control_plane.state.model import Quota
 from neon_services.ground.openapi import Json, Operation, Schemas, operations_of
 from neon_services.protocols.api_errors import CODE_OF_STATUS, Cause, Error
 from tools.reference.pages import codes, filled, table
@@ -19,8 +20,8 @@ from tools.reference.pages import codes, filled, table
 _SERVER = {"url": "https://api.{zone}/api/v2", "variables": {"zone": {"default": "db.example.org", "description": "neon_zone"}}}
 _ERRORS = {
     400: "The body is not JSON.",
-    401: "The API key is missing, unknown or revoked.",
-    403: "The scope of the API key does not allow this.",
+    401: "The API key or session is missing, unknown, expired or revoked.",
+    403: "The caller's role, or a limit of its key, does not allow this.",
     404: "The object or route does not exist.",
     409: "The name is taken, or the object's state conflicts with the request.",
     412: "The role's password is not known, because SQL has set it, it has expired, or the role cannot log in. Reset it.",
@@ -50,9 +51,11 @@ _TOPICS = {
     "Roles": "/roles",
     "Databases": "/databases",
     "Cluster": "/cluster",
+    "People": "/organizations|/grants|/personal_login",
     "API keys": "/api_keys|/audit",
+    "Usage": "/consumption_history",
     "Sessions": "/session",
-    "Compatibility": "/users|/auth|/regions|/shared|/buckets|/functions|/credentials",
+    "Compatibility": "/users/me$|/auth|/regions|/shared|/buckets|/functions|/credentials",
 }
 
 
@@ -69,7 +72,8 @@ def _routes() -> Iterator[tuple[str, str, str, Operation]]:
 def document() -> Json:
     """The OpenAPI document."""
     schemas, paths = Schemas(), Json()
-    schemas.of(EndpointSettings)  # only dicts that are shaped like it refer to it
+    for kind in (EndpointSettings, Quota):  # only dicts that are shaped like them refer to them
+        schemas.of(kind)
     for topic, method, path, operation in _routes():
         errors = [401, 403, *operation.errors, *([404] if "{" in path else []), *([400, 413, 422] if operation.body else [])]
         described = schemas.describe(method, path, replace(operation, errors=errors))
@@ -81,7 +85,7 @@ def document() -> Json:
         "info": {
             "title": "Control plane API",
             "version": "2",
-            "description": "See api.md for key scopes, limits.md for limits.",
+            "description": "See api.md for roles, limits.md for limits.",
         },
         "servers": [_SERVER],
         "security": [{"ApiKey": []}],
@@ -107,13 +111,15 @@ def page() -> str:
     def short(path: str) -> str:
         return functools.reduce(lambda text, pair: text.replace(pair[1], pair[0]), _ABBREVIATIONS.items(), path)
 
-    routes = ((topic, f"`{method} {short(path)}`", operation.summary) for topic, method, path, operation in _routes())
+    routes = (
+        (topic, f"`{method} {short(path)}`", operation.role, operation.summary) for topic, method, path, operation in _routes()
+    )
     regions = {
         "errors": table(
             ("status", "code", "meaning"), ((str(n), f"`{CODE_OF_STATUS[n]}`", text) for n, text in _ERRORS.items())
         ),
         "causes": textwrap.fill(codes(Cause), 140),
         "paths": table(("abbreviation", "path"), ((f"`{name}`", f"`{path}`") for name, path in _ABBREVIATIONS.items())),
-        "routes": table(("topic", "route", "summary"), routes),
+        "routes": table(("topic", "route", "role", "summary"), routes),
     }
     return filled("api.md", regions)

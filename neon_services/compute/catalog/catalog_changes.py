@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import psycopg
 from msgspec.structs import replace
 
-from neon_services.compute.catalog import database_changes, role_changes
+from neon_services.compute.catalog import database_changes, personal_logins, role_changes
 from neon_services.compute.catalog.apply_spec import ensure_health_check_table
 from neon_services.compute.catalog.database_changes import refusal_of
 from neon_services.compute.catalog.ledger import Ledger, read_ledger, write_ledger
@@ -116,6 +116,8 @@ class CatalogChanges:
                         await role_changes.create(session, change, self._privileged_role)
                     elif change.action == "set_password":
                         await role_changes.set_password(session, change)
+                    elif change.action == "personal_login":
+                        await personal_logins.renew(session, change)
                     else:
                         await database_changes.alter(session, change)
                     ledger = await write_ledger(session, self._ledger.ended(change.id, Outcome(), numbers))

@@ -1,23 +1,21 @@
-"""The rest of ``/api/v2``: who asks, API keys, connection strings, and honest answers about what only the cloud has."""
+"""The rest of ``/api/v2``: who asks, connection strings, and honest answers about what only the cloud has."""
 
-import time
-from typing import Annotated, Any, Required, TypedDict
+from typing import Annotated, Any, Literal, Required, TypedDict
 
 import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources, responses
-from neon_services.control_plane.api.catalog import check_name, password_of
-from neon_services.control_plane.api.middleware import API_KEY, STATE, Handler, format_time, read_body
+from neon_services.control_plane.api.access import CALLER, default_branch, require_use
+from neon_services.control_plane.api.catalog import reveal
+from neon_services.control_plane.api.middleware import STATE, Handler
+from neon_services.control_plane.api.organization import OPERATOR, OPERATOR_ID, email_of
 from neon_services.control_plane.api.services import Services
-from neon_services.control_plane.state.model import ApiKey, Refused, State
-from neon_services.control_plane.state.secrets import api_key_hash, new_api_key
+from neon_services.control_plane.state.model import Refused
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
 from neon_services.protocols.api_errors import Cause
 
-_USER = "operator"
-_USER_ID = "00000000-0000-4000-8000-000000000001"  # clients want a UUID
 _EMAIL = "operator@example.org"
 #: Typed clients want it.
 _BILLING = dict.fromkeys(
@@ -30,39 +28,7 @@ _BILLING = dict.fromkeys(
     "quota_reset_at_last": "2026-01-01T00:00:00Z",
     "email": _EMAIL,
 }
-_CREATOR = {"id": _USER_ID, "name": _USER, "image": ""}
 _NO_LIMIT = 1_000_000
-
-
-class KeyBody(msgspec.Struct):
-    """The body that makes an API key."""
-
-    key_name: str
-    project_id: Annotated[str, about("Limit the key to this project.")] = ""
-    read_only: Annotated[bool, about("Limit the key to reading, without passwords.")] = False
-
-
-class _Key(TypedDict):
-    id: int
-    name: str
-    created_at: resources.Time
-    project_id: str | None
-    read_only: bool
-    last_used_at: Annotated[resources.Time | None, about("Always null.")]
-    last_used_from_addr: Annotated[str, about("Always empty.")]
-
-
-class ListedKey(_Key):
-    created_by: Annotated[dict[str, str], about("A placeholder.")]
-
-
-class RevokedKey(ListedKey):
-    revoked: bool
-
-
-class CreatedKey(_Key):
-    key: Annotated[str, about("The secret. Only this response contains it.")]
-    created_by: resources.Placeholder
 
 
 class User(TypedDict):
@@ -70,11 +36,11 @@ class User(TypedDict):
     branches_limit: Annotated[int, about("Per project, including snapshots.")]
     max_autoscaling_limit: Annotated[float, about("Compute units per endpoint.")]
     active_seconds_limit: Annotated[int, about("Not enforced.")]
-    id: resources.Placeholder
-    login: resources.Placeholder
-    name: resources.Placeholder
+    id: str
+    login: str
+    name: str
     last_name: resources.Placeholder
-    email: resources.Placeholder
+    email: str
     image: resources.Placeholder
     plan: resources.Placeholder
     auth_accounts: resources.Nothing
@@ -82,8 +48,8 @@ class User(TypedDict):
 
 
 class Authentication(TypedDict):
-    account_id: resources.Placeholder
-    auth_method: resources.Placeholder
+    account_id: Annotated[str, about("The ID of the user, or a placeholder.")]
+    auth_method: Literal["api_key_user", "oauth"]
 
 
 class RegionList(TypedDict):
@@ -92,24 +58,6 @@ class RegionList(TypedDict):
 
 class ConnectionUri(TypedDict):
     uri: str
-
-
-def add_api_key(state: State, key: str, name: str, *, project: str = "", read_only: bool = False, after: int = 0) -> int:
-    """Add a key to a draft; its id. Raises Refused, Missing.
-
-    With the number of the log's last entry as ``after``, and an entry for each key, no key gets the id of a revoked one.
-    """
-    if project:
-        state.project(project)
-    number = max([after, *map(int, state.api_keys)]) + 1
-    state.api_keys[str(number)] = ApiKey(
-        name=check_name(name, "key name"),
-        sha256=api_key_hash(key),
-        created_at=time.time(),
-        project=project,
-        read_only=read_only,
-    )
-    return number
 
 
 class AccountHandlers:
@@ -122,39 +70,36 @@ class AccountHandlers:
         """All of them."""
         branch = "/projects/{project}/branches/{branch}"
         return [
-            web.get("/users/me/organizations", _empty_list("organizations")),
             web.get(f"{branch}/buckets", _empty_list("buckets")),
             web.get(f"{branch}/functions", _empty_list("functions")),
             web.get(f"{branch}/credentials", _no_credentials),
             web.get("/auth", self.check_key),
             web.get("/regions", self.regions),
             web.get("/users/me", self.me),
-            web.get("/api_keys", self.list_keys),
-            web.post("/api_keys", self.create_key),
-            web.delete("/api_keys/{key}", self.revoke_key),
             web.get("/projects/{project}/connection_uri", self.connection_uri),
         ]
 
-    @route()
-    async def check_key(self, _: web.Request) -> Authentication:
-        """Check an API key."""
-        return {"account_id": _USER_ID, "auth_method": "api_key_user"}
+    @route(role="member")
+    async def check_key(self, request: web.Request) -> Authentication:
+        """Check an API key or a session."""
+        caller = request[CALLER]
+        return {"account_id": caller.user_id or OPERATOR_ID, "auth_method": "api_key_user" if caller.key else "oauth"}
 
-    @route()
+    @route(role="member")
     async def regions(self, _: web.Request) -> RegionList:
         """List the one region."""
         return {"regions": [responses.region()]}
 
-    @route()
-    async def me(self, _: web.Request) -> User:
-        """Get the cluster's limits, with a placeholder user."""
-        limits = self._services.limits
+    @route(role="member")
+    async def me(self, request: web.Request) -> User:
+        """Get the caller's user, or a placeholder, and the cluster's limits."""
+        limits, user, user_id = self._services.limits, request[CALLER].user, request[CALLER].user_id
         return {
-            "id": _USER,
-            "login": _USER,
-            "name": _USER,
+            "id": user_id or OPERATOR,
+            "login": user.label if user else OPERATOR,
+            "name": user.name if user else OPERATOR,
             "last_name": "",
-            "email": _EMAIL,
+            "email": email_of(user_id, user) if user else _EMAIL,
             "image": "",
             "plan": "self-hosted",
             "projects_limit": limits.projects_limit,
@@ -165,40 +110,8 @@ class AccountHandlers:
             "billing_account": _BILLING,
         }
 
-    @route()
-    async def list_keys(self, request: web.Request) -> list[ListedKey]:
-        """List API keys, without their secrets."""
-        return [{**_key(number, key), "created_by": _CREATOR} for number, key in request[STATE].api_keys.items()]
-
-    @route(body=KeyBody, errors=[404])
-    async def create_key(self, request: web.Request) -> CreatedKey:
-        """Create an API key."""
-        body, key = await read_body(request, KeyBody), new_api_key()
-        if request[API_KEY].project:
-            raise Refused(403, "a project-scoped API key cannot create other keys")
-        number = await self._services.log.decide(
-            f"API key {body.key_name}",
-            lambda state: add_api_key(
-                state, key, body.key_name, project=body.project_id, read_only=body.read_only, after=self._services.log.number
-            ),
-            alone=True,
-        )
-        return {**_key(str(number), self._services.log.state.api_keys[str(number)]), "key": key, "created_by": _USER_ID}
-
-    @route()
-    async def revoke_key(self, request: web.Request) -> RevokedKey:
-        """Revoke an API key."""
-        number = request.match_info["key"]
-
-        def revoke(state: State) -> ApiKey:
-            if number not in state.api_keys:
-                raise Refused(404, f"API key {number} does not exist")
-            return state.api_keys.pop(number)
-
-        revoked = await self._services.log.decide(f"revoke API key {number}", revoke)
-        return {**_key(number, revoked), "created_by": _CREATOR, "revoked": True}
-
     @route(
+        role="developer",
         query={
             "database_name": Required[str],
             "role_name": Required[str],
@@ -213,12 +126,14 @@ class AccountHandlers:
         project, query = request[STATE].project(request.match_info["project"]), request.query
         endpoint_id = query.get("endpoint_id")
         if endpoint_id is None:
-            branch_id = query.get("branch_id") or project.default_branch()
+            branch_id = query.get("branch_id") or default_branch(request)
+            require_use(request, branch_id)
             project.branch(branch_id)
             endpoint_id = next(iter(project.public_endpoints(branch_id)), "")
             if not endpoint_id:
                 raise Refused(404, f"branch {branch_id} has no endpoint: add one", Cause.ENDPOINT_NOT_FOUND)
         branch_id = project.endpoint(endpoint_id).branch
+        require_use(request, branch_id)
         catalog = await self._services.catalog_for_login(request.match_info["project"], branch_id)
         for what, known, cause in (
             ("database_name", catalog.databases, Cause.DATABASE_NOT_FOUND),
@@ -229,24 +144,12 @@ class AccountHandlers:
             if query[what] not in known:
                 raise Refused(404, f"{what}: {query[what]!r} does not exist on branch {project.branch(branch_id).name}", cause)
         database, role = query["database_name"], query["role_name"]
-        password = password_of(request[API_KEY], role, catalog.roles[role], self._services.seal)
+        password = reveal(request, branch_id, role, catalog.roles[role], self._services.seal)
         host = endpoint_id + ("-pooler" if query.get("pooled") == "true" else "")
         return {"uri": self._services.front.uri(host, role, password, database)}
 
 
-def _key(number: str, key: ApiKey) -> _Key:
-    return {
-        "id": int(number),
-        "name": key.name,
-        "created_at": format_time(key.created_at),
-        "last_used_at": None,
-        "last_used_from_addr": "",
-        "project_id": key.project or None,
-        "read_only": key.read_only,
-    }
-
-
-@route(summary="List credentials (never available)", status=404, errors=[404])
+@route(role="viewer", summary="List credentials (never available)", status=404, errors=[404])
 async def _no_credentials(_: web.Request) -> None:
     """``neon env pull`` goes on after these words. After an empty list it tries to create a credential, and stops."""
     raise Refused(404, "platform credentials not available: this cluster has no AI gateway and no object storage for branches")
@@ -256,7 +159,7 @@ def _empty_list(name: str) -> Handler:
     """For a feature of Neon's cloud whose list clients ask for."""
     kind = msgspec.defstruct(name.title(), [(name, resources.Nothing)])
 
-    @route(summary=f"List {name} (always empty)", returns=kind)
+    @route(role="viewer", summary=f"List {name} (always empty)", returns=kind)
     async def answer(_: web.Request) -> msgspec.Struct:
         return kind([])
 

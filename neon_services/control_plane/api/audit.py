@@ -1,13 +1,16 @@
-"""``GET /audit``: which key did what."""
+"""``GET /audit``: who did what."""
 
 import re
 from typing import Annotated, NotRequired, TypedDict
 
 import msgspec
 from aiohttp import web
+from msgspec.structs import replace
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.middleware import API_KEY, format_time, page_query, query_number
+from neon_services.control_plane.api.access import CALLER, STATE
+from neon_services.control_plane.api.auditing import outcome_of
+from neon_services.control_plane.api.middleware import format_time, page_query, query_number
 from neon_services.control_plane.state.audit_log import AuditLog, Event
 from neon_services.control_plane.state.model import Refused
 from neon_services.ground.errors import CorruptionError
@@ -37,18 +40,15 @@ class AuditHandlers:
         return [web.get("/audit", self.list_events)]
 
     @route(
+        role="member",
         query={"project_id": Annotated[str, about("Only the events of this project.")], **page_query(_PAGE, _PAGE_MAX)},
         errors=[422],
     )
     async def list_events(self, request: web.Request) -> AuditEvents:
-        """List which key did what, newest first.
-
-        A project-scoped key sees the events of its project.
-        """
-        key = request[API_KEY]
-        project_id = request.query.get("project_id") or key.project
-        if key.project not in ("", project_id):
-            raise Refused(403, f"the API key {key.name!r} is for project {key.project} only")
+        """List who did what, newest first. An owner sees the events of the project, an admin all."""
+        caller = request[CALLER]
+        project_id = request.query.get("project_id") or (caller.key.project if caller.key else "")
+        caller.require("owner" if project_id else "admin", project_id, request[STATE].projects.get(project_id), "this log")
         if not re.fullmatch(r"[a-z0-9-]{0,60}", project_id):
             raise Refused(422, f"project_id: {project_id!r} is not the ID of a project")
         before, limit = query_number(request, "cursor", _ID_MAX, _ID_MAX), query_number(request, "limit", _PAGE, _PAGE_MAX)
@@ -56,5 +56,7 @@ class AuditHandlers:
             events = await self._log.read(project_id or None, before, limit)
         except CorruptionError as error:
             raise Refused(500, str(error)) from error
+        # Earlier releases recorded only the status.
+        events = [e if e.outcome or (e.status or 0) < 400 else replace(e, outcome=outcome_of(e.status or 0)) for e in events]
         listed = [AuditEvent(**msgspec.structs.asdict(e) | {"id": str(e.id)}, time=format_time(e.id / 1e9)) for e in events]
         return {"events": listed, "pagination": {"cursor": listed[-1].id}} if len(listed) == limit else {"events": listed}

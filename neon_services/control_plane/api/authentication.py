@@ -1,15 +1,18 @@
-"""Finds the API key of a request, from a bearer token or a console session, and checks its scope.
+"""Finds the key or user of a request, from a bearer token or a console session, and checks a key's scope.
 
 A session has two secrets, and every request needs both: an HttpOnly cookie, which scripts cannot read, and a CSRF token, which
-other origins cannot read. Their hash is stored inside the key, so revoking the key ends its sessions on every control plane.
+other origins cannot read. Their hash is stored inside the key or user, so removing that ends its sessions at once.
 """
 
 import re
 import time
+from datetime import UTC, datetime
 
 from aiohttp import web
 
 from neon_services.control_plane.state.model import ApiKey, Refused, State
+from neon_services.control_plane.state.people import User
+from neon_services.control_plane.state.rights import Caller, all_keys, caller_of
 from neon_services.control_plane.state.secrets import api_key_hash
 
 SECURE_COOKIE = "__Host-neon_session"
@@ -34,22 +37,45 @@ def session_of(request: web.Request) -> str | None:
     return session_hash(cookie, request.headers.get("X-CSRF-Token", ""))
 
 
+def bearer_hash(request: web.Request) -> str:
+    """The hash of the request's API key or token of the CLI; "" without one."""
+    kind, _, secret = request.headers.get("Authorization", "").partition(" ")
+    return api_key_hash(secret.strip()) if kind.lower() == "bearer" and secret.isascii() else ""
+
+
 def authenticate(request: web.Request, state: State) -> str:
-    """The ID of the request's key. Raises Refused."""
+    """The ID of the request's key or user. Raises Refused."""
+    keys, users, now = all_keys(state), dict.items(state.users), time.time()
     if (session := session_of(request)) is not None:
-        now = time.time()
-        found = next((i for i, key in state.api_keys.items() if key.sessions.get(session, 0) > now), None)
+        holders: list[tuple[str, ApiKey | User]] = [*keys.items(), *users]
+        found = next((i for i, holder in holders if holder.sessions.get(session, 0) > now), None)
         if found is None:
             raise Refused(401, "the session has ended, or the header X-CSRF-Token does not match it: log in again")
-        return found
-    kind, _, secret = request.headers.get("Authorization", "").partition(" ")
-    digest = api_key_hash(secret.strip()) if secret.isascii() else ""
-    found = next((i for i, key in state.api_keys.items() if key.sha256 == digest), None)
-    if kind.lower() != "bearer" or found is None:
-        raise Refused(
-            401, "authentication failed, unknown API key: send `Authorization: Bearer KEY`, with a key from `neon-api-key`"
-        )
+    else:
+        digest = bearer_hash(request)
+        found = next((i for i, key in keys.items() if key.sha256 == digest), None) if digest else None
+        found = found or next((i for i, user in users if user.sessions.get(cli_hash(digest), 0) > now), None)
+        if found is None:
+            raise Refused(
+                401, "authentication failed, unknown API key: send `Authorization: Bearer KEY`, with a key from `neon-api-key`"
+            )
+    if (key := keys.get(found)) and 0 < key.expires_at <= now:
+        when = datetime.fromtimestamp(key.expires_at, UTC)
+        raise Refused(401, f"the API key {key.name!r} expired at {when:%Y-%m-%d %H:%M} UTC: create another one")
     return found
+
+
+def cli_hash(digest: str) -> str:
+    """What the control log stores of a session of the CLI. The prefix keeps its token and a console's secrets apart."""
+    return f"cli:{digest}"
+
+
+def identify(request: web.Request, state: State) -> Caller:
+    """Raises Refused."""
+    caller = caller_of(state, authenticate(request, state), time.time())
+    if caller is None:
+        raise Refused(401, "the API key has expired, or its user was removed: create another one")
+    return caller
 
 
 def check_scope(request: web.Request, key: ApiKey) -> None:

@@ -46,13 +46,13 @@ class ScheduleHandlers:
         schedule = "/projects/{project}/branches/{branch}/backup_schedule"
         return [web.get(schedule, self.get), web.put(schedule, self.put)]
 
-    @route()
+    @route(role="viewer")
     async def get(self, request: web.Request) -> ScheduleBody:
         """Get the schedule of a branch's snapshots."""
         branch = request[STATE].project(request.match_info["project"]).branch(request.match_info["branch"])
         return ScheduleBody(branch.schedule)
 
-    @route(body=ScheduleBody)
+    @route(role="developer", body=ScheduleBody)
     async def put(self, request: web.Request) -> ScheduleBody:
         """Replace the schedule of a branch's snapshots; existing ones keep their expiry."""
         body, branch_id = await read_body(request, ScheduleBody), request.match_info["branch"]

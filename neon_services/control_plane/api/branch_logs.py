@@ -105,7 +105,7 @@ class BranchLogHandlers:
             web.get(f"{logs}/fields/{{field_name}}/values", self.values),
         ]
 
-    @route(body=LogQuery)
+    @route(role="developer", body=LogQuery)
     async def query(self, request: web.Request) -> LogRecords:
         """Search the logs of a branch's endpoints."""
         query = await read_body(request, LogQuery)
@@ -123,13 +123,14 @@ class BranchLogHandlers:
             answer["next_cursor"] = page.cursor
         return answer
 
-    @route()
+    @route(role="viewer")
     async def fields(self, request: web.Request) -> LogFields:
         """List the fields of log records whose values can be listed."""
         request[STATE].project(request.match_info["project"]).branch(request.match_info["branch"])
         return {"fields": list(_FIELDS)}
 
     @route(
+        role="developer",
         query={"since": _Since, "start_time": resources.Time, "end_time": resources.Time, "source": _Source, "limit": _Limit},
         errors=[422],
     )

@@ -11,7 +11,8 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources, responses
-from neon_services.control_plane.api.catalog import check_name
+from neon_services.control_plane.api.access import CALLER, default_branch, project_of, require, require_use
+from neon_services.control_plane.api.catalog import check_name, may_know
 from neon_services.control_plane.api.copies import Point, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers, EndpointWish, add_endpoint
 from neon_services.control_plane.api.middleware import (
@@ -19,6 +20,7 @@ from neon_services.control_plane.api.middleware import (
     STATE,
     format_time,
     page_query,
+    query_flag,
     query_number,
     read_body,
     read_time,
@@ -30,13 +32,14 @@ from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.api.settings import check_annotations
 from neon_services.control_plane.api.source_lag import catch_up, with_lag
 from neon_services.control_plane.nodes.timelines import BeforeBranchPoint
-from neon_services.control_plane.reconcile.removal import delete_branch
+from neon_services.control_plane.reconcile.removal import delete_recoverably
 from neon_services.control_plane.state.catalogs import Catalog
 from neon_services.control_plane.state.history import former_timelines, timeline_at
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import ApiKey, Branch, Project, Refused, State, Timeline
 from neon_services.control_plane.state.passwords import known_password
 from neon_services.control_plane.state.placement import choose_safekeepers
+from neon_services.control_plane.state.rights import derive
 from neon_services.ground.http import json_response
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.openapi import route
@@ -49,6 +52,9 @@ _LSN = re.compile(r"[0-9A-Fa-f]{1,8}/[0-9A-Fa-f]{1,8}")
 
 PastLsn = Annotated[str, about("An LSN in the retained history, such as 0/1A2B3C8.")]
 PastTime = Annotated[resources.Time, about("A time in the retained history, instead of an LSN. Without either, the present.")]
+OwnersOnly = Annotated[
+    bool, about("Keep developers out. A copy of a protected branch, or of such a branch, begins so. Neon has no such field.")
+]
 
 
 class BranchWish(msgspec.Struct):
@@ -59,6 +65,7 @@ class BranchWish(msgspec.Struct):
     parent_lsn: PastLsn | None = None
     parent_timestamp: PastTime | None = None
     protected: bool = False
+    owners_only: OwnersOnly | None = None
     expires_at: Annotated[resources.Time | None, about("When to delete the branch. Not for a protected branch.")] = None
     init_source: Annotated[str, about("Or schema-only, for a root branch with the parent's schema and no rows.")] = (
         "parent-data"
@@ -79,6 +86,7 @@ class BranchChange(msgspec.Struct):
 
     name: str | None = None
     protected: bool | None = None
+    owners_only: OwnersOnly | None = None
     expires_at: Annotated[
         resources.Time | msgspec.UnsetType | None,
         about("Null removes the expiry. A default, protected or parent branch cannot get one."),
@@ -171,7 +179,7 @@ class BranchHandlers:
     """The routes of branches."""
 
     def __init__(self, services: Services, endpoints: EndpointHandlers) -> None:
-        self._services = services
+        self.services = self._services = services
         self._endpoints = endpoints
 
     def routes(self) -> list[web.RouteDef]:
@@ -218,10 +226,12 @@ class BranchHandlers:
         return self._services.branch(project_id, project, branch_id)
 
     @route(
+        role="viewer",
         query={
             "search": Annotated[str, about("Part of a name or ID, in any case.")],
             "sort_by": Annotated[Literal["created_at", "updated_at", "name"], about("Defaults to created_at.")],
             "sort_order": Annotated[Literal["desc", "asc"], about("Defaults to desc.")],
+            "include_deleted": Annotated[bool, about("Also list the deleted branches that can be recovered.")],
             **page_query(_LIMIT, _LIMIT),
         },
         errors=[422],
@@ -233,39 +243,53 @@ class BranchHandlers:
         by, descending = request.query.get("sort_by", "created_at"), request.query.get("sort_order", "desc") != "asc"
         if by not in ("name", "created_at", "updated_at"):
             raise Refused(422, f"sort_by must be name, created_at or updated_at, not {by!r}")
-        keys = {i: getattr(branch, by) for i, branch in project.branches.items() if search in f"{branch.name} {i}".lower()}
+        deleted = project.deleted_branches if query_flag(request, "include_deleted") else {}
+        known = project.branches | {i: one.branch for i, one in deleted.items() if one.branch.timeline in project.timelines}
+        keys = {i: getattr(branch, by) for i, branch in known.items() if search in f"{branch.name} {i}".lower()}
+        keys = {i: key for i, key in keys.items() if request[CALLER].sees(project, i)}
         page = page_of(keys, request.query.get("cursor"), query_number(request, "limit", _LIMIT, _LIMIT), descending=descending)
         pagination: BranchPagination = {"sort_by": by, "sort_order": "desc" if descending else "asc"}
         if not page.is_last:
             pagination["next"] = page.cursor
-        shown = {i: project.branches[i] for i in page.ids}
-        branches = [self._services.branch(project_id, project, i) for i in shown]
+        shown = {i: known[i] for i in page.ids}
+        describe = self._services.branch
+        branches = [
+            responses.deleted_branch(project_id, i, project) if i in deleted else describe(project_id, project, i)
+            for i in shown
+        ]
         annotations = {i: responses.annotation(i, branch) for i, branch in shown.items() if branch.annotations}
         return {"branches": branches, "annotations": annotations, "pagination": pagination}
 
-    @route(query={"search": Annotated[str, about("Part of a name, in any case.")]})
+    @route(role="viewer", query={"search": Annotated[str, about("Part of a name, in any case.")]})
     async def count(self, request: web.Request) -> BranchCount:
         """Count branches."""
         search = request.query.get("search", "").lower()
-        branches = request[STATE].project(request.match_info["project"]).branches.values()
-        return {"count": sum(search in branch.name.lower() for branch in branches)}
+        project, sees = project_of(request), request[CALLER].sees
+        return {"count": sum(search in branch.name.lower() and sees(project, i) for i, branch in project.branches.items())}
 
-    @route()
+    @route(role="viewer")
     async def get(self, request: web.Request) -> OneBranch:
         """Get a branch."""
         project_id, branch_id = request.match_info["project"], request.match_info["branch"]
         annotation = responses.annotation(branch_id, self._services.log.state.project(project_id).branch(branch_id))
         return {"branch": self.describe(project_id, branch_id), "annotation": annotation}
 
-    @route(body=NewBranchBody, status=201, returns=CreatedBranch, errors=[409, 423, 501])
+    @route(role="developer", body=NewBranchBody, status=201, returns=CreatedBranch, errors=[409, 423, 501])
     async def create(self, request: web.Request) -> web.Response:
         """Create a branch from the present or the past of its parent."""
         return await self.answer_creation(request, await read_body(request, NewBranchBody))
 
     async def answer_creation(self, request: web.Request, body: NewBranchBody, rules: list[Rule] | None = None) -> web.Response:
         """Make a branch; with ``rules`` a masked one."""
-        project_id = request.match_info["project"]
-        branch_id, endpoint_ids, operations, catalog = await self._make(project_id, body, rules)
+        project_id, wish = request.match_info["project"], body.branch
+        wish.parent_id = wish.parent_id or default_branch(request)
+        source = project_of(request).branch(wish.parent_id)
+        # The rules were approved for today's columns, which may have held other data in the past.
+        is_approved = rules is not None and rules == source.approved_rules and not (wish.parent_lsn or wish.parent_timestamp)
+        require_use(request, wish.parent_id, may_be_masked=is_approved)
+        if wish.protected or wish.owners_only:
+            require(request, "owner", "protecting a branch")
+        branch_id, endpoint_ids, operations, catalog = await self._make(project_id, body, rules, request[CALLER].name)
         answer: CreatedBranch = {
             "branch": self.describe(project_id, branch_id),
             "endpoints": await self._endpoints.describe(project_id, endpoint_ids),
@@ -275,7 +299,12 @@ class BranchHandlers:
         }
         if endpoint_ids:
             follow = self._services.log.state.project(project_id).follow
-            answer["connection_uris"] = self._uris(endpoint_ids[0], catalog, request[API_KEY], follow.owner if follow else "")
+            answer["connection_uris"] = [
+                uri
+                for uri in self._uris(endpoint_ids[0], catalog, request[API_KEY], follow.owner if follow else "")
+                if (login := uri["connection_parameters"])
+                if may_know(request, branch_id, login["role"], login["password"], self._services.seal)
+            ]
         return json_response(answer, 201)
 
     async def make(self, project_id: str, body: NewBranchBody) -> tuple[str, list[str], list[str]]:
@@ -283,7 +312,7 @@ class BranchHandlers:
         return (await self._make(project_id, body))[:3]
 
     async def _make(
-        self, project_id: str, body: NewBranchBody, rules: list[Rule] | None = None
+        self, project_id: str, body: NewBranchBody, rules: list[Rule] | None = None, creator: str = ""
     ) -> tuple[str, list[str], list[str], Catalog]:
         wish, branch_id = body.branch, new_id("br-")
         parent_id = wish.parent_id or self._services.log.state.project(project_id).default_branch()
@@ -319,7 +348,10 @@ class BranchHandlers:
                 expires_at=expires_at,
                 ttl_s=_time_to_live(expires_at),
                 annotations=annotations,
+                created_by=creator,
             )
+            derive(project, branch, parent_id)
+            branch.owners_only = branch.owners_only and not root if wish.owners_only is None else wish.owners_only
             copy.check(project)
             copy.apply(project, branch)
             project.branches[branch_id] = root.replace_child(state, project, branch) if root else branch
@@ -347,11 +379,13 @@ class BranchHandlers:
                 uris += self._services.front.uris(endpoint_id, role, password, name)
         return uris
 
-    @route(body=BranchChangeBody, errors=[409])
+    @route(role="developer", body=BranchChangeBody, errors=[409])
     async def update(self, request: web.Request) -> BranchResult:
         """Rename or protect a branch, or set its expiry."""
         project_id, branch_id, operation = request.match_info["project"], request.match_info["branch"], ""
         wish = (await read_body(request, BranchChangeBody)).branch
+        if wish.protected or wish.owners_only:  # the route's role is enough for false, which changes nothing for a developer
+            require(request, "owner", "protecting a branch")
 
         def update(state: State) -> None:
             nonlocal operation
@@ -361,6 +395,8 @@ class BranchHandlers:
                 branch.name = check_free(project, wish.name, branch_id)
             if wish.protected is not None:
                 branch.protected = wish.protected
+            if wish.owners_only is not None:
+                branch.owners_only = wish.owners_only
             if wish.expires_at is not msgspec.UNSET:
                 branch.expires_at = read_time(wish.expires_at, "expires_at", future=True) if wish.expires_at else 0
                 branch.ttl_s = _time_to_live(branch.expires_at)
@@ -374,23 +410,35 @@ class BranchHandlers:
         operations = self._services.operations(project_id, [operation])
         return {"branch": self.describe(project_id, branch_id), "operations": operations}
 
-    @route(returns=BranchResult, also={204: "The branch does not exist."}, errors=[422])
+    @route(
+        role="developer",
+        returns=BranchResult,
+        also={204: "The branch does not exist."},
+        errors=[422],
+        query={"hard_delete": Annotated[bool, about("Delete it for good, also if it is deleted already.")]},
+    )
     async def delete(self, request: web.Request) -> BranchResult | web.Response:
-        """Delete a branch and its endpoints.
+        """Delete a branch and its endpoints. It stays recoverable for a day.
 
-        Its history is deleted when no other branch begins in it.
+        Then its history is deleted, unless another branch begins in it.
         """
         project_id, branch_id, operation = request.match_info["project"], request.match_info["branch"], ""
         body: resources.Branch | None = None
+        is_final = query_flag(request, "hard_delete")
 
         def delete(state: State) -> None:
             nonlocal operation, body
             project = state.project(project_id)
-            if branch_id not in project.branches:
+            if branch_id in project.branches:
+                body = self._services.branch(project_id, project, branch_id)
+                delete_recoverably(project, branch_id, time.time())
+            elif is_final and branch_id in project.deleted_branches:
+                body = responses.deleted_branch(project_id, branch_id, project)
+            else:
                 body = None
                 return
-            body = self._services.branch(project_id, project, branch_id)
-            delete_branch(project, branch_id)
+            if is_final:
+                project.deleted_branches.pop(branch_id, None)
             operation = add_operation(project, "delete_timeline", branch=branch_id)
 
         await self._services.change(project_id, f"delete branch {branch_id}", delete)
@@ -398,7 +446,7 @@ class BranchHandlers:
             return web.Response(status=204)
         return {"branch": body, "operations": self._services.operations(project_id, [operation])}
 
-    @route(errors=[422])
+    @route(role="owner", errors=[422])
     async def set_as_default(self, request: web.Request) -> BranchResult:
         """Make a branch the default branch."""
         project_id, branch_id = request.match_info["project"], request.match_info["branch"]

@@ -8,17 +8,20 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from neon_services.control_plane.api import resources, responses
+from neon_services.control_plane.api.access import CALLER, project_of
 from neon_services.control_plane.api.catalog_work import change_catalog
 from neon_services.control_plane.api.middleware import API_KEY, STATE, read_body
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.catalogs import SYSTEM_DATABASES, SYSTEM_ROLES, Catalog
 from neon_services.control_plane.state.model import ApiKey, Branch, CatalogChange, Database, Refused, Role
 from neon_services.control_plane.state.passwords import known_password, with_new_password
+from neon_services.control_plane.state.rights import covers, is_restricted
 from neon_services.control_plane.state.secrets import PasswordSeal
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
 from neon_services.protocols.api_errors import Cause
 from neon_services.protocols.catalogs import NOT_UTF8
+from neon_services.protocols.personal_logins import is_personal
 
 _NAME_MAX, _IDENTIFIER_MAX_BYTES = 256, 63
 _RESERVED = SYSTEM_ROLES | SYSTEM_DATABASES | {"public", "none"}
@@ -30,7 +33,7 @@ class RoleWish(msgspec.Struct):
 
     name: str
     no_login: Annotated[bool, about("The role cannot log in and has no password.")] = False
-    superuser: Annotated[bool, about("It can run programs on the compute host. Not with a project-scoped key.")] = False
+    superuser: Annotated[bool, about("It can run programs on the compute host. Only for an admin.")] = False
 
 
 class RoleBody(msgspec.Struct):
@@ -91,7 +94,7 @@ def check_identifier(text: str, what: str) -> str:
     """A name for Postgres. Raises Refused."""
     if not text or len(text.encode()) > _IDENTIFIER_MAX_BYTES or not text.isprintable():
         raise Refused(422, f"the {what} must have 1 to {_IDENTIFIER_MAX_BYTES} bytes of printable text, not {text[:40]!r}")
-    if text.lower() in _RESERVED or text.startswith("pg_"):
+    if text.lower() in _RESERVED or text.startswith("pg_") or is_personal(text):
         raise Refused(422, f"the {what} {text!r} is reserved by the system: choose another one")
     return text
 
@@ -119,7 +122,10 @@ def check_may_log_in(key: ApiKey, name: str, role: Role) -> None:
     if key.read_only:
         raise Refused(403, f"the API key {key.name!r} may only read, and a password would give write access")
     if (role.superuser or role.reaches_host) and key.project:
-        raise Refused(403, f"role {name} is a superuser, or can reach the compute host: a key for one project is not enough")
+        raise Refused(
+            403,
+            f"role {name} is a superuser, or can reach the compute host: that needs a cluster administrator",
+        )
 
 
 def password_of(key: ApiKey, name: str, role: Role, seal: PasswordSeal) -> str:
@@ -128,6 +134,31 @@ def password_of(key: ApiKey, name: str, role: Role, seal: PasswordSeal) -> str:
     password = known_password(name, role, seal)
     if password is None:
         raise Refused(412, f"the password of role {name} is not stored, or SQL has changed it: reset it to get a new one")
+    return password
+
+
+def may_know(request: web.Request, branch_id: str, name: str, password: str, seal: PasswordSeal) -> bool:
+    """Whether the caller may use every branch that has this password.
+
+    A child has its parent's, unless that was protected then.
+    """
+    project_id, caller, project = request.match_info["project"], request[CALLER], project_of(request)
+    if covers(caller.level_in(project_id, project), "owner"):
+        return True
+    closed = (i for i in project.branches if i != branch_id and (is_restricted(project, i) or not caller.sees(project, i)))
+    records = {role.password for i in closed if (role := project.branches[i].roles.get(name)) and role.password}
+    return all(seal.open(sealed, name) != password for sealed in records)
+
+
+def reveal(request: web.Request, branch_id: str, name: str, role: Role, seal: PasswordSeal) -> str:
+    """``password_of`` for the caller. Raises Refused."""
+    password = password_of(request[API_KEY], name, role, seal)
+    if not may_know(request, branch_id, name, password, seal):
+        raise Refused(
+            403,
+            f"the password of role {name} also opens a branch that {request[CALLER]} may not use: "
+            "reset the password on this branch, or get a personal login",
+        )
     return password
 
 
@@ -170,31 +201,31 @@ class CatalogHandlers:
 
     # -- roles
 
-    @route()
+    @route(role="viewer")
     async def list_roles(self, request: web.Request) -> RoleList:
         """List roles, also those that SQL has made."""
         roles, branch_id = (await self._catalog(request)).public_roles, request.match_info["branch"]
         return {"roles": [responses.role(branch_id, name, role) for name, role in roles.items()]}
 
-    @route()
+    @route(role="viewer")
     async def get_role(self, request: web.Request) -> OneRole:
         """Get a role."""
         return {"role": responses.role(*_role(request, await self._catalog(request)))}
 
-    @route(body=RoleBody, status=201, errors=[409, 423])
+    @route(role="developer", body=RoleBody, status=201, errors=[409, 423])
     async def create_role(self, request: web.Request) -> RoleResult:
         """Create a role with a random password."""
         wish = (await read_body(request, RoleBody)).role
         name = check_identifier(wish.name, "role name")
         if wish.superuser and request[API_KEY].project:
-            raise Refused(403, "a project-scoped API key cannot create superusers: they could reach the compute host")
+            raise Refused(403, "only a cluster administrator can create superusers: they could reach the compute host")
         if name in (await self._catalog(request)).roles:
             raise Refused(409, f"role {name} already exists")
         role, password = _new_role(name, self._services.seal, no_login=wish.no_login, superuser=wish.superuser)
         body = responses.role(request.match_info["branch"], name, role, password)
         return {"role": body, "operations": await self._change(request, CatalogChange("role", name, creates=True, role=role))}
 
-    @route(errors=[422, 423])
+    @route(role="developer", errors=[422, 423])
     async def reset_password(self, request: web.Request) -> RoleResult:
         """Replace a role's password with a random one."""
         branch_id, name, role = _role(request, await self._catalog(request))
@@ -205,14 +236,13 @@ class CatalogHandlers:
         body = responses.role(branch_id, name, role, password)
         return {"role": body, "operations": await self._change(request, CatalogChange("role", name, role=role))}
 
-    @route(errors=[412])
+    @route(role="developer", errors=[412])
     async def reveal_password(self, request: web.Request) -> Password:
         """Get a role's password, unless SQL has changed it."""
         catalog = await self._services.catalog_for_login(request.match_info["project"], request.match_info["branch"])
-        _, name, role = _role(request, catalog)
-        return {"password": password_of(request[API_KEY], name, role, self._services.seal)}
+        return {"password": reveal(request, *_role(request, catalog), self._services.seal)}
 
-    @route(errors=[422, 423])
+    @route(role="developer", errors=[422, 423])
     async def delete_role(self, request: web.Request) -> RoleResult:
         """Delete a role that owns no database, and end its sessions.
 
@@ -228,18 +258,18 @@ class CatalogHandlers:
 
     # -- databases
 
-    @route()
+    @route(role="viewer")
     async def list_databases(self, request: web.Request) -> DatabaseList:
         """List databases, also those that SQL has made."""
         databases, branch_id = (await self._catalog(request)).databases, request.match_info["branch"]
         return {"databases": [responses.database(branch_id, name, found) for name, found in databases.items()]}
 
-    @route()
+    @route(role="viewer")
     async def get_database(self, request: web.Request) -> OneDatabase:
         """Get a database."""
         return {"database": responses.database(*_database(request, await self._catalog(request)))}
 
-    @route(body=DatabaseBody, status=201, errors=[409, 423])
+    @route(role="developer", body=DatabaseBody, status=201, errors=[409, 423])
     async def create_database(self, request: web.Request) -> DatabaseResult:
         """Create a database."""
         wish = (await read_body(request, DatabaseBody)).database
@@ -253,7 +283,7 @@ class CatalogHandlers:
             "operations": await self._change(request, CatalogChange("database", name, creates=True, database=database)),
         }
 
-    @route(body=DatabaseBody, errors=[409, 423])
+    @route(role="developer", body=DatabaseBody, errors=[409, 423])
     async def update_database(self, request: web.Request) -> DatabaseResult:
         """Rename a database, or change its owner."""
         wish, catalog = (await read_body(request, DatabaseBody)).database, await self._catalog(request)
@@ -269,7 +299,7 @@ class CatalogHandlers:
             "operations": await self._change(request, change),
         }
 
-    @route(errors=[422, 423])
+    @route(role="developer", errors=[422, 423])
     async def delete_database(self, request: web.Request) -> DatabaseResult:
         """Delete a database with its subscriptions, and end its sessions."""
         branch_id, name, database = _database(request, await self._catalog(request))

@@ -8,6 +8,7 @@ and the reconciler finishes it.
 import asyncio
 import logging
 import time
+from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -22,8 +23,18 @@ _INTERNAL_LIFE_S = 150.0  # longer than a start may take
 _RETRY_S = 0.5
 
 
-async def change_catalog(services: Services, project_id: str, branch_id: str, timeline: str, change: CatalogChange) -> str:
-    """Have Postgres apply a change that was checked against this timeline; its operation. Raises Refused, NodeError."""
+async def change_catalog(
+    services: Services,
+    project_id: str,
+    branch_id: str,
+    timeline: str,
+    change: CatalogChange,
+    also: Callable[[State], None] = lambda state: None,
+) -> str:
+    """Have Postgres apply a change that was checked against this timeline; its operation. Raises Refused, NodeError.
+
+    ``also`` alters the draft that gets the change.
+    """
     what, change = f"{change.kind} {change.name} of {branch_id}", replace(change, tentative=True)
     if services.log.state.project(project_id).takes_outside_wal(branch_id):
         services.log.state.project(project_id).refuse_if_following(branch_id, "it has the source's roles and databases")
@@ -43,6 +54,7 @@ async def change_catalog(services: Services, project_id: str, branch_id: str, ti
                 raise Refused(423, f"{other.name} is being created from this branch: try again")
         operation = add_operation(project, "apply_config", branch=branch_id)
         branch = project.branch(branch_id)
+        also(state)
         branch.note(replace(change, operation="" if by_others else operation))
         return endpoint_id, operation, max(map(int, branch.catalog_changes))
 

@@ -6,11 +6,10 @@ from typing import Annotated, TypedDict
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.middleware import API_KEY, STATE, format_time
+from neon_services.control_plane.api.middleware import STATE, format_time
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.overview import NodeHealth, NodeScheduling, survey
 from neon_services.control_plane.state.draining import set_draining
-from neon_services.control_plane.state.model import Refused
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
 from neon_services.protocols.health import Problem
@@ -25,11 +24,6 @@ class Cluster(TypedDict):
     nodes: list[NodeHealth]
     problems: Annotated[list[Problem], about("Empty when the cluster is healthy.")]
     recovery_drill: Annotated[RecoveryDrill | None, about("Null when no reachable pageserver has run one.")]
-
-
-def _check_scope(request: web.Request) -> None:
-    if request[API_KEY].project:
-        raise Refused(403, "the cluster serves all projects: use an API key that is not limited to one")
 
 
 class ClusterHandlers:
@@ -47,10 +41,9 @@ class ClusterHandlers:
             web.post(f"{node}/activate", self.activate),
         ]
 
-    @route()
+    @route(role="admin")
     async def get(self, request: web.Request) -> Cluster:
-        """Get the nodes, the problems and the last recovery drill; not with a project-scoped key."""
-        _check_scope(request)
+        """Get the nodes, the problems and the last recovery drill."""
         (nodes, drill), problems = await asyncio.gather(survey(request[STATE], self._services.nodes), self._problems())
         shown = RecoveryDrill(format_time(drill.finished_at), drill.passed, drill.summary) if drill else None
         return {"nodes": nodes, "problems": problems, "recovery_drill": shown}
@@ -58,18 +51,17 @@ class ClusterHandlers:
     async def _problems(self) -> list[Problem]:
         return [] if self._services.diagnosis is None else (await self._services.diagnosis.look()).all()
 
-    @route(errors=[409])
+    @route(role="admin", errors=[409])
     async def drain(self, request: web.Request) -> NodeScheduling:
         """Move all work off a node, in the background."""
         return await self._schedule(request, "draining")
 
-    @route()
+    @route(role="admin")
     async def activate(self, request: web.Request) -> NodeScheduling:
         """Put a node back into service."""
         return await self._schedule(request, "active")
 
     async def _schedule(self, request: web.Request, scheduling: str) -> NodeScheduling:
-        _check_scope(request)
         kind, node_id, draining = request.match_info["kind"], request.match_info["node"], scheduling == "draining"
         what = f"{kind} {node_id}: {scheduling}"
         await self._services.log.decide(what, lambda state: set_draining(state, kind, node_id, draining=draining))

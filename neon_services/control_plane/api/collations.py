@@ -29,12 +29,12 @@ class CollationHandlers:
         path = "/projects/{project}/branches/{branch}/collations"
         return [web.get(path, self.check), web.post(f"{path}/refresh", self.refresh)]
 
-    @route(body=RefreshBody, returns=CollationReport, errors=[423])
+    @route(role="developer", body=RefreshBody, returns=CollationReport, errors=[423])
     async def refresh(self, request: web.Request) -> dict[str, Any]:
         """Record the host's collation versions after a rebuild, and list the mismatches that remain."""
         return await self._ask(request, (await read_body(request, RefreshBody)).database)
 
-    @route(returns=CollationReport, errors=[422, 423])
+    @route(role="developer", returns=CollationReport, errors=[422, 423])
     async def check(self, request: web.Request, refreshed: str = "") -> dict[str, Any]:
         """List the indexes that another collation version has built."""
         return await self._ask(request, refreshed)

@@ -8,6 +8,7 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources, responses
+from neon_services.control_plane.api.access import CALLER, default_branch, require_use
 from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.middleware import STATE, read_body
 from neon_services.control_plane.api.postgres_settings import configure
@@ -150,42 +151,46 @@ class EndpointHandlers:
         (endpoint,) = await self.describe(project_id, [endpoint_id])
         return {"endpoint": endpoint, "operations": self._services.operations(project_id, [operation])}
 
-    @route()
+    @route(role="viewer")
     async def list_endpoints(self, request: web.Request) -> EndpointList:
         """List the endpoints of a project or a branch."""
         project_id, branch_id = request.match_info["project"], request.match_info.get("branch")
         project = request[STATE].project(project_id)
         if branch_id is not None:
             project.branch(branch_id)
-        ids = project.public_endpoints(branch_id)
+        ids = [i for i in project.public_endpoints(branch_id) if request[CALLER].sees(project, project.endpoints[i].branch)]
         return {"endpoints": await self.describe(project_id, ids)}
 
-    @route()
+    @route(role="viewer")
     async def get(self, request: web.Request) -> OneEndpoint:
         """Get an endpoint."""
         project_id, endpoint_id = request.match_info["project"], request.match_info["endpoint"]
         return {"endpoint": (await self.describe(project_id, [endpoint_id]))[0]}
 
-    @route(body=EndpointBody, status=201, errors=[409, 423, 501])
+    @route(role="developer", body=EndpointBody, status=201, errors=[409, 423, 501])
     async def create(self, request: web.Request) -> EndpointResult:
         """Create a read replica, or the read-write endpoint of a branch that has none."""
         project_id, endpoint_id, operation = request.match_info["project"], new_id("ep-"), ""
         wish = (await read_body(request, EndpointBody)).endpoint
+        branch_id = wish.branch_id or default_branch(request)
+        require_use(request, branch_id)
 
         def create(state: State) -> None:
             nonlocal operation
             project = state.project(project_id)
-            add_endpoint(state, project, endpoint_id, wish.branch_id or project.default_branch(), wish)
+            add_endpoint(state, project, endpoint_id, branch_id, wish)
             operation = add_operation(project, "create_compute", branch=wish.branch_id or "", endpoint=endpoint_id)
 
         await configure(self._services, project_id, f"create endpoint {endpoint_id}", create)
         return await self._answer(request, endpoint_id, operation)
 
-    @route(body=EndpointBody, errors=[409, 423, 501])
+    @route(role="developer", body=EndpointBody, errors=[409, 423, 501])
     async def update(self, request: web.Request) -> EndpointResult:
         """Update an endpoint, and restart it if a setting requires that."""
         project_id, endpoint_id, operation = request.match_info["project"], request.match_info["endpoint"], ""
         wish = (await read_body(request, EndpointBody)).endpoint
+        if wish.branch_id is not None:
+            require_use(request, wish.branch_id)
 
         def update(state: State) -> None:
             nonlocal operation
@@ -211,7 +216,7 @@ class EndpointHandlers:
         await configure(self._services, project_id, f"change endpoint {endpoint_id}", update)
         return await self._answer(request, endpoint_id, operation)
 
-    @route(errors=[422])
+    @route(role="developer", errors=[422])
     async def delete(self, request: web.Request) -> EndpointResult:
         """Delete an endpoint; the branch keeps its data."""
         project_id, endpoint_id, operation = request.match_info["project"], request.match_info["endpoint"], ""
@@ -230,17 +235,17 @@ class EndpointHandlers:
         await self._services.change(project_id, f"delete endpoint {endpoint_id}", delete)
         return {"endpoint": endpoint, "operations": self._services.operations(project_id, [operation])}
 
-    @route(errors=[422, 423])
+    @route(role="developer", errors=[422, 423])
     async def start(self, request: web.Request) -> EndpointResult:
         """Start an endpoint."""
         return await self._work(request, "start_compute", suspend=False, start=True)
 
-    @route()
+    @route(role="developer")
     async def suspend(self, request: web.Request) -> EndpointResult:
         """Suspend an endpoint until the next connection."""
         return await self._work(request, "suspend_compute", suspend=True, start=False)
 
-    @route(errors=[422, 423])
+    @route(role="developer", errors=[422, 423])
     async def restart(self, request: web.Request) -> EndpointResult:
         """Restart an endpoint, with an empty cache."""
         return await self._work(request, "start_compute", suspend=True, start=True)

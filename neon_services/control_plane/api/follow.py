@@ -14,7 +14,7 @@ from neon_services.control_plane.api.branches import branch_off
 from neon_services.control_plane.api.catalog import add_role
 from neon_services.control_plane.api.copies import Point
 from neon_services.control_plane.api.imports import add_imported_project, check_computes, free_owner_name
-from neon_services.control_plane.api.middleware import API_KEY, STATE, format_time, read_body
+from neon_services.control_plane.api.middleware import STATE, format_time, read_body
 from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.nodes.client import NodeError
@@ -292,29 +292,23 @@ class FollowHandlers:
             web.post("/projects/{project}/cutover", self.cut_over),
         ]
 
-    @route(body=FollowBody, status=201, errors=[409])
+    @route(role="admin", body=FollowBody, status=201, errors=[409])
     async def create(self, request: web.Request) -> FollowingProject:
         """Create a project whose main branch follows an outside Postgres."""
         return await self._work.create(await read_body(request, FollowBody))
 
-    @route()
+    @route(role="viewer")
     async def get(self, request: web.Request) -> FollowResult:
         """Get the state of following."""
         request[STATE].project(request.match_info["project"])
         return self._work.status(request.match_info["project"])
 
-    @route(body=SourceChange)
+    @route(role="admin", body=SourceChange)  # an owner could have the password sent to any host
     async def update(self, request: web.Request) -> FollowResult:
         """Check and change the source's address or login, or try again after following has stopped."""
-        return await self._work.update(_project_id(request), await read_body(request, SourceChange))
+        return await self._work.update(request.match_info["project"], await read_body(request, SourceChange))
 
-    @route(body=CutoverBody, errors=[409, 423])
+    @route(role="admin", body=CutoverBody, errors=[409, 423])
     async def cut_over(self, request: web.Request) -> CutoverResult:
         """End following and make the branch writable. The status is 423 until the source has stopped: repeat the request."""
-        return await self._work.cut_over(_project_id(request), await read_body(request, CutoverBody))
-
-
-def _project_id(request: web.Request) -> str:
-    if request[API_KEY].project:  # it could have the password sent to any host
-        raise Refused(403, "the source belongs to the operator: use an API key that is not limited to a project")
-    return request.match_info["project"]
+        return await self._work.cut_over(request.match_info["project"], await read_body(request, CutoverBody))

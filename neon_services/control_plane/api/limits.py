@@ -27,6 +27,9 @@ class Limits:
         if len(new.branches) + len(new.snapshots) > max(self.branches_limit, had):
             text = f"the limit of {self.branches_limit} branches and snapshots per project is reached: delete one first"
             raise Refused(422, text, Cause.BRANCHES_LIMIT_EXCEEDED)
+        if 0 < new.quota.branches_limit < len(new.branches) + len(new.snapshots) > had:
+            text = f"the project's quota of {new.quota.branches_limit} branches and snapshots is reached"
+            raise Refused(422, f"{text}: delete one, or ask an administrator", Cause.BRANCHES_LIMIT_EXCEEDED)
         for endpoint_id, endpoint in new.endpoints.items():
             known = None if old is None else old.endpoints.get(endpoint_id)
             if endpoint.compute_units > max(self.max_autoscaling_limit, known.compute_units if known else 0):

@@ -6,9 +6,10 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
+from neon_services.control_plane.api.access import default_branch, project_of
 from neon_services.control_plane.api.branches import BranchHandlers, CreatedBranch, NewBranchBody
 from neon_services.control_plane.api.middleware import STATE, format_time, read_body
-from neon_services.control_plane.state.model import Project, Refused
+from neon_services.control_plane.state.model import Project, Refused, State
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
 from neon_services.protocols.branch_copy import ANY, Rule
@@ -18,13 +19,19 @@ class MaskedBranchBody(msgspec.Struct):
     """The body of POST."""
 
     branch_create: NewBranchBody = msgspec.field(default_factory=NewBranchBody)
-    masking_rules: Annotated[list[Rule], about("They must cover every column.")] = []
+    masking_rules: Annotated[list[Rule], about("They must cover every column. Defaults to the approved ones.")] = []
     start_anonymization: Annotated[bool, about("Must be true.")] = True
     annotation_value: dict[str, str] | None = None
 
 
 class MaskingRules(TypedDict):
     masking_rules: list[Rule]
+
+
+class Approval(msgspec.Struct):
+    """The body of PUT, and the response."""
+
+    masking_rules: Annotated[list[Rule] | None, about("Null: none are approved.")]
 
 
 class MaskingStatus(TypedDict):
@@ -50,25 +57,46 @@ class MaskingHandlers:
             web.post("/projects/{project}/branch_anonymized", self.create),
             web.get(f"{branch}/anonymized_status", self.status),
             web.get(f"{branch}/masking_rules", self.rules),
+            web.get(f"{branch}/approved_masking_rules", self.approved),
+            web.put(f"{branch}/approved_masking_rules", self.approve),
         ]
 
-    @route(body=MaskedBranchBody, status=201, returns=CreatedBranch, errors=[409, 423, 501])
+    @route(role="developer", body=MaskedBranchBody, status=201, returns=CreatedBranch, errors=[409, 423, 501])
     async def create(self, request: web.Request) -> web.Response:
         """Create a root branch with the parent's schema and masked rows."""
         body = await read_body(request, MaskedBranchBody)
         if not body.start_anonymization:
             raise Refused(422, "a branch is masked while it is created, never later: set start_anonymization to true")
+        source = project_of(request).branch(body.branch_create.branch.parent_id or default_branch(request))
+        body.masking_rules = body.masking_rules or source.approved_rules or []
         _check(body.masking_rules)
         body.branch_create.annotation_value = body.annotation_value or body.branch_create.annotation_value
         return await self._branches.answer_creation(request, body.branch_create, body.masking_rules)
 
-    @route()
+    @route(role="viewer")
+    async def approved(self, request: web.Request) -> Approval:
+        """Get the rules with which developers may make masked copies of a branch."""
+        return Approval(project_of(request).branch(request.match_info["branch"]).approved_rules)
+
+    @route(role="owner", body=Approval)
+    async def approve(self, request: web.Request) -> Approval:
+        """Approve those rules, or withdraw the approval."""
+        body, branch_id = await read_body(request, Approval), request.match_info["branch"]
+        _check(body.masking_rules or [])
+
+        def approve(state: State) -> None:
+            state.project(request.match_info["project"]).branch(branch_id).approved_rules = body.masking_rules or None
+
+        await self._branches.services.log.decide(f"approved masking rules of {branch_id}", approve)
+        return Approval(body.masking_rules or None)
+
+    @route(role="viewer")
     async def rules(self, request: web.Request) -> MaskingRules:
         """Get the rules that a masked branch was made with."""
         rules = _rules_of(request[STATE].project(request.match_info["project"]), request.match_info["branch"])
         return {"masking_rules": rules}
 
-    @route()
+    @route(role="viewer")
     async def status(self, request: web.Request) -> MaskingStatus:
         """Get the progress of a masked branch, or why its copy has failed.
 

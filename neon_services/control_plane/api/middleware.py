@@ -15,8 +15,11 @@ import msgspec
 from aiohttp import web
 
 from neon_services.compat.former_paths import former_names
+from neon_services.control_plane.api.access import API_KEY as API_KEY
+from neon_services.control_plane.api.access import CALLER, authorize
+from neon_services.control_plane.api.access import STATE as STATE
 from neon_services.control_plane.api.auditing import BODY, Auditing
-from neon_services.control_plane.api.authentication import authenticate, check_scope
+from neon_services.control_plane.api.authentication import identify
 from neon_services.control_plane.api.typos import misspelled
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import Computes
@@ -37,8 +40,6 @@ __getattr__ = former_names("Item", "page_after", module="paging")
 B = TypeVar("B", bound=msgspec.Struct)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
-STATE: web.RequestKey[State] = web.RequestKey("state", State)
-API_KEY: web.RequestKey[ApiKey] = web.RequestKey("api_key", ApiKey)
 _EVENT: web.RequestKey[Event] = web.RequestKey("audit_event", Event)
 _CAUSES: dict[type[Exception], str] = {NoRoom: Cause.NO_CAPACITY, Undecided: Cause.WRITE_NOT_CONFIRMED}
 
@@ -46,7 +47,8 @@ _CAUSES: dict[type[Exception], str] = {NoRoom: Cause.NO_CAPACITY, Undecided: Cau
 class Access:
     """The middleware: who asks, and how errors look."""
 
-    def __init__(self, computes: Computes, auditing: Auditing | None = None) -> None:
+    def __init__(self, computes: Computes, auditing: Auditing | None = None, key_uses: dict[str, float] | None = None) -> None:
+        self._key_uses = {} if key_uses is None else key_uses
         self._computes = computes
         self._auditing = auditing
 
@@ -60,13 +62,15 @@ class Access:
         return response
 
     def _admit(self, request: web.Request, state: State) -> ApiKey:
-        key_id = authenticate(request, state)
-        if self._auditing and (event := self._auditing.event(request, state, key_id)):
+        caller = request[CALLER] = identify(request, state)
+        if caller.key is not None:
+            self._key_uses[caller.id] = caller.now
+        if self._auditing and (event := self._auditing.event(request, state, caller.id)):
             request[_EVENT] = event
-        check_scope(request, state.api_keys[key_id])
+        key = authorize(request, state, caller)
         if self._auditing and _EVENT in request:
             self._auditing.begin(request[_EVENT], request)
-        return state.api_keys[key_id]
+        return key
 
     async def _answer(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
@@ -122,6 +126,14 @@ def query_number(request: web.Request, name: str, default: int, maximum: int) ->
     return int(text)
 
 
+def query_flag(request: web.Request, name: str) -> bool:
+    """A switch of the query, off by default. Raises Refused."""
+    text = request.query.get(name, "false")
+    if text.lower() not in ("true", "false"):
+        raise Refused(422, f"query parameter {name!r} must be true or false, not {text!r}")
+    return text.lower() == "true"
+
+
 def page_query(default: int, maximum: int) -> dict[str, Any]:
     """The query parameters of a list, for its description."""
     return {
@@ -135,8 +147,8 @@ def format_time(seconds: float) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def read_time(text: str, what: str, *, future: bool) -> float:
-    """A moment in seconds since 1970. Raises Refused."""
+def read_time(text: str, what: str, *, future: bool | None) -> float:
+    """A moment in seconds since 1970; with ``future=None`` on either side of now. Raises Refused."""
     try:
         moment = datetime.fromisoformat(text)
         if moment.tzinfo is None:
@@ -144,6 +156,6 @@ def read_time(text: str, what: str, *, future: bool) -> float:
         moment = moment.astimezone(UTC)  # in which 9999 may be over: then format_time() could not write it
     except (ValueError, OverflowError):
         raise Refused(422, f"{what} must be a time like 2026-12-17T15:00:00Z, not {text!r}") from None
-    if (moment.timestamp() > time.time()) != future:
+    if future is not None and (moment.timestamp() > time.time()) != future:
         raise Refused(422, f"{what}: {text} is in the {'past' if future else 'future'}")
     return moment.timestamp()

@@ -55,7 +55,7 @@ class MonitoringHandlers:
         endpoint = "/projects/{project}/endpoints/{endpoint}"
         return [web.get(f"{endpoint}/logs", self.logs), web.get(f"{endpoint}/metrics", self.metrics)]
 
-    @route(query=page_query(_DEFAULT_LINES, LOG_LINES_MAX), errors=[422])
+    @route(role="developer", query=page_query(_DEFAULT_LINES, LOG_LINES_MAX), errors=[422])
     async def logs(self, request: web.Request) -> Log:
         """Read the Postgres log, from its end; not with a read-only key."""
         if request[API_KEY].read_only:
@@ -67,7 +67,11 @@ class MonitoringHandlers:
         lines = await asyncio.to_thread(without_passwords, page["lines"])
         return {"lines": lines, "pagination": {"cursor": page["cursor"]} if page.get("cursor") else {}}
 
-    @route(query={"hours": Annotated[int, about(f"How far back, from 1 to {HISTORY_HOURS}. Defaults to 1.")]}, errors=[422])
+    @route(
+        role="viewer",
+        query={"hours": Annotated[int, about(f"How far back, from 1 to {HISTORY_HOURS}. Defaults to 1.")]},
+        errors=[422],
+    )
     async def metrics(self, request: web.Request) -> Metrics:
         """Get the CPU, memory, connections, cache hit ratio and lag of up to a week, with their limits."""
         hours = query_number(request, "hours", 1, HISTORY_HOURS)

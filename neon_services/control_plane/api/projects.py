@@ -7,9 +7,10 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources, responses
+from neon_services.control_plane.api.access import CALLER, project_of, require
 from neon_services.control_plane.api.catalog import add_database, add_role, check_identifier, check_name
 from neon_services.control_plane.api.endpoints import add_endpoint
-from neon_services.control_plane.api.middleware import API_KEY, STATE, page_query, query_number, read_body
+from neon_services.control_plane.api.middleware import STATE, page_query, query_number, read_body
 from neon_services.control_plane.api.paging import page_of
 from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services, add_operation
@@ -21,11 +22,12 @@ from neon_services.control_plane.api.settings import (
     preload_of,
     without_nulls,
 )
+from neon_services.control_plane.reconcile.quotas import after_quota_change
 from neon_services.control_plane.reconcile.removal import delete_project, recover_project
 from neon_services.control_plane.state.configuration import DEFAULT_LIBRARIES
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.limits import HISTORY_MAX_S, check_network
-from neon_services.control_plane.state.model import Branch, Endpoint, Project, Refused, State, Timeline
+from neon_services.control_plane.state.model import Branch, Endpoint, Operation, Project, Quota, Refused, State, Timeline
 from neon_services.control_plane.state.placement import choose_pageserver, choose_safekeepers
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.openapi import route, shaped_like
@@ -164,12 +166,23 @@ def _apply_settings(project: Project, settings: dict[str, Any]) -> None:
             project.preload = preload_of(msgspec.convert(preload, PreloadWish))
         except msgspec.ValidationError as error:
             raise Refused(422, f"settings.preload_libraries: {error}") from None
+    if (quota := settings.pop("quota", None)) is not None:
+        project.quota = _quota(project.quota, quota)
     logical = settings.pop("enable_logical_replication", project.logical_replication)
     if not isinstance(logical, bool) or (project.logical_replication and not logical):
         raise Refused(422, "enable_logical_replication must be true or false, and stays true once it is")
     project.logical_replication = logical
     if unknown := next((name for name, value in settings.items() if value), None):
         raise Refused(422, f"settings.{unknown} is not supported: omit it")
+
+
+def _quota(present: Quota, given: Any) -> Quota:
+    if not isinstance(given, dict) or given.keys() - set(Quota.__struct_fields__):
+        raise Refused(422, f"settings.quota must be an object with some of {', '.join(Quota.__struct_fields__)}")
+    try:
+        return msgspec.convert(msgspec.structs.asdict(present) | given, Quota)
+    except msgspec.ValidationError as error:
+        raise Refused(422, f"settings.quota: {error}") from None
 
 
 def _networks(allowed: Any) -> list[str]:
@@ -180,6 +193,12 @@ def _networks(allowed: Any) -> list[str]:
     except (ValueError, TypeError, KeyError) as error:
         raise Refused(422, f"settings.allowed_ips.ips must be a list like ['10.0.0.0/8', '192.0.2.7']: {error}") from None
     return networks
+
+
+def _operations(request: web.Request) -> dict[str, Operation]:
+    """A key for one branch also has to wait for the operations of deletions, whose branch is unknown."""
+    project, sees = project_of(request), request[CALLER].sees
+    return {i: one for i, one in project.operations.items() if one.branch not in project.branches or sees(project, one.branch)}
 
 
 class ProjectHandlers:
@@ -203,10 +222,12 @@ class ProjectHandlers:
             web.get("/projects/{project}/operations/{operation}", self.operation),
         ]
 
-    def _describe(self, project_id: str, project: Project) -> resources.Project:
-        return responses.project(project_id, project, self._services.front, self._services.usage.of(project_id))
+    def _describe(self, request: web.Request, project_id: str, project: Project) -> resources.Project:
+        body = responses.project(project_id, project, self._services.front, self._services.usage.of(project_id))
+        return body | {"caller_role": request[CALLER].level_in(project_id, project)}
 
     @route(
+        role="member",
         query={
             "search": Annotated[str, about("Part of a name or ID, in any case.")],
             "recoverable": Annotated[bool, about("List the deleted projects that can be recovered instead.")],
@@ -216,28 +237,28 @@ class ProjectHandlers:
     )
     async def list_projects(self, request: web.Request) -> ProjectList:
         """List projects, newest first."""
-        search, only, known = request.query.get("search", "").lower(), request[API_KEY].project, request[STATE].projects
+        search, caller, known = request.query.get("search", "").lower(), request[CALLER], request[STATE].projects
         deleted = request.query.get("recoverable", "").lower() == "true"
         keys = {
             project_id: project.created_at
             for project_id, project in known.items()
             if not project.deleting and bool(project.recoverable_until) == deleted
-            if search in f"{project.name} {project_id}".lower() and only in ("", project_id)
+            if search in f"{project.name} {project_id}".lower() and caller.level_in(project_id, project) != "member"
         }
         page = page_of(keys, request.query.get("cursor"), query_number(request, "limit", *_PROJECT_PAGE))
         body: ProjectList = {
-            "projects": [self._describe(i, known[i]) for i in page.ids],
+            "projects": [self._describe(request, i, known[i]) for i in page.ids],
             "applications": {},
             "integrations": {},
         }
         return body | {"pagination": {"cursor": page.cursor}} if page.ids else body
 
-    @route()
+    @route(role="member")
     async def shared(self, _: web.Request) -> SharedProjects:
         """List shared projects (always empty)."""
         return {"projects": []}
 
-    @route(body=ProjectBody, status=201)
+    @route(role="admin", body=ProjectBody, status=201)
     async def create(self, request: web.Request) -> CreatedProject:
         """Create a project with a branch, an endpoint, a role and a database."""
         wish = (await read_body(request, ProjectBody)).project
@@ -271,7 +292,7 @@ class ProjectHandlers:
             project.timelines[timeline] = Timeline(safekeepers=choose_safekeepers(state), created_at=now)
             name = check_name(first.name or "main", "branch name")
             branch = Branch(name=name, timeline=timeline, created_at=now, updated_at=now, default=True)
-            branch.annotations = check_annotations(first.annotations)
+            branch.annotations, branch.created_by = check_annotations(first.annotations), request[CALLER].name
             project.branches[branch_id] = branch
             password = add_role(branch, role, self._services.seal)
             add_database(branch, database, role)
@@ -294,13 +315,13 @@ class ProjectHandlers:
             "operations": self._services.operations(project_id, operations),
         }
 
-    @route()
+    @route(role="viewer")
     async def get(self, request: web.Request) -> OneProject:
         """Get a project."""
         project_id = request.match_info["project"]
-        return {"project": self._describe(project_id, request[STATE].project(project_id))}
+        return {"project": self._describe(request, project_id, request[STATE].project(project_id))}
 
-    @route(body=ProjectBody)
+    @route(role="owner", body=ProjectBody)
     async def update(self, request: web.Request) -> ProjectResult:
         """Update a project."""
         project_id, wish = request.match_info["project"], (await read_body(request, ProjectBody)).project
@@ -311,17 +332,21 @@ class ProjectHandlers:
         def change(state: State) -> None:
             nonlocal operation
             project = state.project(project_id)
+            quota = project.quota
             apply_wish(project, wish)
+            if project.quota != quota:
+                require(request, "admin", "changing a quota")
+                after_quota_change(project, quota, self._services.usage.of(project_id), time.time())
             operation = add_operation(project, "apply_config")
 
         await configure(self._services, project_id, f"change project {project_id}", change)
         project = self._services.log.state.project(project_id)
         return {
-            "project": self._describe(project_id, project),
+            "project": self._describe(request, project_id, project),
             "operations": self._services.operations(project_id, [operation]),
         }
 
-    @route(errors=[422])
+    @route(role="owner", errors=[422])
     async def delete(self, request: web.Request) -> DeletedProject:
         """Delete a project, which stays recoverable for a time."""
         project_id = request.match_info["project"]
@@ -329,13 +354,13 @@ class ProjectHandlers:
         def delete(state: State) -> resources.Project:
             project = state.project(project_id)
             delete_project(project, time.time())
-            return self._describe(project_id, project)
+            return self._describe(request, project_id, project)
 
         deleted = await self._services.change(project_id, f"delete project {project_id}", delete)
         left = await self._services.following.release(project_id)
         return {"project": deleted, "warning": left} if left else {"project": deleted}
 
-    @route(errors=[409, 422])
+    @route(role="owner", errors=[409, 422])
     async def recover(self, request: web.Request) -> RecoveredProject:
         """Recover a deleted project, with its branches, passwords and connection strings."""
         project_id = request.match_info["project"]
@@ -349,9 +374,9 @@ class ProjectHandlers:
         await self._services.change(project_id, f"recover project {project_id}", recover)
         project = self._services.log.state.project(project_id)
         branches = [self._services.branch(project_id, project, i) for i in project.branches]
-        return {"project": self._describe(project_id, project), "branches": branches}
+        return {"project": self._describe(request, project_id, project), "branches": branches}
 
-    @route()
+    @route(role="viewer")
     async def available_libraries(self, request: web.Request) -> LibraryList:
         """List the libraries that the operator allows a project to preload, and a compute host has."""
         major = request[STATE].project(request.match_info["project"]).major_of()
@@ -369,21 +394,21 @@ class ProjectHandlers:
         ]
         return {"libraries": libraries}
 
-    @route(query=page_query(*_OPERATION_PAGE), errors=[422])
+    @route(role="viewer", query=page_query(*_OPERATION_PAGE), errors=[422])
     async def operations(self, request: web.Request) -> OperationList:
         """List recent operations, newest first."""
         project_id = request.match_info["project"]
-        known = request[STATE].project(project_id).operations
+        known = _operations(request)
         keys = {i: operation.created_at for i, operation in known.items()}
         page = page_of(keys, request.query.get("cursor"), query_number(request, "limit", *_OPERATION_PAGE))
         found = [responses.operation(project_id, i, known[i]) for i in page.ids]
         return {"operations": found, "pagination": {"cursor": page.cursor}} if found else {"operations": found}
 
-    @route()
+    @route(role="viewer")
     async def operation(self, request: web.Request) -> OneOperation:
         """Get an operation."""
         project_id, operation_id = request.match_info["project"], request.match_info["operation"]
-        known = request[STATE].project(project_id).operations
+        known = _operations(request)
         if operation_id not in known:
             raise Refused(
                 404,

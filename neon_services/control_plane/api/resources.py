@@ -12,7 +12,8 @@ from neon_services.control_plane.api.settings import (
     PgSettings,
     PreloadWish,
 )
-from neon_services.control_plane.state.model import Action
+from neon_services.control_plane.state.model import Action, Quota
+from neon_services.control_plane.state.people import Level
 from neon_services.ground.openapi import shaped_like
 from neon_services.ground.validation import about
 
@@ -22,7 +23,6 @@ Placeholder = Annotated[str, about("A placeholder.")]
 Empty = Annotated[dict[str, Any], about("Always empty.")]
 Nothing = Annotated[list[dict[str, Any]], about("Always empty.")]
 _Zone = Annotated[str, about("The DNS zone of the endpoints.")]
-_NoLimit = Annotated[int, about("Not enforced; always 0.")]
 _Deletion = Annotated[Time, about("Only for a deleted project.")]
 
 
@@ -47,6 +47,7 @@ class ProjectSettings(TypedDict, total=False):
     allowed_ips: AllowedIps
     enable_logical_replication: Annotated[bool, about("Sets wal_level to logical. It cannot be turned off again.")]
     preload_libraries: Annotated[dict[str, Any], shaped_like(PreloadWish)]
+    quota: Annotated[dict[str, Any], shaped_like(Quota, "Only an admin changes it. Absent fields keep their values.")]
 
 
 class Project(Usage):
@@ -69,13 +70,28 @@ class Project(Usage):
     logical_size: NotRequired[Annotated[int, about("The sum over its branches, in bytes.")]]
     stored_size: NotRequired[Annotated[int, about("Bytes of all its layer files.")]]
     synthetic_storage_size: NotRequired[Annotated[int, about("An estimate in bytes, of the data once and the retained WAL.")]]
-    branch_logical_size_limit: _NoLimit
-    branch_logical_size_limit_bytes: _NoLimit
+    branch_logical_size_limit: Annotated[int, about("The quota of each branch in MiB, or 0.")]
+    branch_logical_size_limit_bytes: int
+    quota_usage: NotRequired[Annotated[Usage, about("With a quota: the counters of this month. Neon has no such field.")]]
+    quota_reset_at: NotRequired[Annotated[Time, about("With a quota: the end of this month.")]]
+    quota_exceeded: NotRequired[Annotated[str, about("The field of the quota that keeps the endpoints suspended.")]]
+    caller_role: NotRequired[Annotated[Level, about("In this project. Neon has no such field.")]]
+    org_id: str
     platform_id: Placeholder
     region_id: Placeholder
     provisioner: Placeholder
     creation_source: Placeholder
     owner_id: Placeholder
+
+
+class Creator(TypedDict):
+    name: Annotated[str, about("Of the user, or else of the API key.")]
+
+
+class Recovery(TypedDict):
+    deleted_at: Time
+    recoverable_until: Time
+    deletion_method: Literal["user", "ttl"]
 
 
 class Branch(Usage):
@@ -109,6 +125,9 @@ class Branch(Usage):
     ]
     ttl_interval_seconds: NotRequired[Annotated[int, about("With an expiry: the time that a reset or restore gives it again.")]]
     follows: NotRequired[Annotated[str, about("The hosts of the outside Postgres that it follows.")]]
+    owners_only: NotRequired[Annotated[bool, about("True if developers may not use it, although it is not protected.")]]
+    created_by: NotRequired[Creator]
+    recovery: NotRequired[Annotated[Recovery, about("Only for a deleted branch.")]]
     masked: NotRequired[Annotated[bool, about("True for a masked branch and its descendants.")]]
     creation_source: Placeholder
 

@@ -6,10 +6,14 @@ from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 from urllib.parse import quote
 
+import msgspec
+
 from neon_services.control_plane.api import resources
 from neon_services.control_plane.api.middleware import format_time
+from neon_services.control_plane.state.consumption import MONTHLY
 from neon_services.control_plane.state.history import origin_of
 from neon_services.control_plane.state.model import (
+    BRANCH_RECOVERY_WINDOW_S,
     RECOVERY_WINDOW_S,
     Branch,
     Database,
@@ -17,11 +21,13 @@ from neon_services.control_plane.state.model import (
     Operation,
     Preload,
     Project,
+    Quota,
     Role,
 )
 from neon_services.control_plane.state.usage import ProjectUsage
 from neon_services.protocols.usage import Counters
 
+ORGANIZATION = "org-default"
 REGION = "self-local"
 PROVISIONER = "k8s-pod"  # the only value that typed clients accept
 CREATION_SOURCE = "console"
@@ -103,8 +109,9 @@ def project(project_id: str, found: Project, front: Front, usage: ProjectUsage |
         "creation_source": CREATION_SOURCE,
         "owner_id": "owner",
         "history_retention_seconds": found.history_retention_s,
-        "branch_logical_size_limit": 0,
-        "branch_logical_size_limit_bytes": 0,
+        "org_id": ORGANIZATION,
+        "branch_logical_size_limit": found.quota.logical_size_bytes >> 20,
+        "branch_logical_size_limit_bytes": found.quota.logical_size_bytes,
         "settings": {
             "allowed_ips": {"ips": found.allowed_ips, "protected_branches_only": False},
             "enable_logical_replication": found.logical_replication,
@@ -118,12 +125,17 @@ def project(project_id: str, found: Project, front: Front, usage: ProjectUsage |
         "consumption_period_start": format_time(found.created_at),
         "consumption_period_end": format_time(now),
     }
+    if found.quota != Quota():
+        body["settings"]["quota"] = msgspec.to_builtins(found.quota)
+        body["quota_usage"], body["quota_reset_at"] = _counters(usage.history.this_month(now)), format_time(MONTHLY.end_of(now))
+    if found.is_exhausted(now):
+        body["quota_exceeded"] = found.exhausted
     if found.recoverable_until:
         body["deleted_at"] = format_time(found.recoverable_until - RECOVERY_WINDOW_S)
         body["recoverable_until"] = format_time(found.recoverable_until)
     if sizes := usage.sizes(found):
         body["stored_size"] = sum(one.stored_bytes for one in sizes.values())
-    if logical := sum(sizes[one.timeline].logical_bytes or 0 for one in found.branches.values() if one.timeline in sizes):
+    if logical := usage.logical_bytes(found):
         body["logical_size"] = logical
     if (synthetic := usage.synthetic_bytes(found)) is not None:
         body["synthetic_storage_size"] = synthetic
@@ -151,6 +163,7 @@ def branch(
         "init_source": "parent-data" if root is None else "schema-only",
         "created_at": format_time(found.created_at),
         "updated_at": format_time(found.updated_at),
+        "owners_only": found.owners_only,
         "masked": root is not None and root.masking_rules is not None,
         "ttl_interval_seconds": found.ttl_s if found.expires_at else 0,
         "follows": follow.login.host if follow else "",
@@ -167,9 +180,22 @@ def branch(
         body["stored_size"] = sizes.stored_bytes
         if sizes.logical_bytes is not None:
             body["logical_size"] = sizes.logical_bytes
+    if found.created_by:
+        body["created_by"] = {"name": found.created_by}
     if lost_objects:
         body["lost_objects"] = lost_objects
     return body
+
+
+def deleted_branch(project_id: str, branch_id: str, owner: Project) -> resources.Branch:
+    """A Branch that can be recovered."""
+    deleted = owner.deleted_branches[branch_id]
+    recovery: resources.Recovery = {
+        "deleted_at": format_time(deleted.deleted_at),
+        "recoverable_until": format_time(deleted.deleted_at + BRANCH_RECOVERY_WINDOW_S),
+        "deletion_method": "ttl" if deleted.has_expired else "user",
+    }
+    return branch(project_id, branch_id, deleted.branch, owner) | {"recovery": recovery}
 
 
 def annotation(branch_id: str, found: Branch) -> resources.Annotation:

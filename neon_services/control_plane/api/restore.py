@@ -6,6 +6,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
+from neon_services.control_plane.api.access import require_use
 from neon_services.control_plane.api.branches import BranchHandlers, BranchResult, RestoreBody, branch_off, check_free
 from neon_services.control_plane.api.copies import Copy, plan_copy
 from neon_services.control_plane.api.middleware import read_body
@@ -18,6 +19,7 @@ from neon_services.control_plane.state.history import former_timelines, replace_
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Branch, Project, Refused, State
 from neon_services.control_plane.state.passwords import take_over
+from neon_services.control_plane.state.rights import derive
 from neon_services.ground.openapi import route
 
 
@@ -32,12 +34,13 @@ class RestoreHandlers:
         """The one."""
         return [web.post("/projects/{project}/branches/{branch}/restore", self.restore)]
 
-    @route(body=RestoreBody, errors=[409, 423])
+    @route(role="developer", body=RestoreBody, errors=[409, 423])
     async def restore(self, request: web.Request) -> BranchResult:
         """Point-in-time restore, or reset from another branch."""
         project_id, branch_id = request.match_info["project"], request.match_info["branch"]
         wish, kept_id = await read_body(request, RestoreBody), new_id("br-")
         source_id, services = wish.source_branch_id, self._services
+        require_use(request, source_id)
         _check(services.log.state.project(project_id), branch_id, wish)
         point = await self._branches.point(project_id, source_id, wish.source_lsn, wish.source_timestamp)
         await check_for_timeline(services, project_id, branch_id, point.timeline)
@@ -59,6 +62,7 @@ class RestoreHandlers:
             branch.restores_other |= bool(branch.restores) and source_id not in (branch_id, branch.restores)
             replace_timeline(project, branch, timeline, now)
             if wish.preserve_under_name:
+                derive(project, before, branch_id)
                 keep(project, kept_id, replace(before, name=check_free(project, wish.preserve_under_name)), kept_copy, now)
                 for child in project.children_of(branch_id):
                     project.branches[child].parent = kept_id

@@ -9,6 +9,7 @@ from typing import Annotated, Literal, Required, TypedDict
 
 from aiohttp import web
 
+from neon_services.control_plane.api.access import require_use
 from neon_services.control_plane.api.branches import BranchHandlers, BranchWish, NewBranchBody, PastLsn, PastTime
 from neon_services.control_plane.api.endpoints import EndpointWish
 from neon_services.control_plane.api.middleware import API_KEY, format_time
@@ -76,7 +77,7 @@ class SchemaHandlers:
         branch = "/projects/{project}/branches/{branch}"
         return [web.get(f"{branch}/schema", self.schema), web.get(f"{branch}/compare_schema", self.compare)]
 
-    @route(query={**_QUERY, "format": Literal["sql"]}, errors=[422, 423])
+    @route(role="developer", query={**_QUERY, "format": Literal["sql"]}, errors=[422, 423])
     async def schema(self, request: web.Request) -> Schema:
         """Dump the schema of a database."""
         query = request.query
@@ -85,7 +86,7 @@ class SchemaHandlers:
         project, branch = request.match_info["project"], request.match_info["branch"]
         return {"sql": await self._dump(request, project, branch, query.get("lsn"), query.get("timestamp"))}
 
-    @route(query=_QUERY | _BASE_QUERY, errors=[422, 423])
+    @route(role="developer", query=_QUERY | _BASE_QUERY, errors=[422, 423])
     async def compare(self, request: web.Request) -> SchemaDiff:
         """Compare the schemas of a database on two branches."""
         query, project = request.query, request.match_info["project"]
@@ -93,6 +94,7 @@ class SchemaHandlers:
         base_id = query.get("base_branch_id") or self._services.log.state.project(project).branch(branch_id).parent
         if not base_id:
             raise Refused(422, f"branch {branch_id} has no parent: name a base_branch_id")
+        require_use(request, base_id, may_be_masked=True)
         base = await self._dump(request, project, base_id, query.get("base_lsn"), query.get("base_timestamp"))
         this = await self._dump(request, project, branch_id, query.get("lsn"), query.get("timestamp"))
         async with self._comparing:

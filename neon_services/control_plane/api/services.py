@@ -60,6 +60,7 @@ class Services:
     preload_libraries: tuple[str, ...] = PRELOAD_LIBRARIES  #: what projects may choose from
     usage: UsageLedger = field(default_factory=UsageLedger)
     diagnosis: Diagnosis | None = None
+    key_uses: dict[str, float] = field(default_factory=dict)  #: by key: its last request, until that is in the log
     followers: Followers = field(init=False)
     following: Following = field(init=False)
 

@@ -13,6 +13,7 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources, responses
+from neon_services.control_plane.api.access import CALLER, project_of, require_use
 from neon_services.control_plane.api.branches import BranchHandlers, PastLsn, PastTime, RestoredBranch, branch_off, check_free
 from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.copies import Copy, Point, plan_copy
@@ -27,6 +28,7 @@ from neon_services.control_plane.state.history import former_timelines
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Branch, Missing, Project, Refused, State
 from neon_services.control_plane.state.passwords import take_over
+from neon_services.control_plane.state.rights import derive
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
 from neon_services.protocols.api_errors import Cause
@@ -94,13 +96,15 @@ class SnapshotHandlers:
             web.post(f"{snapshots}/{{snapshot}}/restore", self.restore),
         ]
 
-    @route()
+    @route(role="viewer")
     async def list_snapshots(self, request: web.Request) -> SnapshotList:
         """List snapshots, newest first."""
-        found = reversed(request[STATE].project(request.match_info["project"]).snapshots.items())
+        project = project_of(request)
+        found = [item for item in reversed(project.snapshots.items()) if request[CALLER].sees(project, item[0])]
         return {"snapshots": [responses.snapshot(snapshot_id, snapshot) for snapshot_id, snapshot in found]}
 
     @route(
+        role="developer",
         query={
             "name": Annotated[str, about("Defaults to the branch's name and the time.")],
             "lsn": PastLsn,
@@ -134,7 +138,7 @@ class SnapshotHandlers:
         done = self._services.operations(project_id, operations)
         return {"snapshot": responses.snapshot(snapshot_id, snapshot), "operations": done}
 
-    @route(body=SnapshotBody)
+    @route(role="developer", body=SnapshotBody)
     async def rename(self, request: web.Request) -> SnapshotResult:
         """Rename a snapshot, or set its expiry."""
         project_id, snapshot_id = request.match_info["project"], request.match_info["snapshot"]
@@ -149,7 +153,7 @@ class SnapshotHandlers:
         await self._services.log.decide(f"change snapshot {snapshot_id}", rename)
         return self._answer(project_id, snapshot_id, [])
 
-    @route(status=202)
+    @route(role="developer", status=202)
     async def delete(self, request: web.Request) -> resources.Operations:
         """Delete a snapshot.
 
@@ -167,7 +171,12 @@ class SnapshotHandlers:
         await self._services.change(project_id, f"delete snapshot {snapshot_id}", delete)
         return {"operations": self._services.operations(project_id, [operation])}
 
-    @route(query={"name": Annotated[str, about("Used if the body has no name.")]}, body=SnapshotRestoreBody, errors=[409, 423])
+    @route(
+        role="developer",
+        query={"name": Annotated[str, about("Used if the body has no name.")]},
+        body=SnapshotRestoreBody,
+        errors=[409, 423],
+    )
     async def restore(self, request: web.Request) -> RestoredBranch:
         """Restore a snapshot to a new branch."""
         project_id, snapshot_id = request.match_info["project"], request.match_info["snapshot"]
@@ -177,6 +186,7 @@ class SnapshotHandlers:
         if not request[STATE].project(project_id).timelines[ready.timeline].ready:
             raise Refused(423, f"snapshot {snapshot_id} is still being made: try again")
         target, point = wish.target_branch_id or ready.parent, Point(ready.timeline, "")
+        require_use(request, target)
         if wish.finalize_restore:
             await check_for_timeline(self._services, project_id, target, ready.timeline)
         copy = await plan_copy(self._services, project_id, snapshot_id, point, onto=target if wish.finalize_restore else "")
@@ -193,6 +203,8 @@ class SnapshotHandlers:
             branch.restores, branch.restores_other = target, target != snapshot.parent
             copy.check(project)
             copy.apply(project, branch)
+            derive(project, branch, snapshot_id)
+            branch.created_by = request[CALLER].name
             project.branches[branch_id] = branch
             if wish.finalize_restore:
                 _take_place(project, branch_id, None, copy)
@@ -206,12 +218,13 @@ class SnapshotHandlers:
             "operations": self._services.operations(project_id, [operation]),
         }
 
-    @route(body=FinalizeBody, errors=[409, 423])
+    @route(role="developer", body=FinalizeBody, errors=[409, 423])
     async def finalize(self, request: web.Request) -> resources.Operations:
         """Give a restored branch the name and endpoints of its target."""
         project_id, branch_id, operation = request.match_info["project"], request.match_info["branch"], ""
         wish = await read_body(request, FinalizeBody)
         branch = _check_restores(request[STATE].project(project_id), branch_id)
+        require_use(request, branch.restores)
         await check_for_timeline(self._services, project_id, branch.restores, branch.timeline)
         copy = await plan_copy(self._services, project_id, branch_id, Point(branch.timeline, ""), onto=branch.restores)
 
@@ -232,6 +245,7 @@ def add_snapshot(state: State, project: Project, snapshot_id: str, branch_id: st
     name = check_name(name, "snapshot name") if name else f"{source.name} at {format_time(now)}"
     snapshot = Branch(name, branch_off(state, project, source, point), now, now, parent=branch_id, parent_lsn=point.lsn)
     snapshot.inherited_settings = inheritable_settings(project, branch_id)
+    derive(project, snapshot, branch_id)
     copy_catalog(source, snapshot, of_the_past=bool(point.lsn))
     project.snapshots[snapshot_id] = snapshot
     return snapshot
@@ -270,6 +284,8 @@ def _take_place(project: Project, branch_id: str, old_name: str | None, copy: Co
     old.name = check_free(project, old_name or (f"{dated}_{old_id}" if is_taken else dated))
     branch.name, branch.default, old.default = name, old.default, False
     branch.protected, branch.expires_at = old.protected, old.expires_at  # a look may end soon, but not what takes its place
+    # It gets the passwords and the history of the old one, and so the same users.
+    branch.owners_only, branch.approved_rules = old.owners_only, old.approved_rules
     branch.schedule, branch.scheduled_until, old.schedule = old.schedule, old.scheduled_until, []
     branch.former_timelines = former_timelines(project, old) | {old.timeline: time.time()}
     abandon_changes(project, old, f"branch {name} was restored first")

@@ -13,7 +13,7 @@ from neon_services.control_plane.api import resources
 from neon_services.control_plane.api.branches import BranchHandlers, check_free
 from neon_services.control_plane.api.copies import Point, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers, add_endpoint
-from neon_services.control_plane.api.middleware import API_KEY, read_body
+from neon_services.control_plane.api.middleware import read_body
 from neon_services.control_plane.api.postgres_settings import check_for_major, configure
 from neon_services.control_plane.api.restore import keep, present_state
 from neon_services.control_plane.api.services import SETTLE_S, Services, add_operation
@@ -25,6 +25,7 @@ from neon_services.control_plane.state.history import replace_timeline
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Branch, Missing, Project, Refused, State, Upgrade
 from neon_services.control_plane.state.placement import upgrade_hosts
+from neon_services.control_plane.state.rights import derive
 from neon_services.ground.errors import NeonError
 from neon_services.ground.openapi import route
 from neon_services.ground.supervision import report_failure
@@ -62,12 +63,10 @@ class UpgradeHandlers:
         """The one."""
         return [web.post("/projects/{project}/branches/{branch}/upgrade", self.upgrade)]
 
-    @route(body=UpgradeBody, errors=[409, 423])
+    @route(role="admin", body=UpgradeBody, errors=[409, 423])  # pg_upgrade restores the schema as a superuser
     async def upgrade(self, request: web.Request) -> UpgradeResult:
         """Upgrade to a newer Postgres major, as a new branch or in place."""
         project_id, branch_id, services = request.match_info["project"], request.match_info["branch"], self._services
-        if request[API_KEY].project:
-            raise Refused(403, "pg_upgrade restores the schema as a superuser: use an API key that is not limited to a project")
         run = _Run(services, project_id, branch_id, await read_body(request, UpgradeBody))
         operation = await run.begin()
         task = asyncio.create_task(run.carry_out(operation))
@@ -180,6 +179,7 @@ class _Run:
             branch = Branch(self._added_name(project), upgrade.timeline, now, now, parent=self._branch_id, parent_lsn=lsn)
             copy.check(project)
             copy.apply(project, branch)
+            derive(project, branch, self._branch_id)
             project.branches[self._added_id] = branch
             add_endpoint(state, project, endpoint_id, self._added_id)
             project.end_upgrade()
@@ -202,6 +202,7 @@ class _Run:
             if branch.awaited():
                 raise Refused(423, "a role or database of the branch is being changed: try again")
             kept.name, kept.parent, kept.parent_lsn, kept.parent_time = self._added_name(project), self._branch_id, lsn, ""
+            derive(project, kept, self._branch_id)
             keep(project, self._added_id, kept, kept_copy, now)
             replace_timeline(project, branch, upgrade.timeline, now)
             branch.updated_at = now

@@ -49,8 +49,19 @@ def _must_not_be_read(branch: Branch) -> bool:
     return branch.takeover is not None or any(not change.tentative for change in branch.catalog_changes.values())
 
 
+def _check_quota(project: Project) -> None:
+    if project.is_exhausted(time.time()):
+        until = time.strftime("%Y-%m-%d", time.gmtime(project.exhausted_until))
+        raise NodeError(
+            f"project {project.name} has used up its quota of {project.exhausted} until {until}: "
+            "ask an administrator to raise it",
+            CANNOT_START,
+        )
+
+
 def check_can_start(project: Project, endpoint_id: str) -> None:
     """Raises NodeError while the state forbids a start."""
+    _check_quota(project)
     endpoint = project.endpoint(endpoint_id)
     if project.takes_outside_wal(endpoint.branch):
         advice = "connect to a branch of it, read a moment of its past, or cut over"
@@ -127,7 +138,7 @@ class Computes:
         state = state or await self.newest_state()
         project = state.project(project_id)
         endpoint = project.endpoint(endpoint_id)
-        if project.takes_outside_wal(endpoint.branch):
+        if project.takes_outside_wal(endpoint.branch) or project.is_exhausted(time.time()):
             check_can_start(project, endpoint_id)
         if endpoint.read_only and _must_not_be_read(project.branch(endpoint.branch)):
             state = await self.run_primary(project_id, endpoint.branch)
@@ -191,6 +202,7 @@ class Computes:
     async def start_past(self, state: State, project_id: str, like: Endpoint, past: dict[str, Any]) -> dict[str, Any]:
         """Have a compute run with these fields in the specification of an endpoint like this one. Raises NodeError."""
         project = state.project(project_id)
+        _check_quota(project)
         self.on_wake(project_id)
         trial, major = with_endpoint(state, project_id, past["endpoint_id"], like), project.timeline_major(past["timeline_id"])
         token = self._nodes.tokens.for_branch(project, past["timeline_id"], _NO_TIMELINE)
@@ -320,7 +332,8 @@ class Computes:
         endpoint = project.endpoints[endpoint_id]
         url = f"{state.compute_hosts[endpoint.compute_host].url}/v1/endpoint/{endpoint_id}"
         found = await self._nodes.find(Scope.COMPUTE_AGENT, url, compute_host=endpoint.compute_host)
-        if found is not None and (endpoint.disabled or found["timeline_id"] != project.branches[endpoint.branch].timeline):
+        is_closed = endpoint.disabled or project.is_exhausted(time.time())
+        if found is not None and (is_closed or found["timeline_id"] != project.branches[endpoint.branch].timeline):
             await self.suspend(state, endpoint_id, endpoint)
 
     async def suspend(

@@ -11,8 +11,10 @@ from neon_services.control_plane.state.catalog_changes import due_changes
 from neon_services.control_plane.state.configuration import settings_of
 from neon_services.control_plane.state.model import Endpoint, Project, State
 from neon_services.ground.net import Endpoint as Address
+from neon_services.protocols import personal_logins
 
 DEFAULT_SUSPEND_TIMEOUT_S = 300
+_SETTING_MAX = 2**31 - 1
 _UPGRADE_UNITS_MIN = 2.0  # writes may wait for it
 
 
@@ -27,6 +29,10 @@ def make_spec(
     pageserver = state.pageservers[project.pageserver]
     members = [state.safekeepers[i] for i in dict.fromkeys([*timeline.safekeepers, *timeline.new_safekeepers])]
     settings = settings_of(project, endpoint) | dict(cluster_settings)
+    if size := project.quota.logical_size_bytes:
+        settings["neon.max_cluster_size"] = str(min(max(size >> 20, 1), _SETTING_MAX))
+    if logins := {login.name: login.until for login in state.logins.values() if login.branch == endpoint.branch}:
+        settings[personal_logins.SETTING] = personal_logins.format_setting(logins)
     spec: dict[str, Any] = {
         "format_version": 1.0,
         "operation_uuid": "00000000-0000-0000-0000-000000000000",

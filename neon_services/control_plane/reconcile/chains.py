@@ -28,7 +28,7 @@ def to_detach(project: Project, now: float) -> str | None:
     timelines = {i: one for i, one in project.timelines.items() if not one.deleted_at}
     children = Counter(one.ancestor for one in timelines.values())
     expired_at, unwanted = now - project.history_retention_s, set(project.unwanted_timelines())
-    branches = (*project.branches.values(), *project.snapshots.values())
+    branches = project.holders_of_timelines()
     named = {branch.timeline for branch in branches}
     # A restore from an old snapshot makes the timeline that served until today an ancestor of that snapshot's.
     named |= {i for branch in branches for i, until in branch.former_timelines.items() if until > expired_at}
@@ -69,6 +69,6 @@ async def shorten_chains(control_log: ControlLog, timelines: TimelineKeeper) -> 
         while True:
             await asyncio.sleep(PERIOD_S)
             for project_id, project in control_log.state.peek():
-                has_unnamed = len(project.timelines) > len(project.branches) + len(project.snapshots)
+                has_unnamed = len(project.timelines) > len(project.holders_of_timelines())
                 if has_unnamed and to_detach(project, time.time()):
                     jobs.begin(f"freeing old timelines of project {project_id}", partial(detach, project_id))

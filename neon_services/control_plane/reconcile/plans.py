@@ -257,7 +257,7 @@ def _correct_compute(state: State, project: Project, host: str, endpoint_id: str
 def _correct_running_endpoint(state: State, project: Project, endpoint_id: str, found: dict[str, Any]) -> Step | None:
     endpoint = project.endpoints[endpoint_id]
     branch_has_left_timeline = found["timeline_id"] != project.branches[endpoint.branch].timeline
-    if branch_has_left_timeline:
+    if branch_has_left_timeline or project.is_exhausted(time.time()):
         return StopEndpoint(endpoint_id)
     reads_former_pageserver = found["pageserver_connstring"] != pageserver_connstring(state.pageservers[project.pageserver])
     missed_configuration = found.get("configuration_version", endpoint.version) != endpoint.version  # its host was silent
@@ -287,7 +287,7 @@ def _is_attached(project: Project) -> bool:
 def _is_past_of_use(state: State, project: Project, found: dict[str, Any]) -> bool:
     """Whether a compute at a fixed LSN may still run. One whose pageserver has changed is started again by a client."""
     return (
-        not (project.deleting or project.recoverable_until)
+        not (project.deleting or project.recoverable_until or project.is_exhausted(time.time()))
         and found.get("branch_id") in project.branches
         and found["timeline_id"] not in project.unwanted_timelines()
         and found["pageserver_connstring"] == pageserver_connstring(state.pageservers[project.pageserver])

@@ -10,7 +10,16 @@ from neon_services.control_plane.state.endpoints import ensure_endpoint as ensur
 from neon_services.control_plane.state.endpoints import move_endpoint
 from neon_services.control_plane.state.endpoints import remove_endpoint as remove_endpoint
 from neon_services.control_plane.state.history import former_timelines, heirs_of
-from neon_services.control_plane.state.model import RECOVERY_WINDOW_S, Branch, Project, Refused, State
+from neon_services.control_plane.state.model import (
+    BRANCH_RECOVERY_WINDOW_S,
+    RECOVERY_WINDOW_S,
+    Branch,
+    DeletedBranch,
+    Endpoint,
+    Project,
+    Refused,
+    State,
+)
 from neon_services.control_plane.state.placement import (
     choose_compute_host,
     choose_pageserver,
@@ -18,6 +27,8 @@ from neon_services.control_plane.state.placement import (
     usable_compute_hosts,
 )
 from neon_services.protocols.api_errors import Cause
+
+DELETED_BRANCHES_MAX = 200  #: recoverable ones, of a project: each keeps a timeline on its nodes
 
 
 def carry_changes_on(state: State, project: Project, now: float, fallback: str = "") -> None:
@@ -49,9 +60,13 @@ def may_expire(project: Project) -> bool:
 def _any_expired(project: Project, now: float) -> bool:
     if 0 < project.recoverable_until <= now or _spent_endpoints(project, now) or _has_abandoned_upgrade(project, now):
         return True
-    if any(filling.until <= now for filling in project.fillings().values()):
+    if any(filling.until <= now for filling in project.fillings().values()) or _unrecoverable(project, now):
         return True
     return any(0 < branch.expires_at <= now for branch in (*project.branches.values(), *project.snapshots.values()))
+
+
+def _unrecoverable(project: Project, now: float) -> list[str]:
+    return [i for i, deleted in project.deleted_branches.items() if deleted.deleted_at + BRANCH_RECOVERY_WINDOW_S <= now]
 
 
 def _has_abandoned_upgrade(project: Project, now: float) -> bool:
@@ -79,7 +94,9 @@ def expire_branches(state: State, now: float) -> None:
             del project.snapshots[snapshot_id]
         for branch_id in [i for i, branch in project.branches.items() if 0 < branch.expires_at <= now]:
             with contextlib.suppress(Refused):
-                delete_branch(project, branch_id)
+                delete_recoverably(project, branch_id, now, has_expired=True)
+        for branch_id in _unrecoverable(project, now):
+            del project.deleted_branches[branch_id]
 
 
 def abandon_filling(project: Project, branch_id: str, reason: str, status: int) -> None:
@@ -122,6 +139,44 @@ def delete_branch(project: Project, branch_id: str) -> None:
     del project.branches[branch_id]
 
 
+def delete_recoverably(project: Project, branch_id: str, now: float, *, has_expired: bool = False) -> None:
+    """The same, but keep the branch's timeline and endpoints for a day, if it has its data. Raises Refused."""
+    branch = project.branch(branch_id)
+    endpoints = {i: project.endpoints[i] for i in project.public_endpoints(branch_id)}
+    has_data = project.timelines[branch.timeline].ready and not branch.filling
+    delete_branch(project, branch_id)
+    if has_data:
+        project.deleted_branches[branch_id] = DeletedBranch(branch, now, endpoints, has_expired)
+    for oldest in list(project.deleted_branches)[:-DELETED_BRANCHES_MAX]:
+        del project.deleted_branches[oldest]
+
+
+def recover_branch(state: State, project: Project, branch_id: str, now: float) -> None:
+    """Take that deletion back in a draft. Raises Refused, NoRoom."""
+    deleted = project.deleted_branches.pop(branch_id)
+    branch = deleted.branch
+    if branch.timeline not in project.timelines or project.timelines[branch.timeline].deleted_at:
+        raise Refused(
+            409, f"branch {branch.name} cannot be recovered: a control plane of an earlier release has deleted its data"
+        )
+    if branch.parent not in project.branches:
+        branch.parent = branch.parent_lsn = branch.parent_time = ""
+    branch.expires_at, branch.ttl_s, branch.updated_at = 0, 0, now
+    project.branches[branch_id] = branch
+    _bring_back(state, project, deleted.endpoints)
+
+
+def _bring_back(state: State, project: Project, endpoints: dict[str, Endpoint]) -> None:
+    for endpoint_id, endpoint in endpoints.items():
+        if endpoint.branch in project.branches:  # else it has expired meanwhile
+            major = project.major_of(endpoint.branch)
+            endpoint.compute_host = project.departed.pop(endpoint_id, "") or choose_compute_host(state, major)
+            if endpoint.standby_host == endpoint.compute_host or endpoint.standby_host not in state.compute_hosts:
+                endpoint.standby_host = ""
+            endpoint.version += 1  # a compute that still runs may have missed a change of the project
+            project.endpoints[endpoint_id] = endpoint
+
+
 def _former_parent(project: Project, heirs: dict[str, float], created_at: float) -> str:
     """The branch that a child was created from, before restores moved the child below a kept branch with these heirs."""
     heir = next((i for i, until in heirs.items() if created_at <= until), next(reversed(heirs)))
@@ -149,11 +204,7 @@ def delete_project(project: Project, now: float) -> None:
 
 def recover_project(state: State, project: Project) -> None:
     """Take the deletion of a project of a draft back, with its endpoints under their old names. Raises NoRoom."""
-    for endpoint_id, endpoint in project.deleted_endpoints.items():
-        if endpoint.branch in project.branches:  # else it has expired meanwhile
-            major = project.major_of(endpoint.branch)
-            endpoint.compute_host = project.departed.pop(endpoint_id, "") or choose_compute_host(state, major)
-            project.endpoints[endpoint_id] = endpoint
+    _bring_back(state, project, project.deleted_endpoints)
     project.deleted_endpoints, project.recoverable_until = {}, 0
     if project.follow is not None and project.is_following:
         project.follow.is_released = False

@@ -1,7 +1,8 @@
 """Collects usage from the nodes in the background, so that requests read it from memory, and keeps it in the bucket.
 
-No decision rests on it, so it is not in the log, and any control plane may replace the object. Nodes report cumulative
-readings: what one control plane overwrites of another's work is counted again from the next report (state/usage.py).
+Only quotas rest on it, and they may act late. So it is not in the log, and any control plane may replace the object. Nodes
+report cumulative readings: what one control plane overwrites of another's work is counted again from the next report
+(state/usage.py).
 """
 
 import asyncio

@@ -33,15 +33,21 @@ class Event(msgspec.Struct, frozen=True):
     """One request."""
 
     id: int  #: when it arrived, in nanoseconds
-    key_id: int
-    key_name: str
-    via: Annotated[str, about("api or console.")]
+    key_id: Annotated[int, about("0 without a key.")]
+    key_name: Annotated[str, about("Without a key, the user's name.")]
+    via: Annotated[str, about("api, console, sign-in or neon-admin.")]
     method: str
     path: str
     project_id: str | None
     subject: Annotated[str, about("The name that the object had then.")] = ""
     fields: Annotated[list[str], about("The fields that the request set, with the values of booleans.")] = []
     status: Annotated[int | None, about("Null while the request runs, and if its control plane failed first.")] = None
+    user_id: Annotated[str, about("Of the user who was signed in, or whose personal key it was.")] = ""
+    user_name: Annotated[str, about("That user's name then; for neon-admin, the system user and the host.")] = ""
+    outcome: Annotated[
+        str, about("succeeded, refused or failed, also of its operations. Empty while it runs, and if the end is not known.")
+    ] = ""
+    error_code: str = ""
 
 
 def day_of(seconds: float) -> str:
@@ -60,6 +66,12 @@ class AuditLog:
         self._pending: dict[str, Event] = {}
         self._written: dict[str, Event] = {}
         self._recorded = asyncio.Event()
+        self._last_id = 0
+
+    def new_id(self) -> int:
+        """For an event that begins now."""
+        self._last_id = max(self._last_id + 1, time.time_ns())
+        return self._last_id
 
     def record(self, event: Event) -> None:
         """Queue an event; it replaces an earlier one with its ID."""

@@ -27,6 +27,8 @@ def _change(number: int, change: CatalogChange, branch: Branch) -> Change | None
     name, lenient = change.name, not change.tentative
     role, database = change.role or branch.roles.get(name), change.database or branch.databases.get(name)
     match change.kind:
+        case "role" if login := change.login:
+            return Change(number, "personal_login", name, owner=login.member_of, verifier=login.verifier, until=login.until)
         case "role" if role is not None:
             return Change(
                 number,
@@ -94,7 +96,7 @@ def copy_catalog(source: Branch, copy: Branch, *, of_the_past: bool) -> None:
     copy.takeover = takeover and Takeover(takeover.number, takeover.verifiers)
     for number, change in due.items():
         # What is about to be deleted was there in the past, and may be the reason to go back.
-        if not of_the_past or (not change.tentative and change.kind in ("role", "database")):
+        if not change.login and (not of_the_past or (not change.tentative and change.kind in ("role", "database"))):
             record(copy, change)
             copy.catalog_changes[number] = replace(change, tentative=False, role=None, operation="")
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from neon_services.control_plane.state.model import Branch, Database, Role
 from neon_services.protocols.catalogs import StoredCatalog
+from neon_services.protocols.personal_logins import is_personal
 
 #: Every server has these, and the API does not show them.
 SYSTEM_ROLES = frozenset({"cloud_admin", "neon_superuser", "neon_logical_replication"})
@@ -27,7 +28,7 @@ class Catalog:
     @property
     def public_roles(self) -> dict[str, Role]:
         """The roles that the API shows."""
-        return {name: role for name, role in self.roles.items() if name not in SYSTEM_ROLES}
+        return {name: role for name, role in self.roles.items() if name not in SYSTEM_ROLES and not is_personal(name)}
 
 
 def catalog_of(branch: Branch, stored: StoredCatalog | None) -> Catalog:

@@ -17,6 +17,8 @@ from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
+from neon_services.control_plane.state.people import ApiKey as ApiKey
+from neon_services.control_plane.state.people import LoginChange, PersonalLogin, ProjectRole, User
 from neon_services.ground.errors import NeonError
 from neon_services.ground.validation import about
 from neon_services.protocols.api_errors import Cause
@@ -27,6 +29,7 @@ T = TypeVar("T")
 
 DEFAULT_RETENTION_S = 7 * 86400
 RECOVERY_WINDOW_S = 7 * 86400  # of a deleted project
+BRANCH_RECOVERY_WINDOW_S = 86400
 OPERATIONS_KEPT = 100  # per project
 PAST_PREFIX = "past-"  # of the id of a compute at a fixed LSN, which only its host knows
 
@@ -150,6 +153,8 @@ class CatalogChange(_Part):
     may_reach_host: bool = False  # the key that asked for it is not limited to one project
     operation: str = ""  # a client waits for it
     first: bool = False  # it creates the database that the project begins with
+    #: With the kind "role" and no ``role``, so that an earlier release drops the change and creates no permanent login.
+    login: LoginChange | None = None
 
 
 class Takeover(_Part):
@@ -222,6 +227,10 @@ class Branch(_Part):
     scheduled_until: float = 0  # the times of the schedule up to then are served
     scheduled: bool = False  # it is a snapshot that a schedule has taken
     filling: Filling | None = None
+    source: str = ""  # the branch that it was made from; unlike the parent, it never changes
+    created_by: str = ""
+    owners_only: bool = False  # it was made from a protected branch, and no owner has opened it to developers
+    approved_rules: list[Rule] | None = None  # developers may make masked copies with these
 
     def next_number(self) -> int:
         """For a change that comes after all that are due."""
@@ -274,6 +283,15 @@ class Endpoint(_Part):
     def reserved_units(self) -> float:
         """What it is guaranteed while it runs."""
         return self.compute_units_min if self.reserves else 0
+
+
+class DeletedBranch(_Part):
+    """A branch that can be recovered, with its endpoints."""
+
+    branch: Branch
+    deleted_at: float
+    endpoints: dict[str, Endpoint] = {}
+    has_expired: bool = False
 
 
 class Operation(_Part):
@@ -330,6 +348,20 @@ class Follow(_Part):
     is_released: bool = False  # the source has dropped the slot
 
 
+_Allowance = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+
+
+class Quota(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a project may use, in Neon's fields. 0 is no limit."""
+
+    active_time_seconds: Annotated[_Allowance, about("For a calendar month in UTC, as the next three. 0 is no limit.")] = 0
+    compute_time_seconds: _Allowance = 0
+    written_data_bytes: _Allowance = 0
+    data_transfer_bytes: _Allowance = 0
+    logical_size_bytes: Annotated[_Allowance, about("Of each branch.")] = 0
+    branches_limit: Annotated[_Allowance, about("Branches and snapshots. Neon has no such field here.")] = 0
+
+
 class Project(_Part):
     """A tenant with its branches."""
 
@@ -365,6 +397,11 @@ class Project(_Part):
     deleted_at: float = 0  # as that of a timeline
     upgrade: Upgrade | None = None
     follow: Follow | None = None
+    grants: dict[str, ProjectRole] = {}  # by rights.grantee()
+    deleted_branches: dict[str, DeletedBranch] = {}
+    quota: Quota = Quota()
+    exhausted: str = ""  # the field of the quota that it has used up, so that no compute may run
+    exhausted_until: float = 0  # the end of that month
 
     @property
     def follower_id(self) -> str:
@@ -481,24 +518,21 @@ class Project(_Part):
             if self.operations[oldest].finished_at:
                 del self.operations[oldest]
 
+    def holders_of_timelines(self) -> list[Branch]:
+        """Branches, snapshots, and the deleted branches that can be recovered."""
+        return [*self.branches.values(), *self.snapshots.values(), *(one.branch for one in self.deleted_branches.values())]
+
+    def is_exhausted(self, now: float) -> bool:
+        """Whether a quota keeps its computes from running."""
+        return self.exhausted_until > now
+
     def unwanted_timelines(self) -> list[str]:
         """Timelines that no branch points to and in which no other begins."""
-        named = [*self.branches.values(), *self.snapshots.values()] if not self.deleting else []
+        named = self.holders_of_timelines() if not self.deleting else []
         needed = {branch.timeline for branch in named} | ({self.upgrade.timeline} if self.upgrade else set())
         needed |= {branch.filling.source for branch in named if branch.filling}
         needed |= {timeline.ancestor for timeline in self.timelines.values() if not timeline.deleted_at}
         return [timeline_id for timeline_id in self.timelines if timeline_id not in needed]
-
-
-class ApiKey(_Part):
-    """A key of ``/api/v2``, of which only the hash is kept."""
-
-    name: str
-    sha256: str
-    created_at: float
-    project: str = ""  # "": all projects
-    read_only: bool = False
-    sessions: dict[str, float] = {}  # of the console: the expiry, by hash
 
 
 class State(_Part):
@@ -509,6 +543,10 @@ class State(_Part):
     compute_hosts: dict[str, ComputeHost] = {}
     projects: dict[str, Project] = {}
     api_keys: dict[str, ApiKey] = {}
+    #: Earlier releases ignore fields that they do not know. They ignore this table too, and so refuse these keys.
+    narrow_keys: dict[str, ApiKey] = {}
+    users: dict[str, User] = {}
+    logins: dict[str, PersonalLogin] = {}  # by branch and name
 
     def peek(self) -> ItemsView[str, Project]:
         """All projects, to look at only: what a rule alters in a draft it takes out by its id."""

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from neon_services.control_plane.state.catalogs import SYSTEM_ROLES
 from neon_services.control_plane.state.model import Branch, Role, Takeover
 from neon_services.control_plane.state.secrets import PasswordSeal, fits_verifier, new_password, scram_verifier
+from neon_services.protocols.personal_logins import is_personal
 
 Roles = Mapping[str, Role]
 
@@ -49,7 +50,7 @@ def choose_passwords(
             mine = None  # the copy would let a password in that is locked out today
         if mine is not None:
             chosen[name] = replace(role, verifier=mine.verifier, password=mine.password)
-        elif role.verifier and name not in SYSTEM_ROLES:
+        elif role.verifier and name not in SYSTEM_ROLES and not is_personal(name):
             chosen[name] = with_new_password(name, role, seal)[0]
         else:
             chosen[name] = replace(role, verifier="", password="")

@@ -7,6 +7,7 @@ again, late, or to an older copy, and counts once.
 import msgspec
 from msgspec.structs import replace
 
+from neon_services.control_plane.state.consumption import History
 from neon_services.control_plane.state.model import Project
 from neon_services.protocols.usage import METER_LIFE_S, Counters, Meter, TimelineUsage
 
@@ -22,6 +23,7 @@ class ProjectUsage(msgspec.Struct, omit_defaults=True):
     byte_hours: float = 0
     accrued_at: float = 0
     accruing_bytes: int = 0
+    history: History = msgspec.field(default_factory=History)
 
     def add(self, meter_id: str, reading: Meter) -> None:
         """Count what is new in a reading."""
@@ -29,6 +31,7 @@ class ProjectUsage(msgspec.Struct, omit_defaults=True):
         if (reading.counters, reading.branch) != (known.counters, known.branch):
             used = reading.counters.beyond(known.counters)
             self.total = self.total.plus(used)
+            self.history.add(reading.changed_at, used)
             self.branches[reading.branch] = self.branches.get(reading.branch, Counters()).plus(used)
             self.meters[meter_id] = replace(reading, counters=reading.counters.at_least(known.counters))
 
@@ -65,6 +68,11 @@ class ProjectUsage(msgspec.Struct, omit_defaults=True):
             total += max(0, found.last_lsn - found.cutoff_lsn)
         return total if sizes else None
 
+    def logical_bytes(self, project: Project) -> int:
+        """The sum over its branches."""
+        sizes = self.sizes(project)
+        return sum(sizes[one.timeline].logical_bytes or 0 for one in project.branches.values() if one.timeline in sizes)
+
     def byte_hours_at(self, now: float) -> float:
         """The stored size, integrated over time."""
         return self.byte_hours + self.accruing_bytes * max(0, now - self.accrued_at) / 3600
@@ -79,6 +87,7 @@ class ProjectUsage(msgspec.Struct, omit_defaults=True):
             # as long as its source may report it again
             if meter.branch in project.branches or i in project.timelines or meter.changed_at > now - 2 * METER_LIFE_S
         }
+        self.history.set_sizes(now, self.synthetic_bytes(project) or 0, self.logical_bytes(project))
         stored = sum(found.stored_bytes for found in self.timelines.values())
         if stored != self.accruing_bytes:
             self.byte_hours, self.accrued_at, self.accruing_bytes = self.byte_hours_at(now), max(now, self.accrued_at), stored

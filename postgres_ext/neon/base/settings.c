@@ -34,6 +34,8 @@ int			neon_max_write_lag = 256;
 int			neon_max_flush_lag = 10240;
 int			neon_max_apply_lag = -1;
 int			neon_cache_limit = 0;
+int			neon_max_cluster_size = -1;
+char	   *neon_personal_logins = NULL;
 char	   *neon_positions_file = NULL;
 bool		neon_regress_test_mode = false;
 char	   *neon_privileged_role = NULL;
@@ -116,7 +118,6 @@ static AcceptedSetting accepted[] = {
 	{.name = "neon.protocol_version",.type = ACCEPTED_INT,.default_number = 3},
 	{.name = "neon.flush_output_after",.type = ACCEPTED_INT,.default_number = 8},
 	{.name = "neon.readahead_getpage_pull_timeout",.type = ACCEPTED_INT,.default_number = 50,.unit = GUC_UNIT_MS},
-	{.name = "neon.max_cluster_size",.type = ACCEPTED_INT,.default_number = -1,.unit = GUC_UNIT_MB},
 	{.name = "neon.max_file_cache_size",.type = ACCEPTED_INT,.unit = GUC_UNIT_MB},
 	{.name = "neon.file_cache_size_limit",.type = ACCEPTED_INT,.unit = GUC_UNIT_MB},
 	{.name = "neon.file_cache_chunk_size",.type = ACCEPTED_INT,.default_number = 128,.unit = GUC_UNIT_BLOCKS},
@@ -223,6 +224,10 @@ neon_define_settings(void)
 	DefineCustomIntVariable("neon.cache_limit",
 							"Disk space for the local files of relations; 0 for as much as the disk can spare.", NULL,
 							&neon_cache_limit, 0, 0, INT_MAX, PGC_SIGHUP, GUC_UNIT_MB, NULL, NULL, NULL);
+	DefineCustomIntVariable("neon.max_cluster_size", "Logical size of the branch beyond which relations do not grow; -1 for no limit.",
+							NULL, &neon_max_cluster_size, -1, -1, INT_MAX, PGC_SIGHUP, GUC_UNIT_MB, NULL, NULL, NULL);
+	DefineCustomStringVariable("neon.personal_logins", "Personal logins that may connect, each with its expiry.", NULL,
+							   &neon_personal_logins, "", PGC_SIGHUP, 0, NULL, NULL, NULL);
 	DefineCustomStringVariable("neon.positions_file", "File where the walproposer writes the pageservers' LSNs.", NULL,
 							   &neon_positions_file, "", PGC_POSTMASTER, GUC_SUPERUSER_ONLY, NULL, NULL, NULL);
 	DefineCustomBoolVariable("neon.forbid_nested_ddl", "Refuses DDL inside functions, for the sessions that copy a branch.",

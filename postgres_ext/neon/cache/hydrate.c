@@ -162,6 +162,7 @@ neon_extend(SMgrRelation reln, ForkNumber fork, BlockNumber block, NeonWriteBuff
 	NeonMapEntry *entry;
 
 	COUNT_CALL(NEON_EXTEND);
+	neon_check_size_quota(reln, fork);
 	NEON_INTERRUPTIBLE(neon_wait_for_storage());
 	neon_need_room(reln, 1, !RecoveryInProgress());
 	entry_with_files(reln, fork);
@@ -176,6 +177,7 @@ static void
 neon_zeroextend(SMgrRelation reln, ForkNumber fork, BlockNumber block, int nblocks, bool skip_fsync)
 {
 	COUNT_CALL(NEON_ZEROEXTEND);
+	neon_check_size_quota(reln, fork);
 	NEON_INTERRUPTIBLE(neon_wait_for_storage());
 	neon_need_room(reln, nblocks, !RecoveryInProgress());
 	entry_with_files(reln, fork);

@@ -38,5 +38,11 @@ extern void neon_save_slots(void);
 /* ---- lag.c: sessions that write wait when the storage cannot keep up */
 extern void neon_limit_lag(void);
 extern void neon_wait_for_storage(void);
+extern uint64 neon_logical_size(void);
+extern bool neon_is_exempt_from_limits(void);
+
+/* ---- quota.c */
+struct SMgrRelationData;
+extern void neon_check_size_quota(struct SMgrRelationData *reln, ForkNumber fork);
 
 #endif							/* NEON_COMMIT_H */

@@ -37,6 +37,7 @@ typedef struct Positions
 {
 	uint64		disk_consistent_lsn;	/* lowest of all shards */
 	uint64		remote_consistent_lsn;
+	uint64		logical_size;	/* bytes */
 } Positions;
 
 static const volatile Positions unknown = {0};
@@ -60,14 +61,27 @@ storage_lags(void)
 		exceeds(written, positions->remote_consistent_lsn, neon_max_apply_lag);
 }
 
+/* As the pageserver has last reported it; 0 while it has not. */
+uint64
+neon_logical_size(void)
+{
+	return positions->logical_size;
+}
+
+/* Logins wait for compute_ctl's changes, and so does the change that raises a limit. */
+bool
+neon_is_exempt_from_limits(void)
+{
+	if (MyBackendType != B_BACKEND && MyBackendType != B_BG_WORKER)
+		return true;
+	return MyProcPort != NULL && MyProcPort->raddr.addr.ss_family == AF_UNIX && strcmp(application_name, "compute_ctl") == 0;
+}
+
 /* Wait while the storage lags too far behind, if this process may wait here. */
 void
 neon_wait_for_storage(void)
 {
-	if (MyBackendType != B_BACKEND && MyBackendType != B_BG_WORKER)
-		return;
-	/* logins wait for compute_ctl's changes, and so does the change that raises the limits */
-	if (MyProcPort != NULL && MyProcPort->raddr.addr.ss_family == AF_UNIX && strcmp(application_name, "compute_ctl") == 0)
+	if (neon_is_exempt_from_limits())
 		return;
 	/* with a lock of the buffer manager or the WAL in hand, waiting would stop those whom we wait for */
 	while (InterruptHoldoffCount == 0 && CritSectionCount == 0 && storage_lags())

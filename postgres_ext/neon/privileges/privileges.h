@@ -99,6 +99,12 @@ extern void *neon_wrap_cron(const char *name, void *function);
 extern void neon_check_foreign_options(const Node *statement);
 extern void neon_guard_local_logins(void);
 
+/* ---- personal_logins.c: roles that connect only while the control plane lists them */
+#define NEON_PERSONAL_PREFIX	"neon_person_"	/* as protocols/personal_logins.py has it */
+
+extern bool neon_is_personal_login(const char *role);
+extern void neon_guard_personal_logins(void);
+
 /* ---- secrets.c: superusers' passwords stay out of the statistics */
 extern void neon_hide_secrets(void);
 

@@ -180,7 +180,7 @@ neon_outranks(Oid role, Oid author)
 static void
 check_not_ours(const char *name, const char *action)
 {
-	if (strcmp(name, neon_privileged_role) == 0 || strcmp(name, NEON_LOGICAL_ROLE) == 0)
+	if (strcmp(name, neon_privileged_role) == 0 || strcmp(name, NEON_LOGICAL_ROLE) == 0 || neon_is_personal_login(name))
 		ereport(ERROR,
 				(errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				 errmsg("permission denied to %s role \"%s\"", action, name),

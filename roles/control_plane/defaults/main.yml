@@ -14,4 +14,14 @@ control_plane_branches_limit: 1000
 control_plane_max_autoscaling_limit: 56
 control_plane_preload_libraries: [auto_explain, pg_cron, pg_prewarm, pg_stat_statements]
 control_plane_allowed_extensions: null
+# Sign-in: docs/operate/sign-in.md. Without an issuer there are only API keys.
+control_plane_oidc_issuer: null
+control_plane_oidc_client_id: neon
+control_plane_oidc_client_secret: ""
+control_plane_oidc_scopes: [openid, profile, email]
+control_plane_oidc_groups_claim: groups
+control_plane_oidc_admin_groups: []
+control_plane_oidc_ca_certificate: ""
+control_plane_console_url: >-
+  https://console.{{ control_plane_zone }}{{ '' if __control_plane_https_port | int == 443 else ':' ~ __control_plane_https_port }}/
 control_plane_program: "{{ neon_services_release_dir }}/bin/control_plane"

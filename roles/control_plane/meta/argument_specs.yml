@@ -56,6 +56,38 @@ argument_specs:
           Untrusted extensions that project owners may create. Replaces the default of the setting neon.allowed_extensions.
         type: list
         elements: str
+      control_plane_oidc_issuer:
+        description: Issuer URL of the OIDC provider that users sign in with. Without one there are only API keys.
+        type: str
+      control_plane_oidc_client_id:
+        description: Client ID of this cluster at the provider.
+        type: str
+        default: neon
+      control_plane_oidc_client_secret:
+        description: Client secret; keep it in the vault. Empty for a public client.
+        type: str
+        default: ""
+      control_plane_oidc_scopes:
+        description: Scopes to request. Some providers send groups only with the scope groups.
+        type: list
+        elements: str
+        default: [openid, profile, email]
+      control_plane_oidc_groups_claim:
+        description: Claim that lists a user's groups. Dots lead into objects, as in realm_access.roles.
+        type: str
+        default: groups
+      control_plane_oidc_admin_groups:
+        description: Groups whose members administer the cluster.
+        type: list
+        elements: str
+        default: []
+      control_plane_oidc_ca_certificate:
+        description: PEM text of the CA of the provider's certificate. Empty for the system's CAs.
+        type: str
+        default: ""
+      control_plane_console_url:
+        description: URL at which browsers reach the console, for redirects after sign-in. Defaults to console.ZONE at the proxies.
+        type: str
       control_plane_program:
         description: Internal. Path of control_plane.
         type: path

@@ -1,6 +1,17 @@
 __control_plane_key_file: "{{ cluster_config_dir }}/control_plane-passwords.key"
 __control_plane_signing_key: "{{ cluster_token_dir }}/signing.pem"
 __control_plane_state_dir: /var/lib/neon-control-plane
+__control_plane_https_port: "{{ cluster_topology.proxies | map(attribute='https_port') | first | default(443) }}"
+__control_plane_oidc_file: "{{ cluster_config_dir }}/control_plane-oidc.json"
+__control_plane_oidc:
+  issuer: "{{ control_plane_oidc_issuer }}"
+  client_id: "{{ control_plane_oidc_client_id | string }}"
+  client_secret: "{{ control_plane_oidc_client_secret | string }}"
+  scopes: "{{ control_plane_oidc_scopes | neon_list | map('string') }}"
+  groups_claim: "{{ control_plane_oidc_groups_claim }}"
+  admin_groups: "{{ control_plane_oidc_admin_groups | neon_list | map('string') }}"
+  ca_certificate: "{{ control_plane_oidc_ca_certificate }}"
+  console_url: "{{ control_plane_console_url }}"
 __control_plane_arguments: >-
   {{ ['run', '--listen', control_plane_listen_address ~ ':' ~ control_plane_port, '--zone', control_plane_zone,
       '--proxy-port', control_plane_proxy_port | string, '--password-key-file', __control_plane_key_file,
@@ -11,6 +22,7 @@ __control_plane_arguments: >-
       '--state-dir', __control_plane_state_dir, '--remote-storage', control_plane_remote_storage | to_toml_value]
      + ([] if control_plane_max_offline_interval_s is none else ['--max-offline-interval', control_plane_max_offline_interval_s | string])
      + ([] if cluster_topology.bucket_mirror_url is none else ['--mirror-url', cluster_topology.bucket_mirror_url])
+     + (['--oidc-config', __control_plane_oidc_file] if control_plane_oidc_issuer else [])
      + ([] if control_plane_secondaries | bool else ['--no-secondaries'])
      + ([] if control_plane_allowed_extensions is none
         else ['--allowed-extensions=' ~ control_plane_allowed_extensions | neon_list | join(',')]) }}
@@ -26,6 +38,11 @@ __control_plane_files:
   - path: /usr/local/sbin/neon-admin
     content: "{{ lookup('ansible.builtin.template', 'neon-admin.j2') }}"
     mode: "0755"
+__control_plane_oidc_config:
+  path: "{{ __control_plane_oidc_file }}"
+  content: "{{ __control_plane_oidc | to_nice_json }}\n"
+  owner: "{{ cluster_user }}"
+  mode: "0600"
 __control_plane_key_command:
   path: /usr/local/sbin/neon-keys
   content: |

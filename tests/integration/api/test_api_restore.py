@@ -74,7 +74,7 @@ def test_restores_go_back_and_forth_and_kept_branches_can_be_deleted(new_project
     project.restore(source_timestamp=between, preserve_under_name="kept3")
     assert rows(project) == [1, 2, 4]
     for name in ("kept1", "kept3", "kept2"):
-        project.api("DELETE", project.of(project.branches()[name]["id"]))
+        project.api("DELETE", project.of(project.branches()[name]["id"]) + "?hard_delete=true")
     assert {name: found.get("parent_id") for name, found in project.branches().items()} == {"main": None, "child": project.main}
     project.restore(source_timestamp=moments[2][0], preserve_under_name="kept4")  # which the first restore had undone
     assert rows(project) == rows(project, child) == [1, 2, 3]
@@ -88,7 +88,7 @@ def test_a_kept_branch_can_itself_be_restored_and_all_kept_branches_deleted(new_
     for name in ("first", "second"):
         project.restore(kept, kept, source_timestamp=now(), preserve_under_name=name)
     for name in ("first", "second"):
-        project.api("DELETE", project.of(project.branches()[name]["id"]))
+        project.api("DELETE", project.of(project.branches()[name]["id"]) + "?hard_delete=true")
     parents = {name: found.get("parent_id") for name, found in project.branches().items()}
     assert parents == {"main": None, "of main": project.main, "kept": None, "of kept": kept}
     for branch in (of_kept, kept):

@@ -143,6 +143,6 @@ def test_local_directory(local, monkeypatch, commit):
     project.restore(source_timestamp=second, preserve_under_name="kept again")  # a time that the release's restore undid
     assert rows() == [1, 2]
     for name in ("kept", "kept again"):
-        project.api("DELETE", project.of(project.branches()[name]["id"]))
+        project.api("DELETE", project.of(project.branches()[name]["id"]) + "?hard_delete=true")
     assert (list(project.branches()), rows()) == (["main"], [1, 2])
     stop(local)

@@ -161,6 +161,8 @@ def test_ansible_knows_every_line_of_its_configuration():
         ("remote_storage_endpoint", ["", "http://[::1]:9"], ["s3.example.org"]),
         ("remote_storage_bucket", ["my.bucket-1"], ["s3://bucket", "bucket # ours"]),
         ("firewall_other_ports", ["closed"], ["close"]),
+        ("control_plane_oidc_issuer", [None, "https://id.example.org/realms/a"], ["id.example.org", "http://id.example.org"]),
+        ("control_plane_oidc_ca_certificate", ["", "-----BEGIN CERTIFICATE-----\nMII\n"], ["/etc/ssl/ca.pem"]),
         ("firewall_client_networks", [[], ["::/0", "192.0.2.1-192.0.2.9"], "192.0.2.1/24, 10.0.0.1"], [None, ["192.0.2.0/33"]]),
         ("neon_projects", [[], [{"name": "shop"}]], [["first"], "[{name: first}]"]),
         ("control_plane_password_key", ["aB" * 32], ["hunter2", "1" * 60]),

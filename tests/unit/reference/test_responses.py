@@ -10,6 +10,7 @@ import msgspec
 import yaml
 
 from neon_services.control_plane.state.log import ControlLog
+from neon_services.control_plane.state.users import Identity, note_sign_in
 from neon_services.protocols.collations import CollationReport, Mismatch
 from neon_services.protocols.follow import Facts, Report
 from neon_services.protocols.usage import Sample, Samples
@@ -147,6 +148,11 @@ async def use_branches(call, project, main_id):
     assert await call(f"DELETE {branch}") is not None
     assert await call(f"DELETE {branch}") is None
     await call(f"GET {branch}", error=404)
+    listed = (await call(f"GET {project}/branches?include_deleted=true"))["branches"]
+    assert [one["id"] for one in listed if "recovery" in one] == [branch_id]
+    await call(f"POST {branch}/recover")
+    await call(f"DELETE {branch}?hard_delete=true")
+    await call(f"POST {branch}/recover", error=404)
 
 
 async def use_upgrade(call, project):
@@ -171,7 +177,8 @@ async def use_masking(call, project):
         assert reason in (await call(create, {"masking_rules": rules}, error=422))["message"]
     await call(create, {"start_anonymization": False}, error=422)
     made = await call(create, {"branch_create": {"endpoints": [{"type": "read_write"}]}, "masking_rules": [keep]})
-    for rest in ("anonymized_status", "masking_rules"):
+    await call(f"PUT {project}/branches/{made['branch']['id']}/approved_masking_rules", {"masking_rules": [keep]})
+    for rest in ("anonymized_status", "masking_rules", "approved_masking_rules"):
         await call(f"GET {project}/branches/{made['branch']['id']}/{rest}")
 
 
@@ -190,6 +197,27 @@ async def use_following(call):
     await call(f"POST {project}/cutover", {"force": True})
 
 
+async def use_people(call, project, main_id):
+    def add_user(state):
+        note_sign_in(state, ada, time.time(), time.time() + 3600, in_admin_group=False)
+
+    ada, org = Identity("https://id.example.org", "1", "Ada", "ada@example.org", ["dev"]), "/organizations/org-default"
+    log = ControlLog(BucketClient(call.world.bucket, call.world.clients.loop), writer="tests", now=time.time)
+    await log.decide("a sign-in", add_user)
+    member = f"{org}/members/{ada.user_id}"
+    for who in ({"user_id": ada.user_id}, {"group": "dev"}):
+        await call(f"PUT {project}/grants", who | {"role": "developer"})
+    await call(f"PATCH {member}", {"role": "admin"})
+    wish = {"project_id": project.rpartition("/")[2], "branch_id": main_id, "expires_at": in_seconds(3600)}
+    key = await call(f"POST {org}/api_keys", {"key_name": "agent", **wish})
+    for path in (org, member, f"{org}/members", f"{org}/api_keys", "/api_keys", f"{project}/grants"):
+        await call(f"GET {path}")
+    await call(f"DELETE {org}/api_keys/{key['id']}")
+    await call(f"DELETE {member}")
+    await call(f"POST {project}/branches/{main_id}/personal_login", {"role_name": "neondb_owner"})
+    await call(f"PATCH {project}", {"project": {"settings": {"quota": {"branches_limit": 100}}}})
+
+
 async def use_everything(call, monkeypatch):
     fields = {
         "settings": {"allowed_ips": {"ips": ["192.0.2.0/24"]}},
@@ -206,9 +234,11 @@ async def use_everything(call, monkeypatch):
             if parameter["name"] == "limit":
                 most = int(re.search(r"from 1 to (\d+)", parameter["schema"]["description"])[1])
                 ids = {"project_id": made["project"]["id"], "endpoint_id": made["endpoints"][0]["id"], "branch_id": main_id}
-                url = path.format(**ids, field_name="source")
-                await call(f"GET {url}?limit={most}")
-                await call(f"GET {url}?limit={most + 1}", error=422)
+                url = path.format(**ids, field_name="source", org_id="org-default")
+                url += f"?granularity=hourly&from={in_seconds(-60)}&to={in_seconds(60)}&" if "consumption" in url else "?"
+                await call(f"GET {url}limit={most}")
+                await call(f"GET {url}limit={most + 1}", error=422)
+    await use_people(call, project, main_id)
     await use_catalog(call, f"{project}/branches/{main_id}")
     await use_branches(call, project, main_id)
     await use_snapshots(call, project, f"{project}/branches/{main_id}")

@@ -7,8 +7,8 @@ from unittest.mock import AsyncMock
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
-from neon_services.control_plane.api.account import add_api_key
 from neon_services.control_plane.api.catalog import add_database, add_role
+from neon_services.control_plane.api.keys import add_api_key
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.attachments import Attachments
@@ -51,7 +51,7 @@ def fill(state: State, seal: PasswordSeal) -> None:
 
 
 @pytest.fixture
-async def client(tmp_path: Path) -> AsyncIterator[TestClient]:
+async def services(tmp_path: Path) -> AsyncIterator[Services]:
     seal, nodes, log = PasswordSeal(bytes(32)), NodeClient(Tokens()), ControlLog(LocalFsStorage(tmp_path), writer="test")
     await log.decide("begin", lambda state: fill(state, seal))
     computes = Computes(log, nodes)
@@ -59,10 +59,14 @@ async def client(tmp_path: Path) -> AsyncIterator[TestClient]:
     timelines.catalog = AsyncMock(return_value=StoredCatalog([], []))  # no compute has started yet
     watch = NodeWatch(nodes, patience_s=10)
     reconciler = Reconciler(log, Attachments(nodes), timelines, computes, Memberships(log, nodes, computes), watch)
-    services = Services(log, nodes, timelines, computes, reconciler, seal, Front("example.org"))
+    yield Services(log, nodes, timelines, computes, reconciler, seal, Front("example.org"))
+    await nodes.close()
+
+
+@pytest.fixture
+async def client(services: Services) -> AsyncIterator[TestClient]:
     async with TestClient(TestServer(make_server(services, None))) as client:
         yield client
-    await nodes.close()
 
 
 @pytest.mark.parametrize(

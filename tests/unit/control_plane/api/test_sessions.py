@@ -5,8 +5,10 @@ import time
 import pytest
 
 from neon_services.control_plane.api import sessions
+from neon_services.control_plane.state import users
 from tests.unit.control_plane.api.test_api_keys import KEYS, MINE, THEIRS
 from tests.unit.control_plane.api.test_api_keys import client as client
+from tests.unit.control_plane.api.test_api_keys import services as services
 
 
 def bearer(key):
@@ -47,7 +49,7 @@ async def test_a_request_needs_cookie_and_token_of_one_session(client, tmp_path)
 
 
 async def test_every_way_in_which_a_session_ends(client, monkeypatch):
-    monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)
+    monkeypatch.setattr(users, "SESSIONS_MAX", 2)
     oldest, logged_out, expired, revoked = [await log_in(client, key) for key in ("all", "all", "all", "my reader")]
     assert await status(client, logged_out, "DELETE", "/session") == 200
     assert await status(client, expired, "DELETE", "/api_keys/4") == 200

@@ -1,0 +1,74 @@
+"""Applies the role that a route declares, and the limits of a branch that its path names.
+
+Invariant: a route that declares no role is refused. Branches that a body or a query names are left to the handler, which calls
+``require_use``.
+"""
+
+from aiohttp import web
+
+from neon_services.control_plane.api.authentication import check_scope
+from neon_services.control_plane.state.model import ApiKey, Project, Refused, State
+from neon_services.control_plane.state.rights import Caller, covers
+
+STATE: web.RequestKey[State] = web.RequestKey("state", State)
+CALLER: web.RequestKey[Caller] = web.RequestKey("caller", Caller)
+#: The key that has the caller's rights in this request: for one project unless it is an admin, and read-only for a viewer.
+API_KEY: web.RequestKey[ApiKey] = web.RequestKey("api_key", ApiKey)
+#: A masked copy has the whole schema, too.
+_SCHEMA_ROUTES = ("/schema", "/compare_schema")
+_NO_PROJECT = "-"
+
+
+def authorize(request: web.Request, state: State, caller: Caller) -> ApiKey:
+    """The value of ``API_KEY``. Raises Refused."""
+    if caller.key is not None:
+        check_scope(request, caller.key)
+    route = request.match_info.route
+    needed = route.handler.operation.role if hasattr(route.handler, "operation") else ""
+    if not needed:
+        raise Refused(403, f"{request.method} {request.path} declares no role")
+    project_id = request.match_info.get("project", "")
+    project = state.projects.get(project_id)
+    caller.require(needed, project_id, project)
+    if project is not None and (branch_id := _branch_of(request, project)):
+        caller.require_sight(project, branch_id)
+        if needed != "viewer":
+            shows_schema = route.resource is not None and route.resource.canonical.endswith(_SCHEMA_ROUTES)
+            caller.require_use(project_id, project, branch_id, may_be_masked=shows_schema)
+    level = caller.level_in(project_id, project)
+    read_only = bool(caller.key and caller.key.read_only) or not covers(level, "developer")
+    name = caller.key.name if caller.key else caller.name
+    return ApiKey(name, "", 0, project="" if level == "admin" else project_id or _NO_PROJECT, read_only=read_only)
+
+
+def _branch_of(request: web.Request, project: Project) -> str:
+    names = request.match_info
+    endpoint = project.endpoints.get(names.get("endpoint", ""))
+    return endpoint.branch if endpoint else names.get("branch") or names.get("snapshot", "")
+
+
+def project_of(request: web.Request) -> Project:
+    """The project of the path, as it was when the request arrived. Raises Missing."""
+    return request[STATE].project(request.match_info["project"])
+
+
+def require(request: web.Request, needed: str, action: str) -> None:
+    """For a part of a request that needs more than its route does. Raises Refused."""
+    project_id = request.match_info.get("project", "")
+    request[CALLER].require(needed, project_id, request[STATE].projects.get(project_id), action)
+
+
+def require_use(request: web.Request, branch_id: str, *, may_be_masked: bool = False) -> None:
+    """For a branch that the path does not name. Raises Refused."""
+    request[CALLER].require_use(request.match_info["project"], project_of(request), branch_id, may_be_masked=may_be_masked)
+
+
+def require_delegation(request: web.Request, action: str) -> None:
+    """Raises Refused."""
+    if not request[CALLER].may_delegate:
+        raise Refused(403, f"{request[CALLER]} is limited, so it cannot {action}: sign in, or use a key without limits")
+
+
+def default_branch(request: web.Request) -> str:
+    """The branch that a request means when it names none."""
+    return request[CALLER].branch or project_of(request).default_branch()
