@@ -4547,6 +4547,10 @@ components:
     NewSession:
       type: object
       properties:
+        branch_id:
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
         csrf_token: {description: Send it in the header X-CSRF-Token with the cookie., type: string}
         is_admin: {type: boolean}
         key_id:
@@ -4574,10 +4578,15 @@ components:
           anyOf:
           - {type: string}
           - {type: 'null'}
-      required: [csrf_token, is_admin, key_id, key_name, may_delegate, name, now_ms, pg_versions, project_id, read_only, user_id]
+      required: [branch_id, csrf_token, is_admin, key_id, key_name, may_delegate, name, now_ms, pg_versions, project_id, read_only,
+        user_id]
     Session:
       type: object
       properties:
+        branch_id:
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
         is_admin: {type: boolean}
         key_id:
           description: Null after a sign-in.
@@ -4604,7 +4613,7 @@ components:
           anyOf:
           - {type: string}
           - {type: 'null'}
-      required: [is_admin, key_id, key_name, may_delegate, name, now_ms, pg_versions, project_id, read_only, user_id]
+      required: [branch_id, is_admin, key_id, key_name, may_delegate, name, now_ms, pg_versions, project_id, read_only, user_id]
     SharedProjects:
       type: object
       properties:

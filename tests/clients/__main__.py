@@ -21,6 +21,7 @@ _NPM = {
     "cli": {"dependencies": {"neon": "6.2.3", "neonctl": "2.22.0", "@neondatabase/api-client": "2.7.3"}},
     # its error reporter names a fork of this package that is not in the registry
     "mcp": {"dependencies": {"@neondatabase/mcp-server-neon": "0.6.5"}, "overrides": {"@fastify/otel": "^0.8.0"}},
+    "oidc": {"dependencies": {"oidc-provider": "9.16.1"}},
     "orms": {
         "dependencies": dict.fromkeys(("prisma", "@prisma/client", "@prisma/adapter-pg"), "7.10.1")
         | {"drizzle-orm": "0.45.4", "drizzle-kit": "0.31.11", "@neondatabase/serverless": "1.2.2", "pg": "^8", "tsx": "^4"}

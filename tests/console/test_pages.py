@@ -8,7 +8,7 @@ from tests.support.console_support import Project, new_tab
 
 pytestmark = [pytest.mark.long]
 
-GLOBAL = ("projects", "keys", "audit", "cluster")
+GLOBAL = ("projects", "people", "keys", "audit", "cluster")
 PAGES = sorted({path.stem for path in STATIC.glob("pages/*.js")} - {"login"})
 LOOKS = {
     "light": {"color_scheme": "light"},
@@ -101,7 +101,7 @@ def test_names_cells_and_log_lines_stay_text(tab, site):
     expect(tab.page.get_by_role("alert")).to_contain_text(MARKUP)
     for name in visit_all(tab, project):
         assert tab.page.locator("b").count() == 0, name
-        assert name in ("cluster", "monitoring", "settings") or MARKUP in tab.main.text_content(), name
+        assert name in ("cluster", "people", "monitoring", "settings") or MARKUP in tab.main.text_content(), name
     tab.open(f"{project.path}/tables")
     tab.click(MARKUP)
     expect(tab.page.get_by_role("columnheader").last).to_have_text(f"{MARKUP} ↑")

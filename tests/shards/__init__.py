@@ -144,8 +144,8 @@ SHARDS = {
         [_folder("api", 32), _slow_units("control-plane", 1, "control_plane reference")],
     ),
     "clients": Shard(
-        f"{_HELPERS} control_plane/api/ proxy/https/ docs/guides/ tests/clients/",
-        [Part("published-clients", 10, "python -m tests.clients pytest -q --durations=5 tests/clients")],
+        f"{_HELPERS} control_plane/api/ control_plane/console/ proxy/https/ docs/guides/ tests/clients/",
+        [Part("published-clients", 13, "python -m tests.clients pytest -q --durations=5 tests/clients")],
     ),
     "manual": Shard(
         "admin/ local/ compat/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"

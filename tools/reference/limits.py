@@ -98,7 +98,7 @@ def _requests() -> Rows:
     yield "Wait for operations", _time(services.SETTLE_S), "The response lists them as `running`.", _FIXED
     yield "Proxy's wait for a read", _time(api_forward.READ_TIMEOUT_S), "It tries the next control plane, then 503.", _FIXED
     yield "Proxy's wait for a change", _time(api_forward.CHANGE_TIMEOUT_S), "502; the change may have been made.", _FIXED
-    yield "Session of the console or `neonctl auth`", f"{sessions.LIFETIME_S // 3600} hours", "401; log in again.", _FIXED
+    yield "Session of the console or of `neonctl`", f"{sessions.LIFETIME_S // 3600} hours", "401; log in again.", _FIXED
     yield "Sessions per API key or user", str(users.SESSIONS_MAX), "The oldest ends.", _FIXED
     yield "Audit log retention", _time(audit_log.RETENTION_S), "Events are deleted.", _FIXED
     yield "Audit events waiting for the bucket", f"{audit_log.PENDING_MAX:,}", "They go to the service's log instead.", _FIXED

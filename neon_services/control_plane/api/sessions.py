@@ -38,6 +38,7 @@ class Session(TypedDict):
     key_id: Annotated[int | None, about("Null after a sign-in.")]
     key_name: str | None
     project_id: str | None
+    branch_id: str | None
     read_only: bool
     pg_versions: Annotated[list[int], about("The Postgres majors of the compute hosts.")]
     now_ms: Annotated[int, about("The control plane's clock, in milliseconds since 1970.")]
@@ -102,6 +103,7 @@ def _describe(request: web.Request) -> Session:
         "key_id": int(caller.id) if key else None,
         "key_name": key.name if key else None,
         "project_id": (key and key.project) or None,
+        "branch_id": caller.branch or None,
         "read_only": bool(key and key.read_only),
         "pg_versions": sorted({major for host in state.compute_hosts.values() for major in host.pg_versions}),
         "now_ms": int(time.time() * 1000),

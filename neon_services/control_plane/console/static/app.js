@@ -3,6 +3,8 @@
 import { logIn, resumeSession, session } from "./lib/api.js";
 import { Context } from "./lib/context.js";
 import { fill, h } from "./lib/dom.js";
+import { mayUse } from "./lib/rights.js";
+import { finishSignIn } from "./lib/sign_in.js";
 import { empty, failure, loading, poll } from "./lib/ui.js";
 import login from "./pages/login.js";
 import { PAGES, shell } from "./shell.js";
@@ -19,21 +21,24 @@ function leavePage() {
 
 const blocked = (symbol, title, text, label, href) => h(".card", empty(symbol, title, text, h("a.button", { href }, label)));
 
+/** A title and a text, or nothing. */
+function lockOf({ project, branch }, page) {
+  const rest = "settings and figures, but no passwords, data or logs.";
+  if (session.read_only) return ["This key is read-only", `It sees ${rest}`];
+  if (project?.caller_role === "viewer") return ["You are a viewer of this project", `You see ${rest}`];
+  if (page.group === "Branch" && !mayUse(project, branch))
+    return ["Only owners may use this branch", "It has protected data. Create a masked branch of it, or ask an owner for a copy."];
+}
+
 async function content(context) {
   const page = PAGES.get(context.page);
   if (!page || (page.group !== "Account") !== Boolean(context.projectId))
     throw Object.assign(new Error("There is no such page."), { status: 404 });
   const [module] = await Promise.all([import(`./pages/${context.page}.js`), context.load()]);
   if (context.project) poll(STATE_POLL_S, context.signal, () => context.refreshStates());
-  if (page.data && session.read_only) {
-    return blocked(
-      "lock",
-      "This key is read-only",
-      "It sees settings and figures, but no passwords, data or logs.",
-      "Branch overview",
-      context.link("branch"),
-    );
-  }
+  context.signal.throwIfAborted();
+  session.locked = lockOf(context, page);
+  if (page.data && session.locked) return blocked("lock", ...session.locked, "Branch overview", context.link("branch"));
   if (page.endpoint && !context.branchEndpoints.length) {
     return blocked(
       "moon",
@@ -76,11 +81,13 @@ function showLogin(reason) {
 async function navigate() {
   fill(document.getElementById("toasts"));
   const key = location.hash.match(/^#login=(.*)/)?.[1];
+  const code = location.hash.match(/^#code=(.*)/)?.[1];
   if (key) history.replaceState(null, "", "#/projects");
   try {
     // Only neon-local prints such links. On a shared cluster, a link could log a user in as somebody else.
     if (key && ["127.0.0.1", "localhost"].includes(location.hostname)) await logIn(key);
-    if (!session.key_id && !(await resumeSession())) return showLogin("");
+    if (code) await finishSignIn(decodeURIComponent(code));
+    if (!session.name && !(await resumeSession())) return showLogin("");
   } catch (error) {
     return showLogin(error.message);
   }

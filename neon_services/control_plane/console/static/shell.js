@@ -5,11 +5,13 @@ import { endpointState } from "./lib/context.js";
 import { h } from "./lib/dom.js";
 import { select } from "./lib/forms.js";
 import { icon } from "./lib/icons.js";
+import { isOwner } from "./lib/rights.js";
 import { actions, badge, button } from "./lib/ui.js";
 
-/** By file name in pages/. A page may need `data` access, an `endpoint`, or a key for the whole `cluster`. */
+/** By file name in pages/. A page may need `data` access, an `endpoint`, or to be `offered`. */
 export const PAGES = new Map([
   ["branches", { group: "Project", title: "Branches" }],
+  ["access", { group: "Project", title: "Access", offered: ({ project }) => isOwner(project) }],
   ["settings", { group: "Project", title: "Settings" }],
   ["branch", { group: "Branch", title: "Overview" }],
   ["sql", { group: "Branch", title: "SQL editor", data: true, endpoint: true }],
@@ -23,9 +25,10 @@ export const PAGES = new Map([
   ["queries", { group: "Branch", title: "Slow queries", data: true, endpoint: true }],
   ["logs", { group: "Branch", title: "Logs", data: true, endpoint: true }],
   ["projects", { group: "Account", title: "Projects" }],
-  ["keys", { group: "Account", title: "API keys", cluster: true }],
+  ["people", { group: "Account", title: "People", offered: () => session.is_admin }],
+  ["keys", { group: "Account", title: "API keys", offered: () => session.is_admin || !session.key_id }],
   ["audit", { group: "Account", title: "Audit log" }],
-  ["cluster", { group: "Account", title: "Cluster", cluster: true }],
+  ["cluster", { group: "Account", title: "Cluster", offered: () => session.is_admin }],
 ]);
 
 const { style } = document.documentElement;
@@ -37,7 +40,7 @@ function switchTheme() {
 }
 
 function links(context, group) {
-  const pages = [...PAGES].filter(([, page]) => page.group === group && !(page.cluster && session.project_id));
+  const pages = [...PAGES].filter(([, page]) => page.group === group && (page.offered?.(context) ?? true));
   return pages.map(([name, { title }]) => {
     const href = group === "Account" ? `#/${name}` : context.link(name);
     const onclick = () => href === location.hash && context.render();
@@ -60,7 +63,7 @@ function breadcrumbs(context) {
 export function shell(context, page) {
   const main = h("main.stack", { id: "main", tabindex: -1 }, page);
   const groups = context.branch ? ["Project", "Branch", "Account"] : ["Account"];
-  const key = h("span", h("small.muted", "API key"), session.key_name);
+  const key = h("span", h("small.muted", session.key_id ? "API key" : "Signed in as"), session.key_name ?? session.name);
   const nav = h(
     "nav",
     { "aria-label": "Pages" },
@@ -83,7 +86,7 @@ export function shell(context, page) {
     isProtected ? "header.top.protected" : "header.top",
     brand,
     h(".crumbs", context.branch && breadcrumbs(context)),
-    actions(session.read_only && badge("Read-only", "wide"), theme, menu),
+    actions(session.locked && badge("Read-only", "wide"), theme, menu),
   );
   return h(
     ".shell",

@@ -8,7 +8,7 @@ import { warning } from "../lib/ui.js";
 
 /** @typedef {import("../lib/context.js").Context} Context */
 
-export const AFTER_DELETION = "This cannot be undone.";
+export const AFTER_DELETION = "For a day you can undo this on the page Branches.";
 
 /** @param {object} branch */
 export const deletionObstacle = (branch) =>
@@ -51,9 +51,18 @@ export function rename(context) {
 }
 
 /** @param {Context} context */
+export function open(context) {
+  const { name } = context.branch;
+  const losses = [`All developers of the project can then read, change and delete ${name}, with the real data that it has.`];
+  confirmLoss({ title: `Open ${name} to developers`, losses, label: "Open" }, () =>
+    update(context, { owners_only: false }, `Developers can use ${name}`),
+  );
+}
+
+/** @param {Context} context */
 export function unprotect(context) {
   const { name } = context.branch;
-  const losses = [`${name} can then be reset or deleted, and new branches of it get its passwords.`];
+  const losses = [`${name} can then be reset or deleted, developers can use it, and new branches of it get its passwords.`];
   confirmLoss({ title: `Unprotect ${name}`, losses, label: "Unprotect" }, () =>
     update(context, { protected: false }, `${name} is no longer protected`),
   );

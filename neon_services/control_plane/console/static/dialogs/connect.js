@@ -1,6 +1,7 @@
-import { get } from "../lib/api.js";
-import { Connection } from "../lib/connection.js";
+import { change, get } from "../lib/api.js";
+import { Connection, uriPart } from "../lib/connection.js";
 import { fill, h } from "../lib/dom.js";
+import { dateTime } from "../lib/format.js";
 import { checkbox, field, inform, select } from "../lib/forms.js";
 import { code, copyButton, show } from "../lib/ui.js";
 import { noPoolerReason } from "./endpoint.js";
@@ -40,6 +41,16 @@ export async function connect(context) {
     checkbox("", "Show password"),
   ];
   const [place, noPooler] = [h("div"), h("small.muted")];
+  const [personal, expiry] = [checkbox("", "Personal login, for one hour"), h("small.muted", { hidden: true })];
+  let login;
+  async function personalUri({ endpoint_id, database_name, role_name, pooled }) {
+    // Another request would replace the password that the user may have copied.
+    if (login?.role_name !== role_name)
+      ({ login } = await change("POST", `${context.branchPath}/personal_login`, { role_name }));
+    fill(expiry, `It acts as ${role_name}, and ends with its sessions at ${dateTime(login.expires_at)}.`);
+    const [, user, rest] = login.uri.match(/(.*@)[^.]+([^/]*)/);
+    return `${user}${endpoint_id}${pooled ? "-pooler" : ""}${rest}/${uriPart(database_name)}?sslmode=require`;
+  }
   let [text, turns] = ["", 0];
   const copy = copyButton(() => text);
   async function snippet() {
@@ -57,11 +68,15 @@ export async function connect(context) {
       role_name: role.value,
       pooled: pooled.control.checked,
     };
-    const uri = forLoopback((await get(`${context.projectPath}/connection_uri`, query)).uri);
+    expiry.hidden = !personal.control.checked;
+    const uri = forLoopback(
+      expiry.hidden ? (await get(`${context.projectPath}/connection_uri`, query)).uri : await personalUri(query),
+    );
     if (turn === turns) [text, copy.disabled] = [DRIVERS[driver.value](uri), false];
     return code(reveal.control.checked ? text : DRIVERS[driver.value](uri.replace(/:[^:@]*@/, ":••••••••@")));
   }
-  const choices = [h(".fields", connection.fields), field("Driver", driver), h(".fields", pooled, reveal), noPooler];
+  const switches = h(".fields", personal, pooled, reveal);
+  const choices = [h(".fields", connection.fields), field("Driver", driver), switches, expiry, noPooler];
   await show(place, snippet);
   inform(
     `Connect to ${context.branch.name}`,

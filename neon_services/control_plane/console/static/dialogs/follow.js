@@ -100,6 +100,6 @@ export function sourceCard(context) {
     );
   refresh();
   poll(2, context.signal, refresh);
-  const isOperator = !(/** @type {Values} */ (session).project_id);
+  const isOperator = session.is_admin;
   return card("Source", isOperator && writeButton("Cut over", () => cutOver(context), "small"), place);
 }

@@ -1,6 +1,7 @@
 import { change, now } from "../lib/api.js";
 import { fill, h } from "../lib/dom.js";
-import { ask, field, input, select } from "../lib/forms.js";
+import { ask, checkbox, field, input, select } from "../lib/forms.js";
+import { isRestricted, mayUse } from "../lib/rights.js";
 import { toast } from "../lib/ui.js";
 import { maskingRules } from "./masking.js";
 
@@ -18,6 +19,11 @@ const LIFETIMES_H = [
   [720, "After 30 days"],
 ];
 
+const approvedMasking = () => ({
+  element: h("p.muted", "The parent has protected data, so the copy is masked by the rules that an owner has approved."),
+  rules: () => [],
+});
+
 /** @param {import("../lib/context.js").Context} context */
 export function newBranch(context) {
   const parent = select(
@@ -26,27 +32,45 @@ export function newBranch(context) {
     context.branch.id,
     { onchange },
   );
-  const [kind, details] = [select("kind", KINDS, "current", { onchange }), h("div")];
+  const [kind, details] = [select("kind", KINDS, "current", { onchange }), h(".stack")];
   let masking;
   function onchange() {
-    masking = kind.value === "masked" && maskingRules(context.ofBranch(parent.value));
+    const source = context.ofBranch(parent.value);
+    const isClosed = !mayUse(context.project, source.branch);
+    if (isClosed) kind.value = "masked";
+    kind.disabled = isClosed;
+    masking = kind.value === "masked" && (isClosed ? approvedMasking() : maskingRules(source));
+    const sharing =
+      !isClosed &&
+      isRestricted(source.branch) &&
+      kind.value !== "schema" &&
+      (masking
+        ? checkbox("approve", "Approve these rules: developers may make such copies themselves")
+        : checkbox("open", "Let developers use this copy of protected data"));
     const time =
       kind.value === "past" &&
       field("Time", input("time", { type: "datetime-local", step: 0.001, required: true }), "In your time zone.");
-    fill(details, time, masking.element);
+    fill(details, time, masking.element, sharing);
   }
+  onchange();
   const fields = [
     field("Name", input("name", { required: true })),
     h(".fields", field("Parent", parent), field("Delete automatically", select("hours", LIFETIMES_H))),
     field("Contents", kind),
     details,
   ];
-  ask("New branch", fields, "Create branch", async ({ name, time, hours }) => {
+  ask("New branch", fields, "Create branch", async ({ name, time, hours, approve, open }) => {
     const branch = { name: name.trim(), parent_id: parent.value };
     if (time) branch.parent_timestamp = new Date(time);
     if (Number(hours)) branch.expires_at = new Date(now() + hours * 3_600_000);
     if (kind.value === "schema") branch.init_source = "schema-only";
-    await createBranch(context, branch, masking && masking.rules());
+    if (open) branch.owners_only = false;
+    const rules = masking && masking.rules();
+    await createBranch(context, branch, rules);
+    if (approve) {
+      await change("PUT", `${context.projectPath}/branches/${branch.parent_id}/approved_masking_rules`, { masking_rules: rules });
+      toast("Approved the rules");
+    }
   });
 }
 

@@ -1,6 +1,6 @@
 // Named queries of a project. They are in this browser only, and unlike the history they survive a logout.
 
-import { SAVED_PREFIX, session } from "../lib/api.js";
+import { SAVED_PREFIX, storageOwner } from "../lib/api.js";
 import { download, fill, h } from "../lib/dom.js";
 import { ask, confirmLoss, field, input } from "../lib/forms.js";
 import { isStorable } from "../lib/history.js";
@@ -16,7 +16,7 @@ const WHERE = "Stored in this browser only, also after you log out. Your team do
  * @param {import("../lib/context.js").Context} context @param {{area: HTMLTextAreaElement, set: (text: string) => void}} editor
  */
 export function savedQueries(context, editor) {
-  const [key, list] = [`${SAVED_PREFIX}${session.key_name} ${context.project.id}`, h(".list")];
+  const [key, list] = [`${SAVED_PREFIX}${storageOwner()} ${context.project.id}`, h(".list")];
   /** Read each time, because another tab may have saved one. @returns {Saved[]} */
   const all = () => JSON.parse(localStorage.getItem(key) ?? "[]");
   let loadedName = "";

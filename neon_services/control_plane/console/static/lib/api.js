@@ -5,12 +5,18 @@ const POLL_MS = 1000;
 /** Of the entries in localStorage that the user has saved on purpose, which a logout keeps. */
 export const SAVED_PREFIX = "saved ";
 
-/** The answer of GET /session; empty when nobody is logged in. @type {Record<string, any>} */
+/**
+ * The answer of GET /session; empty when nobody is logged in. `locked` says why the present page offers no change and no data.
+ * @type {Record<string, any>}
+ */
 export const session = {};
 let clockOffset = 0;
 
 /** The cluster's time: a browser whose clock is wrong must not choose a wrong restore point. */
 export const now = () => Date.now() + clockOffset;
+
+/** Keeps apart what this browser stores for different people. */
+export const storageOwner = () => session.user_id ?? session.key_name;
 
 /** @param {number} milliseconds */
 export const delay = (milliseconds) => new Promise((resolve) => setTimeout(resolve, milliseconds));
@@ -43,7 +49,8 @@ async function request(method, path, body, headers = { "X-CSRF-Token": localStor
     const response = await send(`/api/v2${path}`, { method, headers, body: body && JSON.stringify(body) });
     return response.status === 204 ? {} : await response.json();
   } catch (error) {
-    if (error.status === 401 && session.key_id) endSession("Your session has expired, or its API key was revoked.");
+    if (error.status === 401 && session.name)
+      endSession(`Your session has expired, or ${session.key_id ? "its API key was revoked" : "an admin has removed you"}.`);
     throw error;
   }
 }
@@ -95,7 +102,12 @@ export async function logIn(key) {
   const answer = await request("POST", "/session", null, { Authorization: `Bearer ${key}` }).catch((error) => {
     throw error.status === 401 ? unknown : error;
   });
-  localStorage.setItem(CSRF, answer.csrf_token);
+  await beginSession(answer.csrf_token);
+}
+
+/** @param {string} csrfToken */
+export async function beginSession(csrfToken) {
+  localStorage.setItem(CSRF, csrfToken);
   if (!(await resumeSession())) throw new Error("The browser did not keep the session cookie. Allow cookies for this site.");
 }
 

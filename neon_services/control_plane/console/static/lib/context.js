@@ -1,6 +1,6 @@
 // What a page knows: the project and branch of its address. Loading it starts no endpoint.
 
-import { get, getAll, search, segment } from "./api.js";
+import { get, getAll, search, segment, session } from "./api.js";
 import { fill, h } from "./dom.js";
 import { status, toast } from "./ui.js";
 
@@ -15,6 +15,7 @@ export class Context {
   /** @type {any} */ project;
   /** @type {any} */ branch;
   /** @type {any[]} */ branches;
+  /** @type {any[]} */ deletedBranches;
   /** @param {string} hash @param {AbortSignal} signal aborts when the page is left @param {() => Promise<void>} render */
   constructor(hash, signal, render) {
     const [path, query] = hash.split("?");
@@ -31,10 +32,16 @@ export class Context {
     this.projectPath = `/projects/${segment(this.projectId)}`;
     [{ project: this.project }, this.branches, { endpoints: this.endpoints }] = await Promise.all([
       get(this.projectPath),
-      getAll(`${this.projectPath}/branches`, "branches", { limit: 10000, sort_order: "asc" }),
+      getAll(`${this.projectPath}/branches`, "branches", {
+        limit: 10000,
+        sort_order: "asc",
+        include_deleted: this.page === "branches",
+      }),
       get(`${this.projectPath}/endpoints`),
     ]);
-    const wanted = this.query.get("branch");
+    this.deletedBranches = this.branches.filter((branch) => branch.recovery);
+    this.branches = this.branches.filter((branch) => !branch.recovery);
+    const wanted = this.query.get("branch") ?? session.branch_id;
     this.branch = this.branches.find((branch) => (wanted ? branch.id === wanted : branch.default));
     // Falling back to the default branch would run a user's SQL on production.
     if (!this.branch)

@@ -1,6 +1,6 @@
 // The editor's history and draft. They stay in this browser until logout, and skip text that may hold a password.
 
-import { now, session } from "./api.js";
+import { now, storageOwner } from "./api.js";
 
 const ENTRIES_MAX = 50;
 const TEXT_MAX = 20_000;
@@ -10,7 +10,7 @@ export const isStorable = (text) => text.length <= TEXT_MAX && !/password|:\/\/\
 export class History {
   /** A draft belongs to its branch, so that switching never makes it ready to run elsewhere. @param {string} projectId @param {string} branchId */
   constructor(projectId, branchId) {
-    this.name = `sql ${session.key_name} ${projectId}`;
+    this.name = `sql ${storageOwner()} ${projectId}`;
     this.draftName = `${this.name} ${branchId}`;
   }
 

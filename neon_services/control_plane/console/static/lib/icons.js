@@ -2,6 +2,7 @@ import { svg } from "./dom.js";
 
 const ring = (x, y, r) => `M${x - r} ${y}a${r} ${r} 0 1 0 ${2 * r} 0a${r} ${r} 0 1 0 ${-2 * r} 0`;
 const PATHS = {
+  access: `${ring(7.5, 6.5, 3)}M2 16.5c.5-5.5 10.5-5.5 11 0M15.5 5v6M12.5 8h6`,
   activity: `${ring(10, 10, 7.2)}M8.3 7l4.5 3-4.5 3z`,
   alert: "M10 3l8 14H2zM10 8.5v3.5M10 14.5v.1",
   arrow: "M4 10h12M11 5l5 5-5 5",
@@ -17,6 +18,7 @@ const PATHS = {
   menu: "M3 5h14M3 10h14M3 15h14",
   monitoring: "M2 11h3.5l3-7 3.5 12 2.5-5H18",
   moon: "M17 11.5A7.2 7.2 0 1 1 8.5 3a6 6 0 0 0 8.5 8.5",
+  people: `${ring(7.5, 6.5, 3)}M2 16.5c.5-5.5 10.5-5.5 11 0M13 3.8a3 3 0 0 1 0 5.4M15 12.5c1.7.7 2.8 2 3 4`,
   projects: "M4 5c0-3 12-3 12 0s-12 3-12 0v10c0 3 12 3 12 0V5M4 10c0 3 12 3 12 0",
   queries: `${ring(10, 11, 6.5)}M10 11l2.5-3M8 2h4`,
   restore: "M3.3 12A7 7 0 1 0 4 6.5M3 3v4h4M10 6.5V10l2.5 2",

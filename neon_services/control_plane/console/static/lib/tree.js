@@ -12,6 +12,7 @@ const INDENT_MAX = 4;
 export const branchBadges = (branch) => [
   branch.default && badge("default", "good"),
   branch.protected && badge("protected", "warn"),
+  branch.owners_only && !branch.protected && badge("owners only", "warn"),
   branch.follows && badge("follows"),
   branch.masked ? badge("masked") : branch.init_source === "schema-only" && badge("schema only"),
   branch.expires_at && badge(expiry(Date.parse(branch.expires_at) - now())),

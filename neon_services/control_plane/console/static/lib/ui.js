@@ -37,8 +37,8 @@ export function button(label, action, kind = "", attributes = {}) {
   return element;
 }
 
-/** A button that read-only keys do not get. @type {typeof button} */
-export const writeButton = (...parts) => !session.read_only && button(...parts);
+/** A button that is left out where the user may change nothing. @type {typeof button} */
+export const writeButton = (...parts) => !session.locked && button(...parts);
 
 /** @param {() => string} text */
 export function copyButton(text) {

@@ -2,6 +2,7 @@ import { get, getAll, search, session } from "../lib/api.js";
 import { fill, h } from "../lib/dom.js";
 import { dateTime } from "../lib/format.js";
 import { field, select } from "../lib/forms.js";
+import { isOwner } from "../lib/rights.js";
 import { button, empty, heading, status, table } from "../lib/ui.js";
 
 const VERBS = { POST: "Create", PATCH: "Change", PUT: "Change", DELETE: "Delete" };
@@ -15,12 +16,16 @@ const NOUNS = new Map(
     snapshots: "snapshot",
     snapshot: "snapshot",
     api_keys: "API key",
+    grants: "role of",
+    members: "user",
+    personal_login: "personal login",
     backup_schedule: "snapshot schedule",
     branch_anonymized: "masked branch",
   }),
 );
 
 function action({ method, path }) {
+  if (method === "RUN") return path;
   if (path === "/session") return method === "POST" ? "Log in" : "Log out";
   // Kinds and IDs alternate in a path, and an action follows the last ID.
   const word = path.split("/").findLast((part, index) => index % 2 && part) ?? method;
@@ -35,21 +40,30 @@ const COLUMNS = {
     action(event),
     " ",
     h("strong", event.subject),
-    h("small.muted", `${event.method} ${event.path}`, event.fields.length > 0 && ` · sets ${event.fields.join(", ")}`),
+    event.method === "RUN"
+      ? h("small.muted", event.fields.join(" "))
+      : h("small.muted", `${event.method} ${event.path}`, event.fields.length > 0 && ` · sets ${event.fields.join(", ")}`),
   ],
-  Key: (event) => [event.key_name, h("small.muted", `#${event.key_id} · ${event.via === "api" ? "API" : "console"}`)],
-  Result: ({ status: code }) =>
-    code === null
-      ? status("No answer", "warn")
-      : code < 400
-        ? status("Accepted", "good")
-        : status(`${code < 500 ? "Refused" : "Failed"} (${code})`, "bad"),
+  Who: ({ user_name: user, key_id: id, key_name: key, via }) => [
+    user || key,
+    h("small.muted", id > 0 && `key ${user ? `${key} ` : ""}#${id} · `, via === "api" ? "API" : via),
+  ],
+  Result: ({ status: code, outcome, error_code: reason }) => [
+    outcome
+      ? status(outcome[0].toUpperCase() + outcome.slice(1), outcome === "succeeded" ? "good" : "bad")
+      : status(code === null ? "No answer" : "Accepted", "warn"),
+    reason && h("small.muted", reason),
+  ],
   Time: (event) => dateTime(event.time),
 };
 
 /** @param {import("../lib/context.js").Context} context */
 export default async function auditPage(context) {
-  const [events, place, project] = [[], h("div"), context.query.get("project")];
+  const projects = (await getAll("/projects", "projects", { limit: 400 })).filter(isOwner);
+  const [events, place] = [[], h("div")];
+  const project = context.query.get("project") ?? (session.is_admin ? null : (projects[0]?.id ?? session.project_id));
+  if (!project && !session.is_admin)
+    throw Object.assign(new Error("Only the owners of a project see its audit log."), { status: 403 });
   const older = h(".toolbar", button("Load older", load, "small"));
   async function load() {
     const page = await get("/audit", { project_id: project, cursor: events.at(-1)?.id });
@@ -60,13 +74,12 @@ export default async function auditPage(context) {
       events.length ? table(events, COLUMNS) : empty("audit", "No events", "Changes and reads of passwords appear here."),
     );
   }
-  const [projects] = await Promise.all([getAll("/projects", "projects", { limit: 400 }), load()]);
+  await load();
   const onchange = (event) => location.assign(`#/audit?${search({ project: event.target.value })}`);
-  const filter =
-    !session.project_id &&
-    field("Project", select("", [["", "All"], ...projects.map(({ id, name }) => [id, name])], project, { onchange }));
+  const choices = [...(session.is_admin ? [["", "All"]] : []), ...projects.map(({ id, name }) => [id, name])];
+  const filter = choices.length > 1 && field("Project", select("", choices, project, { onchange }));
   return [
-    heading("Audit log", "Which key did what in the last 90 days. SQL is not recorded.", filter),
+    heading("Audit log", "Who did what in the last 90 days. SQL is not recorded.", filter),
     h(".card", place, older),
   ];
 }

@@ -3,10 +3,12 @@ import { connect } from "../dialogs/connect.js";
 import * as endpoints from "../dialogs/endpoint.js";
 import { sourceCard } from "../dialogs/follow.js";
 import { newBranch } from "../dialogs/new_branch.js";
+import { quotaWarning } from "../dialogs/quota.js";
 import { change, get, session } from "../lib/api.js";
 import { endpointState } from "../lib/context.js";
 import { h } from "../lib/dom.js";
 import { bytes, count, dateTime } from "../lib/format.js";
+import { isOwner, isRestricted } from "../lib/rights.js";
 import { branchBadges } from "../lib/tree.js";
 import { actions, button, card, deferred, empty, facts, heading, status, table, warning, writeButton } from "../lib/ui.js";
 import { usage } from "../lib/usage.js";
@@ -52,8 +54,16 @@ function endpointsCard(context) {
   );
 }
 
-async function maskedColumns(context) {
-  const rules = (await get(`${context.branchPath}/masking_rules`)).masking_rules.filter((rule) => !rule.keep);
+async function approvedRules(context) {
+  const path = `${context.branchPath}/approved_masking_rules`;
+  const rules = (await get(path)).masking_rules;
+  if (!rules) return h("p.padded.muted", "None. An owner approves rules while creating a masked branch of this one.");
+  const withdraw = () => change("PUT", path, { masking_rules: null }).then(() => context.done("Withdrew the approval"));
+  return [maskedColumns(rules), !session.locked && h(".toolbar", button("Withdraw approval", withdraw, "small.bad"))];
+}
+
+function maskedColumns(all) {
+  const rules = all.filter((rule) => !rule.keep);
   const columns = {
     Column: (rule) => [rule.database_name, rule.schema_name, rule.table_name, rule.column_name].join("."),
     "Replaced by": (rule) => h("code", rule.masking_function ?? rule.masking_value),
@@ -71,8 +81,8 @@ function manageCard(context) {
     );
   const makeDefault = () =>
     change("POST", `${context.branchPath}/set_as_default`).then(() => context.done(`${branch.name} is the default branch`));
-  const noUpgrade = session.project_id
-    ? "An upgrade needs a key for all projects."
+  const noUpgrade = !session.is_admin
+    ? "Only an admin can upgrade."
     : session.pg_versions.at(-1) <= branch.pg_version && "No newer Postgres version is installed.";
   const noReset = branch.protected
     ? "A protected branch cannot be reset."
@@ -83,6 +93,8 @@ function manageCard(context) {
     (branch.protected && "A protected branch cannot expire.") ||
     (context.branches.some((other) => other.parent_id === branch.id) && "A branch with children cannot get an expiry.");
   const mustKeep = branch.expires_at && "Cancel its expiry first, with Keep.";
+  const noOwner = !isOwner(context.project) && "Only an owner can do this.";
+  const close = () => branches.update(context, { owners_only: true }, `Only owners can use ${branch.name}`);
   const tasks = [
     task("Rename", "Connection strings stay the same.", branches.rename),
     !branch.default &&
@@ -90,7 +102,7 @@ function manageCard(context) {
         "Make default",
         "The API and neonctl use it when no branch is named. Connection strings stay with their branches.",
         makeDefault,
-        mustKeep,
+        noOwner || mustKeep,
       ),
     task(
       branch.expires_at ? "Change expiry" : "Set expiry",
@@ -106,10 +118,14 @@ function manageCard(context) {
       ? task("Unprotect", "Allow resets and deletion again.", branches.unprotect)
       : task(
           "Protect",
-          "Prevent its deletion, and resets from other branches. SQL can still change its data.",
+          "Keep developers out, and prevent its deletion and resets from other branches. SQL can still change its data.",
           () => branches.update(context, { protected: true }, `${branch.name} is protected`),
-          mustKeep,
+          noOwner || mustKeep,
         ),
+    !branch.protected &&
+      (branch.owners_only
+        ? task("Open to developers", "It has the data of a protected branch, so only owners can use it.", branches.open)
+        : task("Owners only", "Keep developers out.", close, noOwner)),
     task("Upgrade", "Move to a newer Postgres major version.", branches.upgrade, noUpgrade),
     task("Reset", "Replace its data with another branch's.", branches.reset, noReset, "bad"),
     task("Delete branch", "Delete its data, history and endpoints.", branches.remove, noDeletion, "bad"),
@@ -132,7 +148,7 @@ export default function branchPage(context) {
     Expires: branch.expires_at && dateTime(branch.expires_at),
   };
   const buttons = [
-    writeButton("New branch", () => newBranch(context)),
+    !session.read_only && context.project.caller_role !== "viewer" && button("New branch", () => newBranch(context)),
     writeButton("Connect", () => connect(context), "primary"),
   ];
   return [
@@ -146,6 +162,9 @@ export default function branchPage(context) {
         "p.muted",
         `Its parent, ${parent.name}, is the state that a restore or reset replaced. A reset from the parent copies that old data.`,
       ),
+    quotaWarning(context.project),
+    branch.logical_size >= (context.project.branch_logical_size_limit_bytes || Infinity) &&
+      warning("This branch has reached its size quota. You can read and shrink it, and statements that need space fail."),
     usage(branch),
     branch.follows && sourceCard(context),
     endpointsCard(context),
@@ -153,8 +172,14 @@ export default function branchPage(context) {
       card(
         "Masked columns",
         null,
-        deferred(() => maskedColumns(context)),
+        deferred(async () => maskedColumns((await get(`${context.branchPath}/masking_rules`)).masking_rules)),
       ),
-    h(".columns", card("Details", null, facts(details)), !session.read_only && manageCard(context)),
+    isRestricted(branch) &&
+      card(
+        "Masking rules for developers' copies",
+        null,
+        deferred(() => approvedRules(context)),
+      ),
+    h(".columns", card("Details", null, facts(details)), !session.locked && manageCard(context)),
   ];
 }

@@ -1,12 +1,15 @@
 import { deletionObstacle } from "../dialogs/branch.js";
 import { removeBranches } from "../dialogs/bulk_delete.js";
 import { connect } from "../dialogs/connect.js";
+import { deletedBranches } from "../dialogs/deleted_branches.js";
 import { newBranch } from "../dialogs/new_branch.js";
+import { quotaWarning } from "../dialogs/quota.js";
 import { session } from "../lib/api.js";
 import { endpointState } from "../lib/context.js";
 import { fill, h } from "../lib/dom.js";
 import { bytes, count, dateTime, duration } from "../lib/format.js";
 import { searchBox, select } from "../lib/forms.js";
+import { mayUse } from "../lib/rights.js";
 import { branchBadges, branchMatches, tree } from "../lib/tree.js";
 import { actions, button, card, empty, heading, table, writeButton } from "../lib/ui.js";
 import { usage } from "../lib/usage.js";
@@ -40,7 +43,7 @@ function list(context, text) {
     onchange();
   }
   function box(branch) {
-    const title = deletionObstacle(branch);
+    const title = deletionObstacle(branch) || (!mayUse(context.project, branch) && "Only owners may delete it.");
     const element = h("input", {
       type: "checkbox",
       "aria-label": `Select ${branch.name}`,
@@ -55,7 +58,7 @@ function list(context, text) {
     Branch: (branch) =>
       h(
         ".check",
-        !session.read_only && box(branch),
+        !session.locked && box(branch),
         actions(h("a", { href: context.link("branch", { branch: branch.id }) }, branch.name), branchBadges(branch)),
       ),
     Parent: (branch) => names.get(branch.parent_id),
@@ -65,7 +68,7 @@ function list(context, text) {
     Endpoint: (branch) => endpointState(endpoints.get(branch.id)?.[0]),
   };
   return [
-    !session.read_only && h(".toolbar", button("Select all", selectAll, "small"), remove),
+    !session.locked && h(".toolbar", button("Select all", selectAll, "small"), remove),
     table(shown, columns),
     matching.length > shown.length && h("p.padded.muted", `These are the oldest ${LISTED_MAX}. Search to find the others.`),
   ];
@@ -87,7 +90,7 @@ export default function branchesPage(context) {
   }
   draw();
   const buttons = [
-    writeButton("Connect", () => connect(context)),
+    mayUse(project, context.branch) && writeButton("Connect", () => connect(context)),
     writeButton("New branch", () => newBranch(context), "primary"),
   ];
   const tabs = h(
@@ -102,7 +105,9 @@ export default function branchesPage(context) {
       `Postgres ${project.pg_version} · ${retention ? `history is kept for ${duration(retention)}` : "no history is kept"}`,
       buttons,
     ),
+    quotaWarning(project),
     usage(project),
     card(count(branches.length, "branch", "branches"), [filter, !isList && range], tabs, place),
+    deletedBranches(context),
   ];
 }

@@ -3,11 +3,13 @@ import { change, getAll, session } from "../lib/api.js";
 import { fill, h } from "../lib/dom.js";
 import { bytes, count, dateTime, duration } from "../lib/format.js";
 import { ask, field, input, searchBox, select } from "../lib/forms.js";
+import { isOwner } from "../lib/rights.js";
 import { actions, card, empty, heading, table, writeButton } from "../lib/ui.js";
 
 const SHOWN_MAX = 500;
 const COLUMNS = {
   Name: ({ id, name }) => [h("a", { href: `#/projects/${id}` }, name), h("small.muted", id)],
+  "Your role": (project) => project.caller_role,
   Postgres: (project) => project.pg_version,
   "Logical size, all branches": (project) => bytes(project.logical_size),
   "Stored size": (project) => bytes(project.stored_size),
@@ -31,7 +33,7 @@ function deletedProjects(context, projects) {
   const columns = {
     Name: (project) => project.name,
     "Recoverable until": (project) => dateTime(project.recoverable_until),
-    Actions: (project) => actions(writeButton("Recover", () => recover(project), "small")),
+    Actions: (project) => actions(isOwner(project) && writeButton("Recover", () => recover(project), "small")),
   };
   return card("Recently deleted", null, table(projects, columns));
 }
@@ -48,6 +50,8 @@ export default async function projectsPage(context) {
       found.length > SHOWN_MAX && h("p.padded.muted", `These are the newest ${SHOWN_MAX}. Search to find the others.`);
     if (found.length) fill(list, table(found.slice(0, SHOWN_MAX), COLUMNS), rest);
     else if (projects.length) fill(list, empty("projects", "No project matches", "Search for part of a name or ID."));
+    else if (!session.is_admin)
+      fill(list, empty("projects", "You have no role in a project", "Ask an owner to add you, or one of your groups."));
     else
       fill(
         list,
@@ -59,8 +63,8 @@ export default async function projectsPage(context) {
     heading(
       "Projects",
       "Each project has its own branches and history.",
-      !session.project_id && writeButton("Follow a database", () => followSource(context)),
-      !session.project_id && writeButton("New project", () => create(context), "primary"),
+      session.is_admin && writeButton("Follow a database", () => followSource(context)),
+      session.is_admin && writeButton("New project", () => create(context), "primary"),
     ),
     card(count(projects.length, "project"), filter, list),
     deleted.length > 0 && deletedProjects(context, deleted),

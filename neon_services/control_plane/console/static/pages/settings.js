@@ -1,7 +1,9 @@
+import { quotaCard } from "../dialogs/quota.js";
 import { change, session } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { count, duration } from "../lib/format.js";
 import { checkbox, confirmLoss, field, form, input } from "../lib/forms.js";
+import { isOwner } from "../lib/rights.js";
 import { button, card, heading, toast } from "../lib/ui.js";
 
 function remove(context) {
@@ -81,15 +83,16 @@ export default function settingsPage(context) {
     button("Delete project", () => remove(context), "bad"),
   );
   return [
-    heading("Settings", ["Project ", h("code", id)]),
+    heading("Settings", ["Project ", h("code", id), !isOwner(context.project) && " · only owners change them"]),
     h(
       "fieldset.stack",
-      { disabled: session.read_only },
+      { disabled: Boolean(session.locked) || !isOwner(context.project) },
       card(
         "General",
         null,
         form(fields, "Save", (values) => submit(context, values)),
       ),
+      quotaCard(context),
       card("Delete", null, h(".tasks", deletion)),
     ),
   ];
