@@ -107,6 +107,12 @@
         token: "{{ (control_plane_password_key | neon_operator_tokens(1)).infra }}"
       register: projects
 
+    - name: See that sign-in is set up for the console's address
+      neon_api:
+        url: http://{{ hostvars | neon_address('broker1') }}:1234/api/v2/oauth/.well-known/openid-configuration
+      register: sign_in
+      failed_when: sign_in.json.issuer | default('') != 'https://console.db.test/api/v2/oauth'
+
 - name: What a superuser finds on a compute host opens nothing of another tenant
   hosts: compute1
   gather_facts: false

@@ -257,6 +257,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     notify_systemd("READY=1")
     try:
         log.info("got %s, stopping", (await wait_for_end(storage.check_cluster)).name)
+        await _save_key_uses(services)
     finally:
         notify_systemd("STOPPING=1")
         for task in work:
@@ -264,7 +265,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         await asyncio.gather(*work, return_exceptions=True)
         await memberships.stop()
         await server.cleanup()
-        await asyncio.gather(audit_log.close(), _save_key_uses(services))
+        await audit_log.close()
         await probes.close()
         await nodes.close()
         await storage.close()

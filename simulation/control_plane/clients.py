@@ -23,6 +23,7 @@ _WEIGHTS = {
     "change_project": 0.5,
     "create_branch": 5,
     "delete_branch": 3,
+    "recover_branch": 1,
     "restore_branch": 3,
     "choose_default": 0.5,
     "create_role": 1.5,
@@ -202,9 +203,19 @@ class Clients:
             project_id, _, branch_id = chosen
             self.world.stats.branches_deleted += await self._ask(
                 "DELETE",
-                f"/{project_id}/branches/{branch_id}",
+                f"/{project_id}/branches/{branch_id}?hard_delete={self.random.random() < 0.7}",
                 None,
                 lambda state, _: project_id not in state.projects or branch_id not in state.projects[project_id].branches,
+            )
+
+    async def _recover_branch(self) -> None:
+        if (chosen := self._project()) is not None and chosen[1].deleted_branches:
+            project_id, branch_id = chosen[0], self.random.choice(list(chosen[1].deleted_branches))
+            await self._ask(
+                "POST",
+                f"/{project_id}/branches/{branch_id}/recover",
+                None,
+                lambda state, _: project_id in state.projects and branch_id in state.projects[project_id].branches,
             )
 
     async def _restore_branch(self) -> None:

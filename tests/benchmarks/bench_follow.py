@@ -65,7 +65,7 @@ def freshness(project, source):
             times.append(time.monotonic() - begun)
             project.add_endpoint(branch)
             assert project.sql("select max(id) from orders", branch=branch) == [(number,)]
-            project.api("DELETE", project.of(branch))
+            project.api("DELETE", f"{project.of(branch)}?hard_delete=true")
     row("from a commit under pgbench to a branch with it", f"{median(times):.2f} s (worst of 10: {max(times):.2f})", "< 1 s")
 
 

@@ -127,6 +127,8 @@ def test_a_day_of_a_team(project, sign_in):
     assert project.api("GET", project.path)["project"]["settings"]["quota"] == {"logical_size_bytes": 3 << 29}
     olga.open(f"/audit?project={project.id}")
     expect(olga.row("Create masked branch").first).to_contain_text(re.compile("dana@example.org.*Succeeded"))
+    expect(olga.row("Create personal login")).to_have_count(1)
+    expect(olga.row("Change project")).to_contain_text("settings.quota")
     olga.photograph("audit-of-team")
     olga.open("/people")
     olga.photograph("people")

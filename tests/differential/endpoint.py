@@ -206,7 +206,7 @@ class Endpoint(Server):
     def delete(self) -> None:
         """Delete the branch."""
         self.sessions.close()
-        self._project.call("DELETE", f"/branches/{self.branch_id}")
+        self._project.call("DELETE", f"/branches/{self.branch_id}?hard_delete=true")
 
 
 def _parent(pid: int) -> int:

@@ -171,7 +171,7 @@ class Follows(ApiProject):
     @contextlib.contextmanager
     def short_branch(self, **wish):
         yield (branch := self.branch(**wish))
-        self.api("DELETE", self.of(branch))
+        self.api("DELETE", f"{self.of(branch)}?hard_delete=true")
 
     def notes(self, **wish):
         """Of a new branch."""

@@ -15,6 +15,9 @@ all:
     mesh_network: 10.213.0.0/16
     neon_zone: db.test
     control_plane_password_key: "0000000000000000000000000000000000000000000000000000000000000000" # nobody's secret
+    control_plane_oidc_issuer: https://id.db.test # only a sign-in would ask it
+    control_plane_oidc_client_secret: not-a-secret-of-a-client
+    control_plane_oidc_admin_groups: [database admins]
     projects_hostaddr: "{{ hostvars.broker1.ansible_host }}"
     projects_uri_file: "{{ lookup('ansible.builtin.env', 'MOLECULE_EPHEMERAL_DIRECTORY') }}/connection"
     endpoint_certificate_dir: "{{ lookup('ansible.builtin.env', 'MOLECULE_EPHEMERAL_DIRECTORY') }}/certificate"
@@ -33,6 +36,7 @@ all:
         {{ control_plane_password_key | neon_token(1, 'tenant', tenant_id=hostvars.compute1.compute_tenant_id,
                                                    timeline_id=hostvars.compute1.compute_timeline_id) }}
       secret key of the bucket: "{{ remote_storage_secret_key }}"
+      secret of the OIDC client: "{{ control_plane_oidc_client_secret }}"
       password of the compute: "{{ compute_roles[0].password }}"
       password of the project: "{{ lookup('ansible.builtin.file', projects_uri_file) | urlsplit('password') }}"
       key of the authority: "{{ lookup('ansible.builtin.file', endpoint_certificate_dir ~ '/ca-private.key').splitlines()[1] }}"

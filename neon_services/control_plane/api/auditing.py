@@ -20,7 +20,7 @@ from neon_services.control_plane.state.rights import caller_of
 BODY: web.RequestKey[Any] = web.RequestKey("body", msgspec.Struct)
 _REVEALING = ("/reveal_password", "/connection_uri")
 _OBJECTS = ("login", "project", "branch", "snapshot", "endpoint", "role", "database")
-_TEXT_MAX = 300
+_TEXT_MAX, _SETTINGS_MAX = 300, 10
 
 
 class Auditing:
@@ -75,6 +75,7 @@ class Auditing:
         named = {} if event.path == "/session" else named
         subject = named.get("name") or named.get("id") or _granted(request) or event.subject
         fields = list(_fields(request[BODY])) if BODY in request else []
+        fields += ["hard_delete=true"] if request.query.get("hard_delete", "").lower() == "true" else []
         event = replace(event, status=response.status, subject=str(subject), fields=fields, error_code=answer.get("code", ""))
         operations = answer.get("operations", [])
         if running := [one["id"] for one in operations if one["status"] == "running"]:
@@ -132,6 +133,8 @@ def _fields(body: Any) -> Iterator[str]:
         value = getattr(body, field.name)
         if isinstance(value, msgspec.Struct):
             yield from _fields(value)
+        elif field.name == "settings" and isinstance(value, dict):
+            yield from (f"settings.{_storable(name)}" for name in list(value)[:_SETTINGS_MAX])
         elif value not in (field.default, [], {}):
             is_shown = isinstance(value, bool) or field.name == "role"
             yield f"{field.name}={str(value).lower() if value is not None else 'null'}" if is_shown else field.name

@@ -53,7 +53,7 @@ export function rename(context) {
 /** @param {Context} context */
 export function open(context) {
   const { name } = context.branch;
-  const losses = [`All developers of the project can then read, change and delete ${name}, with the real data that it has.`];
+  const losses = [`All developers of the project can then read, change and delete ${name}, with its real data and its history.`];
   confirmLoss({ title: `Open ${name} to developers`, losses, label: "Open" }, () =>
     update(context, { owners_only: false }, `Developers can use ${name}`),
   );

@@ -41,12 +41,15 @@ export async function connect(context) {
     checkbox("", "Show password"),
   ];
   const [place, noPooler] = [h("div"), h("small.muted")];
-  const [personal, expiry] = [checkbox("", "Personal login, for one hour"), h("small.muted", { hidden: true })];
-  let login;
+  const [personal, expiry] = [checkbox("", "Personal login"), h("small.muted", { hidden: true })];
+  let asked; // another request would replace the password that the user may have copied
   async function personalUri({ endpoint_id, database_name, role_name, pooled }) {
-    // Another request would replace the password that the user may have copied.
-    if (login?.role_name !== role_name)
-      ({ login } = await change("POST", `${context.branchPath}/personal_login`, { role_name }));
+    if (asked?.role_name !== role_name)
+      asked = { role_name, answer: change("POST", `${context.branchPath}/personal_login`, { role_name }) };
+    const { login } = await asked.answer.catch((error) => {
+      asked = null;
+      throw error;
+    });
     fill(expiry, `It acts as ${role_name}, and ends with its sessions at ${dateTime(login.expires_at)}.`);
     const [, user, rest] = login.uri.match(/(.*@)[^.]+([^/]*)/);
     return `${user}${endpoint_id}${pooled ? "-pooler" : ""}${rest}/${uriPart(database_name)}?sslmode=require`;

@@ -18,6 +18,7 @@ const NOUNS = new Map(
     api_keys: "API key",
     grants: "role of",
     members: "user",
+    approved_masking_rules: "approved masking rules",
     personal_login: "personal login",
     backup_schedule: "snapshot schedule",
     branch_anonymized: "masked branch",

@@ -2,7 +2,7 @@ import { logIn } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { field, form, input } from "../lib/forms.js";
 import { beginSignIn, signInServer } from "../lib/sign_in.js";
-import { button, show, warning } from "../lib/ui.js";
+import { actions, button, show, warning } from "../lib/ui.js";
 
 /** @param {string} reason why the last session ended @param {() => Promise<void>} proceed */
 export default function login(reason, proceed) {
@@ -10,13 +10,12 @@ export default function login(reason, proceed) {
   const key = field("API key", control, ["An operator creates one with ", h("code", "neon-api-key"), "."]);
   const title = h("div", h("h1", "Postgres console"), h("p.muted", "Log in to manage your projects and branches."));
   const submit = (values) => logIn(values.key.trim()).then(proceed);
-  const provider = h(".stack");
+  const provider = h("div");
   show(
     provider,
     async () => {
       const server = await signInServer();
-      provider.hidden = !server;
-      return server && [button("Sign in with your company account", () => beginSignIn(server), "primary"), h("p.muted", "Or:")];
+      return server && actions(button("Sign in with your company account", () => beginSignIn(server), "primary"));
     },
     null,
   );
