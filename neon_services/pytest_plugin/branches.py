@@ -16,11 +16,13 @@ from typing import Any
 from urllib.parse import urlencode, urlsplit
 
 import msgspec
+import psycopg
 
 from neon_services.local.control_plane import ZONE, for_drivers
 from neon_services.pytest_plugin.api import Api, ApiFailure
 
 LIFETIME = timedelta(minutes=15)
+_READ_CATALOGS = "SELECT count(*) FROM pg_class c JOIN pg_attribute ON attrelid = c.oid JOIN pg_type t ON t.oid = atttypid"
 
 Branch = dict[str, str]  #: the fields of ``plugin.Branch``
 
@@ -116,19 +118,32 @@ class Branches:
     def _find_template(self) -> str:
         return next((one["id"] for one in self._search(self._template_name) if one["name"] == self._template_name), "")
 
+    def _find_parent(self, wanted: str) -> str:
+        """A key for one branch sees no default branch, but one root."""
+        seen = {one["id"]: one for one in self._search(wanted)}
+        if wanted:
+            found = [one for one in seen.values() if wanted in (one["id"], one["name"])]
+        else:
+            roots = [one for one in seen.values() if one.get("parent_id") not in seen]
+            found = [one for one in seen.values() if one["default"]] or roots
+        return _only(found, "branches", wanted, "neon_parent")
+
     def _make_template(self, migrate: Callable[[Branch], None]) -> str:
         """It gets its name last, so that no worker takes one whose migration has failed."""
-        wanted = self._settings.parent
-        found = [one for one in self._search(wanted) if (wanted in (one["id"], one["name"]) if wanted else one["default"])]
-        parent = _only(found, "branches" if wanted else "default branches", wanted, "neon_parent")
-        branch, endpoint = self._start("migrating", parent)
+        branch, endpoint = self._start("migrating", self._find_parent(self._settings.parent))
         migrate(branch)
         self._api.change("POST", f"{endpoint}/suspend")
         self._api("PATCH", f"{self._path}/{branch['id']}", {"branch": {"name": self._template_name, **_expiry()}})
         return branch["id"]
 
     def _prepare(self) -> Branch:
-        return self._start(str(next(self._numbers)), self._template)[0]
+        branch = self._start(str(next(self._numbers)), self._template)[0]
+        try:  # the first session of a compute fetches the catalogs' pages, which the test should not wait for
+            with psycopg.connect(branch["connection_string"], connect_timeout=60) as session:
+                session.execute(_READ_CATALOGS)
+        except psycopg.Error as error:
+            raise ApiFailure(f"cannot connect to branch {branch['id']}: {error}") from None
+        return branch
 
     def _create(self, name: str, parent: str, endpoints: list[Any]) -> Any:
         branch = {"name": self._prefix + name, "parent_id": parent, **_expiry()}

@@ -49,7 +49,16 @@ def _plugin(whole: LikeLocal, project: Project, directory: Path, tests: int, tes
     (directory / "waits").write_text("")
     api = {"NEON_API_HOST": f"{whole.control.url}/api/v2", "NEON_API_KEY": whole.control.key}
     environment = os.environ | api | {"TESTS": str(tests), "TEST_SECONDS": str(test_seconds)}
-    command = [sys.executable, "-m", "pytest", "-q", "test_it.py", "--neon-project", project.path.rpartition("/")[2]]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        "-pno:asyncio",
+        "test_it.py",
+        "--neon-project",
+        project.path.rpartition("/")[2],
+    ]
     subprocess.run(command, cwd=directory, env=environment, check=True, stdout=subprocess.DEVNULL)
     waits = [float(word) for word in (directory / "waits").read_text().split()]
     return [waits[::2], waits[1::2]]

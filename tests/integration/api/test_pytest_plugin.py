@@ -16,6 +16,7 @@ from tests.manual.shell import Shell
 from tests.support.api_support import ApiProject
 from tests.support.cluster import descendants
 from tests.support.control_plane_support import LikeLocal
+from tests.support.masking_support import copy
 from tests.waiting import is_running, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster(kind=LikeLocal)]
@@ -43,12 +44,21 @@ def shell(whole, project, tmp_path):
     for name, text in example_files("guides/pytest.md").items():
         (tmp_path / name).write_text(text)
     yield Shell(tmp_path, NEON_API_HOST=f"{whole.control.url}/api/v2", NEON_API_KEY=whole.control.key)
-    assert list(project.branches()) == ["main"]
+    left = project.api("GET", f"{project.path}/branches?include_deleted=true")["branches"]
+    assert [branch["name"] for branch in left] == ["main"]
     assert project.sql("select to_regclass('orders')") == [(None,)]
 
 
 def test_the_guide(shell):
     assert "3 passed" in shell.run(documented("pytest --neon-project"))
+
+
+def test_a_key_for_one_branch_is_enough(shell, project):
+    parent = copy(project, name="ci")
+    wish = {"key_name": "ci", "project_id": project.id, "branch_id": parent, "role": "developer"}
+    shell.environment["NEON_API_KEY"] = project.api("POST", "/api_keys", wish)["key"]
+    assert "1 passed" in shell.run("pytest -k 0")
+    project.api("DELETE", f"{project.of(parent)}?hard_delete=true")
 
 
 def test_workers_share_one_migration_and_no_branch(shell, tmp_path):
@@ -107,6 +117,8 @@ def test_branches_expire_unless_their_keeper_renews_them(shell, project, tmp_pat
 
     project.whole.decide(expire)
     wait_until(lambda: list(project.branches()) == ["main"], "the branches to expire")
+    for name in before.keys() - {"main"}:
+        project.api("DELETE", f"{project.of(before[name]['id'])}?hard_delete=true")
 
 
 @pytest.mark.parametrize(
