@@ -156,13 +156,20 @@ class Endpoint(Server):
         self.sessions.query("select")  # the proxy wakes it
 
     def stop(self) -> None:
-        """Every second start is cold, and the others adopt the cache."""
+        """Every second start is cold, and the others adopt the cache. Before a cold one, a leaf is deleted and recovered."""
         self._call("POST", "/suspend")
         self._stops += 1
         if self._stops % 2:
             for directory in self._agents():
                 (directory / f"_parked.{self._endpoint['id']}/note").unlink(missing_ok=True)
+            self._delete_and_recover()
         self.sessions.close()
+
+    def _delete_and_recover(self) -> None:
+        path = f"/branches/{self.branch_id}"
+        if self._replica is None and not self._project.call("GET", path)["branch"]["default"] and not self.children():
+            self._project.call("DELETE", path)
+            self._project.call("POST", f"{path}/recover")
 
     def _agents(self) -> dict[Path, Process]:
         whole = self._project.whole
