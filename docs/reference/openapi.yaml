@@ -4289,6 +4289,7 @@ components:
         user_id: {description: From the members of the organization., type: string, default: ''}
         group: {description: 'Instead of user_id: a group, exactly as the provider names it.', type: string, default: ''}
       required: [role]
+      additionalProperties: false
     LoginBody:
       type: object
       properties:
@@ -4305,6 +4306,7 @@ components:
           - {type: 'null'}
           default: null
         ttl_seconds: {type: integer, minimum: 1, maximum: 43200, default: 3600}
+      additionalProperties: false
     LoginResult:
       type: object
       properties:
@@ -4353,7 +4355,12 @@ components:
       type: object
       properties:
         key_name: {type: string}
-        project_id: {description: Limit the key to this project., type: string, default: ''}
+        project_id:
+          description: Limit the key to this project.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
         read_only: {description: 'Limit the key to reading, without passwords.', type: boolean, default: false}
         role:
           description: Without one, the key owns its project, or administers the cluster.
@@ -4366,8 +4373,12 @@ components:
           - {format: date-time, type: string}
           - {type: 'null'}
           default: null
-        branch_id: {description: Limit the key to this branch and its descendants. The role defaults to developer., type: string,
-          default: ''}
+        branch_id:
+          description: Limit the key to this branch and its descendants, by default as a developer.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
       required: [key_name]
     CreatedKey:
       type: object

@@ -165,10 +165,10 @@ def make_parser() -> argparse.ArgumentParser:
     )
     key.add_argument("--version", action="version", version=f"neon-api-key {__version__}")
     key.add_argument("--name", required=True, help="name that describes the key's purpose")
-    key.add_argument("--project", default="", metavar="ID", help="restrict the key to this project")
+    key.add_argument("--project", metavar="ID", help="restrict the key to this project")
     key.add_argument("--read-only", action="store_true", help="restrict the key to read-only requests")
     key.add_argument("--role", choices=get_args(ProjectRole), help="restrict the key to this role")
-    key.add_argument("--branch", default="", metavar="ID", help="restrict the key to this branch and its descendants")
+    key.add_argument("--branch", metavar="ID", help="restrict the key to this branch and its descendants")
     key.add_argument("--expires-at", metavar="TIME", help="when the key expires, such as 2030-01-31T00:00:00Z")
     return parser
 
@@ -291,8 +291,10 @@ async def _make_key(arguments: argparse.Namespace) -> int:
     made = make_key(key, wish)
     await control_log.decide(f"API key {arguments.name}", lambda state: add_key(state, made, control_log.number))
     print(key)
+    if arguments.project == "":
+        print("warning: --project is empty, so this key is for all projects", file=sys.stderr)
     audit_log = AuditLog(storage)
-    command = Command("neon-api-key", operator_name(), subject=arguments.name, project=arguments.project, outcome="succeeded")
+    command = Command("neon-api-key", operator_name(), subject=arguments.name, project=made.project, outcome="succeeded")
     audit_log.record(event_of(command, audit_log.new_id(), control_log.state))
     await audit_log.close()
     await storage.close()

@@ -8,7 +8,7 @@ from aiohttp import web
 from neon_services.control_plane.api.past import Past
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.nodes.client import NodeError
-from neon_services.control_plane.nodes.computes import CANNOT_START, HOST_IS_FULL, AgentAway, Computes
+from neon_services.control_plane.nodes.computes import CANNOT_START, HOST_IS_FULL, AgentAway, Computes, check_quota
 from neon_services.control_plane.reconcile.diagnosis import Diagnosis
 from neon_services.control_plane.state.model import Endpoint, Missing, Project, Refused, State
 from neon_services.ground.error_codes import ErrorCode
@@ -69,6 +69,7 @@ class ProxyApi:
         pooler_port = None
         is_pooled = endpoint is not None and endpoint.pooler_enabled and request.query.get("pooled") == "true"
         try:
+            check_quota(project)
             if self._past is not None and (lsn is not None or moment is not None):
                 answer = await self._past.wake(project_id, branch_id, lsn, moment)
             elif endpoint is None:

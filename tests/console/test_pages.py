@@ -94,6 +94,7 @@ def test_looking_wakes_no_endpoint(tab, shop):
 def test_names_cells_and_log_lines_stay_text(tab, site):
     project = Project(site, MARKUP, branch={"name": MARKUP, "role_name": MARKUP, "database_name": MARKUP})
     site.api("POST", "/api_keys", {"key_name": MARKUP})
+    project.api("PUT", "/grants", {"group": MARKUP, "role": "viewer"})
     quoted = '"' + MARKUP.replace('"', '""') + '"'
     tab.open(f"{project.path}/sql")
     tab.run(f"CREATE TABLE {quoted} AS SELECT $${MARKUP}$$ AS {quoted}")

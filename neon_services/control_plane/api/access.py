@@ -63,6 +63,13 @@ def require_use(request: web.Request, branch_id: str, *, may_be_masked: bool = F
     request[CALLER].require_use(request.match_info["project"], project_of(request), branch_id, may_be_masked=may_be_masked)
 
 
+def may_read_log(request: web.Request, endpoint_id: str) -> bool:
+    """Whether an endpoint's log has nothing of a branch that is closed to the caller."""
+    project = project_of(request)
+    is_owner = covers(request[CALLER].level_in(request.match_info["project"], project), "owner")
+    return is_owner or not project.endpoint(endpoint_id).has_closed_log
+
+
 def require_delegation(request: web.Request, action: str) -> None:
     """Raises Refused."""
     if not request[CALLER].may_delegate:

@@ -44,7 +44,12 @@ class Auditing:
         project = state.projects.get(project_id)
         branch_id = request.match_info.get("branch") or request.query.get("branch_id", "")
         branch = project.branches.get(branch_id) if project else None
-        names = (request.match_info.get("role") or request.query.get("role_name"), branch.name if branch else "")
+        member = state.users.get(request.match_info.get("member", ""))
+        names = (
+            member.label if member else "",
+            request.match_info.get("role") or request.query.get("role_name"),
+            branch.name if branch else "",
+        )
         return Event(
             id=self._log.new_id(),
             key_id=int(key_id) if key else 0,
@@ -72,7 +77,7 @@ class Auditing:
         text = response.text if isinstance(response, web.Response) else None
         answer = msgspec.json.decode(text or "{}")
         named = next((answer[kind] for kind in _OBJECTS if isinstance(answer.get(kind), dict)), answer)
-        named = {} if event.path == "/session" else named
+        named = {} if event.path == "/session" or "member" in request.match_info else named
         subject = named.get("name") or named.get("id") or _granted(request) or event.subject
         fields = list(_fields(request[BODY])) if BODY in request else []
         fields += ["hard_delete=true"] if request.query.get("hard_delete", "").lower() == "true" else []

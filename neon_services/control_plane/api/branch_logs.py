@@ -10,6 +10,7 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
+from neon_services.control_plane.api.access import may_read_log
 from neon_services.control_plane.api.log_records import SEVERITY_NUMBERS, LogRecord, Severity, records_of
 from neon_services.control_plane.api.middleware import API_KEY, STATE, query_number, read_body
 from neon_services.control_plane.api.monitoring import without_passwords
@@ -154,7 +155,7 @@ class BranchLogHandlers:
         project, (start, end) = state.project(request.match_info["project"]), query.window(default_window)
         project.branch(branch_id)
         found: list[LogRecord] = []
-        for endpoint_id in project.public_endpoints(branch_id):
+        for endpoint_id in (i for i in project.public_endpoints(branch_id) if may_read_log(request, i)):
             host = project.endpoint(endpoint_id).compute_host
             records = await self._read(host, state.compute_hosts[host].url, endpoint_id, start)
             found += (record for record in records if start <= record.timestamp.timestamp() < end and query.matches(record))

@@ -394,6 +394,8 @@ class BranchHandlers:
             if wish.name is not None:
                 branch.name = check_free(project, wish.name, branch_id)
             if wish.protected is not None:
+                # An owner lifts the protection for a moment, for example to reset the branch.
+                branch.owners_only |= branch.protected and not wish.protected
                 branch.protected = wish.protected
             if wish.owners_only is not None:
                 branch.owners_only = wish.owners_only

@@ -145,8 +145,9 @@ def may_know(request: web.Request, branch_id: str, name: str, password: str, sea
     project_id, caller, project = request.match_info["project"], request[CALLER], project_of(request)
     if covers(caller.level_in(project_id, project), "owner"):
         return True
-    closed = (i for i in project.branches if i != branch_id and (is_restricted(project, i) or not caller.sees(project, i)))
-    records = {role.password for i in closed if (role := project.branches[i].roles.get(name)) and role.password}
+    branches = project.branches | {i: deleted.branch for i, deleted in project.deleted_branches.items()}
+    closed = (i for i in branches if i != branch_id and (is_restricted(project, i) or not caller.sees(project, i)))
+    records = {role.password for i in closed if (role := branches[i].roles.get(name)) and role.password}
     return all(seal.open(sealed, name) != password for sealed in records)
 
 

@@ -15,7 +15,7 @@ from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.api.settings import EndpointSettings, apply_settings, defaults_of
 from neon_services.control_plane.nodes.client import NodeError
-from neon_services.control_plane.nodes.computes import check_can_start
+from neon_services.control_plane.nodes.computes import check_can_start, check_quota
 from neon_services.control_plane.reconcile.removal import check_unprotected, delete_endpoint, remove_endpoint
 from neon_services.control_plane.state.configuration import keep_settings
 from neon_services.control_plane.state.ids import new_id
@@ -23,6 +23,7 @@ from neon_services.control_plane.state.limits import UNITS_MIN
 from neon_services.control_plane.state.log import Undecided
 from neon_services.control_plane.state.model import Action, Endpoint, Project, Refused, State
 from neon_services.control_plane.state.placement import choose_compute_host
+from neon_services.control_plane.state.rights import is_restricted
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.openapi import route
 from neon_services.ground.remote_storage import RemoteStorageError
@@ -209,6 +210,7 @@ class EndpointHandlers:
                 check_unprotected(project.branch(endpoint.branch), "its endpoint cannot be moved")
                 _check_room(project, wish.branch_id, read_only=endpoint.read_only)
                 keep_settings(project, endpoint.branch)
+                endpoint.has_closed_log |= is_restricted(project, endpoint.branch)
                 endpoint.branch, endpoint.must_stop = wish.branch_id, True
             endpoint.updated_at, endpoint.version = time.time(), endpoint.version + 1
             operation = add_operation(project, "apply_config", branch=endpoint.branch, endpoint=endpoint_id)
@@ -256,6 +258,7 @@ class EndpointHandlers:
         if start and endpoint.disabled:
             raise Refused(422, f"endpoint {endpoint_id} is disabled: enable it first")
         if start:  # all that may refuse a restart comes before the stop
+            check_quota(request[STATE].project(project_id))
             await self._services.reconciler.reconcile(project_id)  # its branch may be unfinished
         if start and suspend:
             check_can_start(self._services.log.state.project(project_id), endpoint_id)

@@ -19,7 +19,7 @@ from neon_services.ground.validation import about
 GRANTS_MAX = 500  #: of a project
 
 
-class GrantBody(msgspec.Struct):
+class GrantBody(msgspec.Struct, forbid_unknown_fields=True):
     """The body of PUT."""
 
     role: Annotated[ProjectRole | None, about("Null takes the role away.")]

@@ -32,11 +32,13 @@ class KeyBody(msgspec.Struct):
     """The body that makes an API key."""
 
     key_name: str
-    project_id: Annotated[str, about("Limit the key to this project.")] = ""
+    project_id: Annotated[str | None, about("Limit the key to this project.")] = None
     read_only: Annotated[bool, about("Limit the key to reading, without passwords.")] = False
     role: Annotated[ProjectRole | None, about("Without one, the key owns its project, or administers the cluster.")] = None
     expires_at: resources.Time | None = None
-    branch_id: Annotated[str, about("Limit the key to this branch and its descendants. The role defaults to developer.")] = ""
+    branch_id: Annotated[str | None, about("Limit the key to this branch and its descendants, by default as a developer.")] = (
+        None
+    )
 
 
 class _Key(TypedDict):
@@ -86,13 +88,16 @@ def add_api_key(state: State, key: str, name: str, *, project: str = "", read_on
 
 def make_key(secret: str, wish: KeyBody) -> ApiKey:
     """Raises Refused."""
+    # An unset variable of a script must not widen a key. Released consoles send an empty project for a key without one.
+    if wish.branch_id == "" or (wish.project_id == "" and (wish.role or wish.expires_at)):
+        raise Refused(422, "the key's project or branch is empty: give an ID, or leave it out for a key without that limit")
     role = wish.role or ("developer" if wish.branch_id else None)
     if wish.read_only and role:
         raise Refused(422, "read_only cannot be combined with a role or a branch: use the role viewer")
     if wish.branch_id and (role == "owner" or not wish.project_id):
         raise Refused(422, "a key for one branch needs the branch's project, and the role viewer or developer")
-    key = ApiKey(check_name(wish.key_name, "key name"), api_key_hash(secret), time.time(), wish.project_id, wish.read_only)
-    key.role, key.branch = role, wish.branch_id
+    key = ApiKey(check_name(wish.key_name, "key name"), api_key_hash(secret), time.time(), read_only=wish.read_only)
+    key.project, key.role, key.branch = wish.project_id or "", role, wish.branch_id or ""
     key.expires_at = 0 if wish.expires_at is None else read_time(wish.expires_at, "expires_at", future=True)
     return key
 
@@ -177,6 +182,7 @@ class KeyHandlers:
         require_delegation(request, "create keys")
         caller, secret, log = request[CALLER], new_api_key(), self._services.log
         key = make_key(secret, await read_body(request, KeyBody))
+        _refuse_misnamed_limits(msgspec.json.decode(await request.read()))
         key.created_by = caller.user_id
         key.user = "" if caller.is_admin and "org" in request.match_info else caller.user_id
         if key.project:
@@ -197,6 +203,13 @@ class KeyHandlers:
         check_organization(request)
         key = await _revoke(self._services, request)
         return {**_result(self._services, request.match_info["key"], key), "revoked": True}
+
+
+def _refuse_misnamed_limits(body: dict[str, object]) -> None:
+    """Other routes ignore an unknown field. Here that would make a wider key than the client believes it has."""
+    for name in body.keys() - set(KeyBody.__struct_fields__):
+        if meant := next((known for known in KeyBody.__struct_fields__[1:] if known[:3] == name[:3].lower()), None):
+            raise Refused(422, f"the body has the unknown field {name!r}: did you mean {meant!r}?")
 
 
 def _visible(request: web.Request) -> dict[str, ApiKey]:

@@ -12,6 +12,7 @@ from neon_services.control_plane.api.access import CALLER, project_of
 from neon_services.control_plane.api.catalog_work import change_catalog
 from neon_services.control_plane.api.middleware import format_time, read_body
 from neon_services.control_plane.api.services import Services
+from neon_services.control_plane.nodes.computes import check_quota
 from neon_services.control_plane.reconcile.logins import announce_logins
 from neon_services.control_plane.state.model import CatalogChange, Refused, State
 from neon_services.control_plane.state.people import LoginChange, PersonalLogin
@@ -26,7 +27,7 @@ from neon_services.protocols.personal_logins import PREFIX
 LIFE_S, LIFE_MAX_S = 3600, 12 * 3600
 
 
-class LoginBody(msgspec.Struct):
+class LoginBody(msgspec.Struct, forbid_unknown_fields=True):
     """The body of POST; it may be absent."""
 
     database_name: Annotated[str | None, about("Of the connection string. Defaults to the branch's first.")] = None
@@ -66,6 +67,7 @@ class LoginHandlers:
         """Create or renew the caller's own database login, which expires with its sessions."""
         project_id, branch_id, services = request.match_info["project"], request.match_info["branch"], self._services
         wish, project, caller = await read_body(request, LoginBody), project_of(request), request[CALLER]
+        check_quota(project)
         catalog = await services.catalog(project_id, branch_id)
         database = wish.database_name or next(iter(catalog.databases), "")
         if database not in catalog.databases:

@@ -8,6 +8,7 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
+from neon_services.control_plane.api.access import may_read_log
 from neon_services.control_plane.api.middleware import API_KEY, STATE, format_time, page_query, query_number
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.client import NodeError
@@ -60,6 +61,8 @@ class MonitoringHandlers:
         """Read the Postgres log, from its end; not with a read-only key."""
         if request[API_KEY].read_only:
             raise Refused(403, "logs contain SQL text and data: use an API key that is not read-only")
+        if not may_read_log(request, request.match_info["endpoint"]):
+            raise Refused(403, "this endpoint has served protected data, so only an owner may read its log: create another one")
         limit, cursor = query_number(request, "limit", _DEFAULT_LINES, LOG_LINES_MAX), request.query.get("cursor", "")
         if cursor and not re.match(LOG_CURSOR, cursor):
             raise Refused(422, f"{cursor!r} is not a cursor: use pagination.cursor of the previous page")

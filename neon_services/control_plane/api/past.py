@@ -29,6 +29,7 @@ class Past:
         if primary is not None and primary.disabled and not primary.internal_until:
             raise Refused(406, f"the endpoint of branch {branch_id} is disabled")
         like = Endpoint(branch_id, "", 0, 0, suspend_timeout_s=IDLE_TIMEOUT_S, read_only=True)
+        like.version = project.branch(branch_id).revocations
         if primary is not None:
             like.compute_host, like.compute_units = primary.compute_host, primary.compute_units
             like.pg_settings, like.preload = primary.pg_settings, primary.preload

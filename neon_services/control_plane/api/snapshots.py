@@ -28,7 +28,7 @@ from neon_services.control_plane.state.history import former_timelines
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Branch, Missing, Project, Refused, State
 from neon_services.control_plane.state.passwords import take_over
-from neon_services.control_plane.state.rights import derive
+from neon_services.control_plane.state.rights import derive, is_restricted
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
 from neon_services.protocols.api_errors import Cause
@@ -207,6 +207,7 @@ class SnapshotHandlers:
             branch.created_by = request[CALLER].name
             project.branches[branch_id] = branch
             if wish.finalize_restore:
+                _move_keys(state, target, branch_id)
                 _take_place(project, branch_id, None, copy)
             operation = add_operation(project, "create_branch", branch=branch_id)
 
@@ -232,6 +233,7 @@ class SnapshotHandlers:
             nonlocal operation
             project = state.project(project_id)
             copy.check(project)
+            _move_keys(state, project.branch(branch_id).restores, branch_id)
             _take_place(project, branch_id, wish.name, copy)
             operation = add_operation(project, "apply_config", branch=branch_id)
 
@@ -265,6 +267,12 @@ def _check_restores(project: Project, branch_id: str) -> Branch:
     return branch
 
 
+def _move_keys(state: State, old_id: str, branch_id: str) -> None:
+    """A key for one branch follows the name, or its requests would go on with the discarded data."""
+    for key_id in [i for i, key in dict.items(state.narrow_keys) if key.branch == old_id]:
+        state.narrow_keys[key_id].branch = branch_id
+
+
 def _take_place(project: Project, branch_id: str, old_name: str | None, copy: Copy) -> None:
     """Give a restored branch of a draft the name, passwords, history, relatives and endpoints of the one that it restores."""
     branch = _check_restores(project, branch_id)
@@ -272,10 +280,14 @@ def _take_place(project: Project, branch_id: str, old_name: str | None, copy: Co
     old = project.branches[old_id]
     if branch.restores_other:
         check_unprotected(old, _REPLACED_BY_OTHER)
+    for endpoint in project.endpoints_of(branch_id).values():
+        endpoint.has_closed_log |= is_restricted(project, branch_id)
+    branch.source, old.source = old.source, branch_id
     branch.parent, branch.parent_lsn, branch.parent_time = old.parent, old.parent_lsn, old.parent_time
     old.parent = old.parent_lsn = old.parent_time = ""
     for other in (*project.branches.values(), *project.snapshots.values()):  # they follow the name
         other.parent = branch_id if other.parent == old_id else other.parent
+        other.source = branch_id if other.source == old_id else other.source
         other.restores = branch_id if other.restores == old_id else other.restores
     branch.copied_roles = sorted({*branch.copied_roles, *old.copied_roles})
     name = old.name

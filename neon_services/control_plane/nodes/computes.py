@@ -49,7 +49,8 @@ def _must_not_be_read(branch: Branch) -> bool:
     return branch.takeover is not None or any(not change.tentative for change in branch.catalog_changes.values())
 
 
-def _check_quota(project: Project) -> None:
+def check_quota(project: Project) -> None:
+    """For a start that serves clients. One that changes a password or finds the last commit must work. Raises NodeError."""
     if project.is_exhausted(time.time()):
         until = time.strftime("%Y-%m-%d", time.gmtime(project.exhausted_until))
         raise NodeError(
@@ -61,7 +62,6 @@ def _check_quota(project: Project) -> None:
 
 def check_can_start(project: Project, endpoint_id: str) -> None:
     """Raises NodeError while the state forbids a start."""
-    _check_quota(project)
     endpoint = project.endpoint(endpoint_id)
     if project.takes_outside_wal(endpoint.branch):
         advice = "connect to a branch of it, read a moment of its past, or cut over"
@@ -138,7 +138,7 @@ class Computes:
         state = state or await self.newest_state()
         project = state.project(project_id)
         endpoint = project.endpoint(endpoint_id)
-        if project.takes_outside_wal(endpoint.branch) or project.is_exhausted(time.time()):
+        if project.takes_outside_wal(endpoint.branch):
             check_can_start(project, endpoint_id)
         if endpoint.read_only and _must_not_be_read(project.branch(endpoint.branch)):
             state = await self.run_primary(project_id, endpoint.branch)
@@ -202,7 +202,6 @@ class Computes:
     async def start_past(self, state: State, project_id: str, like: Endpoint, past: dict[str, Any]) -> dict[str, Any]:
         """Have a compute run with these fields in the specification of an endpoint like this one. Raises NodeError."""
         project = state.project(project_id)
-        _check_quota(project)
         self.on_wake(project_id)
         trial, major = with_endpoint(state, project_id, past["endpoint_id"], like), project.timeline_major(past["timeline_id"])
         token = self._nodes.tokens.for_branch(project, past["timeline_id"], _NO_TIMELINE)

@@ -37,7 +37,10 @@ def remove_invalid_logins(state: State, now: float) -> None:
         if not is_valid(state, login, now):
             del state.logins[key]
             if login.until > now and login.project in state.projects:
-                announce_logins(state.projects[login.project], login.branch)
+                project = state.projects[login.project]
+                announce_logins(project, login.branch)
+                if login.branch in project.branches:
+                    project.branches[login.branch].revocations += 1
 
 
 async def keep_logins_current(control_log: ControlLog, reconciler: Reconciler) -> None:

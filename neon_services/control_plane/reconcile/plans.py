@@ -7,6 +7,7 @@ Invariants: a step is planned until the log says that it is done. A timeline is 
 none begins in it. A pageserver keeps a tenant that has moved until no running compute reads from it.
 """
 
+import math
 import time
 from collections.abc import Iterator, Set
 from dataclasses import dataclass
@@ -257,7 +258,7 @@ def _correct_compute(state: State, project: Project, host: str, endpoint_id: str
 def _correct_running_endpoint(state: State, project: Project, endpoint_id: str, found: dict[str, Any]) -> Step | None:
     endpoint = project.endpoints[endpoint_id]
     branch_has_left_timeline = found["timeline_id"] != project.branches[endpoint.branch].timeline
-    if branch_has_left_timeline or project.is_exhausted(time.time()):
+    if branch_has_left_timeline or (project.is_exhausted(time.time()) and not project.branches[endpoint.branch].awaited()):
         return StopEndpoint(endpoint_id)
     reads_former_pageserver = found["pageserver_connstring"] != pageserver_connstring(state.pageservers[project.pageserver])
     missed_configuration = found.get("configuration_version", endpoint.version) != endpoint.version  # its host was silent
@@ -289,6 +290,7 @@ def _is_past_of_use(state: State, project: Project, found: dict[str, Any]) -> bo
     return (
         not (project.deleting or project.recoverable_until or project.is_exhausted(time.time()))
         and found.get("branch_id") in project.branches
+        and found.get("configuration_version", math.inf) >= project.branches[found["branch_id"]].revocations
         and found["timeline_id"] not in project.unwanted_timelines()
         and found["pageserver_connstring"] == pageserver_connstring(state.pageservers[project.pageserver])
     )

@@ -227,9 +227,10 @@ class Branch(_Part):
     scheduled_until: float = 0  # the times of the schedule up to then are served
     scheduled: bool = False  # it is a snapshot that a schedule has taken
     filling: Filling | None = None
-    source: str = ""  # the branch that it was made from; unlike the parent, it never changes
+    source: str = ""  # the branch that it was made from; unlike the parent, a restore in place leaves it alone
     created_by: str = ""
     owners_only: bool = False  # it was made from a protected branch, and no owner has opened it to developers
+    revocations: int = 0  # counts the personal logins that were taken back, for computes that read its past
     approved_rules: list[Rule] | None = None  # developers may make masked copies with these
 
     def next_number(self) -> int:
@@ -275,6 +276,7 @@ class Endpoint(_Part):
     standby_host: str = ""
     #: Counts its changes of host. Proxies and agents tell a stale compute or request by it.
     moves: int = 0
+    has_closed_log: bool = False  # it came from a branch that only owners may use, with that branch's statements in its log
     moved_at: float = 0
     start_until: float = 0  # not 0: it has failed over and does not run yet; control planes retry its start until then
     leaving_until: float = 0  # it is being stopped to leave a draining host, and must not start there until then

@@ -7,19 +7,30 @@
  */
 #include "commit/commit.h"
 
+#include "access/transam.h"
 #include "access/xlog.h"
+#include "catalog/pg_largeobject_d.h"
 #include "miscadmin.h"
 #include "storage/smgr.h"
 #include "tcop/pquery.h"
 
-/* These free space, and may need some for it: new files, or rows of the catalogs. */
+/* These free space, and may need some for it: new files, or the rows that a foreign key's action writes. */
 static bool
 is_shrinking(void)
 {
 	CommandTag	tag = ActivePortal == NULL ? CMDTAG_UNKNOWN : ActivePortal->commandTag;
 
-	return tag == CMDTAG_TRUNCATE_TABLE || tag == CMDTAG_VACUUM || tag == CMDTAG_ANALYZE || tag == CMDTAG_CLUSTER ||
-		tag == CMDTAG_REINDEX || strncmp(GetCommandTagName(tag), "DROP ", strlen("DROP ")) == 0;
+	return tag == CMDTAG_DELETE || tag == CMDTAG_TRUNCATE_TABLE || tag == CMDTAG_VACUUM || tag == CMDTAG_ANALYZE ||
+		tag == CMDTAG_CLUSTER || tag == CMDTAG_REINDEX || strncmp(GetCommandTagName(tag), "DROP ", strlen("DROP ")) == 0;
+}
+
+/* Even a temporary table needs rows there.  One that VACUUM FULL has rewritten is not recognized. */
+static bool
+is_catalog(SMgrRelation reln)
+{
+	Oid			number = NeonRelNumber(NeonRelFileOf(reln));
+
+	return NeonDbOid(NeonRelFileOf(reln)) == MyDatabaseId && number < FirstNormalObjectId && number != LargeObjectRelationId;
 }
 
 /* Call this before a relation gets longer. */
@@ -28,10 +39,10 @@ neon_check_size_quota(SMgrRelation reln, ForkNumber fork)
 {
 	if (neon_max_cluster_size <= 0 || neon_logical_size() < (uint64) neon_max_cluster_size << 20)
 		return;
-	/* a DELETE may extend the maps; temporary relations are no part of the size */
+	/* any write may extend the maps; temporary relations are no part of the size */
 	if (fork != MAIN_FORKNUM || SmgrIsTemp(reln) || CritSectionCount > 0)
 		return;
-	if (RecoveryInProgress() || neon_is_exempt_from_limits() || is_shrinking())
+	if (RecoveryInProgress() || neon_is_exempt_from_limits() || is_shrinking() || is_catalog(reln))
 		return;
 	ereport(ERROR,
 			(errcode(ERRCODE_DISK_FULL),

@@ -33,7 +33,12 @@ def can_grow(session):
 def test_a_branch_over_its_size_can_be_read_and_shrunk(new_project, shrinking):
     project = new_project()
     create = "CREATE TABLE IF NOT EXISTS big (id int, note text); CREATE INDEX IF NOT EXISTS by_id ON big (id)"
-    project.sql(create)
+    project.sql(
+        create,
+        "CREATE TABLE customers (id int PRIMARY KEY); INSERT INTO customers VALUES (1)",
+        "CREATE TABLE orders (customer int REFERENCES customers ON DELETE SET NULL)",
+        "INSERT INTO orders SELECT 1 FROM generate_series(1, 9999)",
+    )
     sibling = project.make_branch("sibling")
     with project.connect() as session:
         assert set_quota(project, logical_size_bytes=45 * MB)["branch_logical_size_limit"] == 45
@@ -46,6 +51,17 @@ def test_a_branch_over_its_size_can_be_read_and_shrunk(new_project, shrinking):
         wait_until(lambda: not can_grow(session), "the quota after a wake")
         assert can_grow(other)
         assert len(session.execute("SELECT * FROM big ORDER BY note, id").fetchall()) >= rows
+        session.execute("CREATE TEMPORARY TABLE copy AS TABLE big")
+        session.execute(
+            "DO $$ BEGIN FOR n IN 1..50 LOOP EXECUTE format('CREATE TEMP TABLE t%s AS TABLE pg_class', n); END LOOP; END $$"
+        )
+        session.execute("DELETE FROM customers")
+        for growing in (
+            "SELECT lo_from_bytea(0, string_agg(sha256(n::text::bytea), '')) FROM generate_series(1, 9999) n",
+            "CREATE DATABASE more",
+        ):
+            with pytest.raises(psycopg.errors.DiskFull):
+                session.execute(growing)
         for statement in shrinking:
             session.execute(statement)
 
@@ -68,12 +84,15 @@ def test_a_used_up_quota_suspends_the_project_until_it_is_raised(new_project, fi
         set_quota(project, **{field: 3}, branches_limit=5)
         with pytest.raises(psycopg.OperationalError):
             session.execute("SELECT pg_sleep(120)")
-    for uri in (project.uri(), project.uri(options=f"neon_timestamp:{datetime.now(UTC):%Y-%m-%dT%H:%M:%S}Z")):
+    past = project.uri(options=f"neon_timestamp:{datetime.now(UTC):%Y-%m-%dT%H:%M:%S}Z")
+    for uri in (project.uri(), past.replace(project.endpoint()["id"], project.main)):
         with pytest.raises(psycopg.OperationalError, match=f"used up its quota of {field}"):
             psycopg.connect(uri)
     assert "quota" in project.refused("POST", f"{project.path}/endpoints/{project.endpoint()['id']}/start")[1]
     shown = project.api("GET", project.path)["project"]
     assert shown["quota_exceeded"] == field and shown["quota_usage"][field] >= 3
+    project.api("POST", f"{project.of()}/roles/neondb_owner/reset_password")
+    wait_until(lambda: project.endpoint()["current_state"] == "idle", "the end of the compute that has changed the password")
     assert neighbour.sql("SELECT 1") == [(1,)]
     assert project.refused("PATCH", project.path, {"project": {"settings": {"quota": {field: 0}}}}, owner)[0] == 403
 

@@ -84,6 +84,24 @@ def test_a_developer_gets_masked_copies_of_production_and_nothing_else(new_proje
     assert project.query("SELECT email FROM people", uri=developer.login(child)["uri"]) == [("ada@example.org",)]
 
 
+def test_an_owners_detours_open_nothing(new_project):
+    project = new_project()
+    developer, staging = Key(project), project.api("POST", f"{project.path}/branches")["branch"]["id"]
+    project.protect()
+    copy = project.make_branch("copy")
+    with pytest.raises(psycopg.DataError):
+        project.sql("SELECT 'a secret'::int", branch=copy)
+    endpoint = f"{project.path}/endpoints/{project.endpoint(copy)['id']}"
+    project.api("PATCH", endpoint, {"endpoint": {"branch_id": staging}})
+    assert "a secret" in str(project.api("POST", f"{project.of(staging)}/logs/query"))
+    assert developer.refused("GET", f"{endpoint}/logs")[0] == 403
+    assert developer.api("POST", f"{project.of(staging)}/logs/query")["logs"] == []
+
+    project.protect(protected=False)
+    project.restore(source=staging, preserve_under_name="kept")
+    assert not developer.may_use(project.main) and not developer.may_use(project.branches()["kept"]["id"])
+
+
 def test_a_key_for_a_branch_works_there_through_restores(new_project):
     project = new_project()
     branch = project.make_branch("agent")
@@ -97,6 +115,10 @@ def test_a_key_for_a_branch_works_there_through_restores(new_project):
     agent.api("POST", f"{project.of(branch)}/restore", {"source_branch_id": branch, "preserve_under_name": "kept"})
     assert password in agent.api("GET", reveal)["uri"]
     assert agent.api("GET", f"{project.path}/branches/count")["count"] == 4 == len(project.branches()) - 1
+    snapshot = agent.api("POST", f"{project.of(branch)}/snapshot")["snapshot"]["id"]
+    restored = agent.api("POST", f"{project.path}/snapshots/{snapshot}/restore", {"finalize_restore": True})["branch"]["id"]
+    assert agent.api("POST", f"{project.path}/branches")["branch"]["parent_id"] == restored
+    assert agent.api("GET", f"{project.path}/branches/count")["count"] == 6 == len(project.branches()) - 1
 
 
 def test_a_personal_login_acts_as_a_role_and_ends_with_its_sessions(new_project):
@@ -111,6 +133,7 @@ def test_a_personal_login_acts_as_a_role_and_ends_with_its_sessions(new_project)
         with pytest.raises(psycopg.errors.InsufficientPrivilege):
             project.query(statement, uri=login["uri"])
     assert key.refused("POST", f"{project.of()}/personal_login", {"role_name": "root"})[0] == 403
+    assert key.refused("POST", f"{project.of()}/personal_login", {"role": "reporting"})[0] == 422
     assert key.refused("POST", f"{project.of()}/roles/{login['name']}/reset_password")[0] == 404
 
     primary = project.endpoint()["id"]
@@ -133,6 +156,8 @@ def test_a_personal_login_acts_as_a_role_and_ends_with_its_sessions(new_project)
         wait_for_end(session)
         with pytest.raises(psycopg.OperationalError):
             project.query("SELECT 1", uri=uri.replace(renewed["password"], last["password"]))
+    heir = Key(project).login()["name"]
+    assert project.sql("SELECT rolname FROM pg_roles WHERE rolname LIKE 'neon_person%'") == [(heir,)]
 
 
 @pytest.mark.parametrize("how", ["revoke", "protect"])
@@ -140,9 +165,12 @@ def test_a_personal_login_ends_with_the_rights_of_its_holder(new_project, how):
     project = new_project()
     key, other = Key(project), Key(project, "boss", role="owner")
     login = key.login()
-    with psycopg.connect(login["uri"], autocommit=True) as session, psycopg.connect(other.login()["uri"]) as staying:
+    staying = psycopg.connect(other.login()["uri"])
+    past = psycopg.connect(login["uri"].replace(project.endpoint()["id"], project.main), options=f"neon_timestamp:{now()}")
+    with psycopg.connect(login["uri"], autocommit=True) as session, staying:
         project.api("DELETE", f"/api_keys/{key.id}") if how == "revoke" else project.protect()
         wait_for_end(session)
+        wait_for_end(past)
         assert staying.execute("SELECT 1").fetchone() == (1,)
     with pytest.raises(psycopg.OperationalError, match="was revoked"):
         psycopg.connect(login["uri"])

@@ -16,7 +16,7 @@ export const PAGES = new Map([
   ["branch", { group: "Branch", title: "Overview" }],
   ["sql", { group: "Branch", title: "SQL editor", data: true, endpoint: true }],
   ["tables", { group: "Branch", title: "Tables", data: true, endpoint: true }],
-  ["diff", { group: "Branch", title: "Schema diff" }],
+  ["diff", { group: "Branch", title: "Schema diff", offered: ({ project }) => project.caller_role !== "viewer" }],
   ["restore", { group: "Branch", title: "Restore", data: true }],
   ["snapshots", { group: "Branch", title: "Snapshots" }],
   ["roles", { group: "Branch", title: "Roles & databases" }],

@@ -210,6 +210,16 @@ async def test_an_inherited_password_does_not_lead_to_the_parent(client, who):
         assert (await ask(client, "user owner", line))[0] == 200
 
 
+async def test_a_closed_branch_keeps_its_password_while_it_is_deleted(client, services):
+    def leave_only(state):
+        project = state.projects["mine"]
+        project.deleted_branches["gone"].branch.roles = project.branches["kept"].roles
+        project.branches["kept"].roles = project.branches["br"].roles = {}
+
+    await services.log.decide("only dev and a deleted branch share it", leave_only)
+    assert (await ask(client, "user developer", f"GET {P}/branches/dev/roles/owner/reveal_password"))[0] == 403
+
+
 async def test_lists_have_only_what_the_caller_has_a_role_in(client):
     history = f"GET /consumption_history/projects?granularity=daily&from={in_seconds(-60)[:19]}Z&to={in_seconds(60)[:19]}Z"
     for who, shown in (
@@ -280,6 +290,10 @@ async def test_only_an_admin_creates_a_key_that_belongs_to_nobody(client):
         ({"branch_id": "dev", "project_id": "mine", "role": "owner"}, 422, "viewer or developer"),
         ({"branch_id": "none", "project_id": "mine"}, 404, "branch none"),
         ({"expires_at": "2020-01-01T00:00:00Z"}, 422, "in the past"),
+        ({"project_id": "", "role": "developer"}, 422, "is empty"),
+        ({"project_id": "mine", "branch_id": ""}, 422, "is empty"),
+        ({"project": "mine"}, 422, "did you mean 'project_id'"),
+        ({"rol": "viewer"}, 422, "did you mean 'role'"),
         ({"expires_at": ""}, 422, "must be a time"),
         ({"expire_at": "2040-01-01T00:00:00Z"}, 422, "did you mean"),
     ],
@@ -314,6 +328,8 @@ async def test_the_last_use_of_a_key_is_shown_at_once_and_stored_later(client, s
 async def test_the_audit_log_has_the_person_and_the_outcome(client):
     await ask(client, "user owner", f"PUT {P}/grants", {"group": "qa", "role": "viewer"})
     await ask(client, "key of user developer", f"DELETE {P}/branches/br")
+    await ask(client, "all", "DELETE /organizations/org-default/members/user%20viewer")
+    assert (await ask(client, "all", "GET /audit"))[1]["events"][0]["subject"] == "user viewer"
     events = (await ask(client, "user owner", "GET /audit?project_id=mine"))[1]["events"]
     assert [(e["user_name"], e["key_id"] > 0, e["subject"], e["outcome"], e["error_code"]) for e in events] == [
         ("user developer", True, "main", "refused", "FORBIDDEN"),

@@ -4,6 +4,7 @@ import { change, now, session } from "../lib/api.js";
 import { h } from "../lib/dom.js";
 import { bytes, dateTime, localTime, stamp } from "../lib/format.js";
 import { ask, checkbox, confirmLoss, field, input, select } from "../lib/forms.js";
+import { isRestricted } from "../lib/rights.js";
 import { warning } from "../lib/ui.js";
 
 /** @typedef {import("../lib/context.js").Context} Context */
@@ -62,7 +63,7 @@ export function open(context) {
 /** @param {Context} context */
 export function unprotect(context) {
   const { name } = context.branch;
-  const losses = [`${name} can then be reset or deleted, developers can use it, and new branches of it get its passwords.`];
+  const losses = [`${name} can then be reset or deleted, and new branches of it get its passwords. It stays closed to developers.`];
   confirmLoss({ title: `Unprotect ${name}`, losses, label: "Unprotect" }, () =>
     update(context, { protected: false }, `${name} is no longer protected`),
   );
@@ -82,6 +83,7 @@ export function reset(context) {
   const losses = [
     `All data in ${branch.name} is replaced. Its own changes since ${dateTime(branch.last_reset_at ?? branch.created_at)} are lost unless you keep them.`,
     "Its connections are closed.",
+    !isRestricted(branch) && branches.some(isRestricted) && "Developers can read what it gets, also from a protected branch.",
     branch.expires_at && "Its time until expiry starts again.",
   ];
   const hasChildren = branches.some((other) => other.parent_id === branch.id);

@@ -125,7 +125,7 @@ function manageCard(context) {
     !branch.protected &&
       (branch.owners_only
         ? task("Open to developers", "It has the data of a protected branch, so only owners can use it.", branches.open)
-        : task("Owners only", "Keep developers out.", close, noOwner)),
+        : task("Owners only", "Keep developers out. Reset the passwords that they know, too.", close, noOwner)),
     task("Upgrade", "Move to a newer Postgres major version.", branches.upgrade, noUpgrade),
     task("Reset", "Replace its data with another branch's.", branches.reset, noReset, "bad"),
     task("Delete branch", "Delete its data, history and endpoints.", branches.remove, noDeletion, "bad"),

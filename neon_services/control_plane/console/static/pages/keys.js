@@ -43,9 +43,9 @@ function create(context, projects) {
   ask("New API key", fields, "Create key", async ({ name, project, role, branch, days, shared }) => {
     const { key } = await change("POST", `${shared ? ORGANIZATION : ""}/api_keys`, {
       key_name: name.trim(),
-      project_id: project,
+      project_id: project || null,
       role: role || null,
-      branch_id: branch,
+      branch_id: branch || null,
       expires_at: Number(days) ? new Date(now() + days * 86_400_000) : null,
     });
     await context.done(`Created ${name}`);

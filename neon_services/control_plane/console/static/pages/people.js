@@ -44,6 +44,7 @@ export default async function peoplePage(context) {
     Groups: ({ user }) => user.groups.join(", "),
     "Last sign-in": ({ user }) => dateTime(user.signed_in_at),
     Actions: (entry) =>
+      session.is_admin &&
       actions(
         !entry.member.admin_by_group &&
           writeButton(entry.member.role === "admin" ? "Make member" : "Make admin", () => switchRole(context, entry), "small"),
