@@ -94,6 +94,7 @@ class SqlSession(pgclient.PgClient):
         self._answer: _Answer | None = None
         self._chunk: bytearray | None = None  # while it streams: the messages of one read
         self._key = b""
+        self._has_sent_much = False
         #: ParameterStatus and BackendKeyData messages, for a client that takes the session over.
         self.greeting = b""
         self.in_transaction = False
@@ -102,7 +103,8 @@ class SqlSession(pgclient.PgClient):
 
     @property
     def has_large_buffer(self) -> bool:
-        return len(self._buffer) > SMALL_BYTES
+        """Neither the receive buffer nor that of TLS shrinks again."""
+        return self._has_sent_much or len(self._buffer) > SMALL_BYTES
 
     # -- receiving
 
@@ -188,6 +190,8 @@ class SqlSession(pgclient.PgClient):
         self.abort()
 
     def on_lost(self, error: Exception | None) -> None:
+        if self.has_large_buffer:  # a session is in reference cycles, which Python collects only much later
+            self._buffer, self._whole, self._filled, self.transport = bytearray(), memoryview(b""), 0, None
         if self._answer is not None and not self._answer.done.done():
             self._answer.done.set_exception(ConnectionResetError("the compute ended the session"))
 
@@ -234,6 +238,7 @@ class SqlSession(pgclient.PgClient):
         assert self._answer is None, "one at a time"
         answer = self._answer = _Answer(asyncio.get_running_loop().create_future(), [], MAX_ANSWER_BYTES, turn)
         self._max_message_bytes = MAX_ANSWER_BYTES
+        self._has_sent_much |= len(request) > SMALL_BYTES
         self.write(request)
         try:
             await answer.done

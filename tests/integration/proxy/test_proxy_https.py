@@ -193,9 +193,10 @@ async def test_many_at_once(front: Front, sql: Sql) -> None:
     await until(lambda: front.metric("proxy_http_pool_opened_connections") <= 20, "only some sessions to be kept")
 
 
-async def test_large_requests_and_answers(sql: Sql) -> None:
-    text = "x" * 64_000_000
+async def test_large_requests_and_answers(front: Front, sql: Sql) -> None:
+    text, at_rest = "x" * 64_000_000, front.metric("process_resident_memory_bytes")
     assert (await sql({"query": "select $1::text as t", "params": [text]}))["rows"] == [{"t": text}]
+    await until(lambda: front.metric("process_resident_memory_bytes") < at_rest + len(text), "the memory to be freed")
     many = {"query": "select n, repeat('é', 500) as t from generate_series(1, 30000) n"}
     for result in (await sql({"queries": [many, many]}))["results"]:
         assert result["rowCount"] == 30000 and result["rows"] == [{"n": n + 1, "t": "é" * 500} for n in range(30000)]
