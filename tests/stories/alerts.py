@@ -13,6 +13,7 @@ from tests.credentials import Authority
 from tests.stories.cluster import REPOSITORY, Cluster, Failed, Log, say
 from tests.stories.failover import primary
 from tests.stories.upgrade import GROUPS
+from tests.support.dashboards import blank_panels
 from tests.waiting import wait_until
 
 NAME = "alerts"
@@ -35,7 +36,7 @@ _OLD_INDEX = """CREATE COLLATION old (provider = icu, locale = 'de', version = '
 CREATE TABLE names (name text COLLATE old PRIMARY KEY)"""
 HURRY = r"sed -Ei 's/for: [0-9]+m/for: 6s/; s/offset [0-9]+m/offset 20s/; s/\[1?5m\]/[2m]/' /etc/prometheus/neon/alerts.yml"
 _KNOCK = 'for round in 1 2; do for client in $(seq 8); do timeout 5 psql "$(cat $0)" -c "" 2>/dev/null & done; wait; done'
-_ASK = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:9090/api/v1/alerts').read().decode())"
+_ASK = "import sys, urllib.request as r; print(r.urlopen('http://127.0.0.1:9090' + sys.argv[1]).read().decode())"
 
 
 class Night:
@@ -49,9 +50,16 @@ class Night:
         for host in hosts.split():
             self.cluster.lab("exec", host, "--", "sh", "-ec", script)
 
+    def get(self, path: str):
+        return json.loads(self.cluster.lab("exec", "watch", "--", "python3", "-c", _ASK, path))
+
+    def expect_dashboards(self) -> None:
+        if blank := blank_panels(self.get, may_be_empty=True):
+            raise Failed(f"these panels of the Grafana dashboards have no data: {blank}")
+
     def firing(self) -> dict[str, list[str]]:
         """The summaries, by alert."""
-        alerts = json.loads(self.cluster.lab("exec", "watch", "--", "python3", "-c", _ASK))["data"]["alerts"]
+        alerts = self.get("/api/v1/alerts")["data"]["alerts"]
         found: dict[str, list[str]] = {}
         for alert in alerts:
             if alert["state"] == "firing":
@@ -90,6 +98,7 @@ def break_storage() -> None:
             night.on("two three", "systemctl start recovery_drill")
             log.goes_on(1000, patience_s=400)
             expect_silence(night)
+            night.expect_dashboards()
             neglect(night)
             lose_the_bucket(night, log)
             lose_services(night, log)
