@@ -24,7 +24,7 @@ from neon_services.control_plane.api.follow import FollowHandlers
 from neon_services.control_plane.api.grants import GrantHandlers
 from neon_services.control_plane.api.keys import KeyHandlers
 from neon_services.control_plane.api.logins import LoginHandlers
-from neon_services.control_plane.api.masking import MaskingHandlers
+from neon_services.control_plane.api.masking import ApprovalHandlers, MaskingHandlers
 from neon_services.control_plane.api.middleware import Access
 from neon_services.control_plane.api.monitoring import MonitoringHandlers
 from neon_services.control_plane.api.oidc import Provider
@@ -88,6 +88,7 @@ def public_application(services: Services, audit_log: AuditLog | None = None) ->
         ScheduleHandlers(services),
         RestoreHandlers(services, branches),
         MaskingHandlers(branches),
+        ApprovalHandlers(services),
         SnapshotHandlers(services, branches, endpoints),
         UpgradeHandlers(services, branches, endpoints),
         FollowHandlers(services),

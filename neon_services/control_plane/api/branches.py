@@ -179,7 +179,7 @@ class BranchHandlers:
     """The routes of branches."""
 
     def __init__(self, services: Services, endpoints: EndpointHandlers) -> None:
-        self.services = self._services = services
+        self._services = services
         self._endpoints = endpoints
 
     def routes(self) -> list[web.RouteDef]:

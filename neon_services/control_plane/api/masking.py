@@ -9,6 +9,7 @@ from neon_services.control_plane.api import resources
 from neon_services.control_plane.api.access import default_branch, project_of
 from neon_services.control_plane.api.branches import BranchHandlers, CreatedBranch, NewBranchBody
 from neon_services.control_plane.api.middleware import STATE, format_time, read_body
+from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.model import Project, Refused, State
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
@@ -57,8 +58,6 @@ class MaskingHandlers:
             web.post("/projects/{project}/branch_anonymized", self.create),
             web.get(f"{branch}/anonymized_status", self.status),
             web.get(f"{branch}/masking_rules", self.rules),
-            web.get(f"{branch}/approved_masking_rules", self.approved),
-            web.put(f"{branch}/approved_masking_rules", self.approve),
         ]
 
     @route(role="developer", body=MaskedBranchBody, status=201, returns=CreatedBranch, errors=[409, 423, 501])
@@ -72,23 +71,6 @@ class MaskingHandlers:
         _check(body.masking_rules)
         body.branch_create.annotation_value = body.annotation_value or body.branch_create.annotation_value
         return await self._branches.answer_creation(request, body.branch_create, body.masking_rules)
-
-    @route(role="viewer")
-    async def approved(self, request: web.Request) -> Approval:
-        """Get the rules with which developers may make masked copies of a branch."""
-        return Approval(project_of(request).branch(request.match_info["branch"]).approved_rules)
-
-    @route(role="owner", body=Approval)
-    async def approve(self, request: web.Request) -> Approval:
-        """Approve those rules, or withdraw the approval."""
-        body, branch_id = await read_body(request, Approval), request.match_info["branch"]
-        _check(body.masking_rules or [])
-
-        def approve(state: State) -> None:
-            state.project(request.match_info["project"]).branch(branch_id).approved_rules = body.masking_rules or None
-
-        await self._branches.services.log.decide(f"approved masking rules of {branch_id}", approve)
-        return Approval(body.masking_rules or None)
 
     @route(role="viewer")
     async def rules(self, request: web.Request) -> MaskingRules:
@@ -126,6 +108,34 @@ class MaskingHandlers:
             "created_at": format_time(branch.created_at),
             "updated_at": format_time(branch.updated_at),
         }
+
+
+class ApprovalHandlers:
+    """The routes of the rules that an owner has approved."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+
+    def routes(self) -> list[web.RouteDef]:
+        approval = "/projects/{project}/branches/{branch}/approved_masking_rules"
+        return [web.get(approval, self.approved), web.put(approval, self.approve)]
+
+    @route(role="viewer")
+    async def approved(self, request: web.Request) -> Approval:
+        """Get the rules with which developers may make masked copies of a branch."""
+        return Approval(project_of(request).branch(request.match_info["branch"]).approved_rules)
+
+    @route(role="owner", body=Approval)
+    async def approve(self, request: web.Request) -> Approval:
+        """Approve those rules, or withdraw the approval."""
+        body, branch_id = await read_body(request, Approval), request.match_info["branch"]
+        _check(body.masking_rules or [])
+
+        def approve(state: State) -> None:
+            state.project(request.match_info["project"]).branch(branch_id).approved_rules = body.masking_rules or None
+
+        await self._services.log.decide(f"approved masking rules of {branch_id}", approve)
+        return Approval(body.masking_rules or None)
 
 
 def _rules_of(project: Project, branch_id: str) -> list[Rule]:
