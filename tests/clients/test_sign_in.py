@@ -160,17 +160,17 @@ def test_neonctl_auth(project, browser, shell, tmp_path, program):
 def test_the_cli_manages_keys(project, shell):
     assert "org-default" in shell.run("neonctl orgs list")
     made = {
-        scope: json.loads(shell.run(f"neonctl api-keys create --name ci {scope} -o json 2> /dev/null"))
+        scope: json.loads(shell.run(f"neonctl api-keys create --name nightly {scope} -o json 2> /dev/null"))
         for scope in ("", "--org-id org-default", f"--project-id {project.id}")
     }
     key = made[f"--project-id {project.id}"]
     assert "main" in shell.run(f"NEON_API_KEY={key['key']} neonctl branches list")
     assert "only" in shell.run(f"NEON_API_KEY={key['key']} neonctl projects create", status=1)
     listed = json.loads(shell.run("neonctl api-keys list --org-id org-default -o json"))
-    assert [one["id"] for one in listed if one["name"] == "ci" and one["last_used_at"]] == [key["id"]]
+    assert [one["id"] for one in listed if one["name"] == "nightly" and one["last_used_at"]] == [key["id"]]
     for one in made.values():
         shell.run(f"neonctl api-keys revoke {one['id']} --org-id org-default")
-    assert '"ci"' not in shell.run("neonctl api-keys list -o json")
+    assert "nightly" not in shell.run("neonctl api-keys list -o json")
 
 
 def test_keys_work_while_the_provider_is_down(project, provider, browser, whole):
