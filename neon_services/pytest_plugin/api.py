@@ -24,7 +24,7 @@ class Api:
     def __init__(self) -> None:
         """Raises ApiFailure."""
         self._host, self._key = os.environ.get("NEON_API_HOST", "").rstrip("/"), os.environ.get("NEON_API_KEY", "").strip()
-        if not self._host.startswith(("http://", "https://")) or not self._key:
+        if not self._host.startswith(("http://", "https://")) or not self._host.endswith("/api/v2") or not self._key:
             raise ApiFailure("set NEON_API_HOST to the URL of /api/v2, and NEON_API_KEY; neon-local prints both")
         self._tls = ssl.create_default_context()
         if authority := os.environ.get("NODE_EXTRA_CA_CERTS"):

@@ -19,6 +19,7 @@ import msgspec
 import psycopg
 
 from neon_services.local.control_plane import ZONE, for_drivers
+from neon_services.protocols.api_errors import Cause
 from neon_services.pytest_plugin.api import Api, ApiFailure
 
 LIFETIME = timedelta(minutes=15)
@@ -147,14 +148,24 @@ class Branches:
 
     def _create(self, name: str, parent: str, endpoints: list[Any]) -> Any:
         branch = {"name": self._prefix + name, "parent_id": parent, **_expiry()}
-        return self._api.change("POST", self._path, {"branch": branch, "endpoints": endpoints})
+        try:
+            return self._api.change("POST", self._path, {"branch": branch, "endpoints": endpoints})
+        except ApiFailure as failure:
+            if Cause.BRANCHES_LIMIT_EXCEEDED in str(failure):
+                raise ApiFailure(
+                    f"the project has no room for more branches: lower neon_ahead ({failure})", failure.status
+                ) from None
+            raise
 
     def _start(self, name: str, parent: str) -> tuple[Branch, str]:
         """A running branch, and the path of its endpoint."""
         made, wanted = self._create(name, parent, [{"type": "read_write"}]), self._settings.database
         uris = [one for one in made.get("connection_uris", ()) if wanted in ("", one["connection_parameters"]["database"])]
         if not uris:
-            raise ApiFailure(f"the API knows the owner's password of no database {wanted!r}: check neon_database, or reset it")
+            raise ApiFailure(
+                f"the API gave no connection string for {wanted or 'any database'}: check neon_database. If that is right, "
+                "reset its owner's password on the parent: it is unknown, or also opens a branch that this key may not use"
+            )
         endpoint = f"/projects/{self._project}/endpoints/{made['endpoints'][0]['id']}"
         self._api.change("POST", f"{endpoint}/start")
         uri = uris[0]["connection_uri"]

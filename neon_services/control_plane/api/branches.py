@@ -427,6 +427,8 @@ class BranchHandlers:
         project_id, branch_id, operation = request.match_info["project"], request.match_info["branch"], ""
         body: resources.Branch | None = None
         is_final = query_flag(request, "hard_delete")
+        if branch_id == request[CALLER].branch:
+            raise Refused(403, f"{request[CALLER]} is for this branch, so it may delete only its descendants")
 
         def delete(state: State) -> None:
             nonlocal operation, body

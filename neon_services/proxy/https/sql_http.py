@@ -9,8 +9,9 @@ import contextlib
 import json
 import logging
 import urllib.parse
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from aiohttp import web
@@ -209,31 +210,36 @@ class SqlOverHttp:
                 raise BadRequest(f"{STREAM_TYPE} takes one 'query' without 'params'; separate its statements by semicolons")
             async with self._pool.session(login, request.remote or "") as session:
                 return await _stream(request, session, statements[0][0])
-        results = await self._execute(login, request.remote or "", opening, statements, turn)
         modes = [_array_mode(query, headers) for query in queries]
 
-        def encode() -> list[bytes]:
-            return encode_answer(results, modes, raw=headers.get(_RAW) == "true", is_batch=opening is not None)
+        async def encode(results: list[Result]) -> list[bytes]:
+            work = partial(encode_answer, results, modes, raw=headers.get(_RAW) == "true", is_batch=opening is not None)
+            large = sum(len(row) for result in results for row in result.rows) > _INLINE_BYTES
+            try:
+                return await asyncio.to_thread(work) if large else work()
+            except (ValueError, RecursionError) as error:
+                raise BadRequest(f"the answer cannot be put into JSON (ask for {_RAW}): {error}") from None
 
-        large = sum(len(row) for result in results for row in result.rows) > _INLINE_BYTES
-        try:
-            parts = await asyncio.to_thread(encode) if large else encode()
-        except (ValueError, RecursionError) as error:
-            raise BadRequest(f"the answer cannot be put into JSON (ask for {_RAW}): {error}") from None
+        async def run(session: SqlSession) -> list[bytes]:
+            try:
+                if opening is None:
+                    return await encode(await session.execute(statements, turn))
+                return await _transaction(session, opening, statements, turn, encode)
+            except (AnswerTooLarge, BadRequest) as error:
+                effect = "the statement may have taken effect" if opening is None else "the transaction was rolled back"
+                raise type(error)(f"{error}; {effect}") from None
+
+        parts = await self._in_session(login, request.remote or "", run)
         echoed = {} if opening is None else {name: headers[name] for name in _BATCH_HEADERS if name in headers}
         sent = _FROM_ANYWHERE | echoed | {"Content-Type": "application/json; charset=utf-8"}
         return await _send(request, parts, sent) if turn.is_taken else web.Response(body=b"".join(parts), headers=sent)
 
-    async def _execute(
-        self, login: Login, address: str, opening: str | None, statements: list[Statement], turn: Turn
-    ) -> list[Result]:
+    async def _in_session(self, login: Login, address: str, run: Callable[[SqlSession], Awaitable[list[bytes]]]) -> list[bytes]:
         """The compute ends the pool's sessions when a statement needs their database, so any of them can be gone."""
         for _ in range(MAX_IDLE_PER_ENDPOINT + 1):
             with contextlib.suppress(NotBegun):
                 async with self._pool.session(login, address) as session:
-                    if opening is None:
-                        return await session.execute(statements, turn)
-                    return await _transaction(session, opening, statements, turn)
+                    return await run(session)
         raise ConnectionResetError("the compute ends each session before its first statement")
 
 
@@ -291,10 +297,21 @@ async def _stream(request: web.Request, session: SqlSession, script: str) -> web
     return response
 
 
-async def _transaction(session: SqlSession, opening: str, statements: list[Statement], turn: Turn) -> list[Result]:
-    """All or nothing."""
+async def _transaction(
+    session: SqlSession,
+    opening: str,
+    statements: list[Statement],
+    turn: Turn,
+    encode: Callable[[list[Result]], Awaitable[list[bytes]]],
+) -> list[bytes]:
+    """All or nothing. It commits only when the answer is ready, so that an error never hides a commit."""
     try:
-        return (await session.execute([(opening, []), *statements, ("COMMIT", [])], turn))[1:-1]
+        parts = await encode((await session.execute([(opening, []), *statements], turn))[1:])
+        try:
+            await session.command("COMMIT")
+        except NotBegun as error:  # the batch may have had a COMMIT of its own, so it must not run again
+            raise ConnectionResetError(str(error)) from None
+        return parts
     except StatementFailed:
         if session.in_transaction:
             await session.command("ROLLBACK")

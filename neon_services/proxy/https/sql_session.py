@@ -122,7 +122,7 @@ class SqlSession(pgclient.PgClient):
             await turn.take()
         except NoTurn as error:
             if not done.done():
-                done.set_exception(AnswerTooLarge(f"{error}; the statement may have taken effect"))
+                done.set_exception(AnswerTooLarge(str(error)))
             self.abort()
         self._resume()
 

@@ -214,6 +214,20 @@ async def test_large_requests_and_answers(front: Front, sql: Sql) -> None:
         assert "too large" in (await sql({"query": query}, status=507))["message"]
 
 
+async def test_a_refused_result_hides_no_commit(sql: Sql) -> None:
+    await sql({"query": "create table refused (n int unique deferrable initially deferred)"})
+    insert = {"query": "insert into refused values (1)"}
+    for query, status in (
+        ("select repeat('x', 1000) from generate_series(1, 66500)", 507),
+        ("select repeat(chr(1), 1000) from generate_series(1, 50000)", 507),
+        ("select to_json(repeat('x', 11000000))", 400),
+    ):
+        assert "was rolled back" in (await sql({"queries": [insert, {"query": query}]}, status=status))["message"]
+        assert "may have taken effect" in (await sql({"query": query}, status=status))["message"]
+    assert (await sql({"queries": [insert, insert]}, status=400))["code"] == "23505"
+    assert (await sql({"query": "table refused"}))["rows"] == []
+
+
 async def test_large_answers_wait_for_their_turn_and_small_ones_do_not(front: Front, sql: Sql) -> None:
     def sessions(event: str) -> int:
         return front.server.query(f"select count(*) from pg_stat_activity where wait_event = '{event}'")[0][0]

@@ -140,6 +140,7 @@ async def test_a_key_for_a_branch_opens_nothing_of_others(gate, client):
     for kind, shown in (("branches", {"dev", "deeper"}), ("endpoints", {"ep-dev"}), ("snapshots", {"snap-dev"})):
         assert {one["id"] for one in (await ask(client, "agent", f"GET {P}/{kind}"))[1][kind]} == shown
     assert (await ask(client, "agent", f"GET {P}/branches/count"))[1] == {"count": 2}
+    assert (await ask(client, "agent", f"DELETE {P}/branches/dev"))[0] == 403
 
 
 async def test_a_key_for_a_kept_branch_does_not_open_the_restored_one(client, services):
