@@ -167,9 +167,13 @@ class Endpoint(Server):
 
     def _delete_and_recover(self) -> None:
         path = f"/branches/{self.branch_id}"
-        if self._replica is None and not self._project.call("GET", path)["branch"]["default"] and not self.children():
-            self._project.call("DELETE", path)
-            self._project.call("POST", f"{path}/recover")
+        if self._replica or self.fails_over or self._project.call("GET", path)["branch"]["default"] or self.children():
+            return
+        record = self._project.whole.control.agent.directory / f"{self._endpoint['id']}.json"
+        assert record.exists()
+        self._project.call("DELETE", path)
+        wait_until(lambda: not record.exists(), "the removal of the compute", DEADLINE_S)  # which would end the next one
+        self._project.call("POST", f"{path}/recover")
 
     def _agents(self) -> dict[Path, Process]:
         whole = self._project.whole

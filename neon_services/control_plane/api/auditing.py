@@ -86,14 +86,15 @@ class Auditing:
         if running := [one["id"] for one in operations if one["status"] == "running"]:
             event = replace(event, project_id=operations[0]["project_id"])
             self._log.record(event)
-            self._running[event.id] = event, running
-            self._note_outcomes()
+            if self._control_log is not None:
+                self._running[event.id] = event, running
+                self._note_outcomes()
         else:
             has_failed = any(one["status"] == "failed" for one in operations)
             self._log.record(replace(event, outcome="failed" if has_failed else outcome_of(response.status)))
 
     def _note_outcomes(self) -> None:
-        for event, ids in list(self._running.values()) if self._control_log else ():
+        for event, ids in list(self._running.values()):
             project = self._control_log and self._control_log.state.projects.get(event.project_id or "")
             known = [project.operations[i] for i in ids if project and i in project.operations]
             if all(one.finished_at for one in known):

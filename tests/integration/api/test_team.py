@@ -52,7 +52,7 @@ class Key:
 
 
 def wait_for_end(session):
-    with pytest.raises(psycopg.OperationalError, match=r"terminating connection|closed"):
+    with pytest.raises(psycopg.OperationalError, match=r"terminating connection|closed|forced disconnect"):  # or by PgBouncer
         session.execute("SELECT pg_sleep(60)")
 
 
