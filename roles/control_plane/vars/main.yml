@@ -32,17 +32,19 @@ __control_plane_files:
     owner: "{{ cluster_user }}"
     mode: "0600"
     fixed: the passwords of this cluster are encrypted with it. Set control_plane_password_key to the content of that file
+  - path: "{{ __control_plane_oidc_file }}" # emptied without a provider, so that no former client secret stays
+    content: "{{ __control_plane_oidc | to_nice_json if control_plane_oidc_issuer else '' }}\n"
+    owner: "{{ cluster_user }}"
+    mode: "0600"
+  - path: "{{ __control_plane_state_dir }}"
+    owner: "{{ cluster_user }}"
+    mode: "0700"
   - path: /usr/local/sbin/neon-api-key
     content: "{{ lookup('ansible.builtin.template', 'neon-api-key.j2') }}"
     mode: "0755"
   - path: /usr/local/sbin/neon-admin
     content: "{{ lookup('ansible.builtin.template', 'neon-admin.j2') }}"
     mode: "0755"
-__control_plane_oidc_config:
-  path: "{{ __control_plane_oidc_file }}"
-  content: "{{ __control_plane_oidc | to_nice_json }}\n"
-  owner: "{{ cluster_user }}"
-  mode: "0600"
 __control_plane_key_command:
   path: /usr/local/sbin/neon-keys
   content: |
