@@ -320,7 +320,7 @@ def test_constants_have_the_value_of_the_last_release_that_had_them():
 
     entries = [(path[1:], entry) for path, sources in NAMES.items() for entry in " ".join(sources.values()).split()]
     wanted = json.dumps([(path, name) for path, entry in entries if (name := entry.partition("=")[0]).isupper()])
-    released = under("0.1.0", wanted) | under("0.2.0", wanted)
+    released = under("0.1.0", wanted) | under("0.2.0", wanted) | under("0.3.0", wanted)
     assert len(released) > 50
     assert under(None, wanted) == released
 
