@@ -541,7 +541,7 @@ paths:
       - name: hard_delete
         in: query
         required: false
-        schema: {description: 'Delete it for good, also if it is deleted already.', type: boolean}
+        schema: {description: 'Delete it permanently, also if it is deleted already.', type: boolean}
       responses:
         '200':
           description: OK

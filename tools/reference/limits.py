@@ -73,7 +73,7 @@ def _objects() -> Rows:
     yield "Recovery window of a deleted project", _time(model.RECOVERY_WINDOW_S), "Its data is deleted.", _FIXED
     window = f"{model.BRANCH_RECOVERY_WINDOW_S // 3600} hours"
     yield "Recovery window of a deleted branch", window, "Its data is deleted.", _FIXED
-    yield "Recoverable branches per project", str(removal.DELETED_BRANCHES_MAX), "The oldest is deleted for good.", _FIXED
+    yield "Recoverable branches per project", str(removal.DELETED_BRANCHES_MAX), "The oldest is deleted permanently.", _FIXED
     yield "Users", f"{users.USERS_MAX:,}", "403 at the first sign-in", _FIXED
     yield "Groups of a user", f"{oidc.GROUPS_MAX:,}", "403 at sign-in", _FIXED
     yield "Users and groups with a role in a project", str(grants.GRANTS_MAX), "422", _FIXED

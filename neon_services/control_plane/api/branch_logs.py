@@ -3,7 +3,6 @@
 import asyncio
 import time
 from collections import Counter
-from datetime import datetime
 from typing import Annotated, Literal, NotRequired, TypedDict
 
 import msgspec
@@ -12,7 +11,7 @@ from aiohttp import web
 from neon_services.control_plane.api import resources
 from neon_services.control_plane.api.access import may_read_log
 from neon_services.control_plane.api.log_records import SEVERITY_NUMBERS, LogRecord, Severity, records_of
-from neon_services.control_plane.api.middleware import API_KEY, STATE, query_number, read_body
+from neon_services.control_plane.api.middleware import API_KEY, STATE, query_number, read_body, read_time
 from neon_services.control_plane.api.monitoring import without_passwords
 from neon_services.control_plane.api.paging import page_of
 from neon_services.control_plane.api.services import Services
@@ -61,8 +60,11 @@ class LogQuery(msgspec.Struct):
         if self.since and self.start_time:
             raise Refused(422, "give since or start_time, not both")
         try:
-            end = _seconds(self.end_time) if self.end_time else time.time()
-            start = _seconds(self.start_time) if self.start_time else end - parse_duration(self.since or default)
+            end = read_time(self.end_time, "end_time", future=None) if self.end_time else time.time()
+            if self.start_time:
+                start = read_time(self.start_time, "start_time", future=None)
+            else:
+                start = end - parse_duration(self.since or default)
         except ValueError as error:
             raise Refused(422, f"the window: {error}") from None
         if start >= end:
@@ -83,13 +85,6 @@ class LogFields(TypedDict):
 class LogFieldValues(TypedDict):
     values: list[str]
     is_truncated: bool
-
-
-def _seconds(text: str) -> float:
-    moment = datetime.fromisoformat(text)
-    if moment.tzinfo is None:
-        raise ValueError(f"{text!r} is not a time like 2026-12-17T15:00:00Z")
-    return moment.timestamp()
 
 
 class BranchLogHandlers:

@@ -417,7 +417,7 @@ class BranchHandlers:
         returns=BranchResult,
         also={204: "The branch does not exist."},
         errors=[422],
-        query={"hard_delete": Annotated[bool, about("Delete it for good, also if it is deleted already.")]},
+        query={"hard_delete": Annotated[bool, about("Delete it permanently, also if it is deleted already.")]},
     )
     async def delete(self, request: web.Request) -> BranchResult | web.Response:
         """Delete a branch and its endpoints. It stays recoverable for a day.

@@ -20,8 +20,8 @@ function recover(context, { id, name }) {
 /** @param {Context} context @param {any} branch */
 function purge(context, { id, name }) {
   const losses = [`The data of ${name} is deleted now. This cannot be undone.`];
-  confirmLoss({ title: `Delete ${name} for good`, losses, label: "Delete for good" }, () =>
-    change("DELETE", `${context.projectPath}/branches/${id}?hard_delete=true`).then(() => context.done(`Deleted ${name} for good`)),
+  confirmLoss({ title: `Delete ${name} permanently`, losses, label: "Delete permanently" }, () =>
+    change("DELETE", `${context.projectPath}/branches/${id}?hard_delete=true`).then(() => context.done(`Deleted ${name} permanently`)),
   );
 }
 
@@ -36,7 +36,7 @@ export function deletedBranches(context) {
       mayUse(context.project, branch) &&
       actions(
         writeButton("Recover", () => recover(context, branch), "small"),
-        writeButton("Delete for good", () => purge(context, branch), "small.bad"),
+        writeButton("Delete permanently", () => purge(context, branch), "small.bad"),
       ),
   };
   return context.deletedBranches.length > 0 && card("Recently deleted", null, table(context.deletedBranches, columns));
