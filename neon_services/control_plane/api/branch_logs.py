@@ -10,7 +10,7 @@ from aiohttp import web
 
 from neon_services.control_plane.api import resources
 from neon_services.control_plane.api.access import may_read_log
-from neon_services.control_plane.api.log_records import SEVERITY_NUMBERS, LogRecord, Severity, records_of
+from neon_services.control_plane.api.log_records import SEVERITY_NUMBERS, LogRecord, Severity, begins_before, records_of
 from neon_services.control_plane.api.middleware import API_KEY, STATE, query_number, read_body, read_time
 from neon_services.control_plane.api.monitoring import without_passwords
 from neon_services.control_plane.api.paging import page_of
@@ -163,6 +163,6 @@ class BranchLogHandlers:
             url = f"{agent_url}/v1/endpoint/{endpoint_id}/logs?limit={LOG_LINES_MAX}&cursor={cursor}"
             page = await self._services.nodes.call_agent(host, "GET", url, timeout_s=TIMEOUT_S)
             lines[:0], cursor = page["lines"], page.get("cursor")
-            if not cursor or any(record.timestamp.timestamp() < start for record in records_of(endpoint_id, page["lines"])):
+            if not cursor or begins_before(page["lines"], start):
                 break
         return await asyncio.to_thread(lambda: records_of(endpoint_id, without_passwords(lines)))
