@@ -123,7 +123,7 @@ class Diagnosis:
                 if days := status.get("scrub_days"):
                     found.notes.append(f"Pageserver {i} needs {days} days for one scrub, because of scrub_bytes_per_period.")
                 stalls = msgspec.convert(status.get("problems", []), list[Problem])
-                found.others += (Problem(one.cause, f"pageserver {i}: {one.message}") for one in stalls)
+                found.others += (Problem(one.cause, f"pageserver {i}: {one.message}", one.blocks_clients) for one in stalls)
 
     async def _compute_hosts(self, state: State, found: Findings) -> None:
         urls = {name: f"{host.url}/v1" for name, host in state.compute_hosts.items()}

@@ -35,6 +35,7 @@ from neon_services.pageserver.layers.values import MissingKey, format_key, parse
 from neon_services.pageserver.location_config import LocationConf, check_tenant_conf
 from neon_services.pageserver.tenants.import_cluster import ImportRefused
 from neon_services.pageserver.tenants.manager import TenantManager
+from neon_services.pageserver.tenants.problems import problems_of
 from neon_services.pageserver.tenants.secondary import Heatmap, heatmap_of
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.tenants.timelines import TimelineFactory
@@ -152,7 +153,7 @@ class ManagementApi:
             "unavailable": self._tenants.why_unavailable(),
             "is_full": self._tenants.disk_is_full(),
             **self._counts,
-            "problems": msgspec.to_builtins(self._problems()),
+            "problems": msgspec.to_builtins(self._problems() + problems_of(self._tenants.tenants.values())),
         }
         return json_response({"id": self._node_id} | {name: value for name, value in problems.items() if value})
 

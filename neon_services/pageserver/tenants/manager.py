@@ -151,7 +151,9 @@ class TenantManager:
         if tenant.state == "Broken":
             raise ApiError(500, f"tenant {shard} is broken: {tenant.broken_reason}")
         if tenant.state != "Active":
-            raise ApiError(503, f"tenant {shard} is not active, it is {tenant.state}: try again")
+            tenant.has_refused_request = True
+            cause = f" ({tenant.bucket_error})" if tenant.state == "Attaching" and tenant.bucket_error else ""
+            raise ApiError(503, f"tenant {shard} is not active, it is {tenant.state}{cause}: try again")
         return tenant
 
     async def timeline_for_reads(self, shard: TenantShardId, timeline_id: TimelineId) -> Timeline:

@@ -48,6 +48,8 @@ class Tenant(TenantTimelines):
         super().__init__(node, shard, conf, directory)
         self.state = "Attaching"  #: "Attaching", "Active", "Stopping" or "Broken"
         self.broken_reason = ""
+        self.bucket_error = ""  #: why the last attempt to load failed, while it is "Attaching"
+        self.has_refused_request = False  #: because it was still loading
         self.ready = asyncio.Event()  #: set when loading has ended, well or not
         self._creation = TimelineCreation(self)
         self.create_timeline = self._creation.create
@@ -72,7 +74,8 @@ class Tenant(TenantTimelines):
         try:
             async with self.node.loads.take(self):
                 await self._load()
-        except RemoteStorageError:
+        except RemoteStorageError as error:
+            self.bucket_error = str(error)
             raise
         except Exception as error:
             self.state, self.broken_reason = "Broken", str(error) or repr(error)
