@@ -6,6 +6,7 @@ Paths and bodies are Neon's (``/control/v1``, ``/upcall/v1``); compute hosts are
 import logging
 from dataclasses import asdict
 from typing import Any
+from urllib.parse import urlsplit
 
 import msgspec
 from aiohttp import web
@@ -32,6 +33,8 @@ from neon_services.ground.http import ApiError, json_response, optional_field, r
 
 log = logging.getLogger(__name__)
 
+_NEEDS_TOKEN = {Scope.PAGESERVER_API: "location_config", Scope.SAFEKEEPER_DATA: "utilization", Scope.COMPUTE_AGENT: "endpoint"}
+
 
 class NodeApi:
     """Nodes come in by registering, or by an operator.
@@ -55,10 +58,20 @@ class NodeApi:
             answer = await self._nodes.call(scope, "GET", f"{known}/status", timeout_s=3, compute_host=host)
         except NodeError:
             return
-        if isinstance(answer, dict) and answer.get("id") == node_id:
+        if isinstance(answer, dict) and answer.get("id") == node_id and not await self._is_local_stranger(scope, known, host):
             raise ApiError(
                 409, f"{known} still answers as node {node_id}: stop it first, or give the new one at {wished} another identity"
             )
+
+    async def _is_local_stranger(self, scope: Scope, url: str, compute_host: str | None) -> bool:
+        """Whether another neon-local has taken the port. On other hosts, a node with other keys may still use our bucket."""
+        if urlsplit(url).hostname != "127.0.0.1":
+            return False
+        try:
+            await self._nodes.call(scope, "GET", f"{url}/{_NEEDS_TOKEN[scope]}", timeout_s=3, compute_host=compute_host)
+        except NodeError as error:
+            return error.status == 401
+        return False
 
     def routes(self) -> list[web.RouteDef]:
         """All of them."""

@@ -14,7 +14,9 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from neon_services.local.processes import end_leftovers, find_marked, kill
+from neon_services.local.processes import end_leftovers, find_marked, give_to_services, kill
+from neon_services.local.services import installed_majors
+from neon_services.local.state import read_state
 from tests.manual import REPOSITORY, documented
 from tests.manual.shell import Shell
 from tests.support.cluster import titled
@@ -122,6 +124,27 @@ def test_two_that_start_at_once_both_work(local):
         with ThreadPoolExecutor(2) as threads:
             started = list(threads.map(lambda one: one.start(180), (local, other)))
         assert [execute(connstr, "select 1") for connstr in started] == [[(1,)]] * 2
+    finally:
+        other.popen.kill()
+        other.popen.wait()
+        end_leftovers(other.data)
+
+
+@pytest.mark.long
+def test_it_starts_again_after_another_one_has_taken_its_ports(local):
+    execute(local.start(), "create table t as select 1 as n")
+    local.signal(signal.SIGINT)
+    assert local.wait() == 0, local.text
+    other = Local(local.data.with_name("other"))
+    other.data.mkdir()
+    state = read_state(other.data / "state.json", installed_majors())
+    state.ports = read_state(local.data / "state.json", installed_majors()).ports
+    state.save(other.data / "state.json")
+    give_to_services(other.data)
+    try:
+        theirs = other.start()
+        assert execute(local.start(), "table t") == [(1,)]
+        assert execute(theirs, "select to_regclass('t')") == [(None,)]
     finally:
         other.popen.kill()
         other.popen.wait()
