@@ -145,9 +145,11 @@ def test_a_direct_call_is_refused(ground: Ground, compute: Database, callee: str
         callers |= {"heap_insert": "heap_insert", "mdunlinkfork": "a static function"}
     symbols = run("nm", "--defined-only", *([] if is_lto else ["--dynamic"]), server).stdout
     addresses = {name: int(address, 16) for address, _, name in map(str.split, symbols.splitlines())}
+    # conda-forge's server finds its libraries relative to its own path, which the copy does not have.
+    libraries = run(compute.bin / "pg_config", "--libdir").stdout.strip()
     for caller, named in callers.items():
         with_direct_call(server, patched, addresses[caller], addresses[callee])
-        done = run(patched, "-D", compute.pgdata, check=False, timeout=60)
+        done = run(patched, "-D", compute.pgdata, check=False, timeout=60, LD_LIBRARY_PATH=libraries)
         assert f"{named} calls {callee}() directly" in done.stderr
 
 
