@@ -161,7 +161,8 @@ async def send_partial(timeline: Timeline, *, whole: bool = False, verify: bool 
     """
     while True:
         async with timeline.partial_backup_lock:
-            if timeline.cancelled or timeline.evicted:
+            # The log may have entered its next segment while the caller waited.
+            if timeline.cancelled or timeline.evicted or awaits_full_segment(timeline):
                 return
             wanted, known = describe(timeline), timeline.control.partial_backup
             if wanted is None or (is_uploaded if whole else is_covered)(known, wanted):

@@ -11,6 +11,7 @@ from neon_services.ground.lsn import Lsn
 from neon_services.protocols.feedback import PageserverFeedback
 from neon_services.safekeeper.config import OffloadConfig
 from neon_services.safekeeper.connections import Peer
+from neon_services.safekeeper.offload.partial_backup import back_up_partial
 from neon_services.safekeeper.offload.tasks import Offload
 from tests.unit.safekeeper.offload.support import SEGMENT, World, failing
 from tests.unit.safekeeper.test_timelines import Clock
@@ -120,6 +121,21 @@ async def test_the_pieces_of_a_segment_stay_until_all_of_it_is_in_the_bucket(sce
     await scene.backed_up()
     (later,) = (name for name in await after_the_timeout() if name.endswith(".partial"))
     assert later != piece
+
+
+async def test_an_upload_that_has_waited_into_the_next_segment_keeps_the_pieces(scene):
+    world = scene.world
+    await back_up_partial(scene.timeline)
+    (piece,) = scene.uploads()
+    world.append(world.wal.until(world.wal.end + 1, 100).end)
+    for _ in range(2):  # the segment is noticed, and its upload becomes due
+        scene.tend()
+        scene.clock.now += CONFIG.partial_backup_timeout_s
+    world.append(world.wal.until(world.wal.end + SEGMENT, 60_000).end)
+    await scene.idle()
+    scene.tend()
+    await scene.idle()
+    assert scene.uploads() == [piece]
 
 
 async def test_the_last_segment_is_sent_when_its_time_has_come_and_then_the_timeline_goes(scene: Scene) -> None:
