@@ -56,7 +56,7 @@ def http(
         with urllib.request.build_opener(*handlers).open(request, timeout=timeout) as answer:
             text = answer.read().decode()
     except urllib.error.HTTPError as error:
-        error.msg = f"{error.msg}: {error.read().decode(errors='replace')[:500]}"
+        error.msg = f"{error.msg}: {error.read().decode(errors='replace')[:4000]}"
         raise
     return json.loads(text) if text.strip() else None
 
