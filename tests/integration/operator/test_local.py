@@ -9,6 +9,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import psycopg
@@ -65,19 +66,25 @@ class Local:
         assert find_marked(self.data) == []
         return code
 
+    def close(self):
+        if self.popen is not None and self.popen.poll() is None:
+            self.popen.kill()
+            self.popen.wait()
+        end_leftovers(self.data)
+
 
 @pytest.fixture
 def local() -> Iterator[Local]:
     with tempfile.TemporaryDirectory(prefix="neon-local-") as text:
         Path(text).chmod(0o755)
-        made = Local(Path(text).resolve() / "data")
-        try:
+        with closing(Local(Path(text).resolve() / "data")) as made:
             yield made
-        finally:
-            if made.popen is not None and made.popen.poll() is None:
-                made.popen.kill()
-                made.popen.wait()
-            end_leftovers(made.data)
+
+
+@pytest.fixture
+def other(local):
+    with closing(Local(local.data.with_name("other"))) as made:
+        yield made
 
 
 def execute(connstr: str, sql: str) -> list[tuple[object, ...]]:
@@ -118,37 +125,25 @@ def test_data_and_address_outlive_every_way_to_stop(local: Local) -> None:
 
 
 @pytest.mark.long
-def test_two_that_start_at_once_both_work(local):
-    other = Local(local.data.with_name("other"))
-    try:
-        with ThreadPoolExecutor(2) as threads:
-            started = list(threads.map(lambda one: one.start(180), (local, other)))
-        assert [execute(connstr, "select 1") for connstr in started] == [[(1,)]] * 2
-    finally:
-        other.popen.kill()
-        other.popen.wait()
-        end_leftovers(other.data)
+def test_two_that_start_at_once_both_work(local, other):
+    with ThreadPoolExecutor(2) as threads:
+        started = list(threads.map(lambda one: one.start(180), (local, other)))
+    assert [execute(connstr, "select 1") for connstr in started] == [[(1,)]] * 2
 
 
 @pytest.mark.long
-def test_it_starts_again_after_another_one_has_taken_its_ports(local):
+def test_it_starts_again_after_another_one_has_taken_its_ports(local, other):
     execute(local.start(), "create table t as select 1 as n")
     local.signal(signal.SIGINT)
     assert local.wait() == 0, local.text
-    other = Local(local.data.with_name("other"))
     other.data.mkdir()
     state = read_state(other.data / "state.json", installed_majors())
     state.ports = read_state(local.data / "state.json", installed_majors()).ports
     state.save(other.data / "state.json")
     give_to_services(other.data)
-    try:
-        theirs = other.start()
-        assert execute(local.start(), "table t") == [(1,)]
-        assert execute(theirs, "select to_regclass('t')") == [(None,)]
-    finally:
-        other.popen.kill()
-        other.popen.wait()
-        end_leftovers(other.data)
+    theirs = other.start()
+    assert execute(local.start(), "table t") == [(1,)]
+    assert execute(theirs, "select to_regclass('t')") == [(None,)]
 
 
 def test_an_encrypted_directory_stays_so_and_needs_its_root_key(local):
