@@ -121,5 +121,5 @@ async def _send_pieces_again(timeline: Timeline, missing: Collection[str]) -> No
             timeline.save_partial_backup(
                 tuple(part if part.name in usable else replace(part, status=DELETING) for part in known)
             )
+        log.warning("timeline %s: its last WAL segment is missing from the bucket: uploading it again", timeline.ttid)
         await timeline.unbroken(send_partial(timeline))
-    log.warning("timeline %s: its last WAL segment was missing from the bucket: uploaded it again", timeline.ttid)
