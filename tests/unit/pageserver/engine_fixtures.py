@@ -110,3 +110,8 @@ class Engine:
 def new_shard() -> TenantShardId:
     """A fresh unsharded tenant."""
     return TenantShardId(TenantId.generate())
+
+
+def write(timeline: Timeline, lsn: int, *rows: tuple[int, int, bytes]) -> None:
+    batch = ValueBatch.build([(0, key, lsn, kind, value) for key, kind, value in rows])
+    timeline.ingest(batch, lsn, timeline.last_record_lsn)

@@ -12,8 +12,7 @@ from neon_services.pageserver.compaction.detach import detach_from_ancestor
 from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.layers.values import IMAGE, WAL
 from neon_services.pageserver.timeline.retention import GarbageCollected, Retention
-from tests.unit.pageserver.engine_fixtures import Engine, new_shard
-from tests.unit.pageserver.tenants.test_tenant_lifecycle import write
+from tests.unit.pageserver.engine_fixtures import Engine, new_shard, write
 
 
 async def test_a_detached_branch_needs_no_ancestor(tmp_path: Path):

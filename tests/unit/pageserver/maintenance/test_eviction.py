@@ -14,8 +14,7 @@ from neon_services.pageserver.layers.values import IMAGE
 from neon_services.pageserver.maintenance.eviction import evict_idle, evict_oldest, evict_when_due
 from neon_services.pageserver.settings import DiskLimits
 from neon_services.pageserver.timeline.timeline import Timeline
-from tests.unit.pageserver.engine_fixtures import Engine, new_shard
-from tests.unit.pageserver.tenants.test_tenant_lifecycle import write
+from tests.unit.pageserver.engine_fixtures import Engine, new_shard, write
 from tests.waiting import until
 
 KEYS = 200

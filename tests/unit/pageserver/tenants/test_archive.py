@@ -7,8 +7,7 @@ import pytest
 from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TimelineId
 from neon_services.pageserver.layers.values import IMAGE
-from tests.unit.pageserver.engine_fixtures import Engine, new_shard
-from tests.unit.pageserver.tenants.test_tenant_lifecycle import write
+from tests.unit.pageserver.engine_fixtures import Engine, new_shard, write
 
 
 async def test_an_archived_timeline_rests_until_it_is_wanted(tmp_path: Path):

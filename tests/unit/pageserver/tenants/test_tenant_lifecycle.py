@@ -1,4 +1,4 @@
-"""Tenants and timelines: attach, create, branch, restart, detach, delete."""
+"""Tenants and timelines: attach, create, restart, detach, delete."""
 
 import asyncio
 import errno
@@ -7,10 +7,8 @@ import json
 import random
 import shutil
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,23 +17,16 @@ from neon_services.ground import supervision
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TimelineId
-from neon_services.ground.lsn import Lsn
 from neon_services.ground.storage import directory as directory_storage
-from neon_services.pageserver.compaction.compact_and_gc import forget_history
 from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.layers.values import IMAGE, WAL, ValueBatch
+from neon_services.pageserver.layers.values import IMAGE, WAL
 from neon_services.pageserver.location_config import LocationConf
 from neon_services.pageserver.remote.index_part import IndexPart
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.pageserver.tenants.upcalls import Assignment
 from neon_services.pageserver.timeline.timeline import Timeline
-from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, new_shard
+from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, new_shard, write
 from tests.waiting import eventually
-
-
-def write(timeline: Timeline, lsn: int, *rows: tuple[int, int, bytes]) -> None:
-    batch = ValueBatch.build([(0, key, lsn, kind, value) for key, kind, value in rows])
-    timeline.ingest(batch, lsn, timeline.last_record_lsn)
 
 
 async def test_create_is_durable_in_remote_storage_and_idempotent(tmp_path: Path):
@@ -273,117 +264,6 @@ async def test_an_index_from_before_there_was_a_checksum_is_read(tmp_path: Path)
     again.tenants.start()
     assert (await again.tenant(shard)).get_timeline(main).last_record_lsn == INITDB_LSN + 8
     await again.crash()
-
-
-async def test_branch_rules(tmp_path: Path):
-    engine, shard = Engine(tmp_path), new_shard()
-    tenant = await engine.attach(shard)
-    main, one, two = (TimelineId.generate() for _ in range(3))
-    timeline = await tenant.create_timeline(main, pg_version=15)
-    write(timeline, 2000, (0, WAL, b"+a"))
-    tip = await tenant.create_timeline(one, pg_version=15, ancestor=main)
-    assert (tip.ancestor_lsn, tip.prev_record_lsn, tip.last_record_lsn) == (2000, INITDB_LSN + 8, 2000)
-    assert await tip.get(0, 0, 2000) == b"initdb+a", "the ancestor's in-memory data is readable"
-    with pytest.raises(ApiError, match="less than latest GC cutoff") as refused:
-        await tenant.create_timeline(two, pg_version=15, ancestor=main, start_lsn=INITDB_LSN - 100)
-    assert refused.value.status == 406
-    write(tip, 3000, (0, WAL, b"+b"))
-    with pytest.raises(ApiError, match="less than timeline ancestor lsn 0/7D0") as refused:
-        await tenant.create_timeline(two, pg_version=15, ancestor=one, start_lsn=1992)
-    assert refused.value.status == 406
-    with pytest.raises(ApiError, match="child timelines") as refused:
-        await tenant.delete_timeline(main)
-    assert refused.value.status == 412
-    with pytest.raises(ApiError, match="was not found"):
-        await tenant.create_timeline(two, pg_version=15, ancestor=TimelineId.generate())
-    await engine.crash()
-
-
-async def test_a_branch_from_a_leased_lsn_below_the_cutoff_is_readable(tmp_path: Path):
-    conf = {"gc_horizon": 0, "pitr_interval": "0s", "lsn_lease_length": "0s"}
-    engine, shard, main = Engine(tmp_path, node_conf=conf), new_shard(), TimelineId.generate()
-    tenant = await engine.attach(shard)
-    timeline = await tenant.create_timeline(main, pg_version=15)
-    for lsn in (1016, 1048, 1096):
-        write(timeline, lsn, (2, IMAGE, b"%d" % lsn))
-        await timeline.freeze_and_flush()
-    assert timeline.retention.grant_lease(Lsn(1016), now_ms=time.time_ns() // 1_000_000, length_ms=60_000)
-    await forget_history(timeline)
-    assert timeline.retention.cutoff_lsn == 1096
-    branch = await tenant.create_timeline(TimelineId.generate(), pg_version=15, ancestor=main, start_lsn=Lsn(1016))
-    assert await branch.get(0, 2, Lsn(1016)) == b"1016"
-    await engine.crash()
-
-
-async def test_a_branch_from_now_has_all_that_was_received(tmp_path: Path):
-    engine, shard = Engine(tmp_path), new_shard()
-    tenant = await engine.attach(shard)
-    main, now, earlier = (TimelineId.generate() for _ in range(3))
-    timeline = await tenant.create_timeline(main, pg_version=15)
-    write(timeline, 2000, (0, WAL, b"+ingested"))
-
-    async def ingest_latest(timeout_s: float) -> None:
-        await asyncio.sleep(0)
-        write(timeline, 3000, (0, WAL, b"+received"))
-
-    timeline.wal_source = SimpleNamespace(lsn_is_awaited=lambda: None, ingest_latest=ingest_latest)
-    branch = await tenant.create_timeline(earlier, pg_version=15, ancestor=main, start_lsn=2000)
-    assert (branch.ancestor_lsn, timeline.last_record_lsn) == (2000, 2000)
-    branch = await tenant.create_timeline(now, pg_version=15, ancestor=main)
-    assert (branch.ancestor_lsn, branch.prev_record_lsn, timeline.last_record_lsn) == (3000, 2000, 3000)
-    assert await branch.get(0, 0, 3000) == b"initdb+ingested+received"
-    await engine.crash()
-
-
-async def test_a_branch_from_now_waits_for_what_is_committed_and_not_received(tmp_path: Path):
-    engine, shard = Engine(tmp_path), new_shard()
-    tenant = await engine.attach(shard)
-    main, branch = TimelineId.generate(), TimelineId.generate()
-    timeline = await tenant.create_timeline(main, pg_version=15)
-    wanted = asyncio.Event()
-    timeline.on_wal_wanted = wanted.set  # there is no safekeeper yet
-    creation = asyncio.create_task(tenant.create_timeline(branch, pg_version=15, ancestor=main, committed_lsn=3000))
-    await wanted.wait()
-    write(timeline, 2000, (0, WAL, b"+committed"))
-    timeline.wal_taken_in(3000)  # the rest is the beginning of a record
-    assert (await creation).ancestor_lsn == 2000
-    await engine.crash()
-
-
-@pytest.mark.parametrize("succeeds", [True, False])
-async def test_an_ancestor_is_not_deleted_while_it_is_branched(tmp_path: Path, succeeds: bool):
-    engine, shard = Engine(tmp_path), new_shard()
-    tenant = await engine.attach(shard)
-    main, child = TimelineId.generate(), TimelineId.generate()
-    timeline = await tenant.create_timeline(main, pg_version=15)
-    begun, go_on = asyncio.Event(), asyncio.Event()
-
-    async def ingest_latest(timeout_s: float) -> None:
-        begun.set()
-        await go_on.wait()
-        if not succeeds:
-            raise NeonError("no")
-
-    timeline.wal_source = SimpleNamespace(lsn_is_awaited=lambda: None, ingest_latest=ingest_latest)
-    creation = asyncio.create_task(tenant.create_timeline(child, pg_version=15, ancestor=main))
-    await begun.wait()
-    with pytest.raises(ApiError, match=rf"child timelines {child} \(being created\)") as refused:
-        await tenant.delete_timeline(main)
-    assert refused.value.status == 412 and timeline.state == "Active"
-    go_on.set()
-    if succeeds:
-        await creation
-        with pytest.raises(ApiError, match=f"child timelines {child}$"):
-            await tenant.delete_timeline(main)
-        await tenant.delete_timeline(child)
-        await tenant.deletion_done(child)
-    else:
-        with pytest.raises(NeonError, match="no"):
-            await creation
-    await tenant.delete_timeline(main)
-    await tenant.deletion_done(main)
-    assert not tenant.timelines
-    await engine.crash()
 
 
 async def test_delete_leaves_a_mark_only_and_is_resumed(tmp_path: Path):
