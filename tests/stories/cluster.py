@@ -81,8 +81,18 @@ class Cluster:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        if kind is not None:
+            self._save_journals()
         if kind is None or not os.environ.get("KEEP"):
             self.lab("destroy")
+
+    def _save_journals(self) -> None:
+        """For a host that is off or hangs, the file gets the lab's error, which must not hide the story's own."""
+        for host in sorted({host for members in self.groups.values() for host in members}):
+            with (self.home / f"{host}.journal").open("w") as journal:
+                argv = ["timeout", "--verbose", "60", *LAB, "exec", host, "--", "journalctl", "--output=short-precise"]
+                subprocess.run(argv, env=self._environment, stdout=journal, stderr=subprocess.STDOUT, check=False)
+        say(f"the hosts' journals are in {self.home}")
 
     @property
     def connection(self) -> Path:
