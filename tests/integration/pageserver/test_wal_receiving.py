@@ -60,6 +60,7 @@ class FakeSafekeeper:
         self.start, self.wal = start, wal
         self.cut_after: int | None = None
         self.end_normally = False
+        self.receiver: WalReceiver | None = None
         self.starts: list[int] = []
         self.feedback: list[Any] = []
         self.kept_back: bytes | None = None
@@ -69,6 +70,9 @@ class FakeSafekeeper:
     @property
     def end(self) -> int:
         return self.start + len(self.wal)
+
+    async def delivered(self, lsn: int) -> None:
+        await eventually(lambda: (self.receiver.last_received_msg_lsn or 0) >= lsn, "the WAL before the cut")
 
     def on_feedback(self, body: memoryview) -> None:
         self.feedback.append(parse_receiver_message(bytes(body)))
@@ -105,7 +109,7 @@ class _SafekeeperSession:
             connection.send_copy_data(XLogData(Lsn(at), Lsn(safekeeper.end), 0, part).pack())
             sent += len(part)
             if safekeeper.cut_after is not None and sent >= safekeeper.cut_after:
-                await asyncio.sleep(0.05)  # let the bytes arrive: an aborted connection may lose them
+                await safekeeper.delivered(start + sent)  # an aborted connection may lose what is on its way
                 connection.abort()
                 return
         if safekeeper.end_normally:
@@ -148,7 +152,7 @@ def make_wal(timeline: Timeline, messages: int, size: int = 900) -> tuple[int, b
 async def receiving(timeline: Timeline, broker: FakeBroker, safekeeper: FakeSafekeeper) -> AsyncIterator[WalReceiver]:
     """A receiver of WAL, and the safekeeper, which the broker has not announced yet."""
     await safekeeper.server.start("127.0.0.1", 0)
-    receiver = WalReceiver(timeline, broker, 7)  # type: ignore[arg-type]
+    receiver = safekeeper.receiver = WalReceiver(timeline, broker, 7)  # type: ignore[arg-type]
     receiver.start()
     try:
         yield receiver
