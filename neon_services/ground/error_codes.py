@@ -15,6 +15,8 @@ class ErrorCode(StrEnum):
     TOO_MANY_PAST_READS = "TOO_MANY_PAST_READS"  #: the project's computes of the past are all in use; one will become idle
     POSTGRES_CANNOT_START = "POSTGRES_CANNOT_START"  #: Postgres itself refuses, so a retry does not help
     REPLICA_NEEDS_PRIMARY = "REPLICA_NEEDS_PRIMARY"  #: the replica can start only after its primary has run
+    DISK_HUNG = "DISK_HUNG"  #: the service's disk completes no write, so it answers every request with this error
+    HOST_NOT_REACHED = "HOST_NOT_REACHED"  #: this control plane cannot reach a compute host that works; another one may
 
 
 #: Releases up to 0.3.0 send no codes, and are peers during a rolling upgrade. These are their texts, which cannot change.

@@ -88,6 +88,7 @@ class ComputeHost(_Part):
     pg_versions: list[int]
     zone: str = ""
     scheduling: Scheduling = "active"
+    until_restart: bool = False  # a playbook has drained it for a reboot, and the next run of a playbook activates it
 
 
 class Timeline(_Part):
