@@ -329,12 +329,13 @@ def _units(groups: Groups, hostvars: HostVars, host: str) -> list[str]:
     ]
 
 
-# Who may connect to which port: (group that listens, port variable, groups that use it).
+# Who may connect to which port: (group that listens, port variable, groups that use it). Safekeepers probe pageservers and compute
+# agents, as the witnesses of a failover.
 FLOWS = (
     ("storage_broker", "storage_broker_port", ("safekeepers", "pageservers")),
     ("safekeepers", "safekeeper_pg_port", ("computes", "pageservers", "safekeepers")),
     ("safekeepers", "safekeeper_http_port", ("safekeepers", "pageservers", "control_plane")),
-    ("pageservers", "pageserver_pg_port", ("computes",)),
+    ("pageservers", "pageserver_pg_port", ("computes", "safekeepers")),
     ("pageservers", "pageserver_http_port", ("control_plane",)),
     ("computes", "compute_http_port", ()),
     ("object_store", "object_store_port", ("safekeepers", "pageservers", "control_plane", "bucket_mirror")),
@@ -345,7 +346,7 @@ FLOWS = (
 _METRICS_PORTS = ("storage_broker_port", "control_plane_port", "monitoring_node_port")  # besides all that are called _http_port
 # The same as FLOWS for hosts that run endpoints. Clients reach those through the proxies only; control planes probe them.
 _AGENT_FLOWS = (
-    ("computes", "compute_agent_http_port", ("control_plane",)),
+    ("computes", "compute_agent_http_port", ("control_plane", "safekeepers")),
     ("computes", "compute_agent_first_port", ("proxies", "control_plane")),
 )
 # The same for the first instance of a machine, when there is somebody who reads the machine's metrics.

@@ -47,11 +47,11 @@
       - [store1, 8333, "{{ storage or inventory_hostname == 'broker1' }}"]
       - [sk1, 5454, "{{ storage or inventory_hostname in groups['computes'] }}"]
       - [sk1, 7676, "{{ storage or inventory_hostname == 'broker1' }}"]
-      - [ps1, 6400, "{{ inventory_hostname in groups['computes'] + ['ps1'] }}"]
+      - [ps1, 6400, "{{ inventory_hostname in groups['computes'] + groups['safekeepers'] + ['ps1'] }}"]
       - [ps1, 9898, "{{ inventory_hostname in ['ps1', 'broker1'] }}"]
       - [broker1, 1234, "{{ inventory_hostname == 'ps1' }}"]
       - [broker1, 5432, true]
-      - [compute1, 3079, "{{ inventory_hostname == 'broker1' }}"]
+      - [compute1, 3079, "{{ inventory_hostname in groups['safekeepers'] + ['broker1'] }}"]
       - [compute1, 55433, true]
       - [compute1, 3080, "{{ inventory_hostname == 'compute1' }}"]
 

@@ -201,7 +201,7 @@ def test_each_port_is_open_to_exactly_those_who_use_it(topology: ModuleType, inv
         5454: others | {ip["ps1"], ip["compute1"], ip["compute2"]},
         7676: others | {ip["ps1"]},
     }
-    assert open_to(topology, inventory, "ps1") == {6400: {ip["compute1"], ip["compute2"]}, 9898: set()}
+    assert open_to(topology, inventory, "ps1") == {6400: others | {ip["sk1"], ip["compute1"], ip["compute2"]}, 9898: set()}
     assert open_to(topology, inventory, "store1") == {8333: {ip["sk1"], ip["sk2"], ip["sk3"], ip["ps1"]}}
     assert open_to(topology, inventory, "compute1") == {3080: set()}
 
@@ -210,7 +210,7 @@ def test_endpoints_are_reached_through_proxies(topology: ModuleType, controlled:
     ip = {host: controlled.hostvars[host]["ansible_host"] for host in controlled.groups["all"]}
     assert open_to(topology, controlled, "compute3") == {
         3080: set(),
-        3079: {ip["broker1"]},
+        3079: {ip["broker1"], ip["sk1"], ip["sk2"], ip["sk3"]},
         "55500-64500": {ip["proxy1"], ip["broker1"]},
     }
     assert open_to(topology, controlled, "broker1")[1234] == {ip["ps1"], ip["proxy1"]}
