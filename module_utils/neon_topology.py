@@ -329,8 +329,8 @@ def _units(groups: Groups, hostvars: HostVars, host: str) -> list[str]:
     ]
 
 
-# Who may connect to which port: (group that listens, port variable, groups that use it). Safekeepers probe pageservers and compute
-# agents, as the witnesses of a failover.
+# Who may connect to which port: (group that listens, port variable, groups that use it).
+# Safekeepers probe pageservers and compute agents, as the witnesses of a failover.
 FLOWS = (
     ("storage_broker", "storage_broker_port", ("safekeepers", "pageservers")),
     ("safekeepers", "safekeeper_pg_port", ("computes", "pageservers", "safekeepers")),
