@@ -1,6 +1,7 @@
 """What a tree offers to programs, playbooks and inventories. ``python -m tests.surface`` adds it to the checked list.
 
-The source is read and not run, so that the same code describes every released commit.
+The source is read and not run, so that the same code describes every released commit. That search misses routes and flags
+that are declared in a loop, so those of the working tree come from its routers and parsers (``live_surface.py``).
 """
 
 import ast
@@ -12,18 +13,31 @@ from pathlib import Path
 
 import yaml
 
+from tests import live_surface
+
 REPOSITORY = Path(__file__).resolve().parents[1]
 LIST = REPOSITORY / "tests/public_surface.txt"
 _HEADER = "# The public surface: KIND OWNER NAME. `python -m tests.surface` adds what is new. No line is ever removed.\n"
 _RENAMED = {"walproposer_main": "walproposer"}  # files of the same command
 _SERVED_BY = {"debug_http.py": "safekeeper"}  # releases had the file in ground
+_LIVE_KINDS = ("route", "flag", "subcommand")
+_OF_OTHER_PROGRAMS = {"flag local -w", "flag local -x", "flag recovery_drill -D"}  # the search takes these for ours
 _METHODS = ("get", "post", "put", "patch", "delete")
 _METRIC = re.compile(r"\w*(Counter|Gauge|Histogram|Summary|MetricFamily|gauge)")
 
 
 def surface(tree: Path) -> set[str]:
     """One line for each thing that is offered."""
-    return {*_variables(tree), *_playbooks(tree), *_modules(tree), *_commands(tree), *_services(tree), *_make_targets(tree)}
+    found = {*_variables(tree), *_playbooks(tree), *_modules(tree), *_commands(tree), *_services(tree), *_make_targets(tree)}
+    if tree != REPOSITORY:
+        return found - _OF_OTHER_PROGRAMS
+    return {line for line in found if line.split()[0] not in _LIVE_KINDS} | routes_and_flags()
+
+
+def routes_and_flags() -> set[str]:
+    """Of the working tree."""
+    commands = [module for module, source in _sources(REPOSITORY) if "ArgumentParser(" in source]
+    return {*live_surface.routes(), *(line for module in commands for line in live_surface.flags(_owner(module), module))}
 
 
 def listed() -> set[str]:
@@ -56,18 +70,27 @@ def _modules(tree: Path) -> Iterator[str]:
 
 def _commands(tree: Path) -> Iterator[str]:
     yield from (f"command - {name}" for name in tomllib.loads((tree / "pyproject.toml").read_text())["project"]["scripts"])
-    for path in (path for package in ("neon_services", "simulation", "lab") for path in (tree / package).rglob("*.py")):
-        source, module = path.read_text(), ".".join(path.relative_to(tree).with_suffix("").parts).removesuffix(".__main__")
-        if path.name == "__main__.py" or re.search(r'(?s)ArgumentParser\(.*if __name__ == "__main__"', source):
-            yield f"command python-m {module}"
+    for module, source in _sources(tree):
+        if module.endswith(".__main__") or re.search(r'(?s)ArgumentParser\(.*if __name__ == "__main__"', source):
+            yield f"command python-m {module.removesuffix('.__main__')}"
         yield from (f"command python-m {former}" for former in re.findall(r'run_moved\("([\w.]+)"', source))
         if "ArgumentParser(" in source:
-            owner = module.removesuffix(".main").removesuffix(".cli").rpartition(".")[2]
-            owner = _RENAMED.get(owner, owner)
+            owner = _owner(module)
             yield from (f"flag {owner} {flag}" for flag in re.findall(r'"(--[a-z][a-z0-9_-]*|-[a-zA-Z])"', source))
             yield from (
                 f"subcommand {owner} {name}" for name in re.findall(r'\b(?:add_parser|command)\(\s*"([a-z-]+)"', source)
             )
+
+
+def _sources(tree: Path) -> Iterator[tuple[str, str]]:
+    """The name and the text of each module."""
+    for path in (path for package in ("neon_services", "simulation", "lab") for path in (tree / package).rglob("*.py")):
+        yield ".".join(path.relative_to(tree).with_suffix("").parts), path.read_text()
+
+
+def _owner(module: str) -> str:
+    name = module.removesuffix(".__main__").removesuffix(".main").removesuffix(".cli").rpartition(".")[2]
+    return _RENAMED.get(name, name)
 
 
 def _services(tree: Path) -> Iterator[str]:

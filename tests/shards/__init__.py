@@ -232,7 +232,8 @@ SHARDS = {
     "upgrades": _stories(
         "roles/neon_services/ roles/postgres/ playbooks/update_postgres.yml */neon_artifact */neon_libraries */neon_install"
         " */neon_service */neon_sources compat/ tests/releases.py docs/operate/upgrade",
-        {"from-0.1.0": 32, "from-0.2.0": 30, "from-0.3.0": 30, "upgrade": 18, "postgres": 18, "majors": 22, "debian": 26},
+        {"from-0.1.0": 32, "from-0.2.0": 30, "from-0.3.0": 30, "from-0.4.0": 30}
+        | {"upgrade": 18, "postgres": 18, "majors": 22, "debian": 26},
     ),
     "disasters": _stories(
         "roles/safekeeper/ roles/pageserver/ roles/nodes/ roles/compute_agent/ playbooks/recover.yml playbooks/remove_"

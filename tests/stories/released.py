@@ -4,6 +4,7 @@ import copy
 import json
 import re
 import shutil
+from functools import partial
 from pathlib import Path
 
 from tests.releases import RELEASES, released_tree
@@ -78,9 +79,10 @@ def from_0_2_0() -> None:
             raise Failed("the upgrade has not taken over the private CA")
 
 
-def from_0_3_0() -> None:
-    with Cluster("from-0-3-0", GROUPS) as cluster:
-        _deploy(cluster, "0.3.0")
+def from_release(version: str) -> None:
+    """0.3.0 or later."""
+    with Cluster(f"from-{version.replace('.', '-')}", GROUPS) as cluster:
+        _deploy(cluster, version)
         _upgrade_projects(cluster)
 
 
@@ -161,5 +163,6 @@ def _expect_status(cluster: Cluster, status: int) -> None:
 PARTS = {
     "from-0.1.0": from_0_1_0,
     "from-0.2.0": from_0_2_0,
-    "from-0.3.0": from_0_3_0,
+    "from-0.3.0": partial(from_release, "0.3.0"),
+    "from-0.4.0": partial(from_release, "0.4.0"),
 }

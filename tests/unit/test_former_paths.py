@@ -18,7 +18,7 @@ import pytest
 
 from neon_services.compat.former_paths import ALIASES
 from neon_services.compat.tables import REMOVED
-from tests.releases import RELEASES, REPOSITORY, released_tree
+from tests.releases import REPOSITORY, WITH_PUBLIC_NAMES, released_tree
 from tests.unit.test_imports import imported_names
 
 #: A later release put another field of the same type at a position, so only calls by keyword keep their meaning.
@@ -32,7 +32,7 @@ def modules_of(tree, *packages):
             yield ".".join(path.relative_to(tree).with_suffix("").parts).removesuffix(".__init__")
 
 
-@pytest.mark.parametrize("commit", RELEASES.values())
+@pytest.mark.parametrize("commit", WITH_PUBLIC_NAMES)
 def test_every_released_module_imports_in_a_new_process(commit):
     names = sorted(set(modules_of(released_tree(commit), "neon_services", "simulation")))
     assert len(names) > 200
@@ -66,7 +66,7 @@ def has_member(owner, name):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", RELEASES.values())
+@pytest.mark.parametrize("commit", WITH_PUBLIC_NAMES)
 def test_the_names_and_methods_of_a_release_exist(commit):
     missing = []
     for module, name, definition in released_definitions(commit):
@@ -129,7 +129,7 @@ def accepts(function, added, by_position, by_keyword):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", RELEASES.values())
+@pytest.mark.parametrize("commit", WITH_PUBLIC_NAMES)
 def test_the_calls_of_a_release_bind(commit):
     refused = []
     for module, name, definition in released_definitions(commit):

@@ -1,5 +1,6 @@
 """Programs keep working: nothing that a release has offered goes away, and each release can be told from the others."""
 
+import argparse
 import re
 import subprocess
 import sys
@@ -7,8 +8,11 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from aiohttp import web
 
 from neon_services import __version__
+from neon_services.admin.main import make_parser
+from tests import live_surface
 from tests.releases import RELEASES, released_tree
 from tests.surface import REPOSITORY, listed, surface
 
@@ -19,6 +23,34 @@ def test_the_tree_offers_exactly_what_is_listed():
     offered = surface(REPOSITORY)
     assert listed() - offered == set(), "a removal breaks programs: keep the name, and mark it as deprecated"
     assert offered - listed() == set(), "run python -m tests.surface"
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "line"),
+    [
+        ("POST", "/v1/tenant/{shard}/timeline", "route pageserver POST /v1/tenant/{}/timeline"),  # from a table
+        ("GET", "/cluster", "route control_plane GET /api/v2/cluster"),  # of a mounted application
+        ("GET", "/v1/timelines", "route storage_broker GET /v1/timelines"),  # added during the start
+    ],
+)
+def test_a_route_that_is_still_in_the_source_but_not_served_is_missed(monkeypatch, method, path, line):
+    add = web.UrlDispatcher.add_route
+
+    def add_others(router, *route, **options):
+        return None if route[:2] == (method, path) else add(router, *route, **options)
+
+    monkeypatch.setattr(web.UrlDispatcher, "add_route", add_others)
+    monkeypatch.setattr(web.UrlDispatcher, "add_get", lambda router, *route, **_: add_others(router, "GET", *route))
+    assert line in listed() - set(live_surface.routes())
+
+
+@pytest.mark.parametrize(("command", "flag"), [("backup", "--keep"), ("backup", "--encrypt-to"), ("status", "--json")])
+def test_a_flag_that_one_subcommand_has_lost_is_missed(monkeypatch, command, flag):
+    parser = make_parser()
+    (commands,) = (action.choices for action in parser._actions if isinstance(action, argparse._SubParsersAction))
+    del commands[command]._option_string_actions[flag]
+    monkeypatch.setattr("neon_services.admin.main.make_parser", lambda: parser)
+    assert f"flag admin/{command} {flag}" in listed() - set(live_surface.flags("admin", "neon_services.admin.main"))
 
 
 @pytest.mark.long

@@ -19,10 +19,12 @@ class _Built(BaseException):
     """Leaves a command's main() with its parser, before it parses anything."""
 
 
-def _parser_of(module: str) -> argparse.ArgumentParser:
+def parser_of(module: str) -> argparse.ArgumentParser:
+    """The parser that the module's main() builds."""
     main = importlib.import_module(module).main
     with (
-        mock.patch.dict(os.environ, clear=True),
+        mock.patch.dict(os.environ, {"PYTHONHASHSEED": "0"}, clear=True),
+        mock.patch.object(os, "execv", side_effect=RuntimeError("a command executes itself again, as for another hash seed")),
         mock.patch.object(argparse.ArgumentParser, "parse_known_args", autospec=True, side_effect=_Built) as parse,
     ):
         try:
@@ -73,4 +75,4 @@ def regions() -> dict[str, str]:
     modules = {name: target.partition(":")[0] for name, target in scripts.items()}
     modules |= {module.rpartition(".")[2]: module for module in _MODULES}
     common = frozenset({"--help", "--version"})
-    return {name: table(("flag", "default", "description"), _rows(name, _parser_of(m), common)) for name, m in modules.items()}
+    return {name: table(("flag", "default", "description"), _rows(name, parser_of(m), common)) for name, m in modules.items()}

@@ -15,7 +15,7 @@ from neon_services.local.services import http
 from neon_services.local.state import PORTS
 from tests.integration.operator.test_local import local as local
 from tests.ports import free_port
-from tests.releases import released_python
+from tests.releases import RELEASES, released_python
 from tests.support.api_support import OWNER, ApiProject, now
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -103,7 +103,7 @@ def stop(local):
     assert local.wait() == 0
 
 
-@pytest.mark.parametrize("commit", ["d8bc684", "f87d9489"])
+@pytest.mark.parametrize("commit", [commit for version, commit in RELEASES.items() if version != "0.1.0"])
 def test_local_directory(local, monkeypatch, commit):
     def rows(branch=None):
         return [n for (n,) in project.sql("select n from t order by n", branch=branch)]
