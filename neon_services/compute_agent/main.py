@@ -20,8 +20,8 @@ from neon_services.compute_agent.metrics import AgentCollector
 from neon_services.compute_agent.sizing import Machine
 from neon_services.compute_agent.wanted import PORTS_PER_ENDPOINT, HostSettings
 from neon_services.ground.auth import KeyRing
+from neon_services.ground.disk_gate import serve_from_disk
 from neon_services.ground.errors import ConfigError
-from neon_services.ground.http import serve
 from neon_services.ground.libraries import require_a_server
 from neon_services.ground.net import parse_host_port
 from neon_services.ground.process import PidFile, configure_logging, notify_systemd, run_service, wait_for_stop_signal
@@ -147,7 +147,7 @@ async def _serve(arguments: argparse.Namespace) -> int:
     reloading = loop.create_task(watch([item for item in (keys, certificate) if item is not None], period_s))
     measuring = supervise("measuring of endpoints", agent.keep_measuring)
     watching = supervise("watching of endpoints", agent.keep_watching)
-    server = await serve(HttpApi(agent, arguments.id, settings.pg_distrib_dir).application(keys), host, port)
+    server = await serve_from_disk(HttpApi(agent, arguments.id, settings.pg_distrib_dir).application(keys), host, port, workdir)
     log.info("listening on %s:%d", host, port)
     notify_systemd("READY=1")
     try:

@@ -17,7 +17,7 @@ from typing import Any
 
 from aiohttp import web
 
-from neon_services.ground import http
+from neon_services.ground.disk_gate import serve_from_disk
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
@@ -166,7 +166,7 @@ class PageserverNode:
         api = ManagementApi(self.tenants, self, self.settings.node_id, pg_version, self.settings.http_keys, stalls.problems)
         host, port = self.settings.listen_http
         try:
-            self._http = await http.serve(api.application, host, port)
+            self._http = await serve_from_disk(api.application, host, port, self.settings.workdir)
         except OSError as error:
             raise ConfigError(f"listen_http_addr: cannot listen on {host}:{port}: {error.strerror or error}") from error
         host, port = self.settings.listen_pg

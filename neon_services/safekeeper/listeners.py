@@ -8,8 +8,9 @@ from pathlib import Path
 from aiohttp import web
 
 from neon_services.ground.auth import KeyRing, Scope
+from neon_services.ground.disk_gate import serve_from_disk
 from neon_services.ground.errors import ConfigError
-from neon_services.ground.http import serve, serve_tls
+from neon_services.ground.http import serve_tls
 from neon_services.ground.http_access import HttpAccess
 from neon_services.ground.reload import Reloadable, watch
 from neon_services.ground.tls import ServerTls
@@ -67,7 +68,7 @@ class Listeners:
         checks = None if self._http_keys is None else http_access(self._http_keys)
 
         async def open_http(host: str, port: int) -> None:
-            self._http = await serve(application(checks), host, port)
+            self._http = await serve_from_disk(application(checks), host, port, config.datadir)
 
         async def open_https(host: str, port: int) -> None:
             assert self._http is not None and self._tls is not None
