@@ -9,10 +9,12 @@ from neon_services.admin.client import Client, RequestFailed
 from neon_services.ground.auth import Scope
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.net import Endpoint, parse_endpoint
+from neon_services.protocols.node_status import COMPUTE_HOST as COMPUTE_HOST
+from neon_services.protocols.node_status import PAGESERVER as PAGESERVER
+from neon_services.protocols.node_status import SAFEKEEPER as SAFEKEEPER
 
 T = TypeVar("T")
 
-PAGESERVER, SAFEKEEPER, COMPUTE_HOST = "pageserver", "safekeeper", "compute-host"
 #: Below /control/v1.
 PATHS = {PAGESERVER: "node", SAFEKEEPER: "safekeeper", COMPUTE_HOST: "compute_host"}
 _DIAGNOSIS_S = 15.0  # the control plane waits for its nodes
@@ -119,25 +121,12 @@ class Cluster:
             return [_tenant(found) for found in self.control("GET", "/control/v1/project") if not found["purging"]]
         return [tenant for node in self.nodes(PAGESERVER) for tenant in self._tenants_of(node)]
 
-    def reads_bucket(self) -> bool:
-        """Whether the control plane can list the nodes, for which it reads the bucket."""
-        status = self.control_plane and self.client.find(Scope.ADMIN, self.control_plane, "/status")
-        return not (status and status.get("bucket_is_silent"))
-
-    def waiting_failovers(self) -> list[str]:
-        """Why this control plane has not moved work from unreachable nodes. One of an earlier release does not say."""
-        waits = self.control_plane and self.client.find(Scope.ADMIN, self.control_plane, "/control/v1/failover")
-        return [f"{wait['subject']} waits for its failover: {wait['reason']}" for wait in waits or ()]
-
-    def diagnosis(self) -> tuple[list[str], list[str]]:
-        """The problems that the control plane's own checks have found, and its notes. One of an earlier release has none."""
-        if self.control_plane is None:
-            return [], []
+    def report(self, path: str) -> Any:
+        """None without a control plane, or from one of a release that lacks this route. Raises RequestFailed."""
         try:
-            found = self.client.find(Scope.ADMIN, self.control_plane, "/control/v1/diagnosis", _DIAGNOSIS_S)
+            return self.control_plane and self.client.find(Scope.ADMIN, self.control_plane, path, _DIAGNOSIS_S)
         except RequestFailed as error:
             raise _of_control_plane(error) from None
-        return (found["problems"], found["notes"]) if found else ([], [])
 
     def attached_to(self, pageserver: Node) -> list[str]:
         """The ids of the tenants that a pageserver serves."""

@@ -55,6 +55,7 @@ from neon_services.control_plane.state.people import ProjectRole
 from neon_services.control_plane.state.secrets import PasswordSeal, new_api_key
 from neon_services.ground.auth import KeyRing
 from neon_services.ground.cluster_epoch import wait_for_end
+from neon_services.ground.disk_watch import DiskWatch
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.http import serve
 from neon_services.ground.net import parse_host_port
@@ -251,6 +252,8 @@ async def _run(arguments: argparse.Namespace) -> int:
         work.append(supervise("repair of encryption keys", diagnosis.key_repair.run))
     if copy is not None:
         work.append(supervise("copying the control log to the disk", copy.run))
+        diagnosis.disk = DiskWatch(arguments.state_dir)
+        diagnosis.disk.start()
     if keys is not None:
         work.append(supervise("reloading of keys", partial(watch_files, [keys], _RELOAD_PERIOD_S)))
     log.info("serving on %s, control log at entry %d", arguments.listen, control_log.number)
@@ -269,7 +272,7 @@ async def _run(arguments: argparse.Namespace) -> int:
         await probes.close()
         await nodes.close()
         await storage.close()
-        if copy is not None:
+        if copy is not None and not (diagnosis.disk and diagnosis.disk.problem()):
             await copy.save()
     return 0
 

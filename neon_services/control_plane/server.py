@@ -42,7 +42,6 @@ from neon_services.control_plane.console.files import console_routes
 from neon_services.control_plane.import_api import ImportApi
 from neon_services.control_plane.node_api import NodeApi
 from neon_services.control_plane.proxy_api import ProxyApi
-from neon_services.control_plane.reconcile.diagnosis import Findings
 from neon_services.control_plane.reconcile.failover import Failover
 from neon_services.control_plane.reconcile.recovery import Recovery
 from neon_services.control_plane.state.audit_log import AuditLog
@@ -51,6 +50,7 @@ from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application
 from neon_services.ground.openapi import route
 from neon_services.protocols.api_errors import Cause
+from neon_services.protocols.judgement import Findings
 
 #: What a service must show, by the beginning of the path. Admin tokens open everything here.
 _SCOPES = {
@@ -59,6 +59,7 @@ _SCOPES = {
     "/proxy/": Scope.PROXY,
     "/v1/": Scope.PAGESERVER_API,
 }
+_HEALTH_READ_S = 0.25  # with the wait for nodes and the start of neon-admin, this stays below 2 s
 _OPEN = ("/status", "/metrics", "/console/")
 
 
@@ -74,7 +75,7 @@ async def _unknown(request: web.Request) -> web.StreamResponse:
 def public_application(services: Services, audit_log: AuditLog | None = None) -> web.Application:
     """``/api/v2``."""
     audit_log = audit_log or AuditLog(services.log.storage)
-    access = Access(services.computes, Auditing(audit_log, services.log), services.key_uses)
+    access = Access(services.computes, Auditing(audit_log, services.log), services.key_uses, services.log)
     application = web.Application(middlewares=[access.middleware])
     endpoints = EndpointHandlers(services)
     branches = BranchHandlers(services, endpoints)
@@ -148,6 +149,11 @@ def make_server(
         found = Findings() if services.diagnosis is None else await services.diagnosis.look()
         return json_response({"problems": [problem.message for problem in found.others], "notes": found.notes})
 
+    async def health(_: web.Request) -> web.Response:
+        await services.log.read_soon(_HEALTH_READ_S)
+        return json_response(Findings() if services.diagnosis is None else await services.diagnosis.look_now())
+
+    application.router.add_get("/control/v1/health", health)
     application.router.add_get("/control/v1/diagnosis", diagnosis)
     application.router.add_get("/status", status)
     application.router.add_get("/control/v1/failover", waiting_failovers)

@@ -28,6 +28,7 @@ class Cause(StrEnum):
     CONTROL_LOG = "control_log"
     MIRROR = "mirror"
     SOURCE = "source"
+    LINK = "link"
 
 
 class Problem(Struct, frozen=True):

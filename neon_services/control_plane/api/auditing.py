@@ -36,7 +36,7 @@ class Auditing:
 
     def event(self, request: web.Request, state: State, key_id: str) -> Event | None:
         """The event of a request that has just arrived; None when it is not audited."""
-        if request.method in ("GET", "HEAD") and not _reveals(request):
+        if only_looks(request):
             return None
         caller, project_id = caller_of(state, key_id, 0), request.match_info.get("project", "")
         assert caller is not None
@@ -122,6 +122,11 @@ def _granted(request: web.Request) -> str:
         return ""
     user = request[STATE].users.get(body.user_id)
     return _storable(f"{user.label if user else body.user_id or f'group {body.group}'}: {body.role or 'no role'}")
+
+
+def only_looks(request: web.Request) -> bool:
+    """Whether a request neither changes anything nor reveals a password."""
+    return request.method in ("GET", "HEAD") and not _reveals(request)
 
 
 def _reveals(request: web.Request) -> bool:

@@ -9,10 +9,12 @@ from neon_services.control_plane.api import resources
 from neon_services.control_plane.api.middleware import STATE, format_time
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.overview import NodeHealth, NodeScheduling, survey
+from neon_services.control_plane.reconcile.diagnosis import PROMPT_S
 from neon_services.control_plane.state.draining import set_draining
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
 from neon_services.protocols.health import Problem
+from neon_services.protocols.judgement import Findings
 from neon_services.protocols.usage import DrillResult
 
 
@@ -44,12 +46,16 @@ class ClusterHandlers:
     @route(role="admin")
     async def get(self, request: web.Request) -> Cluster:
         """Get the nodes, the problems and the last recovery drill."""
-        (nodes, drill), problems = await asyncio.gather(survey(request[STATE], self._services.nodes), self._problems())
+        figures = survey(request[STATE], self._services.nodes, PROMPT_S)
+        (nodes, drill), found = await asyncio.gather(figures, self._findings())
+        is_up = {(row.kind.replace("-", "_"), str(row.id)): row.state == "up" for row in found.nodes}
+        for node in nodes:
+            node["reachable"] = is_up.get((node["kind"], node["id"]), node["reachable"])
         shown = RecoveryDrill(format_time(drill.finished_at), drill.passed, drill.summary) if drill else None
-        return {"nodes": nodes, "problems": problems, "recovery_drill": shown}
+        return {"nodes": nodes, "problems": found.all(), "recovery_drill": shown}
 
-    async def _problems(self) -> list[Problem]:
-        return [] if self._services.diagnosis is None else (await self._services.diagnosis.look()).all()
+    async def _findings(self) -> Findings:
+        return Findings() if self._services.diagnosis is None else await self._services.diagnosis.look_now()
 
     @route(role="admin", errors=[409])
     async def drain(self, request: web.Request) -> NodeScheduling:

@@ -18,14 +18,14 @@ from neon_services.compat.former_paths import former_names
 from neon_services.control_plane.api.access import API_KEY as API_KEY
 from neon_services.control_plane.api.access import CALLER, authorize
 from neon_services.control_plane.api.access import STATE as STATE
-from neon_services.control_plane.api.auditing import BODY, Auditing
+from neon_services.control_plane.api.auditing import BODY, Auditing, only_looks
 from neon_services.control_plane.api.authentication import identify
 from neon_services.control_plane.api.typos import misspelled
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import Computes
 from neon_services.control_plane.nodes.relocation import HOST_IS_FULL
 from neon_services.control_plane.state.audit_log import Event
-from neon_services.control_plane.state.log import Undecided
+from neon_services.control_plane.state.log import ControlLog, Undecided
 from neon_services.control_plane.state.model import ApiKey, Missing, Refused, State
 from neon_services.control_plane.state.placement import NoRoom
 from neon_services.ground.errors import CorruptionError
@@ -41,13 +41,23 @@ B = TypeVar("B", bound=msgspec.Struct)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 _EVENT: web.RequestKey[Event] = web.RequestKey("audit_event", Event)
+_IS_CACHED: web.RequestKey[bool] = web.RequestKey("state_is_cached", bool)
+_MAY_BE_NEWER = (401, 403, 404)  # the key, the grant or the object may be in an entry that a slow bucket has yet to deliver
 _CAUSES: dict[type[Exception], str] = {NoRoom: Cause.NO_CAPACITY, Undecided: Cause.WRITE_NOT_CONFIRMED}
 
 
 class Access:
     """The middleware: who asks, and how errors look."""
 
-    def __init__(self, computes: Computes, auditing: Auditing | None = None, key_uses: dict[str, float] | None = None) -> None:
+    def __init__(
+        self,
+        computes: Computes,
+        auditing: Auditing | None = None,
+        key_uses: dict[str, float] | None = None,
+        control_log: ControlLog | None = None,
+    ) -> None:
+        """With ``control_log``, a request that only looks does not wait for a bucket that is away."""
+        self._log = control_log
         self._key_uses = {} if key_uses is None else key_uses
         self._computes = computes
         self._auditing = auditing
@@ -55,7 +65,10 @@ class Access:
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Check the key, give the handler the newest state, and turn every error into Neon's shape."""
-        response = await self._answer(request, handler)
+        is_prompt = self._log is not None and self._log.number > 0 and only_looks(request)
+        response = await self._answer(request, handler, is_prompt=is_prompt)
+        if _IS_CACHED in request and response.status in _MAY_BE_NEWER:
+            response = await self._answer(request, handler, is_prompt=False)
         if self._auditing and _EVENT in request:
             self._auditing.end(request[_EVENT], request, response, in_scope=API_KEY in request)
         response.headers.update({"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"})
@@ -72,9 +85,16 @@ class Access:
             self._auditing.begin(request[_EVENT], request)
         return key
 
-    async def _answer(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _state(self, request: web.Request, *, is_prompt: bool) -> State:
+        if self._log is None or not is_prompt:
+            return await self._computes.newest_state()
+        if await self._log.read_soon() is None:
+            request[_IS_CACHED] = True
+        return self._log.state
+
+    async def _answer(self, request: web.Request, handler: Handler, *, is_prompt: bool) -> web.StreamResponse:
         try:
-            request[STATE] = await self._computes.newest_state()
+            request[STATE] = await self._state(request, is_prompt=is_prompt)
             request[API_KEY] = self._admit(request, request[STATE])
             return await handler(request)
         except Refused as error:

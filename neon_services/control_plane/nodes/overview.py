@@ -59,6 +59,13 @@ async def _ask_safekeeper(nodes: NodeClient, node: Safekeeper) -> _Report:
     return _Report(True, space, positions, column("backlog_bytes"))
 
 
+async def _ask_within(nodes: NodeClient, node_id: str, node: Node, patience_s: float | None) -> _Report:
+    try:
+        return await asyncio.wait_for(_ask(nodes, node_id, node), patience_s)
+    except TimeoutError:
+        return _Report(reachable=False)
+
+
 async def _ask(nodes: NodeClient, node_id: str, node: Node) -> _Report:
     try:
         match node:
@@ -101,10 +108,13 @@ def _assignments(state: State) -> tuple[Counter[tuple[str, str]], dict[tuple[str
     return counts, stored
 
 
-async def survey(state: State, client: NodeClient) -> tuple[list[NodeHealth], DrillResult | None]:
+async def survey(
+    state: State, client: NodeClient, patience_s: float | None = None
+) -> tuple[list[NodeHealth], DrillResult | None]:
     """The nodes as the API shows them, and the last drill. One pageserver's success does not hide another's failure."""
     nodes, (counts, stored) = nodes_of(state), _assignments(state)
-    reports = dict(zip(nodes, await asyncio.gather(*(_ask(client, i, node) for (_, i), node in nodes.items())), strict=True))
+    asked = (_ask_within(client, i, node, patience_s) for (_, i), node in nodes.items())
+    reports = dict(zip(nodes, await asyncio.gather(*asked), strict=True))
     committed: dict[str, int] = {}
     for positions in (report.positions or {} for (kind, _), report in reports.items() if kind == "safekeeper"):
         committed |= {i: max(lsn, committed.get(i, 0)) for i, lsn in positions.items()}

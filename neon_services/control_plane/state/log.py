@@ -44,6 +44,7 @@ _SNAPSHOTS_KEPT = 3
 _WRITE_PATIENCE_S = 15.0
 _RETRY_S = 0.2
 _SILENT_AFTER_S = 12.0
+READ_PATIENCE_S = 0.5
 
 
 class Undecided(NeonError):
@@ -128,6 +129,7 @@ class ControlLog:
         self._read_at = time.monotonic()  # when the bucket last said that there is no further entry
         self._current_at = now()  # the same on the wall clock, which also counts the time that the host was suspended
         self.read_error = ""  #: of the last attempt since then
+        self._late_reads: set[asyncio.Task[State]] = set()  # those for which ``read_soon`` has stopped waiting
         self.listeners: set[Callable[[], None]] = set()  #: called after each entry
 
     async def read(self) -> State:
@@ -143,6 +145,34 @@ class ControlLog:
                 await self._read_on()
                 self._last_read = self._reads_begun
             return self.state
+
+    async def read_soon(self, patience_s: float = READ_PATIENCE_S) -> State | None:
+        """``read`` for callers that can do with ``state``: None when the bucket fails, or does not answer in time.
+
+        A read that is late goes on, so the state also follows a slow bucket. Until it ends, no caller waits.
+        """
+        if self._late_reads:
+            return None
+        reading = asyncio.create_task(self.read())
+        try:
+            await asyncio.wait({reading}, timeout=patience_s)
+        finally:
+            if not reading.done():
+                self._late_reads.add(reading)
+                reading.add_done_callback(self._end_late_read)
+        if not reading.done() or isinstance(reading.exception(), RemoteStorageError):  # ``read_error`` has it
+            return None
+        return reading.result()
+
+    def _end_late_read(self, reading: asyncio.Task[State]) -> None:
+        self._late_reads.discard(reading)
+        if not reading.cancelled() and (error := reading.exception()):
+            log.warning("using cached state up to control log entry %d: %s", self.number, error)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the last read has failed or is late, so that ``state`` may be old."""
+        return bool(self._late_reads or self.read_error)
 
     @property
     def is_silent(self) -> bool:

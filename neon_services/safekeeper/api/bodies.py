@@ -29,6 +29,7 @@ class Status(TypedDict):
     wal_refused: Annotated[str | None, about("Why this safekeeper refuses WAL, if it does.")]
     upload_lag_s: NotRequired[Annotated[float, about("Age of its oldest commit that is not in the bucket, if there is one.")]]
     upload_overdue: NotRequired[Annotated[bool, about("That age is a minute more than --wal-upload-interval.")]]
+    diverged_timelines: NotRequired[Annotated[int, about("How many have commits that their leader lacks, if any.")]]
 
 
 class Utilization(TypedDict):

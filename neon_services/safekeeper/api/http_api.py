@@ -135,6 +135,8 @@ class HttpApi:
         if lag_s := max((timeline.upload_lag.age_s(now) for timeline in self._timelines.all()), default=0):
             status["upload_lag_s"] = round(lag_s, 1)
             status["upload_overdue"] = lag_s > self._config.offload.upload_interval_s + _OVERDUE_S
+        if diverged := sum(timeline.acceptor.diverged for timeline in self._timelines.all()):
+            status["diverged_timelines"] = diverged
         return status
 
     @route()

@@ -16,6 +16,7 @@ from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.control_plane.state.model import Branch, ComputeHost, Endpoint, Pageserver, Project, Safekeeper, Timeline
 from neon_services.ground.remote_storage import LocalFsStorage
+from neon_services.protocols.health import Cause, Problem
 from neon_services.protocols.usage import Disk, PageserverUsage, TimelineUsage
 from tests.waiting import eventually
 
@@ -30,9 +31,16 @@ class Nodes(NodeClient):
     async def call(self, scope, method, url, body=None, **_):
         host, what = urlsplit(url).hostname, url.partition("?")[0].rpartition("/")[2]
         self.asked.append((host, what, body))
-        usual = {"status": {}, "problems": {}, "timeline": [], "location_config": {"tenant_shards": []}}
+        usual = {
+            "status": {"id": int(host[2:]) if host[2:] else host},
+            "problems": {},
+            "timeline": [{"tenant_id": "tenant", "timeline_id": "t"}],
+            "location_config": {"tenant_shards": [["tenant", {"mode": "AttachedSingle"}]] if host == "ps1" else []},
+        }
         if host in self.down or (answer := self.answers.get((host, what), usual.get(what))) is None:
             raise NodeError("no answer")
+        if isinstance(answer, NodeError):
+            raise answer
         return answer
 
 
@@ -54,9 +62,11 @@ async def cluster(tmp_path):
     async def problems():
         await watch.look(await log.read())
         await usage.poll(log.state, nodes, watch)
-        return [(problem.cause, problem.blocks_clients) for problem in (await diagnosis.look()).all()]
+        for_alerts = (await diagnosis.look()).all()
+        assert (await diagnosis.look_now()).all() == for_alerts
+        return [(problem.cause, problem.blocks_clients) for problem in for_alerts]
 
-    return SimpleNamespace(log=log, nodes=nodes, usage=usage, watch=watch, problems=problems)
+    return SimpleNamespace(log=log, nodes=nodes, usage=usage, watch=watch, diagnosis=diagnosis, problems=problems)
 
 
 @pytest.mark.parametrize(
@@ -114,3 +124,50 @@ async def test_the_secondary_is_asked_for_lost_layers(cluster):
 async def test_files_of_a_tenant_that_the_log_does_not_know_are_a_problem(cluster):
     cluster.nodes.answers["ps2", "location_config"] = {"tenant_shards": [[i, {"mode": "Secondary"}] for i in ("tenant", "x")]}
     assert await cluster.problems() == [("control_log", False)]
+
+
+HUNG = NodeError("503 the disk of /x has completed no write for 15 s", 503, code="DISK_HUNG")
+
+
+@pytest.mark.parametrize(
+    ("answers", "expected"),
+    [
+        ({("sk1", "status"): {"id": 1, "diverged_timelines": 1}}, [("safekeepers", False)]),
+        ({("sk1", "status"): {"id": 1, "a later field": 1}}, []),
+        ({("sk1", "status"): {"id": 2}}, [("safekeepers", False)]),
+        ({("sk1", "status"): {"id": 1, "upload_lag_s": "long"}}, [("safekeepers", False)]),
+        ({("sk1", "status"): HUNG}, [("disk", False)]),
+        ({("ps1", "status"): HUNG}, [("disk", True)]),
+        ({("a", "status"): {"id": "a", "max_running": 0}}, [("disk", False)]),
+        ({("a", "status"): {"id": "a", "max_running": 0, "running": 1}}, [("disk", True)]),
+        ({("sk1", "timeline"): [], ("sk4", "timeline"): []}, [("safekeepers", False)]),
+        ({("sk1", "timeline"): [], ("sk2", "timeline"): []}, [("safekeepers", True)] * 2),
+    ],
+)
+async def test_what_nodes_say_is_in_the_one_list(cluster, answers, expected):
+    cluster.nodes.answers |= answers
+    assert await cluster.problems() == expected
+
+
+async def test_a_tenant_is_missed_once_it_was_attached(cluster):
+    def attach(state):
+        state.projects["p"].attached_generation = state.projects["p"].generation
+
+    cluster.nodes.answers["ps1", "location_config"] = {"tenant_shards": []}
+    await cluster.log.decide("move", lambda state: setattr(state.projects["p"], "generation", 7))
+    assert await cluster.problems() == []
+    await cluster.log.decide("attached", attach)
+    assert await cluster.problems() == [("pageserver", False)]
+
+
+async def test_a_timeline_that_is_newer_than_the_last_poll_is_not_missed(cluster):
+    await cluster.problems()
+    await cluster.log.decide("branch", lambda state: state.projects["p"].timelines.update(u=Timeline([1, 2, 3], ready=True)))
+    await cluster.log.decide("name", lambda state: state.projects["p"].branches.update(b2=Branch("other", "u", 1, 1)))
+    assert (await cluster.diagnosis.look()).all() == []
+    assert await cluster.problems() == [("safekeepers", True)] * 3
+
+
+async def test_the_problems_of_failover_are_in_the_one_list(cluster):
+    cluster.diagnosis.of_failover = lambda: [Problem(Cause.LINK, "a cannot reach b", blocks_clients=False)]
+    assert await cluster.problems() == [("link", False)]
