@@ -82,6 +82,7 @@ class Agent:
         )
         self._endpoints: dict[str, Endpoint] = {}
         self._past_starts = asyncio.Lock()
+        self.links = self._place.reach.links
         self.installation = Installation(settings.pg_distrib_dir, directory / "_settings")
 
     def _taken_ports(self) -> set[int]:
@@ -121,8 +122,8 @@ class Agent:
             running = list(filter(None, map(self._endpoints.get, self._place.running)))
             for endpoint in running:
                 endpoint.kill_if_hung()
-            probing = self._place.reach.probe([endpoint.file.wanted for endpoint in running if endpoint.file is not None])
-            await asyncio.gather(probing, asyncio.sleep(hangs.PERIOD_S))
+            self._place.reach.watch(endpoint.file.wanted for endpoint in running if endpoint.file is not None)
+            await asyncio.sleep(hangs.PERIOD_S)
 
     def problems(self, among: Iterable[str] | None = None) -> dict[str, Problem]:
         """Of these endpoints, or of all. Asks no compute."""
@@ -274,6 +275,7 @@ class Agent:
             "ports": {i: file.first_port for i, file in files.items() if not file.wanted.is_standby},
             "standbys": [i for i, file in files.items() if file.wanted.is_standby],
             "troubles": {i: problem.cause for i, problem in self.problems(self._place.running).items()},
+            "is_full": self._disk_is_full(),
         }
 
     async def delete(self, endpoint_id: str) -> None:

@@ -33,6 +33,7 @@ from neon_services.compute_agent.wanted import (
 )
 from neon_services.compute_host.pgbouncer import POOLER_OFFSET
 from neon_services.ground.durable import replace_durably, sync_directory
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import ApiError
 from neon_services.ground.supervision import supervise
@@ -154,6 +155,8 @@ class Endpoint:
             self._abort_stuck_start()
         async with self._lock:
             self._refuse_if_fenced(wanted)
+            if wanted.only_if_running and (self.file is None or not self.serves or wanted.needs_restart(self.file.wanted)):
+                raise ApiError(503, f"endpoint {self.id} does not run with this configuration", ErrorCode.NOT_RUNNING)
             if self._state is _State.SERVING:
                 await self._change(wanted)  # this may stop the compute
             cold = self._state is not _State.SERVING

@@ -16,7 +16,9 @@ from neon_services.compute_agent.wanted import parse_wanted
 from neon_services.compute_host.pgbouncer import NoPooler, find_pgbouncer
 from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application, query_int, read_json_object, require_field
+from neon_services.ground.validation import convert
 from neon_services.protocols.differences import Journal
+from neon_services.protocols.links import Question
 from neon_services.protocols.usage import HISTORY_HOURS, LOG_LINES_MAX
 
 _LATE_S = 2.0  # less than a control plane waits before a failover
@@ -46,6 +48,12 @@ def _authorize(keys: KeyRing, agent_id: str) -> Any:
     return check
 
 
+def _refuse_if_late(body: dict[str, Any]) -> None:
+    """The work may have failed over meanwhile, and a start here would fence its successor."""
+    if isinstance(sent_at := body.get("sent_at"), float) and time.monotonic() > sent_at + _LATE_S:
+        raise ApiError(408, f"the request took more than {_LATE_S:g} s to arrive: send it again")
+
+
 def _pooler_problem() -> str:
     try:
         find_pgbouncer()
@@ -73,6 +81,7 @@ class HttpApi:
         router.add_get("/v1/running", self._running)
         router.add_get("/v1/problems", self._problems)
         router.add_post("/v1/reach", self._reach)
+        router.add_post("/v1/links", self._links)
         router.add_get("/v1/usage", self._usage)
         router.add_get("/v1/endpoint/{endpoint_id}/logs", self._logs)
         router.add_get("/v1/endpoint/{endpoint_id}/metrics", self._samples)
@@ -106,6 +115,9 @@ class HttpApi:
     async def _reach(self, request: web.Request) -> web.Response:
         addresses: list[object] = require_field(await read_json_object(request), "addresses", list)
         return json_response({"answering": await answering(list(map(str, addresses)))})
+
+    async def _links(self, request: web.Request) -> web.Response:
+        return json_response(self._agent.links.answer(convert(await read_json_object(request), Question)))
 
     async def _usage(self, request: web.Request) -> web.Response:
         usage = self._agent.usage(query_int(request, "changed_within_s"), request.query.get("after"))
@@ -143,10 +155,8 @@ class HttpApi:
 
     async def _wake(self, request: web.Request) -> web.Response:
         body = await read_json_object(request)
-        wanted, sent_at = parse_wanted(body), body.get("sent_at")
-        # The endpoint may have failed over meanwhile, and a start here would fence its new primary.
-        if isinstance(sent_at, float) and time.monotonic() > sent_at + _LATE_S:
-            raise ApiError(408, f"the request took more than {_LATE_S:g} s to arrive: send it again")
+        wanted = parse_wanted(body)
+        _refuse_if_late(body)
         return json_response(await self._agent.wake(request.match_info["endpoint_id"], wanted))
 
     async def _suspend(self, request: web.Request) -> web.Response:
@@ -170,6 +180,8 @@ class HttpApi:
     async def _follow(self, request: web.Request) -> web.Response:
         body = await read_json_object(request)
         asked: dict[str, Any] = require_field(body, "request", dict)
+        if not asked.get("question"):  # plain orders are repeated every second
+            _refuse_if_late(body)
         return json_response(
             msgspec.to_builtins(await self._agent.follow(request.match_info["endpoint_id"], parse_wanted(body), asked))
         )

@@ -40,6 +40,8 @@ class Wanted:
     min_compute_units: float = 0
     #: No other host has room for the minimum either.
     overcommit: bool = field(default=False, compare=False)
+    #: The control plane cannot be sure that the endpoint still belongs here.
+    only_if_running: bool = field(default=False, compare=False)
 
     @property
     def past_of(self) -> str | None:
@@ -136,6 +138,7 @@ class _Request(Struct):
     compute_units: Annotated[float, Meta(ge=0.01, le=1024)] = 1.0
     min_compute_units: Annotated[float, Meta(ge=0, le=1024)] = 0
     overcommit: bool = False
+    only_if_running: bool = False
     suspend_timeout_seconds: Annotated[int, Meta(ge=NEVER, description="seconds; 0 is the default, -1 is never")] = 0
 
 
@@ -151,6 +154,7 @@ def parse_wanted(body: dict[str, Any]) -> Wanted:
         request.suspend_timeout_seconds,
         request.min_compute_units,
         request.overcommit,
+        request.only_if_running,
     )
 
 

@@ -133,7 +133,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--max-offline-interval",
         type=float,
         metavar="SECONDS",
-        help="how long a pageserver or compute host may be unreachable before failover (default: 2.5 to 10, by the failure)",
+        help="how long a pageserver or compute host may be unreachable before failover (default: 1 to 10, by the failure)",
     )
     run.add_argument(
         "--no-secondaries", action="store_true", help="keep no copies of a project's hot layers on a second pageserver"
@@ -210,7 +210,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     await refuse_unreadable(control_log)
     extensions = arguments.allowed_extensions
     offline_s = arguments.max_offline_interval
-    probes = Probes(nodes, Patience() if offline_s is None else Patience(*[max(offline_s, _OFFLINE_MIN_S)] * 2))
+    probes = Probes(nodes, Patience() if offline_s is None else Patience(*[max(offline_s, _OFFLINE_MIN_S)] * 5))
     settings = {} if extensions is None else {"neon.allowed_extensions": ",".join(extensions)}
     computes = Computes(control_log, nodes, settings, probes)
     timelines = TimelineKeeper(nodes, computes)
@@ -235,6 +235,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     work += [supervise("failover", failover.run), supervise("diagnosis", diagnosis.run)]
     work.append(supervise("noting of running endpoints", partial(keep_running, storage, probes)))
     secondaries = Secondaries(control_log, nodes, watch, enabled=not arguments.no_secondaries, usage=services.usage)
+    secondaries.probes = probes
     work.append(supervise("secondaries", secondaries.run))
     work.append(supervise("polling of usage", partial(services.usage.keep_polling, control_log, nodes, watch)))
     work.append(supervise("saving of usage", partial(services.usage.keep_saving, control_log)))

@@ -9,11 +9,14 @@ from neon_services.control_plane.api.past import Past
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import CANNOT_START, HOST_IS_FULL, AgentAway, Computes, check_quota
+from neon_services.control_plane.nodes.verdicts import objection_to_proxy
+from neon_services.control_plane.nodes.witnesses import NO_PORT
 from neon_services.control_plane.reconcile.diagnosis import Diagnosis
-from neon_services.control_plane.state.model import Endpoint, Missing, Project, Refused, State
+from neon_services.control_plane.state.model import Missing, Project, Refused, State
 from neon_services.ground.error_codes import ErrorCode
-from neon_services.ground.http import ApiError, json_response
+from neon_services.ground.http import ApiError, json_response, query_int
 from neon_services.ground.net import Endpoint as Address
+from neon_services.protocols.links import MACHINE
 
 log = logging.getLogger(__name__)
 
@@ -29,7 +32,9 @@ class ProxyApi:
         self._computes = computes
         self._front = front
         self._past = past
-        self._moved: tuple[State | None, dict[str, Endpoint]] = None, {}
+        self._listed: State | None = None
+        self._counts: dict[str, int] = {}  # of that state, the moves of each endpoint that has any
+        self._moved: dict[str, float] = {}
 
     def routes(self) -> list[web.RouteDef]:
         """All of them."""
@@ -75,7 +80,7 @@ class ProxyApi:
             elif endpoint is None:
                 raise ApiError(422, f"{endpoint_id} is a branch: name an endpoint, or a moment by neon_timestamp or neon_lsn")
             else:
-                answer = await self._computes.wake(project_id, endpoint_id, state)
+                answer = await self._computes.wake(project_id, endpoint_id, state, insists="others" not in request.query)
                 if is_pooled:
                     pooler_port = await self._start_pooler(project_id, endpoint_id, answer["moves"])
         except AgentAway as away:
@@ -91,7 +96,7 @@ class ProxyApi:
                 raise ApiError(422, message, ErrorCode.NO_COMPUTE_CAPACITY) from error
             if error.status == CANNOT_START:
                 raise ApiError(422, f"endpoint {endpoint_id}: {error.reason}", error.code) from error
-            raise ApiError(503, f"endpoint {endpoint_id} is temporarily unavailable") from error
+            raise ApiError(503, f"endpoint {endpoint_id} is temporarily unavailable", error.code) from error
         aux: dict[str, object] = {
             "endpoint_id": endpoint_id,
             "project_id": project_id,
@@ -125,15 +130,37 @@ class ProxyApi:
             raise ApiError(423, f"endpoint {endpoint_id} is temporarily unavailable: {error.reason}") from error
         return json_response({"role_secret": found})
 
-    async def moves(self, _: web.Request) -> web.Response:
-        """Endpoints that have changed their host lately, each with its count of moves, and when to ask again."""
+    async def moves(self, request: web.Request) -> web.Response:
+        """Endpoints that have changed their host lately, each with its count of moves, and when to ask again.
+
+        Also why the proxy cannot serve, if it cannot, and a rank by which it chooses among control planes: the lowest is best.
+        """
         if self._diagnosis is not None:
             self._diagnosis.proxy_heard_at = time.monotonic()
-        state, since = self._computes.known_state, time.time() - _NEWS_S
-        if self._moved[0] is not state:
-            self._moved = state, {i: e for _, p in state.peek() for i, e in p.endpoints.items() if e.moved_at > since}
-        moves = {i: endpoint.moves for i, endpoint in self._moved[1].items() if endpoint.moved_at > since}
-        return json_response({"moves": moves, "again_in_s": 0.5 if len(state.compute_hosts) > 1 else 5})
+        state, probes = self._computes.known_state, self._computes.probes
+        news = {"moves": self._moved_lately(state), "again_in_s": 0.5 if len(state.compute_hosts) > 1 else 5}
+        if probes is None or not probes.witnesses.safekeepers:
+            return json_response(news)
+        seen, address = (
+            probes.observe(state),
+            MACHINE + Address(request.remote or "", query_int(request, "port") or NO_PORT).netloc,
+        )
+        probes.witnesses.note_proxy(address, can_serve="minority" not in request.query)
+        rank = 2 if probes.witnesses.is_behind or not seen.has_any_quorum else int(self._computes.bucket_is_slow)
+        return json_response(news | {"again_in_s": 0.5, "rank": rank, "objection": objection_to_proxy(seen, address)})
+
+    def _moved_lately(self, state: State) -> dict[str, int]:
+        """Timed from when this control plane reads of a move, because the clock of the one that made it may be wrong."""
+        now = time.monotonic()
+        if self._listed is not state:
+            counts = {i: e for _, project in state.peek() for i, e in project.endpoints.items() if e.moves}
+            for i, endpoint in counts.items():
+                is_news = abs(time.time() - endpoint.moved_at) < _NEWS_S if self._listed is None else True
+                if is_news and self._counts.get(i) != endpoint.moves:
+                    self._moved[i] = now
+            self._listed, self._counts = state, {i: endpoint.moves for i, endpoint in counts.items()}
+        self._moved = {i: at for i, at in self._moved.items() if at > now - _NEWS_S and i in self._counts}
+        return {i: self._counts[i] for i in self._moved}
 
     async def access_control(self, request: web.Request) -> web.Response:
         """The verifier of a role's password, and from where clients may come."""

@@ -17,6 +17,7 @@ class ErrorCode(StrEnum):
     REPLICA_NEEDS_PRIMARY = "REPLICA_NEEDS_PRIMARY"  #: the replica can start only after its primary has run
     DISK_HUNG = "DISK_HUNG"  #: the service's disk completes no write, so it answers every request with this error
     HOST_NOT_REACHED = "HOST_NOT_REACHED"  #: this control plane cannot reach a compute host that works; another one may
+    NOT_RUNNING = "NOT_RUNNING"  #: the endpoint is suspended, and the request did not permit a start
 
 
 #: Releases up to 0.3.0 send no codes, and are peers during a rolling upgrade. These are their texts, which cannot change.

@@ -164,6 +164,7 @@ class PageserverNode:
         EngineCollector(self.tenants, self.environment, len(self.settings.ignored)).register()
         stalls, pg_version = Stalls(self._busy_receivers, self.environment), self._default_pg_version()
         api = ManagementApi(self.tenants, self, self.settings.node_id, pg_version, self.settings.http_keys, stalls.problems)
+        api.why_no_bucket = partial(stalls.check_bucket, self.remote)
         host, port = self.settings.listen_http
         try:
             self._http = await serve_from_disk(api.application, host, port, self.settings.workdir)

@@ -163,7 +163,8 @@ class Computes:
                 log.warning("no session for endpoint %s after %.0f s: %s", target.endpoint, time.monotonic() - began, reason)
                 raise refusal
             await asyncio.sleep(delay)
-            delay = next(delays)
+            # a planned move or a failover ends within seconds, and each further wait adds to its pause
+            delay = min(next(delays), max(2 * FIRST_RETRY_S, (time.monotonic() - began) / 10))
 
 
 async def connect_in_clear(compute: Compute) -> Opening:

@@ -17,7 +17,7 @@ import aiohttp
 import msgspec
 
 from neon_services.ground.auth import TokenSource
-from neon_services.ground.error_codes import code_of
+from neon_services.ground.error_codes import ErrorCode, code_of
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.net import parse_host_port
 from neon_services.proxy import refusals
@@ -37,6 +37,8 @@ ANSWER_TIMEOUT_S = 20.0
 FRESH_S, USABLE_S = 10.0, 3300.0
 _AGAIN = frozenset({408, 423, 425, 429})
 _NEWS_TIMEOUT_S, _NEWS_RETRY_S, _NO_NEWS_S = 1.5, 0.5, 30.0
+_MISSES_MAX = 2
+_CUT_OFF, _SILENT = 2, 3  # ranks: a control plane without a quorum of safekeepers or the newest decisions; one that is silent
 
 
 class NotNow(NeonError):
@@ -63,6 +65,8 @@ class Compute:
 class _News(msgspec.Struct):
     moves: dict[str, int]
     again_in_s: float
+    rank: int = 0  #: the lowest is the best to ask
+    objection: str = ""  #: why this proxy cannot serve
 
 
 class Upstreams:
@@ -97,7 +101,10 @@ class ControlPlane:
         self._allowed = SharedAnswers[str, tuple[str, ...]](self._ask_allowed, FRESH_S, USABLE_S)
         self._verifiers = SharedAnswers[tuple[str, str], str](self._ask_verifier, 0, USABLE_S)  # SQL can change them any time
         self._questions: dict[asyncio.Timeout, str] = {}  # under way, with whom they are for
-        self._answering: set[str] = set()
+        self._news: dict[str, _News] = {}  # of those that answer
+        self._unreachable: set[str] = set()  # those whose machine does not even refuse connections
+        self._misses = dict.fromkeys(urls, _MISSES_MAX)  # questions for news in a row
+        self.own_port = 0  #: at which compute agents can check their link to this proxy
 
     async def check_address(self, endpoint: str, address: str) -> None:
         """Whether this client may connect to the endpoint. Raises Refusal or Unanswered."""
@@ -128,26 +135,47 @@ class ControlPlane:
     async def follow(self, url: str, hear: Callable[[str, Mapping[str, int]], None]) -> None:
         """Until cancelled, pass on which endpoints one control plane knows to have moved.
 
-        When it falls silent it may be lost with such an endpoint, so its open questions go to one that answers.
+        When it falls silent it may be lost with such an endpoint, so its open questions go to one that answers. So do those
+        of one that is cut off from the safekeepers or the bucket.
         """
         timeout = aiohttp.ClientTimeout(total=_NEWS_TIMEOUT_S)
         while True:
-            news = _News({}, _NEWS_RETRY_S)
+            news = _News({}, _NEWS_RETRY_S, _SILENT)
+            query = {"port": str(self.own_port)} | ({"minority": "true"} if self._is_in_minority() else {})
             try:
                 async with self._session.get(
-                    f"{url}/moves", headers=self._headers(), timeout=timeout, allow_redirects=False
+                    f"{url}/moves", params=query, headers=self._headers(), timeout=timeout, allow_redirects=False
                 ) as answer:
                     content = await answer.read()
                 # one of an earlier release does not know the question
                 news = msgspec.json.decode(content, type=_News) if answer.status == 200 else _News({}, _NO_NEWS_S)
-                self._answering.add(url)
+                self._news[url], self._misses[url] = news, 0
+                self._unreachable.discard(url)
             except (aiohttp.ClientError, OSError, ValueError, Unanswered) as error:
                 log.debug("control plane %s: %s", url, error)
-                self._answering.discard(url)
-                if self._answering:
-                    self._give_up_on(url)
+                self._misses[url] += 1
+                if isinstance(getattr(error, "os_error", error), ConnectionError | aiohttp.ServerDisconnectedError):
+                    self._unreachable.discard(url)
+                elif self._misses[url] >= _MISSES_MAX:
+                    self._unreachable.add(url)
+            if any(one.rank < news.rank and not self._misses[other] for other, one in self._news.items()):
+                self._give_up_on(url)
             hear(url, news.moves)
             await asyncio.sleep(min(max(news.again_in_s, _NEWS_RETRY_S), _NO_NEWS_S))
+
+    def _is_in_minority(self) -> bool:
+        return 2 * len(self._unreachable) > len(self._misses)
+
+    def why_not_ready(self) -> str:
+        """Why clients had better use another proxy; empty if they need not. One late answer is no reason."""
+        heard = [news for url, news in self._news.items() if self._misses[url] < _MISSES_MAX]
+        if not heard:
+            return "no control plane answers"
+        if all(news.rank >= _CUT_OFF for news in heard):
+            return "no control plane that answers has a quorum of safekeepers and the newest decisions"
+        if self._is_in_minority():
+            return "most control planes are unreachable, so this host may be cut off"
+        return next((news.objection for news in heard if news.objection), "")
 
     def _give_up_on(self, url: str) -> None:
         self._upstreams.demote(url)
@@ -173,7 +201,13 @@ class ControlPlane:
         }
         if target.pooled:  # not by the suffix, under which an --auth-endpoint may not know the endpoint
             query["pooled"] = "true"
-        answer = await self._ask("wake_compute", query | ({"options": target.options} if target.options else {}))
+        query |= {"options": target.options} if target.options else {}
+        try:
+            answer = await self._ask("wake_compute", query | {"others": "true"})
+        except NotNow as error:
+            if error.code != ErrorCode.HOST_NOT_REACHED or self._is_in_minority():
+                raise
+            answer = await self._ask("wake_compute", query)  # no control plane reaches its host, so one is to move it
         aux = answer["aux"] if isinstance(answer.get("aux"), dict) else {}
         try:
             host, port = parse_host_port(str(answer.get("address")), what="address")
@@ -211,7 +245,7 @@ class ControlPlane:
         """One question, to the first who answers. Raises Refusal, NotNow or Unanswered."""
         headers = self._headers()
         timeout = aiohttp.ClientTimeout(total=ANSWER_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S)
-        refused = ""
+        refused, codes = "", set()
         for url in self._upstreams.in_order():
             began, deadline = time.monotonic(), asyncio.timeout(None)
             try:
@@ -230,9 +264,10 @@ class ControlPlane:
             if status < 500 or status == 501:
                 return _judge(request, query["endpointish"], status, text)
             refused = f"status {status}: {text[:200]}"  # another one may be in better health
+            codes.add(ErrorCode.HOST_NOT_REACHED if ErrorCode.HOST_NOT_REACHED in text else "")
             self._upstreams.failed(url, NeonError(refused))
         if refused:
-            raise NotNow(refused)
+            raise NotNow(refused, code=codes.pop() if len(codes) == 1 else "")
         raise Unanswered("no control plane answers")
 
 

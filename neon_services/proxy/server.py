@@ -18,7 +18,7 @@ from aiohttp import web
 
 from neon_services.ground.auth import TokenSource
 from neon_services.ground.errors import ConfigError
-from neon_services.ground.http import make_application, serve
+from neon_services.ground.http import json_response, make_application, serve
 from neon_services.ground.reload import watch
 from neon_services.ground.supervision import supervise
 from neon_services.ground.tls import ServerTls
@@ -100,6 +100,8 @@ class ProxyServer:
         )
         application = make_application()
         application.router.add_get("/status", _status)
+        application.router.add_get("/ready", self._ready)
+        self._control_plane.own_port = config.http[1]
         self._runners: list[web.AppRunner] = []
         self._pool = SqlPool(computes)
         self._api = ApiPassing(config.control_planes) if config.control_planes else None
@@ -127,6 +129,11 @@ class ProxyServer:
         self._tasks.append(
             supervise("reloading of certificates", partial(watch, [self._postgres_tls, self._https_tls], CERTIFICATE_RELOAD_S))
         )
+
+    async def _ready(self, _: web.Request) -> web.Response:
+        """For load balancers and the floating address. ``/status`` only says that the process runs."""
+        reason = self._control_plane.why_not_ready()
+        return json_response({"msg": f"this proxy cannot serve: {reason}"}, 503) if reason else web.Response()
 
     @property
     def postgres_port(self) -> int:

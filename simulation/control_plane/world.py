@@ -128,7 +128,7 @@ class World(Schedule):
             mock.patch.object(secrets, "_SCRAM_ITERATIONS", 1),
             mock.patch.object(control_log, "SNAPSHOT_EVERY", self.profile.snapshot_every),
             mock.patch.object(plans, "_REQUEST_LIFE_S", LATE_MAX_S),
-            mock.patch.object(rebalance, "_CALM_S", _CALM_S),
+            mock.patch.object(rebalance, "CALM_S", _CALM_S),
             mock.patch.object(supervision, "report_failure", report),
         ):
             gc.disable()

@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec import Meta, Struct
 
+from neon_services.protocols import links
 from neon_services.protocols.catalogs import Outcome
 from neon_services.protocols.collations import REPORT_BYTES_MAX, CollationReport
 from neon_services.protocols.differences import CURSOR_PATTERN
@@ -47,6 +48,7 @@ class _Running(Struct):
     standbys: list[str]
     clock: float
     troubles: dict[str, str] = {}
+    is_full: bool = False
 
 
 class _Endpoints(Struct):
@@ -94,6 +96,8 @@ def check(method: str, url: str, answer: Any) -> None:
             kind = _Running
         case ["problems"]:
             kind = dict[str, Problem]
+        case ["links"]:
+            kind = links.Answer
         case ["reach"]:
             kind = _with_field("answering", list[str])
         case [_, _, last] if last in _ANSWERS:

@@ -17,12 +17,12 @@ from aiohttp import AddrInfoType
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from neon_services.control_plane.nodes import agent_schema
-from neon_services.control_plane.state.model import Project
+from neon_services.control_plane.state.model import Project, Safekeeper
 from neon_services.ground.auth import Scope, sign_token
 from neon_services.ground.error_codes import ErrorCode, code_of
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import read_at_most
-from neon_services.ground.net import keep_alive
+from neon_services.ground.net import Endpoint, keep_alive
 
 _TOKEN_LIFE_S = 3600.0
 _CONNECT_TIMEOUT_S = 5.0
@@ -146,6 +146,11 @@ class NodeClient:
         """End open connections."""
         if self._session is not None:
             await self._session.close()
+
+
+def safekeeper_url(safekeeper: Safekeeper) -> str:
+    """The HTTP API of a safekeeper."""
+    return f"{Endpoint(safekeeper.host, safekeeper.http_port).url}/v1"
 
 
 def _make_socket(address: AddrInfoType) -> socket.socket:

@@ -17,17 +17,20 @@ import msgspec
 from msgspec.structs import replace
 
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
+from neon_services.control_plane.nodes.observations import FRESH_S, witnesses_of
 from neon_services.control_plane.nodes.probes import PERIOD_S, Probes, Survivor
 from neon_services.control_plane.nodes.relocation import HOST_IS_FULL as HOST_IS_FULL
 from neon_services.control_plane.nodes.relocation import Relocation
 from neon_services.control_plane.nodes.specs import DEFAULT_SUSPEND_TIMEOUT_S as DEFAULT_SUSPEND_TIMEOUT_S
 from neon_services.control_plane.nodes.specs import make_request, make_spec, with_endpoint
+from neon_services.control_plane.nodes.verdicts import Move, Wait, judge_start, targets_of
 from neon_services.control_plane.state.catalog_changes import settle
 from neon_services.control_plane.state.endpoints import ensure_endpoint, remove_endpoint
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Branch, Endpoint, Project, State
 from neon_services.control_plane.state.placement import usable_compute_hosts
 from neon_services.ground.auth import Scope
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import NeonError
 from neon_services.ground.remote_storage import RemoteStorageError
 from neon_services.protocols.catalogs import Outcome
@@ -36,8 +39,10 @@ log = logging.getLogger(__name__)
 
 _START_TIMEOUT_S = 120.0
 _SILENCE_S = 5.0
+_ENTITLED_S, _VERDICT_POLL_S = 30.0, 0.25
 #: A bucket that is only slow must be waited for: others may have decided meanwhile.
 _READ_PATIENCE_S, _SILENT_S = 10.0, 10.0
+_SLOW_S = 1.0
 CANNOT_START = 422  # the status that says that Postgres itself refuses to start, so that trying again does not help
 _NEEDS_PRIMARY, _CAME_LATE = 424, 408
 STANDBY_LIFE_S = 60  #: a standby that is not asked for again stops after this time
@@ -91,11 +96,17 @@ class Computes:
         """``cluster_settings``: the operator's settings of Postgres, for all endpoints."""
         self._log = control_log
         self._nodes = nodes
-        self._probes = probes
+        self.probes = probes
         self.relocation = Relocation(control_log, nodes)
         self.cluster_settings = cluster_settings
         self.on_wake: Callable[[str], None] = lambda project_id: None
         self._look_again_at = 0.0  # else each client would wait for a silent bucket
+        self._slow_until = 0.0
+
+    @property
+    def bucket_is_slow(self) -> bool:
+        """Whether clients have lately had to wait for it, so that proxies had better ask another control plane."""
+        return time.monotonic() < self._slow_until or self._log.is_silent or bool(self._log.read_error)
 
     @property
     def known_state(self) -> State:
@@ -118,6 +129,7 @@ class Computes:
         Who changes something needs ``newest_state``, and the patience.
         """
         if time.monotonic() >= self._look_again_at:
+            slow = asyncio.get_running_loop().call_later(_SLOW_S, self._note_slow_bucket)
             try:
                 async with asyncio.timeout(_READ_PATIENCE_S if self._log.number else None):
                     return await self.newest_state()
@@ -126,16 +138,24 @@ class Computes:
                 log.warning(
                     "routing clients with cached state up to control log entry %d: the bucket does not answer", self._log.number
                 )
+            finally:
+                slow.cancel()
         return self._log.state
 
+    def _note_slow_bucket(self) -> None:
+        self._slow_until = time.monotonic() + _READ_PATIENCE_S + _SILENT_S
+
     async def wake(
-        self, project_id: str, endpoint_id: str, state: State | None = None, *, overcommit: bool = False
+        self, project_id: str, endpoint_id: str, state: State | None = None, *, overcommit: bool = False, insists: bool = False
     ) -> dict[str, Any]:
         """Have an endpoint run with its configuration in this state, or the newest; the agent's answer. Raises NodeError.
 
-        The changes of roles and databases that it has applied or refused are taken out of the log.
+        The changes of roles and databases that it has applied or refused are taken out of the log. A caller ``insists``
+        if no other control plane reaches the endpoint's host either.
         """
         state = state or await self.newest_state()
+        if self.probes is not None and self.probes.witnesses.is_behind:  # its configuration may be stale, too
+            state = await self._wait_until_entitled(project_id, endpoint_id)
         project = state.project(project_id)
         endpoint = project.endpoint(endpoint_id)
         if project.takes_outside_wal(endpoint.branch):
@@ -147,9 +167,12 @@ class Computes:
         except NodeError as error:
             if error.status == _NEEDS_PRIMARY:
                 answer = await self._start(await self.run_primary(project_id, endpoint.branch), project_id, endpoint_id)
-            elif error.status in (None, HOST_IS_FULL):
+            elif error.status in (None, HOST_IS_FULL) or error.code == ErrorCode.DISK_HUNG:
                 await self._refuse_to_move_survivor(project_id, endpoint_id, endpoint.moves, error)
-                answer = await self._start_elsewhere(project_id, endpoint_id, endpoint.compute_host, error)
+                answer = await self._start_elsewhere(project_id, endpoint_id, endpoint.compute_host, error, insists=insists)
+            elif error.code == ErrorCode.NOT_RUNNING:
+                state = await self._wait_until_entitled(project_id, endpoint_id)
+                answer = await self._start(state, project_id, endpoint_id, overcommit=overcommit)
             else:
                 newest = await self.newest_state()
                 if make_spec(newest, project_id, endpoint_id, None) == make_spec(state, project_id, endpoint_id, None):
@@ -170,9 +193,9 @@ class Computes:
         is_current = (
             endpoint.moves == moves and not endpoint.must_stop and not _must_not_be_read(project.branch(endpoint.branch))
         )
-        if self._probes is None or error.status is not None or not is_current:
+        if self.probes is None or error.status is not None or not is_current:
             return
-        if survivor := await self._probes.find_without_agent(state, endpoint.compute_host, endpoint_id):
+        if survivor := await self.probes.find_without_agent(state, endpoint.compute_host, endpoint_id):
             raise AgentAway(f"the agent of compute host {endpoint.compute_host} does not answer: {error}", survivor, moves)
 
     async def run_primary(self, project_id: str, branch_id: str) -> State:
@@ -229,17 +252,19 @@ class Computes:
         token = self._nodes.tokens.for_branch(project, timeline, _NO_TIMELINE if endpoint.read_only else timeline)
         spec = make_spec(state, project_id, endpoint_id, token, self.cluster_settings)
         body = make_request(project, endpoint, spec) | {"overcommit": overcommit}
+        if self.why_not_entitled(state, project, endpoint.branch, writes=not endpoint.read_only):
+            body["only_if_running"] = True
 
         def has_moved(now: Project) -> bool:
             return endpoint_id in now.endpoints and now.endpoints[endpoint_id].moves > endpoint.moves
 
-        watched = self._probes.starting(endpoint.compute_host, endpoint_id) if self._probes else contextlib.nullcontext()
+        watched = self.probes.starting(endpoint.compute_host, endpoint_id) if self.probes else contextlib.nullcontext()
         with watched, self._until(project_id, has_moved) as moved:
             answer = await self._unless_silent(state, endpoint, self._put(state, endpoint_id, endpoint, body), moved)
         return answer | {"moves": endpoint.moves}
 
     async def _put(self, state: State, endpoint_id: str, endpoint: Endpoint, body: dict[str, Any], attempts: int = 5) -> Any:
-        stamp = {} if self._probes is None else self._probes.stamp(endpoint.compute_host)
+        stamp = {} if self.probes is None else self.probes.stamp(endpoint.compute_host)
         try:
             return await self._agent(state, "PUT", endpoint_id, endpoint, body | stamp)
         except NodeError as error:
@@ -290,13 +315,63 @@ class Computes:
         finally:
             work.cancel()
 
-    async def _start_elsewhere(self, project_id: str, endpoint_id: str, left: str, error: NodeError) -> dict[str, Any]:
-        await self.relocation.move_away(project_id, endpoint_id, left, error)
+    def why_not_entitled(self, state: State, project: Project, branch_id: str, *, writes: bool = True) -> str:
+        """To start a compute. It may have failed over without this control plane's knowledge, and would fence its successor."""
+        if self.probes is not None and self.probes.witnesses.is_behind:
+            return "this control plane has not read the newest decisions from the bucket"
+        if self.probes is None or not writes or not self.probes.hosts:
+            return ""
+        return "" if self.probes.observe(state).has_quorum(witnesses_of(project, branch_id)) else Wait.NO_QUORUM.value
+
+    async def _wait_until_entitled(self, project_id: str, endpoint_id: str) -> State:
+        """Raises NodeError."""
+        for _ in range(int(_ENTITLED_S / PERIOD_S)):
+            project = self._log.state.project(project_id)
+            endpoint = project.endpoint(endpoint_id)
+            if not (reason := self.why_not_entitled(self._log.state, project, endpoint.branch, writes=not endpoint.read_only)):
+                return self._log.state
+            await asyncio.sleep(PERIOD_S)
+        raise NodeError(f"endpoint {endpoint_id} cannot be started: {reason}", 503)
+
+    async def _leave(self, project_id: str, endpoint_id: str, left: str, error: NodeError, *, insists: bool) -> None:
+        """Move an endpoint whose start has failed, once witnesses agree, unless its host answers again. Raises NodeError."""
+        probes = self.probes
+        if probes is None or left not in probes.hosts:
+            return await self.relocation.move_away(project_id, endpoint_id, left, error)
+
+        def judge() -> Move[str] | Wait | None:
+            seen = probes.observe(self._log.state)
+            project = seen.state.project(project_id)
+            if left not in seen.hosts:
+                return None
+            if error.status == HOST_IS_FULL:
+                return Move("is full", targets_of(seen, project, project.endpoint(endpoint_id)))
+            return judge_start(seen, project, project.endpoint(endpoint_id), insists=insists)
+
+        for attempt in range(int((probes.patience.long_s + _SILENCE_S) / _VERDICT_POLL_S)):
+            host = probes.hosts.get(left)
+            if host is None or self._log.state.project(project_id).endpoint(endpoint_id).compute_host != left:
+                return None
+            if attempt * _VERDICT_POLL_S > FRESH_S and host.agent_down_s <= PERIOD_S and host.fault is None:
+                return None
+            match verdict := judge():
+                case Move():
+                    return await self.relocation.move_away(project_id, endpoint_id, left, error, judge)
+                case Wait():
+                    code = ErrorCode.HOST_NOT_REACHED if verdict is Wait.HEARD else ""
+                    raise NodeError(f"{error}; the endpoint stays there, because {verdict.value}", 503, code=code)
+            await asyncio.sleep(_VERDICT_POLL_S)
+        raise error
+
+    async def _start_elsewhere(
+        self, project_id: str, endpoint_id: str, left: str, error: NodeError, *, insists: bool
+    ) -> dict[str, Any]:
+        await self._leave(project_id, endpoint_id, left, error, insists=insists)
         pageserver = self._log.state.project(project_id).pageserver
-        if self._probes is not None and await self._probes.is_in_doubt(self._log.state, pageserver):
+        if self.probes is not None and await self.probes.is_in_doubt(self._log.state, pageserver):
             # it may be lost with the same machine, and a start would wait for it long after its tenants have moved
             with self._until(project_id, lambda project: project.pageserver != pageserver) as replaced:
-                await asyncio.wait([replaced], timeout=self._probes.patience.short_s + 2 * PERIOD_S)
+                await asyncio.wait([replaced], timeout=self.probes.patience.short_s + 2 * PERIOD_S)
         return await self._start(self._log.state, project_id, endpoint_id, overcommit=True)  # another may have been faster
 
     async def _settle(self, project_id: str, branch_id: str, timeline_id: str, outcomes: dict[int, Outcome]) -> None:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.nodes.probes import Probes
 from neon_services.control_plane.nodes.specs import make_request, make_spec, with_endpoint
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Branch, Endpoint, Follow, Project, Refused, State
@@ -45,6 +46,14 @@ class Followers:
     def __init__(self, control_log: ControlLog, nodes: NodeClient, computes: Computes, seal: PasswordSeal) -> None:
         self._log, self._nodes, self._computes, self._seal = control_log, nodes, computes, seal
         self._heard: dict[str, Heard] = {}
+
+    @property
+    def probes(self) -> Probes | None:
+        return self._computes.probes
+
+    def may_order(self, project: Project, follow: Follow) -> bool:
+        """Any order can start a follower, which would fence a successor that this control plane does not know of."""
+        return not self._computes.why_not_entitled(self._log.state, project, follow.branch, writes=project.is_following)
 
     def login_of(self, project: Project, follow: Follow) -> Login:
         return replace(follow.login, password=self._seal.open(follow.login.password, f"the source of {project.tenant}"))
@@ -129,7 +138,7 @@ class Followers:
         )
 
     async def _post(self, host: str, url: str, body: dict[str, Any], request: Request) -> Report:
-        body = body | {"request": msgspec.to_builtins(request)}
+        body = body | {"request": msgspec.to_builtins(request)} | ({} if self.probes is None else self.probes.stamp(host))
         timeout_s = _QUESTION_TIMEOUT_S if request.question == "check" else _ORDER_TIMEOUT_S
         return msgspec.convert(await self._nodes.call_agent(host, "POST", f"{url}/follow", body, timeout_s=timeout_s), Report)
 

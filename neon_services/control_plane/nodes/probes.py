@@ -1,4 +1,4 @@
-"""Fast failure detection for compute hosts and pageservers.
+"""Fast failure detection: this control plane probes compute hosts and pageservers, and asks witnesses about their links.
 
 Silence is counted in probes that were sent, not by the clock, so a control plane that was itself stalled accuses no node.
 A kind of node is probed only if there are several: one alone has nowhere to fail over to. The only compute host
@@ -10,8 +10,8 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 import aiohttp
@@ -20,53 +20,25 @@ from neon_services.compute_host.pgbouncer import POOLER_OFFSET
 from neon_services.control_plane.nodes.attachments import pageserver_url
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.metrics import PROBE_ROUNDS
+from neon_services.control_plane.nodes.observations import FRESH_S, Fault, Observations
+from neon_services.control_plane.nodes.observations import PERIOD_S as PERIOD_S
+from neon_services.control_plane.nodes.observations import Patience as Patience
+from neon_services.control_plane.nodes.observations import Probed as Probed
+from neon_services.control_plane.nodes.witnesses import Witnesses
+from neon_services.control_plane.state.failovers import Ages
 from neon_services.control_plane.state.model import ComputeHost, Pageserver, State
+from neon_services.ground.auth import Scope
+from neon_services.ground.error_codes import ErrorCode
 from neon_services.protocols import pgwire
+from neon_services.protocols.health import Cause
+from neon_services.protocols.links import knock
 
 log = logging.getLogger(__name__)
 
-PERIOD_S = 0.5
 _ENDPOINTS_ASKED = 3  # of a host whose agent does not answer
 _AGENT_AWAY_S = 60.0  # then a new client moves its endpoint: without an agent it takes no new configuration
 _ALONE_EVERY = 4  # periods
 _ALONE_AWAY_S = 1800.0  # well within the hour after which an agent gives a port to another endpoint
-
-
-@dataclass(frozen=True, slots=True)
-class Patience:
-    """How long a node may be unreachable."""
-
-    short_s: float = 2.5  #: a pageserver, or the host of an endpoint that has a standby
-    long_s: float = 7.5  #: the host of other endpoints, for which a false alarm costs the cache
-
-
-@dataclass(slots=True)
-class Probed:
-    """One node."""
-
-    down_s: float = 0  #: since it last showed that it works
-    silent_s: float = 0  #: since its machine last reacted, if only by refusing a connection
-    agent_down_s: float = 0
-    ports: dict[str, int] = field(default_factory=dict)  #: of the endpoints that ran at the last answer
-    standbys: frozenset[str] = frozenset()
-    troubles: Mapping[str, str] = field(default_factory=dict)  #: by endpoint, why it does not serve although it runs
-    #: Endpoints that should run although no answer has listed them yet; a probe that is sent after the time decides.
-    expected: dict[str, float] = field(default_factory=dict)
-    clock_ahead_s: float | None = None  #: the agent's monotonic clock is at most so far ahead of ours
-
-    @property
-    def answers(self) -> bool:
-        """Whether work may go there."""
-        return self.down_s <= 2 * PERIOD_S
-
-    @property
-    def has_answered(self) -> bool:
-        """Whether its agent has ever said what it runs."""
-        return self.clock_ahead_s is not None
-
-    def may_run(self, endpoint_id: str) -> bool:
-        """As far as this control plane knows."""
-        return endpoint_id in self.ports or endpoint_id in self.expected
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +61,15 @@ class Probes:
         self.pageservers: dict[int, Probed] = {}
         self._alone: dict[str, Probed] = {}  # the only compute host
         self._rounds = 0
+        self.witnesses = Witnesses(self._nodes)
+        self.ages = Ages()
+
+    def observe(self, state: State) -> Observations:
+        """The matrix of this moment, for the nodes of that state."""
+        hosts = {name: host for name, host in self.hosts.items() if name in state.compute_hosts}
+        pageservers = {i: node for i, node in self.pageservers.items() if i in state.pageservers}
+        (witnesses := self.witnesses).notice_stall()
+        return Observations(state, self.patience, hosts, pageservers, witnesses.safekeepers, witnesses.proxies(), self.ages.of)
 
     def send(self, state: State, work: asyncio.TaskGroup) -> None:
         """Begin one probe of each node. To be called every ``PERIOD_S``."""
@@ -97,14 +78,15 @@ class Probes:
         self.hosts = {name: self.hosts.get(name) or Probed() for name in hosts}
         self.pageservers = {i: self.pageservers.get(i) or Probed() for i in pageservers}
         silent = [hosts[name].url for name, host in self.hosts.items() if host.silent_s >= self.patience.long_s]
-        silent += [
-            pageserver_url(pageservers[i]) for i, node in self.pageservers.items() if node.silent_s >= self.patience.short_s
-        ]
+        silent += [pageserver_url(pageservers[i]) for i, node in self.pageservers.items() if self._is_silent(node)]
         self._others.give_up_on({urlsplit(url).netloc for url in silent})
         for name, host in self.hosts.items():
             work.create_task(self._probe_host(name, hosts[name], host))
         for node_id, node in self.pageservers.items():
             work.create_task(self._probe_pageserver(pageservers[node_id], node))
+            if self._rounds % 2 == 0:
+                work.create_task(self._ask_pageserver(pageservers[node_id], node))
+        self.witnesses.send(self.observe(state), work)
         self._alone = {name: self._alone.get(name) or Probed() for name in state.compute_hosts if not hosts}
         for name, host in self._alone.items() if self._rounds % _ALONE_EVERY == 0 else ():
             work.create_task(self._ask_agent(name, state.compute_hosts[name], host, lambda _: None))
@@ -113,10 +95,9 @@ class Probes:
         """A period has passed."""
         PROBE_ROUNDS.inc()
         self._rounds += 1
+        self.witnesses.count()
         for node in (*self.hosts.values(), *self.pageservers.values(), *self._alone.values()):
-            node.down_s += PERIOD_S
-            node.silent_s += PERIOD_S
-            node.agent_down_s += PERIOD_S
+            node.count()
 
     def recall(self, running: Mapping[str, Iterable[str]]) -> None:
         """Expect these endpoints on those hosts that have not answered yet."""
@@ -145,7 +126,20 @@ class Probes:
         if node_id not in self.pageservers:
             return False
         server = state.pageservers[node_id]
-        return not await self._knock(server.http_host, server.http_port, b"", PERIOD_S)
+        return not await knock(server.http_host, server.http_port, b"", PERIOD_S)
+
+    async def without_bucket(self, state: State, node_ids: Collection[int]) -> set[int]:
+        """Those of these pageservers that cannot read the bucket now. One of an earlier release does not say."""
+
+        async def fails(node_id: int) -> bool:
+            url = f"{pageserver_url(state.pageservers[node_id])}/check_bucket"
+            try:
+                await self._nodes.call(Scope.PAGESERVER_API, "POST", url, timeout_s=FRESH_S)
+            except NodeError as error:
+                return error.status != 404
+            return False
+
+        return {i for i, failed in zip(node_ids, await asyncio.gather(*map(fails, node_ids)), strict=True) if failed}
 
     async def find_without_agent(self, state: State, name: str, endpoint_id: str) -> Survivor | None:
         """Where an endpoint serves although its agent has not answered, as during a restart of that."""
@@ -165,22 +159,42 @@ class Probes:
         """End open connections."""
         await self._nodes.close()
 
+    def _is_silent(self, pageserver: Probed) -> bool:
+        hangs = not pageserver.refuses and pageserver.agent_down_s >= self.patience.hang_s
+        return hangs or pageserver.silent_s >= self.patience.short_s
+
     async def _probe_pageserver(self, server: Pageserver, node: Probed) -> None:
-        """Only the kernel has to answer: a busy pageserver is no lost one. ``NodeWatch`` finds those that hang."""
+        """Only the kernel has to answer: a busy pageserver is no lost one."""
         outcome = await self._knock(server.http_host, server.http_port, b"")
+        node.refuses = outcome is False
         _note(node, works=outcome is True, reacts=outcome is not None)
+
+    async def _ask_pageserver(self, server: Pageserver, node: Probed) -> None:
+        url = f"{pageserver_url(server)}/status"
+        try:
+            status = await self._nodes.call(None, "GET", url, timeout_s=self.patience.short_s)
+        except NodeError as error:
+            log.debug("%s", error)
+            if error.status is not None:
+                node.note_answer(_fault_in(error))
+            return
+        waits = any(problem["cause"] == Cause.BUCKET for problem in status.get("problems", ()))
+        unavailable = Fault.FULL_DISK if status.get("is_full") else Fault.STARTING
+        node.note_answer(unavailable if status.get("unavailable") else Fault.BUCKET if waits else None)
 
     async def _probe_host(self, name: str, host: ComputeHost, node: Probed) -> None:
         asked = list(node.ports.values())[:_ENDPOINTS_ASKED] if node.agent_down_s > PERIOD_S else []
         address = urlsplit(host.url).hostname or ""
         refusals: list[bool] = []
 
-        async def ask_endpoint(port: int) -> None:
+        async def ask_endpoint(port: int) -> bool:
             outcome = await self._knock(address, port, pgwire.SSL_REQUEST_PACKET)
             # endpoints outlive a restart of their agent; if its host is up, a silent port is a firewall's doing
             _note(node, works=outcome is True or (outcome is None and any(refusals)), reacts=outcome is not None)
+            return outcome is False
 
-        await asyncio.gather(self._ask_agent(name, host, node, refusals.append), *map(ask_endpoint, asked))
+        _, *refused = await asyncio.gather(self._ask_agent(name, host, node, refusals.append), *map(ask_endpoint, asked))
+        node.refuses = any(refusals) and all(refused) and (bool(asked) or not node.ports)
 
     async def _ask_agent(self, name: str, host: ComputeHost, node: Probed, refused: Callable[[bool], None]) -> None:
         sent_at = time.monotonic()
@@ -191,28 +205,25 @@ class Probes:
             cause = error.__cause__
             is_refused = isinstance(cause, aiohttp.ClientConnectorError) and isinstance(cause.os_error, ConnectionRefusedError)
             refused(is_refused)
-            if error.status is not None:
+            if fault := _fault_in(error):
+                node.note_answer(fault)
+            elif error.status is not None:
                 node.expected.clear()
             _note(node, works=error.status is not None, reacts=is_refused)  # an agent of an earlier release says 404
         else:
-            node.ports, node.standbys, node.agent_down_s = answer["ports"], frozenset(answer["standbys"]), 0
+            node.note_answer(Fault.FULL_DISK if answer.get("is_full") else None)
+            node.ports, node.standbys = answer["ports"], frozenset(answer["standbys"])
             node.troubles = answer.get("troubles", {})
             node.expected = {i: since for i, since in node.expected.items() if since >= sent_at}
             node.clock_ahead_s = answer["clock"] - sent_at
             _note(node, works=True, reacts=True)
 
-    async def _knock(self, host: str, port: int, question: bytes, timeout_s: float = 0) -> bool | None:
-        """True when it connects and answers the question, if any; False when it refuses; None when nothing comes."""
-        try:
-            async with asyncio.timeout(timeout_s or self.patience.short_s):
-                reader, writer = await asyncio.open_connection(host, port)
-                try:
-                    writer.write(question)
-                    return not question or bool(await reader.read(1))
-                finally:
-                    writer.close()
-        except OSError as error:
-            return False if isinstance(error, ConnectionError) else None
+    async def _knock(self, host: str, port: int, question: bytes) -> bool | None:
+        return await knock(host, port, question, self.patience.short_s)
+
+
+def _fault_in(error: NodeError) -> Fault | None:
+    return Fault.HUNG_DISK if error.code == ErrorCode.DISK_HUNG else None
 
 
 def _note(node: Probed, *, works: bool, reacts: bool) -> None:

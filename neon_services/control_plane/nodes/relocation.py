@@ -3,12 +3,15 @@
 import asyncio
 import logging
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any
 
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.metrics import FAILOVERS
+from neon_services.control_plane.nodes.verdicts import Move
 from neon_services.control_plane.state.endpoints import move_endpoint
+from neon_services.control_plane.state.failovers import with_failover
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Endpoint, Project, State
 from neon_services.control_plane.state.placement import NoRoom, choose_compute_host, usable_compute_hosts
@@ -17,7 +20,6 @@ log = logging.getLogger(__name__)
 
 HOST_IS_FULL = 507  # the status that says that no more endpoints may run there
 _LOOK_TIMEOUT_S = 2.0
-_REACH_TIMEOUT_S = 5.0
 _RETRY_START_S = 600.0
 
 
@@ -27,18 +29,31 @@ class Relocation:
     def __init__(self, control_log: ControlLog, nodes: NodeClient) -> None:
         self._log, self._nodes = control_log, nodes
 
-    async def move_away(self, project_id: str, endpoint_id: str, left: str, error: NodeError) -> None:
-        """Move an endpoint from a host that is full or does not answer. Raises ``error`` when it has nowhere to go."""
+    async def move_away(
+        self, project_id: str, endpoint_id: str, left: str, error: NodeError, judge: Callable[[], object] | None = None
+    ) -> None:
+        """Move an endpoint from a host that is full or fails it. Raises ``error`` when it has nowhere to go.
+
+        ``judge`` gives the present verdict; without it any host that answers will do. It is asked again at the moment of the
+        decision, which may have waited for the bucket until the fault had ended.
+        """
         known, is_full = self._log.state, error.status == HOST_IS_FULL
         project = known.project(project_id)
         endpoint = project.endpoint(endpoint_id)
-        if endpoint.compute_host != left:
+        ask = judge or partial(Move, "does not answer", [frozenset(known.compute_hosts)])
+        if endpoint.compute_host != left or not isinstance(verdict := ask(), Move):
             return
-        if (targets := await self.targets(known, project, endpoint, is_full=is_full)) == {left}:
+        targets = set[str]()
+        for group in [frozenset().union(*verdict.targets)] if is_full else verdict.targets:
+            if targets := await self.targets(known, project, endpoint, is_full=is_full, but=known.compute_hosts.keys() - group):
+                break
+        if targets == {left}:
             return
+        why = "is full" if is_full else verdict.why
+        is_due = None if is_full else lambda: isinstance(ask(), Move)
         try:
-            if await self.move(project_id, endpoint_id, endpoint, targets, "is full or does not answer", start=not is_full):
-                log.warning("endpoint %s leaves compute host %s: %s", endpoint_id, left, error)
+            if await self.move(project_id, endpoint_id, endpoint, targets, why, start=not is_full, failover_is_due=is_due):
+                log.warning("endpoint %s leaves compute host %s, which %s", endpoint_id, left, why)
                 FAILOVERS.labels("endpoint").inc(not is_full)
         except NoRoom:
             raise error from None
@@ -64,7 +79,15 @@ class Relocation:
         return fitting or roomy - {left}
 
     async def move(
-        self, project_id: str, endpoint_id: str, seen: Endpoint, targets: set[str], why: str, *, start: bool
+        self,
+        project_id: str,
+        endpoint_id: str,
+        seen: Endpoint,
+        targets: set[str],
+        why: str,
+        *,
+        start: bool,
+        failover_is_due: Callable[[], bool] | None = None,
     ) -> bool:
         """False if it has moved since it was ``seen``. With ``start``, control planes start it there. Raises NoRoom."""
 
@@ -72,26 +95,17 @@ class Relocation:
             project = state.project(project_id)
             if (now := project.endpoint(endpoint_id)).compute_host != seen.compute_host or now.moves != seen.moves:
                 return False
+            if failover_is_due is not None and not failover_is_due():
+                return False
             host = choose_compute_host(state, project.major_of(now.branch), but=frozenset(state.compute_hosts.keys() - targets))
             move_endpoint(project, endpoint_id, host, time.time())
+            if failover_is_due is not None:
+                now.failovers = with_failover(now.failovers, time.time())
             if start:
                 now.start_until = time.time() + _RETRY_START_S
             return True
 
         return await self._log.decide(f"move endpoint {endpoint_id} away from {seen.compute_host}, which {why}", move)
-
-    async def reaching(self, state: State, names: Collection[str], addresses: list[str]) -> set[str]:
-        """Those of these compute hosts that reach more than half of these addresses now."""
-
-        async def reaches(name: str) -> bool:
-            url = f"{state.compute_hosts[name].url}/v1/reach"
-            try:
-                answer = await self._nodes.call_agent(name, "POST", url, {"addresses": addresses}, timeout_s=_REACH_TIMEOUT_S)
-            except NodeError:
-                return False
-            return 2 * len(answer["answering"]) > len(addresses)
-
-        return {name for name, does in zip(names, await asyncio.gather(*map(reaches, names)), strict=True) if does}
 
     async def end_retries(self, endpoint_id: str, moves: int) -> None:
         """Control planes need not start the endpoint any more, unless it has moved again. Raises RemoteStorageError."""

@@ -16,12 +16,12 @@ import msgspec
 
 from neon_services.control_plane.nodes.attachments import pageserver_url
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
+from neon_services.control_plane.nodes.client import safekeeper_url as safekeeper_url
 from neon_services.control_plane.nodes.computes import Computes
-from neon_services.control_plane.state.model import Missing, Project, Refused, Safekeeper, State, Timeline
+from neon_services.control_plane.state.model import Missing, Project, Refused, State, Timeline
 from neon_services.control_plane.state.placement import NoRoom
 from neon_services.ground.auth import Scope
 from neon_services.ground.lsn import MAX_LSN, branch_lsn, format_lsn, parse_lsn
-from neon_services.ground.net import Endpoint
 from neon_services.protocols.api_errors import Cause
 from neon_services.protocols.catalogs import StoredCatalog
 
@@ -42,11 +42,6 @@ class Unconfirmed(NodeError):
 
 class BeforeBranchPoint(Refused):
     """An LSN is in the history of the timeline's ancestor."""
-
-
-def safekeeper_url(safekeeper: Safekeeper) -> str:
-    """The HTTP API of a safekeeper."""
-    return f"{Endpoint(safekeeper.host, safekeeper.http_port).url}/v1"
 
 
 def membership_of(state: State, timeline: Timeline) -> dict[str, Any]:

@@ -6,6 +6,7 @@ whatever reason, is asked to drop the slot until it has, or the operator has bee
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from prometheus_client.registry import Collector
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.followers import Followers
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
+from neon_services.control_plane.nodes.verdicts import judge_follower
 from neon_services.control_plane.reconcile.jobs import Jobs
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Follow, Project, State
@@ -82,12 +84,14 @@ class Following(Collector):
     def __init__(self, control_log: ControlLog, nodes: NodeClient, timelines: TimelineKeeper, followers: Followers) -> None:
         self._log, self._nodes, self._timelines, self._followers = control_log, nodes, timelines, followers
         self._found: tuple[State | None, dict[str, tuple[Project, Follow]]] = None, {}
-        self._silent_since: dict[str, float] = {}
+        self._silent_since: dict[tuple[str, str], float] = {}  # by project and the host of its follower
 
     def _sources(self) -> dict[str, tuple[Project, Follow]]:
         if (state := self._log.state) is not self._found[0]:
             self._found = state, {i: (project, project.follow) for i, project in state.peek() if project.follow}
             self._followers.forget_all_but(set(self._found[1]))
+            placed = {(i, follow.compute_host) for i, (_, follow) in self._found[1].items()}
+            self._silent_since = {key: since for key, since in self._silent_since.items() if key in placed}
         return self._found[1]
 
     async def run(self) -> None:
@@ -101,9 +105,12 @@ class Following(Collector):
                 await asyncio.sleep(PERIOD_S)
 
     async def _look_after(self, project_id: str, project: Project, follow: Follow) -> None:
+        if not self._followers.may_order(project, follow):
+            self._silent_since.pop((project_id, follow.compute_host), None)
+            return None
         has_job = not (follow.is_logical and project.is_following)
-        if has_job and self._must_move(project_id, project, follow):
-            return await self._move(project_id, project, follow)
+        if has_job and (targets := self._targets(project_id, project, follow)):
+            return await self._move(project_id, project, follow, targets)
         if (
             project.is_following
             and not project.timelines[follow.timeline].ready
@@ -113,31 +120,32 @@ class Following(Collector):
         try:
             report = await self._followers.ask(project_id)
         except NodeError:
-            self._silent_since.setdefault(project_id, time.monotonic())
+            self._silent_since.setdefault((project_id, follow.compute_host), time.monotonic())
             raise
-        self._silent_since.pop(project_id, None)
+        self._silent_since.pop((project_id, follow.compute_host), None)
         if project.is_following:
             await self._record(project_id, project, follow, report)
         elif not await self._note_release(project_id, follow, report):
             await asyncio.sleep(_RELEASE_PERIOD_S)
         return None
 
-    def _must_move(self, project_id: str, project: Project, follow: Follow) -> bool:
-        usable = set(usable_compute_hosts(self._log.state, project.pg_version))
-        host, silent_s = self._log.state.compute_hosts.get(follow.compute_host), self._silent_since.get(project_id)
-        is_lost = (
-            host is None
-            or host.scheduling == "draining"
-            or (silent_s is not None and time.monotonic() > silent_s + _FAILOVER_S)
-        )
-        return is_lost and bool(usable - {follow.compute_host})
+    def _targets(self, project_id: str, project: Project, follow: Follow) -> set[str]:
+        """The hosts to one of which the follower is to move; none if it stays."""
+        state, probes = self._log.state, self._followers.probes
+        usable = set(usable_compute_hosts(state, project.pg_version)) - {follow.compute_host}
+        host = state.compute_hosts.get(follow.compute_host)
+        is_failing = time.monotonic() > self._silent_since.get((project_id, follow.compute_host), math.inf) + _FAILOVER_S
+        if host is None or probes is None or follow.compute_host not in probes.hosts:
+            return usable if host is None or host.scheduling == "draining" or is_failing else set()
+        groups = judge_follower(probes.observe(state), project, follow.compute_host, is_failing=is_failing)
+        return next((usable & group for group in groups if usable & group), set())
 
-    async def _move(self, project_id: str, project: Project, follow: Follow) -> None:
+    async def _move(self, project_id: str, project: Project, follow: Follow, targets: set[str]) -> None:
         """The new follower's election ends the old one, which the reconciler removes when its host answers."""
-        host = choose_compute_host(self._log.state, project.pg_version, but=frozenset({follow.compute_host}))
+        state = self._log.state
+        host = choose_compute_host(state, project.pg_version, but=frozenset(state.compute_hosts.keys() - targets))
         log.warning("the follower of project %s moves from compute host %s to %s", project_id, follow.compute_host, host)
         await self._change(project_id, follow, "moves", lambda _, draft: setattr(draft, "compute_host", host))
-        self._silent_since.pop(project_id, None)
 
     async def _may_copy(self, project_id: str, project: Project, follow: Follow) -> bool:
         """Whether the first copy has yet to be made. When the pageserver has it, the safekeepers get the timeline."""

@@ -10,10 +10,13 @@ from functools import partial
 
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.nodes.observations import witnesses_of
+from neon_services.control_plane.nodes.verdicts import is_gone, targets_of
 from neon_services.control_plane.reconcile.jobs import Jobs
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import State
 from neon_services.control_plane.state.placement import NoRoom
+from neon_services.ground.error_codes import ErrorCode
 
 _PERIOD_S = 1.0
 _LEAVE_S = 30.0
@@ -42,7 +45,7 @@ class HostDrain:
         try:
             return bool((await self._nodes.call_agent(host, "GET", url, timeout_s=_LOOK_TIMEOUT_S))["state"] == "active")
         except NodeError as error:
-            if error.status not in (None, 404):  # a lost host can be drained, too
+            if error.status not in (None, 404) and error.code != ErrorCode.DISK_HUNG:  # a lost host can be drained, too
                 raise
             return False
 
@@ -52,7 +55,14 @@ class HostDrain:
         endpoint = project.endpoint(endpoint_id)
         if state.compute_hosts[endpoint.compute_host].scheduling != "draining" or project.upgrade is not None:
             return
-        targets = await relocation.targets(state, project, endpoint, is_full=False)
+        fit = frozenset(state.compute_hosts)
+        if (probes := self._computes.probes) is not None and endpoint.compute_host in probes.hosts:
+            seen = probes.observe(state)
+            host = seen.hosts[endpoint.compute_host]
+            if not host.answers and not is_gone(seen, endpoint.compute_host, witnesses_of(project, endpoint.branch)):
+                return  # it may run, and a control plane that reaches it stops it cleanly
+            fit = frozenset().union(*targets_of(seen, project, endpoint))
+        targets = await relocation.targets(state, project, endpoint, is_full=False, but=state.compute_hosts.keys() - fit)
         if not targets:
             raise NoRoom("no other compute host answers and has room for it: add one, or activate one")
 
@@ -70,3 +80,5 @@ class HostDrain:
         if runs:
             await self._computes.suspend(state, endpoint_id, endpoint)
         await relocation.move(project_id, endpoint_id, endpoint, targets, "is drained", start=runs)
+        if runs:  # its clients wait; ``failover.py`` retries a start that fails
+            await self._computes.wake(project_id, endpoint_id, self._log.state, overcommit=True)

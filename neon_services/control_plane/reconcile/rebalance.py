@@ -5,15 +5,17 @@ new pageserver gets its share. Invariants: a tenant is moved for the load's sake
 fewer, so never back again. Of moves that nobody waits for a few are under way at a time.
 """
 
-from collections.abc import Set
+from collections import Counter
+from collections.abc import Mapping, Set
 from dataclasses import dataclass
 
 from neon_services.control_plane.nodes.attachments import move_project
+from neon_services.control_plane.state.failovers import with_failover
 from neon_services.control_plane.state.model import Project, State
 from neon_services.control_plane.state.placement import NoRoom, choose_pageserver, crowding, tenants_by_pageserver
 
 MOVES_AT_ONCE = 8
-_CALM_S = 300.0  # a pageserver that was gone gets nothing back for so long: it may go again
+CALM_S = 300.0  # a pageserver that was gone gets nothing back for so long: it may go again
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +37,7 @@ def choose_moves(state: State, health: Health, now: float) -> dict[str, int]:
         for node_id, node in state.pageservers.items()
         if node.scheduling == "active"
         and node_id in health.answering
-        and node.left_at <= now - _CALM_S
+        and node.left_at <= now - CALM_S
         and node.host not in rebooting
     }
     movable: dict[int, list[str]] = {node_id: [] for node_id in fillable}
@@ -54,18 +56,9 @@ def choose_moves(state: State, health: Health, now: float) -> dict[str, int]:
     # the other processes of a host that has failed, or is being drained, are likely to follow
     leaving = {node.host for i, node in state.pageservers.items() if i in health.gone or node.scheduling == "draining"}
     unfit = health.gone | health.doubtful
-
-    def target_of(project: Project) -> int:
-        secondary = state.pageservers.get(project.secondary) if project.secondary is not None else None
-        if secondary is None or secondary.scheduling != "active" or secondary.host in leaving or project.secondary in unfit:
-            return choose_pageserver(state, load, but=unfit, avoid_hosts=leaving)
-        assert project.secondary is not None
-        load[project.secondary] += 1
-        return project.secondary
-
     projects = dict(state.peek())
     try:
-        moves = {project_id: target_of(projects[project_id]) for project_id in [*lost, *drained[:room]]}
+        moves = {i: _target_of(state, projects[i], load, unfit, leaving) for i in [*lost, *drained[:room]]}
     except NoRoom:
         return {}
     while len(moves) < len(lost) + room and (full := [node_id for node_id, there in movable.items() if there]):
@@ -76,6 +69,30 @@ def choose_moves(state: State, health: Health, now: float) -> dict[str, int]:
         moves[movable[source].pop()] = target
         load[source] -= 1
         load[target] += 1
+    return moves
+
+
+def _target_of(state: State, project: Project, load: Counter[int], unfit: frozenset[int], leaving: Set[str]) -> int:
+    """Its secondary, if possible. Raises NoRoom."""
+    secondary = state.pageservers.get(project.secondary) if project.secondary is not None else None
+    if secondary is None or secondary.scheduling != "active" or secondary.host in leaving or project.secondary in unfit:
+        return choose_pageserver(state, load, but=unfit, avoid_hosts=leaving)
+    assert project.secondary is not None
+    load[project.secondary] += 1
+    return project.secondary
+
+
+def fail_over_tenants(state: State, rescues: Mapping[str, tuple[Project, Set[int]]], now: float) -> dict[str, int]:
+    """Move each project of a draft to one of its pageservers, unless it has moved since it was seen; where they went."""
+    load, moves = tenants_by_pageserver(state), {}
+    leaving = {state.pageservers[seen.pageserver].host for seen, _ in rescues.values() if seen.pageserver in state.pageservers}
+    for project_id, (seen, targets) in rescues.items():
+        project = state.projects.get(project_id)
+        if project is not None and (project.pageserver, project.generation) == (seen.pageserver, seen.generation):
+            moves[project_id] = _target_of(state, project, load, frozenset(state.pageservers.keys() - targets), leaving)
+            state.pageservers[project.pageserver].left_at = now
+            project.failovers = with_failover(project.failovers, now)
+            move_project(project, moves[project_id])
     return moves
 
 

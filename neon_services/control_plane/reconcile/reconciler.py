@@ -11,6 +11,7 @@ import contextlib
 import logging
 import time
 from collections import defaultdict
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 from msgspec.structs import replace
@@ -101,6 +102,8 @@ class Reconciler:
         self._hint = asyncio.Event()
         self._urgent: Jobs | None = None
         computes.on_wake = self._prefer
+        #: Corrects what this control plane's own questions say about pageservers; see ``failover.py``.
+        self.confirm: Callable[[State, Health], Awaitable[Health]] | None = None
         self._attachment_turns: dict[int, Admission] = defaultdict(lambda: Admission(_ATTACHMENTS_AT_ONCE))
 
     async def run(self) -> None:
@@ -130,7 +133,10 @@ class Reconciler:
         self._forget_settled(before, seen)
         state = await self._log.read()
         health, now = Health(self._watch.silent(state), seen.locations.keys()), time.time()
-        if choose_moves(state, health, now):
+        if (moves := choose_moves(state, health, now)) and self.confirm is not None:
+            health = await self.confirm(state, health)
+            moves = choose_moves(state, health, now)
+        if moves:
             moves = await self._log.decide("tenants move", partial(move_tenants, health=health, now=now))
             FAILOVERS.labels("tenant").inc(
                 sum(state.projects[i].pageserver in health.gone for i in moves if i in state.projects)

@@ -14,6 +14,8 @@ from functools import partial
 from neon_services.control_plane.nodes.attachments import Attachments, pageserver_url
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.heartbeats import NodeWatch
+from neon_services.control_plane.nodes.observations import Testimony, witnesses_of
+from neon_services.control_plane.nodes.probes import Probes
 from neon_services.control_plane.reconcile.jobs import Jobs
 from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
 from neon_services.control_plane.state.log import ControlLog
@@ -51,6 +53,7 @@ class Secondaries:
         enabled: bool = True,
         usage: UsageLedger | None = None,
     ) -> None:
+        self.probes: Probes | None = None
         self._usage, self._attachments = usage or UsageLedger(), Attachments(nodes)
         self._log, self._nodes, self._watch, self._enabled = control_log, nodes, watch, enabled
 
@@ -79,12 +82,21 @@ class Secondaries:
         sizes = self._usage.of(project_id).timelines
         return project.secondary is not None and any(found.lost_objects for found in sizes.values())
 
+    def _candidates(self, project: Project, answering: Set[int]) -> Set[int]:
+        """A secondary that its safekeepers hear stays, or the two ends of a broken link would replace each other's choice."""
+        if self.probes is None or project.secondary is None or project.secondary in answering:
+            return answering
+        seen = self.probes.observe(self._log.state)
+        testimony = seen.testimony(seen.state.pageservers[project.secondary], witnesses_of(project), 0, refuses=True)
+        return answering if testimony in (Testimony.LOST, Testimony.UNPROVEN) else {*answering, project.secondary}
+
     async def _keep(self, project_id: str, answering: Set[int]) -> None:
         project = self._log.state.stored_project(project_id)
         if project.pageserver not in answering or project.attached_generation != project.generation:
             return
-        if choose_secondary(self._log.state, project, answering) != project.secondary:
-            change = partial(_set_secondary, project_id=project_id, answering=answering)
+        candidates = self._candidates(project, answering)
+        if choose_secondary(self._log.state, project, candidates) != project.secondary:
+            change = partial(_set_secondary, project_id=project_id, answering=candidates)
             await self._log.decide(f"choose the secondary of {project_id}", change)
         state = self._log.state
         project = state.stored_project(project_id)

@@ -281,6 +281,7 @@ class Endpoint(_Part):
     moved_at: float = 0
     start_until: float = 0  # not 0: it has failed over and does not run yet; control planes retry its start until then
     leaving_until: float = 0  # it is being stopped to leave a draining host, and must not start there until then
+    failovers: list[float] = []  # the times of its last moves that were not planned, so that control planes back off together
 
     @property
     def reserved_units(self) -> float:
@@ -405,6 +406,7 @@ class Project(_Part):
     quota: Quota = Quota()
     exhausted: str = ""  # the field of the quota that it has used up, so that no compute may run
     exhausted_until: float = 0  # the end of that month
+    failovers: list[float] = []  # of its tenant, as those of an endpoint
 
     @property
     def follower_id(self) -> str:

@@ -16,6 +16,7 @@ NEEDS: Table = {
     ("GET", "/metrics"): Needs.NOTHING,
     ("GET", "/v1/status"): Needs.NOTHING,
     ("POST", "/v1/reload_auth_validation_keys"): Needs.SERVICE,
+    ("POST", "/v1/check_bucket"): Needs.SERVICE,
     ("POST", "/v1/usage"): Needs.SERVICE,
     ("PUT", "/v1/recovery_drill"): Needs.SERVICE,
     ("GET", "/v1/location_config"): Needs.SERVICE,

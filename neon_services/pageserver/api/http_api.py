@@ -84,6 +84,7 @@ class ManagementApi:
         self._problems = problems
         self._locations = Journal[TenantShardId]()
         self.scrub_days: Callable[[], int] = int
+        self.why_no_bucket: Callable[[float], Awaitable[str]] | None = None  #: takes a timeout
         self.application = make_application()
         if keys is not None:
             self.application.middlewares.append(http_access(keys).middleware())
@@ -99,6 +100,7 @@ class ManagementApi:
         routes: list[tuple[str, str, Callable[[web.Request], Awaitable[web.StreamResponse]]]] = [
             ("GET", "/v1/status", self.status),
             ("POST", "/v1/reload_auth_validation_keys", self.reload_keys),
+            ("POST", "/v1/check_bucket", self.check_bucket),
             ("GET", "/v1/location_config", self.list_locations),
             ("GET", "/v1/location_config/{shard}", self.get_location),
             ("PUT", "/v1/tenant/{shard}/location_config", self.put_location),
@@ -162,6 +164,12 @@ class ManagementApi:
         if self._keys is None:
             raise ApiError(400, "authentication is disabled: http_auth_type is 'Trust'")
         await asyncio.to_thread(self._keys.reload)
+        return json_response(None)
+
+    async def check_bucket(self, _: web.Request) -> web.Response:
+        """A control plane asks before it moves tenants here."""
+        if self.why_no_bucket is not None and (reason := await self.why_no_bucket(1.5)):
+            raise ApiError(503, reason)
         return json_response(None)
 
     # -- tenants

@@ -23,6 +23,7 @@ class Stalls:
         self._receivers, self._environment = receivers, environment
         self._of_wal: Problem | None = None
         self._of_bucket: Problem | None = None
+        self._listing: asyncio.Future[list[str]] | None = None
 
     def problems(self) -> list[Problem]:
         return [problem for problem in (self._of_wal, self._of_bucket) if problem]
@@ -49,14 +50,19 @@ class Stalls:
             if not (was_unanswered and self._environment.has_unanswered_read):
                 self._of_bucket = None
                 continue
-            # not cancelled when it is late: its thread would stay busy, and the next one would take another
-            listing = asyncio.ensure_future(remote.list_keys("tenants/none/"))
-            try:
-                if not (await asyncio.wait([listing], timeout=_BUCKET_TIMEOUT_S))[0]:
-                    self._of_bucket = Problem(Cause.BUCKET, "reads of evicted layers wait: the bucket does not answer")
-                await listing
+            if reason := await self.check_bucket(remote, _BUCKET_TIMEOUT_S):
+                self._of_bucket = Problem(Cause.BUCKET, f"reads of evicted layers wait: {reason}"[:MESSAGE_CHARACTERS])
+            else:
                 self._of_bucket, self._environment.has_unanswered_read = None, False
-            except RemoteStorageError as error:
-                self._of_bucket = Problem(Cause.BUCKET, f"reads of evicted layers fail: {error}"[:MESSAGE_CHARACTERS])
-            finally:
-                listing.cancel()
+
+    async def check_bucket(self, remote: RemoteStorage, timeout_s: float) -> str:
+        """Why a small request to the bucket fails; empty if it does not."""
+        # A late one is not cancelled: its thread would stay busy, and the next one would take another.
+        if self._listing is None or self._listing.done():
+            self._listing = asyncio.ensure_future(remote.list_keys("tenants/none/"))
+            self._listing.add_done_callback(lambda done: done.cancelled() or done.exception())  # all callers may have left
+        try:
+            await asyncio.wait_for(asyncio.shield(self._listing), timeout_s)
+        except (RemoteStorageError, TimeoutError) as error:
+            return str(error) or "the bucket does not answer"
+        return ""

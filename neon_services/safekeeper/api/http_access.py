@@ -20,6 +20,7 @@ NEEDS: Table = {
     ("GET", "/v1/status"): Needs.NOTHING,
     ("PUT", "/v1/failpoints"): Needs.SERVICE,
     ("GET", "/v1/utilization"): Needs.SERVICE,
+    ("POST", "/v1/links"): Needs.SERVICE,
     ("GET", "/v1/debug/filesystem_usage"): Needs.SERVICE,
     ("GET", "/v1/debug_dump"): Needs.SERVICE,
     ("POST", "/v1/tenant/timeline"): Needs.TENANT,

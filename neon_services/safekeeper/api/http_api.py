@@ -18,6 +18,7 @@ from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, WAL_SEGMENT_SIZE, Lsn, format_lsn
 from neon_services.ground.openapi import Json, route
 from neon_services.ground.validation import about
+from neon_services.protocols import links
 from neon_services.protocols.differences import Journal
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP
 from neon_services.safekeeper.api import bodies
@@ -91,6 +92,7 @@ class HttpApi:
         self._admin = AdminApi(config, timelines)
         self._remote_deletion = remote_deletion
         self._journal = Journal[Timeline]()
+        self._links = links.LinkWatch()
         self.metrics = MetricsCache(collect_on_scrape=config.force_metric_collection_on_scrape)
 
     def application(self, access: HttpAccess | None = None) -> web.Application:
@@ -103,6 +105,7 @@ class HttpApi:
         router.add_get("/v1/openapi.json", self.openapi)
         router.add_get("/v1/status", self.status)
         router.add_get("/v1/utilization", self.utilization)
+        router.add_post("/v1/links", self.watch_links)
         router.add_get("/v1/debug/filesystem_usage", self.filesystem_usage)
         router.add_get("/v1/debug_dump", self.debug_dump)
         router.add_post("/v1/tenant/timeline", self.create_timeline)
@@ -143,6 +146,11 @@ class HttpApi:
     async def utilization(self, _: web.Request) -> bodies.Utilization:
         """Number of timelines."""
         return {"timeline_count": len(self._timelines.all())}
+
+    @route(body=links.Question)
+    async def watch_links(self, request: web.Request) -> links.Answer:
+        """Watch these addresses as a witness for failovers, and report which of them answer."""
+        return self._links.answer(await read_body(request, links.Question))
 
     @route()
     async def filesystem_usage(self, _: web.Request) -> bodies.FilesystemUsage:

@@ -2,10 +2,8 @@
 
 import asyncio
 import json
-import os
 import random
 import re
-import signal
 import urllib.error
 
 import psycopg
@@ -175,17 +173,12 @@ def test_a_control_plane_that_starts_after_the_loss_moves_what_was_noted_as_runn
 def test_an_endpoint_whose_new_host_is_lost_before_it_runs_moves_again(whole):
     project = Served(whole, "twice", standby=False)
     project.wait_until_watched()
-    first, quorum = project.host, [safekeeper.process.popen.pid for safekeeper in whole.safekeepers]
+    first = project.host
     (second,) = set(whole.hosts.values()) - {first}
     first.kill()
-    try:
-        for pid in quorum:
-            os.kill(pid, signal.SIGSTOP)  # no start can end
+    with frozen(whole.pageserver.popen.pid):  # no start can end
         wait_until(lambda: (second.directory / f"{project.endpoint_id}.json").exists(), "the start on the second host", 60)
         second.kill()
-    finally:
-        for pid in quorum:
-            os.kill(pid, signal.SIGCONT)
     wait_until(lambda: f"failover of endpoint {project.endpoint_id}" in whole.control.process.tail(200), "its failure", 60)
     admin = Cluster(Client(whole.tokens.signing_key, {}), parse_endpoint(whole.control.url, what="the control plane"))
     reason = f"endpoint {project.endpoint_id} waits for its failover: no other compute host answers"

@@ -16,14 +16,11 @@ from neon_services.control_plane.reconcile.rebalance import Health, choose_moves
 from neon_services.control_plane.reconcile.secondaries import choose_secondary
 from neon_services.control_plane.state.endpoints import choose_standby_host, move_endpoint
 from neon_services.control_plane.state.model import (
-    Branch,
     ComputeHost,
     Endpoint,
     Pageserver,
     Project,
-    Safekeeper,
     State,
-    Timeline,
 )
 from tests.ports import free_port
 
@@ -84,12 +81,12 @@ def test_a_tenant_fails_over_to_its_secondary_unless_that_is_in_doubt(state):
 @pytest.fixture
 def failover(state):
     """Endpoint e runs on host a, which has just been lost, and has a standby on host c."""
-    probes = Probes(NodeClient(Tokens()), Patience())
-    probes.hosts = {"a": Probed(down_s=3, ports={"e": 1}), "c": Probed(standbys=frozenset("e"))}
+    probes = Probes(NodeClient(Tokens()), Patience(long_s=9))
+    probes.hosts = {"a": Probed(down_s=6, ports={"e": 1}), "c": Probed(standbys=frozenset("e"))}
     probes.pageservers = {number: Probed() for number in state.pageservers}
     state.projects["p"].endpoints["e"].standby_host = "c"
     computes = AsyncMock()
-    computes.relocation.move_away.side_effect = lambda *arguments: _raise(arguments[-1])  # as without room elsewhere
+    computes.relocation.move_away.side_effect = lambda *arguments: _raise(arguments[3])  # as without room elsewhere
     made = Failover(Mock(state=state), probes, computes, Mock())
     made.probes, made.moves = probes, computes.relocation.move_away
     return made
@@ -103,7 +100,8 @@ async def run_rounds(failover, state, count):
     async with asyncio.TaskGroup() as work:
         jobs = Jobs(work, at_once=1, retry_s=0)
         for _ in range(count):
-            failover._move_work(state, jobs)
+            failover._list_endpoints(state)
+            failover._move_work(failover.probes.observe(state), jobs)
             await asyncio.sleep(0)  # the job has nothing to wait for, and ends in one turn of the loop
             failover.probes.hosts["a"].down_s += PERIOD_S
 
@@ -129,7 +127,7 @@ async def test_a_failover_that_waits_says_why_once(failover, state, caplog, stan
 async def test_a_failover_without_room_is_retried_and_logged_once(failover, state, caplog):
     await run_rounds(failover, state, 4)
     assert failover.moves.call_count == 4 and failover.waits == {"endpoint e": Wait.NO_ROOM.value}
-    assert caplog.messages == [f"failover of endpoint e: {Wait.NO_ROOM.value}"]
+    assert caplog.messages == [f"move of endpoint e: {Wait.NO_ROOM.value}"]
 
 
 @pytest.mark.parametrize(("fixed", "wait"), [(False, Wait.NO_PAGESERVER), (True, Wait.STATIC_COMPUTE)])
@@ -228,26 +226,3 @@ async def test_a_started_or_noted_endpoint_is_expected_until_a_later_probe_is_an
             await agent.close()
         await rounds(2)
         assert {name: set(host.expected) for name, host in probes.hosts.items()} == {"it": {"late"}, "other": {"lost"}}
-
-
-@pytest.mark.parametrize(
-    ("cause", "standbys", "reaching", "targets"),
-    [
-        ("hang", "e", "", [{"c"}]),
-        ("hang", "", "", []),  # its host restarts it
-        ("stall", "e", "c", []),
-        ("safekeepers", "", "c", [{"c"}]),
-        ("safekeepers", "e", "", []),  # they are down for every host
-        ("safekeepers", "e", "ac", []),  # they have just come back
-        ("pageserver", "", "c", [{"c"}]),
-    ],
-)
-async def test_an_endpoint_in_trouble_moves_only_where_that_helps(failover, state, cause, standbys, reaching, targets):
-    project, relocation = state.projects["p"], failover._computes.relocation
-    project.branches["main"], project.timelines["t"] = Branch("main", "t", 1, 1), Timeline([1])
-    state.safekeepers[1] = Safekeeper("sk", 1, 2)
-    failover.probes.hosts = {"a": Probed(ports={"e": 1}, troubles={"e": cause}), "c": Probed(standbys=frozenset(standbys))}
-    relocation.reaching.side_effect = lambda _state, names, _addresses: set(names) & set(reaching)
-    relocation.targets.side_effect = lambda *_, is_full, but: state.compute_hosts.keys() - but
-    await run_rounds(failover, state, 1)
-    assert [call.args[3] for call in relocation.move.await_args_list] == targets

@@ -112,6 +112,7 @@ def test_the_table_is_the_contract() -> None:
         ("GET", "/profile/heap"): Needs.NOTHING,
         ("GET", "/v1/openapi.json"): Needs.NOTHING,
         ("PUT", "/v1/failpoints"): Needs.SERVICE,
+        ("POST", "/v1/links"): Needs.SERVICE,
     }
 
 

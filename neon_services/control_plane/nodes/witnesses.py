@@ -1,0 +1,146 @@
+"""Asks safekeepers and compute agents which nodes they reach (``protocols/links.py``), and keeps their answers.
+
+Safekeepers watch the compute hosts and the pageservers. Agents watch the safekeepers, the pageservers and the proxies.
+Safekeepers also pass on how far other control planes have read the log, so that one without the bucket knows that it is behind.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from neon_services.control_plane.nodes.client import NodeClient, NodeError, safekeeper_url
+from neon_services.control_plane.nodes.observations import (
+    FRESH_S,
+    PERIOD_S,
+    Observations,
+    Probed,
+    address_of,
+    is_broken,
+    machine_of,
+)
+from neon_services.control_plane.state.draining import nodes_of
+from neon_services.control_plane.state.model import ComputeHost, Safekeeper, State
+from neon_services.ground.auth import Scope
+from neon_services.ground.error_codes import ErrorCode
+from neon_services.protocols import links
+from neon_services.protocols.links import Link
+
+log = logging.getLogger(__name__)
+
+NO_PORT = 0  #: of a proxy of an earlier release, which agents cannot watch
+_BEHIND_S = 1.5  # a control plane with the bucket reads a new entry in less
+_EAGER_S = 20.0  # while a link has been silent for less, a failover may be waiting for the next answer
+_REACH_TIMEOUT_S = _STALL_S = 5.0
+
+
+class Witnesses:
+    def __init__(self, nodes: NodeClient) -> None:
+        self._nodes = nodes
+        self._rounds = 0
+        self.safekeepers: dict[int, Probed] = {}
+        self._proxies: dict[str, float] = {}  # by address, the time since its last question
+        self._entry = self._newest_entry = self._awaited_entry = 0
+        self._behind_s = 0.0
+        self._awake_at = time.monotonic()
+
+    def notice_stall(self) -> None:
+        """Other control planes may have moved work while this process stood still, so its quorum has to settle again."""
+        before, self._awake_at = self._awake_at, time.monotonic()
+        for node in self.safekeepers.values() if self._awake_at > before + _STALL_S else ():
+            node.up_s = 0
+
+    def note_proxy(self, address: str, *, can_serve: bool) -> None:
+        if can_serve:
+            self._proxies[address] = 0
+        else:
+            self._proxies.pop(address, None)
+
+    def proxies(self) -> list[str]:
+        return list(self._proxies)
+
+    def note_entry(self, number: int) -> bool:
+        """This control plane has read the log so far. Whether another one has read further."""
+        self._entry = number
+        if number >= self._newest_entry or (number >= self._awaited_entry and not self.is_behind):
+            self._awaited_entry, self._behind_s = self._newest_entry, 0
+        return number < self._newest_entry
+
+    @property
+    def is_behind(self) -> bool:
+        return self._behind_s > _BEHIND_S
+
+    def count(self) -> None:
+        """A period has passed."""
+        self._rounds += 1
+        self._behind_s += PERIOD_S if self._entry < self._awaited_entry else 0
+        self._proxies = {address: age_s + PERIOD_S for address, age_s in self._proxies.items() if age_s < FRESH_S}
+        for node in self.safekeepers.values():
+            node.count()
+
+    def send(self, seen: Observations, work: asyncio.TaskGroup) -> None:
+        """To be called every ``PERIOD_S``."""
+        state = seen.state
+        watched = state.safekeepers if seen.hosts or seen.pageservers or _spans_machines(state) else {}
+        self.safekeepers = {i: self.safekeepers.get(i) or Probed() for i in watched}
+        is_eager = any(0 < link.silent_s < _EAGER_S for row in seen.rows.values() for link in row.values())
+        if self._rounds % 2 and not is_eager:
+            return
+        pageservers = [address_of(node) for node in state.pageservers.values() if node.started]
+        hosts = [address_of(node) for node in state.compute_hosts.values()]
+        for i, node in self.safekeepers.items():
+            work.create_task(self._ask_safekeeper(watched[i], node, [*hosts, *pageservers]))
+        storage = [*map(address_of, watched.values()), *pageservers]
+        proxies = [one for one in self._proxies if not one.endswith(f":{NO_PORT}")] if seen.has_any_quorum else []
+        for name, host in seen.hosts.items():
+            work.create_task(self._ask_agent(name, state.compute_hosts[name], host, storage, proxies))
+
+    def _question(self, addresses: list[str]) -> Any:
+        return msgspec.to_builtins(links.Question(addresses, self._entry))
+
+    async def _ask_safekeeper(self, safekeeper: Safekeeper, node: Probed, addresses: list[str]) -> None:
+        url = f"{safekeeper_url(safekeeper)}/links"
+        try:
+            found = await self._nodes.call(Scope.SAFEKEEPER_DATA, "POST", url, self._question(addresses), timeout_s=FRESH_S)
+            answer = msgspec.convert(found, links.Answer)
+        except (NodeError, msgspec.ValidationError) as error:
+            log.debug("%s", error)
+            if isinstance(error, NodeError) and (error.status is None or error.code == ErrorCode.DISK_HUNG):
+                return
+            answer = links.Answer({})  # one of an earlier release counts for the quorum, and has no opinion
+        node.down_s, node.links, node.links_age_s = 0, answer.links, 0
+        node.entry = answer.entry
+        self._newest_entry = max((one.entry for one in self.safekeepers.values() if one.down_s <= FRESH_S), default=0)
+
+    async def _ask_agent(self, name: str, host: ComputeHost, node: Probed, storage: list[str], proxies: list[str]) -> None:
+        question, is_counted = self._question([*storage, *proxies]), self._rounds % 2 == 0
+        try:
+            try:
+                found = await self._nodes.call_agent(name, "POST", f"{host.url}/v1/links", question, timeout_s=FRESH_S)
+                node.links = msgspec.convert(found, links.Answer).links
+            except NodeError as error:
+                if error.status != 404 or not is_counted:
+                    raise
+                body, url = {"addresses": storage}, f"{host.url}/v1/reach"
+                found = await self._nodes.call_agent(name, "POST", url, body, timeout_s=_REACH_TIMEOUT_S)
+                node.links = _counted(node.links, storage, found["answering"])
+        except NodeError as error:
+            log.debug("%s", error)
+        else:
+            node.links_age_s = 0
+
+
+def _counted(before: Mapping[str, Link], asked: list[str], answering: list[str]) -> dict[str, Link]:
+    """An agent of release 0.4.0 only probes on request, so its silences are counted here."""
+    found = {}
+    for address in asked:
+        link = before.get(address, Link())
+        found[address] = Link(is_new=is_broken(link)) if address in answering else Link(link.silent_s + links.PERIOD_S)
+    return found
+
+
+def _spans_machines(state: State) -> bool:
+    return len({machine_of(address_of(node)) for node in nodes_of(state).values()}) > 1
