@@ -1,0 +1,93 @@
+"""Failover under partial faults. ``python -m simulation.failover SEED`` replays a schedule with its trace.
+
+``NEON_SIM_SEEDS`` chooses the number of drawn schedules: a twentieth of it, because they are long.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from neon_services.control_plane.nodes import observations, verdicts, witnesses
+from simulation.campaign import run_campaign
+from simulation.checker import InvariantViolation
+from simulation.failover.scenarios import ENUMERATED, KINDS, Scenario
+from simulation.failover.world import FAILOVER, World
+from tests import seeds
+from tests.releases import RELEASES, REPOSITORY, released_tree
+
+FIRST = ENUMERATED + (seeds.requested() or 0)
+SEEDS = max(1, int(os.environ.get("NEON_SIM_SEEDS", "1000")) // 20)
+ONE_WAY, ISOLATED = 0b1, 0b10111  # seeds: host1 cannot send to host2; host1 has only the bucket
+HOSTS = ["host1", "host2", "host3"]
+
+
+def check(first, count):
+    outcome = run_campaign(first, count, subject=FAILOVER)
+    print(outcome.table())
+    assert not outcome.failures, "\n".join(f"{text}\n  replay: {FAILOVER.command} {seed}" for seed, text in outcome.failures)
+    assert outcome.schedules == count and not outcome.too_little()
+
+
+@pytest.mark.long
+def test_every_state_of_the_links_of_three_hosts():
+    check(0, ENUMERATED)
+
+
+@pytest.mark.long
+def test_drawn_schedules():
+    check(FIRST, max(SEEDS, len(KINDS)))
+
+
+def test_one_broken_link_is_named_and_costs_one_move():
+    world, said, unready = World(ONE_WAY), [], []
+
+    def ask():
+        said.extend(problem.message for problem in world.control_planes["host3"].failover.problems())
+        unready.extend(filter(None, (proxy.upstream.why_not_ready() for proxy in world.proxies.values())))
+
+    assert world.run(ask).endpoint_moves == 6  # all of host1 and host2
+    assert [text.partition(" is broken")[0] for text in said] == ["the link between host1 (host1) and host2 (host2)"]
+    assert not unready
+
+
+def test_an_isolated_host_moves_nothing_and_its_proxy_is_not_ready():
+    world, unready = World(ISOLATED), []
+    stats = world.run(lambda: unready.extend(name for name, proxy in world.proxies.items() if proxy.upstream.why_not_ready()))
+    assert (stats.endpoint_moves, stats.moves_at_healing, unready) == (3, 0, ["host1"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", [ONE_WAY, ISOLATED])
+def test_release_0_4_0_fails(tmp_path, seed):
+    """Its nodes get the witness, which its control planes do not ask."""
+    shutil.copytree(released_tree(RELEASES["0.4.0"]) / "neon_services", tmp_path / "neon_services")
+    shutil.copy(REPOSITORY / "neon_services/protocols/links.py", tmp_path / "neon_services/protocols")
+    shutil.copytree(REPOSITORY / "simulation", tmp_path / "simulation")
+    argv = [sys.executable, "-m", "simulation.failover", str(seed)]
+    done = subprocess.run(argv, cwd=tmp_path, text=True, capture_output=True, check=False)
+    trace, _, violation = done.stdout.rpartition("VIOLATION")
+    print(violation)
+    assert "the fault begins" in trace and "unforeseen" not in violation, done.stderr
+    assert trace.count("moves the endpoint") > 6 or "no start fences its successor" in violation
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("owner", "name", "bug", "scenario"),
+    [
+        (observations.Observations, "has_quorum", lambda *_: True, ISOLATED),
+        (observations.Observations, "testimony", lambda *_, **__: observations.Testimony.LOST, ONE_WAY),
+        (verdicts, "_judge_proxies", lambda *_: None, ONE_WAY),
+        (witnesses.Witnesses, "is_behind", False, 66),
+        (witnesses.Witnesses, "notice_stall", lambda _: None, Scenario("power", HOSTS, victim="host1")),
+        (verdicts, "_lasting_fault", lambda *_: None, Scenario("hung disk", HOSTS, victim="host1")),
+    ],
+)
+def test_a_planted_bug_is_found(monkeypatch, owner, name, bug, scenario):
+    monkeypatch.setattr(owner, name, bug)
+    with pytest.raises(InvariantViolation):
+        for seed in range(3):
+            (World(scenario) if isinstance(scenario, int) else World(seed, scenario=scenario)).run()
