@@ -9,6 +9,7 @@ from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 
+from ..module_utils.neon_endpoint_moves import move_endpoints
 from ..module_utils.neon_http import Api, ApiError, listens, node_address
 from ..module_utils.neon_turns import finish, is_awaited, wait_for_turn
 
@@ -80,7 +81,7 @@ ARGUMENTS = {
 }
 #: For each kind of node: its path, how many others must be there, and the request after which its load goes to them.
 KINDS: dict[str, tuple[str, int, tuple[str, str, dict[str, str]] | None]] = {
-    "compute_host": ("/control/v1/compute_host", 1, None),  # endpoints move when somebody connects
+    "compute_host": ("/control/v1/compute_host", 1, None),  # ``move_endpoints`` drains it
     "pageserver": ("/control/v1/node", 1, ("PUT", "config", {"scheduling": "Draining"})),
     "safekeeper": ("/control/v1/safekeeper", 3, ("POST", "scheduling_policy", {"scheduling_policy": "decomissioned"})),
 }
@@ -154,6 +155,8 @@ def main() -> None:
             for kind in kinds:
                 removal = f"removal-{kind}-{p[kind]}"
                 wait_for_turn(removal)
+                if kind == "compute_host":
+                    move_endpoints(api, p[kind], p["tokens"], module.warn)
                 remove(api, kind, p[kind], p["patience_s"])
                 finish(removal)
     except (ApiError, TooFew, Misnamed) as error:

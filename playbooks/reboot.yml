@@ -4,9 +4,9 @@
 #   ansible-playbook playbooks/reboot.yml -i inventory/mine --limit sk1,ps1
 #   ansible-playbook playbooks/reboot.yml -i inventory/mine -e reboot_when_required=true   only where Debian requires it
 #
-# A safekeeper's host reboots only when the quorum holds without it. A pageserver's tenants first move to other pageservers, if there
-# are any; endpoints start on other compute hosts when clients reconnect. The run stops at the first host that does not come back
-# healthy. A second run reboots all hosts again; use --limit to name the remaining ones.
+# A safekeeper's host reboots only when the quorum holds without it. Its tenants, its endpoints and the floating address first move to
+# other hosts, if there are any. The run stops at the first host that does not come back healthy.
+# A second run reboots all hosts again; use --limit to name the remaining ones.
 #
 # More: docs/operate/reboot.md
 
@@ -70,13 +70,14 @@
           loop_control:
             label: "{{ item.name }}"
 
-        - name: Drain the host's pageservers, if the cluster has others
+        - name: Drain the host's pageservers and endpoints, if the cluster has others
           ansible.builtin.include_role:
             name: nodes
             tasks_from: drain
 
         - *dispensable # again: that may have taken minutes
 
+        # systemd hands the floating address over before it stops the proxy.
         - name: Reboot the host
           ansible.builtin.reboot:
             reboot_timeout: 900
@@ -110,3 +111,10 @@
           when: __reboot_services | length > 0
           vars:
             __reboot_services: "{{ __reboot_enabled.stdout_lines | map('split') | map('first') }}"
+
+    # Also for a host that needed no reboot: an interrupted run may have drained it.
+    - name: Return drained compute hosts to service
+      ansible.builtin.include_role:
+        name: nodes
+        tasks_from: drain_endpoints
+      when: cluster_machine.leader

@@ -255,20 +255,28 @@ class NodeApi:
 
         def register(state: State) -> None:
             known = state.compute_hosts.get(node_id)
-            node.scheduling = known.scheduling if known else "active"
+            node.scheduling, node.until_restart = (known.scheduling, known.until_restart) if known else ("active", False)
             state.compute_hosts[node_id] = node
 
         await self._log.decide(f"register compute host {node_id}", register)
         return json_response(None)
 
     async def schedule_compute_host(self, request: web.Request) -> web.Response:
-        """``{"scheduling": "Active" | "Draining"}``: from one that drains, endpoints move away."""
+        """``{"scheduling": "Active" | "Draining" | "PauseForRestart"}``: from one that drains, endpoints move away.
+
+        From one that is to be restarted, too, and the next run of a playbook activates it.
+        """
         host, scheduling = request.match_info["id"], require_field(await read_json_object(request), "scheduling", str)
-        if scheduling not in ("Active", "Draining"):
-            raise ApiError(400, f"scheduling must be Active or Draining, not {scheduling!r}")
-        what, draining = f"compute host {host}: {scheduling}", scheduling == "Draining"
+        if scheduling not in ("Active", "Draining", "PauseForRestart"):
+            raise ApiError(400, f"scheduling must be Active, Draining or PauseForRestart, not {scheduling!r}")
+
+        def schedule(state: State) -> None:
+            set_draining(
+                state, "compute_host", host, draining=scheduling != "Active", until_restart=scheduling == "PauseForRestart"
+            )
+
         try:
-            await self._log.decide(what, lambda state: set_draining(state, "compute_host", host, draining=draining))
+            await self._log.decide(f"compute host {host}: {scheduling}", schedule)
         except Missing as error:
             raise ApiError(404, str(error)) from error
         except Refused as error:

@@ -43,13 +43,13 @@ def _check_drain(state: State, kind: str, node_id: str) -> None:
                 )
 
 
-def set_draining(state: State, kind: str, node_id: str, *, draining: bool) -> None:
-    """Drain or activate a node of a draft. Raises Missing, Refused."""
+def set_draining(state: State, kind: str, node_id: str, *, draining: bool, until_restart: bool = False) -> None:
+    """Drain or activate a node of a draft. An operator's drain never becomes one ``until_restart``. Raises Missing, Refused."""
     node = nodes_of(state).get((kind, node_id))
     if node is None:
         raise Missing(f"{kind} {node_id} is not registered; there are: {', '.join(map(' '.join, nodes_of(state)))}")
     if draining and node.scheduling != "draining":
         _check_drain(state, kind, node_id)
+    if not isinstance(node, Safekeeper):
+        node.until_restart = until_restart and (node.until_restart or node.scheduling != "draining")
     node.scheduling = "draining" if draining else "active"
-    if isinstance(node, Pageserver):
-        node.until_restart = False

@@ -5,4 +5,5 @@
     pageserver_pg_versions: "{{ groups | neon_pageserver_majors(hostvars) }}"
     recovery: "{{ remote_storage_take_over | default(false) | bool }}"
     tokens: "{{ cluster_operator_tokens }}"
+  become: true # to see which drains were begun
   tags: [compute_agent]

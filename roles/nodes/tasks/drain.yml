@@ -9,3 +9,8 @@
   loop: "{{ cluster_topology.pageservers | selectattr('name', 'in', cluster_machine.instances) }}"
   loop_control:
     label: "{{ item.name }}"
+
+- name: Move this machine's endpoints to other compute hosts
+  ansible.builtin.import_tasks: drain_endpoints.yml
+  vars:
+    __nodes_drained: "{{ cluster_topology.compute_agents | map(attribute='name') | intersect(cluster_machine.instances) | join }}"

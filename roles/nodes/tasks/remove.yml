@@ -6,7 +6,7 @@
     safekeeper: "{{ hostvars[nodes_removed].safekeeper_node_id if __whole and nodes_removed in groups.safekeepers else omit }}"
     compute_host: "{{ nodes_removed if __whole and nodes_removed in groups.computes | default([]) else omit }}"
     address: "{{ hostvars | neon_address(nodes_removed) }}"
-    tokens: "{{ cluster_operator_tokens }}"
+    tokens: "{{ cluster_operator_tokens | combine({'compute_agent': cluster_token_secret | neon_agent_token(cluster_token_epoch, nodes_removed)}) }}"
   become: true # to let others see that it was begun
   loop: "{{ __pageservers or [0] }}"
   vars:

@@ -9,6 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 import pytest
 
+from module_utils.neon_endpoint_moves import move_endpoints
+from module_utils.neon_http import Api
 from neon_services.ground.auth import Scope
 from neon_services.local import services
 from neon_services.local.processes import AS_USER, LIBRARIES, SCRIPTS, Process, make_directory
@@ -166,3 +168,29 @@ def test_two_control_planes_take_one_snapshot_and_count_once(whole, second, new_
     kept = project.restore(source=restored, preserve_under_name="kept")["parent_id"]
     assert project.api("GET", f"{project.of()}/backup_schedule") == schedule
     assert project.api("GET", f"{project.of(kept)}/backup_schedule") == {"schedule": []}
+
+
+def test_a_drain_for_a_reboot_ends_when_the_endpoint_runs_elsewhere(whole):
+    def host():
+        (found,) = (one for one in whole.control.operate("GET", "/compute_host") if one["id"] == left)
+        return found.get("scheduling", "active"), found.get("until_restart", False)
+
+    def drain(name):
+        tokens = {"proxy": whole.token(Scope.PROXY), "compute_agent": whole.token(Scope.COMPUTE_AGENT, compute_host=name)}
+        return move_endpoints(Api(whole.control.url, token=whole.token(Scope.INFRA)), name, tokens, warnings.append)
+
+    project, warnings = Served(whole, "rebooted", standby=False), []
+    project.query("select 1")
+    left = project.host.name
+    (other,) = whole.hosts.keys() - {left}
+    assert drain(left) and warnings == []
+    assert (project.host.name, project.endpoint()["current_state"]) == (other, "active")
+    assert not drain(other), "the last host takes no drain"
+    (known,) = (one for one in whole.control.operate("GET", "/compute_host") if one["id"] == left)
+    whole.control.operate("POST", f"/compute_host/{left}", {name: known[name] for name in ("url", "pg_versions")})
+    assert host() == ("draining", True)
+    for scheduling in ("Draining", "PauseForRestart"):
+        whole.control.operate("PUT", f"/compute_host/{left}/config", {"scheduling": scheduling})
+        assert host() == ("draining", False), "an operator's drain stays"
+    whole.control.operate("PUT", f"/compute_host/{left}/config", {"scheduling": "Active"})
+    project.api("DELETE", project.path)
