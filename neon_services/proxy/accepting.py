@@ -1,25 +1,82 @@
-"""Taking clients from a listening socket, whatever the port is for."""
+"""Taking clients from a listening socket, whatever the port is for.
+
+Invariant: a connection from a load balancer's network must begin with a PROXY protocol header, and no other may. If the header
+were optional, a client could send its own through a balancer that sends none.
+"""
 
 import asyncio
+import ipaddress
+import logging
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import Callable, Sequence
 
+from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.supervision import report_failure
+from neon_services.proxy.metrics import FAILURES
+from neon_services.proxy.proxy_protocol import V1_MAX_BYTES, read_header
+from neon_services.proxy.tcp.peeking import peek
+
+log = logging.getLogger(__name__)
+
+Networks = Sequence[ipaddress.IPv4Network | ipaddress.IPv6Network]
+Serve = Callable[[socket.socket, str], None]
 
 ACCEPT_PAUSE_S = 0.2
+HEADER_TIMEOUT_S = 5.0
+MOST_WITHOUT_HEADER = 1024
 _IPV4_AS_IPV6 = "::ffff:"
 
 
-async def clients(listener: socket.socket) -> AsyncIterator[tuple[socket.socket, str]]:
-    """Each client with its address, until cancelled."""
+async def accept_clients(listener: socket.socket, balancers: Networks, serve: Serve) -> None:
+    """Until cancelled, give each client with its address to ``serve``, which then owns the socket."""
     loop = asyncio.get_running_loop()
-    while True:
+    reading: set[asyncio.Task[None]] = set()
+    async with asyncio.TaskGroup() as tasks:
+        while True:
+            try:
+                client, peer = await loop.sock_accept(listener)
+            except ConnectionError:
+                continue  # it left before its turn
+            except OSError as error:
+                report_failure("accepting clients", error, then="; continuing")
+                await asyncio.sleep(ACCEPT_PAUSE_S)  # out of descriptors or memory: connections that end give some back
+                continue
+            address = peer[0].removeprefix(_IPV4_AS_IPV6)
+            if not any(ipaddress.ip_address(address) in network for network in balancers):
+                serve(client, address)
+            elif len(reading) < MOST_WITHOUT_HEADER:
+                task = tasks.create_task(_serve_after_header(client, address, serve))
+                reading.add(task)
+                task.add_done_callback(reading.discard)
+            else:
+                FAILURES.labels("limit").inc()
+                client.close()
+
+
+async def _serve_after_header(client: socket.socket, balancer: str, serve: Serve) -> None:
+    with client:
         try:
-            client, address = await loop.sock_accept(listener)
-        except ConnectionError:
-            continue  # it left before its turn
-        except OSError as error:
-            report_failure("accepting clients", error, then="; continuing")
-            await asyncio.sleep(ACCEPT_PAUSE_S)  # out of descriptors or memory: connections that end give some back
-            continue
-        yield client, address[0].removeprefix(_IPV4_AS_IPV6)
+            async with asyncio.timeout(HEADER_TIMEOUT_S):
+                address = await _take_header(client)
+        except (ProtocolViolation, TimeoutError) as error:
+            FAILURES.labels("client").inc()
+            log.warning(
+                "load balancer %s: %s. Make it send the PROXY protocol, or remove it from --proxy-protocol-from",
+                balancer,
+                str(error) or "no PROXY protocol header has arrived",
+            )
+        except OSError as error:  # a health check that only connects ends so
+            log.debug("load balancer %s: %s", balancer, error)
+        else:
+            serve(socket.socket(fileno=client.detach()), address or balancer)
+
+
+async def _take_header(client: socket.socket) -> str | None:
+    """The client's address. What follows the header stays in the socket."""
+    client.setblocking(False)
+    seen = b""
+    while isinstance(header := read_header(seen), int):
+        await peek(client, header)
+        seen = client.recv(max(header, V1_MAX_BYTES), socket.MSG_PEEK)
+    client.recv(header.length)
+    return header.client

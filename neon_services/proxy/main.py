@@ -1,6 +1,7 @@
 """``proxy``: the front door of all endpoints, with Neon's command line as far as it fits."""
 
 import argparse
+import ipaddress
 import logging
 import re
 import sys
@@ -78,6 +79,13 @@ def make_parser() -> argparse.ArgumentParser:
         required=True,
         metavar="PATH",
         help="TLS certificate for *.DOMAIN, the same as on computes",
+    )
+    parser.add_argument(
+        "--proxy-protocol-from",
+        action="append",
+        default=[],
+        metavar="NETWORK",
+        help="address or network of load balancers, whose connections must begin with a PROXY protocol header; may be repeated",
     )
     parser.add_argument("--allow-cleartext", action="store_true", help="accept clients without TLS; only on 127.0.0.1 or ::1")
     parser.add_argument("--handshake-timeout", default="15s", metavar="DURATION", help="time limit for a client's handshake")
@@ -169,7 +177,18 @@ def read_config(arguments: argparse.Namespace) -> ProxyConfig:
         ),
         handshake_timeout_s=_seconds(arguments.handshake_timeout, "--handshake-timeout"),
         wake_timeout_s=_seconds(arguments.wake_timeout, "--wake-timeout"),
+        balancers=tuple(map(_balancers, arguments.proxy_protocol_from)),
     )
+
+
+def _balancers(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+    try:
+        network = ipaddress.ip_network(text)
+    except ValueError as error:
+        raise ConfigError(f"--proxy-protocol-from: {error}: give an address, or a network such as 192.0.2.0/28") from error
+    if network.prefixlen == 0:
+        raise ConfigError(f"--proxy-protocol-from: {text} would let every client choose its address: name the load balancers")
+    return network
 
 
 def _url(text: str, option: str) -> str:

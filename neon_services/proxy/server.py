@@ -22,6 +22,7 @@ from neon_services.ground.http import json_response, make_application, serve
 from neon_services.ground.reload import watch
 from neon_services.ground.supervision import supervise
 from neon_services.ground.tls import ServerTls
+from neon_services.proxy.accepting import Networks
 from neon_services.proxy.computes import Computes, LimitSettings
 from neon_services.proxy.control_plane import ControlPlane
 from neon_services.proxy.https.api_forward import ApiPassing
@@ -57,6 +58,7 @@ class ProxyConfig:
     wake_timeout_s: float
     allow_cleartext: bool = False
     local_web: tuple[str, int] | None = None
+    balancers: Networks = ()
 
 
 def most_connections() -> int:
@@ -117,7 +119,7 @@ class ProxyServer:
                 await runner.setup()
                 listener = await _listening(option, address, _listen)
                 assert runner.server is not None
-                serving = partial(accept, listener, runner.server, tls, computes, most_connections() // 4)
+                serving = partial(accept, listener, runner.server, tls, computes, most_connections() // 4, config.balancers)
                 self._tasks.append(supervise("accepting HTTPS clients", serving))
                 self._web_listeners.append(listener)
         except ConfigError:
@@ -125,7 +127,7 @@ class ProxyServer:
             raise
         for url in config.auth_endpoints:
             self._tasks.append(supervise("following failovers", partial(self._control_plane.follow, url, computes.moves.hear)))
-        self._tasks.append(supervise("accepting clients", partial(self._front.accept, self._listener)))
+        self._tasks.append(supervise("accepting clients", partial(self._front.accept, self._listener, config.balancers)))
         self._tasks.append(
             supervise("reloading of certificates", partial(watch, [self._postgres_tls, self._https_tls], CERTIFICATE_RELOAD_S))
         )

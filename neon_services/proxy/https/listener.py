@@ -14,7 +14,7 @@ from aiohttp import web
 from neon_services.ground.http import KEEPALIVE_TIMEOUT_S, json_response
 from neon_services.ground.tls import HANDSHAKE_TIMEOUT_S, ServerTls
 from neon_services.protocols.api_errors import Cause, error_body
-from neon_services.proxy.accepting import clients
+from neon_services.proxy.accepting import Networks, accept_clients
 from neon_services.proxy.computes import Computes
 from neon_services.proxy.https.api_forward import CONSOLE_FILE, ApiPassing
 from neon_services.proxy.https.sql_http import MAX_REQUEST_BYTES, SqlOverHttp
@@ -36,7 +36,7 @@ def make_runner(sql: SqlOverHttp, websocket: PostgresOverWebSocket, api: ApiPass
         message = f"{request.path}: not found; {'the API is below /api/v2' if api else 'this proxy does not forward the API'}"
         return json_response(error_body(404, message, Cause.ROUTE_NOT_FOUND), 404)
 
-    application = web.Application(client_max_size=MAX_REQUEST_BYTES, middlewares=[_count])
+    application = web.Application(client_max_size=MAX_REQUEST_BYTES, middlewares=[_count, _name_client])
     application.router.add_post("/sql", sql.sql)
     application.router.add_options("/sql", sql.preflight)
     if api is not None:
@@ -57,12 +57,24 @@ async def _count(request: web.Request, handler: Callable[[web.Request], Awaitabl
     return await handler(request)
 
 
+@web.middleware
+async def _name_client(
+    request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
+) -> web.StreamResponse:
+    """Behind a load balancer, the socket's peer is not the client."""
+    connection = request.transport and request.transport.get_protocol()
+    if not isinstance(connection, _Counted):
+        raise web.HTTPBadRequest(text="the connection is closed")
+    return await handler(request if request.remote == connection.address else request.clone(remote=connection.address))
+
+
 class _Counted(asyncio.Protocol):
     """An HTTP connection that gives its place back at its end, and says how much comes in."""
 
     heard: Callable[[int], None] | None = None
 
-    def __init__(self, http: asyncio.Protocol, leave: Callable[[], None]) -> None:
+    def __init__(self, http: asyncio.Protocol, address: str, leave: Callable[[], None]) -> None:
+        self.address = address
         self._http = http
         self._leave = leave
         self.connection_made = http.connection_made  # type: ignore[method-assign]
@@ -80,16 +92,18 @@ class _Counted(asyncio.Protocol):
         self._http.connection_lost(error)
 
 
-async def accept(listener: socket.socket, server: web.Server, tls: ServerTls | None, computes: Computes, most: int) -> None:
+async def accept(
+    listener: socket.socket, server: web.Server, tls: ServerTls | None, computes: Computes, most: int, balancers: Networks
+) -> None:
     """Serve the clients of a listening socket until cancelled, so many at once."""
     loop = asyncio.get_running_loop()
     connections: set[ExitStack] = set()
     beginning: set[asyncio.Task[None]] = set()
 
-    async def begin(client: socket.socket, held: ExitStack) -> None:
+    async def begin(client: socket.socket, address: str, held: ExitStack) -> None:
         try:
             await loop.connect_accepted_socket(
-                lambda: _Counted(server(), held.close),
+                lambda: _Counted(server(), address, held.close),
                 client,
                 ssl=tls.current if tls else None,
                 ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S if tls else None,
@@ -100,20 +114,22 @@ async def accept(listener: socket.socket, server: web.Server, tls: ServerTls | N
             held.close()
             raise
 
+    def admit(client: socket.socket, address: str) -> None:
+        leave = computes.take_place(address) if len(connections) < most else None
+        if leave is None:
+            FAILURES.labels("limit").inc()
+            client.close()
+            return
+        held = ExitStack()
+        connections.add(held)
+        held.callback(connections.discard, held)
+        held.callback(leave)
+        task = loop.create_task(begin(client, address, held))
+        beginning.add(task)
+        task.add_done_callback(beginning.discard)
+
     try:
-        async for client, address in clients(listener):
-            leave = computes.take_place(address) if len(connections) < most else None
-            if leave is None:
-                FAILURES.labels("limit").inc()
-                client.close()
-                continue
-            held = ExitStack()
-            connections.add(held)
-            held.callback(connections.discard, held)
-            held.callback(leave)
-            task = loop.create_task(begin(client, held))
-            beginning.add(task)
-            task.add_done_callback(beginning.discard)
+        await accept_clients(listener, balancers, admit)
     finally:
         for task in beginning:
             task.cancel()

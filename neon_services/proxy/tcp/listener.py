@@ -25,7 +25,7 @@ from neon_services.ground.supervision import report_failure, supervise
 from neon_services.ground.tls import HANDSHAKE_TIMEOUT_S, ClientTls, ServerTls
 from neon_services.protocols import pgwire
 from neon_services.proxy import refusals
-from neon_services.proxy.accepting import clients
+from neon_services.proxy.accepting import Networks, accept_clients
 from neon_services.proxy.computes import Computes, Link, connect_in_clear, open_link
 from neon_services.proxy.control_plane import Compute
 from neon_services.proxy.https.cleartext import begin_session, greeting, log_in_as_asked, read_password
@@ -87,17 +87,18 @@ class PostgresFront:
         self._serving: set[asyncio.Task[None]] = set()
         self._open: set[ExitStack] = set()  # what each connection holds
 
-    async def accept(self, listener: socket.socket) -> None:
+    async def accept(self, listener: socket.socket, balancers: Networks) -> None:
         """Serve the clients of a listening socket until cancelled."""
-        loop = asyncio.get_running_loop()
-        async for client, address in clients(listener):
-            if len(self._open) >= self._most:
-                FAILURES.labels("limit").inc()
-                client.close()
-                continue
-            task = loop.create_task(self._serve(client, address))
-            self._serving.add(task)
-            task.add_done_callback(self._serving.discard)
+        await accept_clients(listener, balancers, self._begin)
+
+    def _begin(self, client: socket.socket, address: str) -> None:
+        if len(self._open) >= self._most:
+            FAILURES.labels("limit").inc()
+            client.close()
+            return
+        task = asyncio.create_task(self._serve(client, address))
+        self._serving.add(task)
+        task.add_done_callback(self._serving.discard)
 
     async def stop(self) -> None:
         """End all connections."""

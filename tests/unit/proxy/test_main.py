@@ -36,6 +36,8 @@ def test_the_control_planes_and_their_api_for_proxies() -> None:
         (["--control-plane", "http://a:1", "--zone", "a b"], "--zone: 'a b'"),
         (["--control-plane", "http://a:1", "--proxy", "5432"], "--proxy"),
         (["--control-plane", "http://a:1", "--proxy", "0.0.0.0:5432", "--allow-cleartext"], "use --proxy 127.0.0.1:5432"),
+        (["--control-plane", "http://a:1", "--proxy-protocol-from", "lb.test"], "--proxy-protocol-from: 'lb.test'"),
+        (["--control-plane", "http://a:1", "--proxy-protocol-from", "::/0"], "every client choose its address"),
         (["--control-plane", "http://a:1", "--wss", "x:y"], "--wss"),
         (["--control-plane", "http://a:1", "--wake-timeout", "0s"], "--wake-timeout"),
         (["--control-plane", "http://a:1", "--endpoint-max-sessions", "0"], "--endpoint-max-sessions"),
