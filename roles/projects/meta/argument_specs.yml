@@ -91,7 +91,7 @@ argument_specs:
       projects_uri_file:
         description: >-
           File on the control node for the first project's connection string, password included. Defaults to
-          C(~/.local/state/neon/connections/ZONE).
+          C(~/.local/state/neon/connections/ZONE). The same name with C(.libpq) gets the string with libpq's timeouts.
         type: path
       projects_hostaddr:
         description: Proxy address to put into connection strings while the zone has no DNS record.

@@ -13,6 +13,17 @@
   register: __projects_answer
   tags: [projects, verify]
 
+- name: Verify that the floating address answers
+  ansible.builtin.wait_for:
+    host: "{{ proxy_floating_address }}"
+    port: "{{ __projects_connection.port }}"
+    timeout: 60
+    msg: >-
+      The floating address {{ proxy_floating_address }} does not answer on {{ inventory_hostname }}: see journalctl -u floating_address on
+      the proxies, and the requirements in docs/operate/one-address.md
+  when: proxy_floating_address | default('') is truthy
+  tags: [projects, verify]
+
 - name: Create the directory of connection strings on the control node
   ansible.builtin.file:
     path: "{{ projects_uri_file | dirname }}"
@@ -24,11 +35,15 @@
   run_once: true
   tags: [projects, verify]
 
-- name: Save the connection string, with its password, to a private file
+# Two files: asyncpg and others send parameters that they do not know to the server, which refuses libpq's timeouts.
+- name: Save the connection strings, with their password, to private files
   ansible.builtin.copy:
-    content: "{{ __projects_connection.uri }}{{ __projects_address }}\n"
-    dest: "{{ projects_uri_file }}"
+    content: "{{ __projects_connection.uri }}{{ __projects_address }}{{ item.parameters }}\n"
+    dest: "{{ projects_uri_file }}{{ item.suffix }}"
     mode: "0600"
+  loop:
+    - {suffix: "", parameters: ""}
+    - {suffix: .libpq, parameters: "{{ __projects_timeouts }}"}
   delegate_to: localhost
   connection: local
   become: false

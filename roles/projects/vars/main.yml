@@ -4,10 +4,15 @@ __projects_branches: "{{ __projects_present | subelements('branches', skip_missi
 __projects_connection: >-
   {{ groups.control_plane | map('extract', hostvars) | selectattr('__projects_asked', 'defined') | map(attribute='__projects_asked') | first }}
 __projects_address: "{{ '&hostaddr=' ~ projects_hostaddr if projects_hostaddr else '' }}"
+# connect_timeout counts for each address. With only one, it must outlast the proxy's wait of 60 s for a cold start or a failover.
+__projects_has_one_address: >-
+  {{ groups.proxies | length == 1 or [projects_hostaddr, proxy_floating_address | default(''), proxy_load_balancers | default([])] is any }}
+__projects_timeouts: >-
+  &connect_timeout={{ 70 if __projects_has_one_address else 10 }}&keepalives_idle=5&keepalives_interval=1&keepalives_count=5&tcp_user_timeout=10000
 __projects_port: "{{ '' if __projects_connection.port == 5432 else ':' ~ __projects_connection.port }}"
 __projects_how_to: >-
   {{ __projects_answer.version.split(' on ')[0] }} answers at
   postgresql://{{ __projects_connection.user }}@{{ __projects_connection.host }}{{ __projects_port }}/{{ __projects_connection.database
-  }}?sslmode=require{{ __projects_address }} - with its password: psql "$(cat {{ projects_uri_file }})"
+  }}?sslmode=require{{ __projects_address }} - with its password: psql "$(cat {{ projects_uri_file }}.libpq)"
 # In no repository: it is plain text, and every run asks the cluster for it again.
 __projects_uri_file: "{{ '~/.local/state/neon/connections' | expanduser }}/{{ neon_zone }}"
