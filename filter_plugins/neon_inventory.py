@@ -60,6 +60,8 @@ def problems(groups: Groups, hostvars: HostVars, runs: bool = False, without_tok
         *_sharing_problems(groups, hostvars),
         *_tenant_problems(groups, hostvars),
         *_control_plane_problems(groups, hostvars),
+        *_floating_address_problems(groups, hostvars),
+        *_balancer_problems(groups, hostvars),
         *bucket_problems(groups, hostvars),
         *_token_problems(groups, hostvars, optional=runs and without_tokens),
     ]
@@ -262,6 +264,33 @@ def _control_plane_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]
             )
 
 
+def _floating_address_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
+    wanted = {host: hostvars[host].get("proxy_floating_address") or "" for host in groups.get("proxies", [])}
+    if not any(wanted.values()):
+        return
+    if len(addresses := set(wanted.values())) > 1:
+        yield f"proxy_floating_address is {' and '.join(sorted(map(repr, addresses)))}: set one for all proxies"
+    if len({cluster.machine(hostvars, host) for host in wanted}) < 2:
+        yield "proxy_floating_address has no other host to move to: add a second one to the group proxies, or unset it"
+    for host in groups["all"]:
+        if (own := cluster.outside_address(hostvars, host)) in addresses:
+            yield f"proxy_floating_address is {own}, the address of {host}: choose an unused address in the proxies' subnet"
+    for host in wanted:
+        if (listen := hostvars[host].get("proxy_listen_address", "0.0.0.0")) not in ("0.0.0.0", "[::]"):
+            yield f"proxy_listen_address of {host} is {listen}: unset it, so that the proxy also listens on proxy_floating_address"
+
+
+def _balancer_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
+    for host in groups.get("proxies", []):
+        own = cluster.address(hostvars, host)
+        for network in neon_formats.entries(hostvars[host].get("proxy_load_balancers") or []):
+            if neon_formats.is_ipv4(own) and ipaddress.ip_address(own) in ipaddress.ip_network(network):
+                yield (
+                    f"proxy_load_balancers has {network}, which includes {own}, from where the playbooks connect to the proxy "
+                    f"{host} without the PROXY protocol: list only the load balancers"
+                )
+
+
 def _token_problems(groups: Groups, hostvars: HostVars, *, optional: bool) -> Iterator[str]:
     for host in groups.get("safekeepers", [])[:1]:
         needed = not optional or boolean(hostvars[host].get("cluster_tokens", False))
@@ -309,6 +338,8 @@ class FilterModule:
             "neon_nodes": cluster.nodes,
             "neon_pageserver_processes": cluster.pageserver_processes,
             "neon_surplus_processes": cluster.surplus_processes,
+            "neon_floating_address": cluster.floating_address,
+            "neon_readiness_addresses": cluster.readiness_addresses,
             "neon_peers": cluster.peers,
             "neon_problems": problems,
             "neon_warnings": warnings,

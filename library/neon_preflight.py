@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import pwd
 import re
@@ -14,10 +15,13 @@ import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 
 from ..module_utils.neon_disks import absent, repair, unencrypted
+from ..module_utils.neon_floating_address import place
+from ..module_utils.neon_formats import is_ipv4
 from ..module_utils.neon_http import Api, ApiError, listens, node_address
 from ..module_utils.neon_majors import OF_RELEASE, removed
 from ..module_utils.neon_s3 import STORE, Fault, examine, fetch, has_pages, other_cluster, read_cluster, sealed_otherwise
@@ -75,6 +79,10 @@ options:
     type: list
     elements: str
     default: []
+  floating:
+    description: The floating C(address) that the host may hold, and the other proxies as C(peers). Empty if there is none.
+    type: dict
+    default: {}
   directories:
     description: Data directories to check for free space. They need not exist yet.
     type: list
@@ -222,6 +230,10 @@ has_user:
   description: Whether O(user) exists.
   returned: always
   type: bool
+floating:
+  description: Whether a floating address is C(installed), and for O(floating) the C(interface), C(source) and C(peers) of VRRP.
+  returned: always
+  type: dict
 resolved:
   description: The IP addresses of each of O(peers). A name without any is left out, and reported in RV(faults).
   returned: always
@@ -239,6 +251,7 @@ ARGUMENTS = {
     "partial": {"type": "bool", "default": False},
     "addresses": {"type": "list", "elements": "str", "default": []},
     "peers": {"type": "list", "elements": "str", "default": []},
+    "floating": {"type": "dict", "default": {}},
     "directories": {"type": "list", "elements": "path", "default": []},
     "encrypted": {"type": "list", "elements": "path", "default": []},
     "min_free_mib": {"type": "int", "default": 1024},
@@ -376,6 +389,15 @@ def resolve(peers: list[str]) -> dict[str, list[str]]:
         with contextlib.suppress(socket.gaierror):
             found[peer] = sorted({entry[4][0] for entry in socket.getaddrinfo(peer, None)})
     return found
+
+
+def floating_place(wanted: Mapping[str, Any]) -> tuple[dict[str, Any], list[Fault]]:
+    if not is_ipv4(wanted.get("address")):  # the control node reports one that is malformed
+        return {}, []
+    if not shutil.which("ip"):
+        return {}, [("proxy_floating_address needs the program ip", "install the package iproute2")]
+    links = json.loads(subprocess.check_output(["ip", "-json", "address"]))
+    return place(wanted["address"], links, resolve(wanted["peers"]))
 
 
 def firewalls(root: Path = Path("/")) -> Iterator[Fault]:
@@ -529,8 +551,10 @@ def main() -> None:
     os_release = Path("/etc/os-release").read_text()
     codename = "".join(re.findall(r'(?m)^VERSION_CODENAME="?(\w+)', os_release))
     left_out = list(debian_upgrade(codename, p["cached_release"], p["pg_versions"]))
+    floating, misplaced = floating_place(p["floating"])
     faults = [
         *left_out,
+        *misplaced,
         *release(p["releases"], os_release),
         *taken({int(port): variable for port, variable in p["ports"].items()}),
         *(mesh_port_taken(p["mesh_port"]) if p["mesh_address"] else ()),
@@ -552,6 +576,7 @@ def main() -> None:
     chains = [path.read_text() for path in sorted(Path(p["config_dir"]).glob("endpoints-*.crt"))]
     found = {"faults": faults, "stores": stores, "busy": busy, "token_keys": keys, "chains": chains}
     found |= {"runs": any(map(OURS.fullmatch, units)), "resolved": resolve(p["peers"]), "architecture": os.uname().machine}
+    found["floating"] = floating | {"installed": Path(p["config_dir"], "floating-address").exists()}
     found["empty_store"] = not found["runs"] and not unreachable and empty_store(p["store"], p["objects"])
     # A default that the operator has not chosen would be reported again, as a major that every other host lacks.
     found |= {"pg_versions": [], "pg_removed": []} if left_out else majors(p["pg_versions"], codename)

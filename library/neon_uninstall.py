@@ -130,7 +130,7 @@ _AGENT = "compute_agent.service"
 _AGENT_GROUP = Path("/sys/fs/cgroup/system.slice", _AGENT)  # each endpoint has a control group in it
 _ENDPOINT_STOP_S = 90.0  # as long as the agent waits
 #: By the beginning of their names: each needs only later ones to stop cleanly. The broker and the store come last.
-_STOP_ORDER = ("proxy.", "compute", "control_plane.", "pageserver@", "safekeeper@")
+_STOP_ORDER = ("floating_address.", "proxy.", "compute", "control_plane.", "pageserver@", "safekeeper@")
 _NO_MAIN_CLUSTER = Path("/etc/postgresql-common/createcluster.d/neon.conf")  # the role postgres has been here
 #: What the services of a machine share, besides its configuration.
 _SHARED = (
@@ -172,6 +172,8 @@ def plan(
     found: Mapping[str, list[Path]], units: Iterable[str] | None, *, purge: bool, keep: Iterable[Path]
 ) -> tuple[list[str], list[Path], list[Path]]:
     """The units to remove, the directories to delete and those that stay."""
+    if units is not None and "proxy.service" in units:  # also when the inventory no longer has its address
+        units = [*units, "floating_address.service"]
     going = [name for name in found if units is None or name in units]
     used = {path for name, paths in found.items() if name not in going or name in _BUCKETS for path in paths} | set(keep)
     data = sorted({path for name in going for path in found[name]})

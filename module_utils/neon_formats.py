@@ -13,6 +13,15 @@ def is_host(name: str) -> bool:
     return re.fullmatch(r"[\w.-]+", name) is not None
 
 
+def is_ipv4(value: Any) -> bool:
+    return _parses(ipaddress.IPv4Address, str(value))
+
+
+def entries(value: Any) -> list[str]:
+    """Of a list, which may be typed as text with commas."""
+    return [str(entry).strip() for entry in (value if isinstance(value, list) else str(value).split(",")) if str(entry).strip()]
+
+
 def _parses(parse: Callable[[str], object], text: str) -> bool:
     try:
         parse(text)
@@ -50,6 +59,14 @@ _FORMATS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "control_plane_oidc_ca_certificate": (
         _matches(r"(?s)|.*-----BEGIN CERTIFICATE-----.*"),
         "the text of a certificate, such as \"{{ lookup('file', 'ca.pem') }}\"",
+    ),
+    "proxy_floating_address": (
+        lambda value: value in ("", None) or is_ipv4(value),
+        "an IPv4 address without a prefix length, such as 192.0.2.10, or '' for none",
+    ),
+    "proxy_load_balancers": (
+        lambda value: all(_parses(ipaddress.ip_network, one) and not one.endswith("/0") for one in entries(value)),
+        "a list of the load balancers' addresses or networks, such as [192.0.2.5, 198.51.100.0/28]",
     ),
     "firewall_other_ports": (_matches("open|closed"), "open or closed"),
     "firewall_client_networks": (_are_networks, "a list of networks such as 192.0.2.0/24"),

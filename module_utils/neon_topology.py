@@ -296,6 +296,22 @@ def mesh(groups: Groups, hostvars: HostVars, host: str) -> dict[str, Any]:
     }
 
 
+def floating_address(groups: Groups, hostvars: HostVars, host: str) -> dict[str, Any]:
+    """The floating address that the machine of ``host`` may hold, with the other proxies' outside addresses; or nothing."""
+    proxies = groups.get("proxies", [])
+    here = [proxy for proxy in proxies if machine(hostvars, proxy) == machine(hostvars, host)]
+    if not here or not (floating := hostvars[here[0]].get("proxy_floating_address")):
+        return {}
+    return {"address": str(floating), "peers": [outside_address(hostvars, proxy) for proxy in proxies if proxy not in here]}
+
+
+def readiness_addresses(groups: Groups, hostvars: HostVars, host: str) -> list[str]:
+    """Where each proxy answers /ready: first the one of ``host``."""
+    own = mesh_address(hostvars, host) or "127.0.0.1"
+    where = {host: own} | {proxy: address(hostvars, proxy) for proxy in groups["proxies"] if proxy != host}
+    return [_netloc(there, setting(hostvars, proxy, "proxy_http_port")) for proxy, there in where.items()]
+
+
 def units(groups: Groups, hostvars: HostVars, hosts: Iterable[str]) -> list[str]:
     """The systemd units of some instances."""
     return [unit for host in hosts for unit in _units(groups, hostvars, host)]
@@ -325,6 +341,11 @@ def _units(groups: Groups, hostvars: HostVars, host: str) -> list[str]:
             if host in groups.get("pageservers", [])
         ),
         *(unit for unit, runs in computes.items() if runs and host in groups.get("computes", [])),
+        *(
+            ["floating_address.service"]
+            if host in groups.get("proxies", []) and variables.get("proxy_floating_address")
+            else []
+        ),
         *(["prometheus-node-exporter.service"] if watched else []),
     ]
 
@@ -430,6 +451,8 @@ def firewall_rules(groups: Groups, hostvars: HostVars, host: str) -> list[dict[s
             if instance not in groups.get(listener, []):
                 continue
             allowed = list(users) + (["monitoring"] if port in _METRICS_PORTS or port.endswith("_http_port") else [])
+            if port == "proxy_http_port" and floating_address(groups, hostvars, instance):
+                allowed.append("proxies")  # they ask each other for their readiness
             sources = {
                 address(hostvars, user)
                 for group in allowed

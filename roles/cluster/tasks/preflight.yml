@@ -13,6 +13,7 @@
     partial: "{{ ansible_limit is defined or ansible_run_tags | list != ['all'] }}"
     addresses: "{{ __cluster_questions.addresses }}"
     peers: "{{ groups | neon_peers(hostvars, inventory_hostname) if __cluster_questions.firewall else [] }}"
+    floating: "{{ groups | neon_floating_address(hostvars, inventory_hostname) }}"
     directories: "{{ __cluster_questions.directories }}"
     encrypted: >-
       {{ __cluster_questions.directories | reject('eq', '/opt') | list + [cluster_config_dir, '/var/lib/neon-control-plane']

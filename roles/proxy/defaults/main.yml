@@ -5,5 +5,7 @@ proxy_pg_port: 5432
 proxy_https_port: 443
 proxy_http_port: 7001
 proxy_control_planes: "{{ cluster_topology.control_planes | map(attribute='url') | list }}"
+proxy_floating_address: ""
+proxy_load_balancers: []
 proxy_extra_args: []
 proxy_program: "{{ neon_services_release_dir }}/bin/proxy"

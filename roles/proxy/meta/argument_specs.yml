@@ -28,6 +28,15 @@ argument_specs:
         description: URLs of the control planes. Defaults to all in the inventory.
         type: list
         elements: str
+      proxy_floating_address:
+        description: An unused IPv4 address in the proxies' subnet, which keepalived keeps on a ready proxy. Empty means none.
+        type: str
+        default: ""
+      proxy_load_balancers:
+        description: Addresses or networks of load balancers. Their connections must begin with a PROXY protocol header.
+        type: list
+        elements: str
+        default: []
       proxy_extra_args:
         description: Additional command-line flags, such as rate limits.
         type: list

@@ -3,4 +3,12 @@ __proxy_arguments: >-
       '--wss', proxy_listen_address ~ ':' ~ proxy_https_port, '--http', proxy_http_listen_address ~ ':' ~ proxy_http_port,
       '--control-plane-token-file', cluster_token_dir ~ '/proxy.token',
       '--tls-cert', endpoint_certificate_installed, '--tls-key', endpoint_certificate_installed_key]
+     + (proxy_load_balancers | neon_list | map('regex_replace', '^', '--proxy-protocol-from=') | list)
      + (proxy_control_planes | neon_list | map('regex_replace', '^', '--control-plane=') | list) + proxy_extra_args | neon_list(' ') }}
+# What preflight has found on this machine.
+__proxy_floating: >-
+  {{ cluster_machine.instances | map('extract', hostvars) | selectattr('__cluster_seen.floating', 'defined')
+     | map(attribute='__cluster_seen.floating') | first | default({'installed': false}) }}
+__proxy_floating_config: "{{ cluster_config_dir }}/floating-address/keepalived.conf"
+__proxy_floating_check: "{{ cluster_config_dir }}/floating-address/floating_address.py"
+__proxy_floating_script: /usr/bin/python3 -I -S {{ __proxy_floating_check }}
