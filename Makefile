@@ -16,8 +16,9 @@ MAJOR_TESTS := $(OTHER_MAJOR_TESTS) $(addprefix tests/integration/,endpoints/tes
 # tests/majors.py has no PostGIS for 16.
 NO_POSTGIS := -k "not (postgis or does_not_execute_the_search_path or from_the_owners_text)"
 # The other plugins are older than the checks of style and types.
-TYPED_PLUGINS := $(addprefix action_plugins/neon_,admin.py lock.py secrets.py) $(addprefix filter_plugins/neon_,init.py names.py postgres.py projects.py) \
-  $(addprefix module_utils/neon_,authority.py formats.py hostvars.py lock_keeper.py majors.py vault.py)
+TYPED_PLUGINS := $(addprefix action_plugins/neon_,admin.py lock.py question.py secrets.py) $(addprefix filter_plugins/neon_,init.py names.py postgres.py projects.py) \
+  $(addprefix module_utils/neon_,authority.py floating_address.py formats.py hostvars.py lock_keeper.py majors.py vault.py) \
+  roles/proxy/files/floating_address.py
 PYTHON_PLACES := neon_services simulation tests lab debian_images library module_utils tools $(TYPED_PLUGINS)
 export PATH := $(CURDIR)/$(VENV)/bin:$(PATH)
 export NEON_LIB_DIR := $(CURDIR)/build/lib

@@ -1,14 +1,28 @@
 # Write the inventory of a new cluster of three servers, with generated secrets in a vault. It contacts no server and replaces no file.
 #
-#   ansible-playbook neon_services.cluster.init --ask-vault-pass
-#   ansible-playbook playbooks/init.yml --ask-vault-pass -e dest=inventory/mine
+#   ansible-playbook neon_services.cluster.init -i localhost, --ask-vault-pass
+#   ansible-playbook playbooks/init.yml -i localhost, --ask-vault-pass -e dest=inventory/mine
 #
 # It prompts for every value that -e does not set. The S3 keys may come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+# Last it asks whether the cluster is for production, unless -e has set the servers, the user, the zone and the bucket.
 #
 # More: docs/start/three-servers.md
 
+# Before the prompts, which define the same variables.
+- name: Read the command line
+  hosts: localhost
+  connection: local
+  gather_facts: false
+  tasks:
+    - name: Check whether a script has set the values
+      ansible.builtin.set_fact:
+        __init_scripted: >-
+          {{ servers is defined and ssh_user is defined and zone is defined
+             and s3_endpoint is defined and s3_region is defined and s3_bucket is defined }}
+
 - name: Write the inventory
   hosts: localhost
+  connection: local
   gather_facts: false
   vars_prompt:
     - {name: servers, prompt: "The servers' DNS names or IP addresses, separated by commas", private: false, unsafe: true,
@@ -27,8 +41,32 @@
     __init_access_key: "{{ s3_access_key or lookup('ansible.builtin.env', 'AWS_ACCESS_KEY_ID') }}"
     __init_secret_key: "{{ s3_secret_key or lookup('ansible.builtin.env', 'AWS_SECRET_ACCESS_KEY') }}"
     __init_vault: "{{ __init_dest }}/group_vars/all/vault.yml"
+    __init_production_answer: "{{ production | default(__init_asked_production.answer) | default('no', true) | string | lower }}"
+    __init_production: "{{ __init_production_answer in ['y', 'yes', 'true'] }}"
+    __init_floating_address: "{{ floating_address | default(__init_asked_address.answer) | default('') }}"
+    __init_backups: "{{ backups | default(__init_asked_backups.answer) | default('/var/backups/neon', true) }}"
     ansible_python_interpreter: "{{ ansible_playbook_python }}"
   tasks:
+    # A program that types the answers above and no more must come to its end.
+    - name: Ask whether the cluster is for production
+      neon_question:
+        prompt: "Is this for production, with a standby, no suspension, monitoring and backups? yes or no [no, after a minute]"
+        timeout_s: 60
+      register: __init_asked_production
+      when: production is not defined and not __init_scripted
+
+    - name: Ask for a floating address
+      neon_question:
+        prompt: "An unused IPv4 address in the servers' subnet, to move between them (empty for none)"
+      register: __init_asked_address
+      when: floating_address is not defined and __init_production and not __init_scripted
+
+    - name: Ask where backups go
+      neon_question:
+        prompt: "Where backups go: s3://BUCKET/PREFIX with the same keys, or a directory on the first server [/var/backups/neon]"
+      register: __init_asked_backups
+      when: backups is not defined and __init_production and not __init_scripted
+
     - name: Validate the answers
       ansible.builtin.assert:
         that: __init_faults | length == 0
@@ -36,9 +74,10 @@
         quiet: true
       vars:
         __init_faults: >-
-          {{ {'servers': __init_servers, 'dest': __init_dest,
+          {{ {'servers': __init_servers, 'dest': __init_dest, 'production': __init_production_answer, 'backups': __init_backups,
               'words': {'ssh_user': ssh_user, 'zone': zone, 's3_region': s3_region, 's3_bucket': s3_bucket},
-              'variables': {'neon_zone': zone, 'remote_storage_endpoint': s3_endpoint, 'remote_storage_bucket': s3_bucket},
+              'variables': {'neon_zone': zone, 'remote_storage_endpoint': s3_endpoint, 'remote_storage_bucket': s3_bucket,
+                            'proxy_floating_address': __init_floating_address},
               'has_keys': __init_access_key | length > 0 and __init_secret_key | length > 0} | neon_init_faults }}
 
     - name: Create the directories
@@ -78,6 +117,8 @@
       ansible.builtin.debug:
         msg: >-
           The zone is {{ zone }}, and the bucket {{ s3_bucket }} at {{ s3_endpoint or 'AWS' }}.
+          {{ 'Production: a standby, no suspension, monitoring, and backups to ' ~ __init_backups if __init_production
+             else 'Not for production: no standby, monitoring or backups' }}.
           Commit {{ __init_dest }}, and keep the vault password elsewhere: disaster recovery needs both. Then deploy:
           ansible-playbook {{ 'site.yml' if (__init_here ~ '/site.yml') is file else 'neon_services.cluster.site' }}
           -i {{ __init_dest | relpath(__init_here) | quote }} --ask-vault-pass

@@ -9,6 +9,7 @@ import yaml
 from ansible.module_utils.common.arg_spec import ArgumentSpecValidator
 
 from tests.manual import documented
+from tests.support.terminal import converse
 from tests.unit.ansible.conftest import ROOT
 
 MODULES = sorted(path.stem for path in ROOT.glob("library/*.py"))
@@ -21,8 +22,12 @@ def shell(tmp_path_factory):
     (home / "password").write_text("the vault's password")
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("ANSIBLE_", "AWS_"))}
 
-    def shell(command, directory=home, status=0, **variables):
+    def shell(command, directory=home, status=0, answers=None, **variables):
         variables = environment | {"ANSIBLE_HOME": str(home / "ansible"), "PASSWORD": str(home / "password")} | variables
+        if answers is not None:
+            ended, said = converse(command, answers, directory, variables)
+            assert ended == status, said
+            return said
         done = subprocess.run(["bash", "-ec", command], cwd=directory, env=variables, text=True, capture_output=True, input="")
         assert done.returncode == status, done.stdout + done.stderr
         return done.stdout
@@ -74,12 +79,55 @@ def test_init_writes_the_shipped_example_once(shell, tmp_path):
 @pytest.mark.long
 def test_init_names_every_bad_answer_and_writes_nothing(shell, tmp_path):
     answers = "-e servers=a,A,b:22,999.1.1.1 -e zone=../DB -e s3_endpoint=s3.example.org -e s3_bucket=s3://b -e s3_region="
+    answers += " -e production=maybe -e floating_address=here -e backups=there"
     said = shell(f"ansible-playbook neon_services.cluster.init {answers}", tmp_path, status=2)
     named = ("'b:22' is not", "'999.1.1.1' is not", "zone is", "endpoint is", "bucket is", "s3_region is")
+    named += ("production is", "proxy_floating_address is", "backups is")
     for fault in ("name at least three different", *named, "keys are missing", "needs a password"):
         assert fault in said
     assert "placeholder" in shell("ansible-playbook neon_services.cluster.init -e servers=a,b,c", tmp_path, status=2)
     assert not list(tmp_path.iterdir())
+
+
+INIT = "ansible-playbook neon_services.cluster.init -i localhost, --vault-password-file $PASSWORD"
+FIRST_PROMPTS = dict.fromkeys(
+    ("DNS names", "ssh user", "DNS domain", "S3 service", "region", r"The bucket \[", "access key", "secret key"), ""
+)
+SCRIPTED = (
+    "-e servers=db-1.example.org,db-2.example.org,db-3.example.org -e ssh_user=root -e zone=db.example.org -e s3_endpoint="
+    " -e s3_region=eu-central-1 -e s3_bucket=my-neon-bucket -e s3_access_key= -e s3_secret_key="
+)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("options", "answers"), [(SCRIPTED, {}), ("", FIRST_PROMPTS), ("", FIRST_PROMPTS | {"production": ""})]
+)
+def test_calls_for_release_0_4_get_its_inventory_on_a_terminal(shell, tmp_path, options, answers):
+    said = shell(f"{INIT} {options}", tmp_path, answers=answers, **KEYS)
+    assert "WARNING" not in said and ("Is this for production" in said) == (not options)
+    assert (tmp_path / "inventory/hosts.yml").read_text() == (ROOT / "inventory/three-servers/hosts.yml").read_text()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("options", "answers"),
+    [
+        (f"{SCRIPTED} -e production=true -e floating_address=192.0.2.10 -e backups=s3://copies/neon 2>&1", None),
+        ("", FIRST_PROMPTS | {"production": "Yes", "IPv4 address": "192.0.2.10", "backups go": "s3://copies/neon"}),
+    ],
+)
+def test_init_writes_a_production_inventory(shell, tmp_path, options, answers):
+    assert "WARNING" not in shell(f"{INIT} {options}", tmp_path, answers=answers, **KEYS)
+    asked = (
+        "[groups | neon_misspelled(hostvars) + groups | neon_problems(hostvars), groups.monitoring | length,"
+        " neon_projects[0].branches[0].endpoint, proxy_floating_address, backup_target, backup_s3_secret_key]"
+    )
+    debug = (
+        f"ansible db-1.example.org -i {tmp_path}/inventory --vault-password-file $PASSWORD -m debug -a 'msg={{{{ {asked} }}}}'"
+    )
+    endpoint, key = {"standby": True, "suspend_after_s": -1}, KEYS["AWS_SECRET_ACCESS_KEY"]
+    assert json.loads(shell(debug, ROOT).partition("=>")[2])["msg"] == [[], 3, endpoint, "192.0.2.10", "s3://copies/neon", key]
 
 
 def test_the_settings_that_init_writes_are_those_of_the_clone():
