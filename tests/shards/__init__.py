@@ -129,7 +129,8 @@ SHARDS = {
     ),
     "connections": Shard(
         "compute_agent/ compute_host/ proxy/ neon_native/proxy/ compute/node/ control_plane/reconcile/ control_plane/nodes/"
-        f" {_HELPERS} tests/integration/endpoints/ tests/*/proxy/ tests/health/ admin/reports.py roles/monitoring/files/",
+        f" {_HELPERS} tests/integration/endpoints/ tests/*/proxy/ tests/health/ admin/reports.py roles/monitoring/files/"
+        " docs/operate/one-address.md",
         [
             _folder("endpoints", 24),
             _folder("proxy", 2),
@@ -225,8 +226,9 @@ SHARDS = {
         ],
     ),
     "deployment": _stories(
-        f"{_DEPLOYMENT} docs/start/three-servers.md",
+        f"{_DEPLOYMENT} docs/start/three-servers.md docs/operate/one-address.md",
         {"typed": 14, "three-servers": 18, "two-operators": 24, "runbooks-first-cluster": 14}
+        | {"floating-address": 26, "load-balancer": 16}
         | {"interrupted-deploy": 40, "interrupted-removal": 40, "interrupted-restarts": 40},
     ),
     "upgrades": _stories(

@@ -93,6 +93,7 @@ def deploy(cluster: Cluster) -> None:
 
 def move_work(cluster: Cluster, host: str, log: Log) -> None:
     on(cluster, host, documented("sudo neon-admin drain pageserver 1", {"1": _SERVERS[host]}))
+    on(cluster, host, documented("sudo neon-admin drain compute-host", {"compute1": host}))
     on(cluster, host, documented("sudo systemctl stop compute_agent"))
     on(cluster, host, documented("sudo systemctl kill compute_agent"))
     on(cluster, host, documented("sudo systemctl disable compute_agent"))
@@ -133,6 +134,7 @@ def bring_back(cluster: Cluster, host: str) -> None:
         raise Failed(f"the start probe has not run again on {host}")
     cluster.operate(documented("ansible-playbook playbooks/reboot.yml -i inventory/mine --limit HOST", {"HOST": host}))
     on(cluster, host, documented("sudo neon-admin activate pageserver 1", {"1": _SERVERS[host]}))
+    on(cluster, host, documented("sudo neon-admin activate compute-host", {"compute1": host}))
     on(cluster, host, documented("sudo apt autoremove"))
     on(cluster, host, "test ! -e /usr/bin/python3.11; neon-admin status")
     cluster.operate(documented("ansible-playbook playbooks/verify.yml -i inventory/mine"))

@@ -6,7 +6,6 @@ the second installs the last commit from its git URL.
 
 import json
 import os
-import pty
 import re
 import signal
 import subprocess
@@ -17,6 +16,8 @@ from pathlib import Path
 from tests.manual import documented
 from tests.stories.client import SESSIONS
 from tests.stories.cluster import LAB, REPOSITORY, Cluster, Failed, say
+from tests.stories.one_address import has_standby
+from tests.support.terminal import converse
 from tests.waiting import wait_until
 
 _SERVERS, _NEW_SERVERS = ("one", "two", "three"), ("oak", "ash", "elm")
@@ -62,17 +63,7 @@ class Operator:
 
     def converse(self, command, answers):
         """Type the answers on a terminal, each after its prompt."""
-        terminal, device = pty.openpty()
-        with self.start(command, stdin=device, stdout=device, stderr=device) as running, open(terminal, "r+b", 0) as screen:
-            said = b""
-            os.close(device)
-            for prompt, answer in answers.items():
-                while not re.search(rf"{prompt}[^\n]*: $".encode(), said):
-                    said += screen.read(4096)
-                screen.write(f"{answer}\n".encode())
-            while b"PLAY RECAP" not in said:
-                said += screen.read(4096)
-            return self._judge(command, running.wait(), said.decode())
+        return self._judge(command, *converse(command, answers, self.directory, self._environment))
 
     def _judge(self, command, status, said, fails_with=""):
         with self._log.open("a") as log:
@@ -84,18 +75,22 @@ class Operator:
 
 
 @contextmanager
-def deployed(name):
+def deployed(name, more_answers):
     with Cluster(name, {"object_store": {"store": {}}}) as cluster, tempfile.TemporaryDirectory() as sockets:
-        cluster.make_hosts("store", *_SERVERS)
+        cluster.make_hosts("store", *_SERVERS, also="keepalived,prometheus,prometheus-node-exporter")
         cluster.variables |= {"mesh_network": "", "object_store_listen_address": "0.0.0.0"}
         cluster.play_once("molecule/object_store/converge.yml")  # stands for a provider's S3
         first, second = (Operator(cluster, operator, sockets) for operator in ("first", "second"))
-        deploy(cluster, first)
+        deploy(cluster, first, more_answers(cluster))
         yield cluster, first, second
 
 
 def lose_each_server():
-    with deployed("three-servers") as (cluster, first, _):
+    def production(cluster):
+        return {"for production": "yes", "IPv4 address": re.sub(r"\d+$", "250", cluster.address("one")), "backups go": ""}
+
+    with deployed("three-servers", production) as (cluster, first, _):
+        expect_production(cluster)
         with cluster.clients(pause_s=0.3) as log:
             log.goes_on(20)
             for server in _SERVERS:
@@ -104,7 +99,7 @@ def lose_each_server():
 
 
 def share_the_inventory():
-    with deployed("two-operators") as (cluster, first, second):
+    with deployed("two-operators", lambda _: {"for production": "no"}) as (cluster, first, second):
         cluster.ask("CREATE TABLE kept AS SELECT 42 AS number")
         join(second, first)
         run_together(cluster, first, second)
@@ -114,7 +109,7 @@ def share_the_inventory():
 PARTS = {"three-servers": lose_each_server, "two-operators": share_the_inventory}
 
 
-def deploy(cluster, operator):
+def deploy(cluster, operator, more_answers):
     operator.run(documented("ansible-galaxy collection build") + f" --output-path {operator.directory}", REPOSITORY)
     operator.run(documented("ansible-galaxy collection install neon_services-cluster") + "; rm *.tar.gz")
     answers = {
@@ -128,16 +123,31 @@ def deploy(cluster, operator):
         "access key": cluster.variables["remote_storage_access_key"],
         "secret key": cluster.variables["remote_storage_secret_key"],
     }
-    operator.converse(documented("ansible-playbook neon_services.cluster.init"), answers)
+    if "WARNING" in (
+        said := operator.converse(documented("ansible-playbook neon_services.cluster.init"), answers | more_answers)
+    ):
+        raise Failed(f"init.yml warns: {re.findall('WARNING.*', said)}")
     operator.run(f"git init --quiet && git add --all && {_GIT} commit --quiet --message=Inventory")
-    if "WARNING: " in (said := operator.run(documented("ansible-playbook neon_services.cluster.site"))):
-        raise Failed(f"the first deployment warns: {re.findall('WARNING: .*', said)}")
+    warning = "WARNING" if more_answers["for production"] == "yes" else "WARNING: "  # Ansible warns of groups that are missing
+    if warning in (said := operator.run(documented("ansible-playbook neon_services.cluster.site"))):
+        raise Failed(f"the first deployment warns: {re.findall('WARNING.*', said)}")
     if changed := operator.run("git status --porcelain --ignored"):
         raise Failed(f"the repository lacks {changed}")
     psql = documented('psql "$(cat ~/.local/state/neon')
     if "42" not in operator.run(f"{' '.join(LAB)} run -- env PGHOSTADDR={cluster.address('two')} {psql}", typed="SELECT 6 * 7"):
         raise Failed("psql has not answered")
     resolve(cluster, operator.connection.read_text(), operator, _SERVERS)
+
+
+def expect_production(cluster):
+    def on_first(command):
+        return cluster.lab("exec", _SERVERS[0], "--", "sh", "-c", f"{command} 2>&1 || true")
+
+    wait_until(lambda: "The backup of first/main is" in on_first("neon-admin status"), "the first backup", 300)
+    wait_until(lambda: has_standby(cluster), "the standby", 180)
+    for server in _SERVERS:
+        cluster.lab("exec", server, "--", "systemctl", "is-active", "prometheus")
+        cluster.lab("exec", server, "--", "systemctl", "is-active", "floating_address")
 
 
 def resolve(cluster, uri, operator, servers):

@@ -168,7 +168,7 @@ def test_a_pageserver_is_drained_and_gets_a_tenant_again(whole, shell, shop):
         assert (placement(shell)["pageserver"], placement(shell)["state"]) == (2, "ready")
         assert shop.query("select count(*) from orders") == [(1000,)]
         assert "is draining" in shell.run("neon-admin move tenant shop --to 1", status=2)
-        shell.run(documented("sudo neon-admin activate"))
+        shell.run(documented("sudo neon-admin activate pageserver"))
         shell.run("neon-admin drain pageserver 2")
         assert placement(shell)["pageserver"] == 1
         shell.run("neon-admin deregister pageserver 2")

@@ -1,0 +1,243 @@
+"""docs/operate/one-address.md on three servers, with four drivers at their default settings.
+
+The endpoint has a standby. Times are printed: the deadlines only tell a failover from a client that hangs.
+"""
+
+import copy
+import os
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.manual import example_files
+from tests.stories.cluster import Cluster, Failed, say
+from tests.stories.debian import GROUPS
+from tests.stories.drivers import Drivers, drivers
+from tests.waiting import wait_until
+
+SERVERS = ("one", "two", "three")
+_SLEEP = "SELECT pg_sleep(3600)"
+_SLEEPING = f"FROM pg_stat_activity WHERE query LIKE '{_SLEEP}%' AND state = 'active'"
+_READY = "import sys, urllib.request; urllib.request.urlopen(f'http://{sys.argv[1]}/ready', timeout=5)"
+
+
+@contextmanager
+def three_servers(name: str) -> Iterator[Cluster]:
+    with Cluster(name, copy.deepcopy(GROUPS) | {"object_store": {"store": {}}}) as cluster:
+        prepare(cluster)
+        yield cluster
+
+
+def prepare(cluster: Cluster) -> None:
+    main = {"name": "main", "endpoint": {"standby": True, "suspend_after_s": -1}}
+    cluster.variables |= {
+        "neon_projects": [{"name": "shop", "branches": [main]}],
+        "projects_hostaddr": "",
+        "projects_uri_file": str(cluster.home / "uri"),
+        "firewall_other_ports": "closed",
+    }
+    cluster.make_hosts("store", *SERVERS, also="keepalived,haproxy,prometheus,prometheus-node-exporter")
+
+
+@contextmanager
+def connected(cluster: Cluster, address: str) -> Iterator[Drivers]:
+    """The story's own clients take the string with timeouts, and the drivers the plain one."""
+    cluster.connection.write_text(f"{(cluster.home / 'uri.libpq').read_text().strip()}&hostaddr={address}")
+    cluster.ask("CREATE TABLE IF NOT EXISTS drivers (number int)")
+    authority = Path(cluster.variables["endpoint_certificate_dir"], "ca-private.pem")
+    with drivers(cluster, (cluster.home / "uri").read_text().strip(), address, authority) as running:
+        yield running
+
+
+def holders(cluster: Cluster, hosts: tuple[str, ...] = SERVERS) -> list[str]:
+    address = cluster.variables["proxy_floating_address"]
+    return [host for host in hosts if f" {address}/32 " in cluster.lab("exec", host, "--", "ip", "-oneline", "address")]
+
+
+def on_all(cluster: Cluster, *command: str) -> None:
+    for host in SERVERS:
+        cluster.lab("exec", host, "--", *command)
+
+
+def ready(cluster: Cluster) -> list[str]:
+    """The hosts whose proxy is ready."""
+    ask = """python3 -c "$0" $(systemctl cat proxy | grep -oP -- '--http \\K\\S+') 2>/dev/null && echo ready || echo not"""
+    return [host for host in SERVERS if cluster.lab("exec", host, "--", "sh", "-c", ask, _READY) == "ready\n"]
+
+
+def has_standby(cluster: Cluster) -> bool:
+    """Whether two hosts run a Postgres that accepts connections: the cluster has only one endpoint."""
+    states = "tail -qn1 /var/lib/neon-endpoints/ep-*/pgdata/postmaster.pid 2>/dev/null || true"
+    return sum("ready" in cluster.lab("exec", host, "--", "sh", "-c", states) for host in SERVERS) == 2
+
+
+def wait_until_whole(cluster: Cluster) -> None:
+    """Every proxy is ready, and the endpoint has its standby again."""
+
+    def is_whole() -> bool:
+        status = cluster.lab("exec", "one", "--", "sh", "-c", "neon-admin status 2>&1 || true")
+        return has_standby(cluster) and "Healthy" in status and len(ready(cluster)) == len(SERVERS)
+
+    wait_until(is_whole, "the cluster to be whole", 300, interval=1)
+
+
+def survive(cluster: Cluster, clients: Drivers, what: str, fault: Callable[[], object], *, waiting: bool) -> None:
+    """With ``waiting``, the fault meets sessions that wait for an answer and send nothing."""
+    clients.send()
+    clients.finish()
+    if waiting:
+        cluster.ask(f"SELECT pg_terminate_backend(pid, 10000) {_SLEEPING}")
+        clients.send(_SLEEP)
+        wait_until(lambda: cluster.ask(f"SELECT count(*) {_SLEEPING}") == [[len(clients.names)]], "the drivers to wait", 60)
+    fault()
+    if not waiting:
+        clients.send()
+    times = ", ".join(f"{name} {seconds} s" for name, (seconds, _) in sorted(clients.finish().items()))
+    say(f"{what}: committed again after {times} (load {os.getloadavg()[0]:.1f})")
+
+
+def isolate(cluster: Cluster, host: str) -> None:
+    """It still reaches the clients and the bucket."""
+    for other in sorted({*SERVERS} - {host}):
+        cluster.lab("drop", host, other)
+
+
+def expect_no_errors(clients: Drivers, what: str) -> None:
+    clients.send()
+    if failed := [name for name, (_, errors) in clients.finish().items() if errors]:
+        raise Failed(f"{what} has ended the sessions of {', '.join(failed)}")
+
+
+@contextmanager
+def without_control_planes(cluster: Cluster) -> Iterator[None]:
+    on_all(cluster, "systemctl", "stop", "control_plane")
+    wait_until(lambda: not ready(cluster), "all proxies to be unready", 60)
+    yield
+    on_all(cluster, "systemctl", "start", "control_plane")
+    wait_until_whole(cluster)
+
+
+def floating_address() -> None:
+    with three_servers("floating-address") as cluster:
+        address = deploy_floating_address(cluster)
+        with connected(cluster, address) as clients:
+            move_floating_address(cluster, clients)
+            keep_floating_address(cluster, clients)
+        reboot(cluster)
+        cluster.variables["proxy_floating_address"] = ""
+        cluster.play_once("site.yml", "--tags", "proxy")
+        cluster.variables["proxy_floating_address"] = address
+        if holders(cluster):
+            raise Failed("a host still has the address")
+        on_all(cluster, "sh", "-c", "! pgrep keepalived && ! ls /etc/neon /etc/systemd/system | grep floating")
+
+
+def deploy_floating_address(cluster: Cluster) -> str:
+    cluster.variables["proxy_floating_address"] = "192.0.2.10"
+    cluster.play_once("site.yml", fails_with="proxy_floating_address is 192.0.2.10, which is in none of its Ethernet subnets")
+    address = cluster.variables["proxy_floating_address"] = re.sub(r"\d+$", "250", cluster.address("one"))
+    cluster.play_once("site.yml", "--check", "--tags", "proxy")
+    cluster.play("site.yml")
+    before = holders(cluster)
+    if re.search("changed=[^0]", cluster.play_once("site.yml", "--tags", "proxy,firewall")) or holders(cluster) != before:
+        raise Failed("a second run has changed something")
+    return address
+
+
+def move_floating_address(cluster: Cluster, clients: Drivers) -> None:
+    def restart(host: str) -> None:
+        cluster.lab("exec", host, "--", "systemctl", "restart", "--no-block", "proxy")
+
+    for what, fault, repair, waiting in (
+        ("the holder's proxy restarts", restart, lambda _: None, True),
+        ("the holder loses power", lambda host: cluster.lab("off", host), lambda host: cluster.lab("on", host), False),
+        ("the holder is isolated", lambda host: isolate(cluster, host), lambda host: cluster.lab("heal", host), True),
+    ):
+        wait_until_whole(cluster)
+        (holder,) = holders(cluster)
+        survive(cluster, clients, what, lambda fault=fault, holder=holder: fault(holder), waiting=waiting)
+        (successor,) = holders(cluster, tuple({*SERVERS} - {holder}))
+        if fault is not restart and waiting:
+            wait_until(lambda successor=successor: holders(cluster) == [successor], f"{holder} to give the address up", 30)
+        repair(holder)
+        wait_until_whole(cluster)
+        if holders(cluster) != [successor]:
+            raise Failed(f"the address has not stayed on {successor} when {holder} returned")
+
+
+def keep_floating_address(cluster: Cluster, clients: Drivers) -> None:
+    (holder,) = holders(cluster)
+    clients.send()
+    clients.finish()
+    with without_control_planes(cluster):
+        for _ in range(20):  # longer than the holder's grace
+            expect_no_errors(clients, "the outage of the control planes")
+            if holders(cluster) != [holder]:
+                raise Failed(f"the address has left {holder} without control planes")
+    expect_no_errors(clients, "the return of the control planes")
+    other = min({*SERVERS} - {holder})
+    faults = "journalctl --unit floating_address | grep -c 'Entering FAULT STATE' || true"
+    before = cluster.lab("exec", other, "--", "sh", "-c", faults)
+    isolate(cluster, other)
+    wait_until(lambda: cluster.lab("exec", other, "--", "sh", "-c", faults) != before, f"{other} to leave the election", 60)
+    if holders(cluster) != [holder]:
+        raise Failed(f"the isolated host {other} has taken the address")
+    cluster.lab("heal", other)
+    wait_until_whole(cluster)
+
+
+def reboot(cluster: Cluster) -> None:
+    """An interrupted run has left a host drained."""
+    cluster.play_once("playbooks/reboot.yml", "--limit", "one", kill_at="TASK [Reboot the host]")
+    wait_until(lambda: len(ready(cluster)) == len(SERVERS), "host one to be up", 300)
+    with cluster.clients() as log:
+        log.goes_on()
+        if re.search(r"WARNING\]: (?!Could not match)", cluster.play_once("playbooks/reboot.yml")):
+            raise Failed("reboot.yml warns")
+        log.goes_on()
+        say(f"during reboot.yml, clients paused for at most {log.longest_pause_s():.1f} s (load {os.getloadavg()[0]:.1f})")
+    log.judge(cluster)
+    if "draining" in (nodes := cluster.lab("exec", "one", "--", "neon-admin", "nodes")):
+        raise Failed(f"a node is still drained:\n{nodes}")
+
+
+def load_balancer() -> None:
+    with three_servers("load-balancer") as cluster:
+        balance(cluster)
+
+
+def balance(cluster: Cluster) -> None:
+    """HAProxy runs on the bucket's host, and only the clients' own address is allowed."""
+    balancer = cluster.address("store")
+    cluster.variables["proxy_load_balancers"] = [balancer]
+    cluster.variables["firewall_other_ports"] = "open"
+    cluster.variables["neon_projects"][0]["allowed_ips"] = [re.sub(r"\d+$", "1", balancer), cluster.variables["mesh_network"]]
+    cluster.play("site.yml")
+    config = example_files("operate/one-address.md")["/etc/haproxy/haproxy.cfg"]
+    config = re.sub(r"192\.0\.2\.(\d)", lambda found: cluster.address(SERVERS[int(found[1]) - 1]), config)
+    install = 'apt-get -qqy install haproxy >/dev/null; echo "$0" > /etc/haproxy/haproxy.cfg; systemctl restart haproxy'
+    cluster.lab("exec", "store", "--", "sh", "-ec", install, config)
+    with connected(cluster, balancer) as clients:
+        for host in SERVERS:
+            wait_until_whole(cluster)
+            used = host == proxy_in_use(cluster)
+            what = f"{host}, whose proxy is {'' if used else 'not '}in use, loses power"
+            survive(cluster, clients, what, lambda host=host: cluster.lab("off", host), waiting=used)
+            cluster.lab("on", host)
+        wait_until_whole(cluster)
+        clients.send()
+        clients.finish()
+        host = proxy_in_use(cluster)
+        survive(cluster, clients, "the proxy in use is isolated", lambda: isolate(cluster, host), waiting=False)
+        cluster.lab("heal", host)
+        wait_until_whole(cluster)
+
+
+def proxy_in_use(cluster: Cluster) -> str:
+    sockets = cluster.lab("exec", "store", "--", "ss", "-Htn", "state", "established", "dport", "5432")
+    (host,) = (host for host in SERVERS if f"{cluster.address(host)}:5432" in sockets)
+    return host
+
+
+PARTS = {"floating-address": floating_address, "load-balancer": load_balancer}
