@@ -65,7 +65,7 @@ async def _applications() -> list[tuple[str, web.Application]]:
         ("compute", compute_api.ExternalApi(any_, None).application()),
         ("compute/internal", compute_api.internal_application(any_)),
         ("compute", await _of_follower()),
-        ("proxy", make_runner(AsyncMock(), any_, AsyncMock()).app),
+        ("proxy", make_runner(AsyncMock(), any_, AsyncMock(), any_).app),
         ("proxy", await _of_proxy()),
         ("mirror", await _of_mirror()),
         ("storage_broker", await _of_broker()),

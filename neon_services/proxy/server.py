@@ -114,7 +114,8 @@ class ProxyServer:
                 if address is None:
                     continue
                 websocket = PostgresOverWebSocket(config.zone, computes, config.handshake_timeout_s)
-                runner = make_runner(SqlOverHttp(config.zone, self._pool), websocket, self._api)
+                sql = SqlOverHttp(config.zone, self._pool)
+                runner = make_runner(sql, websocket, self._api, self._control_plane.why_not_ready)
                 self._runners.append(runner)
                 await runner.setup()
                 listener = await _listening(option, address, _listen)

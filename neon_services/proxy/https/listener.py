@@ -24,8 +24,14 @@ from neon_services.proxy.metrics import CONNECTIONS, FAILURES
 SHUTDOWN_TIMEOUT_S = 0.5  # for short queries to finish; aiohttp takes it twice
 
 
-def make_runner(sql: SqlOverHttp, websocket: PostgresOverWebSocket, api: ApiPassing | None) -> web.AppRunner:
+def make_runner(
+    sql: SqlOverHttp, websocket: PostgresOverWebSocket, api: ApiPassing | None, why_not_ready: Callable[[], str]
+) -> web.AppRunner:
     """The application, ready to listen. Its handlers are cancelled when their client leaves."""
+
+    async def ready(_: web.Request) -> web.Response:
+        """For load balancers, which reach no other port. The reason is not for the public."""
+        return web.Response(status=503 if why_not_ready() else 200)
 
     async def other(request: web.Request) -> web.StreamResponse:
         if request.headers.get("Upgrade", "").lower() == "websocket":
@@ -37,6 +43,7 @@ def make_runner(sql: SqlOverHttp, websocket: PostgresOverWebSocket, api: ApiPass
         return json_response(error_body(404, message, Cause.ROUTE_NOT_FOUND), 404)
 
     application = web.Application(client_max_size=MAX_REQUEST_BYTES, middlewares=[_count, _name_client])
+    application.router.add_get("/ready", ready)
     application.router.add_post("/sql", sql.sql)
     application.router.add_options("/sql", sql.preflight)
     if api is not None:
