@@ -17,7 +17,7 @@ def _messages(found: Findings) -> list[str]:
 
 def status(cluster: Cluster, backup_reports: Path | None = None) -> Result:
     found, backups = findings(cluster), backup_status(backup_reports)
-    problems = _messages(found) + backups.problems
+    problems = list(dict.fromkeys(_messages(found) + backups.problems))  # a control plane on this host lists them too
     rows = [
         {
             "kind": kind,

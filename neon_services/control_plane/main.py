@@ -32,6 +32,7 @@ from neon_services.control_plane.nodes.heartbeats import NodeWatch
 from neon_services.control_plane.nodes.memberships import Memberships
 from neon_services.control_plane.nodes.probes import Patience, Probes
 from neon_services.control_plane.nodes.timelines import TimelineKeeper
+from neon_services.control_plane.reconcile.backup_watch import BackupWatch
 from neon_services.control_plane.reconcile.chains import shorten_chains
 from neon_services.control_plane.reconcile.commit_watermarks import keep_notes
 from neon_services.control_plane.reconcile.diagnosis import Diagnosis
@@ -66,6 +67,7 @@ from neon_services.ground.storage.encrypted import EncryptedStorage
 from neon_services.ground.storage.filling import refuse_incomplete
 from neon_services.ground.supervision import supervise
 from neon_services.protocols.admin_commands import Command, operator_name
+from neon_services.protocols.backup_reports import SCHEDULE_DIRECTORY
 
 log = logging.getLogger(__name__)
 
@@ -140,6 +142,13 @@ def make_parser() -> argparse.ArgumentParser:
     )
     run.add_argument(
         "--mirror-url", default="", metavar="URL", help="of neon-mirror, whose status is then part of the cluster's"
+    )
+    run.add_argument(
+        "--backup-reports",
+        type=Path,
+        default=Path(SCHEDULE_DIRECTORY),
+        metavar="DIR",
+        help="the --reports of this host's scheduled backups, whose problems are part of the status (default: %(default)s)",
     )
     run.add_argument(
         "--oidc-config", type=Path, metavar="FILE", help="JSON file with the OIDC provider that users sign in with"
@@ -246,6 +255,9 @@ async def _run(arguments: argparse.Namespace) -> int:
     work.append(supervise("saving the use of keys", partial(keep_saving_key_uses, services)))
     work.append(supervise("revoking of personal logins", partial(keep_logins_current, control_log, reconciler)))
     work.append(supervise("enforcing of quotas", partial(keep_quotas, control_log, usage, reconciler)))
+    backups = BackupWatch(arguments.backup_reports)
+    work.append(supervise("reading of backup reports", backups.run))
+    diagnosis.of_backups = lambda: backups.problems
     diagnosis.of_sources = services.following.findings
     REGISTRY.register(services.following)
     if isinstance(storage, EncryptedStorage):

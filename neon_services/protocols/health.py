@@ -29,6 +29,7 @@ class Cause(StrEnum):
     MIRROR = "mirror"
     SOURCE = "source"
     LINK = "link"
+    BACKUP = "backup"
 
 
 class Problem(Struct, frozen=True):

@@ -130,7 +130,8 @@ SHARDS = {
     "connections": Shard(
         "compute_agent/ compute_host/ proxy/ neon_native/proxy/ compute/node/ control_plane/reconcile/ control_plane/nodes/"
         f" {_HELPERS} tests/integration/endpoints/ tests/*/proxy/ tests/health/ admin/reports.py roles/monitoring/files/"
-        " docs/operate/one-address.md",
+        " docs/operate/one-address.md"
+        " admin/findings.py protocols/judgement.py protocols/node_status.py ground/disk_watch.py ground/disk_gate.py",
         [
             _folder("endpoints", 24),
             _folder("proxy", 2),

@@ -13,8 +13,7 @@ from neon_services.admin.cluster import Cluster
 from neon_services.admin.output import Result
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.units import parse_duration
-
-_SCHEDULE_REPORTS = Path("/var/lib/neon-recovery-drill")  # where node_exporter reads text files
+from neon_services.protocols.backup_reports import SCHEDULE_DIRECTORY, DrillReport
 
 
 def _duration(text: str) -> float:
@@ -85,7 +84,7 @@ def add_status_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--backup-reports",
         type=Path,
-        default=_SCHEDULE_REPORTS,
+        default=Path(SCHEDULE_DIRECTORY),
         metavar="DIR",
         help="the --reports of scheduled backups (default: %(default)s)",
     )
@@ -119,7 +118,7 @@ def verify(arguments: argparse.Namespace) -> Result:
     target = Target(arguments.target, arguments.s3_endpoint, arguments.s3_region)
     directory, programs = arguments.directory or Path(tempfile.gettempdir()), arguments.pg_distrib_dir or POSTGRES
     drills = reports.read_drills(arguments.reports) if arguments.reports else {}
-    chosen = {name: drills.setdefault(name, reports.DrillReport()) for name in arguments.branches}
+    chosen = {name: drills.setdefault(name, DrillReport()) for name in arguments.branches}
     if arguments.rotate:
         longest = min(chosen, key=lambda name: (bool(chosen[name].error), chosen[name].passed_s))
         chosen = {name: report for name, report in chosen.items() if name == longest or report.error}

@@ -2,7 +2,7 @@
 
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
-from neon_services.admin.backup.reports import BackupReport, DrillReport
+from neon_services.protocols.backup_reports import BackupReport, DrillReport
 
 _REGISTRY = CollectorRegistry()
 

@@ -15,6 +15,7 @@ from neon_services.admin.cluster import Cluster, Node, Tenant
 from neon_services.admin.output import Result
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.lsn import format_lsn
+from neon_services.protocols.backup_reports import BackupReport, BranchReport
 
 
 class Run:
@@ -83,7 +84,7 @@ class Run:
         if self._reports_dir is None:
             return
         earlier = reports.read_backups(self._reports_dir).branches
-        branches = {name: earlier.get(name, reports.BranchReport()) for name in self._names}
+        branches = {name: earlier.get(name, BranchReport()) for name in self._names}
         for name, report in branches.items():
             if name in self._errors or ended:
                 report.error = str(self._errors.get(name, ""))
@@ -91,7 +92,7 @@ class Run:
             if name in self._placements and (bases := self._backups[name].catalog.bases()):
                 chain, base = bases[-1]
                 report.complete_s, report.base_s = chain.complete_s, base.time_s
-        whole = reports.BackupReport(self._policy.interval_s, branches)
+        whole = BackupReport(self._policy.interval_s, branches)
         reports.write_backups(self._reports_dir, whole)
         reports.write_metrics(self._reports_dir, metrics.exposition(whole, reports.read_drills(self._reports_dir)))
 

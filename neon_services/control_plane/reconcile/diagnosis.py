@@ -46,6 +46,7 @@ class Diagnosis:
     mirror_url: str = ""
     of_sources: Callable[[], tuple[list[Problem], list[str]]] = lambda: ([], [])  #: problems and notes
     of_failover: Callable[[], list[Problem]] = list  #: broken links, and work that keeps moving
+    of_backups: Callable[[], list[Problem]] = list
     disk: DiskWatch | None = None  #: of the state directory
     _placed: tuple[State | None, State | None, Sequence[Placement]] = (None, None, ())  # as of two states
     _seen: tuple[Seen | None, Inventory | None] = (None, None)
@@ -85,6 +86,7 @@ class Diagnosis:
         )
         problems, notes = self.of_sources()
         found.others += [*_of_endpoints(state, of_endpoints), *self.of_failover(), *self._own_problems(state), *problems]
+        found.others += self.of_backups()
         found.notes += [self.key_repair.note, *notes] if self.key_repair else notes
         if self.log.is_behind and not self.log.is_silent:
             found.notes.append("The bucket has not answered the control plane's last read.")

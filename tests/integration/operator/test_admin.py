@@ -4,17 +4,24 @@ import contextlib
 import json
 import shutil
 import signal
+import subprocess
+import sys
 import urllib.error
 
 import psycopg
 import pytest
 
 from neon_services import __version__
+from neon_services.admin import reports
+from neon_services.admin.client import Client
+from neon_services.admin.cluster import Cluster
 from neon_services.ground.ids import TimelineId
+from neon_services.ground.net import parse_endpoint
 from neon_services.local import services
 from neon_services.local.processes import AS_USER, SCRIPTS, make_directory
 from tests.manual import documented
 from tests.manual.shell import Shell
+from tests.releases import RELEASES, released_tree
 from tests.support.cluster import free_port, http
 from tests.support.compute_fixture import running_stock
 from tests.support.control_plane_support import Project
@@ -95,6 +102,28 @@ def test_status_names_what_is_down(whole, shell, shop):
         assert {"kind": "safekeeper", "up": 3, "down": 1, "draining": 0} in said["rows"]
         assert [problem.partition(":")[0] for problem in said["problems"]] == ["safekeeper 2 is down"]
         assert "all members must answer" in shell.run("neon-admin copy shop/main", status=1)
+    finally:
+        restart(whole.safekeepers[1])
+
+
+def test_the_status_agrees_across_releases(whole, shell, shop, monkeypatch):
+    """The neon-admin of 0.4.0 with this control plane, and this neon-admin with one that lacks the route, as that of 0.4.0."""
+
+    def essence(said):
+        return said["rows"], said["message"], [problem.partition(":")[0] for problem in said["problems"]]
+
+    cluster = Cluster(Client(whole.tokens.signing_key, {}), parse_endpoint(whole.control.url, what="the control plane"))
+    report = cluster.report
+    monkeypatch.setattr(cluster, "report", lambda path: report(path.replace("/health", "/no-such-route")))
+    options = ["--signing-key", whole.tokens.signing_key, "--control-plane", whole.control.url, "--json"]
+    whole.safekeepers[1].process.kill()
+    try:
+        for command in ("status", "nodes"):
+            ours = essence(json.loads(shell.run(f"neon-admin --json {command}", status=3)))
+            argv = [sys.executable, "-m", "neon_services.admin.main", *options, command]
+            released = subprocess.run(argv, cwd=released_tree(RELEASES["0.4.0"]), stdout=subprocess.PIPE, check=False)
+            assert ours == essence(json.loads(released.stdout)) == essence(vars(getattr(reports, command)(cluster)))
+            assert ours[2] == ["safekeeper 2 is down"]
     finally:
         restart(whole.safekeepers[1])
 

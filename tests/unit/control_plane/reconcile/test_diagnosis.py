@@ -1,14 +1,17 @@
 """Which problems block clients, and where lost objects show. tests/health has the real failures."""
 
 import asyncio
+import time
 from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import msgspec
 import pytest
 
+from neon_services.admin.backup.reports import write_backups
 from neon_services.control_plane.nodes.client import NodeClient, NodeError, Tokens
 from neon_services.control_plane.nodes.heartbeats import NodeWatch
+from neon_services.control_plane.reconcile.backup_watch import BackupWatch
 from neon_services.control_plane.reconcile.diagnosis import Diagnosis
 from neon_services.control_plane.reconcile.secondaries import Secondaries
 from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
@@ -16,6 +19,7 @@ from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.control_plane.state.model import Branch, ComputeHost, Endpoint, Pageserver, Project, Safekeeper, Timeline
 from neon_services.ground.remote_storage import LocalFsStorage
+from neon_services.protocols.backup_reports import BackupReport, BranchReport
 from neon_services.protocols.health import Cause, Problem
 from neon_services.protocols.usage import Disk, PageserverUsage, TimelineUsage
 from tests.waiting import eventually
@@ -171,3 +175,16 @@ async def test_a_timeline_that_is_newer_than_the_last_poll_is_not_missed(cluster
 async def test_the_problems_of_failover_are_in_the_one_list(cluster):
     cluster.diagnosis.of_failover = lambda: [Problem(Cause.LINK, "a cannot reach b", blocks_clients=False)]
     assert await cluster.problems() == [("link", False)]
+
+
+async def test_a_stale_backup_is_in_the_one_list(cluster, tmp_path):
+    branches = {"p/old": BranchReport(time.time() - 86400), "p/new": BranchReport(time.time())}
+    write_backups(tmp_path, BackupReport(3600, branches))
+    assert (tmp_path / "backups.json").stat().st_mode & 0o777 == 0o644
+    backups = BackupWatch(tmp_path)
+    cluster.diagnosis.of_backups = lambda: backups.problems
+    running = asyncio.create_task(backups.run())
+    await eventually(lambda: backups.problems, "the first reading")
+    running.cancel()
+    assert await cluster.problems() == [("backup", False)]
+    assert backups.problems[0].message.startswith("the backup of p/old is overdue")
