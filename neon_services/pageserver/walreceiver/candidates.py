@@ -12,6 +12,7 @@ from neon_services.ground.lsn import Lsn
 
 _BACKOFF_FIRST_S, _BACKOFF_FACTOR, _BACKOFF_MAX_S = 0.1, 1.5, 15.0
 _SILENT_S = 2.0  # a safekeeper with new WAL tells the broker every second
+_UNHEARD_S = 2.5  # an idle one sends a keepalive every second
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +123,8 @@ class Candidates:
             return f"nothing heard for {rules.connect_timeout_s:g} s"
         if self._is_left_behind(current, now):
             return "silent, also at the broker, while another has more WAL"
+        if now - current.heard_at > _UNHEARD_S and self._others_have_more(current, last_record_lsn, now):
+            return "unreachable, while another has more WAL"  # the broker may still hear it, when only our link is broken
         best = self.choose(now, rules)
         if best is None or best.safekeeper_id == current.safekeeper_id:
             return None
@@ -133,6 +136,12 @@ class Candidates:
         if best.commit_lsn > last_record_lsn and now - current.wal_at > rules.lagging_wal_timeout_s:
             return f"no WAL for {rules.lagging_wal_timeout_s:g} s while safekeeper {best.safekeeper_id} has more"
         return None
+
+    def _others_have_more(self, current: ConnectionView, last_record_lsn: Lsn, now: float) -> bool:
+        others = (one for number, one in self._known.items() if number != current.safekeeper_id)
+        return any(
+            one.commit_lsn > last_record_lsn and self._failures.get(one.safekeeper_id, _IDLE).until <= now for one in others
+        )
 
     def _is_left_behind(self, current: ConnectionView, now: float) -> bool:
         """Whether the safekeeper seems lost. Often a compute was lost with it, and its successor waits for the last WAL."""

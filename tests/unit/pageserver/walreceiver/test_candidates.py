@@ -66,7 +66,7 @@ def view(**changes: object) -> ConnectionView:
     values: dict[str, object] = {
         "safekeeper_id": 1,
         "availability_zone": None,
-        "heard_at": 100.0,
+        "heard_at": 104.0,
         "wal_at": 100.0,
         "commit_lsn": 500,
     }
@@ -100,7 +100,7 @@ def test_a_safekeeper_that_is_silent_everywhere_is_left_soon(own_at: float, othe
     candidates = Candidates()
     candidates.update(Info(1, 500), own_at)
     candidates.update(Info(2, other_lsn), 103)
-    assert (candidates.why_switch(view(), 500, 103, RULES) is not None) == leaves
+    assert (candidates.why_switch(view(heard_at=100.7), 500, 103, RULES) is not None) == leaves
 
 
 def test_our_own_pause_is_not_taken_for_the_silence_of_the_safekeeper() -> None:
@@ -108,3 +108,11 @@ def test_our_own_pause_is_not_taken_for_the_silence_of_the_safekeeper() -> None:
     assert Candidates().why_switch(view, 100, 60, RULES) == "nothing heard for 10 s"
     view.is_paused = True
     assert Candidates().why_switch(view, 100, 60, RULES) is None
+
+
+@pytest.mark.parametrize(("heard_at", "commit_lsn", "leaves"), [(0, 200, True), (2, 200, False), (0, 100, False)])
+def test_a_safekeeper_behind_a_broken_link_is_left_although_the_broker_hears_it(heard_at, commit_lsn, leaves):
+    candidates = Candidates()
+    for number in (1, 2):
+        candidates.update(Info(number, commit_lsn), 3)
+    assert bool(candidates.why_switch(ConnectionView(1, None, heard_at, 0, 100), 100, 3, RULES)) == leaves
