@@ -82,6 +82,7 @@ class Agent:
         )
         self._endpoints: dict[str, Endpoint] = {}
         self._past_starts = asyncio.Lock()
+        self._was_full = False
         self.links = self._place.reach.links
         self.installation = Installation(settings.pg_distrib_dir, directory / "_settings")
 
@@ -214,6 +215,11 @@ class Agent:
     def _disk_is_full(self) -> bool:
         return shutil.disk_usage(self._directory).free < _START_BYTES
 
+    def _stays_full(self) -> bool:
+        """Services free a little space when the disk is full, and take it again, which does not end the fault."""
+        self._was_full = shutil.disk_usage(self._directory).free < _START_BYTES * (2 if self._was_full else 1)
+        return self._was_full
+
     async def suspend(self, endpoint_id: str, *, keep_cache: bool = True) -> dict[str, Any]:
         """Stop it in order."""
         warning = await self._known(endpoint_id).suspend(keep_cache=keep_cache)
@@ -275,7 +281,7 @@ class Agent:
             "ports": {i: file.first_port for i, file in files.items() if not file.wanted.is_standby},
             "standbys": [i for i, file in files.items() if file.wanted.is_standby],
             "troubles": {i: problem.cause for i, problem in self.problems(self._place.running).items()},
-            "is_full": self._disk_is_full(),
+            "is_full": self._stays_full(),
         }
 
     async def delete(self, endpoint_id: str) -> None:

@@ -258,7 +258,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     backups = BackupWatch(arguments.backup_reports)
     work.append(supervise("reading of backup reports", backups.run))
     diagnosis.of_backups = lambda: backups.problems
-    diagnosis.of_sources = services.following.findings
+    diagnosis.of_sources, diagnosis.of_failover = services.following.findings, failover.problems
     REGISTRY.register(services.following)
     if isinstance(storage, EncryptedStorage):
         diagnosis.key_repair = KeyRepair(control_log, storage)

@@ -38,6 +38,7 @@ FRESH_S, USABLE_S = 10.0, 3300.0
 _AGAIN = frozenset({408, 423, 425, 429})
 _NEWS_TIMEOUT_S, _NEWS_RETRY_S, _NO_NEWS_S = 1.5, 0.5, 30.0
 _MISSES_MAX = 2
+_MISSES_OF_READY = 3  # 5.5 s of silence: a floating address that moves ends sessions, which a stall must not
 _CUT_OFF, _SILENT = 2, 3  # ranks: a control plane without a quorum of safekeepers or the newest decisions; one that is silent
 
 
@@ -103,7 +104,7 @@ class ControlPlane:
         self._questions: dict[asyncio.Timeout, str] = {}  # under way, with whom they are for
         self._news: dict[str, _News] = {}  # of those that answer
         self._unreachable: set[str] = set()  # those whose machine does not even refuse connections
-        self._misses = dict.fromkeys(urls, _MISSES_MAX)  # questions for news in a row
+        self._misses = dict.fromkeys(urls, 0)  # unanswered questions for news in a row
         self.own_port = 0  #: at which compute agents can check their link to this proxy
 
     async def check_address(self, endpoint: str, address: str) -> None:
@@ -156,24 +157,24 @@ class ControlPlane:
                 self._misses[url] += 1
                 if isinstance(getattr(error, "os_error", error), ConnectionError | aiohttp.ServerDisconnectedError):
                     self._unreachable.discard(url)
-                elif self._misses[url] >= _MISSES_MAX:
+                else:
                     self._unreachable.add(url)
             if any(one.rank < news.rank and not self._misses[other] for other, one in self._news.items()):
                 self._give_up_on(url)
             hear(url, news.moves)
             await asyncio.sleep(min(max(news.again_in_s, _NEWS_RETRY_S), _NO_NEWS_S))
 
-    def _is_in_minority(self) -> bool:
-        return 2 * len(self._unreachable) > len(self._misses)
+    def _is_in_minority(self, misses: int = _MISSES_MAX) -> bool:
+        return 2 * sum(self._misses[url] >= misses for url in self._unreachable) > len(self._misses)
 
     def why_not_ready(self) -> str:
-        """Why clients had better use another proxy; empty if they need not. One late answer is no reason."""
-        heard = [news for url, news in self._news.items() if self._misses[url] < _MISSES_MAX]
+        """Why clients had better use another proxy; empty if they need not."""
+        heard = [news for url, news in self._news.items() if self._misses[url] < _MISSES_OF_READY]
         if not heard:
             return "no control plane answers"
         if all(news.rank >= _CUT_OFF for news in heard):
             return "no control plane that answers has a quorum of safekeepers and the newest decisions"
-        if self._is_in_minority():
+        if self._is_in_minority(_MISSES_OF_READY):
             return "most control planes are unreachable, so this host may be cut off"
         return next((news.objection for news in heard if news.objection), "")
 

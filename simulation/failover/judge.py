@@ -78,8 +78,14 @@ class Judge:
         project_id = compute.spec["project_id"]
         rightful = _host_of(self.state.projects[project_id])
         self._world.trace("%s is elected on %s", compute.name, compute.host.name)
-        if compute.host.name != rightful and self._world.clock.now > self._moved_at[project_id] + 3:
+        may_be_late = compute.spec.get("follow") and compute.host.name in self._scenario.old_agents  # they obey late orders
+        if compute.host.name != rightful and not may_be_late and self._world.clock.now > self._moved_at[project_id] + 3:
             self._world.fail("no start fences its successor", "%s belongs on %s", compute.name, rightful)
+
+    def check_readiness(self) -> None:
+        for name, proxy in self._world.proxies.items():
+            if reason := proxy.upstream.why_not_ready():
+                self._world.fail("a stall moves no address", "the proxy on %s is not ready: %s", name, reason)
 
     def begin_phase(self) -> None:
         self.moves.clear()

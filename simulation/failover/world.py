@@ -194,6 +194,8 @@ class World(Schedule):
         self.judge.records += followers.values()
         while True:
             await asyncio.sleep(_TICK_S)
+            if self.scenario.kind == "stall" and self.clock.now > _WARM_UP_S:
+                self.judge.check_readiness()
             for agent in self.agents.values():
                 agent.look()
                 for compute in [one for one in agent.computes.values() if one.spec.get("follow") and agent.commits(one)]:

@@ -100,6 +100,12 @@ def crash(world, *before):
 
 
 @contextlib.contextmanager
+def together(first, second):
+    with first, second:
+        yield
+
+
+@contextlib.contextmanager
 def fill_before_a_start(world):
     project = world.project
     project.change(disabled=True)
@@ -170,7 +176,13 @@ _NO_QUORUM = "cannot reach the safekeepers"
 FAULTS = {
     "host cut from the pageserver": Fault(lambda w: partition(host(w), [w.page_relay]), "pageserver", "cannot reach the page"),
     "hosts cut from the pageserver": Fault(
-        lambda w: partition(hosts(w), [w.page_relay]), "pageserver", "cannot reach the pageserver", lasts=True
+        lambda w: partition(hosts(w), [w.page_relay]), "pageserver", "cannot reach the pageserver"
+    ),
+    "other pageserver killed and hosts cut from the pageserver": Fault(
+        lambda w: together(kill([w.pageservers[2]]), partition(hosts(w), [w.page_relay])),
+        "pageserver",
+        "cannot reach the pageserver",
+        lasts=True,
     ),
     "postgres killed": Fault(crash, "start", "start"),
     "postgres frozen": Fault(lambda w: frozen(*with_children(postmaster(w))), "hang", "Postgres hangs"),

@@ -1,9 +1,9 @@
 """Failover under partial faults. ``python -m simulation.failover SEED`` replays a schedule with its trace.
 
-``NEON_SIM_SEEDS`` chooses the number of drawn schedules: a twentieth of it, because they are long.
+The shard ``partitions`` runs all states of the links, and many drawn schedules.
 """
 
-import os
+import itertools
 import shutil
 import subprocess
 import sys
@@ -11,34 +11,21 @@ import sys
 import pytest
 
 from neon_services.control_plane.nodes import observations, verdicts, witnesses
-from simulation.campaign import run_campaign
 from simulation.checker import InvariantViolation
 from simulation.failover.scenarios import ENUMERATED, KINDS, Scenario
-from simulation.failover.world import FAILOVER, World
+from simulation.failover.world import World
 from tests import seeds
 from tests.releases import RELEASES, REPOSITORY, released_tree
 
 FIRST = ENUMERATED + (seeds.requested() or 0)
-SEEDS = max(1, int(os.environ.get("NEON_SIM_SEEDS", "1000")) // 20)
 ONE_WAY, ISOLATED = 0b1, 0b10111  # seeds: host1 cannot send to host2; host1 has only the bucket
 HOSTS = ["host1", "host2", "host3"]
 
 
-def check(first, count):
-    outcome = run_campaign(first, count, subject=FAILOVER)
-    print(outcome.table())
-    assert not outcome.failures, "\n".join(f"{text}\n  replay: {FAILOVER.command} {seed}" for seed, text in outcome.failures)
-    assert outcome.schedules == count and not outcome.too_little()
-
-
 @pytest.mark.long
-def test_every_state_of_the_links_of_three_hosts():
-    check(0, ENUMERATED)
-
-
-@pytest.mark.long
-def test_drawn_schedules():
-    check(FIRST, max(SEEDS, len(KINDS)))
+@pytest.mark.parametrize("kind", sorted(set(KINDS) - {"long"}))
+def test_a_drawn_schedule(kind):
+    World(next(seed for seed in itertools.count(FIRST) if KINDS[seed % len(KINDS)] == kind)).run()
 
 
 def test_one_broken_link_is_named_and_costs_one_move():
@@ -53,6 +40,7 @@ def test_one_broken_link_is_named_and_costs_one_move():
     assert not unready
 
 
+@pytest.mark.long
 def test_an_isolated_host_moves_nothing_and_its_proxy_is_not_ready():
     world, unready = World(ISOLATED), []
     stats = world.run(lambda: unready.extend(name for name, proxy in world.proxies.items() if proxy.upstream.why_not_ready()))

@@ -2,6 +2,7 @@
 
 from simulation.campaign import CONSENSUS, Subject, run_campaign
 from simulation.control_plane.campaign import CONTROL_PLANE
+from simulation.failover.world import FAILOVER
 from simulation.page_store.campaign import PAGE_STORE
 from tests import seeds
 
@@ -21,3 +22,7 @@ def test_page_store() -> None:
 
 def test_control_plane() -> None:
     check_schedule(CONTROL_PLANE)
+
+
+def test_failover() -> None:
+    check_schedule(FAILOVER)

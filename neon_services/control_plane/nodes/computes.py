@@ -106,7 +106,7 @@ class Computes:
     @property
     def bucket_is_slow(self) -> bool:
         """Whether clients have lately had to wait for it, so that proxies had better ask another control plane."""
-        return time.monotonic() < self._slow_until or self._log.is_silent or bool(self._log.read_error)
+        return time.monotonic() < self._slow_until or self._log.is_silent or self._log.is_behind
 
     @property
     def known_state(self) -> State:

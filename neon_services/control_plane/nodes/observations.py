@@ -24,10 +24,10 @@ class Patience:
     """How long a node may be unreachable."""
 
     short_s: float = 2.5  #: a pageserver, whose failover ends no session
-    long_s: float = 7.5  #: the host of an endpoint without a standby, for which a false alarm also costs the cache
+    long_s: float = 7.5  #: the host of an endpoint without a standby, which loses its cache; a pageserver that hangs
     standby_s: float = 5.5  #: the host of an endpoint with a standby; longer than a stall of 4 s and the probes around it
     refusal_s: float = 1.0  #: a host at which both the agent and the endpoints refuse connections
-    hang_s: float = 10.0  #: a pageserver that takes connections, and a full disk
+    fault_s: float = 10.0  #: a full disk, from which services first try to free space
 
 
 class Fault(Enum):

@@ -123,10 +123,14 @@ class Probes:
 
     async def is_in_doubt(self, state: State, node_id: int) -> bool:
         """Whether a pageserver may be about to lose its tenants, as of this moment."""
-        if node_id not in self.pageservers:
+        if (node := self.pageservers.get(node_id)) is None:
             return False
         server = state.pageservers[node_id]
-        return not await knock(server.http_host, server.http_port, b"", PERIOD_S)
+        return (
+            node.agent_down_s > FRESH_S
+            or node.fault is Fault.HUNG_DISK
+            or not await knock(server.http_host, server.http_port, b"", PERIOD_S)
+        )
 
     async def without_bucket(self, state: State, node_ids: Collection[int]) -> set[int]:
         """Those of these pageservers that cannot read the bucket now. One of an earlier release does not say."""
@@ -160,7 +164,7 @@ class Probes:
         await self._nodes.close()
 
     def _is_silent(self, pageserver: Probed) -> bool:
-        hangs = not pageserver.refuses and pageserver.agent_down_s >= self.patience.hang_s
+        hangs = not pageserver.refuses and pageserver.agent_down_s >= self.patience.long_s
         return hangs or pageserver.silent_s >= self.patience.short_s
 
     async def _probe_pageserver(self, server: Pageserver, node: Probed) -> None:

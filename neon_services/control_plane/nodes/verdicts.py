@@ -52,8 +52,8 @@ class Hold(NamedTuple):
     within_s: float
 
 
-_FLAPPING = Hold(3, 120)  # the work serves most clients where it is
-_UNPROVEN = Hold(2, 600)  # the next node may fail in the same way
+_FLAPPING = Hold(3, 120)  # the work still serves in part where it is
+_UNPROVEN = Hold(2, 600)  # too few witnesses could confirm the loss
 _ONE_SIDED = Hold(1, 600)  # another control plane may see the opposite
 
 
@@ -76,7 +76,7 @@ def _hold_for(seen: Observations, testimony: Testimony, members: Sequence[int]) 
 
 def _lasting_fault(seen: Observations, node: Probed) -> Fault | None:
     """A node reports a hung disk or a missing bucket only after it has waited itself."""
-    return node.fault if node.fault in (Fault.HUNG_DISK, Fault.BUCKET) or node.fault_s >= seen.patience.hang_s else None
+    return node.fault if node.fault in (Fault.HUNG_DISK, Fault.BUCKET) or node.fault_s >= seen.patience.fault_s else None
 
 
 # -- compute hosts
@@ -159,7 +159,7 @@ def judge_endpoint(seen: Observations, project: Project, endpoint_id: str) -> Mo
     if not host.answers:
         return _judge_silence(seen, project, endpoint_id, endpoint, host)
     if fault := _lasting_fault(seen, host):
-        return _leave(seen, project, endpoint, fault.value, None if fault is Fault.HUNG_DISK else _UNPROVEN)
+        return _leave(seen, project, endpoint, fault.value, None if fault is Fault.HUNG_DISK else _FLAPPING)
     verdict = _judge_trouble(seen, project, endpoint_id, endpoint, host) or _judge_proxies(seen, project, endpoint)
     return verdict if isinstance(verdict, Move) or verdict is Wait.MOVED_LATELY else None  # its agent reports the cause
 
@@ -172,7 +172,7 @@ def _judge_silence(
     if host.down_s < (patience.refusal_s if refuses else min(patience.standby_s, patience.long_s)):
         return None
     pageserver, wait = seen.pageservers.get(project.pageserver), None
-    if pageserver is not None and not pageserver.answers:
+    if pageserver is not None and (not pageserver.answers or may_hang(pageserver)):
         wait = Wait.PAGESERVER_DOWN
     elif not refuses and not has_ready_standby(seen, endpoint_id, endpoint):
         wait = Wait.NO_STANDBY
@@ -264,7 +264,7 @@ def objection_to_proxy(seen: Observations, proxy: str) -> str:
     """Why clients would fail at this proxy, and not at another; empty if this control plane knows no reason."""
     links = {name: seen.link(address_of(seen.state.compute_hosts[name]), proxy) for name in seen.hosts}
     serving = [name for name, host in seen.hosts.items() if host.answers and host.ports]
-    cut = [name for name in serving if is_broken(links[name])]
+    cut = [name for name in serving if is_broken(links[name], seen.patience.standby_s)]
     is_reached = any(
         link is not None and not is_broken(link) for link in links.values()
     )  # else a firewall may block the probes
@@ -288,11 +288,11 @@ def fit_pageservers(seen: Observations, members: Sequence[int]) -> set[int]:
 def _loss_of_pageserver(seen: Observations, node_id: int, members: Sequence[int]) -> tuple[str, Hold | None] | Wait | None:
     node, patience = seen.pageservers[node_id], seen.patience
     if fault := _lasting_fault(seen, node):
-        return fault.value, None if fault is Fault.HUNG_DISK else _UNPROVEN
+        return fault.value, None if fault is Fault.HUNG_DISK else _FLAPPING
     is_down = node.down_s >= patience.short_s
-    for_s = patience.short_s if is_down else patience.hang_s
+    for_s = patience.short_s if is_down else patience.long_s
     testimony = seen.testimony(seen.state.pageservers[node_id], members, for_s, refuses=is_down and node.refuses)
-    is_missed = is_down or node.agent_down_s >= patience.hang_s
+    is_missed = is_down or node.agent_down_s >= patience.long_s
     if testimony is Testimony.LOST or (testimony is Testimony.UNPROVEN and is_missed):
         return "does not answer" if is_missed else "is cut off from its safekeepers", _hold_for(seen, testimony, members)
     return Wait.NO_QUORUM if testimony is Testimony.NO_QUORUM and is_missed else None

@@ -27,7 +27,7 @@ argument_specs:
         type: int
       control_plane_max_offline_interval_s:
         description: >-
-          Seconds without a response after which a pageserver or compute host fails over. By default 2.5 to 10, depending on the
+          Seconds without a response after which a pageserver or compute host fails over. By default 1 to 10, depending on the
           failure.
         type: float
       control_plane_secondaries:

@@ -128,8 +128,8 @@ def test_a_tenant_follows_its_readers():
     [
         (Fault.HUNG_DISK, 0, (1, 2, 3), True),
         (Fault.FULL_DISK, 3, (), False),
-        (Fault.FULL_DISK, 10, (30, 700), True),
-        (Fault.FULL_DISK, 10, (30, 500), False),  # it may fill every disk
+        (Fault.FULL_DISK, 10, (30, 60, 700), True),
+        (Fault.FULL_DISK, 10, (30, 60, 90), False),  # it may fill every disk
     ],
 )
 def test_work_leaves_a_faulty_disk(fault, for_s, failovers, moves):
