@@ -40,8 +40,8 @@ class Store(ThreadingHTTPServer):
     Operations have S3's names, such as ``DeleteObjects``.
     """
 
-    def __init__(self, certificate: tuple[Path, Path] | None = None) -> None:
-        super().__init__(("127.0.0.1", 0), Handler)
+    def __init__(self, certificate: tuple[Path, Path] | None = None, host: str = "127.0.0.1") -> None:
+        super().__init__((host, 0), Handler)
         self.objects: dict[str, bytes] = {}
         self.uploads: dict[str, Upload] = {}
         self.asked: list[str] = []  #: paths that were read

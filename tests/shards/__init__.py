@@ -140,6 +140,16 @@ SHARDS = {
             Part("failover", 10, "python -m tests.differential --standbys --shrink 0"),
         ],
     ),
+    "partitions": Shard(
+        "control_plane/nodes/ control_plane/reconcile/ control_plane/proxy_api.py protocols/links.py proxy/control_plane.py"
+        " compute_agent/ pageserver/walreceiver/ ground/disk_ simulation/failover/ tests/simulation/test_failover.py"
+        " tests/partitions/",
+        [
+            Part("partitions", 16, "python -m tests.partitions"),
+            Part("link-states", 18, "python -m simulation.failover --schedules 512"),
+            Part("link-schedules", 14, "python -m simulation.failover --first 512 --schedules 120"),
+        ],
+    ),
     "control-plane": Shard(
         "control_plane/ compute/catalog/ compute/jobs/ postgres_ext/neon/privileges/ tests/integration/api/ pytest_plugin/"
         f" {_HELPERS} tests/unit/control_plane/ tests/unit/reference/",
@@ -242,7 +252,7 @@ SHARDS = {
         "roles/safekeeper/ roles/pageserver/ roles/nodes/ roles/compute_agent/ playbooks/recover.yml playbooks/remove_"
         " control_plane/reconcile/ safekeeper/copies/ *disk_"
         " mirror/ roles/bucket_mirror/ playbooks/encrypt.yml playbooks/rotate_",
-        {"recover": 18, "mirror-site": 26, "mirror-wipe": 12, "safekeepers": 18, "failover": 18, "servers": 24, "disks": 12},
+        {"recover": 18, "mirror-site": 26, "mirror-wipe": 12, "safekeepers": 18, "failover": 26, "servers": 24, "disks": 12},
     ),
     "scheduled-backups": _stories("roles/backup/ admin/backup/", {"backups": 12}),
     "runbooks": _stories(

@@ -1,0 +1,145 @@
+"""The faults. Each is a context that ends with the repair, and takes the cluster, its victim and another host."""
+
+import contextlib
+import os
+import shutil
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from tests.support.failover_support import Machine
+from tests.support.loop_disk import hung
+
+STALL_S = 4
+
+
+@dataclass(frozen=True)
+class Fault:
+    inject: Callable
+    words: str = ""  #: a pattern for the status of a host that the fault spares
+    limit_s: float = 15  #: by then the clients commit again
+    spares_victim: bool = False  #: clients of the victim's proxy are served, too
+    moves_endpoints: int = 1  #: those of so many hosts may move and lose sessions: the victim, then the other host
+
+
+@contextlib.contextmanager
+def drop(cluster, pairs, percent=100):
+    cluster.network.drop([(source.address, target.address) for source, target in pairs], percent)
+    try:
+        yield
+    finally:
+        cluster.network.heal_drops()
+
+
+def isolate(cluster, victim, _):
+    others = [host for host in cluster.hosts if host is not victim]
+    return drop(cluster, [pair for host in others for pair in ((victim, host), (host, victim))])
+
+
+@contextlib.contextmanager
+def delay(_, victim, __):
+    victim.delay(25)
+    try:
+        yield
+    finally:
+        victim.delay(0)
+
+
+@contextlib.contextmanager
+def lose_bucket(cluster, hosts):
+    cluster.cut_from_bucket(hosts)
+    try:
+        yield
+    finally:
+        cluster.cut_from_bucket([])
+
+
+@contextlib.contextmanager
+def freeze(_, victim, __):
+    victim.each(Machine.freeze)
+    try:
+        yield
+    finally:
+        victim.each(Machine.thaw)
+
+
+@contextlib.contextmanager
+def stall(cluster, victim, other):
+    with freeze(cluster, victim, other), isolate(cluster, victim, other):
+        threading.Event().wait(STALL_S)  # the fault itself
+    yield
+
+
+@contextlib.contextmanager
+def lose_power(cluster, victim, other):
+    with isolate(cluster, victim, other):
+        victim.each(Machine.kill)
+        yield
+    victim.start()
+    victim.wait_until_started()
+
+
+@contextlib.contextmanager
+def crash_computes(_, victim, __):
+    victim.services["agent"].kill()
+    yield
+    victim.start()
+    victim.wait_until_started()
+
+
+@contextlib.contextmanager
+def slow_disk(_, victim, __):
+    """It completes writes only every 2 s."""
+
+    def stutter():
+        while not ended.wait(0.3):
+            with hung(victim.disk):
+                ended.wait(2)
+
+    ended, thread = threading.Event(), threading.Thread(target=stutter)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()
+
+
+@contextlib.contextmanager
+def fill_disk(_, victim, __):
+    filler = victim.disk / "filler"
+    with filler.open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(victim.disk).free - (8 << 20))
+    try:
+        yield
+    finally:
+        filler.unlink()
+
+
+@contextlib.contextmanager
+def drain(cluster, victim, _):
+    cluster.control.operate("PUT", f"/compute_host/{victim.name}/config", {"scheduling": "Draining"})
+    yield
+    cluster.control.operate("PUT", f"/compute_host/{victim.name}/config", {"scheduling": "Active"})
+
+
+_LINK = {"words": "link between", "spares_victim": True, "moves_endpoints": 2}
+_HARMLESS = {"spares_victim": True, "moves_endpoints": 0}
+
+FAULTS = {
+    "isolated": Fault(isolate, "is down"),
+    "one-way": Fault(lambda cluster, one, other: drop(cluster, [(one, other)]), **_LINK),
+    "link": Fault(lambda cluster, one, other: drop(cluster, [(one, other), (other, one)]), **_LINK),
+    "loss": Fault(lambda cluster, one, other: drop(cluster, [(one, other), (other, one)], 5), **_HARMLESS),
+    "delay": Fault(delay, **_HARMLESS),
+    "stall": Fault(stall, **_HARMLESS),
+    "frozen": Fault(freeze, "is down"),
+    "power": Fault(lose_power, "is down"),
+    "crash": Fault(crash_computes, "is down", spares_victim=True),
+    "hung-disk": Fault(lambda _, victim, __: hung(victim.disk), "has completed no write", limit_s=30),
+    "slow-disk": Fault(slow_disk, **_HARMLESS),
+    "full-disk": Fault(fill_disk, "full", limit_s=30, spares_victim=True),
+    "bucket-of-one": Fault(lambda cluster, victim, _: lose_bucket(cluster, [victim]), **_HARMLESS),
+    "bucket": Fault(lambda cluster, *_: lose_bucket(cluster, cluster.hosts), "bucket", **_HARMLESS),
+    "drain": Fault(drain, spares_victim=True),
+}
