@@ -131,23 +131,15 @@ SHARDS = {
         "compute_agent/ compute_host/ proxy/ neon_native/proxy/ compute/node/ control_plane/reconcile/ control_plane/nodes/"
         f" {_HELPERS} tests/integration/endpoints/ tests/*/proxy/ tests/health/ admin/reports.py roles/monitoring/files/"
         " docs/operate/one-address.md"
-        " admin/findings.py protocols/judgement.py protocols/node_status.py ground/disk_watch.py ground/disk_gate.py",
+        " admin/findings.py protocols/judgement.py protocols/node_status.py ground/disk_watch.py ground/disk_gate.py"
+        " control_plane/proxy_api.py protocols/links.py pageserver/walreceiver/ tests/partitions/",
         [
             _folder("endpoints", 24),
             _folder("proxy", 2),
             _slow_units("proxy", 1, "proxy"),
             Part("health", 12, "pytest -q --durations=5 -n 3 tests/health"),
             Part("failover", 10, "python -m tests.differential --standbys --shrink 0"),
-        ],
-    ),
-    "partitions": Shard(
-        "control_plane/nodes/ control_plane/reconcile/ control_plane/proxy_api.py protocols/links.py proxy/control_plane.py"
-        " compute_agent/ pageserver/walreceiver/ ground/disk_ simulation/failover/ tests/simulation/test_failover.py"
-        " tests/partitions/",
-        [
             Part("partitions", 16, "python -m tests.partitions"),
-            Part("link-states", 18, "python -m simulation.failover --schedules 512"),
-            Part("link-schedules", 14, "python -m simulation.failover --first 512 --schedules 120"),
         ],
     ),
     "control-plane": Shard(
@@ -178,8 +170,14 @@ SHARDS = {
     ),
     "simulation": Shard(
         "consensus/ lanes/ neon_native/lane/ safekeeper/log/ pageserver/ control_plane/state/ control_plane/reconcile/"
-        " mirror/ ground/storage/ simulation/ tests/simulation/ tests/kept_seeds.toml",
-        [Part("planted-bugs", 15, f"{_PYTEST} -m long tests/simulation"), Part("schedules", 18, _MORE_SCHEDULES)],
+        " mirror/ ground/storage/ simulation/ tests/simulation/ tests/kept_seeds.toml control_plane/nodes/ protocols/links.py"
+        " control_plane/proxy_api.py proxy/control_plane.py",
+        [
+            Part("planted-bugs", 17, f"{_PYTEST} -m long tests/simulation"),
+            Part("schedules", 18, _MORE_SCHEDULES),
+            Part("link-states", 18, "python -m simulation.failover --schedules 512"),
+            Part("link-schedules", 14, "python -m simulation.failover --first 512 --schedules 120"),
+        ],
     ),
     "differential": Shard(
         "compute/ compute_agent/ pageserver/ingest/ pageserver/page_service/ control_plane/api/ postgres_ext/neon/"

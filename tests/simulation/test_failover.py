@@ -1,6 +1,6 @@
 """Failover under partial faults. ``python -m simulation.failover SEED`` replays a schedule with its trace.
 
-The shard ``partitions`` runs all states of the links, and many drawn schedules.
+The parts ``link-states`` and ``link-schedules`` of the shards run all states of the links, and many drawn schedules.
 """
 
 import itertools

@@ -1,8 +1,8 @@
 """An endpoint with a standby and a pooler on Debian 13, while clients commit through the pooled name.
 
-Three servers run every service, and a fourth has the bucket. The endpoint's compute agent stops, which is no failure. The server
-that runs none of its work loses its peers, and then one link drops packets in one direction. Then the endpoint's server loses
-power, and the next one is cut off from the network.
+Three servers run every service, and a fourth has the bucket. The endpoint's compute agent stops, which is no failure. The
+server that runs none of its work loses its peers, and then one link drops packets in one direction. Then the endpoint's server
+loses power, and the next one is cut off from the network.
 """
 
 import json

@@ -9,7 +9,6 @@ from neon_services.control_plane.api import resources
 from neon_services.control_plane.api.middleware import STATE, format_time
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.overview import NodeHealth, NodeScheduling, survey
-from neon_services.control_plane.reconcile.diagnosis import PROMPT_S
 from neon_services.control_plane.state.draining import set_draining
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
@@ -46,7 +45,8 @@ class ClusterHandlers:
     @route(role="admin")
     async def get(self, request: web.Request) -> Cluster:
         """Get the nodes, the problems and the last recovery drill."""
-        figures = survey(request[STATE], self._services.nodes, PROMPT_S)
+        diagnosis = self._services.diagnosis
+        figures = survey(request[STATE], self._services.nodes, diagnosis.patience_s if diagnosis else None)
         (nodes, drill), found = await asyncio.gather(figures, self._findings())
         is_up = {(row.kind.replace("-", "_"), str(row.id)): row.state == "up" for row in found.nodes}
         for node in nodes:

@@ -24,8 +24,8 @@ from neon_services.protocols.health import Cause, Problem
 from neon_services.protocols.judgement import CORRUPTION_ADVICE, Findings, Placement, judge
 
 PERIOD_S = 2.0
-PROMPT_S = 1.0  #: how long a node may take while an operator waits
-_TIMEOUT_S = 3.0  # and before it counts for the alerts
+_TIMEOUT_S = 3.0  # a node that takes longer is down
+_PROMPT_S = 1.0
 _PROXY_SILENCE_S = 12.0  # a proxy asks for moves every 5 s at least
 _NAMED = 3  # endpoints in one message
 
@@ -69,8 +69,13 @@ class Diagnosis:
         return await self._look(StatusPoll(self.nodes, _TIMEOUT_S), before, self._seen[1])
 
     async def look_now(self) -> Findings:
-        """For an operator who waits: the nodes also list what they have, and get less time."""
-        return await self._look(StatusPoll(self.nodes, PROMPT_S), self.log.state, None)
+        """For an operator who waits: the nodes also list what they have."""
+        return await self._look(StatusPoll(self.nodes, self.patience_s), self.log.state, None)
+
+    @property
+    def patience_s(self) -> float:
+        """For a node, while an operator waits. The answer is due within 2 s when the bucket is away, perhaps with its host."""
+        return _PROMPT_S if self.log.is_behind or self.log.is_silent else _TIMEOUT_S
 
     async def _look(self, poll: StatusPoll, before: State, inventory: Inventory | None) -> Findings:
         """``before``: the state from before the nodes listed what they have."""
