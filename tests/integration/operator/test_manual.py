@@ -84,6 +84,7 @@ def test_simulations(in_clone):
         documented("python -m simulation.page_store", {"SEED": 3}),
         documented("python -m simulation.mirror", {"SEED": 3}),
         documented("python -m simulation.control_plane", {"SEED": 3}),
+        documented("python -m simulation.failover", {"SEED": 3}),
         documented("python -m simulation.soak", {"N": 6, "SEED": 3}),
     ):
         assert len(in_clone.run(command, timeout=900).splitlines()) > 5
