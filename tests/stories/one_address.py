@@ -193,7 +193,9 @@ def reboot(cluster: Cluster) -> None:
     wait_until(lambda: len(ready(cluster)) == len(SERVERS), "host one to be up", 300)
     with cluster.clients() as log:
         log.goes_on()
-        if re.search(r"WARNING\]: (?!Could not match)", cluster.play_once("playbooks/reboot.yml")):
+        if re.search(
+            r"WARNING\]: (?!Could not match)", cluster.play_once("playbooks/reboot.yml", "--limit", ",".join(SERVERS))
+        ):
             raise Failed("reboot.yml warns")
         log.goes_on()
         say(f"during reboot.yml, clients paused for at most {log.longest_pause_s():.1f} s (load {os.getloadavg()[0]:.1f})")

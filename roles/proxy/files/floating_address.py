@@ -1,12 +1,14 @@
 """keepalived's check of whether this host may hold the floating address. Exit status 0 says that it may.
 
     floating_address.py check ADDRESS OWN_PROXY [OTHER_PROXY...]   each proxy as HOST:PORT of its /ready
-    floating_address.py release ADDRESS                            after keepalived has stopped
+    floating_address.py release ADDRESS [PID]                      stops the keepalived with that PID
 
 Invariant: a host whose proxy is not ready holds the address only on the majority's side of a partition, and only while no proxy
 there is ready. keepalived runs this every second with the system's Python, so it imports little.
 """
 
+import os
+import signal
 import socket
 import struct
 import sys
@@ -86,38 +88,45 @@ def tickle_ack(address: str, port: int, client: str, client_port: int) -> bytes:
     )
 
 
-def wake_clients(address: str) -> bool:
-    """Make the clients that were connected here notice that the address has moved. Whether there are any.
+def clients_of(address: str) -> list[tuple[int, str, int]]:
+    """``connections`` of this host."""
+    found = []
+    for path in filter(os.path.exists, ("/proc/net/tcp", "/proc/net/tcp6")):
+        with open(path) as table:
+            found += connections(address, table.read())
+    return found
+
+
+def wake_clients(address: str) -> None:
+    """If the address has moved, make the clients that were connected here notice that.
 
     This host can no longer close their connections, and a client that waits for an answer sends nothing. It does reply to a
     stray acknowledgement, and the new holder resets the connection then. CTDB and Pacemaker call that a tickle ACK.
     """
-    if is_here(address):
-        return False
-    left = []
-    for name in ("tcp", "tcp6"):
-        try:
-            with open(f"/proc/net/{name}") as table:
-                left += connections(address, table.read())
-        except FileNotFoundError:  # a kernel without IPv6
-            continue
     with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
-        for port, client, client_port in left:
+        for port, client, client_port in [] if is_here(address) else clients_of(address):
             try:
                 raw.sendto(tickle_ack(address, port, client, client_port), (client, 0))
             except OSError as error:  # no reason to fail the check
                 print(f"cannot tell client {client} that {address} has moved: {error}", file=sys.stderr)
-    return bool(left)
 
 
-def main(action: str, address: str, *proxies: str) -> int:
+def release(address: str, keepalived: tuple[str, ...]) -> None:
+    """keepalived hands the address over at once, but takes a second to exit: clients need not wait for that."""
+    for pid in keepalived:
+        os.kill(int(pid), signal.SIGTERM)
+    deadline = time.monotonic() + _RELEASE_S  # until another host has announced the address, replies are lost
+    while clients_of(address) and time.monotonic() < deadline:
+        time.sleep(_AGAIN_S)
+        wake_clients(address)
+
+
+def main(action: str, address: str, *arguments: str) -> int:
     if action == "release":
-        deadline = time.monotonic() + _RELEASE_S  # until another host has announced the address, replies are lost
-        while wake_clients(address) and time.monotonic() < deadline:
-            time.sleep(_AGAIN_S)
+        release(address, arguments)
         return 0
     wake_clients(address)
-    return 0 if may_hold(address, proxies[0], list(proxies[1:])) else 1
+    return 0 if may_hold(address, arguments[0], list(arguments[1:])) else 1
 
 
 if __name__ == "__main__":
