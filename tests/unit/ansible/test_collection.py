@@ -119,9 +119,12 @@ def test_calls_for_release_0_4_get_its_inventory_on_a_terminal(shell, tmp_path, 
 )
 def test_init_writes_a_production_inventory(shell, tmp_path, options, answers):
     assert "WARNING" not in shell(f"{INIT} {options}", tmp_path, answers=answers, **KEYS)
+    site = "ansible-playbook neon_services.cluster.site -i inventory --vault-password-file $PASSWORD --list-hosts 2>&1"
+    assert "WARNING" not in shell(site, tmp_path)
     asked = (
-        "[groups | neon_misspelled(hostvars) + groups | neon_problems(hostvars), groups.monitoring | length,"
-        " neon_projects[0].branches[0].endpoint, proxy_floating_address, backup_target, backup_s3_secret_key]"
+        "[groups | neon_misspelled(hostvars) + groups | neon_problems(hostvars) + groups | neon_warnings(hostvars),"
+        " groups.monitoring | length, neon_projects[0].branches[0].endpoint, proxy_floating_address,"
+        " backup_target, backup_s3_secret_key]"
     )
     debug = (
         f"ansible db-1.example.org -i {tmp_path}/inventory --vault-password-file $PASSWORD -m debug -a 'msg={{{{ {asked} }}}}'"
