@@ -13,8 +13,7 @@ from collections.abc import Callable, Sequence
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.supervision import report_failure
 from neon_services.proxy.metrics import FAILURES
-from neon_services.proxy.proxy_protocol import V1_MAX_BYTES, read_header
-from neon_services.proxy.tcp.peeking import peek
+from neon_services.proxy.proxy_protocol import read_header
 
 log = logging.getLogger(__name__)
 
@@ -76,7 +75,7 @@ async def _take_header(client: socket.socket) -> str | None:
     client.setblocking(False)
     seen = b""
     while isinstance(header := read_header(seen), int):
-        await peek(client, header)
-        seen = client.recv(max(header, V1_MAX_BYTES), socket.MSG_PEEK)
-    client.recv(header.length)
+        if not (more := await asyncio.get_running_loop().sock_recv(client, header - len(seen))):
+            raise ConnectionResetError("the connection ended before its header")
+        seen += more
     return header.client

@@ -100,7 +100,7 @@ class _Counted(asyncio.Protocol):
 
 
 async def accept(
-    listener: socket.socket, server: web.Server, tls: ServerTls | None, computes: Computes, most: int, balancers: Networks
+    listener: socket.socket, server: web.Server, tls: ServerTls | None, computes: Computes, most: int, balancers: Networks = ()
 ) -> None:
     """Serve the clients of a listening socket until cancelled, so many at once."""
     loop = asyncio.get_running_loop()

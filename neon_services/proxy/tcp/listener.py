@@ -87,7 +87,7 @@ class PostgresFront:
         self._serving: set[asyncio.Task[None]] = set()
         self._open: set[ExitStack] = set()  # what each connection holds
 
-    async def accept(self, listener: socket.socket, balancers: Networks) -> None:
+    async def accept(self, listener: socket.socket, balancers: Networks = ()) -> None:
         """Serve the clients of a listening socket until cancelled."""
         await accept_clients(listener, balancers, self._begin)
 
