@@ -8,7 +8,7 @@ import asyncio
 import ipaddress
 import logging
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.supervision import report_failure
@@ -26,21 +26,26 @@ MOST_WITHOUT_HEADER = 1024
 _IPV4_AS_IPV6 = "::ffff:"
 
 
+async def clients(listener: socket.socket) -> AsyncIterator[tuple[socket.socket, str]]:
+    """Each client with its address, until cancelled."""
+    loop = asyncio.get_running_loop()
+    while True:
+        try:
+            client, address = await loop.sock_accept(listener)
+        except ConnectionError:
+            continue  # it left before its turn
+        except OSError as error:
+            report_failure("accepting clients", error, then="; continuing")
+            await asyncio.sleep(ACCEPT_PAUSE_S)  # out of descriptors or memory: connections that end give some back
+            continue
+        yield client, address[0].removeprefix(_IPV4_AS_IPV6)
+
+
 async def accept_clients(listener: socket.socket, balancers: Networks, serve: Serve) -> None:
     """Until cancelled, give each client with its address to ``serve``, which then owns the socket."""
-    loop = asyncio.get_running_loop()
     reading: set[asyncio.Task[None]] = set()
     async with asyncio.TaskGroup() as tasks:
-        while True:
-            try:
-                client, peer = await loop.sock_accept(listener)
-            except ConnectionError:
-                continue  # it left before its turn
-            except OSError as error:
-                report_failure("accepting clients", error, then="; continuing")
-                await asyncio.sleep(ACCEPT_PAUSE_S)  # out of descriptors or memory: connections that end give some back
-                continue
-            address = peer[0].removeprefix(_IPV4_AS_IPV6)
+        async for client, address in clients(listener):
             if not any(ipaddress.ip_address(address) in network for network in balancers):
                 serve(client, address)
             elif len(reading) < MOST_WITHOUT_HEADER:

@@ -25,7 +25,7 @@ SHUTDOWN_TIMEOUT_S = 0.5  # for short queries to finish; aiohttp takes it twice
 
 
 def make_runner(
-    sql: SqlOverHttp, websocket: PostgresOverWebSocket, api: ApiPassing | None, why_not_ready: Callable[[], str]
+    sql: SqlOverHttp, websocket: PostgresOverWebSocket, api: ApiPassing | None, why_not_ready: Callable[[], str] = lambda: ""
 ) -> web.AppRunner:
     """The application, ready to listen. Its handlers are cancelled when their client leaves."""
 
