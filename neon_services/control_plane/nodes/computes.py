@@ -236,7 +236,7 @@ class Computes:
             try:
                 return await self._unless_silent(state, there, start)
             except NodeError as error:
-                if error.status not in (None, HOST_IS_FULL):
+                if error.status not in (None, HOST_IS_FULL) and error.code != ErrorCode.DISK_HUNG:
                     raise
                 problem = error
         raise problem

@@ -101,6 +101,18 @@ def agent(running_agent: Agent) -> Iterator[Agent]:
         running_agent.delete(endpoint["endpoint_id"])
 
 
+def test_a_doubtful_or_late_request_starts_nothing(agent: Agent) -> None:
+    config = services.compute_config(agent.cluster.storage_of(agent.cluster.timeline), PASSWORD, {})
+    body, url = {"config": config, "pg_version": agent.cluster.major}, f"{agent.url}/endpoint/ep-doubt"
+    with pytest.raises(urllib.error.HTTPError, match="NOT_RUNNING"):
+        http("PUT", url, body | {"only_if_running": True})
+    with pytest.raises(urllib.error.HTTPError, match="408"):
+        http("POST", f"{url}/follow", body | {"request": {}, "sent_at": 0.0})
+    assert http("GET", f"{agent.url}/running")["ports"] == {}
+    port = agent.wake("ep-doubt")["port"]
+    assert http("PUT", url, body | {"only_if_running": True})["port"] == port
+
+
 def test_an_endpoint_takes_orders_from_its_agent_only(agent: Agent) -> None:
     """Every user of the machine reaches its port."""
     port = agent.wake("ep-obeys")["port"] + 1
