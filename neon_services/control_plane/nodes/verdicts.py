@@ -42,6 +42,7 @@ class Wait(Enum):
     STATIC_COMPUTE = "a static compute depends on its pageserver"
     NO_QUORUM = "this control plane does not reach a majority of its safekeepers, so it may be cut off itself"
     HEARD = "its safekeepers still hear its host, so only the link to this control plane is broken"
+    NO_BUCKET = "this control plane cannot read the bucket"
     MOVED_LATELY = "it has failed over lately, and another move might not help"
 
 

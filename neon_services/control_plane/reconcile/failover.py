@@ -6,6 +6,7 @@ moves only endpoints that it knows to run, or whose standby it sees; a suspended
 
 import asyncio
 import logging
+import math
 import socket
 import time
 from collections import defaultdict
@@ -15,7 +16,7 @@ from functools import partial
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import CANNOT_START, Computes
 from neon_services.control_plane.nodes.metrics import FAILOVERS
-from neon_services.control_plane.nodes.observations import Observations, address_of, is_broken, is_usable
+from neon_services.control_plane.nodes.observations import Fault, Observations, address_of, is_broken, is_usable
 from neon_services.control_plane.nodes.probes import PERIOD_S, Probes
 from neon_services.control_plane.nodes.verdicts import (
     Move,
@@ -35,6 +36,7 @@ from neon_services.control_plane.reconcile.standbys import Standbys
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Project, State
 from neon_services.protocols.health import Problem
+from neon_services.protocols.links import SETTLE_S
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +55,7 @@ class Failover:
         self._unstarted: set[str] = set()
         self._due: dict[str, Move[str]] = {}  # by endpoint, as of the last round
         self._rescues: dict[str, tuple[Project, Move[int]]] = {}  # likewise by project
+        self._bucket_silent_at = -math.inf
         self._troubled_at: dict[int, float] = {}  # by pageserver
         #: Why each failover that is due has not happened, by "endpoint ID" or "project ID", as of the last round.
         self.waits: dict[str, str] = {}
@@ -95,6 +98,8 @@ class Failover:
     def _move_work(self, seen: Observations, jobs: Jobs) -> None:
         """Begin the failovers that are due, and report those that wait."""
         self._due, self._rescues = {}, {}
+        if self._log.is_silent:
+            self._bucket_silent_at = time.monotonic()
         waits = dict(self._judge(seen, jobs)) if _is_troubled(seen) else {}
         waits.update(self._retry_starts(seen, jobs))
         for subject, reason in waits.items():
@@ -102,6 +107,11 @@ class Failover:
             if reason not in logged:
                 log.warning("%s waits for its failover: %s", subject, reason)
         self.waits = waits
+
+    @property
+    def _lacks_bucket(self) -> bool:
+        """Also just after its return: the fault that took it may have ended too, and the witnesses have yet to notice."""
+        return time.monotonic() < self._bucket_silent_at + SETTLE_S
 
     def _judge(self, seen: Observations, jobs: Jobs) -> _Waits:
         staying: dict[str, list[str]] = defaultdict(list)  # by project, the endpoints on hosts that answer
@@ -120,6 +130,8 @@ class Failover:
             if project.pageserver in suspects:
                 readers = {project.endpoints[i].compute_host for i in staying.get(project_id, ())}
                 match outcome := judge_tenant(seen, project, readers):
+                    case Move() if self._lacks_bucket:
+                        yield f"project {project_id}", Wait.NO_BUCKET.value
                     case Move():
                         rescues[project_id] = project, outcome
                     case Wait():
@@ -149,11 +161,13 @@ class Failover:
     async def _move_tenants(self, rescues: dict[str, tuple[Project, Move[int]]], jobs: Jobs) -> None:
         """A pageserver that cannot read the bucket cannot take a tenant, and finds that out only when it is asked."""
         candidates = {i for _, move in rescues.values() for group in move.targets for i in group}
-        unable = await self._probes.without_bucket(self._log.state, candidates)
+        accused = {project.pageserver for project, move in rescues.values() if move.why == Fault.BUCKET.value}
+        unable = await self._probes.without_bucket(self._log.state, candidates | accused)
         chosen = {}
         for project_id, (project, move) in rescues.items():
             able = next((group - unable for group in move.targets if group - unable), None)
-            if able or move.hold is None:  # all may just be slow, and the tenant has nothing to lose
+            has_recovered = project.pageserver in accused - unable
+            if not has_recovered and (able or move.hold is None):  # all may just be slow, and the tenant has nothing to lose
                 chosen[project_id] = project, able or move.targets[0]
 
         def move_those_still_due(draft: State) -> dict[str, int]:
@@ -169,6 +183,8 @@ class Failover:
         self._reconciler.hurry()  # for those that sleep
 
     def _begin_move(self, jobs: Jobs, project_id: str, project: Project, endpoint_id: str, move: Move[str]) -> _Waits:
+        if self._lacks_bucket:
+            return iter([(f"endpoint {endpoint_id}", Wait.NO_BUCKET.value)])
         self._due[endpoint_id], left = move, project.endpoints[endpoint_id].compute_host
         # not the job of the start: one that hangs on this host must not hold up the move
         return _begin(jobs, f"endpoint {endpoint_id}", partial(self._move, jobs, project_id, endpoint_id, left), "move")

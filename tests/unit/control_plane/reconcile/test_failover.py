@@ -87,7 +87,7 @@ def failover(state):
     state.projects["p"].endpoints["e"].standby_host = "c"
     computes = AsyncMock()
     computes.relocation.move_away.side_effect = lambda *arguments: _raise(arguments[3])  # as without room elsewhere
-    made = Failover(Mock(state=state), probes, computes, Mock())
+    made = Failover(Mock(state=state, is_silent=False), probes, computes, Mock())
     made.probes, made.moves = probes, computes.relocation.move_away
     return made
 
