@@ -9,8 +9,8 @@ from neon_services.control_plane.api.past import Past
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import CANNOT_START, HOST_IS_FULL, AgentAway, Computes, check_quota
+from neon_services.control_plane.nodes.observations import NO_PORT
 from neon_services.control_plane.nodes.verdicts import objection_to_proxy
-from neon_services.control_plane.nodes.witnesses import NO_PORT
 from neon_services.control_plane.reconcile.diagnosis import Diagnosis
 from neon_services.control_plane.state.model import Missing, Project, Refused, State
 from neon_services.ground.error_codes import ErrorCode

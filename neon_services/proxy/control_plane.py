@@ -39,6 +39,7 @@ _AGAIN = frozenset({408, 423, 425, 429})
 _NEWS_TIMEOUT_S, _NEWS_RETRY_S, _NO_NEWS_S = 1.5, 0.5, 30.0
 _MISSES_MAX = 2
 _MISSES_OF_READY = 3  # 5.5 s of silence: a floating address that moves ends sessions, which a stall must not
+_CUT_OFF_OF_READY = 10  # 5 s, likewise: a busy control plane can miss its quorum for a moment
 _CUT_OFF, _SILENT = 2, 3  # ranks: a control plane without a quorum of safekeepers or the newest decisions; one that is silent
 
 
@@ -105,6 +106,7 @@ class ControlPlane:
         self._news: dict[str, _News] = {}  # of those that answer
         self._unreachable: set[str] = set()  # those whose machine does not even refuse connections
         self._misses = dict.fromkeys(urls, 0)  # unanswered questions for news in a row
+        self._cut_off = dict.fromkeys(urls, 0)  # answers in a row with that rank
         self.own_port = 0  #: at which compute agents can check their link to this proxy
 
     async def check_address(self, endpoint: str, address: str) -> None:
@@ -151,6 +153,7 @@ class ControlPlane:
                 # one of an earlier release does not know the question
                 news = msgspec.json.decode(content, type=_News) if answer.status == 200 else _News({}, _NO_NEWS_S)
                 self._news[url], self._misses[url] = news, 0
+                self._cut_off[url] = self._cut_off[url] + 1 if news.rank >= _CUT_OFF else 0
                 self._unreachable.discard(url)
             except (aiohttp.ClientError, OSError, ValueError, Unanswered) as error:
                 log.debug("control plane %s: %s", url, error)
@@ -169,14 +172,14 @@ class ControlPlane:
 
     def why_not_ready(self) -> str:
         """Why clients had better use another proxy; empty if they need not."""
-        heard = [news for url, news in self._news.items() if self._misses[url] < _MISSES_OF_READY]
+        heard = {url: news for url, news in self._news.items() if self._misses[url] < _MISSES_OF_READY}
         if not heard:
             return "no control plane answers"
-        if all(news.rank >= _CUT_OFF for news in heard):
+        if all(self._cut_off[url] >= _CUT_OFF_OF_READY for url in heard):
             return "no control plane that answers has a quorum of safekeepers and the newest decisions"
         if self._is_in_minority(_MISSES_OF_READY):
             return "most control planes are unreachable, so this host may be cut off"
-        return next((news.objection for news in heard if news.objection), "")
+        return next((news.objection for news in heard.values() if news.objection), "")
 
     def _give_up_on(self, url: str) -> None:
         self._upstreams.demote(url)

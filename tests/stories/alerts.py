@@ -117,7 +117,7 @@ def break_endpoints() -> None:
         night, endpoint = Night(cluster), {"standby": True, "suspend_after_s": -1}
         cluster.variables["neon_projects"] = [{"name": "shop", "branches": [{"name": "main", "endpoint": endpoint}]}]
         cluster.variables |= {"monitoring_scrape_interval_s": _SCRAPE_S, "compute_agent_compute_units": 0.5}
-        # One failover fires the alert here, and on an overloaded machine a host can miss its probes for the default few seconds.
+        # One failover fires the alert here, and on an overloaded machine a host can miss its probes for a few seconds.
         cluster.variables["control_plane_max_offline_interval_s"] = 30
         cluster.make_hosts("watch", "one", "two", "three", also="prometheus,prometheus-node-exporter")
         night.on("two three", _BROKEN_POOLER)

@@ -17,6 +17,7 @@ from neon_services.protocols.links import BROKEN_S, MACHINE, SETTLE_S, Link
 
 PERIOD_S = 0.5
 FRESH_S = 2.5  #: of a witness's answer
+NO_PORT = 0  #: of a proxy of an earlier release, which agents cannot watch
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,10 +176,15 @@ class Observations:
     def link(self, source: str, target: str) -> Link | None:
         """As either end sees it, because TCP needs both directions. None if no witness that answers watches it."""
         link = self.rows.get(source, {}).get(target) or self.rows.get(target, {}).get(source)
-        if link is None and target.startswith(MACHINE):  # the agent or the proxy is of an earlier release
+        if link is None and target.startswith(MACHINE) and self._cannot_watch(source, target):
             beside = (one for one in self._safekeeper_addresses.values() if machine_of(one) == machine_of(target))
-            return next(filter(None, (self.link(source, one) for one in beside)), None)
+            link = next(filter(None, (self.link(source, one) for one in beside)), None)
+            return Link() if link and link.refuses else link
         return link
+
+    def _cannot_watch(self, agent: str, proxy: str) -> bool:
+        """Whether one of them is of an earlier release. Then the safekeeper on the proxy's machine stands in for it."""
+        return proxy.endswith(f":{NO_PORT}") or not any(to.startswith(MACHINE) for to in self.rows.get(agent, ()))
 
     def safekeeper_links(self, node: Node, members: Sequence[int]) -> list[Link | None]:
         address = address_of(node)

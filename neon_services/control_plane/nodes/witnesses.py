@@ -15,6 +15,7 @@ import msgspec
 from neon_services.control_plane.nodes.client import NodeClient, NodeError, safekeeper_url
 from neon_services.control_plane.nodes.observations import (
     FRESH_S,
+    NO_PORT,
     PERIOD_S,
     Observations,
     Probed,
@@ -31,7 +32,6 @@ from neon_services.protocols.links import Link
 
 log = logging.getLogger(__name__)
 
-NO_PORT = 0  #: of a proxy of an earlier release, which agents cannot watch
 _BEHIND_S = 1.5  # a control plane with the bucket reads a new entry in less
 _EAGER_S = 20.0  # while a link has been silent for less, a failover may be waiting for the next answer
 _REACH_TIMEOUT_S = _STALL_S = 5.0

@@ -169,3 +169,11 @@ def test_a_proxy_that_misses_a_host_with_endpoints_cannot_serve():
 @pytest.mark.parametrize(("ages", "count"), [((10, 100, 200), 2), ((10, 100, 400), 0), ((90, 100, 200), 0)])
 def test_work_that_keeps_moving_is_named(ages, count):
     assert sum("keeps moving: 3 failovers" in one.message for one in restless_work(observed(failovers=ages))) == count
+
+
+def test_a_host_that_boots_attracts_no_endpoint():
+    """Its proxy has asked a control plane, its safekeeper is still starting, and agent a has yet to probe that proxy."""
+    seen = observed("c")
+    del seen.hosts["a"].links["tcp://b:70"]
+    seen.hosts["a"].links["b:2"] = seen.hosts["c"].links["b:2"] = Link(60, refuses=True)
+    assert of_endpoint(seen) is None
