@@ -66,7 +66,7 @@ def test_release_0_4_0_fails(tmp_path, seed):
 @pytest.mark.parametrize(
     ("owner", "name", "bug", "scenario"),
     [
-        (observations.Observations, "has_quorum", lambda *_: True, ISOLATED),
+        (observations.Observations, "has_quorum", lambda *_, **__: True, ISOLATED),
         (observations.Observations, "testimony", lambda *_, **__: observations.Testimony.LOST, ONE_WAY),
         (verdicts, "_judge_proxies", lambda *_: None, ONE_WAY),
         (witnesses.Witnesses, "is_behind", False, 66),

@@ -134,4 +134,4 @@ def let_probes_run(cluster: Cluster, rounds: int, host: str = "one") -> None:
         return json.loads(cluster.lab("exec", host, "--", "python3", "-c", _ROUNDS, address))
 
     end = count() + rounds
-    wait_until(lambda: count() >= end, "rounds of probes", 60)
+    wait_until(lambda: count() >= end, "rounds of probes", 60, interval=1)

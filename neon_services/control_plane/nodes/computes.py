@@ -321,7 +321,8 @@ class Computes:
             return "this control plane has not read the newest decisions from the bucket"
         if self.probes is None or not writes or not self.probes.hosts:
             return ""
-        return "" if self.probes.observe(state).has_quorum(witnesses_of(project, branch_id)) else Wait.NO_QUORUM.value
+        has_quorum = self.probes.observe(state).has_quorum(witnesses_of(project, branch_id), or_untried=True)
+        return "" if has_quorum else Wait.NO_QUORUM.value
 
     async def _wait_until_entitled(self, project_id: str, endpoint_id: str) -> State:
         """Raises NodeError."""

@@ -54,6 +54,7 @@ class Probed:
     expected: dict[str, float] = field(default_factory=dict)
     clock_ahead_s: float | None = None  #: the agent's monotonic clock is at most so far ahead of ours
     up_s: float = float("inf")  #: since it was last found down
+    is_untried: bool = False  #: a safekeeper that has not answered this process yet
     refuses: bool = False  #: its machine has refused all connections of the last probe
     fault: Fault | None = None
     fault_s: float = 0
@@ -177,10 +178,14 @@ class Observations:
         """As either end sees it, because TCP needs both directions. None if no witness that answers watches it."""
         link = self.rows.get(source, {}).get(target) or self.rows.get(target, {}).get(source)
         if link is None and target.startswith(MACHINE) and self._cannot_watch(source, target):
-            beside = (one for one in self._safekeeper_addresses.values() if machine_of(one) == machine_of(target))
-            link = next(filter(None, (self.link(source, one) for one in beside)), None)
-            return Link() if link and link.refuses else link
+            return self.link_to_machine(source, target) if self.rows.get(source) else None
         return link
+
+    def link_to_machine(self, source: str, target: str) -> Link | None:
+        """The link to a safekeeper on the target's machine. A refusal shows that the machines reach each other."""
+        beside = (one for one in self._safekeeper_addresses.values() if machine_of(one) == machine_of(target))
+        link = next(filter(None, (self.link(source, one) for one in beside)), None)
+        return Link() if link and link.refuses else link
 
     def _cannot_watch(self, agent: str, proxy: str) -> bool:
         """Whether one of them is of an earlier release. Then the safekeeper on the proxy's machine stands in for it."""
@@ -190,19 +195,29 @@ class Observations:
         address = address_of(node)
         return [self.link(address, self._safekeeper_addresses.get(i, "")) for i in members]
 
-    def reached(self, members: Sequence[int]) -> list[int]:
+    def reported_links(self, host: ComputeHost, members: Sequence[int]) -> list[Link | None]:
+        """Only as its agent sees them. Safekeepers also miss an agent that is merely stopped, while its endpoints work."""
+        row = self.rows.get(address_of(host), {})
+        return [row.get(self._safekeeper_addresses.get(i, "")) for i in members]
+
+    def reached(self, members: Sequence[int], *, or_untried: bool = False) -> list[int]:
         """Those that this control plane reaches, and has reached for long enough that their answers are settled."""
         nodes = ((i, self.safekeepers.get(i)) for i in members)
-        return [i for i, node in nodes if node is None or (node.down_s <= FRESH_S and node.up_s >= SETTLE_S)]
+        return [
+            i
+            for i, node in nodes
+            if node is None or (node.down_s <= FRESH_S and node.up_s >= SETTLE_S and (or_untried or not node.is_untried))
+        ]
 
-    def has_quorum(self, members: Sequence[int]) -> bool:
-        return not members or 2 * len(self.reached(members)) > len(members)
+    def has_quorum(self, members: Sequence[int], *, or_untried: bool = False) -> bool:
+        """``or_untried``: clients need not wait for the first probes of a control plane, but a failover does."""
+        return not members or 2 * len(self.reached(members, or_untried=or_untried)) > len(members)
 
     @property
     def has_any_quorum(self) -> bool:
         """For what concerns the whole cluster. Safekeepers that are being removed may be gone already."""
         members = [i for i, node in self.state.safekeepers.items() if node.scheduling != "draining"]
-        return self.has_quorum(members)
+        return self.has_quorum(members, or_untried=True)
 
     def is_small(self, members: Sequence[int]) -> bool:
         """Whether the loss of one machine may take the quorum with it."""

@@ -89,18 +89,21 @@ def _reaches_safekeepers(seen: Observations, name: str, members: Sequence[int], 
 
 
 def is_cut_from_safekeepers(seen: Observations, name: str, members: Sequence[int], *, writes: bool = True) -> bool:
-    links = seen.safekeeper_links(seen.state.compute_hosts[name], members)
+    links = seen.reported_links(seen.state.compute_hosts[name], members)
     working = [not is_broken(link, seen.patience.standby_s) for link in links]
     return bool(members) and not (is_majority(working, members) if writes else any(working))
 
 
 def _is_cut_from_pageserver(seen: Observations, name: str, node_id: int) -> bool:
-    link = seen.link(address_of(seen.state.compute_hosts[name]), address_of(seen.state.pageservers[node_id]))
-    return is_broken(link, seen.patience.standby_s)
+    """One that is silent on the host's own machine is slow or lost, which its safekeepers judge."""
+    host, pageserver = address_of(seen.state.compute_hosts[name]), address_of(seen.state.pageservers[node_id])
+    is_remote = machine_of(host) != machine_of(pageserver)
+    return is_remote and seen.hosts[name].answers and is_broken(seen.link(host, pageserver), seen.patience.standby_s)
 
 
 def _reaches_pageserver(seen: Observations, name: str, node_id: int) -> bool:
-    return is_usable(seen.link(address_of(seen.state.compute_hosts[name]), address_of(seen.state.pageservers[node_id])))
+    ends = address_of(seen.state.compute_hosts[name]), address_of(seen.state.pageservers[node_id])
+    return is_usable(seen.link(*ends) or seen.link_to_machine(*ends))
 
 
 def fit_hosts(seen: Observations, members: Sequence[int], *, writes: bool = True) -> set[str]:

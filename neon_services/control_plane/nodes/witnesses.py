@@ -85,7 +85,7 @@ class Witnesses:
         """To be called every ``PERIOD_S``."""
         state = seen.state
         watched = state.safekeepers if seen.hosts or seen.pageservers or _spans_machines(state) else {}
-        self.safekeepers = {i: self.safekeepers.get(i) or Probed() for i in watched}
+        self.safekeepers = {i: self.safekeepers.get(i) or Probed(is_untried=True) for i in watched}
         is_eager = any(0 < link.silent_s < _EAGER_S for row in seen.rows.values() for link in row.values())
         if self._rounds % 2 and not is_eager:
             return
@@ -112,7 +112,7 @@ class Witnesses:
                 return
             answer = links.Answer({})  # one of an earlier release counts for the quorum, and has no opinion
         node.down_s, node.links, node.links_age_s = 0, answer.links, 0
-        node.entry = answer.entry
+        node.entry, node.is_untried = answer.entry, False
         self._newest_entry = max((one.entry for one in self.safekeepers.values() if one.down_s <= FRESH_S), default=0)
 
     async def _ask_agent(self, name: str, host: ComputeHost, node: Probed, storage: list[str], proxies: list[str]) -> None:

@@ -5,6 +5,7 @@ Invariant: it never waits for the bucket.
 """
 
 import asyncio
+import socket
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -106,7 +107,8 @@ class Diagnosis:
 
     def _own_problems(self, state: State) -> Iterator[Problem]:
         if self.log.is_silent:
-            yield Problem(Cause.BUCKET, f"the control plane cannot read the bucket: {self.log.read_error or 'no answer'}")
+            error = self.log.read_error or "no answer"
+            yield Problem(Cause.BUCKET, f"the control plane on {socket.gethostname()} cannot read the bucket: {error}")
         if self.proxy_heard_at is not None and time.monotonic() > self.proxy_heard_at + _PROXY_SILENCE_S:
             yield Problem(Cause.PROXY, "no proxy is in contact with the control plane")
         if self.log_repair.problem:

@@ -114,14 +114,14 @@ class Failover:
         return time.monotonic() < self._bucket_silent_at + SETTLE_S
 
     def _judge(self, seen: Observations, jobs: Jobs) -> _Waits:
-        staying: dict[str, list[str]] = defaultdict(list)  # by project, the endpoints on hosts that answer
+        staying: dict[str, list[str]] = defaultdict(list)  # by project, the endpoints that neither move nor wait to
         for project_id, project, endpoint_id in self._running(seen):
             match verdict := judge_endpoint(seen, project, endpoint_id):
                 case Move():
                     yield from self._begin_move(jobs, project_id, project, endpoint_id, verdict)
                 case Wait():
                     yield f"endpoint {endpoint_id}", verdict.value
-                case None if seen.hosts[project.endpoints[endpoint_id].compute_host].answers:
+                case None:
                     staying[project_id].append(endpoint_id)
         suspects = {i for i, node in seen.pageservers.items() if not node.answers or node.fault or not _is_linked(seen, i)}
         self._troubled_at |= dict.fromkeys(suspects, time.monotonic())

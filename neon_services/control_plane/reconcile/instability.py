@@ -29,7 +29,7 @@ def broken_links(seen: Observations, own_name: str) -> Iterator[Problem]:
 
     pairs: dict[tuple[str, ...], str] = {}
     for source, target, link in sorted(watched, key=lambda one: (one[1].startswith(MACHINE), one[:2])):
-        if target in alive and is_broken(link, _REPORTED_S) and not link.refuses:
+        if target in alive and is_broken(link, _REPORTED_S) and not link.refuses and machine_of(source) != machine_of(target):
             ends = tuple(sorted((describe(source), describe(target))))
             pairs.setdefault(ends, f"{names[source]} cannot reach {names[target]}")
     for (one, other), example in pairs.items():

@@ -105,7 +105,7 @@ def test_a_hung_compute_moves_only_to_its_standby(standbys, cause, verdict):
     assert of_endpoint(seen) == verdict
 
 
-@pytest.mark.parametrize("targets", [("a:1", "b:2"), ("a:64",)], ids=["safekeepers", "pageserver"])
+@pytest.mark.parametrize("targets", [("a:1", "b:2"), ("b:64",)], ids=["safekeepers", "pageserver"])
 @pytest.mark.parametrize(
     ("cut", "just_back", "verdict"), [("a", "", {"c"}), ("ac", "", {"b"}), ("abc", "", None), ("a", "bc", None)]
 )
@@ -115,6 +115,7 @@ def test_an_endpoint_that_is_cut_from_its_storage_moves_only_where_that_helps(ta
         for name in names:
             seen.hosts[name].links.update(dict.fromkeys(targets, link))
     project = seen.state.projects["p"]
+    project.pageserver = 2
     assert (of_endpoint(seen) or best(judge_reader(seen, project, project.endpoints["e"]))) == verdict
 
 
@@ -177,3 +178,33 @@ def test_a_host_that_boots_attracts_no_endpoint():
     del seen.hosts["a"].links["tcp://b:70"]
     seen.hosts["a"].links["b:2"] = seen.hosts["c"].links["b:2"] = Link(60, refuses=True)
     assert of_endpoint(seen) is None
+
+
+@pytest.mark.parametrize("refuses", [True, False])
+@pytest.mark.parametrize("is_back", [True, False])
+def test_an_agent_that_stops_or_hangs_breaks_no_link(refuses, is_back):
+    """Its endpoints still answer. When it is back, the safekeepers have yet to notice, and it has yet to probe."""
+    seen = observed("b")
+    host = seen.hosts["a"]
+    host.links, host.links_age_s, host.agent_down_s = ({}, 0, 0) if is_back else (host.links, 20, 20)
+    for witness in seen.safekeepers.values():
+        witness.links["http://a:30"] = Link(20, refuses=refuses)
+    assert (of_endpoint(seen), objection_to_proxy(seen, "tcp://b:70")) == (None, "")
+
+
+def test_a_control_plane_that_starts_has_no_quorum_before_the_safekeepers_answer():
+    """Its host c is cut off. Pageserver 1 has been silent for long enough, and the other safekeepers not yet."""
+    seen = observed("c", "ac bc", for_s=2.5)
+    for i in (1, 2):
+        seen.safekeepers[i].links, seen.safekeepers[i].is_untried = {}, True
+    assert of_tenant(seen) == Wait.NO_QUORUM
+
+
+def test_a_tenant_does_not_move_out_of_reach_of_a_reader_that_this_control_plane_misses():
+    assert [of_tenant(observed(at, "ab"), "ab") for at in "bc"] == [{3}, {3}]
+
+
+def test_a_slow_pageserver_is_not_cut_off_from_its_own_machine():
+    seen = observed("b")
+    seen.hosts["a"].links["a:64"] = Link(20)
+    assert (of_tenant(seen, "a"), [*broken_links(seen, "b")]) == (None, [])
