@@ -72,7 +72,9 @@ def _unless_held(seen: Observations, move: Move[T], failovers: Iterable[float]) 
 
 
 def _hold_for(seen: Observations, testimony: Testimony, members: Sequence[int]) -> Hold | None:
-    return None if testimony is Testimony.LOST else _UNPROVEN if seen.has_quorum(members) else _ONE_SIDED
+    if testimony in (Testimony.LOST, Testimony.DOUBTFUL):  # the witnesses have confirmed the loss, or are about to
+        return None
+    return _UNPROVEN if seen.has_quorum(members) else _ONE_SIDED
 
 
 def _lasting_fault(seen: Observations, node: Probed) -> Fault | None:

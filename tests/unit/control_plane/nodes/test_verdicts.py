@@ -208,3 +208,10 @@ def test_a_slow_pageserver_is_not_cut_off_from_its_own_machine():
     seen = observed("b")
     seen.hosts["a"].links["a:64"] = Link(20)
     assert (of_tenant(seen, "a"), [*broken_links(seen, "b")]) == (None, [])
+
+
+def test_recent_failovers_are_not_blamed_while_the_witnesses_still_count():
+    seen = observed("b", "ab ac", for_s=6, failovers=(200, 300))
+    for i in (2, 3):
+        seen.safekeepers[i].links["http://a:30"] = Link(3)
+    assert of_endpoint(seen) is Wait.PAGESERVER_DOWN
