@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 
 _START_TIMEOUT_S = 120.0
 _SILENCE_S = 5.0
-_ENTITLED_S, _VERDICT_POLL_S = 30.0, 0.25
+_ENTITLED_S, _BRANCH_QUORUM_S, _VERDICT_POLL_S = 30.0, 1.0, 0.25
 #: A bucket that is only slow must be waited for: others may have decided meanwhile.
 _READ_PATIENCE_S, _SILENT_S = 10.0, 10.0
 _SLOW_S = 1.0
@@ -325,12 +325,15 @@ class Computes:
         return "" if has_quorum else Wait.NO_QUORUM.value
 
     async def _wait_until_entitled(self, project_id: str, endpoint_id: str) -> State:
-        """Raises NodeError."""
-        for _ in range(int(_ENTITLED_S / PERIOD_S)):
+        """Raises NodeError, soon if only this branch's quorum is missing, so that the proxy asks another control plane."""
+        for rounds in range(int(_ENTITLED_S / PERIOD_S)):
             project = self._log.state.project(project_id)
             endpoint = project.endpoint(endpoint_id)
             if not (reason := self.why_not_entitled(self._log.state, project, endpoint.branch, writes=not endpoint.read_only)):
                 return self._log.state
+            is_ranked_well = self.probes is not None and self.probes.observe(self._log.state).has_any_quorum
+            if reason == Wait.NO_QUORUM.value and is_ranked_well and rounds * PERIOD_S >= _BRANCH_QUORUM_S:
+                break
             await asyncio.sleep(PERIOD_S)
         raise NodeError(f"endpoint {endpoint_id} cannot be started: {reason}", 503)
 
