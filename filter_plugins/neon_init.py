@@ -32,14 +32,16 @@ def _faults(answers: Mapping[str, Any]) -> Iterator[str]:
     bucket, endpoint = (answers["variables"][f"remote_storage_{name}"] for name in ("bucket", "endpoint"))
     if bucket == "my-neon-bucket" and not endpoint and not all(server.endswith(".example.org") for server in servers):
         yield "the bucket is the placeholder my-neon-bucket at AWS: set s3_bucket, and s3_endpoint for another provider"
-    if (floating := answers["variables"]["proxy_floating_address"]) in servers:
+    if (floating := answers["variables"].get("proxy_floating_address")) in servers:
         yield f"the floating address {floating} is that of a server: choose an unused address in their subnet"
-    if answers["production"] not in ("y", "yes", "true", "n", "no", "false"):
+    if answers.get("production", "no") not in ("y", "yes", "true", "n", "no", "false"):
         yield f"production is {answers['production']!r}: answer yes or no"
-    if not re.fullmatch(r"(/|s3://)[\w.-][\w./-]*", answers["backups"]):
-        yield f"backups is {answers['backups']!r}: use s3://BUCKET/PREFIX, or an absolute directory"
-    elif answers["backups"].startswith("s3://") and answers["backups"].split("/")[2] == bucket:
+    if not re.fullmatch(r"(/|s3://)[\w.-][\w./-]*", backups := answers.get("backups", "/var/backups/neon")):
+        yield f"backups is {backups!r}: use s3://BUCKET/PREFIX, or an absolute directory"
+    elif backups.startswith("s3://") and backups.split("/")[2] == bucket:
         yield f"backups would go to the cluster's own bucket {bucket}, and be lost with it: name another bucket"
+    if answers.get("ignores_backups"):
+        yield "only a production inventory has backups: add -e production=true, or leave backups out"
     if not answers["has_keys"]:
         yield "the S3 keys are missing: answer the prompts, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
     if not vault.has_password():

@@ -75,6 +75,7 @@
       vars:
         __init_faults: >-
           {{ {'servers': __init_servers, 'dest': __init_dest, 'production': __init_production_answer, 'backups': __init_backups,
+              'ignores_backups': backups is defined and not __init_production | bool,
               'words': {'ssh_user': ssh_user, 'zone': zone, 's3_region': s3_region, 's3_bucket': s3_bucket},
               'variables': {'neon_zone': zone, 'remote_storage_endpoint': s3_endpoint, 'remote_storage_bucket': s3_bucket,
                             'proxy_floating_address': __init_floating_address},

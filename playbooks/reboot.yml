@@ -82,11 +82,15 @@
           ansible.builtin.reboot:
             reboot_timeout: 900
 
+        # Not is-system-running, which also waits for a backup that its timer has started during the boot.
         - name: Wait for systemd to finish booting
           ansible.builtin.command:
-            argv: [systemctl, is-system-running, --wait]
+            argv: [systemctl, is-active, multi-user.target]
+          register: __reboot_booted
+          until: __reboot_booted.rc == 0
+          retries: 450
+          delay: 2
           changed_when: false
-          failed_when: false # something else on this host may have failed
 
         # Those that are enabled: a host may have none of some, or have had them removed.
         - name: List the enabled services

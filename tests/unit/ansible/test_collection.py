@@ -82,7 +82,7 @@ def test_init_names_every_bad_answer_and_writes_nothing(shell, tmp_path):
     answers += " -e production=maybe -e floating_address=here -e backups=there"
     said = shell(f"ansible-playbook neon_services.cluster.init {answers}", tmp_path, status=2)
     named = ("'b:22' is not", "'999.1.1.1' is not", "zone is", "endpoint is", "bucket is", "s3_region is")
-    named += ("production is", "proxy_floating_address is", "backups is")
+    named += ("production is", "proxy_floating_address is", "backups is", "only a production inventory")
     for fault in ("name at least three different", *named, "keys are missing", "needs a password"):
         assert fault in said
     assert "placeholder" in shell("ansible-playbook neon_services.cluster.init -e servers=a,b,c", tmp_path, status=2)
