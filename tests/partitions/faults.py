@@ -3,6 +3,7 @@
 import contextlib
 import os
 import shutil
+import tempfile
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -88,15 +89,12 @@ def crash_computes(_, victim, __):
 
 
 @contextlib.contextmanager
-def slow_disk(_, victim, __):
-    """It completes writes only every 2 s."""
+def repeating(action, every_s):
+    def repeat():
+        while not ended.wait(every_s):
+            action(ended)
 
-    def stutter():
-        while not ended.wait(0.3):
-            with hung(victim.disk):
-                ended.wait(2)
-
-    ended, thread = threading.Event(), threading.Thread(target=stutter)
+    ended, thread = threading.Event(), threading.Thread(target=repeat)
     thread.start()
     try:
         yield
@@ -105,15 +103,26 @@ def slow_disk(_, victim, __):
         thread.join()
 
 
+def slow_disk(_, victim, __):
+    """It completes writes only every 2 s."""
+
+    def stutter(ended):
+        with hung(victim.disk):
+            ended.wait(2)
+
+    return repeating(stutter, 0.3)
+
+
 @contextlib.contextmanager
 def fill_disk(_, victim, __):
-    filler = victim.disk / "filler"
-    with filler.open("wb") as file:
-        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(victim.disk).free - (8 << 20))
-    try:
+    """The filler also takes the space of an endpoint that has left, which would end the fault."""
+
+    def grow(_):
+        if (spare := shutil.disk_usage(victim.disk).free - (8 << 20)) > 0:
+            os.posix_fallocate(filler.fileno(), os.fstat(filler.fileno()).st_size, spare)
+
+    with tempfile.TemporaryFile(dir=victim.disk) as filler, repeating(grow, 0.1):
         yield
-    finally:
-        filler.unlink()
 
 
 @contextlib.contextmanager
