@@ -55,6 +55,7 @@ class Hold(NamedTuple):
 
 _FLAPPING = Hold(3, 120)  # the work still serves in part where it is
 _UNPROVEN = Hold(2, 600)  # too few witnesses could confirm the loss
+_OVERLOADED = Hold(2, 60)  # the work's own start may be what silences each node, and a move would begin it again
 _ONE_SIDED = Hold(1, 600)  # another control plane may see the opposite
 
 
@@ -71,9 +72,9 @@ def _unless_held(seen: Observations, move: Move[T], failovers: Iterable[float]) 
     return Wait.MOVED_LATELY if is_held else move
 
 
-def _hold_for(seen: Observations, testimony: Testimony, members: Sequence[int]) -> Hold | None:
+def _hold_for(seen: Observations, testimony: Testimony, members: Sequence[int], *, may_be_busy: bool) -> Hold | None:
     if testimony in (Testimony.LOST, Testimony.DOUBTFUL):  # the witnesses have confirmed the loss, or are about to
-        return None
+        return _OVERLOADED if may_be_busy else None
     return _UNPROVEN if seen.has_quorum(members) else _ONE_SIDED
 
 
@@ -186,7 +187,8 @@ def _judge_silence(
     testimony = seen.testimony(seen.state.compute_hosts[endpoint.compute_host], members, for_s, refuses=refuses)
     if testimony is Testimony.HEARD:
         return None
-    verdict = _leave(seen, project, endpoint, "does not answer", _hold_for(seen, testimony, members))
+    hold = _hold_for(seen, testimony, members, may_be_busy=bool(endpoint.start_until) and not host.refuses)
+    verdict = _leave(seen, project, endpoint, "does not answer", hold)
     if isinstance(verdict, Move) and (host.down_s < for_s or testimony not in (Testimony.LOST, Testimony.UNPROVEN)):
         return wait
     return verdict
@@ -236,7 +238,8 @@ def judge_start(seen: Observations, project: Project, endpoint: Endpoint, *, ins
         return None
     match testimony := seen.testimony(node, members, seen.patience.long_s, refuses=refuses):
         case Testimony.LOST | Testimony.UNPROVEN | Testimony.NO_QUORUM:
-            verdict = _leave(seen, project, endpoint, "does not answer", _hold_for(seen, testimony, members))
+            hold = _hold_for(seen, testimony, members, may_be_busy=bool(endpoint.start_until) and not refuses)
+            verdict = _leave(seen, project, endpoint, "does not answer", hold)
             return Wait.NO_QUORUM if testimony is Testimony.NO_QUORUM else verdict
         case Testimony.HEARD if host.agent_down_s >= seen.patience.long_s:
             return _leave(seen, project, endpoint, "is cut off from the control planes", _ONE_SIDED) if insists else Wait.HEARD
@@ -300,7 +303,8 @@ def _loss_of_pageserver(seen: Observations, node_id: int, members: Sequence[int]
     testimony = seen.testimony(seen.state.pageservers[node_id], members, for_s, refuses=is_down and node.refuses)
     is_missed = is_down or node.agent_down_s >= patience.long_s
     if testimony is Testimony.LOST or (testimony is Testimony.UNPROVEN and is_missed):
-        return "does not answer" if is_missed else "is cut off from its safekeepers", _hold_for(seen, testimony, members)
+        hold = _hold_for(seen, testimony, members, may_be_busy=is_missed and not is_down)
+        return "does not answer" if is_missed else "is cut off from its safekeepers", hold
     return Wait.NO_QUORUM if testimony is Testimony.NO_QUORUM and is_missed else None
 
 

@@ -215,3 +215,28 @@ def test_recent_failovers_are_not_blamed_while_the_witnesses_still_count():
     for i in (2, 3):
         seen.safekeepers[i].links["http://a:30"] = Link(3)
     assert of_endpoint(seen) is Wait.PAGESERVER_DOWN
+
+
+@pytest.mark.parametrize(
+    ("failovers", "is_starting", "refuses", "verdict"),
+    [
+        ((30, 20), True, False, Wait.MOVED_LATELY),
+        ((30, 20), True, True, {"c"}),
+        ((30, 20), False, False, {"c"}),
+        ((200, 20), True, False, {"c"}),
+    ],
+)
+def test_a_start_that_overloads_each_host_gets_time_to_finish(failovers, is_starting, refuses, verdict):
+    seen = observed("b", "ab ac", failovers=failovers)
+    project, host = seen.state.projects["p"], seen.hosts["a"]
+    project.endpoints["e"].start_until, host.refuses, host.silent_s = is_starting, refuses, 0 if refuses else 20
+    assert of_endpoint(seen) == best(judge_start(seen, project, project.endpoints["e"], insists=False)) == verdict
+
+
+@pytest.mark.parametrize(
+    ("failovers", "down_s", "verdict"), [((30, 20), 0, Wait.MOVED_LATELY), ((30, 20), 20, {2, 3}), ((200, 20), 0, {2, 3})]
+)
+def test_a_tenant_that_overloads_each_pageserver_stays_on_one_that_takes_connections(failovers, down_s, verdict):
+    seen = observed("b", "ab ac", failovers=failovers)
+    seen.pageservers[1].down_s = down_s
+    assert of_tenant(seen) == verdict
