@@ -44,6 +44,16 @@ def wait_until_healthy(cluster, databases):
         wait_until(lambda one=database: one.endpoint()["standby_state"] == "active", "the standby", 120, interval=1)
 
 
+def pile_up_wal(cluster, databases, victim, megabytes):
+    """The worst case of a host's loss: the endpoint's start waits until another pageserver has ingested all of it."""
+    database = next(one for one, (host, _, _) in places(cluster, databases).items() if host == victim.name)
+    state = cluster.state()
+    (node_id,) = (i for i, node in state.pageservers.items() if node.host == victim.ip)
+    cluster.control.operate("PUT", f"/tenant/{state.projects[database.project_id].tenant}/migrate", {"node_id": node_id})
+    database.write_wal(megabytes)
+    wait_until_healthy(cluster, databases)
+
+
 def try_fault(cluster, databases, name, rng):
     """What has gone wrong."""
     fault, (victim, other, spared) = FAULTS[name], rng.sample(cluster.hosts, 3)
@@ -51,6 +61,8 @@ def try_fault(cluster, databases, name, rng):
     if name != "isolated" and not any(host == victim.name for host, _, _ in before.values()):  # an idle host has less to lose
         busy = before[rng.choice(databases)][0]
         victim, other, spared = sorted(cluster.hosts, key=lambda host: host.name != busy)
+    if fault.backlog_mb:
+        pile_up_wal(cluster, databases, victim, fault.backlog_mb)
     owed = [(d, one) for d in databases for one in d.committers if fault.spares_victim or one.proxy is not victim]
     begin, stretch, wrong = time.monotonic(), slowness(), []
 

@@ -73,6 +73,13 @@ class Database:
             cursor = session.execute(sql)
             return cursor.fetchall() if cursor.description else []
 
+    def write_wal(self, megabytes):
+        """In small records, which are the slowest to ingest."""
+        self._query("create table if not exists bulk (number int, filler text)")
+        ((start,),) = self._query("select pg_current_wal_lsn()")
+        while self._query(f"select pg_current_wal_lsn() - '{start}' < {megabytes << 20}")[0][0]:
+            self._query("insert into bulk select i, md5(i::text) from generate_series(1, 50000) i")
+
     def verdict(self):
         """Ends the clients. What is impossible about their history."""
         self._ending.set()

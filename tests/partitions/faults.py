@@ -21,6 +21,7 @@ class Fault:
     limit_s: float = 15  #: by then the clients commit again
     spares_victim: bool = False  #: clients of the victim's proxy are served, too
     moves_endpoints: int = 1  #: those of so many hosts may move and lose sessions: the victim, then the other host
+    backlog_mb: int = 0  #: the victim has an endpoint, its tenant, and so much of its WAL that is in no layer yet
 
 
 @contextlib.contextmanager
@@ -144,6 +145,7 @@ FAULTS = {
     "stall": Fault(stall, **_HARMLESS),
     "frozen": Fault(freeze, "is down"),
     "power": Fault(lose_power, "is down"),
+    "power-backlog": Fault(lose_power, "is down", backlog_mb=240),
     "crash": Fault(crash_computes, "is down", spares_victim=True),
     "hung-disk": Fault(lambda _, victim, __: hung(victim.disk), "has completed no write", limit_s=30),
     "slow-disk": Fault(slow_disk, **_HARMLESS),
