@@ -87,6 +87,13 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="NETWORK",
         help="address or network of load balancers, whose connections must begin with a PROXY protocol header; may be repeated",
     )
+    parser.add_argument(
+        "--floating-peer",
+        action="append",
+        default=[],
+        metavar="URL",
+        help="another proxy that shares a floating address with this one, as http://HOST:7001; may be repeated",
+    )
     parser.add_argument("--allow-cleartext", action="store_true", help="accept clients without TLS; only on 127.0.0.1 or ::1")
     parser.add_argument("--handshake-timeout", default="15s", metavar="DURATION", help="time limit for a client's handshake")
     parser.add_argument(
@@ -178,6 +185,7 @@ def read_config(arguments: argparse.Namespace) -> ProxyConfig:
         handshake_timeout_s=_seconds(arguments.handshake_timeout, "--handshake-timeout"),
         wake_timeout_s=_seconds(arguments.wake_timeout, "--wake-timeout"),
         balancers=tuple(map(_balancers, arguments.proxy_protocol_from)),
+        floating_peers=tuple(_url(text, "--floating-peer") for text in arguments.floating_peer),
     )
 
 

@@ -25,6 +25,7 @@ from neon_services.ground.tls import ServerTls
 from neon_services.proxy.accepting import Networks
 from neon_services.proxy.computes import Computes, LimitSettings
 from neon_services.proxy.control_plane import ControlPlane
+from neon_services.proxy.floating import ConnectionLists
 from neon_services.proxy.https.api_forward import ApiPassing
 from neon_services.proxy.https.listener import accept, make_runner
 from neon_services.proxy.https.sql_http import SqlOverHttp
@@ -59,6 +60,7 @@ class ProxyConfig:
     allow_cleartext: bool = False
     local_web: tuple[str, int] | None = None
     balancers: Networks = ()
+    floating_peers: tuple[str, ...] = ()
 
 
 def most_connections() -> int:
@@ -84,6 +86,7 @@ class ProxyServer:
         self._tasks: list[asyncio.Task[None]] = []
         self._listener: socket.socket | None = None
         self._web_listeners: list[socket.socket] = []
+        self._connections = ConnectionLists()
 
     async def start(self) -> None:
         """Listen. Raises ConfigError when an address cannot be bound."""
@@ -103,13 +106,14 @@ class ProxyServer:
         application = make_application()
         application.router.add_get("/status", _status)
         application.router.add_get("/ready", self._ready)
+        self._connections.add_routes(application)
         self._control_plane.own_port = config.http[1]
         self._runners: list[web.AppRunner] = []
         self._pool = SqlPool(computes)
         self._api = ApiPassing(config.control_planes) if config.control_planes else None
         try:
             self._runners.append(await _listening("--http", config.http, partial(serve, application)))
-            self._listener = await _listening("--proxy", config.postgres, _listen)
+            self._listener = await _listening("--proxy", config.postgres, self._listen)
             for option, address, tls in (("--wss", config.https, self._https_tls), ("--local-web", config.local_web, None)):
                 if address is None:
                     continue
@@ -118,7 +122,7 @@ class ProxyServer:
                 runner = make_runner(sql, websocket, self._api, self._control_plane.why_not_ready)
                 self._runners.append(runner)
                 await runner.setup()
-                listener = await _listening(option, address, _listen)
+                listener = await _listening(option, address, self._listen)
                 assert runner.server is not None
                 serving = partial(accept, listener, runner.server, tls, computes, most_connections() // 4, config.balancers)
                 self._tasks.append(supervise("accepting HTTPS clients", serving))
@@ -128,10 +132,17 @@ class ProxyServer:
             raise
         for url in config.auth_endpoints:
             self._tasks.append(supervise("following failovers", partial(self._control_plane.follow, url, computes.moves.hear)))
+        for url in config.floating_peers:
+            copying = partial(self._connections.copy_from, self._session, url)
+            self._tasks.append(supervise("listing a peer's connections", copying))
         self._tasks.append(supervise("accepting clients", partial(self._front.accept, self._listener, config.balancers)))
         self._tasks.append(
             supervise("reloading of certificates", partial(watch, [self._postgres_tls, self._https_tls], CERTIFICATE_RELOAD_S))
         )
+
+    async def _listen(self, host: str, port: int) -> socket.socket:
+        listener = await _listen(host, port)
+        return self._connections.recording(listener) if self._config.floating_peers else listener
 
     async def _ready(self, _: web.Request) -> web.Response:
         """For load balancers and the floating address. ``/status`` only says that the process runs."""

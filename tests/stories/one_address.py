@@ -149,16 +149,16 @@ def move_floating_address(cluster: Cluster, clients: Drivers) -> None:
     def restart(host: str) -> None:
         cluster.lab("exec", host, "--", "systemctl", "restart", "--no-block", "proxy")
 
-    for what, fault, repair, waiting in (
-        ("the holder's proxy restarts", restart, lambda _: None, True),
-        ("the holder loses power", lambda host: cluster.lab("off", host), lambda host: cluster.lab("on", host), False),
-        ("the holder is isolated", lambda host: isolate(cluster, host), lambda host: cluster.lab("heal", host), True),
+    for what, fault, repair in (
+        ("the holder's proxy restarts", restart, lambda _: None),
+        ("the holder loses power", lambda host: cluster.lab("off", host), lambda host: cluster.lab("on", host)),
+        ("the holder is isolated", lambda host: isolate(cluster, host), lambda host: cluster.lab("heal", host)),
     ):
         wait_until_whole(cluster)
         (holder,) = holders(cluster)
-        survive(cluster, clients, what, lambda fault=fault, holder=holder: fault(holder), waiting=waiting)
+        survive(cluster, clients, what, lambda fault=fault, holder=holder: fault(holder), waiting=True)
         (successor,) = holders(cluster, tuple({*SERVERS} - {holder}))
-        if fault is not restart and waiting:
+        if what == "the holder is isolated":
             wait_until(lambda successor=successor: holders(cluster) == [successor], f"{holder} to give the address up", 30)
         repair(holder)
         wait_until_whole(cluster)

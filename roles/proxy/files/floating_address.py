@@ -97,14 +97,27 @@ def clients_of(address: str) -> list[tuple[int, str, int]]:
     return found
 
 
-def wake_clients(address: str) -> None:
-    """If the address has moved, make the clients that were connected here notice that.
+def clients_of_peers(address: str, own: str) -> list[tuple[int, str, int]]:
+    """``connections`` of the other hosts, as our proxy has last heard of them."""
+    host, _, port = own.rpartition(":")
+    try:
+        with socket.create_connection((host.strip("[]"), int(port)), _OTHER_TIMEOUT_S) as proxy, proxy.makefile() as answer:
+            proxy.sendall(b"GET /peer_connections HTTP/1.0\r\n\r\n")
+            rows = [line.split() for line in answer if line.startswith(f"{address} ") and line.endswith("\n")]
+    except OSError as error:  # no reason to fail the check
+        print(f"cannot ask the proxy for the clients of the former holder: {error}", file=sys.stderr)
+        return []
+    return [(int(own_port), client, int(client_port)) for _, own_port, client, client_port in rows]
 
-    This host can no longer close their connections, and a client that waits for an answer sends nothing. It does reply to a
+
+def wake_clients(address: str, clients: list[tuple[int, str, int]]) -> None:
+    """Make the clients of a former holder notice that the address has moved.
+
+    That host can no longer close their connections, and a client that waits for an answer sends nothing. It does reply to a
     stray acknowledgement, and the new holder resets the connection then. CTDB and Pacemaker call that a tickle ACK.
     """
     with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
-        for port, client, client_port in [] if is_here(address) else clients_of(address):
+        for port, client, client_port in clients:
             try:
                 raw.sendto(tickle_ack(address, port, client, client_port), (client, 0))
             except OSError as error:  # no reason to fail the check
@@ -118,14 +131,14 @@ def release(address: str, keepalived: tuple[str, ...]) -> None:
     deadline = time.monotonic() + _RELEASE_S  # until another host has announced the address, replies are lost
     while clients_of(address) and time.monotonic() < deadline:
         time.sleep(_AGAIN_S)
-        wake_clients(address)
+        wake_clients(address, [] if is_here(address) else clients_of(address))
 
 
 def main(action: str, address: str, *arguments: str) -> int:
     if action == "release":
         release(address, arguments)
         return 0
-    wake_clients(address)
+    wake_clients(address, clients_of_peers(address, arguments[0]) if is_here(address) else clients_of(address))
     return 0 if may_hold(address, arguments[0], list(arguments[1:])) else 1
 
 

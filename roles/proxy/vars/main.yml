@@ -4,7 +4,9 @@ __proxy_arguments: >-
       '--control-plane-token-file', cluster_token_dir ~ '/proxy.token',
       '--tls-cert', endpoint_certificate_installed, '--tls-key', endpoint_certificate_installed_key]
      + (proxy_load_balancers | neon_list | map('regex_replace', '^', '--proxy-protocol-from=') | list)
+     + (__proxy_floating_peers | map('regex_replace', '^', '--floating-peer=http://') | list)
      + (proxy_control_planes | neon_list | map('regex_replace', '^', '--control-plane=') | list) + proxy_extra_args | neon_list(' ') }}
+__proxy_floating_peers: "{{ (groups | neon_readiness_addresses(hostvars, inventory_hostname))[1:] if proxy_floating_address else [] }}"
 # What preflight has found on this machine.
 __proxy_floating: >-
   {{ cluster_machine.instances | map('extract', hostvars) | selectattr('__cluster_seen.floating', 'defined')

@@ -1,13 +1,19 @@
 """The floating address: what preflight refuses, and which host may hold it."""
 
+import asyncio
 import itertools
 import socket
 import struct
+from contextlib import AsyncExitStack
 from pathlib import Path
 
+import aiohttp
 import pytest
 
+from neon_services.ground.http import make_application, serve
+from neon_services.proxy.floating import ConnectionLists
 from tests.ports import free_port
+from tests.waiting import until
 
 PEERS = {"two": ["2001:db8::2", "192.0.2.2"], "192.0.2.3": ["192.0.2.3"]}
 
@@ -104,3 +110,32 @@ def test_a_tickle_has_a_valid_checksum(check):
     packet = check.tickle_ack("192.0.2.10", 5432, "198.51.100.7", 50000)
     total = sum(struct.unpack("!16H", packet[12:20] + b"\0\x06\0\x14" + packet[20:]))
     assert (total & 0xFFFF) + (total >> 16) == 0xFFFF
+
+
+async def test_the_next_holder_knows_old_and_new_connections_of_a_lost_proxy(check):
+    holder, successor, ports = ConnectionLists(), ConnectionLists(), (free_port(), free_port())
+    async with AsyncExitStack() as stack:
+        runners = []
+        for lists, port in zip((holder, successor), ports, strict=True):
+            lists.add_routes(application := make_application())
+            runners.append(await serve(application, "127.0.0.1", port))
+        stack.push_async_callback(runners[1].cleanup)
+        listener = stack.enter_context(holder.recording(socket.create_server(("127.0.0.7", 0))))
+
+        async def connect():
+            client = stack.enter_context(socket.create_connection(listener.getsockname()))
+            accepted, _ = await asyncio.get_running_loop().sock_accept(listener)
+            return stack.enter_context(accepted), (listener.getsockname()[1], *client.getsockname())
+
+        def known(address="127.0.0.7"):
+            return check.clients_of_peers(address, f"127.0.0.1:{ports[1]}")
+
+        (ended, _), (_, old) = await connect(), await connect()
+        ended.close()
+        session = await stack.enter_async_context(aiohttp.ClientSession())
+        stack.callback(asyncio.create_task(successor.copy_from(session, f"http://127.0.0.1:{ports[0]}")).cancel)
+        await until(lambda: known() == [old], "the open connection")
+        _, new = await connect()
+        await runners[0].cleanup()
+        await until(lambda: known() == [old, new], "the connection that began just before the loss")
+        assert await asyncio.to_thread(known, "127.0.0.8") == []
