@@ -158,7 +158,7 @@ simulate: venv ## Run SEEDS schedules of the consensus simulation (SEEDS=20000)
 soak: venv ext ## Four simulated weeks of light use: pages must cost what they did, and the bucket must not grow (takes minutes)
 	python -m simulation.soak $(if $(NEON_SEED),--seed $(NEON_SEED))
 
-mutations: venv ## Find every planted bug by simulation and write docs/internals/mutations.md
+mutations: venv ## Find every planted bug by simulation and write tests/simulation/mutations.md
 	python -m tests.simulation.table
 
 reference: venv ## Regenerate the tables and the OpenAPI document in docs/reference from the code

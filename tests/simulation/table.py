@@ -1,4 +1,4 @@
-"""The table of planted bugs: ``python -m tests.simulation.table`` finds each of them and writes docs/internals/mutations.md.
+"""The table of planted bugs: ``python -m tests.simulation.table`` finds each of them and writes tests/simulation/mutations.md.
 
 ``--replay NAME [SEED]`` replays the schedule that finds one, with a trace; without a seed it searches for the first.
 """
@@ -11,7 +11,7 @@ from pathlib import Path
 from simulation.checker import InvariantViolation
 from tests.simulation.planted import BY_NAME, PLANTED, PROFILES, Found, run_planted, search, search_all
 
-PATH = Path(__file__).parents[2] / "docs/internals/mutations.md"
+PATH = Path(__file__).with_name("mutations.md")
 
 _HEAD = """# Planted bugs that the simulation finds
 

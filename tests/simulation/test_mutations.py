@@ -1,4 +1,4 @@
-"""Every planted bug is found within its limit, and docs/internals/mutations.md tells of exactly these.
+"""Every planted bug is found within its limit, and tests/simulation/mutations.md tells of exactly these.
 
 ``python -m tests.simulation.table --replay NAME`` shows how one is found; ``make mutations`` writes the document anew.
 """
