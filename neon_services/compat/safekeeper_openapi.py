@@ -3,6 +3,9 @@
 import tempfile
 from pathlib import Path
 
+from aiohttp import web
+
+from neon_services.ground.http_access import declared_needs
 from neon_services.ground.openapi import Json, Schemas
 from neon_services.safekeeper.api import bodies
 from neon_services.safekeeper.api.http_api import HttpApi
@@ -15,11 +18,16 @@ U16, U32, U64 = ({"type": "integer", "minimum": 0, "maximum": (1 << bits) - 1} f
 TEXT, BOOLEAN, NULL, ANYTHING, ID, LSN = map(Schemas().of, (str, bool, None, dict, bodies.Id, bodies.LsnString))
 
 
-def document() -> Json:
-    """What ``GET /v1/openapi.json`` returns."""
+def _router() -> web.UrlDispatcher:
     with tempfile.TemporaryDirectory() as directory:
         config = SafekeeperConfig(Path(directory), 1, ("127.0.0.1", 0), ("127.0.0.1", 0), "", "")
-        return describe(HttpApi(config, Timelines(Path(directory), 1, sync=False)).application().router)
+        return HttpApi(config, Timelines(Path(directory), 1, sync=False)).application().router
 
 
+def document() -> Json:
+    """What ``GET /v1/openapi.json`` returns."""
+    return describe(_router())
+
+
+NEEDS = declared_needs(_router())
 SCHEMAS = document()["components"]["schemas"]

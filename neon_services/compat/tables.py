@@ -37,6 +37,7 @@ NAMES: dict[str, dict[str, str]] = {
     ".control_plane.api.branches": {_CONTROL_PLANE: "keep_passwords BranchHandlers.restore"},
     ".control_plane.api.catalog": {_CONSTANTS: "T"},
     ".control_plane.api.sessions": {".control_plane.state.users": "SESSIONS_MAX"},
+    ".pageserver.api.http_access": {".compat.pageserver_scopes": "NEEDS", ".ground.http_access": "Needs Table"},
     ".pageserver.api.http_api": {_PAGESERVER: "ManagementApi.checkpoint"},
     ".pageserver.bootstrap": {_PAGESERVER: "initdb_archive_key"},
     ".pageserver.checkpoint_state": {_CONSTANTS: "CHECKPOINT_BYTES"},
@@ -78,6 +79,7 @@ NAMES: dict[str, dict[str, str]] = {
     ".protocols.pagestream": {_CONSTANTS: "RESPONSE_BASE"},
     ".protocols.pgserver": {_CONSTANTS: "STRANGER_BUFFER_BYTES"},
     ".protocols.safekeeper_messages": {_WAL: "FRAMED_APPEND_OVERHEAD FRAMED_APPEND_REQUEST framed_append"},
+    ".safekeeper.api.http_access": {".compat.safekeeper_openapi": "NEEDS", ".ground.http_access": "Needs Table"},
     ".safekeeper.broker_loops": {_SAFEKEEPER: "BrokerLoops.run"},
     ".safekeeper.connections": {
         ".safekeeper.connections": "AT_ONCE_S=REPLICA_DELAY_S SOON_S=WAITING_DELAY_S LATER_S=BUSY_DELAY_S"

@@ -1,9 +1,10 @@
-"""Tokens at an HTTP API: a table says what each endpoint needs.
+"""Tokens at an HTTP API: each route declares what it needs (``scoped``), or a table lists it.
 
-Invariant: what is not in the table is refused as soon as tokens are asked for at all. A token of a tenant opens the endpoints
+Invariant: a route without a scope is refused as soon as tokens are asked for at all. A token of a tenant opens the endpoints
 of its own tenant only, whichever way a request names it; that of a compute, which names a timeline, too, changes nothing.
 """
 
+import functools
 from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum, auto
 from typing import Any
@@ -34,17 +35,46 @@ def needs(table: Table, method: str, path: str) -> Needs | None:
     return table.get(("GET" if method == "HEAD" else method, path))
 
 
+def scoped(needed: Needs, handler: Endpoint) -> Endpoint:
+    """The handler to add to a router, marked with the token that its route needs."""
+
+    @functools.wraps(handler)
+    async def marked(request: web.Request) -> web.StreamResponse:
+        return await handler(request)
+
+    vars(marked)["needs"] = needed
+    return marked
+
+
+def _declared(route: web.AbstractRoute) -> Needs | None:
+    if route.resource is not None and route.resource.canonical == "/metrics" and route.method in ("GET", "HEAD"):
+        return Needs.NOTHING  # make_application adds this route to every service
+    return getattr(route.handler, "needs", None)
+
+
+def declared_needs(router: web.UrlDispatcher) -> Table:
+    """The scopes that the routes declare."""
+    return {
+        (route.method, route.resource.canonical): needed
+        for route in router.routes()
+        if route.resource is not None and route.method != "HEAD" and (needed := _declared(route))
+    }
+
+
 class HttpAccess:
     """Checks the tokens of requests."""
 
     def __init__(
         self,
         keys: KeyRing,
-        table: Table,
+        table: Table | None,
         scope: Scope,
         tenant_of: Callable[[web.Request], Awaitable[TenantId]] | None = None,
     ) -> None:
-        """``scope`` opens everything; ``tenant_of`` says whom a request is about, or raises ApiError."""
+        """``scope`` opens everything; ``tenant_of`` says whom a request is about, or raises ApiError.
+
+        Without a ``table``, the routes' own declarations apply.
+        """
         self._keys = keys
         self._table = table
         self._scope = scope
@@ -73,8 +103,11 @@ class HttpAccess:
             return  # no such path or method: the answer says just that
         if not self._keys.asks:
             return
-        resource = request.match_info.route.resource
-        needed = None if resource is None else needs(self._table, request.method, resource.canonical)
+        route = request.match_info.route
+        if self._table is None:
+            needed = _declared(route)
+        else:
+            needed = None if route.resource is None else needs(self._table, request.method, route.resource.canonical)
         if needed is Needs.NOTHING:
             return
         claims = self._keys.check(bearer_token(request.headers.get("Authorization")))

@@ -5,6 +5,7 @@ import inspect
 import os
 import pickle
 import re
+import runpy
 import subprocess
 import sys
 import tomllib
@@ -18,7 +19,7 @@ import pytest
 
 from neon_services.compat.former_paths import ALIASES
 from neon_services.compat.tables import REMOVED
-from tests.releases import REPOSITORY, WITH_PUBLIC_NAMES, released_tree
+from tests.releases import RELEASES, REPOSITORY, WITH_PUBLIC_NAMES, released_tree
 from tests.unit.test_imports import imported_names
 
 #: A later release put another field of the same type at a position, so only calls by keyword keep their meaning.
@@ -143,6 +144,13 @@ def test_the_calls_of_a_release_bind(commit):
             takers = [(function, added), *((adapter, added + 1) for adapter in getattr(function, "load_adapters", list)())]
             refused += [f"{module}.{what}{call}" for call in calls if not any(accepts(*taker, *call) for taker in takers)]
     assert not refused, "add these to neon_services/compat/tables.py:\n" + "\n".join(refused)
+
+
+@pytest.mark.parametrize("service", ["safekeeper", "pageserver"])
+def test_each_route_declares_the_scope_that_the_released_table_gave_it(service):
+    released = runpy.run_path(released_tree(RELEASES["0.4.0"]) / f"neon_services/{service}/api/http_access.py")["NEEDS"]
+    declared = import_module(f"neon_services.{service}.http_access").NEEDS
+    assert len(released) > 25 and {route: declared.get(route) for route in released} == released
 
 
 def test_what_was_removed_says_what_to_use():

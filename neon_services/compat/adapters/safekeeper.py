@@ -5,13 +5,14 @@ from dataclasses import replace
 from typing import Any
 
 from neon_services.compat.adapters.arguments import Current, by_keywords
+from neon_services.compat.safekeeper_openapi import NEEDS
 from neon_services.consensus.acceptor import ProposerConnection
 from neon_services.ground import http_access as access
 from neon_services.ground.auth import KeyRing, Scope
 from neon_services.ground.errors import NeonError
 from neon_services.ground.storage.interface import ObjectNotFound
 from neon_services.protocols.safekeeper_messages import AppendResponse, PageserverFeedback
-from neon_services.safekeeper.api.http_access import NEEDS, _tenant_of
+from neon_services.safekeeper.api.http_access import _tenant_of
 from neon_services.wal.buffers import address_of
 
 append_lane = by_keywords("acceptor store connection", "refused tell_s=notify_s")

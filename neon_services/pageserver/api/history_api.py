@@ -13,6 +13,7 @@ import msgspec
 from aiohttp import web
 
 from neon_services.ground.http import ApiError, json_response, optional_field, query_flag, read_json_object, require_field
+from neon_services.ground.http_access import Needs, scoped
 from neon_services.ground.lsn import Lsn, branch_lsn, format_lsn, parse_lsn
 from neon_services.ground.pgtime import precise_time
 from neon_services.pageserver.catalogs.shared_catalogs import read_shared_catalogs
@@ -45,17 +46,17 @@ class HistoryApi:
 
     def add_routes(self, router: web.UrlDispatcher, timeline: str) -> None:
         """``timeline`` is the path of one."""
-        router.add_put(timeline + "/checkpoint", self.checkpoint)
-        router.add_put(timeline + "/compact", self.compact)
-        router.add_put(timeline + "/do_gc", self.do_gc)
-        router.add_put(timeline + "/scrub", self.scrub)
-        router.add_put(timeline + "/detach_ancestor", self.detach_ancestor)
-        router.add_put(timeline + "/archival_config", self.archival_config)
-        router.add_post(timeline + "/lsn_lease", self.lsn_lease)
-        router.add_get(timeline + "/fullbackup", self.fullbackup, allow_head=False)
-        router.add_get(timeline + "/catalog", self.catalog)
-        router.add_get(timeline + "/get_lsn_by_timestamp", self.get_lsn_by_timestamp)
-        router.add_get(timeline + "/get_timestamp_of_lsn", self.get_timestamp_of_lsn)
+        router.add_put(timeline + "/checkpoint", scoped(Needs.SERVICE, self.checkpoint))
+        router.add_put(timeline + "/compact", scoped(Needs.SERVICE, self.compact))
+        router.add_put(timeline + "/do_gc", scoped(Needs.SERVICE, self.do_gc))
+        router.add_put(timeline + "/scrub", scoped(Needs.SERVICE, self.scrub))
+        router.add_put(timeline + "/detach_ancestor", scoped(Needs.SERVICE, self.detach_ancestor))
+        router.add_put(timeline + "/archival_config", scoped(Needs.SERVICE, self.archival_config))
+        router.add_post(timeline + "/lsn_lease", scoped(Needs.TENANT, self.lsn_lease))
+        router.add_get(timeline + "/fullbackup", scoped(Needs.SERVICE, self.fullbackup), allow_head=False)
+        router.add_get(timeline + "/catalog", scoped(Needs.SERVICE, self.catalog))
+        router.add_get(timeline + "/get_lsn_by_timestamp", scoped(Needs.TENANT, self.get_lsn_by_timestamp))
+        router.add_get(timeline + "/get_timestamp_of_lsn", scoped(Needs.TENANT, self.get_timestamp_of_lsn))
 
     async def checkpoint(self, request: web.Request) -> web.Response:
         """Write what is in memory into layer files; on request also what ``compact`` does."""

@@ -21,6 +21,7 @@ from neon_services.ground.http import (
     read_json_object,
     require_field,
 )
+from neon_services.ground.http_access import Endpoint, Needs, scoped
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.ground.validation import convert
@@ -97,37 +98,37 @@ class ManagementApi:
 
     def _route(self) -> None:
         timeline = "/v1/tenant/{shard}/timeline/{timeline}"
-        routes: list[tuple[str, str, Callable[[web.Request], Awaitable[web.StreamResponse]]]] = [
-            ("GET", "/v1/status", self.status),
-            ("POST", "/v1/reload_auth_validation_keys", self.reload_keys),
-            ("POST", "/v1/check_bucket", self.check_bucket),
-            ("GET", "/v1/location_config", self.list_locations),
-            ("GET", "/v1/location_config/{shard}", self.get_location),
-            ("PUT", "/v1/tenant/{shard}/location_config", self.put_location),
-            ("GET", "/v1/tenant", self.list_tenants),
-            ("PUT", "/v1/tenant/config", self.put_tenant_config),
-            ("PATCH", "/v1/tenant/config", self.patch_tenant_config),
-            ("GET", "/v1/tenant/{shard}", self.get_tenant),
-            ("DELETE", "/v1/tenant/{shard}", self.delete_tenant),
-            ("GET", "/v1/tenant/{shard}/scan_remote_storage", self.scan_remote_storage),
-            ("GET", "/v1/tenant/{shard}/heatmap", self.get_heatmap),
-            ("PUT", "/v1/tenant/{shard}/heatmap", self.put_heatmap),
-            ("POST", "/v1/tenant/{shard}/restore_objects", self.restore_objects),
-            ("GET", "/v1/tenant/{shard}/config", self.get_tenant_config),
-            ("POST", "/v1/tenant/{shard}/timeline", self.create_timeline),
-            ("GET", "/v1/tenant/{shard}/timeline", self.list_timelines),
-            ("GET", "/v1/tenant/{shard}/timeline_and_offloaded", self.list_timelines_and_offloaded),
-            ("GET", timeline, self.get_timeline),
-            ("DELETE", timeline, self.delete_timeline),
-            ("PUT", timeline + "/import_basebackup", self.import_basebackup),
-            ("GET", timeline + "/layer", self.list_layers),
-            ("GET", timeline + "/layer/{layer}", self.download_layer),
-            ("DELETE", timeline + "/layer/{layer}", self.evict_layer),
-            ("GET", timeline + "/keyspace", self.keyspace),
-            ("GET", timeline + "/getpage", self.getpage),
+        routes: list[tuple[str, str, Needs, Endpoint]] = [
+            ("GET", "/v1/status", Needs.NOTHING, self.status),
+            ("POST", "/v1/reload_auth_validation_keys", Needs.SERVICE, self.reload_keys),
+            ("POST", "/v1/check_bucket", Needs.SERVICE, self.check_bucket),
+            ("GET", "/v1/location_config", Needs.SERVICE, self.list_locations),
+            ("GET", "/v1/location_config/{shard}", Needs.TENANT, self.get_location),
+            ("PUT", "/v1/tenant/{shard}/location_config", Needs.SERVICE, self.put_location),
+            ("GET", "/v1/tenant", Needs.SERVICE, self.list_tenants),
+            ("PUT", "/v1/tenant/config", Needs.SERVICE, self.put_tenant_config),
+            ("PATCH", "/v1/tenant/config", Needs.SERVICE, self.patch_tenant_config),
+            ("GET", "/v1/tenant/{shard}", Needs.TENANT, self.get_tenant),
+            ("DELETE", "/v1/tenant/{shard}", Needs.SERVICE, self.delete_tenant),
+            ("GET", "/v1/tenant/{shard}/scan_remote_storage", Needs.SERVICE, self.scan_remote_storage),
+            ("GET", "/v1/tenant/{shard}/heatmap", Needs.SERVICE, self.get_heatmap),
+            ("PUT", "/v1/tenant/{shard}/heatmap", Needs.SERVICE, self.put_heatmap),
+            ("POST", "/v1/tenant/{shard}/restore_objects", Needs.SERVICE, self.restore_objects),
+            ("GET", "/v1/tenant/{shard}/config", Needs.TENANT, self.get_tenant_config),
+            ("POST", "/v1/tenant/{shard}/timeline", Needs.TENANT, self.create_timeline),
+            ("GET", "/v1/tenant/{shard}/timeline", Needs.TENANT, self.list_timelines),
+            ("GET", "/v1/tenant/{shard}/timeline_and_offloaded", Needs.TENANT, self.list_timelines_and_offloaded),
+            ("GET", timeline, Needs.TENANT, self.get_timeline),
+            ("DELETE", timeline, Needs.SERVICE, self.delete_timeline),
+            ("PUT", timeline + "/import_basebackup", Needs.SERVICE, self.import_basebackup),
+            ("GET", timeline + "/layer", Needs.TENANT, self.list_layers),
+            ("GET", timeline + "/layer/{layer}", Needs.SERVICE, self.download_layer),
+            ("DELETE", timeline + "/layer/{layer}", Needs.SERVICE, self.evict_layer),
+            ("GET", timeline + "/keyspace", Needs.TENANT, self.keyspace),
+            ("GET", timeline + "/getpage", Needs.TENANT, self.getpage),
         ]
-        for method, path, handler in routes:
-            self.application.router.add_route(method, path, handler)
+        for method, path, needed, handler in routes:
+            self.application.router.add_route(method, path, scoped(needed, handler))
         self.application.add_routes(UsageApi(self._tenants).routes())
         HistoryApi(self._tenant, self._timeline).add_routes(self.application.router, timeline)
 

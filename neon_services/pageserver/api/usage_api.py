@@ -18,6 +18,7 @@ from aiohttp import web
 from neon_services.ground.durable import replace_durably
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import ApiError, json_response, optional_field, read_json_object
+from neon_services.ground.http_access import Needs, scoped
 from neon_services.ground.supervision import supervise
 from neon_services.pageserver.keys import PAGE_SIZE
 from neon_services.pageserver.tenants.manager import TenantManager
@@ -44,7 +45,10 @@ class UsageApi:
 
     def routes(self) -> list[web.RouteDef]:
         """Both."""
-        return [web.post("/v1/usage", self.usage), web.put("/v1/recovery_drill", self.record_drill)]
+        return [
+            web.post("/v1/usage", scoped(Needs.SERVICE, self.usage)),
+            web.put("/v1/recovery_drill", scoped(Needs.SERVICE, self.record_drill)),
+        ]
 
     async def usage(self, request: web.Request) -> web.Response:
         """``{"measure": [timeline ids]}``: the logical sizes that take too long are in later responses."""

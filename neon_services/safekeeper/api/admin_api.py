@@ -14,6 +14,7 @@ from aiohttp import web
 from neon_services.consensus import term_history
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.http import ApiError
+from neon_services.ground.http_access import Needs, scoped
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, Lsn, format_lsn
 from neon_services.ground.openapi import route
@@ -56,8 +57,8 @@ class AdminApi:
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
         """Register everything."""
-        router.add_patch(TIMELINE_PATH + "/control_file", self.patch_control_file)
-        router.add_post("/v1/tenant/{tenant_id}/timeline/{source_timeline_id}/copy", self.copy)
+        router.add_patch(TIMELINE_PATH + "/control_file", scoped(Needs.SERVICE, self.patch_control_file))
+        router.add_post("/v1/tenant/{tenant_id}/timeline/{source_timeline_id}/copy", scoped(Needs.SERVICE, self.copy))
 
     @route(body=bodies.ControlFilePatch, errors=[404])
     async def patch_control_file(self, request: web.Request) -> bodies.ControlFilePatched:

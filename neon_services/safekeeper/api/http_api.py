@@ -13,7 +13,7 @@ from aiohttp import web
 from neon_services.consensus.acceptor import AcceptorState, PeerInfo
 from neon_services.ground.errors import Cancelled, StaleGeneration
 from neon_services.ground.http import ApiError, make_application
-from neon_services.ground.http_access import HttpAccess
+from neon_services.ground.http_access import HttpAccess, Needs, scoped
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, WAL_SEGMENT_SIZE, Lsn, format_lsn
 from neon_services.ground.openapi import Json, route
@@ -102,25 +102,27 @@ class HttpApi:
             application.middlewares.append(access.middleware())
         application.middlewares.append(_status_of_errors)
         router = application.router
-        router.add_get("/v1/openapi.json", self.openapi)
-        router.add_get("/v1/status", self.status)
-        router.add_get("/v1/utilization", self.utilization)
-        router.add_post("/v1/links", self.watch_links)
-        router.add_get("/v1/debug/filesystem_usage", self.filesystem_usage)
-        router.add_get("/v1/debug_dump", self.debug_dump)
-        router.add_post("/v1/tenant/timeline", self.create_timeline)
-        router.add_get("/v1/tenant/timeline", self.list_timelines)
-        router.add_delete("/v1/tenant/{tenant_id}", self.delete_tenant)
-        router.add_get(TIMELINE_PATH, self.timeline_status)
-        router.add_delete(TIMELINE_PATH, self.delete_timeline)
+        router.add_get("/v1/openapi.json", scoped(Needs.NOTHING, self.openapi))
+        router.add_get("/v1/status", scoped(Needs.NOTHING, self.status))
+        router.add_get("/v1/utilization", scoped(Needs.SERVICE, self.utilization))
+        router.add_post("/v1/links", scoped(Needs.SERVICE, self.watch_links))
+        router.add_get("/v1/debug/filesystem_usage", scoped(Needs.SERVICE, self.filesystem_usage))
+        router.add_get("/v1/debug_dump", scoped(Needs.SERVICE, self.debug_dump))
+        router.add_post("/v1/tenant/timeline", scoped(Needs.TENANT, self.create_timeline))
+        router.add_get("/v1/tenant/timeline", scoped(Needs.SERVICE, self.list_timelines))
+        router.add_delete("/v1/tenant/{tenant_id}", scoped(Needs.SERVICE, self.delete_tenant))
+        router.add_get(TIMELINE_PATH, scoped(Needs.TENANT, self.timeline_status))
+        router.add_delete(TIMELINE_PATH, scoped(Needs.SERVICE, self.delete_timeline))
         self._membership.add_routes(router)
         self._admin.add_routes(router)
         DebugApi().add_routes(router)
-        router.add_post(TIMELINE_PATH + "/checkpoint", self.checkpoint)
-        router.add_get(TIMELINE_PATH + "/digest", self.digest)
-        router.add_get(TIMELINE_PATH + "/wal", self.wal)
-        router.add_post(TIMELINE_PATH + "/backup_partial_reset", self.backup_partial_reset)
-        router.add_post("/v1/record_safekeeper_info/{tenant_id}/{timeline_id}", self.record_safekeeper_info)
+        router.add_post(TIMELINE_PATH + "/checkpoint", scoped(Needs.SERVICE, self.checkpoint))
+        router.add_get(TIMELINE_PATH + "/digest", scoped(Needs.TENANT, self.digest))
+        router.add_get(TIMELINE_PATH + "/wal", scoped(Needs.SERVICE, self.wal))
+        router.add_post(TIMELINE_PATH + "/backup_partial_reset", scoped(Needs.SERVICE, self.backup_partial_reset))
+        router.add_post(
+            "/v1/record_safekeeper_info/{tenant_id}/{timeline_id}", scoped(Needs.SERVICE, self.record_safekeeper_info)
+        )
         return application
 
     # -- the process

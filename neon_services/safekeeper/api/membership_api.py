@@ -9,6 +9,7 @@ from aiohttp import web
 
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http import ApiError, read_json_object
+from neon_services.ground.http_access import Needs, scoped
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, format_lsn
 from neon_services.ground.net import parse_endpoint
 from neon_services.ground.openapi import route
@@ -46,13 +47,13 @@ class MembershipApi:
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
         """Register everything."""
-        router.add_put(TIMELINE_PATH + "/membership", self.membership)
-        router.add_put(TIMELINE_PATH + "/exclude", self.exclude)
-        router.add_post(TIMELINE_PATH + "/term_bump", self.term_bump)
-        router.add_get(TIMELINE_PATH + "/snapshot/{destination_id}", self.snapshot, allow_head=False)
-        router.add_post("/v1/pull_timeline", self.pull_timeline)
-        router.add_get(TIMELINE_PATH + "/offloaded_wal", self.offloaded_wal)
-        router.add_post(TIMELINE_PATH + "/restore", self.restore)
+        router.add_put(TIMELINE_PATH + "/membership", scoped(Needs.SERVICE, self.membership))
+        router.add_put(TIMELINE_PATH + "/exclude", scoped(Needs.SERVICE, self.exclude))
+        router.add_post(TIMELINE_PATH + "/term_bump", scoped(Needs.SERVICE, self.term_bump))
+        router.add_get(TIMELINE_PATH + "/snapshot/{destination_id}", scoped(Needs.TENANT, self.snapshot), allow_head=False)
+        router.add_post("/v1/pull_timeline", scoped(Needs.SERVICE, self.pull_timeline))
+        router.add_get(TIMELINE_PATH + "/offloaded_wal", scoped(Needs.TENANT, self.offloaded_wal))
+        router.add_post(TIMELINE_PATH + "/restore", scoped(Needs.SERVICE, self.restore))
 
     @route(body=MembershipJson, errors=[403, 404, 409])
     async def membership(self, request: web.Request) -> bodies.MembershipSwitched:

@@ -11,10 +11,9 @@ from msgspec import Meta
 
 from neon_services import __version__
 from neon_services.ground.http import ErrorBody
-from neon_services.ground.http_access import Needs, needs
+from neon_services.ground.http_access import Needs, declared_needs
 from neon_services.ground.openapi import Json, Operation, Schemas, operations_of
 from neon_services.safekeeper.api.bodies import Failpoint, Flag, Id, Number
-from neon_services.safekeeper.api.http_access import NEEDS
 from neon_services.safekeeper.diagnostics.debug_http import MAX_FREQUENCY_HZ, MAX_SECONDS
 
 _PATH_TYPES = {"tenant_id": Id, "timeline_id": Id, "source_timeline_id": Id, "destination_id": Number}
@@ -47,9 +46,8 @@ _ERRORS = {
 }
 
 
-def _operation(schemas: Schemas, method: str, path: str, route: Operation) -> Json:
+def _operation(schemas: Schemas, method: str, path: str, route: Operation, needed: Needs | None) -> Json:
     """Bad input (400) and unexpected failures (500, 503) are possible everywhere."""
-    needed = needs(NEEDS, method, path)
     errors = [400, 500, 503, *route.errors, *([] if route.body is None else [413])]
     if needed is Needs.NOTHING:
         return schemas.describe(method, path, replace(route, errors=errors), _PATH_TYPES) | {"security": []}
@@ -62,9 +60,9 @@ def _operation(schemas: Schemas, method: str, path: str, route: Operation) -> Js
 
 def describe(router: web.UrlDispatcher) -> Json:
     """The whole document."""
-    schemas, paths = Schemas(), Json()
+    schemas, paths, scopes = Schemas(), Json(), declared_needs(router)
     for (method, path), route in (_DIAGNOSTICS | operations_of(router)).items():
-        paths.setdefault(path, {})[method.lower()] = _operation(schemas, method, path, route)
+        paths.setdefault(path, {})[method.lower()] = _operation(schemas, method, path, route, scopes.get((method, path)))
     errors = {str(status): {"description": text, **schemas.content(ErrorBody)} for status, text in _ERRORS.items()}
     return {
         "openapi": "3.1.0",

@@ -10,6 +10,7 @@ from aiohttp import web
 from msgspec import Struct
 
 from neon_services.ground.http import ApiError, bad_request, json_response
+from neon_services.ground.http_access import Needs, scoped
 from neon_services.ground.validation import convert
 from neon_services.safekeeper.diagnostics import failpoints
 from neon_services.safekeeper.diagnostics.profiling import CpuProfiler, HeapProfilingOff, heap_profile
@@ -53,9 +54,9 @@ class DebugApi:
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
         """Register everything."""
-        router.add_put("/v1/failpoints", self.failpoints)
-        router.add_get("/profile/cpu", self.profile_cpu, allow_head=False)
-        router.add_get("/profile/heap", self.profile_heap, allow_head=False)
+        router.add_put("/v1/failpoints", scoped(Needs.SERVICE, self.failpoints))
+        router.add_get("/profile/cpu", scoped(Needs.NOTHING, self.profile_cpu), allow_head=False)
+        router.add_get("/profile/heap", scoped(Needs.NOTHING, self.profile_heap), allow_head=False)
 
     async def failpoints(self, request: web.Request) -> web.Response:
         """PUT /v1/failpoints: ``[{"name": ..., "actions": ...}]``. All of them are set, or with status 400 none."""

@@ -12,7 +12,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from neon_services.compat.safekeeper_openapi import document
+from neon_services.compat.safekeeper_openapi import NEEDS, document
 from neon_services.ground.errors import NeonError
 from neon_services.ground.http_access import Needs, needs
 from neon_services.ground.ids import TenantTimelineId, TimelineId
@@ -20,7 +20,6 @@ from neon_services.ground.lsn import format_lsn
 from neon_services.protocols import pgclient, pgwire
 from neon_services.protocols.replication_stream import XLogData, parse_sender_message
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP, MembershipConfiguration, ProposerGreeting
-from neon_services.safekeeper.api.http_access import NEEDS
 from tests.credentials import TokenKey
 from tests.integration.membership.test_pull_timeline import SEGMENT, START, create, members, proposer
 from tests.support.cluster import http

@@ -8,10 +8,10 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from neon_services.compat.pageserver_scopes import NEEDS
 from neon_services.ground.auth import KeyRing, Scope
 from neon_services.ground.http import json_response, serve
 from neon_services.ground.ids import TenantId, TimelineId
-from neon_services.pageserver.api.http_access import NEEDS
 from neon_services.pageserver.api.http_api import ManagementApi
 from tests.credentials import TokenKey
 from tests.unit.pageserver.engine_fixtures import Engine

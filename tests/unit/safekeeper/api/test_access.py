@@ -10,14 +10,14 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from neon_services.compat.safekeeper_openapi import document
+from neon_services.compat.safekeeper_openapi import NEEDS, document
 from neon_services.ground.auth import KeyRing, Scope
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import json_response, serve
 from neon_services.ground.http_access import Needs, needs
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.safekeeper.access import AccessConfig, read_access
-from neon_services.safekeeper.api.http_access import NEEDS, http_access
+from neon_services.safekeeper.api.http_access import http_access
 from neon_services.safekeeper.api.http_api import HttpApi
 from neon_services.safekeeper.config import SafekeeperConfig
 from neon_services.safekeeper.listeners import Listeners
