@@ -155,7 +155,7 @@ def check_members(members: Mapping[int, Mapping[str, Any] | None]) -> None:
             there, wanted = (",".join(map(str, sorted(ids))) for ids in (listed, members))
             raise TimelineError(
                 f"its members are safekeepers {there} in generation {known['generation']}, but the inventory has {wanted}. "
-                f"Move the timeline first, with python -m neon_services.safekeeper.migrate --row FILE --to {wanted} (see "
+                f"Move the timeline first, with neon-admin migrate --row FILE --to {wanted} (see "
                 "docs/operate/safekeeper.md, Moving a timeline), or leave the group safekeepers as it was"
             )
 

@@ -15,7 +15,7 @@ from neon_services.protocols.admin_commands import TEXT_MAX, Command, operator_n
 
 #: They change nothing and give out no data, and monitoring runs them every minute.
 _ONLY_LOOK = ("status", "nodes", "timelines", "timeline")
-_SUBJECTS = ("kind", "id", "project_id", "tenant", "timeline", "name", "scope")
+_SUBJECTS = ("kind", "id", "project_id", "tenant", "timeline", "name", "scope", "command")
 _PROJECTS = ("project_id", "tenant", "timeline")
 
 
@@ -23,15 +23,15 @@ _PROJECTS = ("project_id", "tenant", "timeline")
 def audited(cluster: Cluster | None, arguments: argparse.Namespace, words: list[str]) -> Iterator[Command]:
     """The caller sets the outcome of a command that ends without an exception. ``words``: the command line."""
     values = {name: _text(value) for name in _SUBJECTS if (value := getattr(arguments, name, None))}
-    given = words[words.index(arguments.command.split()[1]) :]
+    given = words[words.index(arguments.title.split()[1]) :]
     command = Command(
-        name=arguments.command,
+        name=arguments.title,
         operator=_text(operator_name()),
         subject=_text(" ".join(values.values())),
         project=next((values[name] for name in _PROJECTS if name in values), ""),
         options=sorted({_text(word.partition("=")[0]) for word in given if word.startswith("--")}),
     )
-    if cluster is None or arguments.command.split()[1] in _ONLY_LOOK or not _report(cluster, command):
+    if cluster is None or arguments.title.split()[1] in _ONLY_LOOK or not _report(cluster, command):
         yield command
         return
     try:

@@ -33,14 +33,19 @@ class RequestFailed(NeonError):
         self.status = status
 
 
-def read_file(path: Path) -> bytes:
+def read_file(path: Path, hint: str = "") -> bytes:
     """Raises ConfigError."""
     try:
         return path.read_bytes()
     except PermissionError:
         raise ConfigError(f"this user may not read {path}: run neon-admin with sudo") from None
     except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}") from None
+        raise ConfigError(f"{path}: {error.strerror}{hint}") from None
+
+
+def read_local_state(data: Path) -> bytes:
+    """Raises ConfigError."""
+    return read_file(data / "state.json", ": start neon-local first, or name its directory with --data")
 
 
 class Client:

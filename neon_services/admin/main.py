@@ -1,6 +1,6 @@
 """Inspect a cluster, move work between its nodes, and repair timelines.
 
-site.yml installs this command on the hosts of control planes and pageservers, with the connection options of that host.
+site.yml installs this command on the hosts of control planes, pageservers and the mirror, with that host's configuration.
 """
 
 import argparse
@@ -15,25 +15,26 @@ from pathlib import Path
 from typing import Any
 
 from neon_services import __version__
-from neon_services.admin import follow, placement, repair, reports, transfer
+from neon_services.admin import follow, placement, programs, repair, reports, transfer
 from neon_services.admin.audit import audited
 from neon_services.admin.backup import commands as backup
-from neon_services.admin.client import TOKEN_LIFE_S, Client, read_file
+from neon_services.admin.client import TOKEN_LIFE_S, Client, read_file, read_local_state
 from neon_services.admin.cluster import PAGESERVER, PATHS, SAFEKEEPER, Cluster, Node
-from neon_services.admin.output import Result, printable
+from neon_services.admin.output import EXIT_PROBLEMS, Result, printable
 from neon_services.ground.auth import Scope
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.lsn import Lsn, parse_lsn
 from neon_services.ground.net import Endpoint, parse_endpoint
 from neon_services.local.processes import DEFAULT_DATA
 from neon_services.local.services import HOST
+from neon_services.protocols import shared_options
 
-_EXIT_PROBLEMS = 3
 _EPILOG = """A TENANT is a tenant id, a project id or a project name. A TIMELINE is a timeline id, or PROJECT/BRANCH.
 Exit status: 0 done, 1 failed, 2 wrong usage, 3 the output lists problems."""
 _SCOPES = (Scope.INFRA, Scope.PAGESERVER_API, Scope.SAFEKEEPER_DATA, Scope.PROXY, Scope.ADMIN)
 _LOGIN = ("host", "port", "user", "dbname", "sslmode", "sslrootcert")
 Run = Callable[[Cluster, argparse.Namespace], Result | None]
+Options = Callable[[argparse.ArgumentParser], list[argparse.Action]]
 
 
 def _number(text: str) -> int:
@@ -93,18 +94,18 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--json", action="store_true", help="print {rows, message, problems} as JSON")
     commands = parser.add_subparsers(required=True, title="commands", metavar="COMMAND", prog="neon-admin")
     _add_connection_options(parser)
-    parser.set_defaults(needs_cluster=True)
+    parser.set_defaults(find_cluster=find_cluster)
 
     def command(name: str, text: str, run: Run, *positionals: str, under: Any = commands) -> argparse.ArgumentParser:
         sub: argparse.ArgumentParser = under.add_parser(name, help=text, description=text, epilog=_EPILOG, allow_abbrev=False)
-        sub.set_defaults(run=run, command=f"neon-admin {name}" if under is commands else f"neon-admin move {name}")
+        sub.set_defaults(run=run, title=sub.prog)
         sub.add_argument("--json", action="store_true", default=argparse.SUPPRESS, help="print JSON")
         for positional in positionals:
             sub.add_argument(positional, metavar=positional.upper(), help=f"the {positional.replace('_', ' ')} to act on")
         return sub
 
     sub = command("status", "check the health of the cluster", lambda c, a: reports.status(c, a.backup_reports))
-    backup.add_status_options(sub)
+    shared_options.backup_reports(sub)
     command("nodes", "list the nodes with their tenants, timelines or running endpoints", lambda c, _: reports.nodes(c))
     sub = command("timelines", "list the timelines with their branches and nodes", lambda c, a: reports.timelines(c, a.only))
     sub.add_argument("only", nargs="?", metavar="TIMELINE", help="list only this one")
@@ -116,7 +117,7 @@ def make_parser() -> argparse.ArgumentParser:
         sub.add_argument("kind", choices=list(PATHS), help="type of the node")
         sub.add_argument("id", metavar="ID", help="id of the node")
     move = commands.add_parser("move", help="move a tenant to another pageserver, or a timeline to other safekeepers")
-    moves = move.add_subparsers(required=True, metavar="{tenant,timeline}")
+    moves = move.add_subparsers(required=True, metavar="{tenant,timeline}", prog=move.prog)
     tenant = command(
         "tenant",
         "move a tenant to another pageserver",
@@ -197,7 +198,7 @@ def make_parser() -> argparse.ArgumentParser:
     sub.add_argument("--lsn", type=_lsn, help="LSN to export at (default: the end of the timeline)")
     backup.add_backup_options(command("backup", "write or extend a backup that stock Postgres restores", backup.back_up))
     sub = command("verify-backup", "restore a backup with stock Postgres, and check it", lambda _, a: backup.verify(a))
-    sub.set_defaults(needs_cluster=False)
+    sub.set_defaults(find_cluster=lambda _: None)
     backup.add_verify_options(sub)
     sub = command("token", "print an authentication token for direct API requests", _token)
     sub.add_argument("scope", choices=[scope.value for scope in _SCOPES], help="scope of the token")
@@ -208,7 +209,27 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="SECONDS",
         help="lifetime of the token (default: %(default)s)",
     )
+    _add_programs(command, commands)
     return parser
+
+
+def _add_programs(command: Callable[..., argparse.ArgumentParser], commands: Any) -> None:
+    def program(name: str, text: str, run: Run, options: Options, under: Any = commands) -> argparse.ArgumentParser:
+        sub = command(name, text, run, under=under)
+        sub.set_defaults(forwarded=options(sub), find_cluster=_cluster_if_selected)
+        return sub
+
+    sub = program("api-key", "create an API key and print it", programs.api_key, shared_options.api_key)
+    sub.set_defaults(find_cluster=lambda _: None)  # the program writes its own audit event
+    sub = program("check-bucket", "check all layers and WAL in the bucket", programs.check_bucket, shared_options.bucket_check)
+    sub.set_defaults(problem="objects are corrupt or missing: see docs/operate/corruption.md")
+    program("encryption-keys", "check or rewrap the bucket's keys", programs.encryption_keys, shared_options.encryption_keys)
+    mirror = commands.add_parser("mirror", help="inspect the mirror, on its host")
+    under = mirror.add_subparsers(required=True, metavar="{points,verify}", prog=mirror.prog)
+    program("points", "show the times that can be restored", programs.mirror, lambda _: [], under)
+    program("verify", "read a restore point and check its digests", programs.mirror, shared_options.restore_point, under)
+    sub = program("migrate", "move a timeline without a control plane", programs.migrate, shared_options.migration)
+    sub.set_defaults(problem="some safekeepers were down: run the command again when they are back")
 
 
 def _import(cluster: Cluster, arguments: argparse.Namespace) -> Result:
@@ -294,7 +315,7 @@ def find_cluster(arguments: argparse.Namespace) -> Cluster:
     if arguments.local or arguments.data:
         data = arguments.data or DEFAULT_DATA
         try:
-            port = int(json.loads(read_file(data / "state.json"))["ports"]["control plane"])
+            port = int(json.loads(read_local_state(data))["ports"]["control plane"])
         except (ValueError, KeyError, TypeError):
             raise ConfigError(f"{data / 'state.json'} names no control plane: start neon-local with that directory") from None
         return Cluster(Client(data / "tokens" / "signing.pem", {}), Endpoint(HOST, port))
@@ -308,23 +329,29 @@ def find_cluster(arguments: argparse.Namespace) -> Cluster:
     return Cluster(client, control_plane, nodes)
 
 
+def _cluster_if_selected(arguments: argparse.Namespace) -> Cluster | None:
+    selected = arguments.local or arguments.data or arguments.control_plane or arguments.pageserver
+    return find_cluster(arguments) if selected else None
+
+
 def main(argv: list[str] | None = None) -> int:
     """The console script."""
     arguments = make_parser().parse_args(argv)
     try:
-        cluster = find_cluster(arguments) if arguments.needs_cluster else None
+        cluster = arguments.find_cluster(arguments)
         with audited(cluster, arguments, sys.argv[1:] if argv is None else argv) as command:
             result: Result | None = arguments.run(cluster, arguments)
             command.outcome = "failed" if result and result.problems else "succeeded"
         if result is None:
             return 0
-        print(result.as_json() if arguments.json else result.as_text(), flush=True)
+        if text := result.as_json() if arguments.json else result.as_text():
+            print(text, flush=True)
     except (NeonError, OSError) as error:
         print(f"error: {printable(str(error))}", file=sys.stderr)
         return 2 if isinstance(error, ConfigError) else 1
     except KeyboardInterrupt:
         return 130
-    return _EXIT_PROBLEMS if result.problems else 0
+    return EXIT_PROBLEMS if result.problems else 0
 
 
 if __name__ == "__main__":

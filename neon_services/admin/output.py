@@ -4,6 +4,8 @@ import json
 from dataclasses import dataclass, field
 from typing import Any
 
+EXIT_PROBLEMS = 3
+
 
 @dataclass
 class Result:

@@ -32,7 +32,7 @@ def check_same(mine: MembershipConfiguration, other: MembershipConfiguration) ->
     if mine.generation == other.generation != 0 and voter_sets(mine) != voter_sets(other):
         raise StaleGeneration(
             f"two configurations claim membership generation {mine.generation}: safekeepers {_describe(mine)} here, and "
-            f"{_describe(other)}. Change members with python -m neon_services.safekeeper.migrate, which increments the "
+            f"{_describe(other)}. Change members with neon-admin migrate, which increments the "
             "generation"
         )
 

@@ -9,7 +9,6 @@ import socket
 import sys
 from functools import partial
 from pathlib import Path
-from typing import get_args
 
 from aiohttp import web
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -52,7 +51,6 @@ from neon_services.control_plane.state.log import ControlLog, check_store
 from neon_services.control_plane.state.log_copy import LogCopy
 from neon_services.control_plane.state.log_pruning import keep_pruning, refuse_unreadable
 from neon_services.control_plane.state.log_repair import LogRepair
-from neon_services.control_plane.state.people import ProjectRole
 from neon_services.control_plane.state.secrets import PasswordSeal, new_api_key
 from neon_services.ground.auth import KeyRing
 from neon_services.ground.cluster_epoch import wait_for_end
@@ -66,8 +64,8 @@ from neon_services.ground.remote_storage import RemoteStorage, open_remote_stora
 from neon_services.ground.storage.encrypted import EncryptedStorage
 from neon_services.ground.storage.filling import refuse_incomplete
 from neon_services.ground.supervision import supervise
+from neon_services.protocols import shared_options
 from neon_services.protocols.admin_commands import Command, operator_name
-from neon_services.protocols.backup_reports import SCHEDULE_DIRECTORY
 
 log = logging.getLogger(__name__)
 
@@ -143,13 +141,7 @@ def make_parser() -> argparse.ArgumentParser:
     run.add_argument(
         "--mirror-url", default="", metavar="URL", help="of neon-mirror, whose status is then part of the cluster's"
     )
-    run.add_argument(
-        "--backup-reports",
-        type=Path,
-        default=Path(SCHEDULE_DIRECTORY),
-        metavar="DIR",
-        help="the --reports of this host's scheduled backups, whose problems are part of the status (default: %(default)s)",
-    )
+    shared_options.backup_reports(run)
     run.add_argument(
         "--oidc-config", type=Path, metavar="FILE", help="JSON file with the OIDC provider that users sign in with"
     )
@@ -174,12 +166,7 @@ def make_parser() -> argparse.ArgumentParser:
         help="extensions that the owner of a project may create, besides those that Postgres trusts (docs/use/roles.md)",
     )
     key.add_argument("--version", action="version", version=f"neon-api-key {__version__}")
-    key.add_argument("--name", required=True, help="name that describes the key's purpose")
-    key.add_argument("--project", metavar="ID", help="restrict the key to this project")
-    key.add_argument("--read-only", action="store_true", help="restrict the key to read-only requests")
-    key.add_argument("--role", choices=get_args(ProjectRole), help="restrict the key to this role")
-    key.add_argument("--branch", metavar="ID", help="restrict the key to this branch and its descendants")
-    key.add_argument("--expires-at", metavar="TIME", help="when the key expires, such as 2030-01-31T00:00:00Z")
+    shared_options.api_key(key)
     return parser
 
 

@@ -19,6 +19,7 @@ from neon_services.mirror.restore import choose_point, format_time, restore, ver
 from neon_services.mirror.service import Mirror
 from neon_services.mirror.site import Site, place_of
 from neon_services.mirror.store import Store
+from neon_services.protocols import shared_options
 
 _PARTS = {"control": "control planes", "pages": "pageservers", "wal": "safekeepers"}
 _RETENTION_MIN_S = 3600
@@ -41,9 +42,7 @@ def make_parser() -> argparse.ArgumentParser:
         for part, owners in _PARTS.items():
             command.add_argument(f"--{prefix}{part}", required=True, metavar="TABLE", help=f"{which} storage of {owners}")
     for command in (check, fill):
-        command.add_argument(
-            "--time", help="the last point up to this time, such as 2026-12-30T12:00:00Z (default: the newest)"
-        )
+        shared_options.restore_point(command)
     fill.add_argument("--hosts-have-data", action="store_true", help="refuse, unless this restore is complete already")
     add = run.add_argument
     add("--retention", default="14d", metavar="DURATION", help="keep restore points this long (default: %(default)s)")

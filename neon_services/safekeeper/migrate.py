@@ -13,7 +13,6 @@ import logging
 import sys
 import time
 from collections.abc import Generator
-from pathlib import Path
 from typing import Any
 
 import aiohttp
@@ -37,6 +36,7 @@ from neon_services.ground.auth import TokenSource
 from neon_services.ground.errors import ConfigError, NeonError, ProtocolViolation
 from neon_services.ground.process import configure_logging, run_service
 from neon_services.ground.units import parse_duration_ms
+from neon_services.protocols import shared_options
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration, SafekeeperId
 from neon_services.safekeeper.access import TOKEN_VARIABLE
 from neon_services.safekeeper.migration_row import RowFile
@@ -188,19 +188,7 @@ def make_parser() -> argparse.ArgumentParser:
     """The options."""
     parser = argparse.ArgumentParser("migrate", description="Move a timeline to other safekeepers", allow_abbrev=False)
     parser.add_argument("--version", action="version", version=f"migrate {__version__}")
-    parser.add_argument("--row", required=True, type=Path, metavar="FILE", help="the timeline's row, a JSON file")
-    what = parser.add_mutually_exclusive_group()
-    what.add_argument("--to", metavar="ID,ID,...", help="the new set of safekeepers; without it, finish a change in progress")
-    what.add_argument("--abort", action="store_true", help="roll back to the old set of safekeepers")
-    parser.add_argument("--compute-hook", metavar="URL", help="PUT the list of safekeepers to this URL whenever it changes")
-    parser.add_argument(
-        "--auth-token-path",
-        type=Path,
-        metavar="PATH",
-        help=f"file with a token of scope safekeeperdata (default: the environment variable {TOKEN_VARIABLE})",
-    )
-    parser.add_argument("--ssl-ca-file", type=Path, metavar="PATH", help="CA certificates to trust instead of the system's")
-    parser.add_argument("--timeout", default="10m", metavar="DURATION", help="how long to wait for lagging members")
+    shared_options.migration(parser)
     return parser
 
 

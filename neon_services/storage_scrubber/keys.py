@@ -11,20 +11,15 @@ from neon_services.ground.remote_storage import open_remote_storage, parse_remot
 from neon_services.ground.storage.encrypted import EncryptedStorage
 from neon_services.ground.storage.filling import refuse_incomplete
 from neon_services.ground.storage.root_keys import CACHED_S, KeyUnavailable, RootKeys
+from neon_services.protocols import shared_options
 
 
 def make_parser() -> argparse.ArgumentParser:
     """The command line."""
     parser = argparse.ArgumentParser("neon-keys", description=__doc__, allow_abbrev=False)
     parser.add_argument("--version", action="version", version=f"neon-keys {__version__}")
-    parser.add_argument(
-        "command",
-        choices=("check", "rewrap", "retire"),
-        help="check: fail unless the root keys are those of all keys; rewrap: wrap all keys by all root keys; "
-        "retire: the same, and delete their wrappings by other root keys",
-    )
     parser.add_argument("--remote-storage", required=True, metavar="TABLE", help="that of the control planes, or of a mirror")
-    parser.add_argument("--stdin", action="store_true", help="read the root keys from standard input instead")
+    shared_options.encryption_keys(parser)
     return parser
 
 

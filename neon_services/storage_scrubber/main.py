@@ -16,6 +16,7 @@ from neon_services.ground.process import configure_logging, run_service
 from neon_services.ground.remote_storage import RemoteStorage, open_remote_storage, parse_remote_storage_option
 from neon_services.ground.units import parse_duration_ms
 from neon_services.pageserver.layers.shard import TenantShardId
+from neon_services.protocols import shared_options
 from neon_services.storage_scrubber.findings import Damage, Findings
 from neon_services.storage_scrubber.pages import check_shard
 from neon_services.storage_scrubber.unnamed import find_unnamed
@@ -49,15 +50,7 @@ def make_parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("--pages", metavar="TOML", help="object storage of the pageservers' layers")
     add("--wal", metavar="TOML", help="object storage of the safekeepers' WAL")
-    add("--tenant", metavar="ID", help="check this tenant only")
-    add("--delete-unnamed", action="store_true",
-        help="delete orphaned layers, which no index references and no running pageserver can still reference")  # fmt: skip
-    add(
-        "--grace-period",
-        default="7d",
-        metavar="DURATION",
-        help="--delete-unnamed keeps orphaned layers younger than this (default: 7d)",
-    )
+    shared_options.bucket_check(parser)
     add("--version", action="version", version=f"storage_scrubber {__version__}")
     return parser
 

@@ -61,7 +61,7 @@ def lose_the_site() -> None:
             cluster.lab("destroy", *old)
         if found := cluster.lab("exec", "far", "--", "sh", "-c", f"grep -rl {_MARKER} /var/lib/mirror; test $? = 1"):
             raise Failed(f"the mirror has plain text: {found}")
-        say(cluster.lab("exec", "far", "--", *documented("neon-mirror verify").split()).strip())
+        say(cluster.lab("exec", "far", "--", *documented("sudo neon-admin mirror verify").split()[1:]).strip())  # as root
 
         cluster.groups = groups(*new) | far
         cluster.make_hosts(*new)

@@ -68,10 +68,11 @@ def look_around(operator: Operator) -> None:
     expect(on("one", documented("sudo neon-admin status")), "Tenants: 2, timelines: 3. Healthy.")
     expect(on("two", documented("sudo neon-admin status")), "(on this host's pageserver). Healthy.")
     expect(on("one", "setpriv --reuid nobody neon-admin status", 2), "run neon-admin with sudo")
-    expect(on("one", documented("sudo neon-api-key --name YOU", {"YOU": "operator"})), "napi_")
+    expect(on("one", documented("sudo neon-admin api-key --name YOU", {"YOU": "operator"})), "napi_")
     timelines = json.loads(on("one", "neon-admin timelines --json"))["rows"]
     project_id = next(row["project_id"] for row in timelines if row["project"] == "shop")
-    expect(on("one", documented("sudo neon-api-key --name ci", {"ID": project_id})), "napi_")
+    expect(on("one", documented("sudo neon-admin api-key --name ci", {"ID": project_id})), "napi_")
+    expect(on("one", "neon-api-key --name script"), "napi_")
     expect(on("one", "neon-api-key --version"), on("one", "neon-admin --version").replace("neon-admin", "neon-api-key"))
     expect(on("one", documented("systemctl list-units")), "safekeeper@1", "control_plane", "storage_broker", "proxy")
     expect(on("three", documented("systemctl list-units")), "compute@three", "compute_agent")
@@ -104,14 +105,12 @@ def check_the_bucket(operator: Operator) -> None:
     )  # hosts share processors
     on("two", documented("systemctl start recovery_drill"))
     expect(on("two", documented("journalctl -u recovery_drill")), "is intact in the bucket")
-    store = on("two", "grep ^remote_storage /etc/neon/pageserver-1/pageserver.toml | grep -o 'http://[^\"]*'")
-    programs = on("two", "grep -o '/opt/neon/[^ ]*/bin' /etc/systemd/system/pageserver@1.service").strip()
-    access = f"AWS_ENDPOINT_URL={store.split()[0]} AWS_SHARED_CREDENTIALS_FILE=/etc/neon/remote_storage.credentials"
-    scrub = f"PATH={programs}:$PATH {access} {documented('storage_scrubber --pages')}"
+    scrub = documented("sudo neon-admin check-bucket")
     # a partial segment is uploaded only after minutes, so a young cluster may have no WAL in the bucket
     operator.sql("CREATE TABLE first_segment AS SELECT repeat('x', 1000) FROM generate_series(1, 20000)")
     wait_until(lambda: "found no safekeeper data" not in on("two", scrub, 0, 2), "WAL to reach the bucket", 180)
     say(on("two", scrub))
+    expect(on("one", scrub), "everything is intact")
     on("one", "systemctl stop object_store")
     operator.sql("CREATE TABLE filler AS SELECT repeat('x', 1000) FROM generate_series(1, 20000)")  # fills a segment of WAL
     command = documented("journalctl -u 'safekeeper@*' -g bucket")

@@ -1,13 +1,19 @@
 """What neon-admin concludes and prints, without services."""
 
+import argparse
 import json
+from typing import get_args
 
 import pytest
 
+from neon_services.admin import programs
 from neon_services.admin.cluster import Cluster, Tenant, Timeline
+from neon_services.admin.main import main
 from neon_services.admin.output import Result
 from neon_services.admin.repair import Copy, divergences
+from neon_services.control_plane.state.people import ProjectRole
 from neon_services.ground.errors import ConfigError
+from neon_services.protocols import shared_options
 from neon_services.protocols.safekeeper_messages import TermLsn
 
 
@@ -51,3 +57,37 @@ def test_a_name_must_mean_one_thing(monkeypatch):
         cluster.tenant("shop")
     with pytest.raises(ConfigError, match="2 timelines match"):
         cluster.timeline("shop/main")
+
+
+@pytest.mark.parametrize(
+    ("storage", "words", "fix"),
+    [
+        ("{}", "api-key --name x", "group control_plane, or add --local"),
+        ('{"mirror": "{}"}', "check-bucket", "group control_plane or pageservers"),
+        ('{"control": "{}"}', "mirror verify", "group bucket_mirror"),
+        ('{"control": "{}"}', "encryption-keys check", "not encrypted"),
+        ('{"mirror": "{}", "as_service": ["runuser"]}', "mirror points", "with sudo"),
+        ("[]", "check-bucket", "run site.yml"),
+        ("{}", "--data absent api-key --name x", "start neon-local first"),
+    ],
+)
+def test_a_command_in_the_wrong_place_names_the_fix(storage, words, fix, monkeypatch, capsys, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(programs.STORAGE_VARIABLE, storage)
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    assert main(words.split()) == 2
+    (said,) = capsys.readouterr().err.splitlines()
+    assert fix in said and not list(tmp_path.iterdir())
+
+
+def test_migrate_gets_the_hosts_token(monkeypatch, tmp_path):
+    forwarded, token = [], tmp_path / "token"
+    token.write_text("t")
+    monkeypatch.setattr(programs, "_run", lambda _, arguments: forwarded.extend(programs._forwarded(arguments)))
+    assert main(["--safekeeper-token-file", str(token), "migrate", "--row", "a b", "--abort"]) == 0
+    assert forwarded == ["--row=a b", "--abort", f"--auth-token-path={token}", "--timeout=10m"]
+
+
+def test_a_key_can_have_every_role():
+    (role,) = (action for action in shared_options.api_key(argparse.ArgumentParser()) if action.dest == "role")
+    assert role.choices == get_args(ProjectRole)

@@ -10,7 +10,9 @@ from unittest import mock
 from tools.reference.pages import ROOT, codes, plain, table
 
 #: Commands that are run as ``python -m MODULE``.
-_MODULES = ("neon_services.safekeeper.migrate", "neon_services.local.recovery_drill", "neon_services.storage_scrubber.probe")
+_MODULES = ("neon_services.local.recovery_drill", "neon_services.storage_scrubber.probe")
+#: The manual has these as subcommands of neon-admin.
+_BEHIND_ADMIN = ("neon-keys", "storage_scrubber")
 #: Defaults that are computed from the machine, by command and destination.
 _DERIVED = {("compute_agent", "max_running"), ("compute_agent", "compute_units"), ("neon-local", "data")}
 
@@ -72,7 +74,7 @@ def _rows(command: str, parser: argparse.ArgumentParser, inherited: frozenset[st
 def regions() -> dict[str, str]:
     """A table for each command."""
     scripts = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"]
-    modules = {name: target.partition(":")[0] for name, target in scripts.items()}
+    modules = {name: target.partition(":")[0] for name, target in scripts.items() if name not in _BEHIND_ADMIN}
     modules |= {module.rpartition(".")[2]: module for module in _MODULES}
     common = frozenset({"--help", "--version"})
     return {name: table(("flag", "default", "description"), _rows(name, parser_of(m), common)) for name, m in modules.items()}

@@ -13,7 +13,7 @@ from neon_services.admin.cluster import Cluster
 from neon_services.admin.output import Result
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.units import parse_duration
-from neon_services.protocols.backup_reports import SCHEDULE_DIRECTORY, DrillReport
+from neon_services.protocols.backup_reports import DrillReport
 
 
 def _duration(text: str) -> float:
@@ -78,16 +78,6 @@ def add_verify_options(parser: argparse.ArgumentParser) -> None:
     add("--directory", type=_directory, metavar="DIR", help="where there is room for the restore (default: $TMPDIR or /tmp)")
     add("--pg-distrib-dir", type=Path, metavar="DIR", help="has MAJOR/bin (default: /usr/lib/postgresql)")
     add("--rotate", action="store_true", help="with --reports: only the branch that has waited longest, and those that failed")
-
-
-def add_status_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--backup-reports",
-        type=Path,
-        default=Path(SCHEDULE_DIRECTORY),
-        metavar="DIR",
-        help="the --reports of scheduled backups (default: %(default)s)",
-    )
 
 
 def _prepare_process() -> None:

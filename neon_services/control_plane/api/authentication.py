@@ -57,7 +57,8 @@ def authenticate(request: web.Request, state: State) -> str:
         found = found or next((i for i, user in users if user.sessions.get(cli_hash(digest), 0) > now), None)
         if found is None:
             raise Refused(
-                401, "authentication failed, unknown API key: send `Authorization: Bearer KEY`, with a key from `neon-api-key`"
+                401,
+                "authentication failed, unknown API key: send `Authorization: Bearer KEY` with a key from `neon-admin api-key`",
             )
     if (key := keys.get(found)) and 0 < key.expires_at <= now:
         when = datetime.fromtimestamp(key.expires_at, UTC)

@@ -26,7 +26,19 @@ __bucket_mirror_credentials:
 __bucket_mirror_authorities:
   - {path: "{{ cluster_config_dir }}/remote_storage.ca.pem", content: "{{ remote_storage_ca_certificate }}", mode: "0644"}
   - {path: "{{ cluster_config_dir }}/bucket_mirror.ca.pem", content: "{{ bucket_mirror_ca_certificate }}", mode: "0644"}
+__bucket_mirror_for_admin:
+  mirror: "{{ __bucket_mirror_table }}"
+  encrypted: "{{ remote_storage_encryption | length > 0 }}"
+  libraries: "{{ neon_services_release_dir }}/postgres"
+  as_service: "{{ __bucket_mirror_as_service }}"
 __bucket_mirror_commands:
+  - path: /usr/local/sbin/neon-admin
+    content: |
+      #!/bin/sh
+      # Ansible managed
+      export NEON_ADMIN_STORAGE={{ __bucket_mirror_for_admin | to_json | quote }}
+      exec {{ neon_services_release_dir }}/bin/neon-admin "$@"
+    mode: "0755"
   - path: /usr/local/sbin/neon-mirror
     content: |
       #!/bin/sh

@@ -42,6 +42,13 @@ __remote_storage_root_keys:
   fixed: the bucket is encrypted with it. Restore remote_storage_encryption_key, or run playbooks/rotate_root_key.yml to its end
 # Runs a command as the services do.
 remote_storage_as_service: "{{ ['runuser', '-u', cluster_user, '--', 'env', '--chdir=/'] + remote_storage_environment }}"
+# How neon-admin opens the bucket: Storage in neon_services/admin/programs.py.
+remote_storage_for_admin:
+  pages: "{{ remote_storage_pageserver | to_toml_value }}"
+  wal: "{{ remote_storage_safekeeper | to_toml_value }}"
+  encrypted: "{{ remote_storage_encryption | length > 0 }}"
+  libraries: "{{ neon_services_release_dir }}/postgres"
+  as_service: "{{ remote_storage_as_service }}"
 # Tells a recovery whether it has the key that sealed the passwords in the bucket.
 remote_storage_password_key: "{{ control_plane_password_key | neon_fingerprint if control_plane_password_key is defined else '' }}"
 # What each service that uses the storage writes to its host first: keys, and what stands in for a bucket, if any.

@@ -1,5 +1,6 @@
 """``make local`` as its user meets it: the real command in a process, stopped and killed in every way, with its data kept."""
 
+import json
 import os
 import re
 import signal
@@ -15,8 +16,8 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from neon_services.local.processes import end_leftovers, find_marked, give_to_services, kill
-from neon_services.local.services import installed_majors
+from neon_services.local.processes import SCRIPTS, end_leftovers, find_marked, give_to_services, kill
+from neon_services.local.services import http, installed_majors
 from neon_services.local.state import read_state
 from tests.manual import REPOSITORY, documented
 from tests.manual.shell import Shell
@@ -182,6 +183,44 @@ def test_the_command_is_killed_in_its_first_start(local: Local) -> None:
     wait_until(lambda: list(local.data.glob("pageserver/tenants/*/timelines/*")), "the creation of a database", 60)
     local.signal(signal.SIGKILL)
     assert execute(local.start(), "select 1") == [(1,)]
+
+
+@pytest.mark.long
+def test_neon_admin_finds_the_bucket(local: Local) -> None:
+    local.argv.append("--encrypt")
+    execute(local.start(300), "create table t as select 1")
+    shell = Shell(local.data.parent, SUDO_USER="ada")
+    shell.install("neon-admin", SCRIPTS / "neon-admin", "--data", local.data.name)
+    api = f"http://127.0.0.1:{json.loads((local.data / 'state.json').read_text())['ports']['control plane']}/api/v2"
+    (key,) = shell.run(documented("sudo neon-admin api-key --name YOU")).splitlines()
+    (project,) = http("GET", f"{api}/projects", token=key)["projects"]
+    narrow = json.loads(shell.run(documented("sudo neon-admin api-key --name ci", {"ID": project["id"]}) + " --json"))
+    with pytest.raises(OSError, match="403"):
+        http("DELETE", f"{api}/projects/{project['id']}", token=narrow["message"])
+    assert "2 keys fit root key" in shell.run(documented("sudo neon-admin encryption-keys check"))
+    check = documented("sudo neon-admin check-bucket")
+    wait_until(lambda: list(local.data.glob("remote-wal/*/*/0*")), "WAL to reach the bucket")
+    assert shell.run(f"{check} --tenant {project['id']}").endswith("everything is intact\n")
+    events = ("neon-api-key", "neon-admin encryption-keys", "neon-admin check-bucket", "ada@")
+    wait_until(lambda: all(event in str(http("GET", f"{api}/audit", token=key)) for event in events), "the audit events")
+    for words, status, cause in (
+        ("api-key --name x --project absent", 1, "absent"),
+        ("api-key --name x --project '' --role viewer", 1, "is empty"),
+        ("check-bucket --grace-period soon", 2, "--grace-period"),
+        (f"check-bucket --tenant {'0' * 32}", 2, "error: found no pageserver data"),
+        ("mirror points", 2, "bucket_mirror"),
+        ("migrate --row row.json", 2, "move timeline"),
+    ):
+        (said,) = shell.run(f"neon-admin {words}", status=status).splitlines()
+        assert said.startswith("error: ") and cause in said
+    local.signal(signal.SIGINT)
+    assert local.wait() == 0, local.text
+    assert {path.owner() for path in local.data.glob("remote/**/*")} == {local.data.owner()}
+
+    for layer in local.data.glob("remote/tenants/*/timelines/*/*__*"):
+        layer.write_bytes(layer.read_bytes()[::-1])
+    said = shell.run(check, status=3)
+    assert "CORRUPT" in said and "problem: objects are corrupt" in said and "slow Python" not in said
 
 
 @pytest.mark.long

@@ -66,7 +66,7 @@ def test_the_brokers_news_and_a_move_without_a_control_plane(shell):
             assert str(cluster.timeline) in json.dumps(json.loads(curl.stdout.readline()))
         compute.process.stop(60)
         row = write_row(cluster)
-        shell.run(documented("python -m neon_services.safekeeper.migrate", {"FILE": row}))
+        shell.run(documented("sudo neon-admin migrate", {"FILE": row}))
         members = cluster.safekeepers[3].status(cluster.tenant, cluster.timeline)["mconf"]["members"]
         assert [member["id"] for member in members] == [2, 3, 4]
 

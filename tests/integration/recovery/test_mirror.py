@@ -18,6 +18,8 @@ from neon_services.local.processes import AS_USER, SCRIPTS
 from neon_services.mirror.formats import Head
 from neon_services.mirror.restore import choose_point
 from neon_services.mirror.store import Store
+from tests.manual import documented
+from tests.manual.shell import Shell
 from tests.support.control_plane_support import Project, running_whole
 from tests.support.mirror_support import Mirrored
 from tests.waiting import wait_until
@@ -118,6 +120,11 @@ def test_an_encrypted_site_and_its_bucket_vanish():
         assert with_marker(path for path in (whole.base / "safekeeper1").rglob("0*") if path.is_file())
         assert not with_marker([*whole.bucket_files(), *filter(lambda p: p.is_file(), (whole.base / "second-site").rglob("*"))])
         assert "is intact" in whole.run_mirror("verify", whole.mirror_option)
+        storage = {"mirror": whole.mirror_option.removeprefix("--mirror="), "encrypted": True}
+        shell = Shell(whole.base / "operator", NEON_ADMIN_STORAGE=json.dumps(storage))
+        assert "is intact" in shell.run(documented("sudo neon-admin mirror verify"))
+        assert "restore points from" in shell.run(documented("sudo neon-admin mirror points"))
+        assert "keys fit root key" in shell.run(documented("sudo neon-admin encryption-keys check"))
 
         report, _ = whole.recover_from_mirror()
         assert "2 branches" in report

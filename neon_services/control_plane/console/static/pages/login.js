@@ -7,7 +7,7 @@ import { actions, button, show, warning } from "../lib/ui.js";
 /** @param {string} reason why the last session ended @param {() => Promise<void>} proceed */
 export default function login(reason, proceed) {
   const control = input("key", { type: "password", required: true, placeholder: "napi_…", autocomplete: "current-password" });
-  const key = field("API key", control, ["An operator creates one with ", h("code", "neon-api-key"), "."]);
+  const key = field("API key", control, ["An operator creates one with ", h("code", "neon-admin api-key"), "."]);
   const title = h("div", h("h1", "Postgres console"), h("p.muted", "Log in to manage your projects and branches."));
   const submit = (values) => logIn(values.key.trim()).then(proceed);
   const provider = h("div");
