@@ -63,6 +63,16 @@ class Database:
         self.sockets = pgdata.parent
         self.log = pgdata.with_suffix(".log")
 
+    def initdb(self, *options: str, **environment: str) -> None:
+        """Make a stock data directory, with only the port and the socket configured. ``options`` override the usual ones."""
+        usual = ("-U", self.superuser, "-A", "trust", "--no-sync", "--locale=C.UTF-8")
+        run(self.bin / "initdb", "-D", self.pgdata, *usual, *options, **environment)
+        self.configure(port=self.port, unix_socket_directories=self.sockets)
+
+    def configure(self, **settings: object) -> None:
+        with (self.pgdata / "postgresql.conf").open("a") as conf:
+            conf.writelines(f"{name} = '{value}'\n" for name, value in settings.items())
+
     def start(self, *options: str, check: bool = True, **environment: str) -> subprocess.CompletedProcess[str]:
         """pg_ctl start; with ``check=False`` the failure is the caller's."""
         self.log.unlink(missing_ok=True)
@@ -144,10 +154,8 @@ def _descriptor_users(pgdata: Path) -> list[int]:
 def running_stock(pgdata: Path) -> Iterator[Database]:
     """An ordinary Postgres that publishes and subscribes."""
     made = Database(pgdata)
-    run(made.bin / "initdb", "-D", made.pgdata, "-U", SUPERUSER, "-A", "trust", "--no-sync", "--locale=C.UTF-8")
-    with (made.pgdata / "postgresql.conf").open("a") as conf:
-        conf.write(f"port={made.port}\nunix_socket_directories='{made.sockets}'\nlisten_addresses='127.0.0.1'\n")
-        conf.write("fsync=off\nwal_level=logical\nwal_retrieve_retry_interval='200ms'\n")
+    made.initdb()
+    made.configure(listen_addresses="127.0.0.1", fsync="off", wal_level="logical", wal_retrieve_retry_interval="200ms")
     made.start()
     try:
         yield made
@@ -171,9 +179,8 @@ insert into changing select g, 0 from generate_series(1, 5000) g;
 def make_source(base: Path) -> Database:
     """A cleanly stopped cluster with some tables in two databases."""
     source = Database(base / "source")
-    run(source.bin / "initdb", "-D", source.pgdata, "-U", SUPERUSER, "-A", "trust", "--no-sync", "--locale=C.UTF-8")
-    with (source.pgdata / "postgresql.conf").open("a") as conf:
-        conf.write(f"port={source.port}\nunix_socket_directories='{source.sockets}'\nlisten_addresses=''\nfsync=off\n")
+    source.initdb()
+    source.configure(listen_addresses="", fsync="off")
     source.start()
     with source.connect() as connection:
         for statement in SOURCE_SQL.split(";\n"):

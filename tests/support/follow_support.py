@@ -43,10 +43,6 @@ class Source(Database):
         super().__init__(directory / f"s{next(_NUMBERS)}", major=major)
         self.authority = directory / "ca-source.pem"
 
-    def configure(self, **settings):
-        with (self.pgdata / "postgresql.conf").open("a") as conf:
-            conf.writelines(f"{name} = '{value}'\n" for name, value in settings.items())
-
     def sql(self, *statements, database="shop"):
         """The rows of the last statement."""
         with self.connect(database) as session:
@@ -85,13 +81,13 @@ class Sources(contextlib.ExitStack):
 
     def primary(self, *initdb, **settings):
         made = self._new()
-        run(made.bin / "initdb", "-D", made.pgdata, "-U", "postgres", "-N", "--locale=C.UTF-8", *initdb)
+        made.initdb(*initdb)
         self._authority.install(made.pgdata, "127.0.0.1")
         for name in ("server.key", "server.crt"):
             give_to_services(made.pgdata / name)
             (made.pgdata / name).chmod(0o600)
         (made.pgdata / "pg_hba.conf").write_text(_HBA)
-        place = {"port": made.port, "unix_socket_directories": made.sockets, "listen_addresses": "127.0.0.1", "ssl": "on"}
+        place = {"listen_addresses": "127.0.0.1", "ssl": "on"}
         made.configure(**place | {"fsync": "off", "shared_buffers": "32MB", "dynamic_shared_memory_type": "mmap"} | settings)
         made.start()
         roles = (f"create role mover login replication password $${PASSWORD}$$", f"alter role postgres password $${PASSWORD}$$")

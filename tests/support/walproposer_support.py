@@ -6,7 +6,6 @@ import os
 import random
 import re
 import struct
-import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -16,13 +15,13 @@ from neon_services.consensus.acceptor import Acceptor, AcceptorState, ProposerCo
 from neon_services.ground.errors import NeonError, ProtocolViolation, StaleGeneration
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
-from neon_services.local.services import POSTGRES
 from neon_services.protocols import pgwire
 from neon_services.protocols.feedback import PageserverFeedback
 from neon_services.protocols.pgserver import EndConnection, PgServer, ServerConnection
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration, parse_proposer_message
 from simulation.consensus.model_storage import ModelStorage, ModelWal
-from tests.support.cluster import USER, Process, free_port, make_directory, wait_until
+from tests.support.cluster import Process, free_port, make_directory, wait_until
+from tests.support.compute_fixture import Database
 
 SCRIPTS = Path(sys.executable).parent
 
@@ -140,45 +139,18 @@ class _Handler:
                 await asyncio.sleep(0.02)
 
 
-class PlainPostgres:
+class PlainPostgres(Database):
     """A stock server whose commits wait for the walproposer."""
 
     def __init__(self, base: Path, major: int) -> None:
-        self.bin = POSTGRES / str(major) / "bin"
+        super().__init__(base / "pgdata", major=major)
         self.base = base
-        self.data = base / "pgdata"
-        self.port = free_port()
         make_directory(base)
-        self._run("initdb", "-D", str(self.data), "-U", "cloud_admin", "--no-sync", "-A", "trust")
-        settings = {
-            "port": self.port,
-            "listen_addresses": "'127.0.0.1'",
-            "unix_socket_directories": f"'{base}'",
-            "fsync": "off",
-            "synchronous_standby_names": "walproposer",
-            "wal_level": "logical",
-            "max_wal_senders": 10,
-            "shared_buffers": "32MB",
-            "wal_sender_timeout": "5s",
-            "restart_after_crash": "off",
-            "wal_keep_size": "1GB",
-        }
-        with (self.data / "postgresql.conf").open("a") as conf:
-            conf.writelines(f"{name} = {value}\n" for name, value in settings.items())
-        self.process = Process("postgres", [str(self.bin / "postgres"), "-D", str(self.data)], base / "run")
-
-    def _run(self, program: str, *arguments: str, check: bool = True) -> str:
-        done = subprocess.run(
-            [str(self.bin / program), *arguments],
-            user=USER,
-            group=USER,
-            extra_groups=[],
-            cwd="/",
-            capture_output=True,
-            text=True,
-        )
-        assert done.returncode == 0 or not check, done.stderr
-        return done.stdout
+        self.initdb()
+        self.configure(listen_addresses="127.0.0.1", fsync="off", shared_buffers="32MB", restart_after_crash="off")
+        self.configure(synchronous_standby_names="walproposer", max_wal_senders=10, wal_sender_timeout="5s")
+        self.configure(wal_level="logical", wal_keep_size="1GB")
+        self.process = Process("postgres", [str(self.bin / "postgres"), "-D", str(self.pgdata)], base / "run")
 
     @property
     def dsn(self) -> str:
@@ -186,9 +158,9 @@ class PlainPostgres:
 
     def end_of_wal(self) -> Lsn:
         """Of the stopped server: the end of its shutdown checkpoint, where the next WAL goes."""
-        text = self._run("pg_controldata", str(self.data))
+        text = self.program("pg_controldata", str(self.pgdata)).stdout
         redo = parse_lsn(next(line.split()[-1] for line in text.splitlines() if line.startswith("Latest checkpoint location")))
-        segment = self._run("pg_waldump", "-s", format_lsn(redo), "-p", str(self.data / "pg_wal"), check=False)
+        segment = self.program("pg_waldump", "-s", format_lsn(redo), "-p", str(self.pgdata / "pg_wal"), check=False).stdout
         assert "CHECKPOINT_SHUTDOWN" in segment
         return redo
 
@@ -198,7 +170,7 @@ class PlainPostgres:
         while begin < end:
             name = f"{1:08X}{begin // size // 256:08X}{begin // size % 256:08X}"
             until = min(end, (begin // size + 1) * size)
-            with (self.data / "pg_wal" / name).open("rb") as file:
+            with (self.pgdata / "pg_wal" / name).open("rb") as file:
                 file.seek(begin % size)
                 out += file.read(until - begin)
             begin = Lsn(until)
@@ -206,7 +178,7 @@ class PlainPostgres:
 
     def start(self) -> None:
         self.process.start()
-        wait_until(lambda: (self.data / "postmaster.pid").read_text().rstrip().endswith("ready"), "postgres", 30)
+        wait_until(lambda: (self.pgdata / "postmaster.pid").read_text().rstrip().endswith("ready"), "postgres", 30)
 
 
 class WalProposerProcess:

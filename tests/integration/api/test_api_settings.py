@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from tests.support.api_support import ApiProject, now
-from tests.support.compute_fixture import Database, run
+from tests.support.compute_fixture import Database
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -28,9 +28,7 @@ def without_usage(branches):
 
 def test_the_documented_settings_are_the_only_ones_that_differ_from_initdb(new_project, whole):
     stock = Database(whole.base / "stock")
-    run("env", "TZ=UTC", stock.bin / "initdb", "-D", stock.pgdata, "-U", "cloud_admin", "-A", "trust", "-N", "--locale=C.UTF-8")
-    with (stock.pgdata / "postgresql.conf").open("a") as conf:
-        conf.write(f"port = {stock.port}\nunix_socket_directories = '{stock.sockets}'\n")
+    stock.initdb(TZ="UTC")
     stock.start()
     try:
         with psycopg.connect(host="127.0.0.1", port=stock.port, user="cloud_admin", dbname="postgres") as session:

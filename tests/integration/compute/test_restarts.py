@@ -14,7 +14,7 @@ from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, format_lsn, segment_
 from neon_services.wal.control_data import ControlFile, DBState
 from tests.history.pages import fullbackup, members
 from tests.support.cluster import Cluster, Compute, make_directory, wait_until
-from tests.support.compute_fixture import Database, run
+from tests.support.compute_fixture import Database
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
@@ -32,10 +32,8 @@ class Stock(Database):
 
     def __init__(self, base: Path) -> None:
         super().__init__(base / "stock")
-        run(self.bin / "initdb", "-D", self.pgdata, "-U", "cloud_admin", "-A", "trust", "--no-sync", "--locale=C.UTF-8")
-        lines = {"port": self.port, "unix_socket_directories": self.sockets, "listen_addresses": "", "fsync": "off", **SETTINGS}
-        with (self.pgdata / "postgresql.conf").open("a") as conf:
-            conf.writelines(f"{name} = '{value}'\n" for name, value in lines.items())
+        self.initdb()
+        self.configure(listen_addresses="", fsync="off", **SETTINGS)
         self.start()
 
 

@@ -51,17 +51,15 @@ def sql(server, *statements, database="postgres"):
 def old(whole):
     """As Debian lays it out, with the configuration outside the data directory."""
     old, etc = Database(whole.base / "old"), whole.base / "etc"
-    run(old.bin / "initdb", "-D", old.pgdata, "-U", "postgres", "-N", "-k", "--locale=en_US.UTF-8", "--wal-segsize=64")
+    old.initdb("-U", "postgres", "-k", "--locale=en_US.UTF-8", "--wal-segsize=64")
+    old.configure(listen_addresses="127.0.0.1", fsync="off", hba_file=etc / "pg_hba.conf", ident_file=etc / "pg_ident.conf")
+    old.configure(timezone="Asia/Tokyo", max_prepared_transactions=3, max_logical_replication_workers=0)
     make_directory(etc)
     for name in ("postgresql.conf", "pg_hba.conf", "pg_ident.conf"):
         (old.pgdata / name).rename(etc / name)
     (etc / "pg_hba.conf").write_text(
         "local all,replication all trust\nhost all all 127.0.0.1/32 md5\nhost replication mover 127.0.0.1/32 md5\n"
     )
-    with (etc / "postgresql.conf").open("a") as conf:
-        conf.write(f"port={old.port}\nunix_socket_directories='{old.sockets}'\nlisten_addresses='127.0.0.1'\nfsync=off\n")
-        conf.write(f"hba_file='{etc}/pg_hba.conf'\nident_file='{etc}/pg_ident.conf'\n")
-        conf.write("timezone='Asia/Tokyo'\nmax_prepared_transactions=3\nmax_logical_replication_workers=0\n")
     old.start(f"-c config_file={etc}/postgresql.conf -c max_replication_slots=20")
     try:
         roles = {"mover": "replication", "unlisted": "replication", "app": "", "neondb_owner": ""}

@@ -1,9 +1,6 @@
 """WAL that a real Postgres wrote: stored, recovered and read back byte for byte, also by Postgres's own receiver."""
 
-import os
-import pwd
 import shutil
-import subprocess
 import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -14,6 +11,7 @@ import pytest
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, format_lsn
 from neon_services.wal.scanner import WalScanner, find_end_of_wal
 from tests.support.safekeeper_support import ScriptedProposer, Service, new_ttid, read_stream, running_fleet, until
+from tests.unit.wal.stock_postgres import stock_postgres
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 SQL = """
@@ -47,45 +45,17 @@ class Source:
 
 @pytest.fixture(scope="module")
 def source() -> Iterator[Source]:
-    programs = installed()
-    base = Path(tempfile.mkdtemp(prefix="safekeeper-wal-", dir="/tmp"))  # the server's user must be able to enter it
-    entry = pwd.getpwnam("postgres")
-    os.chown(base, entry.pw_uid, entry.pw_gid)
-
-    def run(*argv: str, text: str | None = None) -> str:
-        done = subprocess.run(
-            argv, input=text, capture_output=True, text=True, user="postgres", cwd=base, timeout=120, check=False
-        )
-        assert done.returncode == 0, f"{argv}: {done.stdout}{done.stderr}"
-        return done.stdout
-
-    data = base / "data"
-    try:
-        run(f"{programs}/initdb", "-D", str(data), "-N", "-A", "trust")
-        options = f"-c listen_addresses= -c unix_socket_directories={base} -c fsync=off -c wal_keep_size=1GB -c wal_recycle=off"
-        run(f"{programs}/pg_ctl", "-D", str(data), "-w", "-l", str(base / "log"), "-o", options, "start")
-        try:
-            run(f"{programs}/psql", "-X", "-h", str(base), "-v", "ON_ERROR_STOP=1", "postgres", text=SQL)
-            control = run(
-                f"{programs}/psql",
-                "-XAt",
-                "-h",
-                str(base),
-                "-c",
-                "SELECT system_identifier FROM pg_control_system()",
-                "postgres",
-            )
-            version = run(f"{programs}/psql", "-XAt", "-h", str(base), "-c", "SHOW server_version_num", "postgres")
-        finally:
-            run(f"{programs}/pg_ctl", "-D", str(data), "-w", "-m", "fast", "stop")
-        segments = sorted(path for path in (data / "pg_wal").iterdir() if len(path.name) == 24)
-        content = b"".join(path.read_bytes() for path in segments)
-        start = Lsn(int(segments[0].name[16:], 16) * WAL_SEGMENT_SIZE)
+    with stock_postgres(installed()) as server:
+        server.initdb(settings={"wal_recycle": "off"})
+        server.start()
+        server.psql(SQL)
+        control = server.psql("SELECT system_identifier FROM pg_control_system()")
+        version = server.psql("SHOW server_version_num")
+        server.stop()
+        start, content = server.wal()
         end = find_end_of_wal(lambda lsn, count: content[lsn - start : lsn - start + count], start)
         assert end - start > 2 * WAL_SEGMENT_SIZE
         yield Source(start, end, content[: end - start], int(version), int(control))
-    finally:
-        shutil.rmtree(base)
 
 
 async def test_real_wal_is_stored_recovered_and_read_back(source: Source, tmp_path: Path) -> None:
