@@ -82,7 +82,7 @@ _WITH_ASSERTIONS = "python -m tests.majors cassert"
 _WITH_LTO = "python -m tests.majors lto"
 _WITH_MAJORS = "python -m tests.majors --conda 15,17,18"
 _MORE_SCHEDULES = "NEON_SIM_SEEDS=3000 pytest -q " + " ".join(
-    f"tests/simulation/test_{world}.py::test_schedules" for world in ("consensus", "page_store", "control_plane")
+    f"tests/simulation/test_{world}.py::test_schedules" for world in ("consensus", "services")
 )
 
 SHARDS = {
