@@ -21,8 +21,8 @@ import psycopg
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, parse_lsn
 from neon_services.local.processes import give_to_services
 from tests.benchmarks.table import row
-from tests.integration.safekeeper.test_walproposer_safekeepers import World
 from tests.support.walproposer_support import PlainPostgres
+from tests.support.walproposer_world import World
 from tests.waiting import until
 
 CLIENTS = (1, 8, 64)

@@ -6,8 +6,8 @@ import pytest
 from playwright.sync_api import expect
 
 from neon_services.control_plane.api.middleware import format_time
-from tests.integration.operator.test_local import execute
 from tests.support.console_support import LOCAL_TIME, Project
+from tests.support.local_support import execute
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long]

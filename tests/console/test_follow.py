@@ -4,8 +4,8 @@ import pytest
 from playwright.sync_api import expect
 
 from neon_services.local.control_plane import for_drivers
-from tests.integration.operator.test_local import execute
 from tests.support.follow_support import PASSWORD, Sources
+from tests.support.local_support import execute
 
 pytestmark = [pytest.mark.long]
 

@@ -15,8 +15,8 @@ from neon_services.local.control_plane import for_drivers
 from neon_services.local.processes import end_leftovers, make_directory
 from neon_services.local.services import http, installed_majors
 from neon_services.local.state import read_state
-from tests.integration.operator.test_local import Local, execute
 from tests.support.cluster import free_port
+from tests.support.local_support import Local, execute
 
 #: As a time field takes it, which allows no trailing zero.
 LOCAL_TIME = """SELECT to_char(now() AT TIME ZONE 'Asia/Kolkata', 'YYYY-MM-DD"T"HH24:MI:SS.FF2"9"')"""

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.safekeeper.test_safekeeper_disk_full import fill, mount
 from tests.support.cluster import Cluster, Compute, make_directory, wait_until
+from tests.support.full_disk import fill, mount
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 

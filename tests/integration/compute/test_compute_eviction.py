@@ -14,8 +14,8 @@ import pytest
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import parse_lsn
-from tests.integration.safekeeper.test_safekeeper_disk_full import mount
 from tests.support.cluster import LIBRARIES, REPOSITORY, client_environment, make_directory, wait_until
+from tests.support.full_disk import mount
 from tests.support.io_methods import each_io_method
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]

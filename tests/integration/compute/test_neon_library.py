@@ -9,7 +9,6 @@ import struct
 import subprocess
 import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import psycopg
@@ -18,32 +17,14 @@ import pytest
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, XLOG_BLCKSZ, format_lsn
 from tests import seeds
 from tests.support.cluster import LIBRARIES, make_directory, wait_until
-from tests.support.compute_fixture import Database, SourceServer, build_compute, make_source, run, running_source
+from tests.support.compute_fixture import Database, SourceServer, build_compute, make_source, run
 from tests.support.io_methods import each_io_method
+from tests.support.library_support import Ground
+from tests.support.library_support import compute as compute
+from tests.support.library_support import ground as ground
 from tests.unit.compute.source_server import FAULT_FILE, Source
 
 pytestmark = pytest.mark.postgres
-
-Ground = tuple[Path, Database, SourceServer]
-
-
-@pytest.fixture(scope="module")
-def ground(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ground]:
-    base = Path(f"/tmp/neon-library-{os.getpid()}")
-    with running_source(base) as made:
-        yield made
-    subprocess.run(["rm", "-rf", str(base)], check=True)
-
-
-@pytest.fixture
-def compute(ground: Ground, request: pytest.FixtureRequest) -> Iterator[Database]:
-    base, source, server = ground
-    if not server.process.running:
-        server.start()
-    made = build_compute(base, request.node.name.split("[")[0], source, server)
-    yield made
-    made.kill()
-    subprocess.run(["rm", "-rf", str(made.pgdata)], check=True)
 
 
 def test_everything_is_served(ground: Ground, compute: Database) -> None:

@@ -10,8 +10,8 @@ import pytest
 
 from neon_services.ground.lsn import format_lsn
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration, ProposerGreeting
-from tests.integration.membership.test_pull_timeline import START, create, members, present, proposer, pull, refusal
 from tests.support.cluster import http
+from tests.support.membership_support import START, create, members, present, proposer, pull, refusal
 from tests.support.safekeeper_support import Fleet, Node, dead, new_ttid, running_fleet
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 

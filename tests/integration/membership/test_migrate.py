@@ -20,8 +20,8 @@ from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration
 from neon_services.safekeeper.migration_row import RowFile
-from tests.integration.membership.test_pull_timeline import START, create, members, present, proposer, refusal
 from tests.support.cluster import LIBRARIES, http
+from tests.support.membership_support import START, create, members, present, proposer, refusal
 from tests.support.safekeeper_support import Fleet, Node, ScriptedProposer, new_ttid, running_fleet, until
 from tests.unit.safekeeper.walmaker import WalMaker
 

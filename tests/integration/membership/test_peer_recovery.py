@@ -10,8 +10,8 @@ from neon_services.protocols import broker_messages as bm
 from neon_services.protocols.broker_client import BrokerClient
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration
 from neon_services.safekeeper.copies.peer_recovery import MAX_AT_ONCE
-from tests.integration.membership.test_pull_timeline import SEGMENT, START, create, members, proposer
 from tests.support.cluster import http
+from tests.support.membership_support import SEGMENT, START, create, members, proposer
 from tests.support.safekeeper_support import Fleet, Node, new_ttid, running_fleet, until
 from tests.unit.safekeeper.walmaker import WalMaker
 

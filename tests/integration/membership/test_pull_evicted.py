@@ -14,15 +14,15 @@ from aiohttp import web
 from neon_services.ground.lsn import Lsn, segment_file_name
 from neon_services.safekeeper.copies.snapshot_tar import member_header, member_padding
 from neon_services.safekeeper.log.control_file import ControlFile
-from tests.integration.membership.test_pull_timeline import present, pull
-from tests.integration.safekeeper.test_safekeeper_offload import (
+from tests.support.cluster import http
+from tests.support.membership_support import present, pull
+from tests.support.offload_support import (
     local_segments,
     objects,
     options,
     pageserver_has_everything,
     proposer,
 )
-from tests.support.cluster import http
 from tests.support.safekeeper_support import Fleet, Node, ScriptedProposer, new_ttid, running_fleet
 from tests.unit.safekeeper.walmaker import WalMaker
 from tests.waiting import until

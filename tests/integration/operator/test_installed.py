@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.operator.test_local import execute
-from tests.integration.operator.test_local import local as local
 from tests.integration.proxy.test_proxy_driver import PACKAGES
 from tests.manual import documented
 from tests.manual.shell import Shell
 from tests.releases import REPOSITORY
+from tests.support.local_support import execute
+from tests.support.local_support import local as local
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 

@@ -13,10 +13,10 @@ import pytest
 from neon_services.local.processes import LIBRARIES, SCRIPTS
 from neon_services.local.services import http
 from neon_services.local.state import PORTS
-from tests.integration.operator.test_local import local as local
 from tests.ports import free_port
 from tests.releases import RELEASES, released_python
 from tests.support.api_support import OWNER, ApiProject, now
+from tests.support.local_support import local as local
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 

@@ -11,17 +11,12 @@ import pytest
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn
 from tests.support.cluster import free_port, http
+from tests.support.full_disk import fill, mount
 from tests.support.safekeeper_support import Node, ScriptedProposer, dead, new_ttid, read_stream, until
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 START = Lsn(0x1002028)
-
-
-def mount(target: Path, *options: str) -> bool:
-    """A file system in memory of limited size."""
-    argv = ["mount", "-t", "tmpfs", "-o", ",".join(options), "tmpfs", str(target)]
-    return subprocess.run(argv, capture_output=True, check=False).returncode == 0
 
 
 @pytest.fixture
@@ -37,15 +32,6 @@ def small_disk(tmp_path: Path) -> Iterator[Callable[[str], None]]:
 
 def proposer(ttid: object, wal: WalMaker) -> ScriptedProposer:
     return ScriptedProposer(ttid, wal.start, wal.data, PG_VERSION, SYSTEM_ID)  # type: ignore[arg-type]
-
-
-def fill(path: Path) -> None:
-    """A file that takes all the room there is."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT)
-    with contextlib.suppress(OSError):
-        while True:
-            os.write(descriptor, bytes(65536))
-    os.close(descriptor)
 
 
 async def stream_until_refused(leader: ScriptedProposer, end: int) -> None:

@@ -13,8 +13,9 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols.replication_stream import Keepalive, XLogData, parse_sender_message
-from tests.integration.membership.test_pull_timeline import present, pull, refusal
-from tests.integration.safekeeper.test_safekeeper_offload import (
+from tests.support.cluster import http
+from tests.support.membership_support import present, pull, refusal
+from tests.support.offload_support import (
     local_segments,
     metric,
     objects,
@@ -23,7 +24,6 @@ from tests.integration.safekeeper.test_safekeeper_offload import (
     proposer,
     wait_for_backup,
 )
-from tests.support.cluster import http
 from tests.support.safekeeper_support import Fleet, Node, ScriptedProposer, dead, new_ttid, read_stream, running_fleet
 from tests.unit.safekeeper.walmaker import WalMaker
 from tests.waiting import until

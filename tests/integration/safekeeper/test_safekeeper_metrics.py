@@ -13,9 +13,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP
 from neon_services.safekeeper.diagnostics.metrics_cache import MetricsCache
-from tests.integration.membership.test_pull_timeline import create, refusal
-from tests.integration.safekeeper.test_safekeeper_offload import options, pageserver_has_everything, proposer
 from tests.support.cluster import http
+from tests.support.membership_support import create, refusal
+from tests.support.offload_support import options, pageserver_has_everything, proposer
 from tests.support.safekeeper_support import Fleet, ScriptedProposer, new_ttid, read_stream, running_fleet
 from tests.unit.safekeeper.walmaker import WalMaker
 from tests.waiting import eventually, until, wait_until

@@ -22,8 +22,8 @@ from neon_services.safekeeper.api.http_api import HttpApi
 from neon_services.safekeeper.config import SafekeeperConfig
 from neon_services.safekeeper.diagnostics.debug_http import MAX_SECONDS
 from neon_services.safekeeper.timelines import Timelines
-from tests.integration.membership.test_pull_timeline import SEGMENT, START, create, members, proposer
 from tests.support.cluster import http
+from tests.support.membership_support import SEGMENT, START, create, members, proposer
 from tests.support.safekeeper_support import Fleet, new_ttid, running_fleet
 from tests.unit.safekeeper.walmaker import WalMaker
 

@@ -7,8 +7,8 @@ import pytest
 from neon_services.ground.ids import TenantTimelineId, TimelineId
 from neon_services.ground.lsn import format_lsn
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration
-from tests.integration.membership.test_pull_timeline import SEGMENT, START, create, members, present, proposer, refusal
 from tests.support.cluster import http
+from tests.support.membership_support import SEGMENT, START, create, members, present, proposer, refusal
 from tests.support.safekeeper_support import Fleet, dead, new_ttid, running_fleet
 from tests.unit.safekeeper.walmaker import WalMaker
 

@@ -11,8 +11,8 @@ from neon_services.protocols import pgclient
 from neon_services.protocols.feedback import PageserverFeedback
 from neon_services.protocols.replication_stream import pack_pageserver_feedback
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration
-from tests.integration.membership.test_pull_timeline import create, members
 from tests.support.cluster import http
+from tests.support.membership_support import create, members
 from tests.support.safekeeper_support import Fleet, ScriptedProposer, dead, new_ttid, running_fleet
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 

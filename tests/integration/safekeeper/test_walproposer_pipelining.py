@@ -8,10 +8,10 @@ import psycopg
 import pytest
 
 from neon_services.ground.lsn import Lsn, parse_lsn
-from tests.integration.safekeeper.test_walproposer_safekeepers import World
-from tests.integration.safekeeper.test_walproposer_safekeepers import world as world
 from tests.releases import RELEASES, released_python, released_tree
 from tests.support.link_proxy import Way, proxies
+from tests.support.walproposer_world import World
+from tests.support.walproposer_world import world as world
 from tests.waiting import eventually, until
 
 pytestmark = [pytest.mark.long, pytest.mark.postgres, pytest.mark.cluster]

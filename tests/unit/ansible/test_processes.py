@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.unit.ansible.test_topology import Inventory
+from tests.unit.ansible.inventory_support import Inventory
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import yaml
 from ansible.errors import AnsibleFilterError
 
 from tests.unit.ansible.conftest import ROOT
-from tests.unit.ansible.test_topology import Inventory
+from tests.unit.ansible.inventory_support import Inventory
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE
 from neon_services.safekeeper import broker_loops
 from neon_services.safekeeper.config import SafekeeperConfig
-from tests.unit.safekeeper.test_timelines import START, TTID, Leader, loaded, state
+from tests.unit.safekeeper.timeline_support import START, TTID, Leader, loaded, state
 from tests.unit.safekeeper.walmaker import WalMaker
 
 

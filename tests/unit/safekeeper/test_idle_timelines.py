@@ -10,8 +10,8 @@ from neon_services.safekeeper import manager as manager_module
 from neon_services.safekeeper.connections import WalReceiverState
 from neon_services.safekeeper.log.segments import SegmentDirectory
 from neon_services.safekeeper.manager import Manager
-from tests.unit.safekeeper import test_timelines
-from tests.unit.safekeeper.test_timelines import TTID, Leader, loaded, state
+from tests.unit.safekeeper import timeline_support
+from tests.unit.safekeeper.timeline_support import TTID, Leader, loaded, state
 from tests.unit.safekeeper.walmaker import WalMaker
 
 START = Lsn(WAL_SEGMENT_SIZE + (6 << 20) + 0x28)  # as after initdb
@@ -23,7 +23,7 @@ def allocated(directory: Path) -> int:
 
 @pytest.fixture
 def idle(tmp_path, monkeypatch):
-    monkeypatch.setattr(test_timelines, "START", START)
+    monkeypatch.setattr(timeline_support, "START", START)
     monkeypatch.setattr(manager_module, "SHRINK_AFTER_S", 0)
     timelines, wal = loaded(tmp_path), WalMaker(START, WAL_SEGMENT_SIZE).until(START + 600_000, 5000)
     timeline = timelines.create(TTID, state())

@@ -21,7 +21,7 @@ from neon_services.safekeeper.offload.tasks import Offload
 from neon_services.safekeeper.offload.wal_backup import upload_segment
 from neon_services.safekeeper.timeline import Timeline
 from neon_services.safekeeper.timelines import Timelines
-from tests.unit.safekeeper.test_timelines import OTHER, TTID, Leader, loaded, state
+from tests.unit.safekeeper.timeline_support import OTHER, TTID, Leader, loaded, state
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
 SEGMENT = 1 << 20

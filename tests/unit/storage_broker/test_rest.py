@@ -16,7 +16,7 @@ from neon_services.protocols import broker_messages as bm
 from neon_services.protocols.broker_client import BrokerClient
 from neon_services.storage_broker.latest import KEPT_S, LatestInfos
 from neon_services.storage_broker.server import BrokerConfig, BrokerServer
-from tests.unit.storage_broker.test_server import OTHER, TTID, metric, wait_for_metric
+from tests.unit.storage_broker.support import OTHER, TTID, metric, wait_for_metric
 
 
 def info(ttid: TenantTimelineId, sk_id: int, commit_lsn: int, connstr: str = "a:1") -> Any:

@@ -12,7 +12,7 @@ from neon_services.protocols import broker_messages as bm
 from neon_services.protocols.broker_client import BrokerClient, BrokerError
 from neon_services.storage_broker.server import BrokerConfig, BrokerServer
 from tests.credentials import TokenKey
-from tests.unit.storage_broker.test_server import TTID, Subscription, info, wait_for_metric
+from tests.unit.storage_broker.support import TTID, Subscription, info, wait_for_metric
 
 Call = Callable[[BrokerClient], Awaitable[Any]]
 

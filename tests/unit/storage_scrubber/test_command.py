@@ -17,7 +17,7 @@ from neon_services.storage_scrubber.main import main
 from tests.unit.pageserver.engine_fixtures import Engine
 from tests.unit.pageserver.maintenance.test_scrubber import DAMAGES, flip, some_timeline
 from tests.unit.safekeeper.offload.support import SEGMENT, START, World
-from tests.unit.safekeeper.test_timelines import TTID
+from tests.unit.safekeeper.timeline_support import TTID
 
 
 @dataclass(frozen=True)

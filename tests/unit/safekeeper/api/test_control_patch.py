@@ -11,7 +11,7 @@ from neon_services.protocols.safekeeper_messages import MembershipConfiguration,
 from neon_services.safekeeper.api.admin_api import control_of_copy
 from neon_services.safekeeper.api.control_patch import patched
 from neon_services.safekeeper.log.control_file import ControlFile, PartialSegment
-from tests.unit.safekeeper.test_timelines import OTHER, TTID, state
+from tests.unit.safekeeper.timeline_support import OTHER, TTID, state
 
 OLD = ControlFile(TTID, state(1), creation_ts_ns=1_700_000_000_123_456_789)
 NEW = ControlFile(

@@ -18,7 +18,7 @@ from neon_services.safekeeper.connections import Peer
 from neon_services.safekeeper.copies.peer_recovery import PeerRecovery, RecoveryPlan, choose_peer, plan
 from neon_services.safekeeper.peer_client import PeerClient, PeerStatus
 from neon_services.safekeeper.timelines import Timelines
-from tests.unit.safekeeper.test_timelines import TTID
+from tests.unit.safekeeper.timeline_support import TTID
 
 MCONF = MembershipConfiguration(3, (SafekeeperId(1, "h", 1), SafekeeperId(2, "h", 1)))
 

@@ -15,7 +15,7 @@ from neon_services.safekeeper.timeline import Timeline
 from neon_services.safekeeper.timelines import TimelineAwaited, Timelines
 from neon_services.wal.oracle import OracleDecoder
 from tests.unit.safekeeper.offload.support import SEGMENT, START, World
-from tests.unit.safekeeper.test_timelines import TTID
+from tests.unit.safekeeper.timeline_support import TTID
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
 #: No term that computes count up to.

@@ -19,10 +19,8 @@ from neon_services.ground.lsn import Lsn
 from neon_services.protocols.safekeeper_messages import (
     NO_MEMBERSHIP,
     MembershipConfiguration,
-    ProposerElected,
     ProposerGreeting,
     SafekeeperId,
-    TermLsn,
     VoteRequest,
 )
 from neon_services.safekeeper.api import membership_api
@@ -44,11 +42,9 @@ from neon_services.safekeeper.peer_client import PeerClient, PeerStatus
 from neon_services.safekeeper.timeline import Timeline
 from neon_services.safekeeper.timelines import Timelines
 from tests.support.cluster import wait_until
-from tests.unit.safekeeper.test_timelines import TTID, Leader
+from tests.unit.safekeeper.small_segments import SEGMENT, START, SmallLeader, append_all
+from tests.unit.safekeeper.timeline_support import TTID
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
-
-SEGMENT = 1 << 20
-START = Lsn(SEGMENT + 0x2028)
 
 
 @pytest.fixture
@@ -65,23 +61,6 @@ def create(timelines: Timelines) -> Timeline:
         TTID,
         AcceptorState.create(NO_MEMBERSHIP, pg_version=PG_VERSION, system_id=SYSTEM_ID, wal_seg_size=SEGMENT, start_lsn=START),
     )
-
-
-class SmallLeader(Leader):
-    """A leader of a timeline with small segments."""
-
-    def elect(self) -> "SmallLeader":
-        self.say(ProposerGreeting(TTID, NO_MEMBERSHIP, PG_VERSION, SYSTEM_ID, SEGMENT))
-        (vote,) = self.say(VoteRequest(0, self.term))
-        start = vote.flush_lsn  # type: ignore[attr-defined]
-        self.say(ProposerElected(0, self.term, start, (*vote.term_history, TermLsn(self.term, start))))  # type: ignore[attr-defined]
-        return self
-
-
-def append_all(leader: Leader, wal: WalMaker, end: int, commit: int = 0) -> None:
-    """In messages of legal size."""
-    while (begin := leader.timeline.store.write_lsn) < end:
-        leader.append(wal, min(begin + 100_000, end), commit)
 
 
 async def archive(timeline: Timeline) -> bytes:

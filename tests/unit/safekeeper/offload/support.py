@@ -10,7 +10,7 @@ from neon_services.ground.remote_storage import LocalFsStorage, RemoteStorageErr
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP, ProposerElected, TermLsn, VoteRequest
 from neon_services.safekeeper.timeline import Timeline
 from neon_services.safekeeper.timelines import Timelines
-from tests.unit.safekeeper.test_timelines import TTID, Leader
+from tests.unit.safekeeper.timeline_support import TTID, Leader
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
 SEGMENT = 1 << 20

@@ -33,7 +33,7 @@ from tests.s3_store import Store, slow_bucket
 from tests.unit.safekeeper.copies.test_restore import new_host, wal_of
 from tests.unit.safekeeper.offload.support import SEGMENT, START, World
 from tests.unit.safekeeper.offload.test_eviction import evicted, idle_world
-from tests.unit.safekeeper.test_timelines import TTID, Clock, Leader
+from tests.unit.safekeeper.timeline_support import TTID, Clock, Leader
 from tests.unit.safekeeper.walmaker import WalMaker
 from tests.waiting import eventually
 
@@ -185,7 +185,7 @@ import asyncio, sys
 from pathlib import Path
 from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.safekeeper.timelines import Timelines
-from tests.unit.safekeeper.test_timelines import TTID
+from tests.unit.safekeeper.timeline_support import TTID
 
 if Path("neon_services/safekeeper/partial_backup.py").exists():
     from neon_services.safekeeper import partial_backup

@@ -10,7 +10,7 @@ from neon_services.safekeeper.offload import remote_deletion
 from neon_services.safekeeper.offload.remote_deletion import RemoteDeletion
 from neon_services.safekeeper.offload.wal_backup import upload_segment
 from tests.unit.safekeeper.offload.support import World, failing
-from tests.unit.safekeeper.test_timelines import OTHER, TTID
+from tests.unit.safekeeper.timeline_support import OTHER, TTID
 
 
 def deletion(world: World) -> RemoteDeletion:

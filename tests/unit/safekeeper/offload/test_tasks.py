@@ -14,7 +14,7 @@ from neon_services.safekeeper.connections import Peer
 from neon_services.safekeeper.offload.partial_backup import back_up_partial
 from neon_services.safekeeper.offload.tasks import Offload
 from tests.unit.safekeeper.offload.support import SEGMENT, World, failing
-from tests.unit.safekeeper.test_timelines import Clock
+from tests.unit.safekeeper.timeline_support import Clock
 
 CONFIG = OffloadConfig(
     upload_interval_s=10_000,

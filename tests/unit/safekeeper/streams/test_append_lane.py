@@ -35,7 +35,7 @@ from neon_services.safekeeper.log.timeline_storage import TimelineStorage
 from neon_services.safekeeper.log.wal_store import WalStoreError
 from neon_services.safekeeper.streams.append_lane import AppendLane
 from simulation.consensus.lane_calls import take_appends
-from tests.unit.safekeeper.test_timelines import TTID
+from tests.unit.safekeeper.timeline_support import TTID
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
 SEGMENT = 1 << 20

@@ -37,8 +37,8 @@ from neon_services.safekeeper.disk_guard import DiskGuard, DiskSpace
 from neon_services.safekeeper.streams.walreceiver import WalReceiver
 from neon_services.safekeeper.timeline import Timeline
 from neon_services.safekeeper.timelines import Timelines
-from tests.unit.safekeeper.copies.test_snapshot import SEGMENT, START
-from tests.unit.safekeeper.test_timelines import TTID
+from tests.unit.safekeeper.small_segments import SEGMENT, START
+from tests.unit.safekeeper.timeline_support import TTID
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 from tests.waiting import eventually
 
