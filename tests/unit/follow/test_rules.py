@@ -8,20 +8,20 @@ import pytest
 
 from neon_services.compute.jobs.follow import hosts
 from neon_services.compute.jobs.follow.first_copy import copied_pieces
-from neon_services.compute.jobs.follow.hosts import Look
+from neon_services.compute.jobs.follow.hosts import HostStatus
 from neon_services.compute.jobs.follow.shutdown import ShutdownWatch
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.protocols.follow import Login, Order
 
 ORDER = Order("stream", Login("db1"), "neon", system_id="7")
 FIRST, SECOND = [(1, 0)], [(1, 0), (2, 500)]
-DOWN = Look("db1", "refused", "down")
+DOWN = HostStatus("db1", "refused", "down")
 
 
 def test_a_newer_minor_release_and_another_cluster_are_refused():
-    assert hosts.objection(Look("db1", system_id="7", version=150009), ORDER, 150010) == ""
-    assert "runs Postgres 15.11" in hosts.objection(Look("db1", system_id="7", version=150011), ORDER, 150010)
-    assert "another database cluster" in hosts.objection(Look("db1", system_id="8", version=150010), ORDER, 150010)
+    assert hosts.objection(HostStatus("db1", system_id="7", version=150009), ORDER, 150010) == ""
+    assert "runs Postgres 15.11" in hosts.objection(HostStatus("db1", system_id="7", version=150011), ORDER, 150010)
+    assert "another database cluster" in hosts.objection(HostStatus("db1", system_id="8", version=150010), ORDER, 150010)
 
 
 @pytest.mark.parametrize(
@@ -36,8 +36,8 @@ def test_a_newer_minor_release_and_another_cluster_are_refused():
     ],
 )
 def test_divergence(theirs, their_end, is_standby, ours, our_end, has_diverged):
-    look = Look("db1", history=theirs, lsn=their_end, is_standby=is_standby)
-    assert bool(hosts.divergence(look, ours, our_end)) == has_diverged
+    status = HostStatus("db1", history=theirs, lsn=their_end, is_standby=is_standby)
+    assert bool(hosts.divergence(status, ours, our_end)) == has_diverged
 
 
 def test_a_history_file():
@@ -46,17 +46,17 @@ def test_a_history_file():
 
 
 @pytest.mark.parametrize(
-    ("look", "later_s", "counts"),
+    ("status", "later_s", "counts"),
     [
-        *[(DOWN, 3600, True), (Look("db1"), 0, False), (Look("db1", "wrong password"), 0, False)],
-        *[(Look("db1", "no answer", "silent"), 1, True), (Look("db1", "no answer", "silent"), 60, False)],
-        (Look("db1", "shutting down", "busy"), 60, True),
+        *[(DOWN, 3600, True), (HostStatus("db1"), 0, False), (HostStatus("db1", "wrong password"), 0, False)],
+        *[(HostStatus("db1", "no answer", "silent"), 1, True), (HostStatus("db1", "no answer", "silent"), 60, False)],
+        (HostStatus("db1", "shutting down", "busy"), 60, True),
     ],
 )
-def test_a_shutdown_counts_only_while_the_source_is_seen_to_stay_down(look, later_s, counts):
+def test_a_shutdown_counts_only_while_the_source_is_seen_to_stay_down(status, later_s, counts):
     watch = ShutdownWatch()
     watch.primary_has_stopped()
-    watch.note([look], time.monotonic() + later_s)
+    watch.note([status], time.monotonic() + later_s)
     watch.note([DOWN], time.monotonic() + later_s)
     assert (watch.obstacle(None, 0) == "") == counts
 

@@ -62,36 +62,36 @@ class FirstCopy(Follower):
     async def run(self) -> None:
         if self._attempts:
             await asyncio.sleep(backoff.delay_s(self._attempts, _PAUSE_FIRST_S, _PAUSE_MAX_S))
-        look, spec = await self._choose_host(), self._spec
+        status, spec = await self._choose_host(), self._spec
         pageserver = await pageserver_client.connect(spec.pageserver, spec.ttid, spec.storage_auth_token)
         try:
             # It refuses if an earlier attempt has succeeded, whose slot must stay.
             await pageserver.start_copy_both(
                 f"follow {spec.ttid.tenant_id} {spec.ttid.timeline_id} {self._pg_version // 10000}"
             )
-            pageserver.send_copy_data(encode_origin(await self._copy_with_slot(look, pageserver)))
+            pageserver.send_copy_data(encode_origin(await self._copy_with_slot(status, pageserver)))
             if await pageserver.next_copy_data() is None:
                 raise ConnectionResetError("the pageserver closed the connection before it had stored the first copy")
         finally:
             pageserver.close()
 
-    async def _choose_host(self) -> hosts.Look:
-        looks = await hosts.look_at_all(self.logins, self.order.slot)
-        problems = [look.problem or hosts.objection(look, self.order, self._pg_version) for look in looks]
-        if (chosen := hosts.best(look for look, problem in zip(looks, problems, strict=True) if not problem)) is None:
+    async def _choose_host(self) -> hosts.HostStatus:
+        statuses = await hosts.probe_all(self.logins, self.order.slot)
+        problems = [status.problem or hosts.objection(status, self.order, self._pg_version) for status in statuses]
+        if (chosen := hosts.best(status for status, problem in zip(statuses, problems, strict=True) if not problem)) is None:
             raise NeonError(problems[0])
         return chosen
 
-    async def _copy_with_slot(self, look: hosts.Look, pageserver: PgClient) -> Origin:
-        login, slot = self.logins[look.host], self.order.slot
+    async def _copy_with_slot(self, status: hosts.HostStatus, pageserver: PgClient) -> Origin:
+        login, slot = self.logins[status.host], self.order.slot
         async with connect(login) as session:
             await hosts.renew_slot(session, slot)
         self._attempts += 1
-        self._report.host, self._report.copied_bytes = look.host, 0
+        self._report.host, self._report.copied_bytes = status.host, 0
         self.say("copying")
-        watch = asyncio.create_task(self._watch_slot(look.host))
+        watch = asyncio.create_task(self._watch_slot(status.host))
         try:
-            return await self._copy(look, pageserver)
+            return await self._copy(status, pageserver)
         except (NeonError, OSError) as error:
             self.say("waiting", f"the first copy has failed, and begins again: {error}")
             async with connect(login) as session:
@@ -100,16 +100,16 @@ class FirstCopy(Follower):
         finally:
             watch.cancel()
 
-    async def _copy(self, look: hosts.Look, pageserver: PgClient) -> Origin:
+    async def _copy(self, status: hosts.HostStatus, pageserver: PgClient) -> Origin:
         rate_mb = self.order.max_rate_mb
         pace = f"CHECKPOINT 'spread', MAX_RATE {rate_mb << 10}" if rate_mb else "CHECKPOINT 'fast'"
-        async with connect(self.logins[look.host], "true") as session:
+        async with connect(self.logins[status.host], "true") as session:
             backup, has_begun = BaseBackup(session, f"LABEL '{APPLICATION_NAME}', {pace}"), False
             async for path, piece in copied_pieces(backup.archive()):
                 if backup.tablespaces > 1:
                     raise NeonError("the source has a tablespace: move its contents to pg_default and drop it")
                 if not has_begun:
-                    pageserver.send_copy_data(encode_origin(Origin(backup.start_lsn, look.history)))
+                    pageserver.send_copy_data(encode_origin(Origin(backup.start_lsn, status.history)))
                     self._report.total_bytes, has_begun = backup.total_bytes, True
                 if pageserver.closed:
                     await pageserver.next_copy_data()  # raises its reason, if it has given one
@@ -117,13 +117,13 @@ class FirstCopy(Follower):
                 pageserver.send_copy_data(encode_piece(path, piece))
                 await pageserver.drain()
                 self._report.copied_bytes += len(piece)
-        # A standby may have changed its timeline since the first look.
-        after = await hosts.look_at(look.host, self.logins[look.host], self.order.slot)
+        # A standby may have changed its timeline since the first probe.
+        after = await hosts.probe(status.host, self.logins[status.host], self.order.slot)
         self._report.total_bytes = self._report.copied_bytes
-        return Origin(backup.start_lsn, after.history or look.history, max(backup.start_lsn, backup.end_lsn))
+        return Origin(backup.start_lsn, after.history or status.history, max(backup.start_lsn, backup.end_lsn))
 
     async def _watch_slot(self, host: str) -> None:
         while True:
-            look = await hosts.look_at(host, self.logins[host], self.order.slot)
-            self._report.slot_bytes = self._report.lag_bytes = max(0, look.lsn - look.slot_lsn) if look.slot_lsn else 0
+            status = await hosts.probe(host, self.logins[host], self.order.slot)
+            self._report.slot_bytes = self._report.lag_bytes = max(0, status.lsn - status.slot_lsn) if status.slot_lsn else 0
             await asyncio.sleep(5)

@@ -17,8 +17,8 @@ from neon_services.protocols.follow import History, Order
 from neon_services.protocols.pgwire import startup_message
 from neon_services.source.sessions import Session, SourceError, column, connect, rows
 
-_LOOK_TIMEOUT_S = 8.0
-_PROBE_TIMEOUT_S = 1.0
+_PROBE_TIMEOUT_S = 8.0
+_PING_TIMEOUT_S = 1.0
 _STATE = """SELECT pg_is_in_recovery(), EXISTS (SELECT FROM pg_stat_wal_receiver),
     (SELECT restart_lsn::text FROM pg_replication_slots WHERE slot_name = %s)"""
 _ADVANCE = """
@@ -34,8 +34,8 @@ Reach = Literal["up", "busy", "silent", "down"]
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
-    """One host at one moment."""
+class HostStatus:
+    """The result of one probe of a host."""
 
     host: str
     problem: str = ""  #: why nothing else is known
@@ -53,28 +53,28 @@ class Look:
         return self.history[-1][0]
 
 
-async def look_at(host: str, login: Login, slot: str) -> Look:
+async def probe(host: str, login: Login, slot: str) -> HostStatus:
     try:
-        async with asyncio.timeout(_LOOK_TIMEOUT_S), connect(login, "database") as session:
+        async with asyncio.timeout(_PROBE_TIMEOUT_S), connect(login, "database") as session:
             ((system_id, timeline, lsn, _),) = await rows(session, "IDENTIFY_SYSTEM")
             ((is_standby, has_primary, slot_lsn),) = await rows(session, _STATE, slot)
             history, version = await _history(session, int(timeline)), session.info.server_version
     except (SourceError, TimeoutError) as error:
-        return Look(host, str(error) or "the source does not answer", await _ping(login))
-    return Look(
+        return HostStatus(host, str(error) or "the source does not answer", await _ping(login))
+    return HostStatus(
         host, "", "up", system_id, version, history, parse_lsn(lsn), is_standby, has_primary, parse_lsn(slot_lsn or "0/0")
     )
 
 
-async def look_at_all(logins: Mapping[str, Login], slot: str) -> list[Look]:
-    return await asyncio.gather(*(look_at(host, login, slot) for host, login in logins.items()))
+async def probe_all(logins: Mapping[str, Login], slot: str) -> list[HostStatus]:
+    return await asyncio.gather(*(probe(host, login, slot) for host, login in logins.items()))
 
 
 async def _ping(login: Login) -> Reach:
     """libpq's own ping blocks. A name may have several addresses, of which each must refuse."""
     reach: Reach = "silent"
     try:
-        async with asyncio.timeout(_PROBE_TIMEOUT_S):
+        async with asyncio.timeout(_PING_TIMEOUT_S):
             for *_, address in await asyncio.get_running_loop().getaddrinfo(login["host"], None, proto=6):
                 with contextlib.suppress(ConnectionRefusedError):
                     reader, writer = await asyncio.open_connection(str(address[0]), int(login["port"]))
@@ -107,34 +107,34 @@ def history_before(history: History, lsn: int) -> History:
     return [(timeline, begin) for timeline, begin in history if begin < lsn]
 
 
-def divergence(look: Look, history: History, end_lsn: Lsn) -> str:
+def divergence(status: HostStatus, history: History, end_lsn: Lsn) -> str:
     """Why the host's WAL does not continue ours, which has this history and this end; empty if it may."""
-    common = min(end_lsn, look.lsn)
-    if different := set(history_before(history, common)) ^ set(history_before(look.history, common)):
+    common = min(end_lsn, status.lsn)
+    if different := set(history_before(history, common)) ^ set(history_before(status.history, common)):
         fork = min(begin for _, begin in different)
-    elif look.lsn < end_lsn and not look.is_standby:
-        fork = look.lsn
+    elif status.lsn < end_lsn and not status.is_standby:
+        fork = status.lsn
     else:
         return ""
     return (
-        f"the history of {look.host} has diverged: it lacks the WAL from {format_lsn(fork)} to {format_lsn(end_lsn)} that is "
+        f"the history of {status.host} has diverged: it lacks the WAL from {format_lsn(fork)} to {format_lsn(end_lsn)} that is "
         f"here, as after a failover to a standby that lagged. {START_AGAIN}"
     )
 
 
-def objection(look: Look, order: Order, our_version: int) -> str:
+def objection(status: HostStatus, order: Order, our_version: int) -> str:
     """Why a host that answers cannot be followed, until an operator changes it or this cluster."""
-    if order.system_id and look.system_id != order.system_id:
-        return f"{look.host} is another database cluster, with the system identifier {look.system_id}: correct the address"
-    if look.version > our_version:
-        theirs, ours = (f"{version // 10000}.{version % 10000}" for version in (look.version, our_version))
-        return f"{look.host} runs Postgres {theirs}, whose WAL may be new to this cluster's {ours}: update Postgres here"
+    if order.system_id and status.system_id != order.system_id:
+        return f"{status.host} is another database cluster, with the system identifier {status.system_id}: correct the address"
+    if status.version > our_version:
+        theirs, ours = (f"{version // 10000}.{version % 10000}" for version in (status.version, our_version))
+        return f"{status.host} runs Postgres {theirs}, whose WAL may be new to this cluster's {ours}: update Postgres here"
     return ""
 
 
-def best(looks: Iterable[Look]) -> Look | None:
+def best(statuses: Iterable[HostStatus]) -> HostStatus | None:
     """The primary of the newest WAL timeline, or else the standby that has the most of it."""
-    return max(looks, key=lambda look: (look.wal_timeline, not look.is_standby, look.lsn), default=None)
+    return max(statuses, key=lambda status: (status.wal_timeline, not status.is_standby, status.lsn), default=None)
 
 
 async def drop_slot(session: Session, slot: str) -> None:

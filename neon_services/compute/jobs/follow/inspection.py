@@ -44,11 +44,11 @@ class Inspection(Follower):
 
     async def _check_login(self) -> None:
         """A new one, of a source that is followed."""
-        looks = await hosts.look_at_all(self.logins, self.order.slot)
-        for look in looks:
-            if look.problem and (look.reach == "up" or all(other.problem for other in looks)):
-                raise NeonError(look.problem)
-            if not look.problem and (objection := hosts.objection(look, self.order, look.version)):
+        statuses = await hosts.probe_all(self.logins, self.order.slot)
+        for status in statuses:
+            if status.problem and (status.reach == "up" or all(other.problem for other in statuses)):
+                raise NeonError(status.problem)
+            if not status.problem and (objection := hosts.objection(status, self.order, status.version)):
                 raise NeonError(objection)
 
     async def _inspect_logical(self) -> Facts:
@@ -59,8 +59,8 @@ class Inspection(Follower):
             return facts
 
     async def _inspect_physical(self) -> Facts:
-        looks = await hosts.look_at_all(self.logins, self.order.slot)
-        chosen = hosts.best(look for look in looks if not look.problem) or looks[0]
+        statuses = await hosts.probe_all(self.logins, self.order.slot)
+        chosen = hosts.best(status for status in statuses if not status.problem) or statuses[0]
         login = self.logins[chosen.host]
         async with connect(login) as session:
             await check_base_backup(session)
@@ -71,11 +71,11 @@ class Inspection(Follower):
                 raise NeonError(chosen.problem)
         postgres = self._installations / str(facts.pg_version) / "bin" / "postgres"
         order = replace(self.order, system_id=chosen.system_id)
-        for look in looks:
-            if look.problem:
-                self._report.warnings.append(f"{look.host}: {look.problem}"[:500])
+        for status in statuses:
+            if status.problem:
+                self._report.warnings.append(f"{status.host}: {status.problem}"[:500])
             elif objection := hosts.objection(
-                look, order, server_version(str(postgres)) if postgres.exists() else look.version
+                status, order, server_version(str(postgres)) if postgres.exists() else status.version
             ):
                 raise NeonError(objection)
         return replace(facts, system_id=chosen.system_id)

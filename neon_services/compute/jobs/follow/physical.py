@@ -16,11 +16,12 @@ from pathlib import Path
 from typing import Any
 
 from neon_services.compute.jobs.follow import hosts
+from neon_services.compute.jobs.follow.choice import Choice, Keep, Leave, Situation, Stop, Stream, SwitchTimeline, Wait, choose
 from neon_services.compute.jobs.follow.follower import SYNC_PATIENCE_S, Follower
-from neon_services.compute.jobs.follow.hosts import START_AGAIN, Look
+from neon_services.compute.jobs.follow.hosts import START_AGAIN, HostStatus
 from neon_services.compute.jobs.follow.progress import Progress
-from neon_services.compute.jobs.follow.screen import Passed, Screen
 from neon_services.compute.jobs.follow.shutdown import ShutdownWatch, cutover_warnings
+from neon_services.compute.jobs.follow.wal_filter import Passed, WalFilter
 from neon_services.compute.proposer_child import ProposerChild, ProposerFailed, ProposerProgram, config_of
 from neon_services.compute.spec import ComputeSpec
 from neon_services.ground.errors import NeonError, ProtocolViolation
@@ -33,7 +34,7 @@ from neon_services.wal.records import WalDecodeError
 
 log = logging.getLogger(__name__)
 
-_LOOK_S, _SEARCH_S, _STOPPED_LOOK_S = 5.0, 1.0, 0.2  # between looks: while streaming, without a stream, after a shutdown
+_PROBE_S, _SEARCH_S, _STOPPED_PROBE_S = 5.0, 1.0, 0.2  # between probes: while streaming, without a stream, after a shutdown
 _STALL_S, _SILENCE_S = 5.0, 20.0
 _GATHER_S, _GATHER_BYTES = 0.02, 1 << 20  # each append costs three safekeepers a sync
 _OVERLAP_BYTES = 128 << 10
@@ -59,11 +60,11 @@ class PhysicalFollower(Follower):
         self._progress, self._shutdown = Progress(), ShutdownWatch()
         self._unfit: dict[str, tuple[Lsn, str]] = {}  # by host: why, as long as our WAL ends there
         self._slot_lsns: dict[str, int] = {}
-        self._looks_made = 0
-        self._streams_from: Look | None = None
+        self._probe_rounds = 0
+        self._streams_from: HostStatus | None = None
         self._must_end_stream = False
         self._is_stalled = False
-        self._changed, self._look_now = asyncio.Condition(), asyncio.Event()
+        self._changed, self._probe_now = asyncio.Condition(), asyncio.Event()
         self._warnings: list[str] | None = None
 
     def report(self) -> Report:
@@ -99,23 +100,23 @@ class PhysicalFollower(Follower):
     # -- which host
 
     async def _supervise(self) -> None:
-        """Look at the hosts, keep their slots, and keep a stream from the best one."""
+        """Probe the hosts, keep their slots, and keep a stream from the best one."""
         stream: asyncio.Task[None] | None = None
         try:
             while not self._report.is_final:
                 end_lsn, began = self._end_lsn, time.monotonic()
-                looks = await hosts.look_at_all(self.logins, self.order.slot)
-                self._shutdown.note(looks, began)
-                self._looks_made += 1
+                statuses = await hosts.probe_all(self.logins, self.order.slot)
+                self._shutdown.note(statuses, began)
+                self._probe_rounds += 1
                 if stream is not None and stream.done():
                     stream = stream.result()
-                lost = {look.host: why for look in looks if (why := self._why_lost(look, end_lsn))}
-                chosen = self._choose(looks, lost, began)
+                lost = {status.host: why for status in statuses if (why := self._why_lost(status, end_lsn))}
+                chosen = self._apply(choose(self._situation(), statuses, lost), began)
                 if stream is None and chosen is not None:
                     stream = asyncio.create_task(self._stream(chosen))
-                    stream.add_done_callback(lambda _: self._look_now.set())
-                await asyncio.gather(*(self._keep_slot(look, look.host in lost, end_lsn) for look in looks))
-                self._note_slots(looks)
+                    stream.add_done_callback(lambda _: self._probe_now.set())
+                await asyncio.gather(*(self._keep_slot(status, status.host in lost, end_lsn) for status in statuses))
+                self._note_slots(statuses)
                 await self._tell()
                 await self._pause(stream)
         finally:
@@ -123,109 +124,100 @@ class PhysicalFollower(Follower):
                 stream.cancel()
                 await asyncio.gather(stream, return_exceptions=True)
 
-    def _note_slots(self, looks: list[Look]) -> None:
-        """A stream outlives a change of the password, but the sessions that advance the slot fail."""
-        self._slot_lsns |= {look.host: look.slot_lsn for look in looks if not look.problem}
-        running = [look for look in looks if look.reach == "up" and self._slot_lsns.get(look.host)]
-        self._report.slot_bytes = max([0, *((look.lsn or self._end_lsn) - self._slot_lsns[look.host] for look in running)])
+    def _note_slots(self, statuses: list[HostStatus]) -> None:
+        """A stream survives a change of the password, but the sessions that advance the slot fail."""
+        self._slot_lsns |= {status.host: status.slot_lsn for status in statuses if not status.problem}
+        running = [status for status in statuses if status.reach == "up" and self._slot_lsns.get(status.host)]
+        self._report.slot_bytes = max(
+            [0, *((status.lsn or self._end_lsn) - self._slot_lsns[status.host] for status in running)]
+        )
         streams_from = self._streams_from and self._streams_from.host
-        for look in looks:
-            if look.problem and streams_from and (look.reach == "up" or look.host == streams_from):
+        for status in statuses:
+            if status.problem and streams_from and (status.reach == "up" or status.host == streams_from):
                 self.say(
-                    "following", f"the slot on {look.host} cannot be advanced, and holds more and more WAL: {look.problem}"
+                    "following", f"the slot on {status.host} cannot be advanced, and holds more and more WAL: {status.problem}"
                 )
 
     async def _pause(self, stream: asyncio.Task[None] | None) -> None:
         if stream is not None:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._look_now.wait(), _SEARCH_S if self._shutdown.has_seen_checkpoint else _LOOK_S)
-            self._look_now.clear()
+                await asyncio.wait_for(self._probe_now.wait(), _SEARCH_S if self._shutdown.has_seen_checkpoint else _PROBE_S)
+            self._probe_now.clear()
         if stream is None or stream.done():
-            await asyncio.sleep(_STOPPED_LOOK_S if self._shutdown.has_seen_checkpoint else _SEARCH_S)
+            await asyncio.sleep(_STOPPED_PROBE_S if self._shutdown.has_seen_checkpoint else _SEARCH_S)
 
-    def _why_lost(self, look: Look, end_lsn: Lsn) -> str:
+    def _why_lost(self, status: HostStatus, end_lsn: Lsn) -> str:
         """Why waiting for this host would not help."""
-        if look.problem or look.system_id != self.order.system_id:
+        if status.problem or status.system_id != self.order.system_id:
             return ""
-        at_lsn, reason = self._unfit.get(look.host, (0, ""))
-        return reason if at_lsn == end_lsn else hosts.divergence(look, self.order.history, end_lsn)
+        at_lsn, reason = self._unfit.get(status.host, (0, ""))
+        return reason if at_lsn == end_lsn else hosts.divergence(status, self.order.history, end_lsn)
 
-    def _choose(self, looks: list[Look], lost: dict[str, str], looked_at: float) -> Look | None:
-        """The host for a new stream. Ends a stream that has to end, and says why there is none."""
-        ours = [look for look in looks if not look.problem and look.system_id == self.order.system_id]
-        # A host on an older timeline than another, or than the recorded one, is a former primary or has yet to catch up.
-        newest = max(self.order.history[-1][0], *(look.wal_timeline for look in ours), 0)
-        objections = {look.host: hosts.objection(look, self.order, self._pg_version) for look in looks if not look.problem}
-        objections = lost | {host: text for host, text in objections.items() if text}
-        usable = [look for look in ours if look.wal_timeline == newest and look.host not in objections]
-        chosen, current = hosts.best(usable), self._streams_from
-        if chosen is not None and chosen.history != self.order.history:
-            self._must_end_stream, self._report.new_history = True, chosen.history
-            self.say("starting", f"it switches to the source's timeline {chosen.wal_timeline}")
-            return None
-        if current is not None and current.wal_timeline == newest and current.host not in objections:
-            now = next(look for look in looks if look.host == current.host)
-            self._must_end_stream = (
-                chosen is not None
-                and current.is_standby
-                and not now.problem
-                and (not chosen.is_standby or (chosen.has_primary and not now.has_primary))
-            )
-            self._note_look(now, looked_at)
-            return None
-        self._must_end_stream = True
-        if chosen is not None and chosen.lsn >= self._end_lsn:
-            self._progress.forget_source()
-            self._note_look(chosen, looked_at)
-            return chosen
-        if objections and chosen is None:
-            self.say("stopped", next(iter(objections.values())), is_final=len(lost) == len(looks))
-        elif not self._shutdown.obstacle(None, self._progress.arrived_lsn):
-            self.say("waiting", "the source has shut down cleanly, and all its WAL is here")
-        elif not self._is_stalled:
-            self.say("waiting", next((look.problem for look in looks if look.problem), "no host has reached our WAL's end yet"))
+    def _situation(self) -> Situation:
+        has_shut_down = not self._shutdown.obstacle(None, self._progress.arrived_lsn)
+        return Situation(self.order, self._pg_version, self._end_lsn, self._streams_from, has_shut_down, self._is_stalled)
+
+    def _apply(self, choice: Choice, probed_at: float) -> HostStatus | None:
+        """Returns the host for a new stream."""
+        self._must_end_stream = not isinstance(choice, Keep)
+        match choice:
+            case Stream(status):
+                self._progress.forget_source()
+                self._note_status(status, probed_at)
+                return status
+            case Keep(status) | Leave(status):
+                self._note_status(status, probed_at)
+            case SwitchTimeline(status):
+                self._report.new_history = status.history
+                self.say("starting", f"it switches to the source's timeline {status.wal_timeline}")
+            case Stop(reason, is_final):
+                self.say("stopped", reason, is_final=is_final)
+            case Wait(reason) if reason:
+                self.say("waiting", reason)
         return None
 
-    def _note_look(self, look: Look, at: float) -> None:
-        if not look.problem and (look.has_primary or not look.is_standby):
-            self._progress.source_had(look.lsn, at)
-        if self._streams_from is not None and not look.problem:
-            is_cut_off = look.is_standby and not look.has_primary
-            self.say("following", f"the standby {look.host} receives no WAL from its primary" if is_cut_off else "")
+    def _note_status(self, status: HostStatus, at: float) -> None:
+        if not status.problem and (status.has_primary or not status.is_standby):
+            self._progress.source_had(status.lsn, at)
+        if self._streams_from is not None and not status.problem:
+            is_cut_off = status.is_standby and not status.has_primary
+            self.say("following", f"the standby {status.host} receives no WAL from its primary" if is_cut_off else "")
 
-    async def _keep_slot(self, look: Look, is_lost: bool, end_lsn: Lsn) -> None:
+    async def _keep_slot(self, status: HostStatus, is_lost: bool, end_lsn: Lsn) -> None:
         """A slot that an operator has dropped to save the disk comes back only when we keep up again."""
-        keeps_up = self._streams_from is not None and look.lsn - end_lsn < _CAUGHT_UP_BYTES
-        if look.system_id != self.order.system_id or not (look.slot_lsn or (keeps_up and not is_lost)):
+        keeps_up = self._streams_from is not None and status.lsn - end_lsn < _CAUGHT_UP_BYTES
+        if status.system_id != self.order.system_id or not (status.slot_lsn or (keeps_up and not is_lost)):
             return
         try:
-            async with asyncio.timeout(_LOOK_S), connect(self.logins[look.host], "database") as session:
+            async with asyncio.timeout(_PROBE_S), connect(self.logins[status.host], "database") as session:
                 if is_lost:
                     await hosts.drop_slot(session, self.order.slot)
-                elif look.slot_lsn:
+                elif status.slot_lsn:
                     await hosts.advance_slot(session, self.order.slot, end_lsn)
                 else:
                     await hosts.renew_slot(session, self.order.slot)
         except (SourceError, TimeoutError) as error:
-            log.warning("the slot on %s: %s", look.host, error or "no answer")
+            log.warning("the slot on %s: %s", status.host, error or "no answer")
             if self._report.state == "following":
-                self.say("following", f"cannot keep the slot on {look.host}: {error or 'no answer'}")
+                self.say("following", f"cannot keep the slot on {status.host}: {error or 'no answer'}")
 
     # -- the stream
 
-    async def _stream(self, look: Look) -> None:
+    async def _stream(self, status: HostStatus) -> None:
         self._must_end_stream = False
         try:
-            append = await self._stream_until_end(look)
+            append = await self._stream_until_end(status)
         except (_Unfit, WalDecodeError) as error:
-            reason = str(error) if isinstance(error, _Unfit) else f"the WAL of {look.host} is invalid: {error}. {START_AGAIN}"
-            self._unfit[look.host], append = (self._end_lsn, reason), None
+            reason = str(error) if isinstance(error, _Unfit) else f"the WAL of {status.host} is invalid: {error}. {START_AGAIN}"
+            self._unfit[status.host], append = (self._end_lsn, reason), None
             self.say("stopped", reason)
         except SourceError as error:
             append = None
             if error.sqlstate == _WAL_IS_REMOVED:
-                gone = f"{look.host} has removed the WAL at {format_lsn(self._end_lsn)}: the slot {self.order.slot} was dropped"
-                self._unfit[look.host] = self._end_lsn, f"{gone}, or has exceeded max_slot_wal_keep_size. {START_AGAIN}"
+                gone = (
+                    f"{status.host} has removed the WAL at {format_lsn(self._end_lsn)}: the slot {self.order.slot} was dropped"
+                )
+                self._unfit[status.host] = self._end_lsn, f"{gone}, or has exceeded max_slot_wal_keep_size. {START_AGAIN}"
             self.say("waiting", str(error))
         finally:
             self._streams_from = None
@@ -238,45 +230,45 @@ class PhysicalFollower(Follower):
                 self._is_stalled = False
         await self._tell()
 
-    async def _stream_until_end(self, look: Look) -> "asyncio.Task[None] | None":
-        """An append that has stalled, and goes on without the source."""
+    async def _stream_until_end(self, status: HostStatus) -> "asyncio.Task[None] | None":
+        """Returns the append if one has stalled; it continues after the source is disconnected."""
         # The overlap stays within one segment, because the slot keeps no earlier one.
         end_lsn, segment_end = self._end_lsn, (segment_number(self._end_lsn) + 1) * WAL_SEGMENT_SIZE
         start_lsn = Lsn(
             max(self.order.start_lsn, segment_end - WAL_SEGMENT_SIZE, end_lsn - end_lsn % XLOG_BLCKSZ - _OVERLAP_BYTES)
         )
-        overlap, screen = await self._read_ours(start_lsn, end_lsn), Screen(start_lsn, self._pg_version // 10000)
-        async with connect(self.logins[look.host], "true") as session:
+        overlap, wal_filter = await self._read_ours(start_lsn, end_lsn), WalFilter(start_lsn, self._pg_version // 10000)
+        async with connect(self.logins[status.host], "true") as session:
             stream, heard_at = WalStream(session), time.monotonic()
             # A new timeline's first segment begins with a copy of the old one's last.
-            await stream.start(start_lsn, hosts.history_before(look.history, segment_end)[-1][0])
-            self._streams_from, self._report.host = look, look.host
+            await stream.start(start_lsn, hosts.history_before(status.history, segment_end)[-1][0])
+            self._streams_from, self._report.host = status, status.host
             self.say("following")
             while not (stream.has_ended or self._must_end_stream):
                 messages = await stream.read(_SEARCH_S)
                 heard_at = time.monotonic() if messages else heard_at
                 if time.monotonic() - heard_at > _SILENCE_S:
-                    raise SourceError(f"{look.host} has sent nothing for {_SILENCE_S:g} s")
-                wal = _joined([message for message in messages if isinstance(message, XLogData)], screen.received_lsn)
-                passed = await self._without_large_copies(screen.feed(wal), look.host)
-                new = _without_overlap(passed, overlap, end_lsn, screen.first_record_lsn or end_lsn, look.host)
+                    raise SourceError(f"{status.host} has sent nothing for {_SILENCE_S:g} s")
+                wal = _joined([message for message in messages if isinstance(message, XLogData)], wal_filter.received_lsn)
+                passed = await self._without_large_copies(wal_filter.feed(wal), status.host)
+                new = _without_overlap(passed, overlap, end_lsn, wal_filter.first_record_lsn or end_lsn, status.host)
                 if new:
                     append = asyncio.create_task(self._append(new))
                     if not (await asyncio.wait([append], timeout=_STALL_S))[0]:
                         return append
                     append.result()
-                    self._shutdown.wal_has_arrived(is_from_standby=look.is_standby and screen.ends_with_shutdown)
+                    self._shutdown.wal_has_arrived(is_from_standby=status.is_standby and wal_filter.ends_with_shutdown)
                     if self._shutdown.has_seen_checkpoint:
-                        self._look_now.set()
+                        self._probe_now.set()
                 if passed.refusal:
                     self.say("stopped", passed.refusal, is_final=True)
                     break
-                self._progress.arrived(max(screen.received_lsn, self._end_lsn))
-                stream.report(screen.received_lsn, wants_reply=time.monotonic() - heard_at > _LOOK_S)
+                self._progress.arrived(max(wal_filter.received_lsn, self._end_lsn))
+                stream.report(wal_filter.received_lsn, wants_reply=time.monotonic() - heard_at > _PROBE_S)
                 await self._tell()
                 if len(wal) < _GATHER_BYTES:
                     await asyncio.sleep(_GATHER_S)
-        if stream.server_has_stopped and screen.ends_with_shutdown and not look.is_standby:
+        if stream.server_has_stopped and wal_filter.ends_with_shutdown and not status.is_standby:
             self._shutdown.primary_has_stopped()
         return None
 
@@ -309,12 +301,12 @@ class PhysicalFollower(Follower):
 
     async def answer(self, question: str) -> tuple[str, list[str]]:
         if question == "cutover":
-            known = self._looks_made  # the source may have started since that one
-            await self._wait(lambda: self._looks_made > known and not self._obstacle())
-            return self._obstacle() or ("" if self._looks_made > known else "the source's hosts are being checked"), []
+            known = self._probe_rounds  # the source may have started since the last round of probes
+            await self._wait(lambda: self._probe_rounds > known and not self._obstacle())
+            return self._obstacle() or ("" if self._probe_rounds > known else "the source's hosts are being checked"), []
         if question == "check":
-            if (look := self._streams_from) is not None:
-                self._warnings = await cutover_warnings(self.logins[look.host], self.order.slot)
+            if (status := self._streams_from) is not None:
+                self._warnings = await cutover_warnings(self.logins[status.host], self.order.slot)
             unknown = ["the source could not be asked for its unlogged tables: if it has any, they are empty here"]
             standbys = ["all listed hosts must stop, so stop the standbys first"] if len(self.logins) > 1 else []
             return "", (unknown if self._warnings is None else self._warnings) + standbys
@@ -332,12 +324,12 @@ class PhysicalFollower(Follower):
         if self._streams_from is None:
             return self._report.message or "the stream is just being resumed"
         host, began = self._streams_from.host, time.monotonic()
-        look = await hosts.look_at(host, self.logins[host], self.order.slot)
-        self._note_look(look, began)
-        if look.problem or (look.is_standby and not look.has_primary):
-            return look.problem or self._report.message
-        await self._wait(lambda: self._progress.arrived_lsn >= look.lsn)
-        behind = look.lsn - self._progress.arrived_lsn
+        status = await hosts.probe(host, self.logins[host], self.order.slot)
+        self._note_status(status, began)
+        if status.problem or (status.is_standby and not status.has_primary):
+            return status.problem or self._report.message
+        await self._wait(lambda: self._progress.arrived_lsn >= status.lsn)
+        behind = status.lsn - self._progress.arrived_lsn
         return f"{behind >> 10} KiB of its WAL have yet to arrive" if behind > 0 else ""
 
     async def _wait(self, condition: Callable[[], bool]) -> None:

@@ -9,7 +9,7 @@ _MARKS_MAX = 100_000
 
 
 class Progress:
-    """From looks at the end of the source's WAL, and from what has arrived."""
+    """From probes of the end of the source's WAL, and from what has arrived."""
 
     def __init__(self) -> None:
         self._marks: deque[tuple[float, int]] = deque()  # the end of the source's WAL, and when it was asked for

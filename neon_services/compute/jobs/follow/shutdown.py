@@ -1,13 +1,13 @@
 """Whether a physical source has stopped for a cutover, and what a cutover leaves behind.
 
 A shutdown checkpoint at the end of the WAL proves little: the source may have started again, or have crashed after a recovery.
-Invariant: it counts only while no look since has found a host that may take writes.
+Invariant: it counts only while no probe since has found a host that may take writes.
 """
 
 import time
 
 from neon_services.compute.jobs.follow.follower import Login, some
-from neon_services.compute.jobs.follow.hosts import Look
+from neon_services.compute.jobs.follow.hosts import HostStatus
 from neon_services.protocols.follow import TEXT_MAX
 from neon_services.source.sessions import SourceError, column, connect
 
@@ -28,7 +28,7 @@ class ShutdownWatch:
     def __init__(self) -> None:
         self._checkpoint_at: float | None = None
         self._certain_at = 0.0  # every host was accounted for
-        self._looks: list[Look] = []  # the latest, if they began after the checkpoint had arrived
+        self._statuses: list[HostStatus] = []  # of the latest probes, if those began after the checkpoint had arrived
 
     @property
     def has_seen_checkpoint(self) -> bool:
@@ -36,32 +36,34 @@ class ShutdownWatch:
 
     def wal_has_arrived(self, *, is_from_standby: bool) -> None:
         """``is_from_standby``: it ends with a shutdown checkpoint, and a standby's stream does not end after that."""
-        self._checkpoint_at, self._looks = time.monotonic() if is_from_standby else None, []
+        self._checkpoint_at, self._statuses = time.monotonic() if is_from_standby else None, []
 
     def primary_has_stopped(self) -> None:
         """It has ended its stream with a shutdown checkpoint."""
-        self._checkpoint_at, self._looks = time.monotonic(), []
+        self._checkpoint_at, self._statuses = time.monotonic(), []
 
-    def note(self, looks: list[Look], began_at: float) -> None:
+    def note(self, statuses: list[HostStatus], began_at: float) -> None:
         if self._checkpoint_at is None or began_at < self._checkpoint_at:
             return
-        self._looks = looks
-        if not any(look.has_primary or look.reach == "silent" for look in looks):
+        self._statuses = statuses
+        if not any(status.has_primary or status.reach == "silent" for status in statuses):
             self._certain_at = began_at
-        may_write = any(look.reach == "up" and not look.is_standby for look in looks)
+        may_write = any(status.reach == "up" and not status.is_standby for status in statuses)
         if may_write or began_at > max(self._checkpoint_at, self._certain_at) + _GRACE_S:
             self._checkpoint_at = None
 
-    def obstacle(self, streams_from: Look | None, arrived_lsn: int) -> str:
+    def obstacle(self, streams_from: HostStatus | None, arrived_lsn: int) -> str:
         """Empty when the source has stopped, and all its WAL is here."""
         if self._checkpoint_at is None and streams_from is not None:
             return f"the source is running: {_STOP_IT}"
         if self._checkpoint_at is None:
             return f"no clean shutdown of the source was seen: start it, and when it is followed again, {_STOP_IT}"
-        if not self._looks or any(look.has_primary or look.reach == "busy" or look.lsn > arrived_lsn for look in self._looks):
+        if not self._statuses or any(
+            status.has_primary or status.reach == "busy" or status.lsn > arrived_lsn for status in self._statuses
+        ):
             return "the source is shutting down, or starting"
         # A switchover begins with a clean shutdown, too.
-        if len(self._looks) > 1 and (standbys := [look.host for look in self._looks if look.is_standby]):
+        if len(self._statuses) > 1 and (standbys := [status.host for status in self._statuses if status.is_standby]):
             return f"the standby {some(standbys)} could still be promoted: stop it, too"
         return ""
 

@@ -37,8 +37,8 @@ class Passed:
         return Passed(self.start_lsn, self.wal[: max(0, lsn - self.start_lsn)], refusal)
 
 
-class Screen:
-    """Of one stream, which begins at a record or at a page."""
+class WalFilter:
+    """Filters one stream, which begins at a record or at a page."""
 
     def __init__(self, start_lsn: Lsn, major: int) -> None:
         self._decoder = WalDecoder(start_lsn, major)
