@@ -15,29 +15,29 @@ from neon_services.mirror.formats import Blob, Point
 from neon_services.mirror.store import OF_CLUSTER, TENANTS, Store, directory_of, number_of, point_key
 
 
-def _heads(point: Point) -> dict[str, Blob]:
+def _manifests(point: Point) -> dict[str, Blob]:
     return {directory_of(owner_of(blob.key)): blob for blob in point.projects.values()}
 
 
-async def _named(store: Store, point: Point, directory: str, heads: dict[str, Blob]) -> list[Blob]:
+async def _named(store: Store, point: Point, directory: str, manifests: dict[str, Blob]) -> list[Blob]:
     if directory == OF_CLUSTER:
         return await store.blobs_of_cluster(point)
-    return await store.blobs_of_head(heads[directory]) if directory in heads else []
+    return await store.blobs_of_manifest(manifests[directory]) if directory in manifests else []
 
 
-async def expire(store: Store, retention_s: float, followed: Callable[[], Collection[str]]) -> None:
-    """``followed`` gives the tenants that are being copied. Raises NeonError."""
+async def expire(store: Store, retention_s: float, replicated: Callable[[], Collection[str]]) -> None:
+    """``replicated`` gives the tenants that are being copied. Raises NeonError."""
     numbers = await store.numbers()
     oldest = await store.point_at(numbers, time.time() - retention_s)
     if oldest is None:
         return
     if expired := [point_key(number) for number in numbers if number < oldest.number]:
         await store.storage.delete(expired)
-    heads, occupied, failure = _heads(oldest), {CLUSTER}, None
+    manifests, occupied, failure = _manifests(oldest), {CLUSTER}, None
     for directory in (OF_CLUSTER, *map(directory_of, await store.storage.list_directories(TENANTS))):
         keys = await store.storage.list_keys(directory)
         try:
-            named = {blob.key for blob in await _named(store, oldest, directory, heads)}
+            named = {blob.key for blob in await _named(store, oldest, directory, manifests)}
         except CorruptionError as error:  # the others are still to expire
             named, failure = set(keys), error
         # A blob with the number of the point before may have been begun after this one was put together.
@@ -49,7 +49,7 @@ async def expire(store: Store, retention_s: float, followed: Callable[[], Collec
             occupied.add(owner_of(directory))
     if isinstance(store.storage, EncryptedStorage):
         for owner in {owner for owner, _ in await store.storage.keyring.listing()} - occupied:
-            if not await store.storage.list_keys(directory_of(owner)) and owner not in followed():
+            if not await store.storage.list_keys(directory_of(owner)) and owner not in replicated():
                 await store.storage.destroy_key(owner)
     if failure is not None:
         raise failure
@@ -57,14 +57,14 @@ async def expire(store: Store, retention_s: float, followed: Callable[[], Collec
 
 async def find_losses(store: Store, point: Point) -> list[str]:
     """The directories in which blobs of a point are missing or have another size. Raises RemoteStorageError."""
-    heads, lost = _heads(point), []
+    manifests, lost = _manifests(point), []
     if isinstance(store.storage, EncryptedStorage):
         keyring = store.storage.keyring
-        await keyring.repair({CLUSTER, *map(owner_of, heads), *await store.storage.list_directories(TENANTS)})
-    for directory in (OF_CLUSTER, *heads):
+        await keyring.repair({CLUSTER, *map(owner_of, manifests), *await store.storage.list_directories(TENANTS)})
+    for directory in (OF_CLUSTER, *manifests):
         sizes = {stored.key: stored.size for stored in await store.storage.list_objects(directory)}
         try:
-            if any(sizes.get(blob.key) != blob.size for blob in await _named(store, point, directory, heads)):
+            if any(sizes.get(blob.key) != blob.size for blob in await _named(store, point, directory, manifests)):
                 lost.append(directory)
         except CorruptionError:
             lost.append(directory)

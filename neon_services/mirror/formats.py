@@ -1,8 +1,8 @@
 """What a mirror stores, as JSON in zstd frames with a checksum.
 
-A *restore point* names one *head* for each project, and a head names one *base* for each timeline. All but the points are
-*blobs*: objects with a name of their own, which are written once. A head has its project's part of the control plane's state,
-so each project is consistent in itself, and one that cannot be copied does not hold the others back.
+A *restore point* names one *manifest* for each project, and a manifest names one *base* for each timeline. All but the points
+are *blobs*: objects with a name of their own, which are written once. A manifest has its project's part of the control plane's
+state, so each project is consistent in itself, and one that cannot be copied does not hold the others back.
 """
 
 from typing import Any, TypeVar
@@ -34,16 +34,16 @@ class Base(msgspec.Struct):
     ancestor_lsn: int
 
 
-class TimelineHead(msgspec.Struct):
+class TimelineManifest(msgspec.Struct):
     base: Blob
     wal: dict[str, Blob]  #: continues the base without a gap
     end_lsn: int
 
 
-class Head(msgspec.Struct):
+class Manifest(msgspec.Struct):
     source: str
     document: dict[str, Any]
-    timelines: dict[str, TimelineHead]
+    timelines: dict[str, TimelineManifest]
 
 
 class Records(msgspec.Struct):

@@ -13,8 +13,8 @@ from neon_services.ground.remote_storage import RemoteStorage, open_remote_stora
 from neon_services.ground.storage.encrypted import EncryptedStorage
 from neon_services.ground.storage.filling import read_filling
 from neon_services.ground.units import parse_duration_ms
-from neon_services.mirror.follower import INTERVAL_S, Follower
 from neon_services.mirror.migration import migrate
+from neon_services.mirror.replicator import INTERVAL_S, Replicator
 from neon_services.mirror.restore import choose_point, format_time, restore, verify
 from neon_services.mirror.service import Mirror
 from neon_services.mirror.site import Site, place_of
@@ -83,8 +83,8 @@ async def _follow(arguments: argparse.Namespace, store: Store) -> None:
         raise ConfigError("--mirror has a cluster's objects: choose another bucket or prefix")
     site = Site.open(*_tables(arguments))
     _keep_encryption(site.control, store.storage, "--mirror")
-    follower = Follower(site, store, interval_s)
-    await Mirror(follower, store, retention_s).run(*parse_host_port(arguments.listen, what="--listen"))
+    replicator = Replicator(site, store, interval_s)
+    await Mirror(replicator, store, retention_s).run(*parse_host_port(arguments.listen, what="--listen"))
 
 
 async def _run(arguments: argparse.Namespace) -> None:

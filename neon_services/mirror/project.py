@@ -1,11 +1,11 @@
 """The copy of one project. WAL is copied within seconds; bases are refreshed beside that, and may take hours.
 
 Invariants:
-* A head has every timeline that its document needs, and each ancestor reaches the LSN at which its child begins. Until a newer
-  document can have that, the head keeps the older one and still gets new WAL.
+* A manifest has every timeline that its document needs, and each ancestor reaches the LSN at which its child begins. Until a
+  newer document can have that, the manifest keeps the older one and still gets new WAL.
 * An index is read before those of its descendants, and they are taken together or not at all. So a child still existed when its
   ancestor's garbage collection had last run.
-* A blob that has left the head never returns to it; expiry relies on that.
+* A blob that has left the manifest never returns to it; expiry relies on that.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import format_lsn
 from neon_services.ground.remote_storage import ObjectNotFound
-from neon_services.mirror.formats import Base, Blob, Head, TimelineHead, encode
+from neon_services.mirror.formats import Base, Blob, Manifest, TimelineManifest, encode
 from neon_services.mirror.pages import Index, copy_layers, read_index
 from neon_services.mirror.site import Site
 from neon_services.mirror.store import Store, directory_of
@@ -68,22 +68,22 @@ def _needed(project: Project) -> dict[str, Shape]:
 
 
 class ProjectCopy:
-    """``follow`` and ``refresh`` may run at the same time, but neither beside itself. Both raise NeonError."""
+    """``copy_wal`` and ``refresh`` may run at the same time, but neither beside itself. Both raise NeonError."""
 
     def __init__(self, site: Site, store: Store, tenant: str, memory: asyncio.Semaphore) -> None:
         self._site, self._store, self._memory = site, store, memory
         self.tenant, self.directory = tenant, directory_of(tenant)
-        self.blob: Blob | None = None  #: of the head
+        self.blob: Blob | None = None  #: of the manifest
         self.unsettled: int | None = None  #: as in a point
-        self.waits_for = ""  #: why the newest document is not in the head
-        self._head: Head | None = None
+        self.waits_for = ""  #: why the newest document is not in the manifest
+        self._manifest: Manifest | None = None
         self._in_head: dict[str, _Timeline] = {}
         self._newest: dict[str, _Timeline] = {}
         self._progress: dict[tuple[str, float], _Progress] = {}
         self._document: dict[str, Any] = {}
         self._needed: dict[str, Shape] = {}
-        self._document_since: float | None = None  # it has not been in the head
-        self._hints: dict[str, tuple[int, float]] = {}  # the oldest commit position that the head lacks, and since when
+        self._document_since: float | None = None  # it has not been in the manifest
+        self._hints: dict[str, tuple[int, float]] = {}  # the oldest commit position that the manifest lacks, and since when
         self._active_until: dict[str, float] = {}
         self._unread: set[str] = set()  # timelines whose WAL has to be listed
         self._short: set[str] = set()  # timelines whose WAL ends too early, although their layers may not
@@ -91,15 +91,15 @@ class ProjectCopy:
         self._working = 0
 
     async def resume(self) -> None:
-        """Continue from the head in ``blob``, unless that is of another bucket."""
+        """Continue from the manifest in ``blob``, unless that is of another bucket."""
         assert self.blob is not None
-        head, timelines = await self._store.load(self.blob, Head), {}
-        if head.source == self._site.place:
-            for timeline_id, shape in _needed(msgspec.convert(head.document, Project, str_keys=True)).items():
-                known = head.timelines[timeline_id]
+        manifest, timelines = await self._store.load(self.blob, Manifest), {}
+        if manifest.source == self._site.place:
+            for timeline_id, shape in _needed(msgspec.convert(manifest.document, Project, str_keys=True)).items():
+                known = manifest.timelines[timeline_id]
                 base, wal = await self._store.load(known.base, Base), self._wal_copy(timeline_id, dict(known.wal))
                 timelines[timeline_id] = _Timeline(shape, base, known.base, wal)
-            self._head, self._in_head, self._newest = head, timelines, dict(timelines)
+            self._manifest, self._in_head, self._newest = manifest, timelines, dict(timelines)
 
     def tell(self, document: dict[str, Any], project: Project, notes: Mapping[str, Note]) -> None:
         """What the control plane has decided, and how far it has seen each timeline committed."""
@@ -117,7 +117,7 @@ class ProjectCopy:
 
     @property
     def behind_since(self) -> float | None:
-        """Since when the head lacks something that we know of, on the monotonic clock."""
+        """Since when the manifest lacks something that we know of, on the monotonic clock."""
         times = [self._document_since, *(since for _, since in self._hints.values())]
         return min((one for one in times if one is not None), default=None)
 
@@ -126,16 +126,16 @@ class ProjectCopy:
         return next((text for timeline in self._newest.values() for text in timeline.wal.corrupt.values()), "")
 
     @property
-    def must_follow(self) -> bool:
+    def must_copy_wal(self) -> bool:
         return bool(self._unread) or self._document_since is not None
 
     @property
     def must_refresh(self) -> bool:
         return bool(self._outdated())
 
-    # -- WAL and the head
+    # -- WAL and the manifest
 
-    async def follow(self) -> None:
+    async def copy_wal(self) -> None:
         self._begin()
         unread, self._unread = self._unread, set()
         try:
@@ -143,7 +143,7 @@ class ProjectCopy:
                 found = [known[timeline_id] for known in (self._in_head, self._newest) if timeline_id in known]
                 if found:
                     await found[-1].wal.copy_tail(min(one.base.lsn for one in found if one.wal is found[-1].wal))
-            await self._write_head()
+            await self._write_manifest()
         except BaseException:
             self._unread |= unread
             raise
@@ -151,20 +151,20 @@ class ProjectCopy:
             self._working -= 1
         self._settle()
 
-    async def _write_head(self) -> None:
+    async def _write_manifest(self) -> None:
         told = self._document
         document, timelines = told, {i: self._newest[i] for i in self._needed if i in self._newest}
         self.waits_for = self._misfit(timelines)
         if self.waits_for:
-            if self._head is None:
+            if self._manifest is None:
                 return
-            document, timelines = self._head.document, self._in_head
-        heads = {i: TimelineHead(one.blob, *one.wal.continuing(one.base.lsn)) for i, one in timelines.items()}
-        head, now = Head(self._site.place, document, heads), time.monotonic()
-        advanced = {i for i, one in heads.items() if one.end_lsn > self._end_lsn(i)}
-        if head != self._head:
-            self.blob = await self._store.put(self.directory, encode(head))
-        self._head, self._in_head = head, timelines
+            document, timelines = self._manifest.document, self._in_head
+        manifests = {i: TimelineManifest(one.blob, *one.wal.continuing(one.base.lsn)) for i, one in timelines.items()}
+        manifest, now = Manifest(self._site.place, document, manifests), time.monotonic()
+        advanced = {i for i, one in manifests.items() if one.end_lsn > self._end_lsn(i)}
+        if manifest != self._manifest:
+            self.blob = await self._store.put(self.directory, encode(manifest))
+        self._manifest, self._in_head = manifest, timelines
         self._active_until |= dict.fromkeys(advanced, now + ACTIVE_S)
         self._hints = {i: hint for i, hint in self._hints.items() if hint[0] > self._end_lsn(i)}
         self._short |= self._hints.keys() - advanced
@@ -174,7 +174,7 @@ class ProjectCopy:
             one.wal.forget_before(min(one.base.lsn, self._newest.get(timeline_id, one).base.lsn))
 
     def _misfit(self, timelines: dict[str, _Timeline]) -> str:
-        """Why these cannot be in one head with the newest document."""
+        """Why these cannot be in one manifest with the newest document."""
         for timeline_id, shape in self._needed.items():
             if timeline_id not in timelines or timelines[timeline_id].shape != shape:
                 return f"the layers of timeline {timeline_id} are not copied yet"
@@ -191,14 +191,14 @@ class ProjectCopy:
 
     def _end_lsn(self, timeline_id: str) -> int:
         known = self._in_head.get(timeline_id)
-        if self._head is None or known is None or known.shape != self._needed.get(timeline_id):
+        if self._manifest is None or known is None or known.shape != self._needed.get(timeline_id):
             return 0
-        return self._head.timelines[timeline_id].end_lsn
+        return self._manifest.timelines[timeline_id].end_lsn
 
     # -- bases
 
     async def refresh(self, *, everything: bool) -> None:
-        """Copy the bases that the head is waiting for, or all, if the project's objects have changed."""
+        """Copy the bases that the manifest is waiting for, or all, if the project's objects have changed."""
         self._begin()
         try:
             listing = await self._list() if everything else self._listing
@@ -273,13 +273,13 @@ class ProjectCopy:
             self.unsettled = self._store.number
 
     def _settle(self) -> None:
-        """Expiry may judge our blobs once we hold none that the head lacks."""
-        if self._working or self._progress or self._head is None:
+        """Expiry may judge our blobs once we hold none that the manifest lacks."""
+        if self._working or self._progress or self._manifest is None:
             return
         for timeline_id, one in self._newest.items():
             if timeline_id not in self._needed:
                 continue
-            if one is not self._in_head.get(timeline_id) or one.wal.tail != self._head.timelines[timeline_id].wal:
+            if one is not self._in_head.get(timeline_id) or one.wal.tail != self._manifest.timelines[timeline_id].wal:
                 return
         self.unsettled = None
 

@@ -16,7 +16,7 @@ from neon_services.control_plane.state.log import ControlLog, encode_object, ent
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.remote_storage import RemoteStorage
 from neon_services.ground.storage.filling import Filling, read_filling, write_filling
-from neon_services.mirror.formats import Base, Blob, Head, Point, Records
+from neon_services.mirror.formats import Base, Blob, Manifest, Point, Records
 from neon_services.mirror.site import Site
 from neon_services.mirror.store import Store, for_each
 
@@ -48,26 +48,26 @@ async def restore(store: Store, target: Site, at: float | None) -> list[str]:
     # The mirror may have gone on to follow a recovered cluster.
     later = [number for number in await store.numbers() if number > point.number]
     latest = await store.last_point(later, lambda other: other.source == point.source) or point
-    heads = await _heads(store, point)
+    manifests = await _manifests(store, point)
     if filling is None or not filling.complete:
         if filling is None:
             await write_filling(target.control, Filling(request, point.number))
-        for head in heads.values():
-            await _restore_project(store, head, target)
-        await _restore_control(store, point, heads, latest, target.control)
+        for manifest in manifests.values():
+            await _restore_project(store, manifest, target)
+        await _restore_control(store, point, manifests, latest, target.control)
         await write_filling(target.control, Filling(request, point.number, complete=True))
     repeated = ["an earlier run had completed this restore, so nothing was copied"] if filling and filling.complete else []
-    return [*_report(point, heads, heads if latest is point else await _heads(store, latest)), *repeated]
+    return [*_report(point, manifests, manifests if latest is point else await _manifests(store, latest)), *repeated]
 
 
-async def _heads(store: Store, point: Point) -> dict[str, Head]:
-    heads = {}
+async def _manifests(store: Store, point: Point) -> dict[str, Manifest]:
+    manifests = {}
 
     async def load(project_id: str) -> None:
-        heads[project_id] = await store.load(point.projects[project_id], Head)
+        manifests[project_id] = await store.load(point.projects[project_id], Manifest)
 
     await for_each(point.projects, load)
-    return {project_id: heads[project_id] for project_id in point.projects}
+    return {project_id: manifests[project_id] for project_id in point.projects}
 
 
 async def _copy(store: Store, blobs: dict[str, Blob], storage: RemoteStorage, prefix: str) -> None:
@@ -79,20 +79,22 @@ async def _copy(store: Store, blobs: dict[str, Blob], storage: RemoteStorage, pr
     await for_each([key for key, blob in blobs.items() if present.get(key) != blob.size], copy)
 
 
-async def _restore_project(store: Store, head: Head, target: Site) -> None:
-    tenant, pages, wal = head.document["tenant"], dict[str, Blob](), dict[str, Blob]()
-    generation = head.document.get("generation", 1)
-    for timeline_id, timeline in head.timelines.items():
+async def _restore_project(store: Store, manifest: Manifest, target: Site) -> None:
+    tenant, pages, wal = manifest.document["tenant"], dict[str, Blob](), dict[str, Blob]()
+    generation = manifest.document.get("generation", 1)
+    for timeline_id, timeline in manifest.timelines.items():
         base = await store.load(timeline.base, Base)
         pages |= base.pages
         wal |= {f"{tenant}/{timeline_id}/{name}": blob for name, blob in (base.segments | timeline.wal).items()}
         generation = max(generation, base.generation)  # an index may have been read after a later failover
     await _copy(store, pages, target.pages, f"tenants/{tenant}/")
     await _copy(store, wal, target.wal, f"{tenant}/")
-    head.document["generation"] = generation + 1
+    manifest.document["generation"] = generation + 1
 
 
-async def _restore_control(store: Store, point: Point, heads: dict[str, Head], latest: Point, storage: RemoteStorage) -> None:
+async def _restore_control(
+    store: Store, point: Point, manifests: dict[str, Manifest], latest: Point, storage: RemoteStorage
+) -> None:
     records = await store.load(point.records, Records)
     for key, blob in records.files.items():
         await storage.put(key, await store.get(blob))
@@ -102,7 +104,9 @@ async def _restore_control(store: Store, point: Point, heads: dict[str, Head], l
     # With the latest notes, the recovery reports all that was committed after the point as lost.
     notes = await store.load(latest.notes, commit_watermarks.Notes)
     await storage.put(commit_watermarks.KEY, encode_object(msgspec.to_builtins(notes)))
-    document = await store.load(point.state, dict[str, Any]) | {"projects": {i: head.document for i, head in heads.items()}}
+    document = await store.load(point.state, dict[str, Any]) | {
+        "projects": {i: manifest.document for i, manifest in manifests.items()}
+    }
     entry = {"id": f"mirror-{point.source}-{point.number}", "at": point.at, "by": "mirror", "what": "restore", "patch": {}}
     log = ControlLog(storage, writer="mirror")
     log.begin_at(point.log_number, entry, document)
@@ -110,20 +114,20 @@ async def _restore_control(store: Store, point: Point, heads: dict[str, Head], l
     await log.store_snapshot()
 
 
-def _branches(heads: dict[str, Head]) -> dict[str, str]:
+def _branches(manifests: dict[str, Manifest]) -> dict[str, str]:
     """Their names by ID."""
     return {
-        branch_id: f"{head.document['name']}/{branch['name']}"
-        for head in heads.values()
-        for branch_id, branch in head.document.get("branches", {}).items()
-        if not head.document.get("deleting")
+        branch_id: f"{manifest.document['name']}/{branch['name']}"
+        for manifest in manifests.values()
+        for branch_id, branch in manifest.document.get("branches", {}).items()
+        if not manifest.document.get("deleting")
     }
 
 
-def _report(point: Point, heads: dict[str, Head], latest: dict[str, Head]) -> Iterator[str]:
-    branches = _branches(heads)
-    yield f"restore point {point.number} of {format_time(point.at)}: {len(heads)} projects, {len(branches)} branches"
-    names = {head.document["name"] for head in heads.values()}
+def _report(point: Point, manifests: dict[str, Manifest], latest: dict[str, Manifest]) -> Iterator[str]:
+    branches = _branches(manifests)
+    yield f"restore point {point.number} of {format_time(point.at)}: {len(manifests)} projects, {len(branches)} branches"
+    names = {manifest.document["name"] for manifest in manifests.values()}
     for name, since in point.lagging.items():
         what = f"its copy had lagged since {format_time(since)}" if name in names else "lost: its first copy was not complete"
         yield f"{name}: {what}"
@@ -135,8 +139,8 @@ def _report(point: Point, heads: dict[str, Head], latest: dict[str, Head]) -> It
 async def verify(store: Store, point: Point) -> int:
     """Read every blob of a point; how many bytes they have. Raises NeonError."""
     blobs = await store.blobs_of_cluster(point)
-    for head in point.projects.values():
-        blobs += await store.blobs_of_head(head)
+    for manifest in point.projects.values():
+        blobs += await store.blobs_of_manifest(manifest)
 
     async def read(blob: Blob) -> None:
         await store.get(blob)

@@ -16,7 +16,7 @@ from neon_services.ground.http import json_response, make_application, serve
 from neon_services.ground.process import notify_systemd, wait_for_stop_signal
 from neon_services.ground.supervision import supervise
 from neon_services.mirror.expiry import expire, find_losses
-from neon_services.mirror.follower import Follower
+from neon_services.mirror.replicator import Replicator
 from neon_services.mirror.store import Store
 
 log = logging.getLogger(__name__)
@@ -27,16 +27,16 @@ _NAMED = 5  # problems in the status
 
 
 class Mirror(Collector):
-    def __init__(self, follower: Follower, store: Store, retention_s: float) -> None:
-        self._follower, self._store, self._retention_s = follower, store, retention_s
+    def __init__(self, replicator: Replicator, store: Store, retention_s: float) -> None:
+        self._replicator, self._store, self._retention_s = replicator, store, retention_s
         self._upkeep_error = ""
 
     def status(self) -> dict[str, Any]:
-        problems = itertools.chain(self._follower.problems(), filter(None, [self._upkeep_error]))
-        point = self._follower.point
+        problems = itertools.chain(self._replicator.problems(), filter(None, [self._upkeep_error]))
+        point = self._replicator.point
         return {
-            "works": self._follower.works,
-            "lag_s": round(self._follower.lag_s, 1),
+            "works": self._replicator.works,
+            "lag_s": round(self._replicator.lag_s, 1),
             "newest_point": point and point.at,
             "problems": list(itertools.islice(problems, _NAMED)),
         }
@@ -51,13 +51,13 @@ class Mirror(Collector):
         """Until cancelled. Raises NeonError."""
         while True:
             await asyncio.sleep(_POLL_S)
-            if (point := self._follower.point) is None:
+            if (point := self._replicator.point) is None:
                 continue
             try:
                 for directory in await find_losses(self._store, point):
                     log.error("the mirror has lost objects below %s: copying them again. Earlier points stay broken", directory)
-                    self._follower.copy_again(directory)
-                await expire(self._store, self._retention_s, lambda: self._follower.tenants)
+                    self._replicator.copy_again(directory)
+                await expire(self._store, self._retention_s, lambda: self._replicator.tenants)
             except NeonError as error:
                 self._upkeep_error = f"expiry: {error}"
                 raise
@@ -74,7 +74,7 @@ class Mirror(Collector):
         application = make_application()
         application.router.add_get("/status", status)
         server = await serve(application, host, port)
-        work = [supervise("mirroring", self._follower.run), supervise("expiry", self.keep_up)]
+        work = [supervise("mirroring", self._replicator.run), supervise("expiry", self.keep_up)]
         notify_systemd("READY=1")
         try:
             log.info("got %s, stopping", (await wait_for_stop_signal()).name)

@@ -16,7 +16,7 @@ from typing import TypeVar
 from neon_services.ground.errors import ConfigError, CorruptionError, NeonError
 from neon_services.ground.remote_storage import ObjectNotFound, RemoteStorage
 from neon_services.ground.storage.encrypted import EncryptedStorage
-from neon_services.mirror.formats import VERSION, Base, Blob, Head, Point, Records, decode, encode
+from neon_services.mirror.formats import VERSION, Base, Blob, Manifest, Point, Records, decode, encode
 
 log = logging.getLogger(__name__)
 
@@ -148,9 +148,9 @@ class Store:
             raise Superseded(f"another process has written restore point {point.number}: only one mirror may use a prefix")
         self.number = point.number
 
-    async def blobs_of_head(self, blob: Blob) -> list[Blob]:
+    async def blobs_of_manifest(self, blob: Blob) -> list[Blob]:
         found = [blob]
-        for timeline in (await self.load(blob, Head)).timelines.values():
+        for timeline in (await self.load(blob, Manifest)).timelines.values():
             base = await self.load(timeline.base, Base)
             found += [timeline.base, *timeline.wal.values(), *base.pages.values(), *base.segments.values()]
         return found

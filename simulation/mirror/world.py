@@ -22,11 +22,11 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.remote_storage import RemoteStorageError
 from neon_services.ground.storage.keyring import PREFIX
-from neon_services.mirror import follower, jobs
+from neon_services.mirror import jobs, replicator
 from neon_services.mirror.expiry import expire
-from neon_services.mirror.follower import Follower
-from neon_services.mirror.formats import Head
+from neon_services.mirror.formats import Manifest
 from neon_services.mirror.pages import read_index
+from neon_services.mirror.replicator import Replicator
 from neon_services.mirror.restore import restore
 from neon_services.mirror.site import Site
 from neon_services.mirror.store import POINTS, Store
@@ -75,7 +75,7 @@ class World(PageStoreWorld):
         self._mirror.fail = self.fail
         self._retention_s = self.random.choice((3, 10, 1000))
         self._processes: list[Process] = []
-        self._follower: Follower | None = None
+        self._replicator: Replicator | None = None
         self._is_lost = False
         self._period_s = 1
 
@@ -99,8 +99,8 @@ class World(PageStoreWorld):
         with (
             super()._as_environment(),
             mock.patch.object(os, "urandom", random.Random(self.seed).randbytes),
-            mock.patch.object(follower, "random", self.random),
-            mock.patch.object(follower, "report_failure", report),
+            mock.patch.object(replicator, "random", self.random),
+            mock.patch.object(replicator, "report_failure", report),
             mock.patch.object(jobs, "report_failure", report),
         ):
             self._process().run(self._keep_log(ControlLog(self._processes[-1].client(self._control), writer="simulation")))
@@ -137,12 +137,12 @@ class World(PageStoreWorld):
             for storage in (site.control, site.pages, site.wal):
                 storage.put = storage.put_new = storage.delete = self._refuse  # type: ignore[method-assign]
             store = self._store(process)
-            self._follower, self._running = (
-                Follower(site, store, interval_s=self._period_s, sweep_s=3 * self._period_s),
+            self._replicator, self._running = (
+                Replicator(site, store, interval_s=self._period_s, sweep_s=3 * self._period_s),
                 process,
             )
-            process.run(self._guarded(self._follower.run()))
-            process.run(self._guarded(self._expire(store, self._follower)))
+            process.run(self._guarded(self._replicator.run()))
+            process.run(self._guarded(self._expire(store, self._replicator)))
         self.clock.after(0.3 * self._period_s, self._keep_mirror, process)
 
     async def _refuse(self, *arguments: Any, **_: Any) -> Any:
@@ -154,7 +154,7 @@ class World(PageStoreWorld):
         except Exception as error:
             self.unforeseen(error, "the mirror")
 
-    async def _expire(self, store: Store, running: Follower) -> None:
+    async def _expire(self, store: Store, running: Replicator) -> None:
         while True:
             await asyncio.sleep(self.random.uniform(0, 4 * self._period_s))
             with contextlib.suppress(RemoteStorageError):  # any other error ends the schedule
@@ -200,15 +200,17 @@ class World(PageStoreWorld):
 
     async def _has_everything(self, process: Process) -> bool:
         await asyncio.sleep(2)
-        point = self._follower and self._follower.point
+        point = self._replicator and self._replicator.point
         if not point or "p" not in point.projects:
             return False
         try:
-            head = await self._store(process).load(point.projects["p"], Head)
+            manifest = await self._store(process).load(point.projects["p"], Manifest)
         except NeonError:  # it has expired since
             return False
         living = {str(i): history for i, history in self.histories.items() if not history.deleted}
-        return head.timelines.keys() == living.keys() and all(head.timelines[i].end_lsn >= living[i].end_lsn for i in living)
+        return manifest.timelines.keys() == living.keys() and all(
+            manifest.timelines[i].end_lsn >= living[i].end_lsn for i in living
+        )
 
     def _lose_the_bucket(self) -> None:
         self.let_pass(61)  # the dead mirror's last requests land

@@ -15,7 +15,7 @@ from neon_services.ground.lsn import parse_lsn
 from neon_services.ground.remote_storage import open_remote_storage, parse_remote_storage_option
 from neon_services.local import services
 from neon_services.local.processes import AS_USER, SCRIPTS
-from neon_services.mirror.formats import Head
+from neon_services.mirror.formats import Manifest
 from neon_services.mirror.restore import choose_point
 from neon_services.mirror.store import Store
 from tests.manual import documented
@@ -42,11 +42,11 @@ def stored(whole, project):
     return state(whole).projects[project.path.rpartition("/")[2]]
 
 
-async def newest_head(whole, project):
+async def newest_manifest(whole, project):
     store = Store(opened(whole.mirror_option.removeprefix("--mirror=")))
     point = await choose_point(store, None) if await store.numbers() else None
     blob = point and point.projects.get(project.path.rpartition("/")[2])
-    return blob and (point.at, await store.load(blob, Head))
+    return blob and (point.at, await store.load(blob, Manifest))
 
 
 def mirrored(whole, project, *branches):
@@ -58,8 +58,8 @@ def mirrored(whole, project, *branches):
     began = time.time()
 
     def has_all():
-        _, head = asyncio.run(newest_head(whole, project)) or (0, None)
-        found = head and all(i in head.timelines and head.timelines[i].end_lsn >= lsn for i, lsn in lsns.items())
+        _, manifest = asyncio.run(newest_manifest(whole, project)) or (0, None)
+        found = manifest and all(i in manifest.timelines and manifest.timelines[i].end_lsn >= lsn for i, lsn in lsns.items())
         return found and whole.mirror_status()["lag_s"] < time.time() - began and whole.mirror_status()["newest_point"]
 
     return wait_until(has_all, "the mirror to have the commits", PATIENCE_S)
@@ -153,7 +153,7 @@ def test_a_destroyed_bucket_is_restored_to_a_time_before(disaster):
         later = shop.make_branch("later")
         mirrored(whole, shop, shop.main, later)
         timeline = stored(whole, shop).branches[shop.main].timeline
-        end_lsn = asyncio.run(newest_head(whole, shop))[1].timelines[timeline].end_lsn
+        end_lsn = asyncio.run(newest_manifest(whole, shop))[1].timelines[timeline].end_lsn
         wait_until(lambda: whole.noted(shop.path, shop.main) >= end_lsn, "a note of the commits", PATIENCE_S)
         noted_at = time.time()
         wait_until(lambda: whole.mirror_status()["lag_s"] < time.time() - noted_at, "the note's copy", PATIENCE_S)

@@ -46,7 +46,7 @@ class _LogReader(ControlLog):
             raise self._another_log()
 
 
-class Follower:
+class Replicator:
     def __init__(self, site: Site, store: Store, interval_s: float = INTERVAL_S, sweep_s: float = SWEEP_S) -> None:
         self._site, self._store, self._interval_s, self._sweep_s = site, store, interval_s, sweep_s
         self.point: Point | None = None  #: the newest
@@ -206,8 +206,8 @@ class Follower:
             copy.tell(control.document["projects"][project_id], project, self._notes.latest)
             if jobs.must_resume or copy.must_refresh or now >= jobs.sweep_at:
                 jobs.begin("copying layers", partial(self._refresh, copy, jobs))
-            if not jobs.must_resume and copy.must_follow:
-                jobs.begin("copying WAL", copy.follow)
+            if not jobs.must_resume and copy.must_copy_wal:
+                jobs.begin("copying WAL", copy.copy_wal)
         if now >= self._of_records.sweep_at:
             self._of_records.begin("copying", self._refresh_records)
 
@@ -223,8 +223,8 @@ class Follower:
                 await copy.refresh(everything=False)
             if time.monotonic() >= jobs.sweep_at:
                 await self._sweep(copy, jobs)
-        if copy.must_follow:
-            jobs.begin("copying WAL", copy.follow)
+        if copy.must_copy_wal:
+            jobs.begin("copying WAL", copy.copy_wal)
 
     async def _sweep(self, copy: ProjectCopy, jobs: Jobs) -> None:
         """A failure is not retried at once: that would read a corrupt layer again and again."""
@@ -252,7 +252,7 @@ class Follower:
 
     async def _write_point(self, control: ControlLog) -> None:
         before, state = self.point, {name: part for name, part in control.document.items() if name != "projects"}
-        if any(copy.behind_since for copy, _ in self._projects.values()):  # an older head may name nodes that have left
+        if any(copy.behind_since for copy, _ in self._projects.values()):  # an older manifest may name nodes that have left
             state |= {name: self._nodes.get(name, {}) | state.get(name, {}) for name in _NODES}
         blobs = [
             await self._store.keep(OF_CLUSTER, encode(state), before.state if before else None),

@@ -9,7 +9,7 @@ import pytest
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import ApiKey
 from neon_services.ground.remote_storage import open_remote_storage
-from neon_services.mirror.follower import Follower
+from neon_services.mirror.replicator import Replicator
 from neon_services.mirror.restore import choose_point, restore, verify
 from neon_services.mirror.site import Site
 from neon_services.mirror.store import Store, point_key
@@ -31,8 +31,8 @@ class Scene:
 
     @contextlib.asynccontextmanager
     async def following(self):
-        self.follower = Follower(self.site(), self.store(), interval_s=0.02)
-        task = asyncio.create_task(self.follower.run())
+        self.replicator = Replicator(self.site(), self.store(), interval_s=0.02)
+        task = asyncio.create_task(self.replicator.run())
         try:
             yield
         finally:
@@ -41,13 +41,13 @@ class Scene:
 
     async def change(self, name):
         """The point that has the change."""
-        log, before = ControlLog(self.site().control, writer="test"), self.follower.point
+        log, before = ControlLog(self.site().control, writer="test"), self.replicator.point
         await log.decide(name, lambda state: state.api_keys.update({name: ApiKey(name, "", 0)}))
-        follower = self.follower
+        replicator = self.replicator
         await eventually(
-            lambda: follower.works and follower.point is not before and follower.point.log_number == log.number, "a point"
+            lambda: replicator.works and replicator.point is not before and replicator.point.log_number == log.number, "a point"
         )
-        return follower.point
+        return replicator.point
 
 
 async def test_a_corrupt_point_is_passed_over(tmp_path):
@@ -78,7 +78,7 @@ async def test_a_cluster_that_is_restored_in_place_is_followed_at_once(tmp_path)
         for name in "bcd":
             await scene.change(name)
         shutil.rmtree(tmp_path / "cluster/control")
-        await eventually(lambda: not scene.follower.works, "the mirror to notice")
+        await eventually(lambda: not scene.replicator.works, "the mirror to notice")
         await restore(scene.store(), scene.site(), early.at)
         assert (await scene.change("e")).log_number == early.log_number + 1
     assert "nothing was copied" in (await restore(scene.store(), scene.site(), early.at))[-1]
