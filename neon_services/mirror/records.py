@@ -23,7 +23,7 @@ class RecordsCopy:
     def __init__(self, site: Site, store: Store, blob: Blob | None) -> None:
         self._site, self._store = site, store
         self.blob = blob
-        self.unsettled: int | None = None  #: as in a point
+        self.unsettled: int | None = None  #: expiry keeps the blobs written from this point number on
         self.corruption = ""
         self._seen: set[StoredObject] = set()
 

@@ -6,7 +6,6 @@ waits for another one.
 
 import asyncio
 import logging
-import math
 import random
 import time
 from collections.abc import Iterator
@@ -21,8 +20,9 @@ from neon_services.control_plane.state.log import ControlLog
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.storage.filling import read_filling
 from neon_services.ground.supervision import report_failure
-from neon_services.mirror.formats import VERSION, Point, encode
+from neon_services.mirror.formats import Point, encode
 from neon_services.mirror.jobs import Jobs
+from neon_services.mirror.points import ClusterPart, cluster_state, next_point
 from neon_services.mirror.project import ProjectCopy
 from neon_services.mirror.records import RecordsCopy
 from neon_services.mirror.site import Site
@@ -35,12 +35,11 @@ INTERVAL_S = 8.0
 SWEEP_S = 300.0  # all of a project's objects are listed this often
 _REFRESHES_AT_ONCE, _LAYERS_AT_ONCE = 8, 3
 _ADVICE = "see docs/operate/corruption.md, or give the mirror of another cluster a new prefix"
-_NODES = ("pageservers", "safekeepers", "compute_hosts")
 
 
 class _LogReader(ControlLog):
     async def read_checked(self) -> None:
-        """An emptied bucket has no next entry either. Raises CorruptionError, RemoteStorageError."""
+        """Tells an emptied bucket from a log without new entries. Raises CorruptionError, RemoteStorageError."""
         await self.read()
         if not await self._is_same_log():
             raise self._another_log()
@@ -81,7 +80,7 @@ class Replicator:
         for copy, jobs in self._projects.values():
             if problem := jobs.problem or copy.corruption:
                 yield f"{jobs.subject}: {problem}"
-            elif self._lags(copy):
+            elif (copy.lag_s or 0) > MIRROR_LAG_MAX_S:
                 yield f"{jobs.subject}: {copy.waits_for or 'its latest commits are not in the bucket, or not copied yet'}"
 
     def copy_again(self, directory: str) -> None:
@@ -185,7 +184,7 @@ class Replicator:
         return control
 
     async def _read_notes(self, control: ControlLog) -> None:
-        """Those that the source has lost stay: a recovery reports its loss by them."""
+        """Keeps commit positions that the source has lost, because a recovery needs them to report the data loss."""
         new, old = await read_notes(self._site.control), self._notes
         timelines = {timeline_id for _, project in control.state.peek() for timeline_id in project.timelines}
         merged = (old.latest | new.latest, old.lost | new.lost)
@@ -242,44 +241,21 @@ class Replicator:
         jobs.sweep_at = time.monotonic() + self._sweep_s
 
     async def _wait_for_jobs(self, deadline: float) -> None:
-        """What ends later is in the next point."""
+        """A job that ends after the deadline contributes to the next point."""
         everything = (self._of_records, *(jobs for _, jobs in self._projects.values()))
         while (tasks := [task for jobs in everything for task in jobs.tasks.values()]) and time.monotonic() < deadline:
             await asyncio.wait(tasks, timeout=max(deadline - time.monotonic(), 0.001))
 
-    def _lags(self, copy: ProjectCopy) -> bool:
-        return time.monotonic() - (copy.behind_since or math.inf) > MIRROR_LAG_MAX_S
-
     async def _write_point(self, control: ControlLog) -> None:
-        before, state = self.point, {name: part for name, part in control.document.items() if name != "projects"}
-        if any(copy.behind_since for copy, _ in self._projects.values()):  # an older manifest may name nodes that have left
-            state |= {name: self._nodes.get(name, {}) | state.get(name, {}) for name in _NODES}
-        blobs = [
-            await self._store.keep(OF_CLUSTER, encode(state), before.state if before else None),
-            await self._store.keep(OF_CLUSTER, encode(self._notes), before.notes if before else None),
-        ]
-        if self._records.blob is None or before is not self.point:
+        before, is_any_behind = self.point, any(copy.behind_since for copy, _ in self._projects.values())
+        state = cluster_state(control.document, self._nodes, is_any_behind=is_any_behind)
+        of_state = await self._store.keep(OF_CLUSTER, encode(state), before.state if before else None)
+        of_notes = await self._store.keep(OF_CLUSTER, encode(self._notes), before.notes if before else None)
+        if self._records.blob is None or before is not self.point:  # copy_again() may have run meanwhile
             return
-        copies, now = {i: copy for i, (copy, _) in self._projects.items()}, time.time()
-        unsettled = {OF_CLUSTER: self._records.unsettled} | {copy.directory: copy.unsettled for copy in copies.values()}
-        point = Point(
-            version=VERSION,
-            number=self._store.number + 1,
-            at=max(now, before.at if before else 0),
-            source=self._site.place,
-            log_number=control.number,
-            state=blobs[0],
-            notes=blobs[1],
-            records=self._records.blob,
-            projects={i: copies[i].blob for i in control.state.projects if copies[i].blob},  # type: ignore[misc]
-            lagging={
-                control.state.projects[i].name: now - time.monotonic() + copy.behind_since
-                for i, copy in copies.items()
-                if copy.behind_since and (copy.blob is None or self._lags(copy))
-            },
-            unsettled={directory: number for directory, number in unsettled.items() if number is not None},
-        )
-        if before is None or _content(point) != _content(before):
+        cluster = ClusterPart(self._site.place, control.number, of_state, of_notes, self._records.blob, self._records.unsettled)
+        projects = {i: self._projects[i][0].part(project.name) for i, project in control.state.peek()}
+        if point := next_point(before, self._store.number + 1, time.time(), cluster, projects):
             self._unconfirmed, self._nodes = point, state
             await self._confirm()
 
@@ -288,7 +264,3 @@ class Replicator:
         if self._unconfirmed is not None:
             await self._store.add_point(self._unconfirmed)
             self.point, self._unconfirmed = self._unconfirmed, None
-
-
-def _content(point: Point) -> tuple[object, ...]:
-    return point.source, point.state, point.notes, point.records, point.projects, point.lagging.keys()
