@@ -171,9 +171,10 @@ class Layout:
             (self.level0 if name.is_l0 else self._dead)[name] = size
             return
         older = [x for keys in self._ranges_in(name) for x in self._live.get(keys) if _age(x) < _age(layer)]
-        is_first = not self._live.get(_keys(name))
+        if not self._live.get(_keys(name)):
+            self._add_range(_keys(name))
         insort(self._live.setdefault(_keys(name)), layer, key=_age)
-        self._note(name, is_first)
+        self._update_around(name)
         for old in older:
             if self._is_covered(old):
                 self._take_out(old)
@@ -191,7 +192,9 @@ class Layout:
     def _take_out(self, layer: SizedLayer) -> None:
         keys = _keys(layer[0])
         self._live.remove(keys, layer)
-        self._note(layer[0], 0 if self._live.get(keys) else -1)
+        if not self._live.get(keys):
+            self._remove_range(keys)
+        self._update_around(layer[0])
 
     def _ranges_in(self, name: LayerName) -> set[KeyRange]:
         """Of the live layers that have a key in common with an image; none for a delta, which changes no other layer."""
@@ -199,16 +202,24 @@ class Layout:
             return set()
         return {keys for start, _ in self._own_ranges(*_keys(name)) for keys in self._live.over(start)}
 
-    def _note(self, name: LayerName, more_ranges: int) -> None:
-        """A layer has become live or ceased to be, and with that its range if ``more_ranges`` is not 0."""
-        start, end = _keys(name)
-        concerned = {(start, end), *self._ranges_in(name)}
-        for edge in (start, end) if more_ranges else ():
-            self._edge_uses[edge] += more_ranges
+    def _add_range(self, keys: KeyRange) -> None:
+        """For the first live layer with exactly these keys."""
+        for edge in keys:
+            self._edge_uses[edge] += 1
+            if self._edge_uses[edge] == 1:
+                insort(self._own_edges, edge)
+
+    def _remove_range(self, keys: KeyRange) -> None:
+        """For the last live layer with exactly these keys."""
+        for edge in keys:
+            self._edge_uses[edge] -= 1
             if not self._edge_uses[edge]:
                 del self._edge_uses[edge], self._own_edges[bisect_left(self._own_edges, edge)]
-            elif self._edge_uses[edge] == more_ranges:
-                insort(self._own_edges, edge)
+
+    def _update_around(self, name: LayerName) -> None:
+        """Recompute the partitions and stacks near a layer that has become live, or has ceased to be."""
+        start, end = _keys(name)
+        concerned = {(start, end), *self._ranges_in(name)}
         near = {keys for edge in (start, end) for keys in self._own_ranges(edge - 1, edge + 1)}
         for keys in sorted(near):
             first, last = (bisect_left(self.edges, edge) for edge in keys)
