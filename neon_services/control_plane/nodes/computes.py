@@ -317,22 +317,28 @@ class Computes:
 
     def why_not_entitled(self, state: State, project: Project, branch_id: str, *, writes: bool = True) -> str:
         """To start a compute. It may have failed over without this control plane's knowledge, and would fence its successor."""
+        return self._entitlement(state, project, branch_id, writes=writes)[0]
+
+    def _entitlement(self, state: State, project: Project, branch_id: str, *, writes: bool) -> tuple[str, bool]:
+        """Why it is not entitled, and whether only this branch's quorum is missing."""
         if self.probes is not None and self.probes.witnesses.is_behind:
-            return "this control plane has not read the newest decisions from the bucket"
+            return "this control plane has not read the newest decisions from the bucket", False
         if self.probes is None or not writes or not self.probes.hosts:
-            return ""
-        has_quorum = self.probes.observe(state).has_quorum(witnesses_of(project, branch_id), or_untried=True)
-        return "" if has_quorum else Wait.NO_QUORUM.value
+            return "", False
+        seen = self.probes.observe(state)
+        if seen.has_quorum(witnesses_of(project, branch_id), or_untried=True):
+            return "", False
+        return Wait.NO_QUORUM.value, seen.has_any_quorum
 
     async def _wait_until_entitled(self, project_id: str, endpoint_id: str) -> State:
         """Raises NodeError, soon if only this branch's quorum is missing, so that the proxy asks another control plane."""
         for rounds in range(int(_ENTITLED_S / PERIOD_S)):
             project = self._log.state.project(project_id)
             endpoint = project.endpoint(endpoint_id)
-            if not (reason := self.why_not_entitled(self._log.state, project, endpoint.branch, writes=not endpoint.read_only)):
+            reason, is_only_branch = self._entitlement(self._log.state, project, endpoint.branch, writes=not endpoint.read_only)
+            if not reason:
                 return self._log.state
-            is_ranked_well = self.probes is not None and self.probes.observe(self._log.state).has_any_quorum
-            if reason == Wait.NO_QUORUM.value and is_ranked_well and rounds * PERIOD_S >= _BRANCH_QUORUM_S:
+            if is_only_branch and rounds * PERIOD_S >= _BRANCH_QUORUM_S:
                 break
             await asyncio.sleep(PERIOD_S)
         raise NodeError(f"endpoint {endpoint_id} cannot be started: {reason}", 503)
