@@ -35,7 +35,7 @@ NAMES: dict[str, dict[str, str]] = {
         " AccountHandlers.revoke_key=KeyHandlers.revoke_key"
     },
     ".control_plane.api.branches": {_CONTROL_PLANE: "keep_passwords BranchHandlers.restore"},
-    ".control_plane.api.catalog": {_CONSTANTS: "T"},
+    ".control_plane.api.catalog": {_CONSTANTS: "T", _CONTROL_PLANE: "check_may_log_in password_of"},
     ".control_plane.api.sessions": {".control_plane.state.users": "SESSIONS_MAX"},
     ".pageserver.api.http_access": {".compat.pageserver_scopes": "NEEDS", ".ground.http_access": "Needs Table"},
     ".pageserver.api.http_api": {_PAGESERVER: "ManagementApi.checkpoint"},

@@ -7,20 +7,17 @@ Invariant: a route that declares no role is refused. Branches that a body or a q
 from aiohttp import web
 
 from neon_services.control_plane.api.authentication import check_scope
-from neon_services.control_plane.state.model import ApiKey, Project, Refused, State
+from neon_services.control_plane.state.model import Project, Refused, State
 from neon_services.control_plane.state.rights import Caller, covers
 
 STATE: web.RequestKey[State] = web.RequestKey("state", State)
 CALLER: web.RequestKey[Caller] = web.RequestKey("caller", Caller)
-#: The key that has the caller's rights in this request: for one project unless it is an admin, and read-only for a viewer.
-API_KEY: web.RequestKey[ApiKey] = web.RequestKey("api_key", ApiKey)
 #: A masked copy has the whole schema, too.
 _SCHEMA_ROUTES = ("/schema", "/compare_schema")
-_NO_PROJECT = "-"
 
 
-def authorize(request: web.Request, state: State, caller: Caller) -> ApiKey:
-    """The value of ``API_KEY``. Raises Refused."""
+def authorize(request: web.Request, state: State, caller: Caller) -> None:
+    """Raises Refused."""
     if caller.key is not None:
         check_scope(request, caller.key)
     route = request.match_info.route
@@ -35,10 +32,6 @@ def authorize(request: web.Request, state: State, caller: Caller) -> ApiKey:
         if needed != "viewer":
             shows_schema = route.resource is not None and route.resource.canonical.endswith(_SCHEMA_ROUTES)
             caller.require_use(project_id, project, branch_id, may_be_masked=shows_schema)
-    level = caller.level_in(project_id, project)
-    read_only = bool(caller.key and caller.key.read_only) or not covers(level, "developer")
-    name = caller.key.name if caller.key else caller.name
-    return ApiKey(name, "", 0, project="" if level == "admin" else project_id or _NO_PROJECT, read_only=read_only)
 
 
 def _branch_of(request: web.Request, project: Project) -> str:
@@ -61,6 +54,13 @@ def require(request: web.Request, needed: str, action: str) -> None:
 def require_use(request: web.Request, branch_id: str, *, may_be_masked: bool = False) -> None:
     """For a branch that the path does not name. Raises Refused."""
     request[CALLER].require_use(request.match_info["project"], project_of(request), branch_id, may_be_masked=may_be_masked)
+
+
+def is_read_only(request: web.Request) -> bool:
+    """Whether the caller has a read-only key, or is at most a viewer of the path's project."""
+    caller, project_id = request[CALLER], request.match_info.get("project", "")
+    level = caller.level_in(project_id, request[STATE].projects.get(project_id))
+    return bool(caller.key and caller.key.read_only) or not covers(level, "developer")
 
 
 def may_read_log(request: web.Request, endpoint_id: str) -> bool:

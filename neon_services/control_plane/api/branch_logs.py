@@ -9,9 +9,9 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.access import may_read_log
+from neon_services.control_plane.api.access import is_read_only, may_read_log
 from neon_services.control_plane.api.log_records import SEVERITY_NUMBERS, LogRecord, Severity, begins_before, records_of
-from neon_services.control_plane.api.middleware import API_KEY, STATE, query_number, read_body, read_time
+from neon_services.control_plane.api.middleware import STATE, query_number, read_body, read_time
 from neon_services.control_plane.api.monitoring import without_passwords
 from neon_services.control_plane.api.paging import page_of
 from neon_services.control_plane.api.services import Services
@@ -144,7 +144,7 @@ class BranchLogHandlers:
         return {"values": values[:limit], "is_truncated": len(values) > limit}
 
     async def _matching(self, request: web.Request, query: LogQuery, default_window: str) -> list[LogRecord]:
-        if request[API_KEY].read_only:
+        if is_read_only(request):
             raise Refused(403, "logs contain SQL text and data: use an API key that is not read-only")
         state, branch_id = request[STATE], request.match_info["branch"]
         project, (start, end) = state.project(request.match_info["project"]), query.window(default_window)

@@ -16,7 +16,6 @@ from neon_services.control_plane.api.catalog import check_name, may_know
 from neon_services.control_plane.api.copies import Point, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers, EndpointWish, add_endpoint
 from neon_services.control_plane.api.middleware import (
-    API_KEY,
     STATE,
     format_time,
     page_query,
@@ -36,10 +35,10 @@ from neon_services.control_plane.reconcile.removal import delete_recoverably
 from neon_services.control_plane.state.catalogs import Catalog
 from neon_services.control_plane.state.history import former_timelines, timeline_at
 from neon_services.control_plane.state.ids import new_id
-from neon_services.control_plane.state.model import ApiKey, Branch, Project, Refused, State, Timeline
+from neon_services.control_plane.state.model import Branch, Project, Refused, State, Timeline
 from neon_services.control_plane.state.passwords import known_password
 from neon_services.control_plane.state.placement import choose_safekeepers
-from neon_services.control_plane.state.rights import derive
+from neon_services.control_plane.state.rights import Caller, derive
 from neon_services.ground.http import json_response
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.openapi import route
@@ -301,7 +300,7 @@ class BranchHandlers:
             follow = self._services.log.state.project(project_id).follow
             answer["connection_uris"] = [
                 uri
-                for uri in self._uris(endpoint_ids[0], catalog, request[API_KEY], follow.owner if follow else "")
+                for uri in self._uris(endpoint_ids[0], catalog, request[CALLER], follow.owner if follow else "")
                 if (login := uri["connection_parameters"])
                 if may_know(request, branch_id, login["role"], login["password"], self._services.seal)
             ]
@@ -366,11 +365,11 @@ class BranchHandlers:
             await root.fill(operations[0])
         return branch_id, endpoint_ids, operations, catalog
 
-    def _uris(self, endpoint_id: str, catalog: Catalog, key: ApiKey, fallback: str) -> list[resources.Connection]:
+    def _uris(self, endpoint_id: str, catalog: Catalog, caller: Caller, fallback: str) -> list[resources.Connection]:
         """``fallback``: the role for databases of an outside Postgres, whose passwords the API does not know."""
         owners = {fallback, *(database.owner for database in catalog.databases.values())}
         roles = {name: role for name, role in catalog.public_roles.items() if name in owners}
-        allowed = {name: role for name, role in roles.items() if not (key.project and (role.superuser or role.reaches_host))}
+        allowed = {name: role for name, role in roles.items() if caller.is_admin or not (role.superuser or role.reaches_host)}
         passwords = {name: known_password(name, role, self._services.seal) for name, role in allowed.items()}
         uris: list[resources.Connection] = []
         for name, database in catalog.databases.items():

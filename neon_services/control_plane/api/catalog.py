@@ -8,14 +8,14 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from neon_services.control_plane.api import resources, responses
-from neon_services.control_plane.api.access import CALLER, project_of
+from neon_services.control_plane.api.access import CALLER, is_read_only, project_of
 from neon_services.control_plane.api.catalog_work import change_catalog
-from neon_services.control_plane.api.middleware import API_KEY, STATE, read_body
+from neon_services.control_plane.api.middleware import STATE, read_body
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.catalogs import SYSTEM_DATABASES, SYSTEM_ROLES, Catalog
-from neon_services.control_plane.state.model import ApiKey, Branch, CatalogChange, Database, Refused, Role
+from neon_services.control_plane.state.model import Branch, CatalogChange, Database, Refused, Role
 from neon_services.control_plane.state.passwords import known_password, with_new_password
-from neon_services.control_plane.state.rights import covers, is_restricted
+from neon_services.control_plane.state.rights import Caller, covers, is_restricted
 from neon_services.control_plane.state.secrets import PasswordSeal
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
@@ -117,20 +117,20 @@ def add_database(branch: Branch, name: str, owner: str) -> None:
     branch.note(CatalogChange(kind="database", name=name, first=True))
 
 
-def check_may_log_in(key: ApiKey, name: str, role: Role) -> None:
-    """Whether the owner of a key may have a role's password: it opens what the role may do. Raises Refused."""
-    if key.read_only:
-        raise Refused(403, f"the API key {key.name!r} may only read, and a password would give write access")
-    if (role.superuser or role.reaches_host) and key.project:
+def _check_password_access(caller: Caller, name: str, role: Role, *, read_only: bool) -> None:
+    """Whether the caller may have a role's password: it opens what the role may do. Raises Refused."""
+    if read_only:
+        holder = caller.key.name if caller.key else caller.name
+        raise Refused(403, f"the API key {holder!r} may only read, and a password would give write access")
+    if (role.superuser or role.reaches_host) and not caller.is_admin:
         raise Refused(
             403,
             f"role {name} is a superuser, or can reach the compute host: that needs a cluster administrator",
         )
 
 
-def password_of(key: ApiKey, name: str, role: Role, seal: PasswordSeal) -> str:
+def _stored_password(name: str, role: Role, seal: PasswordSeal) -> str:
     """A password that logs in. Raises Refused."""
-    check_may_log_in(key, name, role)
     password = known_password(name, role, seal)
     if password is None:
         raise Refused(412, f"the password of role {name} is not stored, or SQL has changed it: reset it to get a new one")
@@ -152,8 +152,9 @@ def may_know(request: web.Request, branch_id: str, name: str, password: str, sea
 
 
 def reveal(request: web.Request, branch_id: str, name: str, role: Role, seal: PasswordSeal) -> str:
-    """``password_of`` for the caller. Raises Refused."""
-    password = password_of(request[API_KEY], name, role, seal)
+    """A password that logs in, if the caller may have it. Raises Refused."""
+    _check_password_access(request[CALLER], name, role, read_only=is_read_only(request))
+    password = _stored_password(name, role, seal)
     if not may_know(request, branch_id, name, password, seal):
         raise Refused(
             403,
@@ -196,7 +197,7 @@ class CatalogHandlers:
         if NOT_UTF8 in change.name + (change.database.owner if change.database else ""):
             raise Refused(422, f"{change.name} or its owner has a name that is not UTF-8: change it by SQL")
         timeline = request[STATE].project(project_id).branch(branch_id).timeline
-        change = replace(change, may_reach_host=change.may_reach_host or not request[API_KEY].project)
+        change = replace(change, may_reach_host=change.may_reach_host or request[CALLER].is_admin)
         operation = await change_catalog(self._services, project_id, branch_id, timeline, change)
         return self._services.operations(project_id, [operation])
 
@@ -218,7 +219,7 @@ class CatalogHandlers:
         """Create a role with a random password."""
         wish = (await read_body(request, RoleBody)).role
         name = check_identifier(wish.name, "role name")
-        if wish.superuser and request[API_KEY].project:
+        if wish.superuser and not request[CALLER].is_admin:
             raise Refused(403, "only a cluster administrator can create superusers: they could reach the compute host")
         if name in (await self._catalog(request)).roles:
             raise Refused(409, f"role {name} already exists")
@@ -230,7 +231,7 @@ class CatalogHandlers:
     async def reset_password(self, request: web.Request) -> RoleResult:
         """Replace a role's password with a random one."""
         branch_id, name, role = _role(request, await self._catalog(request))
-        check_may_log_in(request[API_KEY], name, role)
+        _check_password_access(request[CALLER], name, role, read_only=is_read_only(request))
         if role.no_login:
             raise Refused(422, f"role {name} cannot log in, so it has no password")
         role, password = with_new_password(name, role, self._services.seal)

@@ -15,7 +15,6 @@ import msgspec
 from aiohttp import web
 
 from neon_services.compat.former_paths import former_names
-from neon_services.control_plane.api.access import API_KEY as API_KEY
 from neon_services.control_plane.api.access import CALLER, authorize
 from neon_services.control_plane.api.access import STATE as STATE
 from neon_services.control_plane.api.auditing import BODY, Auditing, only_looks
@@ -40,6 +39,9 @@ __getattr__ = former_names("Item", "page_after", module="paging")
 B = TypeVar("B", bound=msgspec.Struct)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
+#: For programs of release 0.3.0, so only set for the kinds of key that it had. Handlers read ``CALLER``.
+API_KEY: web.RequestKey[ApiKey] = web.RequestKey("api_key", ApiKey)
+_IS_ADMITTED: web.RequestKey[bool] = web.RequestKey("is_admitted", bool)
 _EVENT: web.RequestKey[Event] = web.RequestKey("audit_event", Event)
 _IS_CACHED: web.RequestKey[bool] = web.RequestKey("state_is_cached", bool)
 _MAY_BE_NEWER = (401, 403, 404)  # the key, the grant or the object may be in an entry that a slow bucket has yet to deliver
@@ -70,20 +72,22 @@ class Access:
         if _IS_CACHED in request and response.status in _MAY_BE_NEWER:
             response = await self._answer(request, handler, is_prompt=False)
         if self._auditing and _EVENT in request:
-            self._auditing.end(request[_EVENT], request, response, in_scope=API_KEY in request)
+            self._auditing.end(request[_EVENT], request, response, in_scope=_IS_ADMITTED in request)
         response.headers.update({"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"})
         return response
 
-    def _admit(self, request: web.Request, state: State) -> ApiKey:
+    def _admit(self, request: web.Request, state: State) -> None:
         caller = request[CALLER] = identify(request, state)
         if caller.key is not None:
             self._key_uses[caller.id] = caller.now
         if self._auditing and (event := self._auditing.event(request, state, caller.id)):
             request[_EVENT] = event
-        key = authorize(request, state, caller)
+        authorize(request, state, caller)
         if self._auditing and _EVENT in request:
             self._auditing.begin(request[_EVENT], request)
-        return key
+        request[_IS_ADMITTED] = True
+        if caller.key is not None and caller.id in state.api_keys:
+            request[API_KEY] = caller.key
 
     async def _state(self, request: web.Request, *, is_prompt: bool) -> State:
         if self._log is None or not is_prompt:
@@ -95,7 +99,7 @@ class Access:
     async def _answer(self, request: web.Request, handler: Handler, *, is_prompt: bool) -> web.StreamResponse:
         try:
             request[STATE] = await self._state(request, is_prompt=is_prompt)
-            request[API_KEY] = self._admit(request, request[STATE])
+            self._admit(request, request[STATE])
             return await handler(request)
         except Refused as error:
             return _error(request, error.status, str(error), error.code)

@@ -8,8 +8,8 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.access import may_read_log
-from neon_services.control_plane.api.middleware import API_KEY, STATE, format_time, page_query, query_number
+from neon_services.control_plane.api.access import is_read_only, may_read_log
+from neon_services.control_plane.api.middleware import STATE, format_time, page_query, query_number
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.usage import TIMEOUT_S
@@ -59,7 +59,7 @@ class MonitoringHandlers:
     @route(role="developer", query=page_query(_DEFAULT_LINES, LOG_LINES_MAX), errors=[422])
     async def logs(self, request: web.Request) -> Log:
         """Read the Postgres log, from its end; not with a read-only key."""
-        if request[API_KEY].read_only:
+        if is_read_only(request):
             raise Refused(403, "logs contain SQL text and data: use an API key that is not read-only")
         if not may_read_log(request, request.match_info["endpoint"]):
             raise Refused(403, "this endpoint has served protected data, so only an owner may read its log: create another one")

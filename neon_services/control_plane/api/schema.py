@@ -9,10 +9,10 @@ from typing import Annotated, Literal, Required, TypedDict
 
 from aiohttp import web
 
-from neon_services.control_plane.api.access import require_use
+from neon_services.control_plane.api.access import CALLER, is_read_only, require_use
 from neon_services.control_plane.api.branches import BranchHandlers, BranchWish, NewBranchBody, PastLsn, PastTime
 from neon_services.control_plane.api.endpoints import EndpointWish
-from neon_services.control_plane.api.middleware import API_KEY, format_time
+from neon_services.control_plane.api.middleware import format_time
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.reconcile.removal import delete_branch
 from neon_services.control_plane.state.model import Refused
@@ -101,8 +101,9 @@ class SchemaHandlers:
             return {"diff": await asyncio.to_thread(unified_diff, base, this, query["db_name"])}
 
     async def _dump(self, request: web.Request, project_id: str, branch_id: str, lsn: str | None, moment: str | None) -> str:
-        dump, key = await self._whole_dump(request, project_id, branch_id, lsn, moment), request[API_KEY]
-        return await asyncio.to_thread(without_credentials, dump) if key.project or key.read_only else dump
+        dump = await self._whole_dump(request, project_id, branch_id, lsn, moment)
+        hides = not request[CALLER].is_admin or is_read_only(request)
+        return await asyncio.to_thread(without_credentials, dump) if hides else dump
 
     async def _whole_dump(
         self, request: web.Request, project_id: str, branch_id: str, lsn: str | None, moment: str | None
