@@ -16,11 +16,9 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, resolve_name
 from types import CodeType, ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 from neon_services.compat import restoring
-
-_Class = TypeVar("_Class", bound=type)
 
 #: Former path: current path. No line is ever removed.
 MOVED = {
@@ -299,7 +297,7 @@ def _former_module(path: str) -> ModuleType:
     return module
 
 
-def _restoring_spec(name: str, path: Any) -> ModuleSpec | None:
+def _restoring_spec(name: str, path: Any, restore: Callable[[str, ModuleType], None]) -> ModuleSpec | None:
     spec = PathFinder.find_spec(name, path)
     if spec is not None:
         loader: Any = spec.loader  # made for this module alone
@@ -307,7 +305,7 @@ def _restoring_spec(name: str, path: Any) -> ModuleSpec | None:
 
         def execute_and_restore(module: ModuleType) -> None:
             execute(module)
-            restoring.restore(name, module)
+            restore(name, module)
 
         loader.exec_module = execute_and_restore
     return spec
@@ -318,9 +316,9 @@ class _Importer:
 
     def find_spec(self, name: str, path: Any = None, target: object = None) -> ModuleSpec | None:
         if name not in ALIASES:
-            return _restoring_spec(name, path) if name in restoring.PATHS else None
+            return _restoring_spec(name, path, restoring.restore) if name in restoring.PATHS else None
         if ALIASES[name].startswith(f"{name}."):
-            return None
+            return _restoring_spec(name, path, lambda _, package: vars(package).update(__getattr__=forward_names(name)))
         return ModuleSpec(name, self)  # type: ignore[arg-type]  # importlib.abc would slow down the start of every process
 
     def create_module(self, spec: ModuleSpec) -> None:
@@ -351,40 +349,3 @@ def forward_names(package: str) -> Callable[[str], object]:
         return getattr(_former_module(package), name)
 
     return attribute
-
-
-def _former(module: str, *path: str) -> Any:
-    found = import_module(f".{module}", __package__)
-    for name in path:
-        found = vars(found)[name]
-    return found
-
-
-def former_names(*names: str, module: str = "page_reads") -> Callable[[str], Any]:
-    """``__getattr__`` for a module that used to have these names. They are in that module of this package."""
-
-    def attribute(name: str) -> Any:
-        if name not in names:
-            raise AttributeError(name)
-        return _former(module, name)
-
-    return attribute
-
-
-class _FormerMethod:
-    def __init__(self, *path: str) -> None:
-        self._path = path
-
-    def __get__(self, instance: object, owner: type | None = None) -> Any:
-        return _former(*self._path).__get__(instance, owner)
-
-
-def former_methods(*names: str, module: str = "page_reads") -> Callable[[_Class], _Class]:
-    """Decorates a class that used to have these methods. They are in the class of the same name in that module."""
-
-    def decorate(owner: _Class) -> _Class:
-        for name in names:
-            setattr(owner, name, _FormerMethod(module, owner.__name__, name))
-        return owner
-
-    return decorate

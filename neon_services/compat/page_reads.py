@@ -1,4 +1,4 @@
-"""Methods and names that the pageserver's modules used to have. ``former_methods`` and ``former_names`` lead here."""
+"""Methods and names that the pageserver's modules used to have. tables.py leads here."""
 
 import ctypes
 import functools

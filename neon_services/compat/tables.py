@@ -14,6 +14,7 @@ _CONSTANTS, _COMPUTE, _CONTROL_PLANE, _INGEST, _PAGESERVER, _SAFEKEEPER, _WAL = 
     f".compat.adapters.{name}"
     for name in ("constants", "compute", "control_plane", "ingest", "pageserver", "safekeeper", "wal")
 )
+_PAGE_READS = ".compat.page_reads"
 
 #: By the module that has them now: ``name``, ``Class.method``, or ``name=its_name_there``.
 NAMES: dict[str, dict[str, str]] = {
@@ -36,20 +37,28 @@ NAMES: dict[str, dict[str, str]] = {
     },
     ".control_plane.api.branches": {_CONTROL_PLANE: "keep_passwords BranchHandlers.restore"},
     ".control_plane.api.catalog": {_CONSTANTS: "T", _CONTROL_PLANE: "check_may_log_in password_of"},
+    ".control_plane.api.middleware": {".compat.paging": "Item page_after"},
     ".control_plane.api.sessions": {".control_plane.state.users": "SESSIONS_MAX"},
     ".pageserver.api.http_access": {".compat.pageserver_scopes": "NEEDS", ".ground.http_access": "Needs Table"},
     ".pageserver.api.http_api": {_PAGESERVER: "ManagementApi.checkpoint"},
     ".pageserver.bootstrap": {_PAGESERVER: "initdb_archive_key"},
     ".pageserver.checkpoint_state": {_CONSTANTS: "CHECKPOINT_BYTES"},
     ".pageserver.index_part": {_PAGESERVER: "find_index"},
+    ".pageserver.ingest.checkpoint_state": {".compat.xid_rounding": "XID_ROUNDING rounded_next_xid"},
     ".pageserver.ingest.tip": {_INGEST: "TipState.known_relations"},
     ".pageserver.ingest.xact": {_INGEST: "follow_prepared_origin"},
     ".pageserver.ingest_clog": {_CONSTANTS: "ABORTED COMMITTED IMAGE_INTERVAL"},
     ".pageserver.ingest_database": {_INGEST: "handle_database"},
     ".pageserver.ingest_records": {_INGEST: "created_relation handle is_barrier", ".protocols.aux_files": "decode_aux_files"},
     ".pageserver.ingest_xact": {_INGEST: "put_xact", ".pageserver.ingest.xact": "put_simple_xacts=put_plain_xact_ends"},
+    ".pageserver.layers.block_values": {_PAGE_READS: "PLACE_DTYPE"},
     ".pageserver.layers.format": {".pageserver.layers.format": "TEMP_SUFFIX=_TEMP_SUFFIX"},
-    ".pageserver.layers.in_memory": {_PAGESERVER: "InMemoryLayer.slice_at"},
+    ".pageserver.layers.in_memory": {_PAGE_READS: "InMemoryLayer.may_have", _PAGESERVER: "InMemoryLayer.slice_at"},
+    ".pageserver.layers.layer": {_PAGE_READS: "Layer.copy Layer.file_now"},
+    ".pageserver.layers.layer_map": {_PAGE_READS: "LayerView.collect LayerView.next_layer"},
+    ".pageserver.layers.reader": {
+        _PAGE_READS: "RowRange LayerFile.copy LayerFile.copy_now LayerFile.places_now LayerFile.rows_now LayerFile.value_now"
+    },
     ".pageserver.layers.remote_layout": {_CONSTANTS: "TEMP_DOWNLOAD_SUFFIX"},
     ".pageserver.layers.rows": {_PAGESERVER: "Rows.__iter__"},
     ".pageserver.native_records": {
@@ -58,6 +67,9 @@ NAMES: dict[str, dict[str, str]] = {
         ".protocols.slru_pages": "MEMBERS_PER_GROUP=MULTIXACT_MEMBERS_PER_GROUP MEMBERS_PER_PAGE=MULTIXACT_MEMBERS_PER_PAGE"
         " MEMBER_GROUP_BYTES=MULTIXACT_GROUP_SIZE OFFSETS_PER_PAGE=MULTIXACT_OFFSETS_PER_PAGE",
     },
+    ".pageserver.page_service.metrics": {_PAGE_READS: "PYTHON_PAGES"},
+    ".pageserver.page_service.requests": {_PAGE_READS: "PageRequests.page_now PageRequests.stored_pages"},
+    ".pageserver.read.oracle": {_PAGE_READS: "HistoricLayers HistoricView keys_in_range"},
     ".pageserver.rewriting.maintenance": {_CONSTANTS: "T"},
     ".pageserver.slru": {_INGEST: "clog_page_precedes clog_segments_before"},
     ".pageserver.tenant": {
@@ -67,8 +79,9 @@ NAMES: dict[str, dict[str, str]] = {
     },
     ".pageserver.timeline.relations": {_PAGESERVER: "Relations.of"},
     ".pageserver.timeline.timeline": {
+        _PAGE_READS: "Timeline.page_now Timeline.pages_now Timeline.stored_pages",
         _PAGESERVER: "Timeline.attach_uploads Timeline.create_image_layers Timeline.historic_view Timeline.ingested_by"
-        " Timeline.keys_in_range Timeline.load_index Timeline.remove_local_files Timeline.upload_index_now"
+        " Timeline.keys_in_range Timeline.load_index Timeline.remove_local_files Timeline.upload_index_now",
     },
     ".pageserver.wal_connection": {_CONSTANTS: "ASKED_S"},
     ".protocols.interpreted_options": {_WAL: "format_protocol"},
@@ -106,8 +119,14 @@ NAMES: dict[str, dict[str, str]] = {
     ".wal.redo_frames": {_CONSTANTS: "MASK_SIZE"},
     ".wal.xact": {_WAL: "drops_relations"},
     ".walproposer.config": {_CONSTANTS: "KNOWN"},
-    ".walproposer.safekeeper": {_COMPUTE: "SafekeeperLink.due_now SafekeeperLink.feed"},
-    ".walproposer.walproposer": {_COMPUTE: "WalProposer.take_over_timers"},
+    ".walproposer.safekeeper": {
+        ".compat.lazy_member": "SafekeeperLink.lag_s",
+        _COMPUTE: "SafekeeperLink.due_now SafekeeperLink.feed",
+    },
+    ".walproposer.walproposer": {
+        ".compat.lazy_member": "WalProposer.stop_timers WalProposer.start_timers",
+        _COMPUTE: "WalProposer.take_over_timers",
+    },
 }
 
 #: Modules that had a logger called ``log``.

@@ -9,7 +9,6 @@ import struct
 from collections.abc import Callable
 from typing import Protocol
 
-from neon_services.compat import former_paths
 from neon_services.consensus.proposer import Deposed, Member, MemberPhase, Proposer
 from neon_services.ground import backoff
 from neon_services.ground.errors import ConfigError, NeonError
@@ -85,7 +84,6 @@ class _Client(pgclient.PgClient):
         self.heard = True
 
 
-@former_paths.former_methods("lag_s", module="lazy_member")
 class SafekeeperLink:
     """The connection to one safekeeper of the list."""
 

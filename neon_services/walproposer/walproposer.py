@@ -16,7 +16,6 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from neon_services.compat import former_paths
 from neon_services.consensus.proposer import MemberPhase, Proposer
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.lsn import Lsn, format_lsn
@@ -50,7 +49,6 @@ SETTLED_S = 1.0
 Emit = Callable[[dict[str, Any]], None]
 
 
-@former_paths.former_methods("stop_timers", "start_timers", module="lazy_member")
 class WalProposer:
     """One run: from the campaign to the end of the compute."""
 

@@ -58,12 +58,13 @@ def test_the_list_of_packages_is_complete() -> None:
 
 
 def test_no_service_uses_the_names_of_former_releases() -> None:
+    """Only the top package imports compat, to install the importer that applies its tables."""
     users = [
         f"{path.relative_to(REPOSITORY)} imports {'.'.join(parts)}"
         for package in PACKAGES
         for path in (REPOSITORY / "neon_services" / package).rglob("*.py")
         for parts in imported(path)
-        if parts[0] == "compat" and parts[1] != "former_paths"
+        if parts[0] == "compat"
     ]
     assert not users
 

@@ -14,7 +14,6 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from aiohttp import web
 
-from neon_services.compat.former_paths import former_names
 from neon_services.control_plane.api.access import CALLER, authorize
 from neon_services.control_plane.api.access import STATE as STATE
 from neon_services.control_plane.api.auditing import BODY, Auditing, only_looks
@@ -34,7 +33,6 @@ from neon_services.ground.validation import about
 from neon_services.protocols.api_errors import Cause, error_body
 
 log = logging.getLogger(__name__)
-__getattr__ = former_names("Item", "page_after", module="paging")
 
 B = TypeVar("B", bound=msgspec.Struct)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]

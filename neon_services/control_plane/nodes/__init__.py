@@ -1,5 +1,1 @@
 """Calls to pageservers, safekeepers and compute agents."""
-
-from neon_services.compat import former_paths
-
-__getattr__ = former_paths.forward_names(__name__)

@@ -15,12 +15,10 @@ from collections.abc import Iterable
 import numpy as np
 import numpy.typing as npt
 
-from neon_services.compat.former_paths import former_names
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import Lsn
 from neon_services.wal.control_data import CHECKPOINT_SIZE, CheckPoint
 
-__getattr__ = former_names("XID_ROUNDING", "rounded_next_xid", module="xid_rounding")
 FIRST_NORMAL_XID = 3
 _REDO, _WAL_LEVEL, _NEXT_XID, _NEXT_OID, _NEXT_MULTI, _NEXT_MULTI_OFFSET = 0, 20, 24, 32, 36, 40
 _OLDEST_XID, _OLDEST_XID_DB, _OLDEST_MULTI, _OLDEST_MULTI_DB, _OLDEST_ACTIVE_XID = 44, 48, 52, 56, 80

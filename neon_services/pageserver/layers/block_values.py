@@ -7,7 +7,6 @@ from ctypes import c_size_t, c_void_p
 
 import numpy as np
 
-from neon_services.compat.former_paths import former_names
 from neon_services.ground.libraries import bind_native
 
 #: ``struct neon_value`` of blocks.h.
@@ -23,7 +22,6 @@ VALUE_DTYPE = np.dtype(
         ("length", np.uint32),
     ]
 )
-__getattr__ = former_names("PLACE_DTYPE")
 
 _library = bind_native(neon_copy_values=(c_size_t, c_void_p, c_size_t))
 

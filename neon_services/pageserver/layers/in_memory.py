@@ -10,7 +10,6 @@ as it is while it is short.
 
 import numpy as np
 
-from neon_services.compat.former_paths import former_methods
 from neon_services.ground.errors import invariant
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.hits import Hits
@@ -62,7 +61,6 @@ class _Columns:
             setattr(self, name, new)
 
 
-@former_methods("may_have")
 class InMemoryLayer:
     """Values of one LSN range that are not in a file yet."""
 

@@ -23,7 +23,6 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from neon_services.compat.former_paths import former_methods
 from neon_services.ground.disk import REAL_DISK, Disk
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import Lsn
@@ -109,7 +108,6 @@ def _call_on(loop: asyncio.AbstractEventLoop, call: Callable[..., None], *argume
         loop.call_soon_threadsafe(call, *arguments)  # the last reference may go in any thread
 
 
-@former_methods("copy", "file_now")
 class Layer:
     """One delta or image layer of a timeline."""
 

@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from neon_services.compat.former_paths import former_methods
 from neon_services.ground.errors import invariant
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.key_intervals import KeyIntervals
@@ -71,7 +70,6 @@ def _overlapping(node: Node[Layer], area: LayerName) -> Iterator[Layer]:
             yield from _overlapping(child, area)
 
 
-@former_methods("collect", "next_layer")
 class LayerView:
     """An unchanging set of layers."""
 

@@ -20,7 +20,6 @@ import numpy as np
 import zstandard
 from crc32c import crc32c
 
-from neon_services.compat.former_paths import former_methods, former_names
 from neon_services.ground.disk import REAL_DISK, Disk
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.ids import TimelineId
@@ -62,7 +61,6 @@ _READ_BYTES_MAX = 1 << 20  # neighbouring blocks are read together up to this
 _file_numbers = itertools.count()
 
 IndexBlock = dict[str, np.ndarray]
-__getattr__ = former_names("RowRange")
 
 
 class OpenFile:
@@ -81,7 +79,6 @@ class OpenFile:
             self._disk.close(self.number)
 
 
-@former_methods("copy", "copy_now", "places_now", "rows_now", "value_now")
 class LayerFile:
     """A layer file whose directory is in memory."""
 

@@ -4,7 +4,6 @@ from collections.abc import Mapping
 
 from prometheus_client import Counter, Histogram
 
-from neon_services.compat.former_paths import former_names
 from neon_services.pageserver.read.thread_stream import ThreadStream
 from neon_services.protocols import pagestream
 
@@ -23,7 +22,6 @@ QUERY_TYPES = {
     pagestream.DB_SIZE: _REQUESTS.labels("get_db_size"),
     pagestream.GET_SLRU_SEGMENT: _REQUESTS.labels("get_slru_segment"),
 }
-__getattr__ = former_names("PYTHON_PAGES")
 
 
 def _observe_many(histogram: Histogram, counts: Mapping[float, int], total: float) -> None:

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from neon_services.compat.former_paths import former_methods
 from neon_services.ground.errors import Cancelled, NeonError
 from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.pageserver import keys
@@ -38,7 +37,6 @@ class NotFound(NeonError):
     """What was asked for is not there at this LSN."""
 
 
-@former_methods("page_now", "stored_pages")
 class PageRequests:
     """Answers the requests of one connection about one timeline."""
 

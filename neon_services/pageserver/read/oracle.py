@@ -18,7 +18,6 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from neon_services.compat.former_paths import former_names
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.layers.hits import Hits, ValueSource
 from neon_services.pageserver.layers.in_memory import InMemoryLayer
@@ -30,7 +29,6 @@ from neon_services.pageserver.read import ancestry
 from neon_services.pageserver.read.ancestry import Readable, inherited
 from neon_services.pageserver.read.reconstruct import History
 
-__getattr__ = former_names("HistoricLayers", "HistoricView", "keys_in_range")
 _ROWS_AT_A_TIME = 4096  #: then others get their turn: a page may have a million records
 
 

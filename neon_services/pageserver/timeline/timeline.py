@@ -24,7 +24,6 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 import numpy as np
 
-from neon_services.compat.former_paths import former_methods
 from neon_services.ground.errors import Cancelled, NeonError, invariant
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, Lsn
@@ -88,7 +87,6 @@ class TimelineResources:
     needs_validation: bool = False  #: a control plane may have given the tenant to another node
 
 
-@former_methods("page_now", "pages_now", "stored_pages")
 class Timeline:
     """One timeline of one tenant shard on this node."""
 
