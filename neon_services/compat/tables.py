@@ -31,7 +31,7 @@ NAMES: dict[str, dict[str, str]] = {
     ".compute.walproposer_main": {".walproposer.main": "DEFAULT_STOP_TIMEOUT_S emit log main propose synchronise"},
     ".consensus.acceptor": {_SAFEKEEPER: "Acceptor.feedback_response"},
     ".control_plane.api.account": {
-        ".control_plane.api.keys": "KeyBody CreatedKey ListedKey RevokedKey add_api_key"
+        ".control_plane.api.access.keys": "KeyBody CreatedKey ListedKey RevokedKey add_api_key"
         " AccountHandlers.list_keys=KeyHandlers.list_keys AccountHandlers.create_key=KeyHandlers.create_key"
         " AccountHandlers.revoke_key=KeyHandlers.revoke_key"
     },

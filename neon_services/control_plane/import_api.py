@@ -14,7 +14,7 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api.catalog import add_database, add_role
-from neon_services.control_plane.api.follow import CutoverBody, FollowBody, FollowWork, SourceChange
+from neon_services.control_plane.api.follow.follow import CutoverBody, FollowBody, FollowWork, SourceChange
 from neon_services.control_plane.api.imports import add_imported_project, check_computes, free_owner_name
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.attachments import Attachments, pageserver_url

@@ -18,10 +18,10 @@ from prometheus_client import REGISTRY
 
 from neon_services import __version__
 from neon_services.control_plane.admin_audit import event_of
+from neon_services.control_plane.api.access.keys import KeyBody, add_key, keep_saving_key_uses, make_key, save_key_uses
+from neon_services.control_plane.api.access.oidc import Provider, read_oidc_settings
 from neon_services.control_plane.api.backup_schedule import keep_schedules
-from neon_services.control_plane.api.keys import KeyBody, add_key, keep_saving_key_uses, make_key, save_key_uses
 from neon_services.control_plane.api.limits import Limits
-from neon_services.control_plane.api.oidc import Provider, read_oidc_settings
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.api.services import PRELOAD_LIBRARIES, Services
 from neon_services.control_plane.nodes.attachments import Attachments

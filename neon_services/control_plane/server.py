@@ -8,11 +8,16 @@ from collections.abc import Awaitable, Callable
 from aiohttp import web
 
 from neon_services.control_plane.admin_audit import AdminAudit
+from neon_services.control_plane.api.access.grants import GrantHandlers
+from neon_services.control_plane.api.access.keys import KeyHandlers
+from neon_services.control_plane.api.access.logins import LoginHandlers
+from neon_services.control_plane.api.access.oidc import Provider
+from neon_services.control_plane.api.access.organization import OrganizationHandlers
+from neon_services.control_plane.api.access.sign_in import OAUTH_PATH, SignIn
 from neon_services.control_plane.api.account import AccountHandlers
 from neon_services.control_plane.api.audit import AuditHandlers
 from neon_services.control_plane.api.auditing import Auditing
 from neon_services.control_plane.api.backup_schedule import ScheduleHandlers
-from neon_services.control_plane.api.branch_logs import BranchLogHandlers
 from neon_services.control_plane.api.branch_recovery import BranchRecoveryHandlers
 from neon_services.control_plane.api.branches import BranchHandlers
 from neon_services.control_plane.api.catalog import CatalogHandlers
@@ -20,22 +25,17 @@ from neon_services.control_plane.api.cluster import ClusterHandlers
 from neon_services.control_plane.api.collations import CollationHandlers
 from neon_services.control_plane.api.consumption import ConsumptionHandlers
 from neon_services.control_plane.api.endpoints import EndpointHandlers
-from neon_services.control_plane.api.follow import FollowHandlers
-from neon_services.control_plane.api.grants import GrantHandlers
-from neon_services.control_plane.api.keys import KeyHandlers
-from neon_services.control_plane.api.logins import LoginHandlers
+from neon_services.control_plane.api.follow.follow import FollowHandlers
+from neon_services.control_plane.api.logs.branch_logs import BranchLogHandlers
 from neon_services.control_plane.api.masking import ApprovalHandlers, MaskingHandlers
 from neon_services.control_plane.api.middleware import Access
 from neon_services.control_plane.api.monitoring import MonitoringHandlers
-from neon_services.control_plane.api.oidc import Provider
-from neon_services.control_plane.api.organization import OrganizationHandlers
 from neon_services.control_plane.api.past import Past
 from neon_services.control_plane.api.projects import ProjectHandlers
 from neon_services.control_plane.api.restore import RestoreHandlers
 from neon_services.control_plane.api.schema import SchemaHandlers
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.api.sessions import SessionHandlers
-from neon_services.control_plane.api.sign_in import OAUTH_PATH, SignIn
 from neon_services.control_plane.api.snapshots import SnapshotHandlers
 from neon_services.control_plane.api.upgrade import UpgradeHandlers
 from neon_services.control_plane.console.files import console_routes

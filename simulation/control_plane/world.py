@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import Any
 from unittest import mock
 
-from neon_services.control_plane.api.keys import add_api_key
+from neon_services.control_plane.api.access.keys import add_api_key
 from neon_services.control_plane.reconcile import plans, rebalance
 from neon_services.control_plane.state import log as control_log
 from neon_services.control_plane.state import secrets

@@ -18,7 +18,7 @@ from pathlib import Path
 import aiohttp
 from aiohttp import web
 
-from neon_services.control_plane.api.keys import add_api_key
+from neon_services.control_plane.api.access.keys import add_api_key
 from neon_services.control_plane.state import model
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.local.processes import SCRIPTS

@@ -9,10 +9,6 @@ from neon_services.compute_agent import schema as agent_schema
 from neon_services.control_plane.api import (
     catalog,
     endpoints,
-    grants,
-    keys,
-    logins,
-    oidc,
     postgres_settings,
     projects,
     schema,
@@ -20,6 +16,7 @@ from neon_services.control_plane.api import (
     sessions,
     settings,
 )
+from neon_services.control_plane.api.access import grants, keys, logins, oidc
 from neon_services.control_plane.api.limits import Limits
 from neon_services.control_plane.reconcile import removal
 from neon_services.control_plane.state import audit_log, backup_schedule, model, placement, users

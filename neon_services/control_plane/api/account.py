@@ -6,10 +6,10 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources, responses
-from neon_services.control_plane.api.access import CALLER, default_branch, require_use
+from neon_services.control_plane.api.access.organization import OPERATOR, OPERATOR_ID, email_of
+from neon_services.control_plane.api.authorization import CALLER, default_branch, require_use
 from neon_services.control_plane.api.catalog import reveal
 from neon_services.control_plane.api.middleware import STATE, Handler
-from neon_services.control_plane.api.organization import OPERATOR, OPERATOR_ID, email_of
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.model import Refused
 from neon_services.ground.openapi import route

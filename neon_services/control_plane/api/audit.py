@@ -8,8 +8,8 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.access import CALLER, STATE
 from neon_services.control_plane.api.auditing import outcome_of
+from neon_services.control_plane.api.authorization import CALLER, STATE
 from neon_services.control_plane.api.middleware import format_time, page_query, query_number
 from neon_services.control_plane.state.audit_log import AuditLog, Event
 from neon_services.control_plane.state.model import Refused

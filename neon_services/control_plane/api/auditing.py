@@ -8,8 +8,8 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from neon_services.control_plane.api.access import STATE
 from neon_services.control_plane.api.authentication import session_of
+from neon_services.control_plane.api.authorization import STATE
 from neon_services.control_plane.api.typos import fields_of
 from neon_services.control_plane.state.audit_log import AuditLog, Event
 from neon_services.control_plane.state.log import ControlLog

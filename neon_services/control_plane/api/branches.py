@@ -11,10 +11,11 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources, responses
-from neon_services.control_plane.api.access import CALLER, default_branch, project_of, require, require_use
+from neon_services.control_plane.api.authorization import CALLER, default_branch, project_of, require, require_use
 from neon_services.control_plane.api.catalog import check_name, may_know
-from neon_services.control_plane.api.copies import Point, plan_copy
+from neon_services.control_plane.api.copies import Point, branch_off, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers, EndpointWish, add_endpoint
+from neon_services.control_plane.api.follow.source_lag import catch_up, with_lag
 from neon_services.control_plane.api.middleware import (
     STATE,
     format_time,
@@ -29,18 +30,15 @@ from neon_services.control_plane.api.postgres_settings import configure
 from neon_services.control_plane.api.root_copies import RootCopy
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.api.settings import check_annotations
-from neon_services.control_plane.api.source_lag import catch_up, with_lag
 from neon_services.control_plane.nodes.timelines import BeforeBranchPoint
 from neon_services.control_plane.reconcile.removal import delete_recoverably
 from neon_services.control_plane.state.catalogs import Catalog
 from neon_services.control_plane.state.history import former_timelines, timeline_at
 from neon_services.control_plane.state.ids import new_id
-from neon_services.control_plane.state.model import Branch, Project, Refused, State, Timeline
+from neon_services.control_plane.state.model import Branch, Project, Refused, State
 from neon_services.control_plane.state.passwords import known_password
-from neon_services.control_plane.state.placement import choose_safekeepers
 from neon_services.control_plane.state.rights import Caller, derive
 from neon_services.ground.http import json_response
-from neon_services.ground.ids import TimelineId
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
 from neon_services.protocols.api_errors import Cause
@@ -149,18 +147,6 @@ class CreatedBranch(RestoredBranch):
             list[resources.Connection], about("With an endpoint, for each database whose owner's password the key may see.")
         ]
     ]
-
-
-def branch_off(state: State, project: Project, source: Branch, point: Point) -> str:
-    """Add a timeline to a draft that begins in a branch's one; its id."""
-    if point.timeline != source.timeline and not (point.lsn and point.timeline in former_timelines(project, source)):
-        raise Refused(423, f"branch {source.name} is being restored: try again")
-    timeline_id = str(TimelineId.generate())
-    project.timelines[timeline_id] = Timeline(
-        safekeepers=choose_safekeepers(state), ancestor=point.timeline, ancestor_lsn=point.lsn, created_at=time.time()
-    )
-    project.timelines[timeline_id].pg_version = project.timelines[point.timeline].pg_version
-    return timeline_id
 
 
 def check_free(project: Project, name: str, but: str = "") -> str:

@@ -8,7 +8,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from neon_services.control_plane.api import resources, responses
-from neon_services.control_plane.api.access import CALLER, is_read_only, project_of
+from neon_services.control_plane.api.authorization import CALLER, is_read_only, project_of
 from neon_services.control_plane.api.catalog_work import change_catalog
 from neon_services.control_plane.api.middleware import STATE, read_body
 from neon_services.control_plane.api.services import Services

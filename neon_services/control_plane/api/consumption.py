@@ -8,7 +8,7 @@ from typing import Annotated, Literal, NotRequired, Required, TypedDict
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.access import CALLER, STATE
+from neon_services.control_plane.api.authorization import CALLER, STATE
 from neon_services.control_plane.api.middleware import format_time, page_query, query_number, read_time
 from neon_services.control_plane.api.paging import page_of
 from neon_services.control_plane.api.services import Services

@@ -1,6 +1,7 @@
 """What goes with the data when a branch is made of them or restored to them: records, passwords, settings."""
 
 import asyncio
+import time
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -9,8 +10,11 @@ from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.catalog_changes import copy_catalog
 from neon_services.control_plane.state.catalogs import Catalog, catalog_of
 from neon_services.control_plane.state.configuration import inheritable_settings
-from neon_services.control_plane.state.model import Branch, Project, Refused
+from neon_services.control_plane.state.history import former_timelines
+from neon_services.control_plane.state.model import Branch, Project, Refused, State, Timeline
 from neon_services.control_plane.state.passwords import Roles, choose_passwords, recorded_verifiers, take_over
+from neon_services.control_plane.state.placement import choose_safekeepers
+from neon_services.ground.ids import TimelineId
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,3 +92,15 @@ async def plan_copy(services: Services, project_id: str, source_id: str, point: 
     recorded = {i: recorded_verifiers(branch) for i, branch in involved.items()}
     first = next((found.name for found in (stored.databases if stored else ()) if found.name in copied.databases), "")
     return Copy(source_id, bool(point.lsn), Catalog(passwords, copied.databases), passwords, recorded, first)
+
+
+def branch_off(state: State, project: Project, source: Branch, point: Point) -> str:
+    """Add a timeline to a draft that begins in a branch's one; its id."""
+    if point.timeline != source.timeline and not (point.lsn and point.timeline in former_timelines(project, source)):
+        raise Refused(423, f"branch {source.name} is being restored: try again")
+    timeline_id = str(TimelineId.generate())
+    project.timelines[timeline_id] = Timeline(
+        safekeepers=choose_safekeepers(state), ancestor=point.timeline, ancestor_lsn=point.lsn, created_at=time.time()
+    )
+    project.timelines[timeline_id].pg_version = project.timelines[point.timeline].pg_version
+    return timeline_id

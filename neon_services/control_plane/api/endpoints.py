@@ -8,7 +8,7 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources, responses
-from neon_services.control_plane.api.access import CALLER, default_branch, require_use
+from neon_services.control_plane.api.authorization import CALLER, default_branch, require_use
 from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.middleware import STATE, read_body
 from neon_services.control_plane.api.postgres_settings import configure

@@ -6,7 +6,7 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.access import default_branch, project_of
+from neon_services.control_plane.api.authorization import default_branch, project_of
 from neon_services.control_plane.api.branches import BranchHandlers, CreatedBranch, NewBranchBody
 from neon_services.control_plane.api.middleware import STATE, format_time, read_body
 from neon_services.control_plane.api.services import Services

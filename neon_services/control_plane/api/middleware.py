@@ -14,10 +14,10 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api.access import CALLER, authorize
-from neon_services.control_plane.api.access import STATE as STATE
 from neon_services.control_plane.api.auditing import BODY, Auditing, only_looks
 from neon_services.control_plane.api.authentication import identify
+from neon_services.control_plane.api.authorization import CALLER, authorize
+from neon_services.control_plane.api.authorization import STATE as STATE
 from neon_services.control_plane.api.typos import misspelled
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.computes import Computes

@@ -8,7 +8,7 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.access import is_read_only, may_read_log
+from neon_services.control_plane.api.authorization import is_read_only, may_read_log
 from neon_services.control_plane.api.middleware import STATE, format_time, page_query, query_number
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.client import NodeError

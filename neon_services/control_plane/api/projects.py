@@ -7,7 +7,7 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources, responses
-from neon_services.control_plane.api.access import CALLER, project_of, require
+from neon_services.control_plane.api.authorization import CALLER, project_of, require
 from neon_services.control_plane.api.catalog import add_database, add_role, check_identifier, check_name
 from neon_services.control_plane.api.endpoints import add_endpoint
 from neon_services.control_plane.api.middleware import STATE, page_query, query_number, read_body

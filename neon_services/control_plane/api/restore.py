@@ -6,9 +6,9 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from neon_services.control_plane.api.access import require_use
-from neon_services.control_plane.api.branches import BranchHandlers, BranchResult, RestoreBody, branch_off, check_free
-from neon_services.control_plane.api.copies import Copy, plan_copy
+from neon_services.control_plane.api.authorization import require_use
+from neon_services.control_plane.api.branches import BranchHandlers, BranchResult, RestoreBody, check_free
+from neon_services.control_plane.api.copies import Copy, branch_off, plan_copy
 from neon_services.control_plane.api.middleware import read_body
 from neon_services.control_plane.api.postgres_settings import check_for_timeline
 from neon_services.control_plane.api.services import Services, add_operation

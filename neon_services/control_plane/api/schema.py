@@ -9,7 +9,7 @@ from typing import Annotated, Literal, Required, TypedDict
 
 from aiohttp import web
 
-from neon_services.control_plane.api.access import CALLER, is_read_only, require_use
+from neon_services.control_plane.api.authorization import CALLER, is_read_only, require_use
 from neon_services.control_plane.api.branches import BranchHandlers, BranchWish, NewBranchBody, PastLsn, PastTime
 from neon_services.control_plane.api.endpoints import EndpointWish
 from neon_services.control_plane.api.middleware import format_time

@@ -7,7 +7,6 @@ from typing import Annotated, TypedDict
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.access import CALLER
 from neon_services.control_plane.api.authentication import (
     SECURE_COOKIE,
     authenticate,
@@ -17,6 +16,7 @@ from neon_services.control_plane.api.authentication import (
     session_hash,
     session_of,
 )
+from neon_services.control_plane.api.authorization import CALLER
 from neon_services.control_plane.api.middleware import STATE
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.model import Refused, State

@@ -13,11 +13,11 @@ from neon_services.control_plane.api import resources
 from neon_services.control_plane.api.branches import BranchHandlers, check_free
 from neon_services.control_plane.api.copies import Point, plan_copy
 from neon_services.control_plane.api.endpoints import EndpointHandlers, add_endpoint
+from neon_services.control_plane.api.follow.source_lag import catch_up
 from neon_services.control_plane.api.middleware import read_body
 from neon_services.control_plane.api.postgres_settings import check_for_major, configure
 from neon_services.control_plane.api.restore import keep, present_state
 from neon_services.control_plane.api.services import SETTLE_S, Services, add_operation
-from neon_services.control_plane.api.source_lag import catch_up
 from neon_services.control_plane.nodes.client import NodeError
 from neon_services.control_plane.nodes.upgrades import LEASE_S, UpgradeWork
 from neon_services.control_plane.state.drafts import make_draft

@@ -48,7 +48,9 @@ def test_the_guide_lists_every_operator_route():
 
 
 def test_the_query_parameters_are_those_that_handlers_read():
-    source = "".join(path.read_text() for path in ROOT.glob("neon_services/control_plane/api/*.py") if path.stem != "sign_in")
+    source = "".join(
+        path.read_text() for path in ROOT.glob("neon_services/control_plane/api/**/*.py") if path.stem != "sign_in"
+    )
     read = set(re.findall(r'(?:query\.get(?:all)?\(|query\[|query_(?:number|flag)\(request, )"(\w+)"', source))
     parameters = (parameter for operation in OPERATIONS.values() for parameter in operation.get("parameters", ()))
     assert {parameter["name"] for parameter in parameters if parameter["in"] == "query"} == read

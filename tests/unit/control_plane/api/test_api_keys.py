@@ -7,8 +7,8 @@ from unittest.mock import AsyncMock
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
+from neon_services.control_plane.api.access.keys import add_api_key
 from neon_services.control_plane.api.catalog import add_database, add_role
-from neon_services.control_plane.api.keys import add_api_key
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.attachments import Attachments

@@ -14,7 +14,7 @@ from aiohttp.test_utils import TestClient, TestServer
 from neon_services.admin import reports
 from neon_services.admin.client import Client
 from neon_services.admin.cluster import Cluster
-from neon_services.control_plane.api.keys import add_api_key
+from neon_services.control_plane.api.access.keys import add_api_key
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.nodes.heartbeats import NodeWatch
 from neon_services.control_plane.reconcile.diagnosis import Diagnosis

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from neon_services.control_plane.api.log_records import begins_before, records_of
+from neon_services.control_plane.api.logs.log_records import begins_before, records_of
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 LINES = [

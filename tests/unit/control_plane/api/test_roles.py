@@ -9,8 +9,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer
 from msgspec.structs import replace
 
+from neon_services.control_plane.api.access.keys import KeyBody, add_key, make_key, save_key_uses
 from neon_services.control_plane.api.authentication import cli_hash
-from neon_services.control_plane.api.keys import KeyBody, add_key, make_key, save_key_uses
 from neon_services.control_plane.api.middleware import Access
 from neon_services.control_plane.server import public_application
 from neon_services.control_plane.state.model import Branch, DeletedBranch, Endpoint

@@ -11,7 +11,7 @@ from aiohttp.test_utils import TestClient, TestServer
 from cryptography.hazmat.primitives.asymmetric import ec
 from yarl import URL
 
-from neon_services.control_plane.api.oidc import OidcSettings, Provider, challenge_of, read_oidc_settings
+from neon_services.control_plane.api.access.oidc import OidcSettings, Provider, challenge_of, read_oidc_settings
 from neon_services.control_plane.server import make_server
 from neon_services.ground.errors import ConfigError
 from tests.unit.control_plane.api.test_api_keys import services as services

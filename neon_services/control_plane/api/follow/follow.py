@@ -10,9 +10,8 @@ from aiohttp import web
 from msgspec import Meta
 
 from neon_services.control_plane.api import resources, responses
-from neon_services.control_plane.api.branches import branch_off
 from neon_services.control_plane.api.catalog import add_role
-from neon_services.control_plane.api.copies import Point
+from neon_services.control_plane.api.copies import Point, branch_off
 from neon_services.control_plane.api.imports import add_imported_project, check_computes, free_owner_name
 from neon_services.control_plane.api.middleware import STATE, format_time, read_body
 from neon_services.control_plane.api.postgres_settings import configure

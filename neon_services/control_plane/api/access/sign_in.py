@@ -13,10 +13,10 @@ import msgspec
 from aiohttp import web
 from yarl import URL
 
+from neon_services.control_plane.api.access.oidc import Provider, challenge_of
 from neon_services.control_plane.api.auditing import outcome_of
 from neon_services.control_plane.api.authentication import cli_hash, session_hash
 from neon_services.control_plane.api.middleware import Handler
-from neon_services.control_plane.api.oidc import Provider, challenge_of
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.api.sessions import LIFETIME_S, with_cookie
 from neon_services.control_plane.state.audit_log import AuditLog, Event

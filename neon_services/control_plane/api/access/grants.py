@@ -5,10 +5,10 @@ from typing import Annotated, NotRequired, TypedDict
 import msgspec
 from aiohttp import web
 
-from neon_services.control_plane.api.access import STATE, require_delegation
+from neon_services.control_plane.api.access.organization import find_user
+from neon_services.control_plane.api.authorization import STATE, require_delegation
 from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.middleware import read_body
-from neon_services.control_plane.api.organization import find_user
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.model import Refused, State
 from neon_services.control_plane.state.people import ProjectRole

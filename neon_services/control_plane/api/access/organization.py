@@ -7,7 +7,7 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.access import CALLER, STATE, require_delegation
+from neon_services.control_plane.api.authorization import CALLER, STATE, require_delegation
 from neon_services.control_plane.api.middleware import format_time, page_query, query_number, read_body
 from neon_services.control_plane.api.paging import page_of
 from neon_services.control_plane.api.responses import ORGANIZATION

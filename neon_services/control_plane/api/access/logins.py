@@ -8,7 +8,7 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.access import CALLER, project_of
+from neon_services.control_plane.api.authorization import CALLER, project_of
 from neon_services.control_plane.api.catalog_work import change_catalog
 from neon_services.control_plane.api.middleware import format_time, read_body
 from neon_services.control_plane.api.services import Services

@@ -11,10 +11,10 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.api import resources
-from neon_services.control_plane.api.access import CALLER, STATE, require_delegation
+from neon_services.control_plane.api.access.organization import OPERATOR, OPERATOR_ID, check_organization
+from neon_services.control_plane.api.authorization import CALLER, STATE, require_delegation
 from neon_services.control_plane.api.catalog import check_name
 from neon_services.control_plane.api.middleware import format_time, read_body, read_time
-from neon_services.control_plane.api.organization import OPERATOR, OPERATOR_ID, check_organization
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.model import Refused, State
 from neon_services.control_plane.state.people import ApiKey, ProjectRole

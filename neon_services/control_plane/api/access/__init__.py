@@ -1,0 +1,1 @@
+"""Users, API keys, grants, personal logins and single sign-on."""

@@ -1,0 +1,1 @@
+"""Projects that follow an outside Postgres."""

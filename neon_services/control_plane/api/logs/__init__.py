@@ -1,0 +1,1 @@
+"""Queries of the Postgres logs of a branch."""
