@@ -36,6 +36,16 @@ def test_a_large_result_is_whole_but_only_its_visible_rows_are_drawn(editor):
     expect(editor.page.get_by_role("alert")).to_contain_text("cut off at 500,000 rows")
 
 
+def test_highlighting_tells_keywords_from_strings_names_and_comments(editor):
+    text = """Select 12, t1."from", 'it''s', $$ where $$ /* a /* b */ or */ FROM t1 -- and"""
+    editor.page.get_by_label("SQL").fill(text)
+    copy = editor.page.locator(".editor .text pre")
+    expect(copy.locator(".keyword")).to_have_text(["Select", "FROM"])
+    expect(copy.locator(".literal")).to_have_text(["12", "'it''s'", "$$ where $$"])
+    expect(copy.locator(".muted")).to_have_text(["/* a /* b */ or */", "-- and"])
+    assert copy.text_content() == text
+
+
 def test_csv_has_no_formulas_and_keeps_numbers(editor):
     editor.run("""SELECT '=1+1' AS "@a", ' +1', '-1+1', E'\\tx', -1.5, 9007199254740993, E'a,"b"\\nc', NULL""")
     head, row = downloaded(editor)

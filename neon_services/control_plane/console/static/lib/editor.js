@@ -2,18 +2,24 @@
 
 import { KEYWORDS } from "./completion.js";
 import { fill, h } from "./dom.js";
+import { tokens } from "./lexer.js";
 import { suggestions } from "./suggestions.js";
 
 const HIGHLIGHT_MAX = 20_000;
-const TOKEN = new RegExp(String.raw`(--.*|/\*[^]*?\*/)|('[^']*'|\b\d+\b)|("[^"]*")|\b(${KEYWORDS.join("|")})\b`, "i");
-const KINDS = [null, "muted", "literal", null, "keyword"];
+const STYLES = { comment: "muted", string: "literal", number: "literal" };
 
 /** @param {string} text */
 export function highlight(text) {
   if (text.length > HIGHLIGHT_MAX) return text;
-  return text
-    .split(TOKEN)
-    .map((part, index) => (part && KINDS[index % KINDS.length] ? h(`span.${KINDS[index % KINDS.length]}`, part) : part));
+  const parts = [];
+  let end = 0;
+  for (const token of tokens(text)) {
+    const style = KEYWORDS.includes(token.text.toLowerCase()) ? "keyword" : STYLES[token.kind];
+    if (!style) continue;
+    parts.push(text.slice(end, token.start), h(`span.${style}`, token.text));
+    end = token.start + token.text.length;
+  }
+  return [...parts, text.slice(end)];
 }
 
 /** @param {string} text @param {{run: () => void, changed?: (text: string) => void, rows: number, catalog?: () => Promise<any>}} options */

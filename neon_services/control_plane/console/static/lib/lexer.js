@@ -1,11 +1,11 @@
 // Splits SQL into tokens and statements, far enough to tell names from strings and comments. Postgres does the parsing.
 
-/** @typedef {{kind: "comment" | "string" | "quoted" | "word" | "other", text: string, start: number}} Token */
+/** @typedef {{kind: "comment" | "string" | "quoted" | "word" | "number" | "other", text: string, start: number}} Token */
 
 // An unfinished string or name reaches to the end of the text, as it does while the user types.
 const TOKEN =
-  /(?<comment>--.*|\/\*)|(?<string>[eE]'(?:[^'\\]+|\\[^]|'')*'?|'(?:[^']+|'')*'?|(?<tag>\$(?:[\p{L}_][\p{L}\d_]*)?\$)[^]*?(?:\k<tag>|$))|(?<quoted>"(?:[^"]|"")*"?)|(?<word>[\p{L}_][\p{L}\d_$]*)|\S/gu;
-const KINDS = /** @type {const} */ (["comment", "string", "quoted", "word"]);
+  /(?<comment>--.*|\/\*)|(?<string>[eE]'(?:[^'\\]+|\\[^]|'')*'?|'(?:[^']+|'')*'?|(?<tag>\$(?:[\p{L}_][\p{L}\d_]*)?\$)[^]*?(?:\k<tag>|$))|(?<quoted>"(?:[^"]|"")*"?)|(?<word>[\p{L}_][\p{L}\d_$]*)|(?<number>\d+)|\S/gu;
+const KINDS = /** @type {const} */ (["comment", "string", "quoted", "word", "number"]);
 
 /** Block comments nest. @param {string} text @param {number} start */
 function commentEnd(text, start) {
