@@ -169,7 +169,7 @@ def _runner(environment: LayerEnvironment, size: int) -> Iterator[Callable[..., 
     if size < _OWN_PROCESS_BYTES:
         yield partial(run_to_end, environment.rewriters)
         return
-    with _spare_worker.lent(environment.precedence) as worker:
+    with _spare_worker.lent() as worker:
         yield partial(run_to_end, environment.rewriters, worker.call, give_up=worker.give_up)
 
 

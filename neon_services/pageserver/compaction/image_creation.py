@@ -172,7 +172,6 @@ async def _write_one(timeline: Timeline, name: LayerName, key_hi: U64Array, key_
     reading = asyncio.Lock()  # several batches would take all redo helpers from the tenant's queries
     try:
         for first in range(0, len(key_hi), _KEYS_PER_READ):
-            await environment.precedence.give_way(lambda: False)
             some = slice(first, first + _KEYS_PER_READ)
             batches.append(asyncio.create_task(_prepare(timeline, writer, key_hi[some], key_lo[some], reading)))
             if len(batches) == _BATCHES_AT_A_TIME:

@@ -19,7 +19,6 @@ from typing import Any, TypeVar
 
 from neon_services.ground.errors import NeonError
 from neon_services.ground.process import give_back_large_buffers
-from neon_services.pageserver.layers.precedence import Precedence
 
 _PR_SET_PDEATHSIG = 1
 _NICENESS = 10
@@ -38,14 +37,14 @@ class WorkerFailed(NeonError):
 class Worker:
     """Makes calls of functions of modules, one after the other, in another process. Blocks, so it is for threads."""
 
-    def __init__(self, idle_s: float = _IDLE_S, *, precedence: Precedence | None = None, reuse: bool = False) -> None:
+    def __init__(self, idle_s: float = _IDLE_S, *, precedence: object = None, reuse: bool = False) -> None:
         """``idle_s``: a process without any processor time for so long hangs, and is ended.
 
         One that shares its processor with many others, or waits for a slow disk, gets some. It may take as long as it needs:
         layers would pile up without it just then. With ``reuse`` one process serves all calls, until ``close``.
+        ``precedence`` is ignored in this file; release 0.3.0 took it.
         """
         self._idle_s, self._reuse = idle_s, reuse
-        self._precedence = precedence or Precedence()
         self._process: subprocess.Popen[bytes] | None = None
         self._given_up = False
 
@@ -77,19 +76,15 @@ class Worker:
         readable = select.poll()
         readable.register(answers, select.POLLIN)
         while not readable.poll(_LOOK_EVERY_MS):
-            if self._precedence.is_taken():
-                process.send_signal(signal.SIGSTOP)
-                self._precedence.wait()
-                process.send_signal(signal.SIGCONT)
-            elif (now_ns := _processor_time_ns(process.pid)) != used_ns:
+            if (now_ns := _processor_time_ns(process.pid)) != used_ns:
                 used_ns, used_at = now_ns, time.monotonic()
             elif time.monotonic() - used_at >= self._idle_s:
                 self.close()
                 raise WorkerFailed(f"compaction step {what}: its process hangs: it used no CPU time for {self._idle_s:g} s")
 
-    def runs_under(self, precedence: Precedence) -> bool:
-        """Whether it has a live process, which gives way to these starts."""
-        return self._process is not None and self._process.poll() is None and self._precedence is precedence
+    def runs_under(self, precedence: object = None) -> bool:
+        """Whether it has a live process."""
+        return self._process is not None and self._process.poll() is None
 
     def give_up(self) -> None:
         """End the process, from any thread: nobody wants its answer any more."""
@@ -113,11 +108,11 @@ class SpareWorker:
         self._spare: tuple[Worker, asyncio.TimerHandle] | None = None
 
     @contextlib.contextmanager
-    def lent(self, precedence: Precedence) -> Iterator[Worker]:
+    def lent(self, precedence: object = None) -> Iterator[Worker]:
         """A worker for the caller alone. After a failure its process ends."""
-        if self._spare is not None and not self._spare[0].runs_under(precedence):
+        if self._spare is not None and not self._spare[0].runs_under():
             self.close()
-        worker = self._take() or Worker(precedence=precedence, reuse=True)
+        worker = self._take() or Worker(reuse=True)
         try:
             yield worker
         except BaseException:

@@ -32,7 +32,6 @@ from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.memory import LayerMemory
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
-from neon_services.pageserver.layers.precedence import Precedence
 from neon_services.pageserver.layers.read_ahead import Chunks
 from neon_services.pageserver.layers.reader import LayerFile
 from neon_services.pageserver.layers.remote_layout import layer_key
@@ -98,7 +97,7 @@ class LayerEnvironment:
     read_ahead: Chunks = field(default_factory=Chunks)
     short_of_disk: bool = False  #: layers are downloaded only where that cannot be avoided
     thread_resources: ThreadResources | None = None  #: None in the simulation, whose timelines read with read/oracle.py
-    precedence: Precedence = field(default_factory=Precedence)
+    precedence: object = None  #: ignored; release 0.3.0 took it
     retired: "weakref.WeakSet[Layer]" = field(default_factory=weakref.WeakSet)  #: deleted when their last reference goes
     shared: "weakref.WeakSet[Layer]" = field(default_factory=weakref.WeakSet)  #: threads may have read them lately
 

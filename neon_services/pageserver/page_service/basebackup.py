@@ -127,10 +127,7 @@ async def basebackup(timeline: Timeline, lsn: Lsn, options: BasebackupOptions) -
             f"{format_lsn(retention.cutoff_lsn)}"
         )
     ready = bytearray()
-    with (
-        retention.reading(lsn),
-        contextlib.nullcontext() if options.full else timeline.layer_map.environment.precedence.taken(),
-    ):
+    with retention.reading(lsn):
         parts = _Basebackup(timeline, lsn, options).parts()
         async for part in compressed(parts) if options.gzip else parts:
             ready += part

@@ -27,7 +27,7 @@ from neon_services.pageserver.timeline.metrics import STORAGE_OPERATIONS
 log = logging.getLogger(__name__)
 
 LAYERS_AT_A_TIME = min(4, len(os.sched_getaffinity(0)))  #: of one timeline, if they are large
-_LARGE_BYTES = 32 << 20  # a smaller layer does not give way to cold starts: a new branch or project may be waiting for it
+_LARGE_BYTES = 32 << 20
 
 
 class Flusher:
@@ -140,7 +140,6 @@ class Flusher:
                 images,
                 environment.disk,
                 rows,
-                environment.precedence.wait if frozen.size >= _LARGE_BYTES else None,
             )
             added.append(layer_map.written(name, size))
             STORAGE_OPERATIONS.labels("layer flush").observe(time.monotonic() - started)

@@ -200,7 +200,6 @@ class WalConnection:
     async def _ingest_all(self, client: pgclient.PgClient, start: Lsn, end: "asyncio.Task[None]") -> None:
         decoder = WalDecoder(start, self._timeline.pg_version, blank_headers=True)
         ingest = WalIngest(self._timeline)
-        precedence = self._timeline.layer_map.environment.precedence
         chunk_bytes = CHUNK_BYTES
         self._timeline.wal_source = self
         try:
@@ -216,7 +215,6 @@ class WalConnection:
                     await self._wake.wait()
                     continue
                 await self._gather()
-                await precedence.give_way(self._is_awaited)
                 size, began_at = min(len(self._buffer), chunk_bytes), time.monotonic()
                 _RECEIVED_BYTES.inc(size)
                 batch = await off_the_loop(size, decoder.feed, *self._buffer.take(size))

@@ -1,6 +1,5 @@
 """Calls in processes of their own."""
 
-import asyncio
 import os
 import signal
 import threading
@@ -11,7 +10,6 @@ import pytest
 
 from neon_services.ground.errors import CorruptionError
 from neon_services.pageserver.compaction.worker import SpareWorker, Worker, WorkerFailed
-from neon_services.pageserver.layers.precedence import Precedence
 from tests.waiting import until
 
 
@@ -76,15 +74,11 @@ def test_a_process_whose_answer_nobody_wants_is_ended(tmp_path):
         worker.call(os.getppid)
 
 
-def state_of(pid):
-    return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0]
-
-
 async def test_a_spare_process_serves_the_next_merge_unless_it_has_died_or_failed():
-    spare, precedence = SpareWorker(keep_s=0.01), Precedence()
+    spare = SpareWorker(keep_s=0.01)
 
     def next_pid():
-        with spare.lent(precedence) as worker:
+        with spare.lent() as worker:
             return worker.call(os.getpid)
 
     first = next_pid()
@@ -92,21 +86,8 @@ async def test_a_spare_process_serves_the_next_merge_unless_it_has_died_or_faile
     os.kill(first, signal.SIGKILL)
     os.waitid(os.P_PID, first, os.WEXITED | os.WNOWAIT)  # noqa: ASYNC222 - the timer must not run meanwhile
     second = next_pid()
-    with pytest.raises(CorruptionError), spare.lent(precedence) as worker:
+    with pytest.raises(CorruptionError), spare.lent() as worker:
         worker.call(fail, "damaged")
     assert not os.access(f"/proc/{second}", os.F_OK)
     last = next_pid()
     await until(lambda: not os.access(f"/proc/{last}", os.F_OK), "the idle process to end")
-
-
-async def test_a_process_stops_during_a_cold_start(tmp_path):
-    pipe, precedence = tmp_path / "pipe", Precedence(lambda: 10.0, lambda: False)
-    os.mkfifo(pipe)
-    worker = Worker(precedence=precedence, reuse=True)
-    pid = worker.call(os.getpid)
-    with precedence.taken():
-        call = asyncio.create_task(asyncio.to_thread(worker.call, Path.read_text, pipe))
-        await until(lambda: state_of(pid) == "T", "the process to stop")
-    pipe.write_text("it goes on")
-    assert await call == "it goes on"
-    worker.close()
