@@ -24,8 +24,8 @@ from typing import Any
 
 import uvloop
 
-from neon_services.ground.errors import ConfigError, InvariantViolated
-from neon_services.lanes.structures import CLane, library
+from neon_services.ground.errors import InvariantViolated
+from neon_services.lanes.structures import CLane, library, why_unavailable
 from neon_services.protocols.pgframe import FrameConnection
 
 log = logging.getLogger(__name__)
@@ -231,9 +231,7 @@ class LaneEventLoop(asyncio.SelectorEventLoop):
 
 def make_event_loop() -> asyncio.AbstractEventLoop:
     """An event loop with lanes; without the compiled library uvloop, on which Python handles every message."""
-    try:
-        library()
-    except ConfigError as error:
+    if error := why_unavailable():
         log.warning("the commit fast path (lanes) is unavailable, so commit latency is higher: %s", error)
         return uvloop.new_event_loop()
     return LaneEventLoop()

@@ -161,6 +161,15 @@ def library() -> ctypes.CDLL:
     return bind(load_native())
 
 
+def why_unavailable() -> str:
+    """Empty if this installation has the lanes. Without their library, the WAL scanner falls back to Python too."""
+    try:
+        library()
+    except ConfigError as error:
+        return str(error)
+    return ""
+
+
 @functools.cache
 def bind(lib: ctypes.CDLL) -> ctypes.CDLL:
     """Check that this library fits, and say what its functions take. Raises ConfigError."""

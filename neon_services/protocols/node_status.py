@@ -16,6 +16,7 @@ class SafekeeperStatus(Struct, frozen=True):
     upload_lag_s: float = 0
     upload_overdue: bool = False
     diverged_timelines: int = 0
+    slow_path: str = ""  #: why it lacks the compiled library
 
 
 class PageserverStatus(Struct, frozen=True):

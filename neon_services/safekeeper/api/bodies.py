@@ -30,6 +30,7 @@ class Status(TypedDict):
     upload_lag_s: NotRequired[Annotated[float, about("Age of its oldest commit that is not in the bucket, if there is one.")]]
     upload_overdue: NotRequired[Annotated[bool, about("That age is a minute more than --wal-upload-interval.")]]
     diverged_timelines: NotRequired[Annotated[int, about("How many have commits that their leader lacks, if any.")]]
+    slow_path: NotRequired[Annotated[str, about("Why it handles WAL in Python instead of C, if it does.")]]
 
 
 class Utilization(TypedDict):

@@ -18,6 +18,7 @@ from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.lsn import INVALID_LSN, WAL_SEGMENT_SIZE, Lsn, format_lsn
 from neon_services.ground.openapi import Json, route
 from neon_services.ground.validation import about
+from neon_services.lanes.structures import why_unavailable
 from neon_services.protocols import links
 from neon_services.protocols.differences import Journal
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP
@@ -87,6 +88,7 @@ class HttpApi:
 
     def __init__(self, config: SafekeeperConfig, timelines: Timelines, remote_deletion: RemoteDeletion | None = None) -> None:
         self._config = config
+        self._slow_path = why_unavailable()
         self._timelines = timelines
         self._membership = MembershipApi(config, timelines)
         self._admin = AdminApi(config, timelines)
@@ -142,6 +144,8 @@ class HttpApi:
             status["upload_overdue"] = lag_s > self._config.offload.upload_interval_s + _OVERDUE_S
         if diverged := sum(timeline.acceptor.diverged for timeline in self._timelines.all()):
             status["diverged_timelines"] = diverged
+        if self._slow_path:
+            status["slow_path"] = self._slow_path
         return status
 
     @route()
