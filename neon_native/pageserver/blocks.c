@@ -46,8 +46,8 @@ scratch_of(size_t size)
 }
 
 /* From the block's number on: a block that was read from the wrong place fails, too. */
-static uint32_t
-checksum(uint32_t number, const uint8_t *stored, size_t bytes)
+uint32_t
+block_checksum(uint32_t number, const uint8_t *stored, size_t bytes)
 {
 	static pthread_once_t once = PTHREAD_ONCE_INIT;
 
@@ -59,7 +59,7 @@ checksum(uint32_t number, const uint8_t *stored, size_t bytes)
 bool
 block_unpack(const struct neon_block *block, uint32_t number, const uint8_t *stored, bool compressed, uint8_t *out)
 {
-	if (checksum(number, stored, block->stored) != block->crc)
+	if (block_checksum(number, stored, block->stored) != block->crc)
 		return false;
 	if (!compressed)
 	{
@@ -143,5 +143,5 @@ void
 neon_checksum_blocks(const uint8_t *stored, struct neon_block *blocks, const uint32_t *numbers, size_t count)
 {
 	for (size_t i = 0; i < count; stored += blocks[i++].stored)
-		blocks[i].crc = checksum(numbers[i], stored, blocks[i].stored);
+		blocks[i].crc = block_checksum(numbers[i], stored, blocks[i].stored);
 }

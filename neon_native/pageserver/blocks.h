@@ -28,6 +28,7 @@ struct neon_block
 	uint32_t	crc;
 };
 
+extern uint32_t block_checksum(uint32_t number, const uint8_t *stored, size_t bytes);
 extern bool block_unpack(const struct neon_block *block, uint32_t number, const uint8_t *stored, bool compressed, uint8_t *out);
 extern size_t neon_copy_values(const struct neon_value *values, size_t count);
 extern size_t neon_pack_blocks(const uint8_t *data, struct neon_block *blocks, size_t count, bool fast, uint8_t *out);

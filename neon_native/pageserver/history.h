@@ -31,6 +31,14 @@ typedef enum Found
 	FOUND_FAILURE				/* something is lacking, or the history is not one for this read */
 } Found;
 
+/* What a search collects.  Reads need the first, and probe.c all. */
+enum Extent
+{
+	TO_BASE,
+	ALL_DELTAS,					/* every row down to the floor, except for those of image layers */
+	LAYERS_ONLY					/* one row for each layer file that a read may visit, with its slot as the place */
+};
+
 typedef struct Row
 {
 	const struct LayerFile *file;	/* NULL: the value is in memory */
@@ -50,7 +58,15 @@ typedef struct History
 	uint64_t	era_last_lsn;	/* up to where that era was searched */
 	uint32_t	later_rows;		/* those of later eras */
 	bool		whole;			/* it takes rows of any kind and number, not only what threads can apply */
+	enum Extent extent;
 } History;
+
+/* Whether a row of this kind needs an older one. */
+static inline bool
+is_record(uint8_t kind)
+{
+	return kind == KIND_WAL || kind == KIND_NATIVE;
+}
 
 static inline Key
 make_key(uint64_t hi, uint64_t lo)
@@ -113,7 +129,7 @@ history_add(History *history, Row row)
 	}
 	history->rows[history->count++] = row;
 	history->bytes += row.length;
-	return row.kind == KIND_WAL || row.kind == KIND_NATIVE ? FOUND_NO_BASE : FOUND_BASE;
+	return is_record(row.kind) || history->extent == ALL_DELTAS ? FOUND_NO_BASE : FOUND_BASE;
 }
 
 #endif

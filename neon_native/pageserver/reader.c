@@ -89,8 +89,8 @@ timeline_remember(const Timeline *timeline, const Read *read, uint64_t first_lsn
 	cache_release(entry);
 }
 
-static bool
-copy_row(Reader *reader, const Row *row, uint8_t *out)
+bool
+reader_copy_row(Reader *reader, const Row *row, uint8_t *out)
 {
 	if (row->length == 0)
 		return true;
@@ -108,7 +108,7 @@ copy_rows(Reader *reader, uint32_t newest, uint8_t *out)
 	bool		copied = true;
 
 	for (uint32_t i = history->count; i-- > newest; out += history->rows[i].length)
-		copied &= copy_row(reader, &history->rows[i], out);
+		copied &= reader_copy_row(reader, &history->rows[i], out);
 	return copied;
 }
 
@@ -120,7 +120,7 @@ copy_image(Reader *reader, const Row *row, Read *read)
 	reader->files.single_pass = false;
 	if (reader->stored != NULL && (reader->stored[read - reader->first] = layer_file_copy_stored(&reader->files, row, read->out)) != 0)
 		return true;
-	return copy_row(reader, row, read->out);
+	return reader_copy_row(reader, row, read->out);
 }
 
 /* Room at the end of the frame, or NULL. */

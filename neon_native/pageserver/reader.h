@@ -85,6 +85,7 @@ typedef struct Reader
 extern void reader_begin(Reader *reader, const Timeline *timeline, Call *call, bool remembers);
 extern void reader_end(Reader *reader);
 extern bool reader_keeps(Reader *reader, uint64_t lsn);
+extern bool reader_copy_row(Reader *reader, const Row *row, uint8_t *out);
 extern void reader_read(Reader *reader, Read *reads, size_t count);
 
 extern void timeline_read(const Timeline *timeline, Call *call, Read *reads, size_t count, bool remembers, uint32_t *stored);

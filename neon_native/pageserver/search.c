@@ -70,12 +70,15 @@ newest_below(const LayerEntry *entries, uint64_t count, uint64_t kind, Key key, 
 }
 
 static Found
-visit(FileReader *files, const View *view, LayerSlot *slot, Key key, uint64_t floor, uint64_t ceiling, History *history)
+visit(FileReader *files, const View *view, const LayerEntry *layer, Key key, uint64_t floor, uint64_t ceiling, History *history)
 {
+	LayerSlot  *slot = layer->address;
 	const LayerFile *file = PUBLISHED(slot->file);
 	uint32_t	before = history->count;
 	Found		found;
 
+	if (history->extent == LAYERS_ONLY)
+		return history_add(history, (Row) {.place = (uintptr_t) slot,.lsn = floor,.kind = layer->kinds == HAS_IMAGE ? KIND_IMAGE : KIND_WAL});
 	if (file == NULL)
 	{
 		file_reader_lacks(files, (uintptr_t) slot, DIRECTORY, 0);
@@ -100,7 +103,8 @@ static Found
 search_files(FileReader *files, const View *view, Key key, uint64_t floor, uint64_t *ceiling, History *history)
 {
 	/* the ceiling never falls to the image, so that stays the newest one */
-	const LayerEntry *image = newest_below(view->entries, view->entry_count, HAS_IMAGE, key, *ceiling, NULL);
+	const LayerEntry *image = history->extent == ALL_DELTAS ? NULL :
+		newest_below(view->entries, view->entry_count, HAS_IMAGE, key, *ceiling, NULL);
 	Found		found = FOUND_NO_BASE;
 
 	while (found == FOUND_NO_BASE && *ceiling > floor)
@@ -116,7 +120,7 @@ search_files(FileReader *files, const View *view, Key key, uint64_t floor, uint6
 				*ceiling = floor;
 				break;
 			}
-			found = visit(files, view, image->address, key, image->lsn_start, *ceiling, history);
+			found = visit(files, view, image, key, image->lsn_start, *ceiling, history);
 			/* what an image of the range does not have does not exist */
 			return found != FOUND_NO_BASE ? found : history_add(history, (Row) {.lsn = image->lsn_start,.kind = KIND_TOMBSTONE});
 		}
@@ -125,7 +129,7 @@ search_files(FileReader *files, const View *view, Key key, uint64_t floor, uint6
 		lowest = MAX(floor, MAX(delta->lsn_start, above_image));
 		INVARIANT(lowest < *ceiling);
 		if (delta->lsn_end > floor)
-			found = visit(files, view, delta->address, key, lowest, *ceiling, history);
+			found = visit(files, view, delta, key, lowest, *ceiling, history);
 		*ceiling = lowest;
 	}
 	return found;

@@ -6,7 +6,7 @@ import socket
 
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.keys import RelTag
-from neon_services.pageserver.read.thread_reads import Source
+from neon_services.pageserver.read.thread_reads import Source, ThreadReads
 from neon_services.pageserver.read.thread_stream import ThreadStream
 from neon_services.protocols.pagestream import V3
 
@@ -20,7 +20,7 @@ class PagesAtLsn:
 
     def __init__(self, timeline: Source, lsn: Lsn) -> None:
         self.lsn = lsn
-        self._reads = timeline.thread_reads
+        self._reads: ThreadReads | None = timeline.thread_reads
 
     def forget(self) -> None:
         """Does nothing: this object holds no files."""

@@ -19,6 +19,10 @@ class ProtocolViolation(NeonError):
     """The peer sent something that the protocol does not allow. The connection ends; nothing else does."""
 
 
+class VerificationFailed(NeonError):
+    """A result of our own work is wrong, by a bug or faulty memory. It was discarded, and its inputs are intact."""
+
+
 class CorruptionError(NeonError):
     """Stored bytes fail their checksum or make no sense. The text names the object and the repair."""
 

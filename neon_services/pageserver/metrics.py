@@ -37,6 +37,10 @@ class EngineCollector(Collector):
         yield GaugeMetricFamily("pageserver_damaged_timelines", "Timelines that cannot be used; the log says why", damaged)
         lost = self._tenants.lost_objects()
         yield GaugeMetricFamily("pageserver_lost_objects", "Objects that are missing or corrupt, and have no good copy", lost)
+        stopped = sum(bool(timeline.verifier.failure) for timeline in self._tenants.timelines())
+        yield GaugeMetricFamily(
+            "pageserver_unverified_timelines", "Timelines whose compaction has failed verification", stopped
+        )
         memory = self._environment.memory
         in_memory = memory.open_bytes + memory.frozen_bytes
         yield GaugeMetricFamily("pageserver_ephemeral_bytes", "WAL in memory that is not in layer files yet", in_memory)

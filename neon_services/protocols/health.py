@@ -30,6 +30,7 @@ class Cause(StrEnum):
     SOURCE = "source"
     LINK = "link"
     BACKUP = "backup"
+    VERIFICATION = "verification"
 
 
 class Problem(Struct, frozen=True):

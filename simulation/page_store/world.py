@@ -15,6 +15,7 @@ from neon_services.pageserver.layers import rows
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.maintenance import scheduler
 from neon_services.pageserver.timeline.timeline import Timeline
+from neon_services.pageserver.timeline.verifier import Verifier
 from simulation.bucket import BucketFaults
 from simulation.page_store.bucket import PageStoreBucket
 from simulation.page_store.control_plane import SimulatedControlPlane
@@ -102,6 +103,7 @@ class World(Schedule):
         with (
             mock.patch.object(supervision, "report_failure", report),
             mock.patch.object(scheduler, "report_failure", report),
+            mock.patch.object(Verifier, "_fail", lambda _, error: self.fail("results pass verification", "%s", error)),
             mock.patch.object(rows, "RECORDS_PER_IMAGE", self.profile.records_per_image),
             mock.patch.object(plan, "_JOINED_MIN", 3),
         ):

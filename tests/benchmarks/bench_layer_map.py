@@ -16,7 +16,6 @@ from pathlib import Path
 
 from neon_services.ground.ids import TimelineId
 from neon_services.pageserver.compaction.bookkeeping import Books
-from neon_services.pageserver.compaction.compact_and_gc import drafted
 from neon_services.pageserver.compaction.plan import FANOUT, CreateImages
 from neon_services.pageserver.layers.layer_map import LayerMap
 from neon_services.pageserver.layers.names import LayerName
@@ -24,6 +23,7 @@ from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.read.published_view import FileTable
 from neon_services.pageserver.remote.index_part import IndexPart
 from neon_services.pageserver.remote.layer_lists import entries_after, extended
+from neon_services.pageserver.timeline.verifier import drafted
 from tests.benchmarks.table import row
 from tests.unit.pageserver.compaction.synthetic_store import THRESHOLD, scattered
 from tests.unit.pageserver.engine_fixtures import new_shard

@@ -42,6 +42,11 @@ MIRRORS = {
         "_BLOCK_DTYPE": "Block",
         **{f"_{kind}": kind for kind in ("DATA_BLOCK", "INDEX_BLOCK", "DIRECTORY")},
     },
+    "pageserver.read.probes": {
+        "_PROBE_DTYPE": "Probe",
+        "_DONE": "READ_DONE",
+        **{f"_{extent}": extent for extent in ("TO_BASE", "ALL_DELTAS", "LAYERS_ONLY")},
+    },
     "pageserver.read.published_view": {
         "_View": "View",
         "_ENTRY_DTYPE": "LayerEntry",

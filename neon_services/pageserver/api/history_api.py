@@ -48,6 +48,7 @@ class HistoryApi:
         """``timeline`` is the path of one."""
         router.add_put(timeline + "/checkpoint", scoped(Needs.SERVICE, self.checkpoint))
         router.add_put(timeline + "/compact", scoped(Needs.SERVICE, self.compact))
+        router.add_put(timeline + "/resume_compaction", scoped(Needs.SERVICE, self.resume_compaction))
         router.add_put(timeline + "/do_gc", scoped(Needs.SERVICE, self.do_gc))
         router.add_put(timeline + "/scrub", scoped(Needs.SERVICE, self.scrub))
         router.add_put(timeline + "/detach_ancestor", scoped(Needs.SERVICE, self.detach_ancestor))
@@ -70,6 +71,13 @@ class HistoryApi:
     async def compact(self, request: web.Request) -> web.Response:
         """Do at once what housekeeping would do soon, or write images of everything."""
         return await self._rewrite(await self._timeline_of(request), request, by_default=True)
+
+    async def resume_compaction(self, request: web.Request) -> web.Response:
+        """After a failed verification. The answer has that failure, or null."""
+        verifier = (await self._timeline_of(request)).verifier
+        if failure := verifier.failure:
+            await verifier.resume()
+        return json_response({"failure": failure or None})
 
     async def _rewrite(self, timeline: Timeline, request: web.Request, *, by_default: bool) -> web.Response:
         if query_flag(request, "force_image_layer_creation", False):

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from neon_services.ground.errors import CorruptionError, NeonError, invariant
+from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.catalogs.timestamps import commit_times_us
 from neon_services.pageserver.compaction.bookkeeping import Books, RecordsRead, books_of, planner_of
@@ -24,10 +24,7 @@ from neon_services.pageserver.compaction.wal_retention import needed_wal
 from neon_services.pageserver.compaction.worker import SpareWorker
 from neon_services.pageserver.layers import merge
 from neon_services.pageserver.layers.layer import Layer, LayerEnvironment, local_copies, run_to_end
-from neon_services.pageserver.layers.layer_map import Draft, LayerMetadata, LayerView
-from neon_services.pageserver.layers.layer_tree import LayerTree
 from neon_services.pageserver.layers.names import LayerName
-from neon_services.pageserver.read.published_view import FileTable
 from neon_services.pageserver.timeline.metrics import STORAGE_OPERATIONS
 from neon_services.pageserver.timeline.page_images import make_images
 from neon_services.pageserver.timeline.timeline import Timeline
@@ -76,7 +73,7 @@ async def _forget(timeline: Timeline, horizon_bytes: int) -> list[Layer]:
     cutoff = timeline.retention.cutoff_lsn
     removed = await run_to_end(layer_map.environment.writers, find, layer_map.view, layer_map.listing, cutoff, kept)
     for first in range(0, len(removed), _REMOVED_AT_ONCE):  # oldest first, so that a crash leaves no gap in level 0
-        await _replace(timeline, [], removed[first : first + _REMOVED_AT_ONCE])
+        await timeline.verify_and_replace(remove=removed[first : first + _REMOVED_AT_ONCE])
     if removed:
         size = sum(layer.file_size for layer in removed)
         log.info("timeline %s: garbage collection removed %d layers (%d bytes)", timeline, len(removed), size)
@@ -133,7 +130,8 @@ async def _carry_out(timeline: Timeline, step: Step, without_images: set[int]) -
             await _merge(timeline, step)
             books_of(timeline).failing.difference_update(step.sources)
         else:
-            timeline.replace_layers(add=await write_images(timeline, step.key_start, step.key_end, step.lsn, step.source_bytes))
+            images = await write_images(timeline, step.key_start, step.key_end, step.lsn, step.source_bytes)
+            await timeline.verify_and_replace(add=images)
     except (NeonError, OSError):
         if isinstance(step, MergeLayers):
             books_of(timeline).failing.add(step.sources[0])
@@ -153,7 +151,7 @@ def _plan(
             fanout=timeline.conf.integer("compaction_fanout"),
             without_images=without_images,
             records_read=RecordsRead(view),
-            read_lately=books.read_lately(view, 0 if reads is None else reads.records_read.value),
+            read_lately=books.read_lately(view, reads.records_read.value),
             failing=books.failing,
         )
         if not planned.steps and timeline.branches and len(timeline.lineage()) % DEPTH_MAX == 0:
@@ -177,42 +175,18 @@ async def _merge(timeline: Timeline, step: MergeLayers) -> None:
     started = time.monotonic()
     layer_map = timeline.layer_map
     sources = [layer_map.view.layers[name] for name in step.sources]
-    await run_to_end(layer_map.environment.writers, _check_nothing_between, layer_map.view, step)
     try:
         async with local_copies(sources):
             directories = [(await layer.file()).directory for layer in sources if step.widths]
             blocks = (keys for one in directories for keys in zip(one.first_key, one.last_key, strict=True))
             written = await _write_merged(timeline, sources, step, blocks)
+            await timeline.verify_and_replace(add=[layer_map.written(name, size) for name, size in written], remove=sources)
     except CorruptionError:
         for layer in sources:
             await layer.verify()  # what is damaged here is downloaded again, for the next attempt
         raise
-    await _replace(timeline, [layer_map.written(name, size) for name, size in written], sources)
     STORAGE_OPERATIONS.labels("compact").observe(time.monotonic() - started)
     log.info("timeline %s: compaction merged %d layers into %d", timeline, len(sources), len(written))
-
-
-async def _replace(timeline: Timeline, add: list[Layer], remove: list[Layer]) -> None:
-    """Layers all over the key space change many nodes of the tree, so a thread makes those."""
-    layer_map = timeline.layer_map
-    draft = None
-    if layer_map.view.layers.root.children:
-        draft = await run_to_end(layer_map.environment.writers, drafted, layer_map.view, layer_map.listing, add, remove)
-    timeline.replace_layers(add=add, remove=remove, draft=draft)
-
-
-def drafted(view: LayerView, listing: LayerTree[LayerMetadata], add: list[Layer], remove: list[Layer]) -> Draft:
-    """With the tables that readers in C will need."""
-    draft = Draft(view, listing, add, remove)
-    FileTable(draft.view)
-    return draft
-
-
-def _check_nothing_between(view: LayerView, step: MergeLayers) -> None:
-    """A read takes one delta for each key and LSN, so it would skip any other one within the range of the new layers."""
-    area = LayerName.delta(step.edges[0], step.edges[-1], step.sources[0].lsn_start, step.sources[-1].lsn_end)
-    others = {layer.name for layer in view.overlapping(area) if not layer.name.is_image}.difference(step.sources)
-    invariant(not others, "a merge takes all deltas that lie between its sources")
 
 
 async def _write_merged(

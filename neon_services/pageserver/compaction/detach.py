@@ -32,6 +32,7 @@ async def detach_from_ancestor(timeline: Timeline) -> None:
     for reader in _with_branches(timeline):
         await reader.retention.reads_of_now_ended()
     await timeline.freeze_and_flush()  # who writes layers reads, too
+    await timeline.verifier.detach()
     timeline.stand_alone(await notes_of(timeline))
     await timeline.uploads.wait()
     ancestor.branches.discard(timeline)
@@ -64,6 +65,6 @@ async def _inherit_from(key: int, timeline: Timeline) -> int:
     present = await run_to_end(timeline.layer_map.environment.writers, partitions_of, timeline)
     for partition in [one for one in present if one.key_end > key][:_PARTITIONS_AT_ONCE]:
         # uncut, however large: what lies above has this key range
-        timeline.replace_layers(add=await write_images(timeline, key, partition.key_end, timeline.ancestor_lsn, 0))
+        await timeline.verify_and_replace(add=await write_images(timeline, key, partition.key_end, timeline.ancestor_lsn, 0))
         key = partition.key_end
     return key

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from neon_services.ground.errors import NeonError
-from neon_services.ground.lsn import INVALID_LSN, Lsn
+from neon_services.ground.lsn import INVALID_LSN, Lsn, format_lsn
 from neon_services.pageserver import keys
 from neon_services.pageserver.compaction.bookkeeping import planner_of
 from neon_services.pageserver.compaction.partitions import RELATIONS_END, Layout, Partition
@@ -69,7 +69,7 @@ async def _image_everything(timeline: Timeline) -> list[Layer]:
     except BaseException:
         remove_files(timeline, created)
         raise
-    timeline.replace_layers(add=created)
+    await timeline.verify_and_replace(add=created)
     return created
 
 
@@ -79,7 +79,7 @@ async def rewrite_shrunk(timeline: Timeline) -> None:
     sizes = await timeline.relations.relation_sizes(lsn)
     for partition, live in await run_to_end(timeline.layer_map.environment.writers, _shrunk, planner_of(timeline), sizes, lsn):
         created = await write_images(timeline, partition.key_start, partition.key_end, lsn, partition.size)
-        timeline.replace_layers(add=created)
+        await timeline.verify_and_replace(add=created)
         log.info(
             "timeline %s: compaction replaced an image of %d bytes, of which %d pages are still live",
             timeline,
@@ -134,6 +134,10 @@ async def write_images(timeline: Timeline, key_start: int, key_end: int, lsn: Ls
         remove_files(timeline, created)
         raise
     STORAGE_OPERATIONS.labels("create images").observe(time.monotonic() - started)
+    if names := " ".join(map(str, created)):
+        log.info(
+            "timeline %s: wrote images %s with the cutoff at %s", timeline, names, format_lsn(timeline.retention.cutoff_lsn)
+        )
     return created
 
 
@@ -194,7 +198,7 @@ async def _prepare(
 ) -> Callable[[], None]:
     """Read the values of some keys; the blocking call that adds them to the layer."""
     lsn = writer.name.lsn_start
-    if timeline.thread_reads is not None and are_pages(hi, lo).all():
+    if are_pages(hi, lo).all():
         pages, stored = np.empty((len(hi), _PAGE_BYTES), np.uint8), np.zeros(len(hi), np.uint32)
         left = await timeline.thread_reads.read_pages(hi, lo, lsn, pages, remember=False, stored=stored)
         if not len(left):

@@ -96,10 +96,16 @@ class LayerEnvironment:
     request_bytes: int = 1 << 20  #: what remote storage delivers in the time that a request takes
     read_ahead: Chunks = field(default_factory=Chunks)
     short_of_disk: bool = False  #: layers are downloaded only where that cannot be avoided
-    thread_resources: ThreadResources | None = None  #: None in the simulation, whose timelines read with read/oracle.py
+    thread_resources: ThreadResources | None = None  #: see ``readers``
     precedence: object = None  #: ignored; release 0.3.0 took it
     retired: "weakref.WeakSet[Layer]" = field(default_factory=weakref.WeakSet)  #: deleted when their last reference goes
     shared: "weakref.WeakSet[Layer]" = field(default_factory=weakref.WeakSet)  #: threads may have read them lately
+
+    @property
+    def readers(self) -> ThreadResources:
+        """``thread_resources``, or by default ones without redo helpers."""
+        self.thread_resources = self.thread_resources or ThreadResources(self.cache.capacity, None)
+        return self.thread_resources
 
 
 def _call_on(loop: asyncio.AbstractEventLoop, call: Callable[..., None], *arguments: Any) -> None:
@@ -331,9 +337,10 @@ class Layer:
 
     async def open_for_threads(self) -> bool:
         """Let threads read the layer; False when it was closed again meanwhile. Raises as ``file``, or OSError."""
-        file, resources = await self.file(), self._environment.thread_resources
+        file, environment = await self.file(), self._environment
         if file is self._file and not self.shared.has_descriptor:
-            with_descriptor = not file.far and (resources is None or resources.admit(self.shared))
+            # C cannot read a simulated disk, and asks for its blocks as for those in the bucket
+            with_descriptor = not file.far and environment.disk is REAL_DISK and environment.readers.admit(self.shared)
             try:
                 if with_descriptor or not self.shared.is_open:
                     self.shared.open(file, with_descriptor=with_descriptor)

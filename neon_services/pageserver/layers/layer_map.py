@@ -115,8 +115,17 @@ class Draft:
     def __init__(
         self, base: LayerView, listing: LayerTree[LayerMetadata], add: Iterable[Layer], remove: Iterable[Layer]
     ) -> None:
-        self.base = base
-        self.view, self.listing = _changed(base, listing, [(x.name, x) for x in add], [x.name for x in remove])
+        added, removed = {x.name: x for x in add}, [x.name for x in remove]
+        self.base, self._names = base, {*added, *removed}
+        self.view, self.listing = _changed(base, listing, added.items(), removed)
+
+    def rebase(self, base: LayerView) -> None:
+        """Take in the changes that have led to this newer view."""
+        if base is not self.base:
+            added, removed = base.layers.changes_since(self.base.layers)
+            others = {*removed, *(name for name, _ in added)}
+            invariant(others.isdisjoint(self._names), "changes that overlap in time have no layer in common")
+            self.base, (self.view, self.listing) = base, _changed(self.view, self.listing, added, removed)
 
 
 class LayerMap:
@@ -151,10 +160,8 @@ class LayerMap:
         if draft is None:
             self.view, self.listing = _changed(self.view, self.listing, added.items(), removed)
         else:
-            since_added, since_removed = self.view.layers.changes_since(draft.base.layers)
-            others = {*since_removed, *(name for name, _ in since_added)}
-            invariant(others.isdisjoint((*added, *removed)), "changes that overlap in time have no layer in common")
-            self.view, self.listing = _changed(draft.view, draft.listing, since_added, since_removed)
+            draft.rebase(self.view)
+            self.view, self.listing = draft.view, draft.listing
         self._not_uploaded.difference_update(removed)
         self._not_uploaded.update(added)
         self.version += 1

@@ -13,6 +13,7 @@ from neon_services.pageserver.layers.shared_file import SharedFile
 from neon_services.wal.redo_for_threads import ThreadRedoPools
 
 _VALUES_SHARE = 4  # of the cache. Pages have their own part, or a scan would push out the index blocks
+_SCRATCH_BYTES = 4 << 20
 _DESCRIPTORS_SHARE = 8
 _COMPACTION_NICENESS = 10
 
@@ -33,11 +34,14 @@ _library = bind_native(
 class ThreadResources:
     """One for the process."""
 
-    def __init__(self, cache_bytes: int, redo: ThreadRedoPools) -> None:
+    def __init__(self, cache_bytes: int, redo: ThreadRedoPools | None) -> None:
+        """Without ``redo``, threads leave all records to the timeline's ``Reconstructor``."""
         self.cache_bytes = cache_bytes
         self.redo = redo
         self.values = self._new_cache(cache_bytes // _VALUES_SHARE)  #: address of the cache of reconstructed pages
         self.blocks = self._new_cache(cache_bytes - cache_bytes // _VALUES_SHARE)  #: and of decompressed blocks
+        #: A verification passes over all index blocks of a layer once, which must not push out those of queries.
+        self.scratch, self.no_values = self._new_cache(_SCRATCH_BYTES), self._new_cache(0)
         #: One timeline gets so many of ``threads`` at a time, so that it cannot take all of them.
         self.threads_per_timeline = max(2, len(os.sched_getaffinity(0)))
         #: For batches of reads. Most connections have a thread of their own (page_service/threads.py).
@@ -45,12 +49,17 @@ class ThreadResources:
         self.compaction_threads = ThreadPoolExecutor(
             max(2, self.threads_per_timeline // 2), "page-images", initializer=os.nice, initargs=(_COMPACTION_NICENESS,)
         )
+        #: Apart from those, so that a flush does not queue behind the images of other timelines.
+        self.verification_threads = ThreadPoolExecutor(
+            self.threads_per_timeline, "verification", initializer=os.nice, initargs=(_COMPACTION_NICENESS,)
+        )
         self._files: weakref.WeakSet[SharedFile] = weakref.WeakSet()
 
     def close(self) -> None:
         """The threads end after the reads that they have been given."""
         self.threads.shutdown(wait=False)
         self.compaction_threads.shutdown(wait=False)
+        self.verification_threads.shutdown(wait=False)
 
     def _new_cache(self, size: int) -> int:
         address: int = _library().cache_new(size)

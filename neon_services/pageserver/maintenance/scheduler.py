@@ -28,7 +28,7 @@ _MAX_DELAY_S = 3600.0
 
 def _version(timeline: Timeline) -> tuple[int, int, bool]:
     """Of all that a plan depends on."""
-    records_read = 0 if timeline.thread_reads is None else timeline.thread_reads.records_read.value
+    records_read = timeline.thread_reads.records_read.value
     return timeline.layer_map.version, records_read // RECORDS_READ_MIN, bool(timeline.branches)
 
 
@@ -125,6 +125,8 @@ class Housekeeper:
     async def _look_at(self, tenant: Tenant, timeline: Timeline, care: _Care) -> bool:
         """Whether there may be more to do at once."""
         if timeline.is_being_rewritten:  # on request: the others must not wait for that
+            return False
+        if timeline.verifier.failure:
             return False
         clock, conf = asyncio.get_running_loop().time, timeline.conf
         try:

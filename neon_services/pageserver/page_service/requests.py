@@ -15,6 +15,7 @@ from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.pageserver import keys
 from neon_services.pageserver.keys import PAGE_SIZE, RelTag
 from neon_services.pageserver.layers.values import U8Array
+from neon_services.pageserver.read.reconstruct import RedoFailed
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.relations import UNKNOWN
 from neon_services.pageserver.timeline.retention import GarbageCollected
@@ -70,6 +71,8 @@ class PageRequests:
             prefix = "Not found: "
         elif isinstance(error, LsnTimeout):
             prefix = "LSN timeout: "
+        elif isinstance(error, MissingKey | RedoFailed):
+            prefix += "broken history: "  # NEON_UNREADABLE_PAGE of the compute's library
         return pagestream.error_response(request, f"{prefix}{error}", self._version)
 
     # -- pages
@@ -118,7 +121,7 @@ class PageRequests:
             raise BadRequest(f"invalid relation {tag}")
         size = self._relations.cached_size(tag, lsn)
         blocks = (await self._relations.size(tag, lsn) if size == UNKNOWN else size) or 0
-        if self._timeline.thread_reads is not None and tag.spc <= TABLESPACE_MAX:
+        if tag.spc <= TABLESPACE_MAX:
             self._timeline.thread_reads.remember_size(tag, lsn, blocks)
         return blocks
 

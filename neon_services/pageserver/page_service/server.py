@@ -297,7 +297,7 @@ class _Pagestream:
     async def _serve_from_thread(self) -> None:
         """Give the queue and the connection to a thread, if it has only requests for pages. What is left is queued again."""
         queue, reads = self._queue, self._timeline.thread_reads
-        if reads is None or self._ended or self._paused or not self._threads.may_serve(self._connection):
+        if self._ended or self._paused or not self._threads.may_serve(self._connection):
             return
         pages = [request for request in queue if isinstance(request, bytes)]
         received = b"".join(map(copy_data, pages))

@@ -1,7 +1,6 @@
 """The search through the layers in Python: for a set of keys at one LSN, find the rows that rebuild each of them.
 
-No pageserver reads this way. It defines what neon_native/pageserver/search.c must find, and tests compare the two. A timeline
-without ``ThreadResources`` uses it, as in the simulation, which has neither threads nor a real disk.
+No pageserver reads this way. It defines what neon_native/pageserver/search.c must find, and tests compare the two.
 
 Invariant: a read at LSN L takes, per key, exactly the newest base at or before L and every row after that base up to L. Each
 layer is asked only for the LSNs that newer layers have not already covered for that key (``ceiling``), and not below the newest

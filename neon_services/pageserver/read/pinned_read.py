@@ -55,17 +55,19 @@ class Level(ancestry.Readable, Protocol):
 class PinnedRead:
     """Owns the memory behind ``call``, the ``Call`` of reader.h. One call of C at a time may use it."""
 
-    def __init__(self, timeline: Level) -> None:
+    def __init__(self, timeline: Level, unpublished: PublishedView | None = None) -> None:
+        """``unpublished`` replaces the timeline's own layers: see probes.py."""
+        self.is_verification = unpublished is not None
         self._views: list[PublishedView] = []
         self._behind: tuple[Level, Lsn] | None = None  # the next ancestor, and the branch point that it has not reached yet
         self._given: dict[tuple[int, int, int], int] = {}  # addresses by slot, kind and number
         self._contents: list[np.ndarray] = []
         self._lacking = np.empty(_LACKING_MAX, _BLOCK_DTYPE)
         self.call = _Call(supply=_Supply(lacking=self._lacking.ctypes.data, lacking_room=_LACKING_MAX))
-        self._pin(timeline)
+        self._pin(timeline, unpublished)
 
-    def _pin(self, level: Level) -> None:
-        self._views.append(level.view_for_threads())
+    def _pin(self, level: Level, view: PublishedView | None = None) -> None:
+        self._views.append(view or level.view_for_threads())
         while (ancestor := level.ancestor) is not None and ancestor.last_record_lsn >= level.ancestor_lsn:
             level = ancestor
             self._views.append(level.view_for_threads())
@@ -79,7 +81,9 @@ class PinnedRead:
             await ancestry.reaches(*self._behind)
             self._pin(self._behind[0])
             return True
-        lacking = sorted({block[:3] for block in self._lacking[: self.call.supply.lacking_count].tolist()})
+        asked = [block[:3] for block in self._lacking[: self.call.supply.lacking_count].tolist()]
+        order = {block[0]: n for n, block in enumerate(asked)}  # not by address, so that a simulation can be repeated
+        lacking = sorted(set(asked), key=lambda block: (order[block[0]], block))
         if not lacking:
             return False
         new = [block for block in lacking if block not in self._given]

@@ -74,7 +74,7 @@ class Source(Level, Protocol):
     tenant_id: TenantId
     pg_version: int
     eras: tuple[Era, ...]
-    thread_reads: "ThreadReads | None"
+    thread_reads: "ThreadReads"
 
     @property
     def ancestor(self) -> "Source | None": ...
@@ -93,15 +93,15 @@ class ThreadReads:
     """One timeline, as threads see it. A caller that passes ``address`` to C keeps this object meanwhile."""
 
     def __init__(self, timeline: Source, resources: ThreadResources) -> None:
-        invariant(timeline.ancestor is None or timeline.ancestor.thread_reads, "threads must see what a branch inherits")
         self._timeline = timeline
         self._resources = resources
-        self._redo = resources.redo.of(timeline.tenant_id, timeline.pg_version)
-        older = [resources.redo.of(timeline.tenant_id, era.pg_version) for era in timeline.eras]
-        self._pools = {pool.address: pool for pool in (*older, self._redo)}
-        self._older_redo = np.array([pool.address for pool in older], np.uint64)
-        redo = (self._redo.address, len(older), self._older_redo.ctypes.data)
+        majors = [*(era.pg_version for era in timeline.eras), timeline.pg_version]
+        pools = [resources.redo.of(timeline.tenant_id, major) for major in majors] if resources.redo else []
+        self._pools = {pool.address: pool for pool in pools}
+        self._redo = np.array([pool.address for pool in pools] or [0] * len(majors), np.uint64)
+        redo = (int(self._redo[-1]), len(timeline.eras), self._redo.ctypes.data)
         self._structure = _Timeline(next(_numbers), 0, 0, resources.blocks, resources.values, *redo)
+        self._for_verification = _Timeline(next(_numbers), 0, 0, resources.scratch, resources.no_values, *redo)
         self.address = ctypes.addressof(self._structure)
         self._view = Published(self._structure, "view")
         self._tip = Published(self._structure, "last_record_lsn")
@@ -160,6 +160,10 @@ class ThreadReads:
 
     # -- reads
 
+    def address_for(self, pinned: PinnedRead) -> int:
+        """``address``, but a verification has caches of its own."""
+        return ctypes.addressof(self._for_verification) if pinned.is_verification else self.address
+
     def remember_size(self, tag: RelTag, lsn: Lsn, blocks: int) -> None:
         """Save threads the search for a size that Python knows: its layer may be in the bucket alone."""
         invariant(lsn <= self._timeline.last_record_lsn, "a size is cached only for an LSN that has been ingested")
@@ -198,9 +202,9 @@ class ThreadReads:
         PYTHON_PAGES.inc(len(left))
         return dict(zip(left.tolist(), await self._by_history(pinned, key_hi[left], key_lo[left], lsn), strict=True))
 
-    async def values(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> list[Any]:
+    async def values(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn, pinned: PinnedRead | None = None) -> list[Any]:
         """The values of any keys at an LSN that the caller keeps, without caching them: bytes, MissingKey or RedoFailed."""
-        pinned, is_left = PinnedRead(self._timeline), np.ones(len(key_hi), bool)
+        pinned, is_left = pinned or PinnedRead(self._timeline), np.ones(len(key_hi), bool)
         values: list[Any] = [None] * len(key_hi)
         if len(numbers := np.flatnonzero(are_pages(key_hi, key_lo))):
             pages = np.empty((len(numbers), PAGE_SIZE), np.uint8)
@@ -236,7 +240,7 @@ class ThreadReads:
         reads["status"] = np.where(_is_size(key_lo), _MISSING, _LEFT)  # C would give its four bytes for a page
         reads["out"] = pages.ctypes.data + np.arange(len(reads)) * pages.strides[0]
         read = partial(self._read_pages, pinned, reads, pages, remember, stored)
-        await self._attempt(pinned, read, reads, compaction=stored is not None)
+        await self.attempt(pinned, read, reads, compaction=stored is not None)
         return np.flatnonzero(reads["status"] != _DONE)
 
     async def _by_history(self, pinned: PinnedRead, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> list[Any]:
@@ -246,7 +250,7 @@ class ThreadReads:
             reads = np.zeros(len(hi), _HISTORY_DTYPE)
             reads["key_hi"], reads["key_lo"], reads["inherited"] = hi, lo, inherited(hi)
             found: list[Any] = [None] * len(reads)
-            await self._attempt(pinned, partial(self._read_histories, pinned, reads, lsn, found), reads)
+            await self.attempt(pinned, partial(self._read_histories, pinned, reads, lsn, found), reads)
             if not reads["status"].all():
                 raise NeonError(f"no memory to read the history of a key of timeline {self._timeline}")
             if len(numbers := np.flatnonzero(reads["rows"]).tolist()):
@@ -257,12 +261,14 @@ class ThreadReads:
             values += found
         return values
 
-    async def _attempt(self, pinned: PinnedRead, read: Callable[[], None], reads: np.ndarray, compaction: bool = False) -> None:
+    async def attempt(self, pinned: PinnedRead, read: Callable[[], None], reads: np.ndarray, compaction: bool = False) -> None:
         """Call it in a thread, and again for as long as reads are left that lack something which can be had."""
         started: set[int] = set()  # a helper of each pool once: a page that kills its helper must not do so for ever
         threads = self._resources.compaction_threads if compaction else self._resources.threads
+        if pinned.is_verification:
+            threads = self._resources.verification_threads
         while True:
-            async with contextlib.nullcontext() if compaction else self._threads:
+            async with self._threads if threads is self._resources.threads else contextlib.nullcontext():
                 await asyncio.get_running_loop().run_in_executor(threads, read)
             if reads["status"].all():
                 return
@@ -277,7 +283,9 @@ class ThreadReads:
     ) -> None:
         """Blocking. The argument ``_pages`` keeps their memory alive when the caller is cancelled."""
         lengths = None if stored is None else stored.ctypes.data
-        _library().timeline_read(self.address, ctypes.byref(pinned.call), reads.ctypes.data, len(reads), remember, lengths)
+        _library().timeline_read(
+            self.address_for(pinned), ctypes.byref(pinned.call), reads.ctypes.data, len(reads), remember, lengths
+        )
 
     def _read_histories(self, pinned: PinnedRead, reads: np.ndarray, lsn: Lsn, found: list[Any]) -> None:
         """Blocking. Each finished read gets its image, its MissingKey or its History."""
@@ -285,7 +293,7 @@ class ThreadReads:
         while needed > room:
             out, room, were_left = np.empty(needed, np.uint8), needed, reads["status"] == _LEFT
             needed = _library().timeline_read_histories(
-                self.address, call, reads.ctypes.data, len(reads), lsn, out.ctypes.data, room
+                self.address_for(pinned), call, reads.ctypes.data, len(reads), lsn, out.ctypes.data, room
             )
             numbers, data = np.flatnonzero(were_left & (reads["status"] != _LEFT)), out.data
             for number, (hi, lo, _, offset, size, rows_offset, rows, status) in zip(

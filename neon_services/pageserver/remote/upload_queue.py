@@ -27,15 +27,16 @@ from typing import Any, TypeVar
 
 from neon_services.ground import backoff
 from neon_services.ground.disk import REAL_DISK, Disk
-from neon_services.ground.errors import Cancelled, ClusterTakenOver, CorruptionError, NeonError
+from neon_services.ground.errors import Cancelled, ClusterTakenOver, CorruptionError, NeonError, VerificationFailed
 from neon_services.ground.remote_storage import RemoteStorage, RemoteStorageError
 from neon_services.ground.supervision import supervise
 from neon_services.pageserver.layers.layer_tree import LayerTree
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import index_key, timeline_prefix
 from neon_services.pageserver.layers.remote_writes import RemoteWrites
+from neon_services.pageserver.remote.index_check import verify_index
 from neon_services.pageserver.remote.index_part import IndexPart, newest_generation
-from neon_services.pageserver.remote.layer_lists import LayerList, entries_after, extended
+from neon_services.pageserver.remote.layer_lists import LayerList, Listing, entries_after, extended
 
 log = logging.getLogger(__name__)
 
@@ -79,11 +80,14 @@ def _without(deletions: list[tuple[str, Path | None]], layers: list[tuple[str, P
 
 def _encode(index: IndexPart, lists: list[LayerList], generation: int) -> tuple[bytes, list[LayerList], bytes | None]:
     """The content of the index, the lists that it names, and the content of the last one if that is new."""
-    if not 0 < index.own_entries_max < len(index.layers):
-        return index.to_json(), [], None
-    assert isinstance(index.layers, LayerTree)
-    lists, new_list = extended(lists, index.layers, index.own_entries_max, generation)
-    return index.to_json_with_lists([one.name for one in lists], entries_after(lists, index.layers)), lists, new_list
+    layers = index.layers if isinstance(index.layers, LayerTree) else Listing().changed(index.layers.items())
+    if 0 < index.own_entries_max < len(layers):
+        lists, new_list = extended(lists, layers, index.own_entries_max, generation)
+        content = index.to_json_with_lists([one.name for one in lists], entries_after(lists, layers))
+    else:
+        content, lists, new_list = index.to_json(), [], None
+    verify_index(layers, content, lists, new_list)
+    return content, lists, new_list
 
 
 class UploadQueue:
@@ -100,7 +104,9 @@ class UploadQueue:
         may_delete: bool = True,
         disk: Disk = REAL_DISK,
         keep_index: Callable[[bytes, Sequence[LayerList]], Coroutine[Any, Any, None]] | None = None,
+        on_wrong_index: Callable[[VerificationFailed], None] = lambda _: None,
     ) -> None:
+        self._on_wrong_index = on_wrong_index
         self._remote = remote
         self._disk = disk
         self._generation = owner.generation
@@ -276,7 +282,12 @@ class UploadQueue:
         """With a new list if one is due. The keys of the lists that it does not name any more."""
         usable = [] if any(one.name in self._distrusted for one in self._lists) else self._lists
         encode = partial(_encode, index, usable, self._generation)
-        content, lists, new_list = await asyncio.to_thread(encode) if len(index.layers) >= _LARGE_INDEX_LAYERS else encode()
+        try:
+            is_large = len(index.layers) >= _LARGE_INDEX_LAYERS
+            content, lists, new_list = await asyncio.to_thread(encode) if is_large else encode()
+        except VerificationFailed as error:
+            self._on_wrong_index(error)
+            raise
         names = tuple(one.name for one in lists)
         if new_list is not None:
             self._note_written(key := self._prefix + names[-1])

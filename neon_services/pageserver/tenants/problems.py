@@ -1,4 +1,4 @@
-"""The attached tenants and timelines that cannot serve reads, for the pageserver's status."""
+"""The attached tenants and timelines that cannot serve reads or compact, for the pageserver's status."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -6,17 +6,17 @@ from collections.abc import Iterable, Iterator
 from neon_services.pageserver.tenants.tenant import Tenant
 from neon_services.protocols.health import MESSAGE_CHARACTERS, Cause, Problem
 
+_OWN_ALERTS = (Cause.LOST_OBJECTS, Cause.VERIFICATION)
+
 
 def problems_of(tenants: Iterable[Tenant]) -> list[Problem]:
     """One for each kind of fault, however many tenants have it."""
     found: dict[tuple[str, Cause], list[str]] = defaultdict(list)
     for tenant in tenants:
-        if tenant.state != "Active" or tenant.damaged:
-            for kind, cause, example in _faults(tenant):
-                found[kind, cause].append(example)
-    # Like other lost objects, a corrupt index has an alert of its own.
+        for kind, cause, example in _faults(tenant):
+            found[kind, cause].append(example)
     return [
-        Problem(cause, f"{kind} ({len(examples)}): {examples[0]}"[:MESSAGE_CHARACTERS], cause != Cause.LOST_OBJECTS)
+        Problem(cause, f"{kind} ({len(examples)}): {examples[0]}"[:MESSAGE_CHARACTERS], cause not in _OWN_ALERTS)
         for (kind, cause), examples in found.items()
     ]
 
@@ -30,3 +30,7 @@ def _faults(tenant: Tenant) -> Iterator[tuple[str, Cause, str]]:
         yield "requests wait for tenants that are still loading", Cause.PAGESERVER, str(tenant.shard)
     for timeline_id, reason in tenant.damaged.items():
         yield "timelines cannot be used, see docs/operate/corruption.md", Cause.LOST_OBJECTS, f"{timeline_id}: {reason}"
+    for timeline in tenant.timelines.values():
+        if failure := timeline.verifier.failure:
+            kind = "compaction has stopped after a failed verification, see docs/operate/verification.md"
+            yield kind, Cause.VERIFICATION, f"timeline {timeline.timeline_id} of tenant {tenant.shard}: {failure}"

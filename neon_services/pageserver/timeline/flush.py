@@ -40,11 +40,14 @@ class Flusher:
         prev_record_lsn: Lsn,
         on_flushed: Callable[[list[Layer]], None],
         make_images: Callable[[Rows, Lsn], Awaitable[ValueBatch]],
+        verify: Callable[[InMemoryLayer, list[Layer]], Awaitable[None]] | None = None,
     ) -> None:
         self.prev_record_lsn = prev_record_lsn  #: the start of the record that ends at ``disk_consistent_lsn``, if known
         self._layer_map = layer_map
         self._on_flushed = on_flushed
         self._make_images = make_images
+        self._verify = verify
+        self._is_unverified = False  # the oldest layer. Its next file gets no images, whose verification may need the bucket
         self._disk_consistent = LsnWaiters(disk_consistent_lsn)
         self._frozen: list[tuple[InMemoryLayer, Lsn]] = []  # with the prev_record_lsn at its end; oldest first
         self._memory_bytes = 0  # of the frozen layers
@@ -107,7 +110,7 @@ class Flusher:
             while True:
                 self._wanted.clear()
                 while writing and writing[0].done():
-                    self._publish_oldest(writing.popleft().result())
+                    await self._publish_oldest(writing.popleft().result())
                 self._begin_more(writing)
                 await self._wanted.wait()
         finally:
@@ -128,7 +131,7 @@ class Flusher:
         if len(frozen):
             environment = layer_map.environment
             rows = await run_to_end(environment.writers, frozen.sorted_rows)
-            long = await run_to_end(environment.writers, rows.long_histories)
+            long = Rows.none() if self._is_unverified else await run_to_end(environment.writers, rows.long_histories)
             images = await self._make_images(long, _last_lsn(frozen))
             name, size = await run_to_end(
                 environment.writers,
@@ -146,9 +149,16 @@ class Flusher:
             log.info("timeline %s: wrote %s, %d values in %d bytes", layer_map.owner, name, len(frozen), size)
         return added
 
-    def _publish_oldest(self, added: list[Layer]) -> None:
+    async def _publish_oldest(self, added: list[Layer]) -> None:
         """In one step: readers see the rows in the file or in memory, never in both or in neither."""
         frozen, prev_record_lsn = self._frozen[0]
+        if added and self._verify is not None:  # only the oldest can be: a read searches memory before any file
+            try:
+                await self._verify(frozen, added)
+            except (NeonError, OSError):
+                self._is_unverified = True
+                raise
+        self._is_unverified = False
         self._layer_map.replace(add=added)
         self._frozen.pop(0)
         self.prev_record_lsn = prev_record_lsn

@@ -38,7 +38,6 @@ from neon_services.pageserver.layers.values import MissingKey, U8Array, U64Array
 from neon_services.pageserver.location_config import TenantConf
 from neon_services.pageserver.read.ancestry import keys_in_range
 from neon_services.pageserver.read.eras import Era, reconstruct_across
-from neon_services.pageserver.read.oracle import search_timeline
 from neon_services.pageserver.read.published_view import PublishedView
 from neon_services.pageserver.read.reconstruct import History, Reconstructor
 from neon_services.pageserver.read.thread_reads import ThreadReads
@@ -51,6 +50,7 @@ from neon_services.pageserver.timeline.page_images import make_images
 from neon_services.pageserver.timeline.relations import Relations
 from neon_services.pageserver.timeline.retention import Retention
 from neon_services.pageserver.timeline.uploads import TimelineUploads
+from neon_services.pageserver.timeline.verifier import Verifier
 from neon_services.pageserver.timeline.wal_arrivals import WalArrivals
 from neon_services.protocols.follow import Origin
 
@@ -134,13 +134,18 @@ class Timeline:
         self.layer_map = LayerMap(resources.environment, resources.directory, owner)
         self.layer_map.replace(add=listed_layers(index, self.layer_map))
         self.uploads = TimelineUploads(self.layer_map, self.index, needs_validation=resources.needs_validation)
+        self.verifier = Verifier(self, self.uploads, index.extra)
         self._flusher = Flusher(
-            self.layer_map, index.disk_consistent_lsn, self.prev_record_lsn, self._flushed, partial(make_images, self)
+            self.layer_map,
+            index.disk_consistent_lsn,
+            self.prev_record_lsn,
+            self._flushed,
+            partial(make_images, self),
+            self.verifier.flush,
         )
         self._one_rewrite = asyncio.Lock()
         self._rewrite: asyncio.Task[Any] | None = None
-        shared = resources.environment.thread_resources
-        self.thread_reads = None if shared is None else ThreadReads(self, shared)
+        self.thread_reads = ThreadReads(self, resources.environment.readers)
 
     def __str__(self) -> str:
         return str(self.owner)
@@ -175,7 +180,7 @@ class Timeline:
         """The index of the timeline's present state on disk."""
         fanout = self.conf.integer("compaction_fanout")
         # a deletion removes the lists before the index that says so
-        may_have_lists = self.has_wide_deltas and fanout > 1 and not self.is_deleted
+        may_have_lists = self.has_wide_deltas and fanout > 1 and not self.is_deleted and not self.verifier.failure
         return dataclasses.replace(
             self._index,
             disk_consistent_lsn=self.disk_consistent_lsn,
@@ -184,6 +189,7 @@ class Timeline:
             leased_lsns=tuple(self.retention.leased_lsns()),
             wal_arrivals=tuple(self.wal_arrivals.notes),
             layers=self.layer_map.listing,
+            extra=self.verifier.noted_in(self._index.extra),
             has_wide_deltas=self.has_wide_deltas,
             own_entries_max=fanout * fanout if may_have_lists else 0,
         )
@@ -198,8 +204,7 @@ class Timeline:
     async def shutdown(self, *, flush: bool, upload_timeout_s: float = 5.0) -> None:
         """Stop. With ``flush`` everything is first written to layer files and, if there is time, uploaded."""
         self.state = "Stopping"
-        if self.thread_reads is not None:
-            self.thread_reads.stop()
+        self.thread_reads.stop()
         if self._rewrite is not None:
             self._rewrite.cancel()
             await asyncio.gather(self._rewrite, return_exceptions=True)
@@ -285,8 +290,7 @@ class Timeline:
             self.layer_map.environment.memory.opened(self, self._open.append(batch))
         self.prev_record_lsn = prev_record_lsn
         self._last_record.advance(last_record_lsn)
-        if self.thread_reads is not None:
-            self.thread_reads.publish_tip()
+        self.thread_reads.publish_tip()
         self._taken_in.advance(last_record_lsn)
 
     async def ingest_backpressure(self) -> None:
@@ -333,12 +337,17 @@ class Timeline:
         async with self._one_rewrite:
             if self.state == "Stopping":
                 raise self._stopped()
+            self.verifier.refuse_rewrites()
             self._rewrite = asyncio.get_running_loop().create_task(rewrite(self), name=f"rewrite {self}")
             try:
                 return await asyncio.shield(self._rewrite)
             finally:
                 if self._rewrite.done():
                     self._rewrite = None  # its result or traceback would keep removed layers from being deleted
+
+    async def verify_and_replace(self, *, add: Sequence[Layer] = (), remove: Sequence[Layer] = ()) -> None:
+        """``replace_layers``, unless that would change a read: then it deletes the new files and raises VerificationFailed."""
+        self.replace_layers(add=add, remove=remove, draft=await self.verifier.change(add, remove))
 
     def replace_layers(self, *, add: Sequence[Layer] = (), remove: Sequence[Layer] = (), draft: Draft | None = None) -> None:
         """Let readers change over to other layer files in one step; upload the new ones, and delete the old ones everywhere."""
@@ -350,8 +359,7 @@ class Timeline:
 
     def publish_layers(self) -> None:
         """Tell the threads that read pages of a change of the layers, the cutoff or the ancestor."""
-        if self.thread_reads is not None:
-            self.thread_reads.publish_layers()
+        self.thread_reads.publish_layers()
 
     def _flushed(self, added: list[Layer]) -> None:
         self.publish_layers()
@@ -422,20 +430,14 @@ class Timeline:
 
     async def values_at(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn) -> list[Any]:
         """The same for those who write and rewrite layers: whatever is kept, and while the timeline stops, too."""
-        if self.thread_reads is not None:
-            return await self.thread_reads.values(key_hi, key_lo, lsn)
-        search = await search_timeline(self, key_hi, key_lo, lsn)
-        return await self.reconstruct(key_hi.tolist(), key_lo.tolist(), await search.histories(), lsn)
+        return await self.thread_reads.values(key_hi, key_lo, lsn)
 
     async def read_pages(self, key_hi: U64Array, key_lo: U64Array, lsn: Lsn, pages: U8Array) -> dict[int, NeonError]:
         """Pages to the rows of ``pages``; the errors of those that cannot be had, by number. Raises as ``get_many``."""
         if self.state == "Stopping":
             raise self._stopped()
         with self.retention_at(lsn).reading(lsn):
-            if self.thread_reads is not None:
-                left = await self.thread_reads.fill_pages(key_hi, key_lo, lsn, pages)
-            else:
-                left = dict(enumerate(await self.values_at(key_hi, key_lo, lsn)))
+            left = await self.thread_reads.fill_pages(key_hi, key_lo, lsn, pages)
         for number, value in left.items():
             if isinstance(value, bytes):
                 pages[number] = np.frombuffer(value, np.uint8)
@@ -447,7 +449,6 @@ class Timeline:
 
     def view_for_threads(self) -> PublishedView:
         """The layers of now, for a read in C."""
-        assert self.thread_reads is not None
         return self.thread_reads.view()
 
     async def get(self, key_hi: int, key_lo: int, lsn: Lsn) -> bytes:

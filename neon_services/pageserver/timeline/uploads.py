@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
-from neon_services.ground.errors import CorruptionError, NeonError
+from neon_services.ground.errors import CorruptionError, NeonError, VerificationFailed
 from neon_services.ground.lsn import INVALID_LSN, Lsn
 from neon_services.ground.supervision import report_failure
 from neon_services.pageserver.layers.check import Damage, find_local_damage
@@ -39,6 +39,7 @@ class TimelineUploads:
         self._validated_lsn = INVALID_LSN
         #: The keys of objects that a scrub could not repair, each "missing" or "corrupt".
         self.lost: dict[str, str] = {}
+        self.on_wrong_index: Callable[[VerificationFailed], None] = lambda _: None
         self.index_lists: tuple[str, ...] = ()  #: that the index in remote storage names
 
     # -- positions
@@ -82,6 +83,7 @@ class TimelineUploads:
                 check=self._check,
                 disk=environment.disk,
                 keep_index=self._keep_index,
+                on_wrong_index=self.on_wrong_index,
             )
         self._queue.allow_deletions(may_delete)
         if may_upload:

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from neon_services.ground.ids import TenantId, TimelineId
@@ -22,8 +21,6 @@ from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.wal.redo import RedoRequest, RedoResult, RedoStatus
 
 INITDB_LSN = 1000
-#: Threads find the histories, and leave all records to the fake redo.
-NO_HELPERS = SimpleNamespace(of=lambda tenant, major: SimpleNamespace(address=0))
 
 
 class ConcatenatingRedo:
@@ -78,8 +75,6 @@ class Engine:
         remote: RemoteStorage | None = None,
         node_conf: dict[str, Any] | None = None,
         threads: ThreadResources | None = None,
-        *,
-        by_oracle: bool = False,
     ) -> None:
         self.base = base
         self.remote = remote or LocalFsStorage(base / "remote")
@@ -88,8 +83,7 @@ class Engine:
         self.environment = LayerEnvironment(
             LruCache(1 << 20), ThreadPoolExecutor(2), ThreadPoolExecutor(2), ThreadPoolExecutor(2), self.remote, sync=False
         )
-        if not by_oracle:
-            self.environment.thread_resources = threads or ThreadResources(1 << 20, NO_HELPERS)
+        self.environment.thread_resources = threads
         reconstructor = Reconstructor(self.redo, concatenate)
         self.node = NodeResources(self.environment, lambda *_: reconstructor, self.remote, self.services, node_conf or {})
         self.tenants = TenantManager(self.node, base / "tenants")

@@ -22,6 +22,7 @@ from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols import pagestream
 from neon_services.wal.redo import RedoRequest, RedoResult, RedoStatus
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
+from tests.unit.pageserver.page_service.thread_fixtures import oracle_values
 from tests.waiting import eventually
 
 BLOCKS = 200
@@ -57,7 +58,7 @@ def write_pages(timeline: Timeline, rng: random.Random, blocks: Sequence[int], k
 async def _compare(timeline: Timeline, blocks: Sequence[int], lsn: int) -> tuple[int, int]:
     """How many pages could be had at once, one by one and as neighbours."""
     key_hi, key_lo = np.full(len(blocks), HI, np.uint64), np.array([FIRST_LO + block for block in blocks], np.uint64)
-    expected = await timeline.get_many(key_hi, key_lo, lsn)
+    expected = await oracle_values(timeline, key_hi, key_lo, lsn)
     room = np.zeros((len(blocks), PAGE_SIZE + 47), np.uint8)  # as in an answer: pages with something between them
     errors = await timeline.read_pages(key_hi, key_lo, lsn, room[:, 47:])
     assert not room[:, :47].any()
@@ -81,7 +82,7 @@ async def _compare(timeline: Timeline, blocks: Sequence[int], lsn: int) -> tuple
 @pytest.mark.long
 async def test_all_ways_to_a_page_lead_to_the_same(tmp_path: Path):
     rng = random.Random(1)
-    engine = Engine(tmp_path, by_oracle=True)
+    engine = Engine(tmp_path)
     timeline = await make_timeline(engine)
     write_pages(timeline, rng, range(BLOCKS - 10))  # ten blocks are missing
     first, at_once = timeline.last_record_lsn, np.zeros(2, int)
@@ -138,7 +139,7 @@ async def test_a_page_that_cannot_be_rebuilt_is_not_left_out_of_images(tmp_path:
 
 
 async def test_a_damaged_page_is_never_served(tmp_path: Path):
-    engine = Engine(tmp_path, by_oracle=True)
+    engine = Engine(tmp_path)
     timeline = await make_timeline(engine)
     write_pages(timeline, random.Random(2), range(BLOCKS))
     (layer, *_) = await create_image_layers(timeline)
@@ -206,7 +207,7 @@ async def test_a_layer_that_was_damaged_before_its_upload_leaves_the_wal_to_safe
 
 
 async def test_the_methods_of_earlier_releases_still_read(tmp_path: Path):
-    engine = Engine(tmp_path, by_oracle=True)
+    engine = Engine(tmp_path)
     timeline = await make_timeline(engine)
     write_pages(timeline, random.Random(5), range(BLOCKS))
     assert timeline.in_memory_layers()[0].may_have(HI, FIRST_LO + BLOCKS - 1, 2)

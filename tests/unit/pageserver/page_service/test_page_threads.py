@@ -7,6 +7,7 @@ import random
 import socket
 from collections.abc import AsyncIterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -29,6 +30,7 @@ from tests.unit.pageserver.page_service.thread_fixtures import (
     TAG,
     by_python,
     by_threads,
+    oracle_values,
     row,
     size_row,
     thread_engine,
@@ -75,7 +77,11 @@ async def test_a_thread_answers_as_the_event_loop_does(tmp_path: Path, version: 
         stream = ThreadStream(timeline.thread_reads, version, b"".join(messages[:50]), (60.0,))
         served, answers, left = await _ask(stream, messages[50:])
         assert (served, left) == (300, b"")
-        timeline.thread_reads = None
+
+        async def by_oracle(hi, lo, lsn, _pages):
+            return dict(enumerate(await oracle_values(timeline, hi, lo, lsn)))
+
+        timeline.thread_reads.fill_pages, timeline.thread_reads.values = by_oracle, partial(oracle_values, timeline)
         assert answers == bytes(await PageRequests(timeline, version, 1).get_pages([message[5:] for message in messages]))
         sizes, times, seconds = stream.take_counts()
         assert sum(size * count for size, count in sizes.items()) == 300 and times == {60.0: sum(sizes.values())}

@@ -289,7 +289,8 @@ async def test_parallel_batches_of_an_image_layer_ask_for_one_helper(tmp_path: P
         lsn = write(timeline, [row(rng, TAG, block, WAL) for block in ALL[4:-4] for _ in range(10)])
         expected = await by_python(timeline, ALL, lsn)
         await create_image_layers(timeline)
-        statistics = await timeline.thread_reads._redo._reap()
+        (pool,) = timeline.thread_reads._pools.values()
+        statistics = await pool._reap()
         assert statistics.frames > 4 and statistics.waits == 0
         assert await by_threads(timeline, ALL, lsn) == expected
 
