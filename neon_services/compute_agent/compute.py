@@ -111,6 +111,7 @@ class Compute:
         self.figures: dict[str, float] = {}  #: of its last answer
         self.stale_indexes = ""  #: likewise
         self._trouble: Problem | None = None  # that compute_ctl has reported
+        self.difference: Problem | None = None  #: between one of its pages and the pageserver's
         self._stillness, self._hangs = Stillness(), False
 
     def environment(self) -> dict[str, str]:
@@ -121,6 +122,11 @@ class Compute:
     def _on_message(self, message: dict[str, str]) -> None:
         if "X_DROPPED" in message:
             self.dropped = message["X_DROPPED"]
+            return
+        if "X_DIFFERENCE" in message:
+            text = message["X_DIFFERENCE"][:MESSAGE_CHARACTERS]
+            advice = "dump its databases before it restarts, see docs/operate/verification.md"
+            self.difference = Problem(Cause.VERIFICATION, f"{text}: {advice}", blocks_clients=False) if text else None
             return
         if "X_TROUBLE" in message:
             cause, _, text = message["X_TROUBLE"].partition(" ")
@@ -219,7 +225,7 @@ class Compute:
     @property
     def trouble(self) -> Problem | None:
         """Why it does not serve its clients although its processes live."""
-        return Problem(Cause.HANG, "compute_ctl hangs") if self._hangs else self._trouble
+        return Problem(Cause.HANG, "compute_ctl hangs") if self._hangs else self._trouble or self.difference
 
     def kill_if_hung(self) -> None:
         """To be called once in each period of ``hangs.py``. compute_ctl watches Postgres, but cannot watch itself."""

@@ -569,7 +569,8 @@ class Endpoint:
 
     def _seconds_until_idle(self, compute: Compute) -> float | None:
         assert self.file is not None
-        used_at = max(self._used_at, compute.last_active or 0.0)
+        # its files may be the only good copy
+        used_at = time.time() if compute.difference else max(self._used_at, compute.last_active or 0.0)
         return seconds_until_idle(time.time(), used_at, self.file.wanted.idle_timeout_s)
 
     async def _suspend_when_idle(self, compute: Compute) -> None:

@@ -18,6 +18,7 @@ _OF_ENDPOINTS = {
     "cache_bytes": "Size of the endpoint's relation files on the disk",
     "fetched_pages": "Pages that the endpoint has fetched from the pageserver since its start",
     "evicted_pages": "Pages that the endpoint has evicted from its cache since its start",
+    "verified_pages": "Pages that the endpoint has found equal to the pageserver's since its start",
     "pooler_failed": "1 when the endpoint's PgBouncer did not start, so that its pooled name connects directly",
     "replica_lag_bytes": "Committed WAL that the replica has not replayed",
     "replica_lag_seconds": "Age of the oldest commit that the replica has not replayed, to the second",

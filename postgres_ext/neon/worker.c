@@ -9,7 +9,8 @@
  * Afterwards, and late enough not to slow the start, the worker fetches the old
  * segments of pg_xact and makes the sparse files of relations that nobody has
  * opened, so that no statement has to.  Then it waits for the shutdown, to have
- * replication slots saved while there is WAL.  While it waits, it follows the archiver.
+ * replication slots saved while there is WAL.  While it waits, it follows the archiver,
+ * and compares pages with the pageserver's (cache/verify.c).
  */
 #include "neon.h"
 
@@ -27,6 +28,7 @@
 #include "storage/bufpage.h"
 #include "storage/ipc.h"
 #include "storage/latch.h"
+#include "utils/guc.h"
 #include "utils/timestamp.h"
 
 #define SCRATCH_DATABASE	1	/* template1 */
@@ -162,11 +164,19 @@ wait_ms(long delay_ms)
 
 	while (!ShutdownRequestPending && (now = GetCurrentTimestamp()) < until)
 	{
-		long		left_ms = TimestampDifferenceMilliseconds(now, until);
+		long		due_ms = neon_is_standby ? delay_ms : neon_verify_pages();
+		long		left_ms = Min(due_ms, TimestampDifferenceMilliseconds(now, until));
 
+		if (ShutdownRequestPending)
+			break;				/* a wait for the pageserver has reset the latch */
 		neon_wait_on_latch(follows_archiver ? Min(left_ms, ARCHIVER_WAIT_MS) : left_ms, NEON_WAIT_FILLER_MAIN);
 		if (follows_archiver)
 			neon_follow_archiver();
+		if (ConfigReloadPending)
+		{
+			ConfigReloadPending = false;
+			ProcessConfigFile(PGC_SIGHUP);
+		}
 	}
 	return !ShutdownRequestPending;
 }
@@ -178,7 +188,9 @@ neon_worker_main(Datum arg)
 	uint64		made;
 
 	pqsignal(SIGTERM, SignalHandlerForShutdownRequest);
+	pqsignal(SIGHUP, SignalHandlerForConfigReload);
 	BackgroundWorkerUnblockSignals();
+	neon_pagestream_is_optional = true;
 	self_test();
 	while (!neon_is_standby && RecoveryInProgress())
 		if (!wait_ms(100))

@@ -21,7 +21,8 @@ from tests.suites.sources import STORE, fetch_tests
 from tests.support.cluster import Compute, installed_major, temporary_cluster
 
 #: Computes refuse tablespaces, whose files the storage does not keep. The tests of much else make one and drop it.
-SETTINGS = {"neon.regress_test_mode": "on"}
+#: Far more pages than by default are compared with the pageserver's, and none may differ.
+SETTINGS = {"neon.regress_test_mode": "on", "neon.verify_interval": "1ms"}
 #: Far less than the regression database. The stock server gets the same buffers, so that the plans are the same.
 EVICTING = {"neon.cache_limit": "24MB", "shared_buffers": "2MB"}
 
@@ -38,9 +39,12 @@ def run_here(*, evicting: bool = False) -> list[str]:
         with stock_server(cluster.base / "stock", compute) as stock:
             for suite in DATABASES:
                 faults += compare(suite, tests, results, stock, of_compute(compute))
-        evicted = read_cache_state(compute.pgdata / MAP_FILE).evicted_pages
-        say(f"the compute has evicted {evicted:,} pages")
-        faults += ["nothing was evicted"] if evicting and not evicted else []
+        cache = read_cache_state(compute.pgdata / MAP_FILE)
+        say(f"the compute has evicted {cache.evicted_pages:,} pages, and verified {cache.verified_pages:,}")
+        faults += ["nothing was evicted"] if evicting and not cache.evicted_pages else []
+        faults += [] if cache.verified_pages else ["no page was verified"]
+        faults += re.findall(r".* differs on the pageserver .*\n.*", compute.process.log.read_text(errors="replace"))
+        faults += re.findall(r".* failed verification.*", cluster.pageserver.log.read_text())
         return faults + lose_the_disk(compute, results)
 
 

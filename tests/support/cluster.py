@@ -107,6 +107,12 @@ class Compute:
         """Delete the compute's local disk."""
         shutil.rmtree(self.process.directory)
 
+    def amcheck(self) -> None:
+        """Check all tables and B-trees of the database."""
+        command = [self.cluster.binary("pg_amcheck"), "--install-missing", "--heapallindexed", "--parent-check", self.connstr]
+        done = subprocess.run(command, capture_output=True, text=True, env=client_environment(), timeout=600)
+        assert (done.returncode, done.stdout) == (0, ""), done.stderr
+
     def pgbench(self, *arguments: str, timeout: float = 300.0) -> str:
         """Run pgbench against this compute; its output. Raises AssertionError with the output when it fails."""
         command = [self.cluster.binary("pgbench"), "-h", "127.0.0.1", "-p", str(self.port)]

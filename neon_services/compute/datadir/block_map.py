@@ -15,7 +15,7 @@ import numpy as np
 
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.ids import TenantTimelineId
-from neon_services.ground.lsn import Lsn
+from neon_services.ground.lsn import Lsn, format_lsn
 
 MAP_FILE = "neon.map"
 MAGIC = int.from_bytes(b"NEONMAP1", "little")
@@ -40,6 +40,8 @@ STATE_FILE = 1
 STATE_NO_FILE = 2
 #: Behind the fixed part: the library's counters, then horizon, cached blocks, and the offset of the later entries.
 _CHANGING = struct.Struct("<104x16Q3Q")
+_DIFFERENCE = struct.Struct("<272x4IQ")
+_VERIFIED = 7
 _CACHED_BLOCKS_AT = _CHANGING.size - 16
 _FETCHED, _EVICTED, _SENT = 0, 5, 6
 _LATER_SLOTS = (1 << 16) + 48000
@@ -66,6 +68,8 @@ class CacheState:
     fetched_pages: int
     evicted_pages: int
     sent_bytes: int = 0  #: to clients
+    verified_pages: int = 0
+    difference: str = ""  #: the page that differs on the pageserver: see postgres_ext/neon/cache/verify.c
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,11 +93,14 @@ def word_counts(sizes: np.ndarray) -> np.ndarray:
 def read_cache_state(path: Path) -> CacheState:
     """From the map of a running server. Raises OSError."""
     with path.open("rb") as file:
-        header = file.read(_CHANGING.size).ljust(_CHANGING.size, b"\0")
-    *counters, horizon, blocks, _ = _CHANGING.unpack(header)
+        header = file.read(_DIFFERENCE.size).ljust(_DIFFERENCE.size, b"\0")
+    *counters, horizon, blocks, _ = _CHANGING.unpack_from(header)
     base_lsn = _FIXED.unpack_from(header, _PREFIX.size)[1]
     cached_bytes = blocks * BLOCK_SIZE if blocks < 1 << 63 else 0
-    return CacheState(Lsn(horizon or base_lsn), cached_bytes, counters[_FETCHED], counters[_EVICTED], counters[_SENT])
+    spc, db, rel, block, lsn = _DIFFERENCE.unpack(header)
+    difference = f"block {block} of relation {spc}/{db}/{rel} differs on the pageserver at LSN {format_lsn(lsn)}" if lsn else ""
+    fetched, evicted, sent, verified = (counters[n] for n in (_FETCHED, _EVICTED, _SENT, _VERIFIED))
+    return CacheState(Lsn(horizon or base_lsn), cached_bytes, fetched, evicted, sent, verified, difference)
 
 
 def read_sizes(content: bytes) -> np.ndarray:

@@ -176,6 +176,7 @@ class ComputeNode:
             return {}
         cache = self.cache_state()
         pages = {"cache_bytes": cache.cached_bytes, "fetched_pages": cache.fetched_pages, "evicted_pages": cache.evicted_pages}
+        pages["verified_pages"] = cache.verified_pages
         return {**pages, **self.activity.figures, "sent_bytes": cache.sent_bytes, "pooler_failed": int(self.pooler.has_failed)}
 
     def outcomes(self) -> dict[int, Outcome]:

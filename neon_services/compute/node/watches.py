@@ -16,11 +16,13 @@ from neon_services.compute.sessions import Server
 from neon_services.compute.spec import ComputeSpec
 from neon_services.compute_host.writeback import WritebackWatch
 from neon_services.ground.lsn import format_lsn
+from neon_services.ground.process import notify_systemd
 from neon_services.ground.supervision import supervise
 
 DISK_POLL_S = 5.0
 LEASE_RETRY_S = 10.0
 LEASE_MARGIN_S = 60.0
+_DIFFERENCE_PERIOD_S = 2.0
 
 
 class Watches:
@@ -83,6 +85,17 @@ class Watches:
                 os.kill(proposer, signal.SIGKILL)  # or the stop would wait for its last words
 
         self.spawn("the watch for hangs", watch)
+        self.spawn("the watch for differing pages", self._report_differences)
+
+    async def _report_differences(self) -> None:
+        """Repeated, for an agent that has restarted."""
+        reported = ""
+        while True:
+            await asyncio.sleep(_DIFFERENCE_PERIOD_S)
+            difference = read_cache_state(self._pgdata / MAP_FILE).difference
+            if difference or reported:
+                notify_systemd(f"X_DIFFERENCE={difference}", may_drop=True)
+            reported = difference
 
     async def _end(self, reason: str) -> None:
         self._fail(reason)

@@ -59,6 +59,7 @@ extern int	neon_max_write_lag; /* MB; 0 or less: no limit */
 extern int	neon_max_flush_lag;
 extern int	neon_max_apply_lag;
 extern int	neon_cache_limit;	/* MB; 0: the disk */
+extern int	neon_verify_interval;	/* ms; 0: never */
 extern int	neon_max_cluster_size;	/* MB; 0 or less: no limit */
 extern char *neon_personal_logins;
 extern char *neon_positions_file;

@@ -35,6 +35,7 @@ typedef RelFileLocator NeonLocator;
 #define NeonDbOid(file)			((file).locator.dbOid)
 #define NeonRelNumber(file)		((file).locator.relNumber)
 #define NeonBufferDbOid(tag)	((tag).dbOid)
+#define NeonBufferLocator(tag)	BufTagGetRelFileLocator(&(tag))
 #define NeonIsTemp(file)		RelFileLocatorBackendIsTemp(file)
 #define pg_proc_aclcheck(function, role, mode)		object_aclcheck(ProcedureRelationId, function, role, mode)
 #define pg_database_aclcheck(database, role, mode)	object_aclcheck(DatabaseRelationId, database, role, mode)
@@ -48,6 +49,7 @@ typedef RelFileNode NeonLocator;
 #define NeonDbOid(file)			((file).node.dbNode)
 #define NeonRelNumber(file)		((file).node.relNode)
 #define NeonBufferDbOid(tag)	((tag).rnode.dbNode)
+#define NeonBufferLocator(tag)	((tag).rnode)
 #define NeonIsTemp(file)		RelFileNodeBackendIsTemp(file)
 #endif
 

@@ -34,6 +34,7 @@ int			neon_max_write_lag = 256;
 int			neon_max_flush_lag = 10240;
 int			neon_max_apply_lag = -1;
 int			neon_cache_limit = 0;
+int			neon_verify_interval = 250;
 int			neon_max_cluster_size = -1;
 char	   *neon_personal_logins = NULL;
 char	   *neon_positions_file = NULL;
@@ -224,6 +225,8 @@ neon_define_settings(void)
 	DefineCustomIntVariable("neon.cache_limit",
 							"Disk space for the local files of relations; 0 for as much as the disk can spare.", NULL,
 							&neon_cache_limit, 0, 0, INT_MAX, PGC_SIGHUP, GUC_UNIT_MB, NULL, NULL, NULL);
+	DefineCustomIntVariable("neon.verify_interval", "Least time between two comparisons of a page with the pageserver's; 0 for none.",
+							NULL, &neon_verify_interval, 250, 0, 60000, PGC_SIGHUP, GUC_UNIT_MS, NULL, NULL, NULL);
 	DefineCustomIntVariable("neon.max_cluster_size", "Logical size of the branch beyond which relations do not grow; -1 for no limit.",
 							NULL, &neon_max_cluster_size, -1, -1, INT_MAX, PGC_SIGHUP, GUC_UNIT_MB, NULL, NULL, NULL);
 	DefineCustomStringVariable("neon.personal_logins", "Personal logins that may connect, each with its expiry.", NULL,

@@ -46,8 +46,19 @@ typedef enum NeonCounter
 	NEON_RECONNECTS,
 	NEON_PAGES_EVICTED,
 	NEON_BYTES_SENT,			/* to clients */
+	NEON_PAGES_VERIFIED,		/* found equal to the pageserver's */
 	NEON_COUNTERS = 16
 } NeonCounter;
+
+/* The page that verify.c has found to differ on the pageserver. */
+typedef struct NeonDifference
+{
+	uint32		spc;
+	uint32		db;
+	uint32		rel;
+	uint32		block;
+	uint64		lsn;			/* 0: none */
+} NeonDifference;
 
 typedef struct NeonMapHeader
 {
@@ -70,6 +81,7 @@ typedef struct NeonMapHeader
 	uint32		later_entries;
 	uint32		unused;
 	uint32		starts;			/* of a server on this directory */
+	NeonDifference difference;
 } NeonMapHeader;
 
 extern NeonMapHeader *neon_map;

@@ -192,6 +192,8 @@ neon_need_room(SMgrRelation reln, int blocks, bool may_fail)
 				 errdetail("It has %d MB, its limit is %s, and its disk has %d MB free.", (int) (neon_cached_blocks() / BLOCKS_PER_MB),
 						   neon_cache_limit > 0 ? psprintf("%d MB", neon_cache_limit) : "the disk",
 						   (int) (look_at_disk().free / BLOCKS_PER_MB)),
+				 neon_map->difference.lsn != 0 ?
+				 errhint("Eviction has stopped because a page differs on the pageserver: see docs/operate/verification.md.") :
 				 errhint("Temporary and unlogged tables must fit, and so must GIN, GiST and similar indexes while they are built. "
 						 "Use a larger cache.")));
 }

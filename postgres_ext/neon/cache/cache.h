@@ -58,6 +58,17 @@ extern NeonMapEntry *neon_map_add(const NeonRelFile *file);
 extern bool neon_entry_cover(NeonMapEntry *entry, BlockNumber nblocks);
 extern bool neon_prewarm_some(int64 blocks_max);
 
+/* ---- verify.c, page_mask.c: the pageserver's pages are ours */
+extern long neon_verify_pages(void);
+extern bool neon_page_has_mask(const PGAlignedBlock *page, BlockNumber block);
+extern int	neon_page_difference(const PGAlignedBlock *ours, const char *theirs, BlockNumber block);
+
+static inline bool
+neon_page_is_zero(const char *page)
+{
+	return page[0] == 0 && memcmp(page, page + 1, BLCKSZ - 1) == 0;
+}
+
 /* ---- readahead.c: pages on their way */
 extern uint32 neon_fetch_run(NeonMapEntry *entry, BlockNumber block, char **pages, uint32 *stamp);
 extern void neon_fetched_run_done(BlockNumber block, uint32 count);
@@ -72,6 +83,8 @@ extern bool neon_fetch_all_xact(void);
 /* ---- pagestream.c: one connection to the pageserver */
 #define NEON_XACT_BYTES		(32 * BLCKSZ)	/* a full segment of pg_xact */
 #define NEON_XACT_REQUEST	PG_UINT64_MAX	/* the number of every request for one */
+/* The protocol has no error codes.  An error begins so when the page's history is wrong: see page_service/requests.py. */
+#define NEON_UNREADABLE_PAGE "Read error: broken history: "
 
 typedef struct NeonPageResponse
 {
@@ -93,10 +106,12 @@ typedef enum NeonReceived
 	NEON_RECEIVED_RESPONSE = 1
 } NeonReceived;
 
+extern bool neon_pagestream_is_optional;	/* a request to shut down ends an attempt to connect */
 extern bool neon_pagestream_connected(void);
 extern bool neon_pagestream_connect(void);
 extern void neon_pagestream_disconnect(void);
 extern bool neon_pagestream_request(uint64 request_id, const NeonMapEntry *entry, BlockNumber block);
+extern bool neon_pagestream_request_at(const NeonRelFile *file, BlockNumber block, XLogRecPtr lsn, XLogRecPtr changed_lsn);
 extern bool neon_pagestream_request_xact(uint32 segment);
 extern bool neon_pagestream_lease(XLogRecPtr lsn);
 extern bool neon_pagestream_flush(void);

@@ -154,12 +154,6 @@ typedef struct Choice
 	XLogRecPtr	newest_lsn;		/* of the inspected pages that become absent */
 } Choice;
 
-static bool
-is_zero(const char *page)
-{
-	return page[0] == 0 && memcmp(page, page + 1, BLCKSZ - 1) == 0;
-}
-
 /*
  * Does WAL have the page?  is_new: the relation was created since the start, so only a page with a later LSN is in WAL.
  * The exception is a sorted GiST build before Postgres 17, which logs its pages after it has written them.  When the writer
@@ -199,7 +193,7 @@ choose(Choice *choice, int fd, const char *name, const Candidate *chunk, uint32 
 	for (int i = 0; i < NEON_CHUNK_BLOCKS; i++)
 	{
 		bool		is_here = choice->holes[i] && i < bytes / BLCKSZ;
-		bool		is_empty = is_here && is_zero(pages[i].data);
+		bool		is_empty = is_here && neon_page_is_zero(pages[i].data);
 
 		choice->absent[i] = is_here && !is_empty && is_logged(pages[i].data, is_new, written <= stored->settled_round);
 		choice->holes[i] = is_empty || choice->absent[i];
@@ -348,6 +342,8 @@ neon_evict(int64 (*goal) (void))
 		int			count;
 
 		CHECK_FOR_INTERRUPTS();
+		if (__atomic_load_n(&neon_map->difference.lsn, __ATOMIC_ACQUIRE) != 0)
+			break;				/* see verify.c */
 		if (!moved && neon_may_write_wal() && (is_unsure || written > stored.round || has_settled))
 		{
 			stored.settled_round = neon_settled_round();

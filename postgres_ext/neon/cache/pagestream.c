@@ -15,6 +15,7 @@
 #include "libpq-fe.h"
 #include "miscadmin.h"
 #include "port/pg_bswap.h"
+#include "postmaster/interrupt.h"
 #include "storage/fd.h"
 #include "storage/latch.h"
 #include "utils/memutils.h"
@@ -32,6 +33,8 @@
 #define ERROR_HEADER		(1 + 3 * 8)
 #define SLRU_REQUEST_SIZE	(ERROR_HEADER + 1 + 4)
 #define SLRU_XACT			0
+
+bool		neon_pagestream_is_optional = false;
 
 static PGconn *connection = NULL;
 static bool streaming = false;	/* the connection is in COPY BOTH mode */
@@ -115,6 +118,8 @@ wait_while_connecting(int socket_events, TimestampTz deadline)
 	if (events & WL_LATCH_SET)
 		ResetLatch(MyLatch);
 	CHECK_FOR_INTERRUPTS();
+	if (neon_pagestream_is_optional && ShutdownRequestPending)
+		return fail("could not connect", "the server is shutting down");
 	return (events & socket_events) || GetCurrentTimestamp() < deadline || fail("could not connect", "no answer in time");
 }
 
@@ -291,14 +296,12 @@ get64(const char *at)
 }
 
 static char *
-put_header(char *at, char tag, uint64 request_id)
+put_header(char *at, char tag, uint64 request_id, XLogRecPtr lsn, XLogRecPtr changed_lsn)
 {
-	XLogRecPtr	horizon = neon_horizon();
-
 	*at++ = tag;
 	at = put64(at, request_id);
-	at = put64(at, horizon);
-	return put64(at, horizon);	/* nothing newer is ever wanted from there */
+	at = put64(at, lsn);
+	return put64(at, changed_lsn);
 }
 
 static bool
@@ -311,12 +314,11 @@ queue_request(const char *request, const char *end)
 	return true;
 }
 
-/* Queue a GetPage request for the block as of the horizon; false when the connection is broken. */
-bool
-neon_pagestream_request(uint64 request_id, const NeonMapEntry *entry, BlockNumber block)
+static bool
+request_page(uint64 request_id, const NeonMapEntry *entry, BlockNumber block, XLogRecPtr lsn, XLogRecPtr changed_lsn)
 {
 	char		request[REQUEST_SIZE];
-	char	   *at = put_header(request, TAG_GETPAGE, request_id);
+	char	   *at = put_header(request, TAG_GETPAGE, request_id, lsn, changed_lsn);
 
 	at = put32(at, entry->spc);
 	at = put32(at, entry->db);
@@ -325,12 +327,31 @@ neon_pagestream_request(uint64 request_id, const NeonMapEntry *entry, BlockNumbe
 	return queue_request(request, put32(at, block));
 }
 
-/* The same for a segment of pg_xact. */
+/* Queue a GetPage request for the block as of the horizon; false when the connection is broken. */
+bool
+neon_pagestream_request(uint64 request_id, const NeonMapEntry *entry, BlockNumber block)
+{
+	XLogRecPtr	horizon = neon_horizon();
+
+	return request_page(request_id, entry, block, horizon, horizon);
+}
+
+/* The same at another LSN, for a block of a main fork that has not changed since changed_lsn. */
+bool
+neon_pagestream_request_at(const NeonRelFile *file, BlockNumber block, XLogRecPtr lsn, XLogRecPtr changed_lsn)
+{
+	NeonMapEntry fork = {.spc = NeonSpcOid(*file),.db = NeonDbOid(*file),.rel = NeonRelNumber(*file),.fork = MAIN_FORKNUM};
+
+	return request_page(0, &fork, block, lsn, changed_lsn);
+}
+
+/* The same for a segment of pg_xact, as of the horizon. */
 bool
 neon_pagestream_request_xact(uint32 segment)
 {
 	char		request[SLRU_REQUEST_SIZE];
-	char	   *at = put_header(request, TAG_GETSLRU, NEON_XACT_REQUEST);
+	XLogRecPtr	horizon = neon_horizon();
+	char	   *at = put_header(request, TAG_GETSLRU, NEON_XACT_REQUEST, horizon, horizon);
 
 	*at++ = SLRU_XACT;
 	return queue_request(request, put32(at, segment));

@@ -55,6 +55,7 @@ def test_the_documented_settings_are_the_only_ones_that_differ_from_initdb(new_p
         ({"shared_buffers": "500GB"}, "of shared memory"),
         ({"pg_stat_statements.track": "everything"}, "pg_stat_statements.track"),
         ({"auto_explain.log_nothing": "on"}, "auto_explain.log_nothing"),
+        ({"neon.verify_interval": "off"}, "must be 0, 1ms"),
         ({"max_replication_write_lag": "much"}, "must be a size"),
         ({"max_replication_apply_lag": "1MB"}, "at least 512MB"),
         ({"application_name": "two\nlines"}, "line break"),

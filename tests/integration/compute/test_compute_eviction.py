@@ -14,7 +14,7 @@ import pytest
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import parse_lsn
-from tests.support.cluster import LIBRARIES, REPOSITORY, client_environment, make_directory, wait_until
+from tests.support.cluster import LIBRARIES, REPOSITORY, make_directory, wait_until
 from tests.support.full_disk import mount
 from tests.support.io_methods import each_io_method
 
@@ -68,12 +68,6 @@ def megabytes(compute):
     return total / (1 << 20)
 
 
-def amcheck(compute):
-    command = [compute.cluster.binary("pg_amcheck"), "--install-missing", "--heapallindexed", "--parent-check", compute.connstr]
-    done = subprocess.run(command, capture_output=True, text=True, env=client_environment(), timeout=600)
-    assert (done.returncode, done.stdout) == (0, ""), done.stderr
-
-
 @each_io_method
 def test_a_database_of_five_times_the_cache(make, io_settings):
     compute = make(shared_buffers="4MB", **io_settings)
@@ -98,7 +92,7 @@ def test_a_database_of_five_times_the_cache(make, io_settings):
     sums += ", sum(delta), count(*)"
     (found,) = compute.query(f"{sums} from pgbench_history")
     assert found == (found[0], found[0], found[0], 1600)
-    amcheck(compute)
+    compute.amcheck()
     compute.kill_everything()
     compute.start()
     assert compute.query(f"{sums} from pgbench_history") == [found]

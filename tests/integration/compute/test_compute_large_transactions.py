@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from tests.integration.compute import test_compute_eviction
-from tests.integration.compute.test_compute_eviction import ROWS, amcheck, built_with
+from tests.integration.compute.test_compute_eviction import ROWS, built_with
 from tests.support.cluster import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -145,7 +145,7 @@ def test_a_vacuum_follows_pages_that_split_behind_it(make):
         reader.execute("commit")
         vacuuming.result()
     assert compute.query("select count(*) from t where id > 50000 and id % 2 = 1") == [(0,)]
-    amcheck(compute)
+    compute.amcheck()
 
 
 def test_an_index_that_was_built_by_sorting_does_not_stay(make):
