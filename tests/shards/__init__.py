@@ -114,11 +114,12 @@ SHARDS = {
         "pageserver/ storage_scrubber/ wal/ ground/ protocols/ neon_native/pageserver/ postgres_ext/*redo/ postgres_ext/waldec/"
         " tests/*/pageserver/ tests/integration/recovery/ tests/unit/ground/ tests/releases.py safekeeper/log/"
         f" {_HELPERS} control_plane/state/ local/state.py tests/fuzz/inline_redo tests/s3_store.py"
-        " mirror/",
+        " tests/aging/ mirror/",
         [
             _folder("pageserver", 6),
             _folder("recovery", 22),
             _slow_units("pageserver", 6, "pageserver ground"),
+            Part("aging", 4, "python -m tests.aging"),
             Part("history-short", 3, "pytest -q tests/history"),
         ],
     ),
