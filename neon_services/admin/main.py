@@ -164,6 +164,12 @@ def make_parser() -> argparse.ArgumentParser:
         "timeline",
     )
     command(
+        "resume-compaction",
+        "let a timeline compact again after a failed verification",
+        lambda c, a: repair.resume_compaction(c, a.timeline),
+        "timeline",
+    )
+    command(
         "recover",
         "restore from the bucket the timelines that a majority of their safekeepers have lost",
         lambda c, _: repair.recover(c),

@@ -184,6 +184,15 @@ def scrub(cluster: Cluster, name: str) -> Result:
     return Result(damage, f"Layers checked: {layers}, corrupt files: {len(damage)}.", problems)
 
 
+def resume_compaction(cluster: Cluster, name: str) -> Result:
+    tenant, timeline = cluster.timeline(name)
+    path = f"/v1/tenant/{tenant.id}/timeline/{timeline.id}/resume_compaction"
+    failure = cluster.client.call(Scope.PAGESERVER_API, "PUT", cluster.node(PAGESERVER, tenant.pageserver).http, path)[
+        "failure"
+    ]
+    return Result([], f"Compaction resumes. It had stopped because {failure}." if failure else "Compaction was not stopped.")
+
+
 def recover(cluster: Cluster) -> Result:
     branches = cluster.control("POST", "/control/v1/recover", {}, timeout_s=None)["branches"]
     rows = [

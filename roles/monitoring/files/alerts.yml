@@ -56,7 +56,8 @@ groups:
       - alert: DataDamaged
         expr: |
           pageserver_damaged_timelines > 0 or pageserver_lost_objects > 0 or safekeeper_broken_timelines > 0
-          or safekeeper_lost_objects > 0 or control_plane_problems{cause="lost_objects"} > 0
+          or safekeeper_lost_objects > 0 or control_plane_problems{cause=~"lost_objects|verification"} > 0
+          or pageserver_unverified_timelines > 0
           or (pageserver_scrub_damage_total{mended="false"} unless pageserver_scrub_damage_total offset 1d) > 0
           or increase(pageserver_scrub_damage_total{mended="false"}[1d]) > 0
         labels: {severity: critical}
