@@ -7,10 +7,11 @@ holder prompts it to send (roles/proxy/files/floating_address.py). An entry for 
 import asyncio
 import logging
 import socket
+import struct
 import time
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import aiohttp
 from aiohttp import web
@@ -21,13 +22,28 @@ STREAM_S = 5.0  #: then the peer asks for a new list, which omits the connection
 REMEMBERED_S = 60.0  #: the list of a peer that has fallen silent
 _RETRY_S = 0.5
 _END_OF_LIST = b"\n"
+_ESTABLISHED = "01"
+
+
+def _line(*ends: tuple[str, int]) -> bytes:
+    return " ".join(f"{end[0].removeprefix('::ffff:')} {end[1]}" for end in ends).encode() + b"\n"
+
+
+def _established(ports: set[int]) -> bytes:
+    """From the kernel, because sessions pass their sockets on. Only IPv4 matters, which an IPv6 socket has in its last word."""
+
+    def end(text: str) -> tuple[str, int]:
+        return socket.inet_ntoa(struct.pack("=I", int(text[-13:-5], 16))), int(text[-4:], 16)
+
+    rows = (line.split()[1:4] for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines())
+    return b"".join(_line(end(own), end(peer)) for own, peer, state in rows if state == _ESTABLISHED and end(own)[1] in ports)
 
 
 class ConnectionLists:
     """A list has a line for each connection: the proxy's address and port, then the client's."""
 
     def __init__(self) -> None:
-        self._own: WeakKeyDictionary[socket.socket, bytes] = WeakKeyDictionary()
+        self._ports: set[int] = set()
         self._streams: set[asyncio.Queue[bytes]] = set()
         self._of_peers: dict[str, tuple[float, list[bytes]]] = {}
 
@@ -39,6 +55,7 @@ class ConnectionLists:
     def recording(self, listener: socket.socket) -> socket.socket:
         """A replacement for the listening socket, whose connections are listed."""
         record = self._record
+        self._ports.add(listener.getsockname()[1])
 
         class Listener(socket.socket):
             def accept(self) -> tuple[socket.socket, Any]:
@@ -51,20 +68,19 @@ class ConnectionLists:
         return replacement
 
     def _record(self, client: socket.socket, address: tuple[str, int]) -> None:
-        ends = (f"{end[0].removeprefix('::ffff:')} {end[1]}" for end in (client.getsockname(), address))
-        line = self._own[client] = f"{' '.join(ends)}\n".encode()
+        line = _line(client.getsockname(), address)
         for stream in self._streams:
             stream.put_nowait(line)
 
     async def _stream_own(self, request: web.Request) -> web.StreamResponse:
         """The open connections, an empty line, and then each new one at once: polling would miss the youngest."""
         stream, response = asyncio.Queue[bytes](), web.StreamResponse()
-        stream.put_nowait(b"".join(line for client, line in self._own.items() if client.fileno() >= 0) + _END_OF_LIST)
         self._streams.add(stream)
         try:
             with suppress(TimeoutError, ConnectionError):  # either ends the stream, and the peer asks again
                 async with asyncio.timeout(STREAM_S):
                     await response.prepare(request)
+                    await response.write(await asyncio.to_thread(_established, self._ports) + _END_OF_LIST)
                     while lines := await stream.get():
                         await response.write(lines)
         finally:

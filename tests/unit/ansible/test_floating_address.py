@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import os
 import socket
 import struct
 from contextlib import AsyncExitStack
@@ -130,8 +131,9 @@ async def test_the_next_holder_knows_old_and_new_connections_of_a_lost_proxy(che
         def known(address="127.0.0.7"):
             return check.clients_of_peers(address, f"127.0.0.1:{ports[1]}")
 
-        (ended, _), (_, old) = await connect(), await connect()
+        (ended, _), (relayed, old) = await connect(), await connect()
         ended.close()
+        stack.callback(os.close, relayed.detach())  # as for the relay in C
         session = await stack.enter_async_context(aiohttp.ClientSession())
         stack.callback(asyncio.create_task(successor.copy_from(session, f"http://127.0.0.1:{ports[0]}")).cancel)
         await until(lambda: known() == [old], "the open connection")
