@@ -16,6 +16,7 @@ RUN_AS = {
     "make suites": "python -m tests.suites",
     "make history": "python -m tests.history",
     "python -m tests.partitions": "python -m tests.partitions",
+    "python -m tests.aging": "python -m tests.aging",
     "make stories": "python -m tests.stories",
     "NEON_SEED=... python -m tests.stories PART": "python -m tests.stories",
     "pytest tests/differential": "pytest -q tests/differential",
