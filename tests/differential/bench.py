@@ -1,6 +1,7 @@
 """A running system on which scripts are run one after another, each in a project of its own."""
 
 import contextlib
+import re
 import shutil
 from collections import Counter
 from collections.abc import Iterator
@@ -53,10 +54,19 @@ class Bench:
             for step in script.steps:
                 runner.run(step)
             runner.end()
+            self._expect_no_finding()
         except Difference as difference:
             if difference.__cause__ is not None:  # the logs go with the project
                 difference.add_note(self._logs())
             raise
+
+    def _expect_no_finding(self) -> None:
+        """Of the product's own verification: after equal answers, that is a hidden fault or a false alarm."""
+        for path in (self._whole.pageserver.log, *self._whole.base.glob("**/compute_agent/ep-*.log")):
+            if found := re.search(
+                r"(?m)^.*(failed verification|differs on the pageserver).*", path.read_text(errors="replace")
+            ):
+                raise Difference("verification", found[0])
 
     def _logs(self) -> str:
         """The ends of the logs that say why something failed: the pageserver's, and that of the compute that wrote last."""

@@ -15,6 +15,7 @@ from tests.support.control_plane_support import Whole, import_project
 from tests.support.failover_support import Redundant
 from tests.waiting import is_running, wait_until
 
+_SETTINGS = TEST_SETTINGS | {"neon.verify_interval": "10ms"}
 _NEVER = -1
 
 
@@ -29,7 +30,7 @@ class Project:
         else:
             project_id = import_project(whole, imported)
         self._path = f"/projects/{project_id}"
-        defaults = {"suspend_timeout_seconds": _NEVER, "pg_settings": TEST_SETTINGS}
+        defaults = {"suspend_timeout_seconds": _NEVER, "pg_settings": _SETTINGS}
         self.call("PATCH", "", {"project": {"default_endpoint_settings": defaults}})
         (branch,) = self.call("GET", "/branches")["branches"]
         self.main = Endpoint(self, branch["id"])
@@ -149,7 +150,7 @@ class Endpoint(Server):
 
     def configure(self, settings: dict[str, str]) -> None:
         self.own_settings |= settings
-        wish = {"suspend_timeout_seconds": _NEVER, "settings": {"pg_settings": TEST_SETTINGS | self.own_settings}}
+        wish = {"suspend_timeout_seconds": _NEVER, "settings": {"pg_settings": _SETTINGS | self.own_settings}}
         self._call("PATCH", body={"endpoint": wish})
 
     def start(self) -> None:

@@ -125,7 +125,7 @@ SHARDS = {
     ),
     "computes": Shard(
         f"{_HELPERS} compute/ compute_host/ walproposer/ postgres_ext/neon/ pageserver/page_service/"
-        " tests/integration/compute/",
+        " tests/integration/compute/ tests/fuzz/page_mask",
         [_folder("compute", 19)],
     ),
     "connections": Shard(

@@ -1,18 +1,25 @@
 """A compute finds the bugs that are planted in its pageserver, and nothing in a correct one."""
 
 import re
+import subprocess
 
 import psycopg
 import pytest
 
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.ground.ids import TimelineId
-from tests.support.cluster import wait_until
+from tests import seeds
+from tests.support.cluster import REPOSITORY, wait_until
 from tests.support.planted import BROKEN_HOT_CHAIN, WRONG_SUFFIX, planted
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
 
 INGEST = "neon_services/pageserver/ingest/"
+INDEXES = """create extension bloom;
+create index on t (id); create index on t using hash (id); create index on t using spgist (filler);
+create index on t using gist (point(id, n)); create index on t using gin ((array[id]));
+create index on t using brin (id); create index on t using bloom (id);
+"""
 PUT = "    _put_page_rows(tip, batch, refs, implied)"
 
 
@@ -102,14 +109,11 @@ def test_a_difference_stops_eviction_until_the_operator_turns_the_comparison_off
 def test_what_postgres_changes_without_wal_is_no_difference(start):
     run(
         compute := start(),
-        """
+        f"""
         create table combo (id serial);
         begin; insert into combo default values; savepoint s; delete from combo; rollback to s; commit;
         vacuum freeze combo; select from combo for update;
-        create unlogged table unlogged as table t; create extension bloom;
-        create index on t (id); create index on t using hash (id); create index on t using spgist (filler);
-        create index on t using gist (point(id, n)); create index on t using gin ((array[id]));
-        create index on t using brin (id); create index on t using bloom (id);
+        create unlogged table unlogged as table t; {INDEXES}
         update t set id = -id where id % 3 = 0; vacuum t; delete from t where id % 5 = 0; select from t where id between 5 and 9
         """,
     )
@@ -121,3 +125,18 @@ def test_what_postgres_changes_without_wal_is_no_difference(start):
 
     wait_until(is_over, "a sweep of all buffers", 300, interval=0.5)
     assert not cache(compute).difference
+
+
+def test_no_page_makes_the_comparison_fail(start, cluster):
+    headers = subprocess.check_output([cluster.binary("pg_config"), "--includedir-server"], text=True).strip()
+    library, options = (
+        cluster.base / "fuzz.so",
+        ["-shared", "-fPIC", "-O1", "-D_GNU_SOURCE", "-Ipostgres_ext/neon", f"-I{headers}"],
+    )
+    subprocess.run(["cc", *options, "-o", library, "tests/fuzz/page_mask_fuzz.c"], cwd=REPOSITORY, check=True)
+    run(compute := start(), f"{INDEXES} create extension pageinspect")
+    compute.query(f"create function fuzz_masks(bytea, int, int) returns int as '{library}' language c strict")
+    differing = compute.query(f"""
+        select sum(fuzz_masks(get_raw_page(relname, block), block, {seeds.current()}))
+        from pg_class, generate_series(0, 2) block where relname ~ '^t(_|$)' group by relname""")
+    assert len(differing) == 8 and min(differing) > (1000,)
