@@ -89,6 +89,7 @@ class ExternalApi:
         router.add_post("/pooler", self._start_pooler)
         router.add_get("/verifier", self._verifier_of_role)
         router.add_post("/collations", self._collations)
+        router.add_post("/checkpoint", self._checkpoint)
         router.add_post("/terminate", self._terminate)
         router.add_post("/check_writability", self._check_writability)
         router.add_get("/metrics", self._metrics)
@@ -153,6 +154,10 @@ class ExternalApi:
         if database := request.query.get("refresh"):
             await self._node.collations.refresh(server, database)
         return _json(msgspec.to_builtins(await self._node.collations.check(server)))
+
+    async def _checkpoint(self, _: web.Request) -> web.Response:
+        await self._serving("checkpoint").checkpoint()
+        return _json(None)
 
     def _serving(self, request_name: str = "pooler") -> Server:
         is_configuring = self._node.status.current in (Status.CONFIGURATION_PENDING, Status.CONFIGURATION)

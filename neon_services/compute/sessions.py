@@ -63,6 +63,14 @@ class Server:
         )
         return with_any_text(session)
 
+    async def checkpoint(self) -> None:
+        """On a standby, a restartpoint. Raises NeonError."""
+        try:
+            async with await self.connect() as session:
+                await session.execute("CHECKPOINT")
+        except psycopg.Error as error:
+            raise NeonError(f"the checkpoint has failed: {str(error).strip()}") from error
+
     @contextlib.asynccontextmanager
     async def inside(self, session: Session, database: str) -> AsyncIterator[Session]:
         """A session in another database, also in one whose owner has closed it for connections."""

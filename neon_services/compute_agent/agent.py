@@ -269,6 +269,10 @@ class Agent:
         """The port of a running endpoint's PgBouncer."""
         return await self._known(endpoint_id).start_pooler()
 
+    async def checkpoint(self, endpoint_id: str) -> None:
+        """Have a running endpoint write its dirty buffers."""
+        await self._known(endpoint_id).checkpoint()
+
     async def verifier(self, endpoint_id: str, role: str) -> str:
         """A role's verifier in a running endpoint."""
         return await self._known(endpoint_id).verifier(role)

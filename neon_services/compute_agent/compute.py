@@ -272,6 +272,12 @@ class Compute:
         """Let a standby prepare its cache for the primary with this configuration. Raises ComputeFailed."""
         await self._request("POST", "/promote", config, _PROMOTE_TIMEOUT_S)
 
+    async def checkpoint(self) -> None:
+        """Raises ComputeFailed."""
+        status, _ = await self._exchange("POST", "/checkpoint", None, REQUEST_TIMEOUT_S)
+        if status != 200:
+            raise ComputeFailed(f"compute_ctl has made no checkpoint: status {status}")
+
     async def start_pooler(self) -> bool:
         """Whether its PgBouncer runs now. Raises ComputeFailed."""
         status, _ = await self._exchange("POST", "/pooler", None, _FIND_TIMEOUT_S)

@@ -193,6 +193,10 @@ class Endpoint:
             raise ApiError(501, f"endpoint {self.id} has no pooler")
         return file.first_port + POOLER_OFFSET
 
+    async def checkpoint(self) -> None:
+        """Raises ApiError, ComputeFailed."""
+        await self._serving()[0].checkpoint()
+
     async def verifier(self, role: str) -> str:
         """What a proxy checks the password of a pooled client with. Raises ApiError, ComputeFailed."""
         return await self._serving()[0].verifier(role)

@@ -90,6 +90,7 @@ class HttpApi:
         router.add_put("/v1/endpoint/{endpoint_id}", self._wake)
         router.add_delete("/v1/endpoint/{endpoint_id}", self._delete)
         router.add_post("/v1/endpoint/{endpoint_id}/suspend", self._suspend)
+        router.add_post("/v1/endpoint/{endpoint_id}/checkpoint", self._checkpoint)
         router.add_post("/v1/endpoint/{endpoint_id}/fence", self._fence)
         router.add_post("/v1/endpoint/{endpoint_id}/upgrade", self._upgrade)
         router.add_post("/v1/endpoint/{endpoint_id}/copy", self._copy)
@@ -162,6 +163,10 @@ class HttpApi:
     async def _suspend(self, request: web.Request) -> web.Response:
         keep_cache = "drop_cache" not in request.query
         return json_response(await self._agent.suspend(request.match_info["endpoint_id"], keep_cache=keep_cache))
+
+    async def _checkpoint(self, request: web.Request) -> web.Response:
+        await self._agent.checkpoint(request.match_info["endpoint_id"])
+        return json_response(None)
 
     async def _fence(self, request: web.Request) -> web.Response:
         version = require_field(await read_json_object(request), "configuration_version", int)

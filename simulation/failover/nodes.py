@@ -199,7 +199,7 @@ class Agent(Service):
             case ("DELETE", ["endpoint", name]) | ("POST", ["endpoint", name, "suspend"]) if name in self.computes:
                 self.end(compute := self.computes[name])
                 return self._describe(compute)
-            case "DELETE", _:
+            case ("DELETE", _) | ("POST", ["endpoint", _, "checkpoint"]):
                 return None
         raise ApiError(404, "not found")
 

@@ -152,5 +152,5 @@ FAULTS = {
     "full-disk": Fault(fill_disk, "full", limit_s=30, spares_victim=True),
     "bucket-of-one": Fault(lambda cluster, victim, _: lose_bucket(cluster, [victim]), **_HARMLESS),
     "bucket": Fault(lambda cluster, *_: lose_bucket(cluster, cluster.hosts), "bucket", **_HARMLESS),
-    "drain": Fault(drain, spares_victim=True),
+    "drain": Fault(drain, spares_victim=True, backlog_mb=120),
 }

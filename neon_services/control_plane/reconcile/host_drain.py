@@ -5,6 +5,7 @@ holds back its clients, which would start it again, and tells other control plan
 """
 
 import asyncio
+import logging
 import time
 from functools import partial
 
@@ -18,7 +19,10 @@ from neon_services.control_plane.state.model import State
 from neon_services.control_plane.state.placement import NoRoom
 from neon_services.ground.error_codes import ErrorCode
 
+log = logging.getLogger(__name__)
+
 _PERIOD_S = 1.0
+_CHECKPOINT_TIMEOUT_S = 30.0
 _LEAVE_S = 30.0
 _LOOK_TIMEOUT_S = 5.0
 
@@ -49,6 +53,14 @@ class HostDrain:
                 raise
             return False
 
+    async def _checkpoint(self, state: State, host: str, endpoint_id: str) -> None:
+        """A stop and a promotion write all dirty buffers while clients wait. This writes most of them beforehand."""
+        url = f"{state.compute_hosts[host].url}/v1/endpoint/{endpoint_id}/checkpoint"
+        try:
+            await self._nodes.call_agent(host, "POST", url, timeout_s=_CHECKPOINT_TIMEOUT_S)
+        except NodeError as error:
+            log.info("endpoint %s is drained without a checkpoint on %s: %s", endpoint_id, host, error)
+
     async def _move(self, project_id: str, endpoint_id: str) -> None:
         state, relocation = await self._log.read(), self._computes.relocation
         project = state.project(project_id)
@@ -68,12 +80,17 @@ class HostDrain:
 
         def hold_clients(draft: State) -> bool:
             found = draft.project(project_id).endpoint(endpoint_id)
-            if found.moves == endpoint.moves:
+            is_due = found.moves == endpoint.moves and draft.compute_hosts[found.compute_host].scheduling == "draining"
+            if is_due:
                 found.leaving_until = time.time() + _LEAVE_S
-            return found.moves == endpoint.moves
+            return is_due
 
         # an endpoint that another control plane is stopping no longer runs, but only the log says why
         runs = await self._runs(state, endpoint.compute_host, endpoint_id)
+        if runs:
+            await self._checkpoint(state, endpoint.compute_host, endpoint_id)
+            if endpoint.standby_host in fit:
+                await self._checkpoint(state, endpoint.standby_host, endpoint_id)
         if runs and not await self._log.decide(f"endpoint {endpoint_id} stops for a drain", hold_clients):
             return
         runs |= (await self._log.read()).project(project_id).endpoint(endpoint_id).leaving_until > time.time()

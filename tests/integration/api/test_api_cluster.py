@@ -118,6 +118,9 @@ def test_endpoints_leave_a_drained_host_after_a_clean_stop(whole, tmp_path, stan
     options = ("--signing-key", whole.tokens.signing_key, "--control-plane", whole.control.url)
     shell.install("neon-admin", SCRIPTS / "neon-admin", *options)
 
+    log = whole.base / f"{project.endpoint_id}.log"
+    log.hardlink_to(project.host.directory / log.name)  # which goes with the endpoint
+
     def reconnect():
         with pytest.raises(psycopg.OperationalError):
             session.execute("select pg_sleep(120)")
@@ -127,6 +130,8 @@ def test_endpoints_leave_a_drained_host_after_a_clean_stop(whole, tmp_path, stan
         client = pool.submit(reconnect)
         shell.run(documented("sudo neon-admin drain compute-host", {"compute1": left}))
         assert client.result() == [(1,)]
+    said = log.read_text()
+    assert "checkpoint complete" in said.rpartition("received fast shutdown")[0], "clients have waited for all dirty buffers"
     assert project.host.name == other and node(whole, "compute_host", left)["assigned"] == 0
     with pytest.raises(urllib.error.HTTPError, match="no other compute host"):
         project.api("POST", f"/cluster/nodes/compute_host/{other}/drain")
