@@ -166,7 +166,7 @@ class HttpApi:
 
     async def _checkpoint(self, request: web.Request) -> web.Response:
         await self._agent.checkpoint(request.match_info["endpoint_id"])
-        return json_response({})
+        return await self._describe(request)
 
     async def _fence(self, request: web.Request) -> web.Response:
         version = require_field(await read_json_object(request), "configuration_version", int)

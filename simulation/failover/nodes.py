@@ -199,7 +199,9 @@ class Agent(Service):
             case ("DELETE", ["endpoint", name]) | ("POST", ["endpoint", name, "suspend"]) if name in self.computes:
                 self.end(compute := self.computes[name])
                 return self._describe(compute)
-            case ("DELETE", _) | ("POST", ["endpoint", _, "checkpoint"]):
+            case "POST", ["endpoint", name, "checkpoint"] if name in self.computes:
+                return self._describe(self.computes[name])
+            case "DELETE", _:
                 return None
         raise ApiError(404, "not found")
 
