@@ -319,6 +319,8 @@ def test_constants_have_the_value_of_the_last_release_that_had_them():
     from neon_services.compat.tables import NAMES
 
     entries = [(path[1:], entry) for path, sources in NAMES.items() for entry in " ".join(sources.values()).split()]
+    # The tables of routes' scopes grow with each release. Another test compares each released route's scope.
+    entries = [(path, entry) for path, entry in entries if entry.partition("=")[0] != "NEEDS"]
     wanted = json.dumps([(path, name) for path, entry in entries if (name := entry.partition("=")[0]).isupper()])
     released = under("0.1.0", wanted) | under("0.2.0", wanted) | under("0.3.0", wanted)
     assert len(released) > 50
