@@ -11,10 +11,9 @@ import time
 
 import psycopg
 
-from tests.benchmarks.stock import StockServer
 from tests.benchmarks.table import row
-from tests.support.cluster import installed_major, make_directory
 from tests.support.control_plane_support import Project, running_whole
+from tests.support.stock_server import with_standby
 
 _ROUNDS = 10
 
@@ -33,15 +32,7 @@ def main():
     parser.add_argument("--commits", type=int, default=5000, help="on each side")
     count = max(1, parser.parse_args().commits // _ROUNDS)
     with running_whole("commit") as whole, contextlib.ExitStack() as stack:
-        make_directory(whole.base / "stock")
-        primary, standby = (StockServer(whole.base / "stock" / name, installed_major()) for name in ("primary", "standby"))
-        stack.callback(standby.destroy)
-        stack.callback(primary.destroy)
-        primary.initialise()
-        primary.start()
-        standby.follow(primary)
-        standby.start()
-        primary.require_standby()
+        primary, _ = stack.enter_context(with_standby(whole.base, whole.major))
         uris = Project(whole, "commit").uri(), primary.uri
         sessions = [stack.enter_context(psycopg.connect(uri, autocommit=True)) for uri in uris]
         times = [], []

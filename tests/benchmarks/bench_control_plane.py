@@ -1,6 +1,9 @@
 """A real control plane on a bucket that answers in 50 ms. Its projects are synthetic, and its nodes are mocks.
 
 Run: ``python -m tests.benchmarks.bench_control_plane [--projects 100 10000 100000]``
+
+The event loop is the limit: each change copies the map of all projects three times, and the local copy of the state is encoded
+whole after each second of changes. The audit log's object for each change takes a fifth of the CPU time at 10,000 projects.
 """
 
 import argparse
@@ -22,7 +25,7 @@ from neon_services.control_plane.api.access.keys import add_api_key
 from neon_services.control_plane.state import model
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.local.processes import SCRIPTS
-from tests.benchmarks.bench_cold_reads import processor_s
+from tests.benchmarks.pageserver_work import processor_s
 from tests.benchmarks.slow_bucket import LATENCY_S
 from tests.benchmarks.table import row
 from tests.ports import free_port

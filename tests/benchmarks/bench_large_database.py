@@ -2,6 +2,10 @@
 
 Run as root: ``python -m tests.benchmarks.bench_large_database [--gigabytes 20]``. It needs 2.5 times that much disk.
 With ``--gigabytes 0`` it only compares two million inserts with stock Postgres.
+
+Where the time of that comparison goes, by perf: two CPUs do twice stock's work, half of it in Postgres, and most of the rest in
+the pageserver, whose largest share is zstd. In the cold scan the backend alone needs five times a warm scan's CPU time, for
+hint bits and to keep the pages. The pageserver needs seven: 40 % in zstd, and 18 % each to find and to apply records.
 """
 
 import argparse
@@ -13,14 +17,13 @@ import time
 
 from neon_services.ground.ids import TimelineId
 from neon_services.local import services
-from tests.benchmarks.bench_cold_reads import cold_compute, processor_s
 from tests.benchmarks.bench_sustained_ingest import SETTINGS
-from tests.benchmarks.pageserver_work import checkpoint, pageserver_cpu_s, wait_for_ingest
+from tests.benchmarks.pageserver_work import checkpoint, cold_compute, pageserver_cpu_s, processor_s, wait_for_ingest
 from tests.benchmarks.slow_bucket import services_on_slow_bucket
-from tests.benchmarks.stock import StockServer
 from tests.benchmarks.table import row
 from tests.s3_store import ENVIRONMENT
 from tests.support.cluster import temporary_cluster, wait_until
+from tests.support.stock_server import StockServer
 
 _ROWS_PER_GB, _SCANNED_PAGES, _RANDOM_PAGES = 840_000, 1 << 16, 600
 #: A row has 1 kB, of which a sixth is random.
@@ -72,7 +75,7 @@ def against_stock():
     with temporary_cluster("neon-bench-", safekeepers=1, safekeeper_options=()) as cluster, contextlib.ExitStack() as stack:
         stock, compute = StockServer(cluster.base / "stock", cluster.major), cluster.make_compute(**SETTINGS)
         stack.callback(stock.destroy)
-        stock.initialise("autovacuum = off")
+        stock.initialise(autovacuum="off")
         stock.start()
         *writes_s, first_s, second_s = (timed_s(stock.query, sql) for sql in (*write, scan, scan))
         stock_s = sum(writes_s) + first_s

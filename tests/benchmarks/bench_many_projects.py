@@ -1,6 +1,10 @@
 """Real services and real projects on a bucket that answers in 50 ms and counts requests, at N and at 10 N projects.
 
 Run as root: ``python -m tests.benchmarks.bench_many_projects [--projects 20]``
+
+A new branch waits for eight round trips to the bucket in sequence: four for the control log, two for its index, one for the
+safekeepers' search for earlier WAL, and one for the API key. A restarted pageserver serves once the control plane has advanced
+the generation of all its tenants. Idle CPU grows because each poll and each check for missing objects visits all timelines.
 """
 
 import argparse
@@ -13,7 +17,7 @@ from pathlib import Path
 import psycopg
 
 from neon_services.safekeeper.manager import LIVELY_S
-from tests.benchmarks.bench_cold_reads import processor_s
+from tests.benchmarks.pageserver_work import processor_s
 from tests.benchmarks.slow_bucket import services_on_slow_bucket
 from tests.benchmarks.table import row
 from tests.s3_store import ENVIRONMENT

@@ -1,19 +1,56 @@
-"""What the proxy costs: time of connections and queries against a direct connection.
+"""pgbench by the path that users take, through the proxy with TLS, against stock Postgres with TLS behind PgBouncer.
 
-Run: ``python -m tests.benchmarks.bench_proxy [--queries 20000] [--connections 100]``. One client, prepared
-``SELECT 1`` over TLS, on loopback, both ways in turns.
+Run as root: ``python -m tests.benchmarks.bench_proxy [--scale 10] [--seconds 5] [--pairs 5]``
+
+Both sides have default settings and warm caches, and encrypt both hops. PgBouncer pools sessions, and for writes stock
+Postgres has one synchronous standby. Before that, one client compares the proxy with a direct connection to the same server.
 """
 
 import argparse
+import contextlib
+import shutil
 import statistics
+import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 
 import psycopg
 
+from neon_services.local.processes import Process
+from tests.benchmarks import pgbench
 from tests.benchmarks.table import row
+from tests.support.cluster import free_port, make_directory, wait_until
+from tests.support.control_plane_support import Project, Whole, running_whole
 from tests.support.proxy_support import running_front
+from tests.support.stock_server import with_standby
+
+_PGBOUNCER = "/usr/sbin/pgbouncer"
+
+
+@contextlib.contextmanager
+def stock_behind_pgbouncer(whole: Whole) -> Iterator[str]:
+    """The connection string."""
+    directory, port = whole.base / "stock", free_port()
+    certificate, key = (whole.base / "tls" / name for name in ("server.crt", "server.key"))
+    make_directory(directory)
+    with contextlib.ExitStack() as stack:
+        primary, _ = stack.enter_context(
+            with_standby(directory, whole.major, ssl="on", ssl_cert_file=certificate, ssl_key_file=key)
+        )
+        (directory / "users").write_text('"cloud_admin" ""\n')
+        (directory / "pgbouncer.ini").write_text(
+            f"[databases]\npostgres = host=127.0.0.1 port={primary.port}\n"
+            f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
+            f"auth_type = trust\nauth_file = {directory / 'users'}\ndefault_pool_size = 80\nserver_tls_sslmode = require\n"
+            f"client_tls_sslmode = require\nclient_tls_cert_file = {certificate}\nclient_tls_key_file = {key}\n"
+        )
+        bouncer = Process("pgbouncer", [_PGBOUNCER, str(directory / "pgbouncer.ini")], directory, {})
+        bouncer.start()
+        stack.callback(bouncer.kill)
+        uri = f"host=127.0.0.1 port={port} user=cloud_admin dbname=postgres sslmode=require"
+        wait_until(lambda: psycopg.connect(uri).close() is None, "PgBouncer")
+        yield uri
 
 
 def compare(what: str, ways: tuple[Callable[[], object], Callable[[], object]], count: int) -> None:
@@ -29,20 +66,27 @@ def compare(what: str, ways: tuple[Callable[[], object], Callable[[], object]], 
         row(f"time per {what}, proxy / direct, {name}", f"{ours / base:.2f} ({ours:.0f} / {base:.0f} us)", "(stated)")
 
 
-def main() -> None:
-    """Print all rows."""
-    parser = argparse.ArgumentParser(prog="python -m tests.benchmarks.bench_proxy", description=__doc__)
-    parser.add_argument("--queries", type=int, default=20_000)
-    parser.add_argument("--connections", type=int, default=100)
-    options = parser.parse_args()
-
+def latencies() -> None:
     with running_front() as front:
         ends = front.connstr(), front.connstr(port=str(front.server.port))
         proxied, direct = (partial(psycopg.connect, connection) for connection in ends)
-        compare("connection", (lambda: proxied().close(), lambda: direct().close()), options.connections)
+        compare("connection", (lambda: proxied().close(), lambda: direct().close()), 100)
         with proxied(autocommit=True) as one, direct(autocommit=True) as other:
             first, second = (partial(session.execute, "select 1", prepare=True) for session in (one, other))
-            compare("query", (first, second), options.queries)
+            compare("query", (first, second), 20_000)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--scale", type=int, default=10)
+    parser.add_argument("--seconds", type=int, default=5)
+    parser.add_argument("--pairs", type=int, default=5)
+    options = parser.parse_args()
+    if shutil.which(_PGBOUNCER) is None:
+        sys.exit("PgBouncer is missing: run tools/install-packages test")
+    latencies()
+    with running_whole("path") as whole, stock_behind_pgbouncer(whole) as stock:
+        pgbench.compare("proxy / PgBouncer", whole.major, Project(whole, "path").uri(), stock, options)
 
 
 if __name__ == "__main__":

@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterator
 
 from tests.benchmarks import pgbench
 from tests.benchmarks.pageserver_work import checkpoint, wait_for_ingest
-from tests.benchmarks.stock import StockServer
 from tests.benchmarks.table import row
 from tests.support.cluster import Compute, installed_major, temporary_cluster, wait_until
+from tests.support.stock_server import StockServer, with_standby
 
 # A session does not keep the last page that it fetched, so that is one of a table that the workloads do not need.
 READ_CATALOGS = """create extension pg_prewarm;
@@ -73,14 +73,9 @@ def measure(workloads: dict[str, Write]) -> dict[str, tuple[float, float, float]
         compute = cluster.make_compute(**SETTINGS)
         compute.start()
         compute.query(READ_CATALOGS)  # from here on it needs no page of the pageserver
-        primary, standby = (StockServer(cluster.base / name, cluster.major) for name in ("primary", "standby"))
-        stack.callback(standby.destroy)
-        stack.callback(primary.destroy)
-        primary.initialise("autovacuum = off", "wal_keep_size = '16GB'")
-        primary.start()
-        standby.follow(primary)
-        standby.start()
-        primary.require_standby()
+        primary, standby = stack.enter_context(
+            with_standby(cluster.base, cluster.major, autovacuum="off", wal_keep_size="16GB")
+        )
         return {name: (*ingest(compute, write), replay(primary, standby, write)) for name, write in workloads.items()}
 
 

@@ -14,8 +14,7 @@ import urllib.request
 
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.local.processes import descendants
-from tests.benchmarks.bench_cold_reads import processor_s
-from tests.benchmarks.pageserver_work import checkpoint, pageserver_cpu_s, wait_for_ingest
+from tests.benchmarks.pageserver_work import checkpoint, pageserver_cpu_s, processor_s, wait_for_ingest
 from tests.benchmarks.table import row
 from tests.support.cluster import temporary_cluster, titled
 from tests.support.planted import planted

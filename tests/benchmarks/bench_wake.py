@@ -18,9 +18,9 @@ import psycopg
 
 from neon_services.local.processes import AS_USER, give_to_services, make_directory
 from neon_services.pageserver.tenants.bootstrap import run_initdb
-from tests.benchmarks.stock import StockServer
 from tests.benchmarks.table import row
 from tests.support.control_plane_support import Project, Whole, import_project, running_whole
+from tests.support.stock_server import StockServer
 
 _XIDS_PER_SEGMENT = 1 << 20
 _BASELINE = "stock Postgres, empty"
@@ -58,7 +58,8 @@ class StockCase:
 
     def read(self) -> None:
         if not self._runs:
-            self._server.start(wait=False)  # pg_ctl would look only every 100 ms
+            # With -w, pg_ctl would look only every 100 ms.
+            self._server.program("pg_ctl", "-D", str(self._server.pgdata), "-l", str(self._server.log), "-W", "start")
             self._runs = True
         deadline = time.monotonic() + 60
         while True:

@@ -1,9 +1,35 @@
-"""Waits for a pageserver's ingest and compaction, and measures its CPU time."""
+"""Waits for a pageserver's ingest and compaction, empties caches, and measures CPU time."""
+
+import os
+from pathlib import Path
 
 from neon_services.ground.lsn import parse_lsn
 from neon_services.local.processes import descendants
-from tests.benchmarks.bench_cold_reads import processor_s
 from tests.support.cluster import Cluster, Compute, http, wait_until
+
+
+def drop_from_page_cache(directory: Path) -> None:
+    """As if the files had not been read for long; other processes keep what they have cached."""
+    for path in directory.rglob("*"):
+        if path.is_file() and not path.is_symlink():
+            descriptor = os.open(path, os.O_RDONLY)
+            os.fdatasync(descriptor)
+            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+            os.close(descriptor)
+
+
+def cold_compute(compute: Compute) -> None:
+    """A new compute on an empty disk; the pageserver has its layers on disk, but not in the page cache."""
+    compute.kill_everything()
+    compute.wipe()
+    drop_from_page_cache(compute.cluster.base / "pageserver")
+    compute.start()
+
+
+def processor_s(pid: int, *, ended_children: bool = False) -> float:
+    """What a process has used so far: unlike other times it hardly depends on who else uses the machine."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
+    return sum(map(int, fields[11 : 15 if ended_children else 13])) / os.sysconf("SC_CLK_TCK")
 
 
 def pageserver_cpu_s(cluster: Cluster) -> float:

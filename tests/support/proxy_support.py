@@ -18,9 +18,9 @@ from typing import Any
 
 from neon_services.local.processes import SCRIPTS, Process, give_to_services, make_directory
 from neon_services.local.services import wait_ready
-from tests.benchmarks.stock import StockServer
 from tests.credentials import Authority
 from tests.support.cluster import free_port, installed_major
+from tests.support.stock_server import StockServer
 from tests.waiting import wait_until
 
 ZONE = "db.test"
@@ -210,14 +210,14 @@ def stock_server_with_tls(directory: Path, key: bytes, certificate: bytes) -> St
     server = StockServer(directory, installed_major())
     server.initialise()
     for name, content in (("server.key", key), ("server.crt", certificate)):
-        path = server.data / name
+        path = server.pgdata / name
         path.write_bytes(content)
         path.chmod(0o600)
         give_to_services(path)
-    with (server.data / "postgresql.conf").open("a") as file:
+    with (server.pgdata / "postgresql.conf").open("a") as file:
         file.write("ssl = on\npassword_encryption = 'scram-sha-256'\nfsync = off\nmax_connections = 200\n")
-    (server.data / "pg_hba.conf").write_text(
-        "host all cloud_admin 127.0.0.1/32 trust\nhostssl all all 127.0.0.1/32 scram-sha-256\n"
+    (server.pgdata / "pg_hba.conf").write_text(
+        "local all cloud_admin trust\nhost all cloud_admin 127.0.0.1/32 trust\nhostssl all all 127.0.0.1/32 scram-sha-256\n"
     )
     server.start()
     server.query(f"create role {USER} login password '{PASSWORD}'")

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import os
-import signal
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -31,20 +30,17 @@ from neon_services.protocols.safekeeper_messages import (
     VoteResponse,
     parse_acceptor_message,
 )
-from tests.support.cluster import LIBRARIES, SCRIPTS, free_port, http
+from tests.support.cluster import LIBRARIES, SCRIPTS, Process, free_port, http
 from tests.waiting import until as until
 from tests.waiting import wait_until
 
 
-class Service:
-    """One process with its log."""
+class Service(Process):
+    """A process of the current user, who can enter pytest's directories."""
 
     def __init__(self, name: str, argv: list[str], log: Path) -> None:
-        self.name = name
-        self.argv = argv
-        self.log = log
-        self.environment: dict[str, str] = {}
-        self.popen: subprocess.Popen[bytes] | None = None
+        super().__init__(name, argv, log.with_suffix(""))
+        self.log, self.environment = log, {}
 
     def start(self) -> None:
         assert self.popen is None or self.popen.poll() is not None
@@ -52,18 +48,8 @@ class Service:
             environment = {**os.environ, "NEON_LIB_DIR": str(LIBRARIES), **self.environment}
             self.popen = subprocess.Popen(self.argv, stdout=log, stderr=subprocess.STDOUT, env=environment)
 
-    def kill(self) -> None:
-        """SIGKILL, and wait until it is gone."""
-        if self.popen is not None and self.popen.poll() is None:
-            self.popen.kill()
-        if self.popen is not None:
-            self.popen.wait(10)
-
-    def stop(self) -> int:
-        """SIGTERM; the exit code."""
-        assert self.popen is not None
-        self.popen.send_signal(signal.SIGTERM)
-        return self.popen.wait(10)
+    def stop(self, timeout: float = 10) -> int:
+        return super().stop(timeout)
 
     def wait_http(self, url: str) -> None:
         """Until it answers."""

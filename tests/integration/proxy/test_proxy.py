@@ -74,8 +74,8 @@ def test_tls_that_ends_here_binds_passwords_all_the_same(front: Front, options: 
 
 def test_a_compute_with_a_certificate_of_its_own(front: Front) -> None:
     """Where TLS ends at the proxy, the password is then bound to none, and not refused for being bound to the wrong one."""
-    access, own = front.server.data / "pg_hba.conf", (front.directory / "server.crt").read_bytes()
-    certificate, key = front.server.data / "server.crt", front.server.data / "server.key"
+    access, own = front.server.pgdata / "pg_hba.conf", (front.directory / "server.crt").read_bytes()
+    certificate, key = front.server.pgdata / "server.crt", front.server.data / "server.key"
     before = access.read_text(), key.read_bytes()
     new_key, new_certificate, _ = front.authority.issue(f"*.{ZONE}")
 
@@ -410,7 +410,7 @@ def test_sessions_go_on_without_a_control_plane(front: Front) -> None:
 
 def test_a_compute_without_tls_is_reached_all_the_same(front: Front) -> None:
     """Then the password cannot be bound to a certificate."""
-    access = front.server.data / "pg_hba.conf"
+    access = front.server.pgdata / "pg_hba.conf"
     before = access.read_text()
     try:
         access.write_text(f"{before}hostnossl all {USER} 127.0.0.1/32 scram-sha-256\n")

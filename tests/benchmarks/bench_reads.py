@@ -1,8 +1,10 @@
-"""SQL through the proxy right after a cold start, on data that was just written, against stock Postgres with a cold cache.
+"""Uncached reads: SQL through the proxy on a compute with an empty disk, against stock Postgres with nothing cached.
 
-Run as root: ``python -m tests.benchmarks.bench_recent_reads [--scale 50] [--update-seconds 45]``
+Run as root: ``python -m tests.benchmarks.bench_reads [--scale 50] [--update-seconds 45] [--get-page PAGES]``
 
-Settings are those of ``make local``, so compaction runs when it likes.
+Settings are those of ``make local``, so compaction runs in the background, and all layers are on the pageserver's disk.
+New pages need WAL redo. Last, all pages are compacted into images, which are dropped from the kernel's cache for each run.
+The endpoints have no cgroups, so no CPU weights protect the neighbour.
 """
 
 import argparse
@@ -14,14 +16,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 
-from neon_services.ground.auth import Scope
-from tests.benchmarks import pgbench
-from tests.benchmarks.bench_cold_reads import cold_stock
-from tests.benchmarks.pageserver_work import pageserver_cpu_s
-from tests.benchmarks.stock import StockServer
+from tests.benchmarks import get_page, pgbench
+from tests.benchmarks.pageserver_work import drop_from_page_cache, pageserver_cpu_s
 from tests.benchmarks.table import row
 from tests.support.cluster import make_directory
 from tests.support.control_plane_support import Project, Whole, running_whole
+from tests.support.stock_server import StockServer
 
 _SCAN = "select sum(abalance) from pgbench_accounts"
 _ONE_BY_ONE = "set max_parallel_workers_per_gather = 0; set enable_hashjoin = off; set enable_mergejoin = off"
@@ -42,6 +42,11 @@ class Endpoint:
         """The next connection gets a new compute on an empty disk."""
         self.project.api("POST", f"{self._path}/suspend")
 
+    def compact(self) -> None:
+        self.suspend()
+        path = "/v1/tenant/{}/timeline/{}".format(*self.whole.branch_of(self.project.path, self.project.main))
+        self.whole.ask_pageserver("PUT", f"{path}/checkpoint?force_image_layer_creation=true&compact=true")
+
 
 def seconds(uri: str, sql: str) -> float:
     """The time that a new session needs for a statement."""
@@ -57,28 +62,18 @@ def random_rows(scale: int, seed: int) -> str:
     return f"select sum(abalance) from unnest(array{chosen}) as k join pgbench_accounts on aid = k"
 
 
-def basebackup_ms(endpoint: Endpoint) -> float:
-    whole, times = endpoint.whole, []
-    tenant, timeline = whole.branch_of(endpoint.project.path, endpoint.project.main)
-    lsn = whole.ask_pageserver("GET", f"/v1/tenant/{tenant}/timeline/{timeline}")["last_record_lsn"]
-    login = {"user": "bench", "password": whole.token(Scope.PAGESERVER_API), "sslmode": "disable"}
-    with psycopg.connect(host="127.0.0.1", port=whole.ps_pg_port, autocommit=True, **login) as client:
-        for _ in range(3 * _TIMES):
-            begun = time.perf_counter()
-            with client.cursor().copy(f"basebackup {tenant} {timeline} {lsn} --gzip") as chunks:
-                assert sum(map(len, chunks))
-            times.append((time.perf_counter() - begun) * 1000)
-    return statistics.median(times)
-
-
-def after_cold_starts(when: str, endpoint: Endpoint, stock: StockServer, scale: int) -> None:
+def after_cold_starts(when: str, endpoint: Endpoint, stock: StockServer, scale: int, *, on_disk: bool = False) -> None:
     whole, servers = endpoint.whole, (endpoint.uri, stock.uri)
 
     def compare(what: str, measure: Callable[[str, int], float], target: str = "(stated)") -> None:
         pairs = []
         for number in range(_TIMES):
-            cold_stock(stock)
+            stock.stop()
+            drop_from_page_cache(stock.pgdata)
+            stock.start()
             endpoint.suspend()
+            if on_disk:
+                drop_from_page_cache(whole.base / "pageserver")
             pairs.append([measure(server, number) for server in servers])
         ours, theirs = map(statistics.median, zip(*pairs, strict=True))
         ratio = statistics.median(mine / other for mine, other in pairs)
@@ -90,7 +85,6 @@ def after_cold_starts(when: str, endpoint: Endpoint, stock: StockServer, scale: 
     compare("scan, s", lambda server, _: seconds(server, _SCAN))
     row(f"{when}: pageserver CPU for a start and that scan", f"{(pageserver_cpu_s(whole) - used) / _TIMES:.2f} s", "(stated)")
     compare("pgbench -S -c 4 for 2 s, tps", lambda server, _: pgbench.tps(whole.major, server, ["-S", "-c", "4"], 2))
-    row(f"{when}: gzip basebackup", f"{basebackup_ms(endpoint):.0f} ms", "(stated)")
 
 
 def beside_bulk_update(endpoint: Endpoint) -> None:
@@ -128,6 +122,8 @@ def measure(whole: Whole, scale: int, update_seconds: int) -> None:
         for server in (stock.uri, endpoint.uri):
             pgbench.tps(whole.major, server, ["-N", "-c", "4"], update_seconds)
         after_cold_starts("after updates", endpoint, stock, scale)
+        endpoint.compact()
+        after_cold_starts("compacted", endpoint, stock, scale, on_disk=True)
     finally:
         stock.destroy()
     beside_bulk_update(endpoint)
@@ -137,7 +133,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--scale", type=int, default=50, help="of pgbench (default 50: 650 MB)")
     parser.add_argument("--update-seconds", type=int, default=45)
+    parser.add_argument("--get-page", type=int, metavar="PAGES", help="instead, GetPage requests for a table of that size")
     options = parser.parse_args()
+    if options.get_page:
+        get_page.measure_states(options.get_page)
+        return
     with running_whole("recent") as whole:
         measure(whole, options.scale, options.update_seconds)
 
