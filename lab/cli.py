@@ -115,6 +115,15 @@ def _delay(lab: Lab, args: argparse.Namespace) -> None:
     host.set_delay(args.ms)
 
 
+def _save(lab: Lab, args: argparse.Namespace) -> None:
+    lab.save(args.directory)
+
+
+def _restore(lab: Lab, args: argparse.Namespace) -> None:
+    preflight.require(lab.state)
+    lab.restore(args.directory)
+
+
 def _destroy(lab: Lab, args: argparse.Namespace) -> None:
     lab.destroy(args.names)
 
@@ -181,6 +190,8 @@ def _parser() -> argparse.ArgumentParser:
     sub = command("delay", _delay, "add latency to a host's network link")
     sub.add_argument("name")
     sub.add_argument("--ms", type=float, required=True, help="each way; 0 removes the delay")
+    command("save", _save, "shut the hosts down, and copy the lab to a new directory").add_argument("directory", type=Path)
+    command("restore", _restore, "create the lab from a copy, and power it on").add_argument("directory", type=Path)
     command("destroy", _destroy, "remove hosts, or the whole lab when none is named").add_argument("names", nargs="*")
     sub = commands.add_parser("cable")  # internal: the process behind ``delay``
     sub.set_defaults(function=_cable)

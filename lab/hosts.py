@@ -50,6 +50,7 @@ _LAUNCH = """
     status=133  # what nspawn returns when the host reboots itself
     while [ $status = 133 ]; do status=0; "$@" || status=$?; done
 """
+_PACKAGES = "usr/lib/python3/dist-packages"
 
 
 class BootFailed(UserError):
@@ -110,6 +111,9 @@ class Host:
         # A host has no console to log in on.
         for unit in ("console-getty.service", "getty@.service"):
             self._inside(f"etc/systemd/system/{unit}").symlink_to("/dev/null")
+        if suppress_sync:
+            self.write(f"{_PACKAGES}/lab_zip_bytecode.py", Path(__file__).with_name("zip_bytecode.py").read_text())
+            self.write(f"{_PACKAGES}/lab_zip_bytecode.pth", "import lab_zip_bytecode\n")
         spec = {
             "number": number,
             "suite": image.suite,

@@ -1,12 +1,13 @@
 """A lab: its hosts, its network, its keys, and what Ansible needs to reach it.
 
 Invariant: a lab's name belongs to one state directory at a time. ``/run/neon-lab/NAME`` says which, so two clones cannot take
-over each other's hosts; labs of different names have different subnets and may run side by side.
+over each other's hosts; labs of different names have separate networks and may run side by side.
 """
 
 import json
 import shutil
 import sys
+import tempfile
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -88,9 +89,9 @@ class Lab:
                     )
                 return
             taken = [json.loads(path.read_text())["subnet"] for path in RUN.glob("*/lab.json")]
-            # A lab outlives the machine's reboot, and its subnet with it: hosts have their addresses in their files.
+            # Hosts have their addresses in their files, so a lab keeps its subnet in a copy and over the machine's reboot.
             kept = self.home / "subnet"
-            subnet = kept.read_text().strip() if kept.exists() and kept.read_text().strip() not in taken else free_subnet(taken)
+            subnet = kept.read_text().strip() if kept.exists() else free_subnet(taken)
             self.home.mkdir(parents=True, exist_ok=True)
             kept.write_text(f"{subnet}\n")
             self.run.mkdir(parents=True, exist_ok=True)
@@ -122,6 +123,27 @@ class Lab:
             self.known_hosts.write_text("".join(f"{host.address.ip},{host.name} {host.public_key()}" for host in everyone))
             say(f"powering on {', '.join(names)}")
             each([host for host in everyone if host.name in names], lambda host: host.power_on())
+
+    def save(self, copy: Path) -> None:
+        """Shut the hosts down, and copy their disks and the lab's keys to a new directory."""
+        if not (hosts := self.hosts()):
+            raise UserError(f"lab {self.name!r} has no hosts to save: bring it up first")
+        if copy.exists():
+            raise UserError(f"{copy} exists: name a new directory")
+        with locked(self.run / "lock"):
+            each(hosts, lambda host: host.power_off(soft=True))
+            _copy(self.home, copy)
+
+    def restore(self, copy: Path) -> None:
+        """Make this lab from what ``save`` wrote for any lab, and power its hosts on."""
+        if self.exists() or self.home.exists():
+            raise UserError(f"lab {self.name!r} exists: destroy it first, or choose another name with --lab")
+        if not (copy / "subnet").exists():
+            raise UserError(f"{copy} is no copy of a lab: make one with `lab save`")
+        _copy(copy, self.home)
+        self._claim()
+        self.network.ensure()
+        each(self.hosts(), lambda host: host.power_on())
 
     def destroy(self, names: list[str]) -> None:
         """Remove the named hosts, or without names everything of the lab, in whatever state it is."""
@@ -162,6 +184,14 @@ class Lab:
             "all": {"hosts": [host.name for host in hosts], "vars": shared},
             "_meta": {"hostvars": hostvars},
         }
+
+
+def _copy(source: Path, target: Path) -> None:
+    """All or nothing, with the owners, whiteouts and extended attributes of the hosts' overlays."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
+        sh("cp", "--archive", "--reflink=auto", f"{source}/.", staged := Path(scratch, "copy"))
+        staged.rename(target)
 
 
 def each(hosts: Iterable[Host], action: Callable[[Host], None]) -> None:

@@ -1,6 +1,6 @@
 """Names, numbers and addresses of labs and hosts, as pure functions.
 
-Invariant: two labs never share a subnet, and two hosts of a lab never share a number, for as long as both exist.
+Invariant: a new lab gets a subnet that no running lab has, and two hosts of a lab never share a number.
 """
 
 import re

@@ -19,6 +19,7 @@ ansible:
       action_plugins: ${MOLECULE_PROJECT_DIRECTORY}/action_plugins
       callback_plugins: ${MOLECULE_PROJECT_DIRECTORY}/callback_plugins
       forks: 20
+      internal_poll_interval: 0.01
       gathering: smart
       inject_facts_as_vars: false
       interpreter_python: /usr/bin/python3

@@ -16,7 +16,6 @@ from tests.stories.upgrade import GROUPS
 from tests.support.dashboards import blank_panels
 from tests.waiting import wait_until
 
-NAME = "alerts"
 _DISK = "/var/lib/neon"
 _SCRAPE_S = 3
 _ALERTS = set(re.findall(r"alert: (\w+)", (REPOSITORY / "roles/monitoring/files/alerts.yml").read_text()))
@@ -84,7 +83,7 @@ class Night:
 
 
 def break_storage() -> None:
-    with Cluster(NAME, GROUPS | {"monitoring": {"watch": {}}}) as cluster:
+    with Cluster("alerts-storage", GROUPS | {"monitoring": {"watch": {}}}) as cluster:
         night = Night(cluster)
         cluster.variables["monitoring_scrape_interval_s"] = _SCRAPE_S
         cluster.variables["pageserver_settings"] = {"tenant_config": {"checkpoint_timeout": "10s"}}
@@ -113,7 +112,7 @@ def break_storage() -> None:
 def break_endpoints() -> None:
     groups = GROUPS | {"monitoring": {"watch": {}}}
     groups["computes"] = {host: {"compute_agent_availability_zone": host} for host in GROUPS["computes"]}
-    with Cluster(NAME, groups) as cluster:
+    with Cluster("alerts-endpoints", groups) as cluster:
         night, endpoint = Night(cluster), {"standby": True, "suspend_after_s": -1}
         cluster.variables["neon_projects"] = [{"name": "shop", "branches": [{"name": "main", "endpoint": endpoint}]}]
         cluster.variables |= {"monitoring_scrape_interval_s": _SCRAPE_S, "compute_agent_compute_units": 0.5}

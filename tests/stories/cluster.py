@@ -88,11 +88,15 @@ class Cluster:
 
     def _save_journals(self) -> None:
         """For a host that is off or hangs, the file gets the lab's error, which must not hide the story's own."""
-        for host in sorted({host for members in self.groups.values() for host in members}):
+        for host in self.hosts:
             with (self.home / f"{host}.journal").open("w") as journal:
                 argv = ["timeout", "--verbose", "60", *LAB, "exec", host, "--", "journalctl", "--output=short-precise"]
                 subprocess.run(argv, env=self._environment, stdout=journal, stderr=subprocess.STDOUT, check=False)
         say(f"the hosts' journals are in {self.home}")
+
+    @property
+    def hosts(self) -> list[str]:
+        return list(dict.fromkeys(host for members in self.groups.values() for host in members))
 
     @property
     def connection(self) -> Path:
@@ -109,10 +113,14 @@ class Cluster:
         return json.loads(self.lab("inventory"))["_meta"]["hostvars"][host]["ansible_host"]
 
     def make_hosts(self, *names: str, suite: str = "bookworm", also: str = "", virtual: bool = False) -> None:
-        """Their apt offers what every cluster needs, and ``also`` these packages."""
+        self.lab("up", "--virtual" if virtual else "--suppress-sync", *names, *self.image_options(suite, also))
+
+    @staticmethod
+    def image_options(suite: str, also: str = "") -> list[str]:
+        """The hosts' apt offers what every cluster needs, and ``also`` these packages."""
         pooler = "" if suite == "bookworm" else "pgbouncer,"
         packages = f"postgresql-{RELEASES[suite][0]},{pooler}wireguard-tools,wireguard-go,{also}".rstrip(",")
-        self.lab("up", "--virtual" if virtual else "--suppress-sync", *names, "--suite", suite, "--mirror", packages)
+        return ["--suite", suite, "--mirror", packages]
 
     def play(self, playbook: str, *options: str, fails_with: str = "") -> str:
         """Run a playbook, or see it refuse with that text; what it said."""

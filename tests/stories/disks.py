@@ -4,6 +4,7 @@ Clients go on elsewhere, and verify.yml is red until there is room. Then the sam
 """
 
 from tests.stories.cluster import Cluster, say
+from tests.stories.deployed import move_to_small_disk, start_deployed
 from tests.stories.upgrade import GROUPS
 
 NAME = "disks"
@@ -13,11 +14,9 @@ _FILL = f"while :; do cat /dev/zero >> {_DISK}/filler; sleep 0.2; done 2>/dev/nu
 
 def run() -> None:
     with Cluster(NAME, GROUPS) as cluster:
-        cluster.variables["compute_agent_data_dir"] = f"{_DISK}/endpoints"
-        cluster.make_hosts("one", "two", "three")
+        start_deployed(cluster)
         for host in GROUPS["computes"]:
-            cluster.lab("exec", host, "--", "mount", "--mkdir", "-t", "tmpfs", "-o", "size=1500M,mode=755", "tmpfs", _DISK)
-        cluster.play_once("site.yml")
+            move_to_small_disk(cluster, host)
         with cluster.clients() as log:
             for host in GROUPS["computes"]:
                 log.goes_on()

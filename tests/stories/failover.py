@@ -10,6 +10,7 @@ import re
 
 from tests.stories.client import COMMITS_OF_A_SESSION, SESSIONS
 from tests.stories.cluster import Cluster, Failed, Log, say
+from tests.stories.deployed import start_deployed
 from tests.waiting import wait_until
 
 NAME = "failover"
@@ -35,8 +36,7 @@ def run() -> None:
     with Cluster(NAME, groups) as cluster:
         main = {"name": "main", "endpoint": {"standby": True, "suspend_after_s": -1}}
         cluster.variables["neon_projects"] = [{"name": "shop", "branches": [main]}]
-        cluster.make_hosts("store", *_SERVERS, suite="trixie")
-        cluster.play("site.yml")
+        start_deployed(cluster, "trixie")
         pooled = re.sub(r"(@[^.]+)", r"\1-pooler", cluster.connection.read_text().strip())
         cluster.connection.write_text(f"{pooled}&channel_binding=require")
         with cluster.clients() as log:

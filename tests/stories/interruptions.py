@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.stories.cluster import Cluster, Failed, Groups, Log, say
+from tests.stories.deployed import start_deployed
 
 GROUPS: Groups = {
     "storage_broker": {"one": {}},
@@ -40,10 +41,13 @@ State = dict[str, dict[str, Any]]  # by host, then by what it is
 def deployed(name: str, *, killed: bool = False) -> Iterator[tuple[Cluster, State]]:
     """A cluster, and how its hosts are after a run that nobody killed."""
     with Cluster(name, GROUPS, kills=3, killed_with=_OTHER_SETTINGS) as cluster:
-        cluster.make_hosts(*_HOSTS)
-        (cluster.play if killed else cluster.play_once)("site.yml")
-        if killed and re.search(r"changed=[1-9]", cluster.play_once("site.yml")):
-            raise Failed("the run after the first that came to its end found something to change")
+        if killed:
+            cluster.make_hosts(*_HOSTS)
+            cluster.play("site.yml")
+            if re.search(r"changed=[1-9]", cluster.play_once("site.yml")):
+                raise Failed("the run after the first that came to its end found something to change")
+        else:
+            start_deployed(cluster)
         yield cluster, look(cluster)
 
 
@@ -99,8 +103,7 @@ def judge(cluster: Cluster, expected: State, empty: list[str]) -> list[str]:
 
 
 def look(cluster: Cluster) -> State:
-    hosts = sorted({host for members in cluster.groups.values() for host in members})
-    return {host: json.loads(cluster.lab("exec", host, "--", "/usr/bin/python3", "-c", _LOOK)) for host in hosts}
+    return {host: json.loads(cluster.lab("exec", host, "--", "/usr/bin/python3", "-c", _LOOK)) for host in cluster.hosts}
 
 
 def differences(before: State, after: State) -> list[str]:

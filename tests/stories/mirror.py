@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 
 from tests.manual import documented
 from tests.stories.cluster import Cluster, Failed, Groups, say
+from tests.stories.deployed import start_deployed
 from tests.waiting import wait_until
 
 _MARKER = "marker-7f3a9c"
@@ -35,9 +36,8 @@ def lose_the_site() -> None:
     """A running cluster gets encryption, a mirror and another root key under load. Then it vanishes, with its bucket."""
     old, new, far = ("one", "two", "three"), ("oak", "ash", "elm"), {"bucket_mirror": {"far": {}}}
     with Cluster("mirror-site", groups(*old)) as cluster:
-        cluster.make_hosts(*old)
         cluster.variables["remote_storage_prefix"] = "plain"
-        cluster.play("site.yml")
+        start_deployed(cluster)
         cluster.ask(f"CREATE TABLE secrets AS SELECT '{_MARKER}' AS text")
         cluster.make_hosts("far")
         with cluster.clients(pause_s=0.5) as log:

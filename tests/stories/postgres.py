@@ -7,6 +7,7 @@ import subprocess
 
 from tests.manual import documented
 from tests.stories.cluster import Cluster, Failed, say
+from tests.stories.deployed import start_deployed
 from tests.stories.upgrade import GROUPS
 
 NAME = "postgres"
@@ -21,8 +22,7 @@ def run() -> None:
         raise Failed(f"apt offers only {builds} of postgresql-15: add a source with an older build")
     new, old = builds[:2]
     with Cluster(NAME, GROUPS) as cluster:
-        cluster.make_hosts("one", *_HOSTS)
-        cluster.play_once("site.yml")
+        start_deployed(cluster)
         with cluster.clients(pause_s=0.5) as log:
             log.goes_on()
             say(f"an operator installs {old} by hand")

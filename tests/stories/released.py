@@ -9,6 +9,7 @@ from pathlib import Path
 
 from tests.releases import RELEASES, released_tree
 from tests.stories.cluster import REPOSITORY, Cluster, Failed, Groups, Log, say
+from tests.stories.deployed import start_deployed
 from tests.stories.secrets import certificate
 from tests.stories.upgrade import GROUPS
 
@@ -82,7 +83,8 @@ def from_0_2_0() -> None:
 def from_release(version: str) -> None:
     """0.3.0 or later."""
     with Cluster(f"from-{version.replace('.', '-')}", GROUPS) as cluster:
-        _deploy(cluster, version)
+        cluster.clone = released_tree(RELEASES[version])
+        start_deployed(cluster)
         _upgrade_projects(cluster)
 
 

@@ -2,6 +2,7 @@
 
 from tests.manual import documented
 from tests.stories.cluster import Cluster, Failed, Groups
+from tests.stories.deployed import start_deployed
 from tests.waiting import wait_until
 
 NAME = "safekeepers"
@@ -30,8 +31,7 @@ def has_timelines(cluster: Cluster, host: str) -> bool:
 
 def run() -> None:
     with Cluster(NAME, groups(1, 2, 3)) as cluster:
-        cluster.make_hosts("one", "sk1", "sk2", "sk3")
-        cluster.play("site.yml")
+        start_deployed(cluster)
         with cluster.clients() as log:
             log.goes_on()
             cluster.make_hosts("sk4", "sk5")

@@ -7,15 +7,15 @@ from collections.abc import Callable
 from functools import partial
 
 from tests.stories.cluster import Cluster, Failed, Log, say
+from tests.stories.deployed import start_deployed
 from tests.stories.upgrade import GROUPS
 
 _HOSTS = ("one", "two", "three")
 
 
-def rotate(*steps: Callable[[Cluster, Log], None]) -> None:
-    with Cluster("secrets", GROUPS) as cluster:
-        cluster.make_hosts(*_HOSTS)
-        cluster.play("site.yml")
+def rotate(name: str, *steps: Callable[[Cluster, Log], None]) -> None:
+    with Cluster(f"secrets-{name}", GROUPS) as cluster:
+        start_deployed(cluster)
         with cluster.clients() as log:
             log.goes_on()
             for step in steps:
@@ -102,7 +102,7 @@ def reset_password(cluster: Cluster, _: Log) -> None:
 
 
 PARTS = {
-    "secrets-s3": partial(rotate, change_s3_keys),
-    "secrets-tokens": partial(rotate, change_tokens, replace_stolen_secret, reset_password),
-    "secrets-certificate": partial(rotate, change_certificate),
+    "secrets-s3": partial(rotate, "s3", change_s3_keys),
+    "secrets-tokens": partial(rotate, "tokens", change_tokens, replace_stolen_secret, reset_password),
+    "secrets-certificate": partial(rotate, "certificate", change_certificate),
 }

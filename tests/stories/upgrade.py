@@ -3,6 +3,7 @@
 import shutil
 
 from tests.stories.cluster import REPOSITORY, Cluster, Failed, Groups, say
+from tests.stories.deployed import start_deployed
 
 NAME = "upgrade"
 GROUPS: Groups = {
@@ -19,8 +20,7 @@ _START = "    await server.start()\n"
 
 def run() -> None:
     with Cluster(NAME, GROUPS) as cluster:
-        cluster.make_hosts("one", "two", "three")
-        cluster.play("site.yml")
+        start_deployed(cluster)
         clone = cluster.home / "clone"
         unneeded = shutil.ignore_patterns(".git", ".venv", ".cache", "build", "__pycache__")
         shutil.copytree(REPOSITORY, clone, ignore=unneeded, symlinks=True)

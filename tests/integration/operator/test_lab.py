@@ -110,6 +110,24 @@ def test_a_power_cut_keeps_the_disk(two_hosts: None) -> None:
     assert lab("exec", "one", "--", "test", "-e", "/run/forgotten", check=False).returncode == 1
 
 
+def test_a_copy_has_the_disks_and_addresses_and_runs_beside_its_original(two_hosts: None, tmp_path: Path) -> None:
+    copy, other = str(tmp_path / "copy"), ("--lab", f"copy-{NAME}")
+    lab("exec", "one", "--", "sh", "-ec", "echo saved > /root/file; rm -r /etc/skel; mkdir /etc/skel")
+    lab("save", copy)
+    assert "name a new directory" in lab("save", copy, check=False).stderr
+    assert "destroy it first" in lab("restore", copy, check=False).stderr
+    assert "is no copy" in lab(*other, "restore", str(tmp_path), check=False).stderr
+    lab("on", "one")
+    lab("exec", "one", "--", "rm", "/root/file")
+    try:
+        lab(*other, "restore", copy)
+        assert lab(*other, "exec", "one", "--", "sh", "-ec", "cat /root/file; ls -A /etc/skel").stdout == "saved\n"
+        lab(*other, "exec", "one", "--", "ping", "-c1", "-W5", "two")
+        assert not ping("one", "two"), "the original's second host is off"
+    finally:
+        lab(*other, "destroy")
+
+
 def test_lab_addresses_exist_inside_only(two_hosts: None) -> None:
     address = next(row["address"] for row in json.loads(lab("list", "--json").stdout) if row["name"] == "one")
     knock = f"import socket; socket.create_connection(('{address}', 22), 5)"
