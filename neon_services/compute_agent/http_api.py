@@ -17,6 +17,7 @@ from neon_services.compute_host.pgbouncer import NoPooler, find_pgbouncer
 from neon_services.ground.auth import InvalidToken, KeyRing, Scope, bearer_token
 from neon_services.ground.http import ApiError, json_response, make_application, query_int, read_json_object, require_field
 from neon_services.ground.validation import convert
+from neon_services.lanes.structures import why_unavailable
 from neon_services.protocols.differences import Journal
 from neon_services.protocols.links import Question
 from neon_services.protocols.usage import HISTORY_HOURS, LOG_LINES_MAX
@@ -67,6 +68,7 @@ class HttpApi:
 
     def __init__(self, agent: Agent, agent_id: str, pg_distrib_dir: Path) -> None:
         self._agent = agent
+        self._slow_path = why_unavailable()
         self._journal = Journal[str]()
         self._id = agent_id
         self._pg_distrib_dir = pg_distrib_dir
@@ -105,7 +107,8 @@ class HttpApi:
 
     async def _status(self, _: web.Request) -> web.Response:
         majors = sorted(int(path.parts[-3]) for path in self._pg_distrib_dir.glob("[0-9]*/bin/postgres"))
-        return json_response({"id": self._id, "version": __version__, "pg_versions": majors} | self._agent.room())
+        status = {"id": self._id, "version": __version__, "pg_versions": majors, "slow_path": self._slow_path}
+        return json_response(status | self._agent.room())
 
     async def _running(self, _: web.Request) -> web.Response:
         return json_response(self._agent.running() | {"clock": time.monotonic()})

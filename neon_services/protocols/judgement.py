@@ -158,8 +158,9 @@ def _reported(node: NodeReport) -> Iterator[Problem]:
     if isinstance(status, SafekeeperStatus) and status.diverged_timelines:
         message = f"{name} has commits that the others lack: see SafekeepersDiverged in docs/operate/alerts.md"
         yield Problem(Cause.SAFEKEEPERS, message, blocks_clients=False)
-    if isinstance(status, SafekeeperStatus) and status.slow_path:
-        yield Problem(Cause.SAFEKEEPERS, f"{name} handles commits slowly, in Python: {status.slow_path}", blocks_clients=False)
+    if isinstance(status, SafekeeperStatus | AgentStatus) and status.slow_path:
+        cause = Cause.COMPUTE_HOST if isinstance(status, AgentStatus) else Cause.SAFEKEEPERS
+        yield Problem(cause, f"{name} handles commits slowly, in Python: {status.slow_path}", blocks_clients=False)
     if isinstance(status, SafekeeperStatus) and status.upload_overdue and not status.wal_refused:
         message = f"{name} has commits of {status.upload_lag_s:.0f} s ago that are not in the bucket"
         yield Problem(Cause.BUCKET, message, blocks_clients=False)

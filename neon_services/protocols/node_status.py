@@ -30,6 +30,7 @@ class PageserverStatus(Struct, frozen=True):
 class AgentStatus(Struct, frozen=True):
     running: int = 0
     max_running: int | None = None  #: 0 when its disk is full
+    slow_path: str = ""  #: why its walproposers lack the compiled library
 
 
 class MirrorStatus(Struct, frozen=True):

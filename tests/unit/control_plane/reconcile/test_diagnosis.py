@@ -138,6 +138,7 @@ HUNG = NodeError("503 the disk of /x has completed no write for 15 s", 503, code
     [
         ({("sk1", "status"): {"id": 1, "diverged_timelines": 1}}, [("safekeepers", False)]),
         ({("sk1", "status"): {"id": 1, "slow_path": "no library"}}, [("safekeepers", False)]),
+        ({("a", "status"): {"id": "a", "slow_path": "no library"}}, [("compute_host", False)]),
         ({("sk1", "status"): {"id": 1, "a later field": 1}}, []),
         ({("sk1", "status"): {"id": 2}}, [("safekeepers", False)]),
         ({("sk1", "status"): {"id": 1, "upload_lag_s": "long"}}, [("safekeepers", False)]),
