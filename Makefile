@@ -120,7 +120,7 @@ shard: lab-check packages venv ext ## Shards of the remaining tests, or parts of
 shards: venv ## List the shards, and what CI runs for this commit
 	@python -m tests.shards --list
 
-affected: $(if $(filter-out no,$(LIST)),venv,lab-check packages venv ext) ## List and run the shards that the working tree's changes call for (BASE=commit, LIST=yes)
+affected: $(if $(filter-out no,$(LIST)),venv,lab-check packages venv ext) ## List and run the quick parts that the working tree's changes call for (BASE=commit, LIST=yes)
 	@python -m tests.shards --affected $(if $(BASE),--base "$(BASE)") $(if $(filter-out no,$(LIST)),--list)
 
 test-all: test ## Everything: make test and every shard (hours)
@@ -143,7 +143,7 @@ differential: venv ext ## The same SQL on an endpoint and on stock Postgres (SEE
 stories: lab-check packages venv ext ## Long stories of operators on hosts of the lab, under load (STORIES="recover upgrade", see docs/internals/testing.md)
 	@python -m tests.stories $(STORIES)
 
-bench: venv ext ## Print the performance table as ratios (takes minutes; needs a quiet machine)
+bench: venv ext ## Measure what docs/performance.md reports (25 minutes; needs a quiet machine)
 	python -m tests.benchmarks
 
 scale: venv ext ## Print what grows with the projects and with a database, on a slow bucket (PROJECTS=20 and ten times as many, GIGABYTES=2; 30 minutes)

@@ -18,7 +18,7 @@ class Part:
     """A shell command, for the top directory."""
 
     name: str
-    cost: int  #: an estimate in minutes of one core, with nothing cached
+    cost: int  #: the minutes that it takes beside another part on two cores, once servers and images are installed
     command: str
 
 
@@ -26,9 +26,14 @@ class Part:
 class Shard:
     #: Beginnings of paths, from the top directory or from neon_services/. A * stands for any text.
     paths: str
+    #: The first is the quick part, which every change of the paths calls for. The others run in rotation.
     parts: list[Part]
-    #: CI runs a part of each kind that a change calls for before any other.
+    #: When a change calls for more quick parts than CI has time for, it takes one of each kind first.
     kind: str = ""
+
+    @property
+    def quick(self) -> Part:
+        return self.parts[0]
 
     @cached_property
     def covers(self) -> Callable[[str], object]:
@@ -44,6 +49,16 @@ def _folder(name: str, cost: int) -> Part:
     return Part(name, cost, f"{_PYTEST} -m 'not smoke' tests/integration/{name}")
 
 
+def _split(name: str, costs: tuple[int, int], files: str, folder: str = "", pytest: str = _PYTEST) -> list[Part]:
+    """A folder of tests as two parts: these files, and all others."""
+    folder, pytest = folder or f"tests/integration/{name}", f"{pytest} -m 'not smoke'"
+    quick = [f"{folder}/test_{file}.py" for file in files.split()]
+    return [
+        Part(f"{name}-quick", costs[0], " ".join([pytest, *quick])),
+        Part(name, costs[1], " --ignore=".join([f"{pytest} {folder}", *quick])),
+    ]
+
+
 def _slow_units(name: str, cost: int, folders: str) -> Part:
     return Part(f"{name}-units", cost, f"{_PYTEST} -m long " + " ".join(f"tests/unit/{folder}" for folder in folders.split()))
 
@@ -52,9 +67,9 @@ def _molecule(name: str, cost: int, scenarios: str) -> Part:
     return Part(name, cost, f"{_MAKE} molecule MOLECULE_SCENARIOS='{scenarios}'")
 
 
-def _stories(paths: str, costs: dict[str, int]) -> Shard:
+def _stories(paths: str, files: str, costs: dict[str, int]) -> Shard:
     parts = [Part(f"story-{name}", cost, f"python -m tests.stories {name}") for name, cost in costs.items()]
-    return Shard(f"{paths} tests/stories/", parts, kind="story")
+    return Shard(" ".join([paths, *(f"tests/stories/{file}" for file in files.split())]), parts, kind="story")
 
 
 def _on_conda(major: int, *more: Part) -> Shard:
@@ -71,16 +86,16 @@ def _on_conda(major: int, *more: Part) -> Shard:
 
 _DIFFERS_BY_MAJOR = "postgres_ext/ ground/postgres_majors.py wal/ compute/catalog/ compute/datadir/"
 _PAGES = "postgres_ext/ neon_native/ wal/ pageserver/ingest/ pageserver/read/ pageserver/layers/ pageserver/compaction/"
-_HELPERS = (
-    "tests/support/ tests/conftest.py tests/integration/conftest.py tests/ports.py tests/waiting.py tests/credentials.py"
-    " tests/seeds.py requirements.lock"
-)
+#: What all tests depend on without importing it.
+_COMMON = "tests/conftest.py tests/integration/conftest.py requirements.lock"
 _DEPLOYMENT = "site.yml roles/ library/ module_utils/ *_plugins/ plugins/ playbooks/ inventory/ ansible.cfg"
 _GUARDS = "CLUSTER_SEQUENCE='[destroy, create, prepare, converge, idempotence, verify, destroy]'"
 _GROWTH = "CLUSTER_SEQUENCE='[destroy, create, check, converge, side_effect, destroy]'"
 _WITH_ASSERTIONS = "python -m tests.majors cassert"
 _WITH_LTO = "python -m tests.majors lto"
 _WITH_MAJORS = "python -m tests.majors --conda 15,17,18"
+_SHORT_DIFFERENTIAL = "tests.differential --seed ${NEON_SEED:-3} --steps 60 --readers 20 --shrink 0"
+_FEW_SCHEDULES = "python -m simulation --schedules 1000 --first 100; python -m simulation.failover --first 512 --schedules 10"
 _MORE_SCHEDULES = "NEON_SIM_SEEDS=3000 pytest -q " + " ".join(
     f"tests/simulation/test_{world}.py::test_schedules" for world in ("consensus", "services")
 )
@@ -90,22 +105,22 @@ SHARDS = {
         f"{_PAGES} pageserver/timeline/ pageserver/maintenance/eviction.py pageserver/page_service/ compute/datadir/"
         " libraries.mk tests/suites/ tests/history/",
         [
-            Part("suites", 7, "python -m tests.suites"),
             Part("suites-evicting", 8, "python -m tests.suites --evicting"),
+            Part("suites", 7, "python -m tests.suites"),
             Part("history", 12, "python -m tests.history"),
         ],
         kind="oracle",
     ),
     "console": Shard(
         "control_plane/console/ proxy/https/ tests/console/ tests/support/console_support.py tools/javascript/",
-        [Part("browser", 9, "pytest -q tests/console")],
+        _split("browser", (3, 7), "main_story pages login", "tests/console", "pytest -q"),
         kind="browser",
     ),
     "safekeepers": Shard(
         "safekeeper/ walproposer/ consensus/ lanes/ storage_broker/ protocols/ ground/ neon_native/lane/ neon_native/wal/"
-        f" {_HELPERS} wal/ tests/*/safekeeper/ tests/integration/membership/ tests/unit/wal tests/unit/protocols/",
+        f" {_COMMON} wal/ tests/*/safekeeper/ tests/integration/membership/ tests/unit/wal tests/unit/protocols/",
         [
-            _folder("safekeeper", 16),
+            *_split("safekeeper", (4, 13), "safekeeper safekeeper_crashes safekeeper_offload_postgres walproposer"),
             _folder("membership", 14),
             _slow_units("safekeeper", 2, "safekeeper wal walproposer protocols"),
         ],
@@ -113,29 +128,29 @@ SHARDS = {
     "storage": Shard(
         "pageserver/ storage_scrubber/ wal/ ground/ protocols/ neon_native/pageserver/ postgres_ext/*redo/ postgres_ext/waldec/"
         " tests/*/pageserver/ tests/integration/recovery/ tests/unit/ground/ tests/releases.py safekeeper/log/"
-        f" {_HELPERS} control_plane/state/ local/state.py tests/fuzz/inline_redo tests/s3_store.py"
+        " control_plane/state/ local/state.py tests/fuzz/inline_redo tests/s3_store.py"
         " tests/aging/ mirror/",
         [
+            Part("aging", 4, "python -m tests.aging"),
             _folder("pageserver", 6),
             _folder("recovery", 22),
             _slow_units("pageserver", 6, "pageserver ground"),
-            Part("aging", 4, "python -m tests.aging"),
             Part("history-short", 3, "pytest -q tests/history"),
         ],
     ),
     "computes": Shard(
-        f"{_HELPERS} compute/ compute_host/ walproposer/ postgres_ext/neon/ pageserver/page_service/"
+        f"{_COMMON} compute/ compute_host/ walproposer/ postgres_ext/neon/ pageserver/page_service/"
         " tests/integration/compute/ tests/fuzz/page_mask",
-        [_folder("compute", 19)],
+        _split("compute", (5, 16), "compute_eviction restarts"),
     ),
     "connections": Shard(
         "compute_agent/ compute_host/ proxy/ neon_native/proxy/ compute/node/ control_plane/reconcile/ control_plane/nodes/"
-        f" {_HELPERS} tests/integration/endpoints/ tests/*/proxy/ tests/health/ admin/reports.py roles/monitoring/files/"
+        " tests/integration/endpoints/ tests/*/proxy/ tests/health/ admin/reports.py roles/monitoring/files/"
         " docs/operate/one-address.md"
         " admin/findings.py protocols/judgement.py protocols/node_status.py ground/disk_watch.py ground/disk_gate.py"
         " control_plane/proxy_api.py protocols/links.py pageserver/walreceiver/ tests/partitions/",
         [
-            _folder("endpoints", 24),
+            *_split("endpoints", (6, 18), "compute_agent failover"),
             _folder("proxy", 2),
             _slow_units("proxy", 1, "proxy"),
             Part("health", 12, "pytest -q --durations=5 -n 3 tests/health"),
@@ -145,27 +160,28 @@ SHARDS = {
     ),
     "control-plane": Shard(
         "control_plane/ compute/catalog/ compute/jobs/ postgres_ext/neon/privileges/ tests/integration/api/ pytest_plugin/"
-        f" {_HELPERS} tests/unit/control_plane/ tests/unit/reference/",
-        [_folder("api", 32), _slow_units("control-plane", 1, "control_plane reference")],
+        f" {_COMMON} tests/unit/control_plane/ tests/unit/reference/",
+        [*_split("api", (5, 27), "api_catalog api_restore owner"), _slow_units("control-plane", 1, "control_plane reference")],
     ),
     "clients": Shard(
-        f"{_HELPERS} control_plane/api/ control_plane/console/ proxy/https/ docs/guides/ tests/clients/",
-        [Part("published-clients", 13, "python -m tests.clients pytest -q --durations=5 tests/clients")],
+        "control_plane/api/ control_plane/console/ proxy/https/ docs/guides/ tests/clients/",
+        _split("published-clients", (4, 10), "neon_clients", "tests/clients", "python -m tests.clients pytest -q"),
     ),
     "manual": Shard(
         "admin/ local/ compat/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"
         " tools/ tests/integration/operator/ tests/manual/ tests/benchmarks/ tests/public_surface.txt tests/unit/test_",
-        [_folder("operator", 24), _slow_units("release", 2, "test_*.py")],
+        [*_split("operator", (4, 20), "admin lab"), _slow_units("release", 2, "test_*.py")],
     ),
     "backups": Shard(
-        f"{_HELPERS} admin/ wal/ pageserver/page_service/ pageserver/api/history_api.py safekeeper/api/http_api.py"
+        "admin/ wal/ pageserver/page_service/ pageserver/api/history_api.py safekeeper/api/http_api.py"
         " compute/datadir/clean_stop.py ground/storage/ tests/integration/backup/ docs/operate/backups.md",
         [_folder("backup", 4)],
     ),
     "following": Shard(
-        f"{_HELPERS} source/ neon_services/*follow* *first_copy* pageserver/ingest/ tests/*/follow/ docs/use/follow.md",
+        "source/ compute*follow* control_plane/*follow* admin/follow.py protocols/follow.py"
+        " pageserver/ingest/ tests/*/follow/ docs/use/follow.md",
         [
-            _folder("follow", 14),
+            *_split("follow", (4, 10), "cutover"),
             Part("differential-follow", 8, "python -m tests.differential --follow 25 --shrink 0"),
         ],
     ),
@@ -174,6 +190,7 @@ SHARDS = {
         " mirror/ ground/storage/ simulation/ tests/simulation/ tests/kept_seeds.toml control_plane/nodes/ protocols/links.py"
         " control_plane/proxy_api.py proxy/control_plane.py",
         [
+            Part("schedules-quick", 4, _FEW_SCHEDULES),
             Part("planted-bugs", 17, f"{_PYTEST} -m long tests/simulation"),
             Part("schedules", 18, _MORE_SCHEDULES),
             Part("link-states", 18, "python -m simulation.failover --schedules 512"),
@@ -182,8 +199,9 @@ SHARDS = {
     ),
     "differential": Shard(
         "compute/ compute_agent/ pageserver/ingest/ pageserver/page_service/ control_plane/api/ postgres_ext/neon/"
-        " tests/differential/ tests/support/",
+        " tests/differential/",
         [
+            Part("differential-quick", 3, f"python -m {_SHORT_DIFFERENTIAL}"),
             Part("differential-seeds", 8, f"{_MAKE} test-differential"),
             Part("differential-readers", 10, "python -m tests.differential --readers 12 --shrink 0"),
             Part("differential-regressions", 7, "pytest -q tests/differential"),
@@ -192,6 +210,7 @@ SHARDS = {
     "assertions": Shard(
         "postgres_ext/ compute/datadir/ compute/node/ wal/first_checkpoint.py wal/standby_start.py tests/support/server_",
         [
+            Part("cassert-quick", 4, f"{_WITH_ASSERTIONS} {_SHORT_DIFFERENTIAL}"),
             Part("suites-cassert", 18, f"{_WITH_ASSERTIONS} tests.suites --evicting"),
             Part("replicas-cassert", 12, f"{_WITH_ASSERTIONS} pytest -q tests/integration/compute/test_read_only.py"),
             Part("differential-cassert", 20, f"{_WITH_ASSERTIONS} tests.differential --readers 12 --shrink 0"),
@@ -201,12 +220,13 @@ SHARDS = {
     ),
     "sanitizers": Shard(
         "neon_native/ postgres_ext/waldec/ pageserver/read/ pageserver/layers/ pageserver/timeline/ tests/fuzz/ tests/races/",
-        [Part("fuzzers", 4, "pytest -q tests/fuzz"), Part("races", 2, "pytest -q tests/races")],
+        [Part("fuzzers", 6, "pytest -q tests/fuzz tests/races")],
     ),
     "postgres-16": _on_conda(16),
     "other-major": Shard(
         f"{_DIFFERS_BY_MAJOR} compute/node/pooler tests/suites/ tests/pgvector/",
         [
+            Part("suites-17", 6, "python -m tests.majors 17 tests.suites"),
             Part("suites-other-major", 12, "python -m tests.suites --other-release"),
             Part("history-other-major", 16, "python -m tests.history --other-release"),
             Part("processes-other-major", 26, f"{_MAKE} test-other-major"),
@@ -218,7 +238,7 @@ SHARDS = {
     "major-upgrades": Shard(
         "neon_services/*upgrade* tests/major_upgrade/ pageserver/read/eras.py ground/postgres_majors.py",
         [
-            Part("major-upgrade", 18, f"{_WITH_MAJORS} pytest -q tests/major_upgrade"),
+            *_split("major-upgrade", (6, 13), "upgrade", "tests/major_upgrade", f"{_WITH_MAJORS} pytest -q"),
             Part("differential-upgrade", 14, f"{_WITH_MAJORS} tests.differential --upgrades --shrink 0"),
         ],
     ),
@@ -237,6 +257,7 @@ SHARDS = {
     ),
     "deployment": _stories(
         f"{_DEPLOYMENT} docs/start/three-servers.md docs/operate/one-address.md",
+        "typed three_servers one_address drivers/ deploy.py interruptions host_state real_kernel client __",
         {"typed": 14, "three-servers": 18, "two-operators": 24, "runbooks-first-cluster": 14}
         | {"floating-address": 26, "load-balancer": 16}
         | {"interrupted-deploy": 40, "interrupted-removal": 40, "interrupted-restarts": 40},
@@ -244,20 +265,23 @@ SHARDS = {
     "upgrades": _stories(
         "roles/neon_services/ roles/postgres/ playbooks/update_postgres.yml */neon_artifact */neon_libraries */neon_install"
         " */neon_service */neon_sources compat/ tests/releases.py docs/operate/upgrade",
-        {"from-0.1.0": 32, "from-0.2.0": 30, "from-0.3.0": 30, "from-0.4.0": 30}
+        "released upgrade postgres majors debian",
+        {"from-0.4.0": 12, "from-0.1.0": 32, "from-0.2.0": 30, "from-0.3.0": 30}
         | {"upgrade": 18, "postgres": 18, "majors": 22, "debian": 26},
     ),
     "disasters": _stories(
         "roles/safekeeper/ roles/pageserver/ roles/nodes/ roles/compute_agent/ playbooks/recover.yml playbooks/remove_"
         " control_plane/reconcile/ safekeeper/copies/ *disk_"
         " mirror/ roles/bucket_mirror/ playbooks/encrypt.yml playbooks/rotate_",
-        {"recover": 18, "mirror-site": 26, "mirror-wipe": 12, "safekeepers": 18, "failover": 26, "servers": 24, "disks": 12},
+        "disks recover mirror safekeepers failover servers",
+        {"disks": 12, "recover": 18, "mirror-site": 26, "mirror-wipe": 12, "safekeepers": 18, "failover": 26, "servers": 24},
     ),
-    "scheduled-backups": _stories("roles/backup/ admin/backup/", {"backups": 12}),
+    "scheduled-backups": _stories("roles/backup/ admin/backup/", "backups", {"backups": 12}),
     "runbooks": _stories(
         "roles/monitoring/ roles/tokens/ roles/endpoint_certificate/ roles/remote_storage/ playbooks/*port.yml admin/"
         " docs/operate/ *metrics.py ground/auth.py ground/reload.py",
-        {"alerts-storage": 20, "alerts-endpoints": 18, "runbooks-hosts": 20, "runbooks-transfer": 12}
+        "alerts runbooks secrets",
+        {"runbooks-transfer": 12, "alerts-storage": 20, "alerts-endpoints": 18, "runbooks-hosts": 20}
         | {"secrets-s3": 12, "secrets-tokens": 16, "secrets-certificate": 12},
     ),
 }

@@ -5,6 +5,7 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Sequence
+from itertools import chain
 
 from tests.shards import PARTS, REPOSITORY, SHARDS, Part, choice
 
@@ -16,11 +17,18 @@ def run(parts: Sequence[Part], beside: Sequence[str] = ()) -> int:
     return subprocess.run(["tools/beside", *beside, *commands], cwd=REPOSITORY, check=False).returncode
 
 
+def explain(heading: str, paths: Sequence[str], parts: Sequence[Part]) -> None:
+    direct, imported = choice.called_for(paths), choice.reached_by_imports(paths)
+    print(f"{heading}: {', '.join(direct) or 'no shard'}" + (f"; by imports: {', '.join(imported)}" if imported else ""))
+    if left_out := [SHARDS[name].quick.name for name in direct + imported if SHARDS[name].quick not in parts]:
+        print(f'there is no time for: make shard SHARD="{" ".join(left_out)}"')
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.shards", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="SHARD", help="a shard, or a part of one")
     parser.add_argument("--all", action="store_true", help="every shard")
-    parser.add_argument("--affected", action="store_true", help="every shard that the working tree's changes call for")
+    parser.add_argument("--affected", action="store_true", help="the quick parts that the working tree's changes call for")
     parser.add_argument("--base", metavar="COMMIT", help="with --affected: what the changes are compared with")
     parser.add_argument("--list", action="store_true", help="only say what would run; alone, list the shards too")
     parser.add_argument("--beside", action="append", default=[], metavar="COMMAND", help="run this as one more part, first")
@@ -34,17 +42,20 @@ def main() -> int:
     try:
         if arguments.affected:
             base = arguments.base or choice.default_base(REPOSITORY)
-            names = choice.called_for(choice.working_paths(REPOSITORY, base))
-            print(f"compared with {base}, the working tree calls for: {', '.join(names) or 'no shard'}")
-        elif not (names := list(SHARDS) if arguments.all else arguments.names):
+            paths = choice.working_paths(REPOSITORY, base)
+            parts = choice.for_change(paths, REPOSITORY)
+            explain(f"compared with {base}, the working tree calls for", paths, parts)
+        elif names := list(SHARDS) if arguments.all else arguments.names:
+            named = (SHARDS[name].parts if name in SHARDS else [PARTS[name]] for name in names)
+            parts = list(dict.fromkeys(chain(*named)))
+        else:
             for name, shard in SHARDS.items() if arguments.list else ():
-                print(f"{name:15} {', '.join(f'{part.name} ({part.cost})' for part in shard.parts)}")
-            paths, turn = choice.recent_paths(REPOSITORY), choice.commit_number(REPOSITORY)
-            print(f"the recent commits call for: {', '.join(choice.called_for(paths, turn)) or 'no shard'}")
-            names = [part.name for part in choice.for_ci(paths, turn)]
+                print(f"{name:17} {', '.join(f'{part.name} ({part.cost})' for part in shard.parts)}")
+            paths = choice.recent_paths(REPOSITORY)
+            parts = choice.for_ci(paths, choice.commit_number(REPOSITORY))
+            explain("the recent commits call for", paths, parts)
     except subprocess.CalledProcessError:
         parser.error("git could not list the changes, for the reason above")
-    parts = list(dict.fromkeys(part for name in names for part in (SHARDS[name].parts if name in SHARDS else [PARTS[name]])))
     print(f"to run, about {sum(part.cost for part in parts)} minutes of one core:", *(part.name for part in parts), flush=True)
     return 0 if arguments.list else run(parts, arguments.beside)
 

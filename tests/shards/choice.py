@@ -1,20 +1,24 @@
-"""Which shards a change calls for, and which of their parts CI has time for. A commit gets the same on every machine."""
+"""Which shards a change calls for, and which of their parts there is time for. A commit gets the same on every machine."""
 
 import re
+import shlex
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import chain, zip_longest
 from pathlib import Path
 
 from tests.shards import SHARDS, Part
+from tests.shards.imports import importers
 
-#: Of the 70 minutes of one core that two cores have in CI's 35, ``make test`` takes 30.
-CI_COST_MAX = 40
-#: Only the first part of a kind may use this much of it: a clean machine also has to install packages and build images.
-_MARGIN = 6
+#: In minutes of one core, of which there are two. CI has 35 minutes, and ``make test`` takes 15; ``make affected`` has 20.
+CI_COST_MAX = 32
+AFFECTED_COST_MAX = 40
 #: CI does not know what was pushed together. So the commits of this time before a commit count as its change.
 RECENT_HOURS = 4
+#: Files of slow tests that need no other server or namespace.
+_PLAIN_TEST = re.compile(r"tests/(integration/\w+|console|health)/test_\w+\.py")
 _PATHS = ("--name-only", "--no-renames", "-z")  # a file that moves counts in both places
 
 
@@ -64,23 +68,39 @@ def called_for(paths: Sequence[str], turn: int = 0) -> list[str]:
     return sorted((name for name in _rotated(list(SHARDS), turn) if name in weights), key=lambda name: -weights[name])
 
 
-def for_ci(paths: Sequence[str], turn: int) -> list[Part]:
-    """One part of each kind that is called for; then the shards take turns while their parts fit."""
-    names = called_for(paths, turn)
-    waiting = {name: _rotated(SHARDS[name].parts, turn) for name in names}
-    chosen: list[Part] = []
+def reached_by_imports(paths: Sequence[str], turn: int = 0) -> list[str]:
+    """The other shards with a file that imports one of the paths, directly or through helpers that belong to no shard."""
+    found: set[str] = set()
+    waiting = list(set(paths))
+    while waiting:
+        new = importers(waiting.pop()) - found
+        found |= new
+        waiting += (path for path in new if not called_for([path]))
+    direct = called_for(paths)
+    return [name for name in called_for(sorted(found), turn) if name not in direct]
 
-    def take(name: str, reserve: int = 0) -> bool:
-        left = CI_COST_MAX - reserve - sum(part.cost for part in chosen)
-        if part := next((part for part in waiting[name] if part.cost <= left), None):
-            waiting[name].remove(part)
-            chosen.append(part)
-        return part is not None
 
-    # of each kind, its most affected shard
-    first = list({SHARDS[name].kind: name for name in reversed(names) if SHARDS[name].kind}.values())
-    while first:
-        take(first.pop(), reserve=sum(min(part.cost for part in waiting[later]) for later in first))
-    while names:
-        names = [name for name in names if take(name, reserve=_MARGIN)]
+def _filled(chosen: list[Part], candidates: Iterable[Part], cost_max: int) -> list[Part]:
+    for part in candidates:
+        if part not in chosen and sum(other.cost for other in chosen) + part.cost <= cost_max:
+            chosen = [*chosen, part]
     return chosen
+
+
+def for_change(paths: Sequence[str], repository: Path) -> list[Part]:
+    """The quick part of every shard of the paths, the changed tests, and the importers' quick parts that there is time for."""
+    chosen = [SHARDS[name].quick for name in called_for(paths)]
+    tests = [path for path in sorted(set(paths)) if _PLAIN_TEST.fullmatch(path) and (repository / path).exists()]
+    if tests := [path for path in tests if not any(path in part.command for part in chosen)]:
+        chosen.append(Part("changed-tests", 2 * len(tests), shlex.join(["pytest", "-q", *tests])))
+    return _filled(chosen, (SHARDS[name].quick for name in reached_by_imports(paths)), AFFECTED_COST_MAX)
+
+
+def for_ci(paths: Sequence[str], turn: int) -> list[Part]:
+    """What fits, in this order: the quick parts, one of each kind first; the other parts in rotation; those of importers."""
+    shards = [SHARDS[name] for name in called_for(paths, turn)]
+    of_each_kind = {shard.kind: shard for shard in reversed(shards) if shard.kind}.values()
+    quick = (shard.quick for shard in (*of_each_kind, *shards))
+    others = filter(None, chain(*zip_longest(*(_rotated(shard.parts[1:], turn) for shard in shards if shard.parts[1:]))))
+    imported = (SHARDS[name].quick for name in reached_by_imports(paths, turn))
+    return _filled([], chain(quick, others, imported), CI_COST_MAX)

@@ -12,6 +12,7 @@ import pytest
 from tests.shards import PARTS, REPOSITORY, SHARDS, Part, Shard, choice
 from tests.shards import __main__ as command
 from tests.stories import __main__ as stories
+from tests.stories import deployed
 
 TESTS = REPOSITORY / "tests"
 COMMANDS = "\n".join(part.command for part in PARTS.values())
@@ -77,7 +78,7 @@ def test_every_pattern_names_a_file() -> None:
         ("postgres_ext/neon/cache/evict.c", "suites|suites-evicting|history"),
         ("neon_native/lane/loop.c", "suites|suites-evicting|history"),
         ("roles/mesh/tasks/main.yml", "story-.*"),
-        ("neon_services/control_plane/console/static/app.js", "browser"),
+        ("neon_services/control_plane/console/static/app.js", "browser-quick"),
     ],
 )
 def test_a_change_brings_its_kind_of_test_however_much_else_changed(path: str, expected: str) -> None:
@@ -92,16 +93,66 @@ def test_a_change_brings_its_kind_of_test_however_much_else_changed(path: str, e
 def test_ci_runs_nothing_that_the_change_does_not_call_for() -> None:
     assert choice.for_ci(["LICENSE"], 3) == []
     for turn in TURNS:
-        assert set(choice.for_ci(["neon_services/consensus/acceptor.py"], turn)) <= {
-            *SHARDS["safekeepers"].parts,
-            *SHARDS["simulation"].parts,
-        }
+        chosen = choice.for_ci(["neon_native/proxy/relay.c"], turn)
+        assert set(chosen) <= {part for name in ("pages", "connections", "sanitizers") for part in SHARDS[name].parts}
 
 
-def test_ci_can_reach_every_part() -> None:
+def test_ci_reaches_every_part_that_fits_beside_its_quick_part() -> None:
     paths = set(map(example_of, PATTERNS))
-    reached = {part.name for path in paths for turn in TURNS for part in choice.for_ci([path], turn)}
-    assert PARTS.keys() - reached == set()
+    reached = {part for path in paths for turn in TURNS for part in choice.for_ci([path], turn)}
+    fitting = {part for shard in SHARDS.values() for part in shard.parts if part.cost + shard.quick.cost <= choice.CI_COST_MAX}
+    assert {part.name for part in fitting - reached} == set()
+
+
+def test_a_change_of_any_one_file_runs_its_quick_parts_within_the_budget() -> None:
+    too_long = {}
+    for path in {tuple(choice.called_for([path])): path for path in FILES}.values():
+        parts = choice.for_change([path], REPOSITORY)
+        assert {SHARDS[name].quick for name in choice.called_for([path])} <= set(parts)
+        if (cost := sum(part.cost for part in parts)) > choice.AFFECTED_COST_MAX:
+            too_long[path] = cost
+    assert too_long == {}
+
+
+def test_a_large_change_loses_no_quick_part() -> None:
+    assert {shard.quick for shard in SHARDS.values()} <= set(choice.for_change(list(map(example_of, PATTERNS)), REPOSITORY))
+
+
+@pytest.mark.parametrize(
+    ("path", "shard", "chosen"),
+    [
+        ("neon_services/ground/lsn.py", "pages", True),
+        ("neon_services/mirror/follower.py", "following", False),
+        ("tests/support/follow_support.py", "following", True),
+        ("tests/support/follow_support.py", "safekeepers", False),
+        ("tests/support/loop_disk.py", "connections", True),
+    ],
+)
+def test_python_files_call_for_the_shards_that_import_them(path: str, shard: str, chosen: bool) -> None:
+    assert (SHARDS[shard].quick in choice.for_change([path], REPOSITORY)) == chosen
+
+
+def test_a_changed_test_runs_unless_it_was_deleted() -> None:
+    changed, deleted = "tests/integration/compute/test_slots.py", "tests/integration/compute/test_gone.py"
+    commands = " ".join(part.command for part in choice.for_change([changed, deleted], REPOSITORY))
+    assert changed in commands and deleted not in commands
+
+
+def test_parts_name_only_files_that_exist() -> None:
+    assert [path for path in re.findall(r"tests/[\w/]+\.py", COMMANDS) if path not in FILES] == []
+
+
+def test_a_copy_of_deployed_hosts_is_named_by_all_that_is_deployed(tmp_path: Path) -> None:
+    def after_writing(path: str) -> str:
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        with (tmp_path / path).open("a") as file:
+            file.write("x")
+        return deployed.content(tmp_path)
+
+    paths = ["site.yml", "roles/a/tasks/main.yml", "neon_services/a.py", "postgres_ext/a.c", "requirements.lock"] * 2
+    names = list(map(after_writing, paths))
+    assert len(set(names)) == len(paths)
+    assert {*map(after_writing, ("docs/a.md", "README.md", "tests/a.py", "build/a", "roles/__pycache__/a"))} == {names[-1]}
 
 
 def test_changes_are_read_from_the_history_and_the_working_tree(tmp_path: Path) -> None:
