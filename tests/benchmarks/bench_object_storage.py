@@ -22,9 +22,9 @@ from neon_services.pageserver.maintenance.repair import scrub_timeline
 from neon_services.safekeeper.offload.partial_backup import back_up_partial, collect_garbage, send_partial
 from neon_services.safekeeper.offload.wal_backup import upload_segment
 from neon_services.storage_scrubber.probe import probe
-from tests.integration.recovery.test_recovered_elsewhere import services
 from tests.s3_store import ENVIRONMENT, Store, running_store, slow_bucket
 from tests.support.cluster import SCRIPTS
+from tests.support.epoch_support import services
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
 from tests.unit.safekeeper.offload import support
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from neon_services.ground.auth import Scope
 from neon_services.local import services
 from tests.health.world import pids_of
-from tests.integration.endpoints.test_hangs import frozen
 from tests.support.cluster import descendants, titled
+from tests.support.freezing import frozen
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,6 @@
 """Postgres's regression database after our upgrade is what stock pg_upgrade makes of a full copy."""
 
 import asyncio
-import json
 import shutil
 
 import psycopg
@@ -17,7 +16,7 @@ from tests.suites.servers import Server
 from tests.suites.sources import fetch_tests
 from tests.support.control_plane_support import running_whole
 from tests.support.exported import unpack
-from tests.support.upgrade_support import Upgradable, run_client
+from tests.support.upgrade_support import Upgradable, run_client, server_of, succeed
 from tests.waiting import is_running, wait_until
 
 pytestmark = pytest.mark.long
@@ -36,18 +35,6 @@ do $$declare found text; begin
 end$$"""
 _WRITES = """update tenk1 set unique2 = unique2 + 20000 where unique1 % 3 = 0; delete from onek where ten = 3;
 insert into array_index_op_test select * from array_index_op_test; insert into quad_point_tbl select p from kd_point_tbl"""
-
-
-def server_of(project, major, branch=None):
-    endpoint_id = project.work("start", branch)["endpoint"]["id"]
-    directory = project.whole.control.agent.directory / endpoint_id
-    return Server(major, directory, json.loads(directory.with_suffix(".json").read_text())["compute_agent"]["first_port"])
-
-
-def succeed(server, *command):
-    done = server.run(*command)
-    assert done.returncode == 0, done.stdout[-3000:]
-    return done.stdout
 
 
 def psql(server, statement):

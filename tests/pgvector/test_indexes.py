@@ -3,8 +3,8 @@
 import psycopg
 import pytest
 
-from tests.integration.endpoints.test_endpoint_cache import Endpoint
 from tests.support.control_plane_support import running_whole
+from tests.support.endpoint_support import Endpoint
 
 pytestmark = pytest.mark.long
 

@@ -189,3 +189,8 @@ def import_project(whole: Whole, data: Path) -> str:
         "project_id"
     ]
     return project_id
+
+
+def restart(member):
+    member.process.start()
+    services.wait_ready(member.process, f"{member.url}/v1/status")

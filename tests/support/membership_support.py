@@ -1,15 +1,19 @@
 """Timelines with members on real safekeepers, and requests that copy them."""
 
+import json
 import urllib.error
 import urllib.request
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
+from prometheus_client.parser import text_string_to_metric_families
 
 from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn, format_lsn
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration, SafekeeperId
+from tests.support.cluster import Cluster
 from tests.support.safekeeper_support import Node, ScriptedProposer
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
@@ -61,3 +65,31 @@ def present(node: Node, ttid: TenantTimelineId) -> bool:
         assert error.code == 404, error.msg
         return False
     return True
+
+
+def write_row(cluster: Cluster) -> Path:
+    path = cluster.base / "row.json"
+    addresses = [
+        {"id": s.id, "host": "127.0.0.1", "pg_port": s.pg_port, "http_url": f"http://127.0.0.1:{s.http_port}"}
+        for s in cluster.safekeepers
+    ]
+    ids = {"tenant_id": str(cluster.tenant), "timeline_id": str(cluster.timeline)}
+    sets = {"generation": 1, "sk_set": [1, 2, 3], "new_sk_set": None, "pending_exclude": []}
+    path.write_text(json.dumps({**ids, **sets, "safekeepers": addresses}))
+    return path
+
+
+def scrape(url: str) -> dict[str, list[Any]]:
+    """Samples by name; a metric that has none yet is there with an empty list."""
+    with urllib.request.urlopen(url, timeout=10) as answer:
+        text = answer.read().decode()
+    found: dict[str, list[Any]] = {}
+    for family in text_string_to_metric_families(text):
+        if family.type == "histogram":
+            found[family.name] = [sample for sample in family.samples if sample.name.endswith("_count")]
+            continue
+        for sample in family.samples:
+            found.setdefault(sample.name, []).append(sample)
+        if not family.samples:
+            found[family.name + ("_total" if family.type == "counter" else "")] = []
+    return found

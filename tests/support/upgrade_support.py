@@ -1,8 +1,10 @@
 """Projects that are upgraded through the API."""
 
+import json
 import subprocess
 
 from neon_services.local.services import POSTGRES
+from tests.suites.servers import Server
 from tests.support.api_support import ApiProject
 from tests.waiting import wait_until
 
@@ -39,4 +41,16 @@ class Upgradable(ApiProject):
 def run_client(major, program, *arguments, **options):
     done = subprocess.run([POSTGRES / f"{major}/bin/{program}", *arguments], capture_output=True, text=True, **options)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    return done.stdout
+
+
+def server_of(project, major, branch=None):
+    endpoint_id = project.work("start", branch)["endpoint"]["id"]
+    directory = project.whole.control.agent.directory / endpoint_id
+    return Server(major, directory, json.loads(directory.with_suffix(".json").read_text())["compute_agent"]["first_port"])
+
+
+def succeed(server, *command):
+    done = server.run(*command)
+    assert done.returncode == 0, done.stdout[-3000:]
     return done.stdout

@@ -1,5 +1,6 @@
 """A client that keeps its own log of acknowledgements, and checks of pgbench's invariants."""
 
+import subprocess
 import threading
 import time
 from typing import Any
@@ -76,3 +77,35 @@ def check_pgbench_invariants(compute: Compute) -> dict[str, Any]:
     accounts, tellers, branches, history, transactions, rows = row
     assert accounts == tellers == branches == history, f"balances differ: {row}"
     return {"transactions": transactions, "accounts": rows}
+
+
+class Load:
+    """pgbench in a thread; its result or its failure."""
+
+    def __init__(self, compute: Compute, seconds: int, clients: int = 8) -> None:
+        self.output = ""
+        self.failure: BaseException | None = None
+        arguments = ("-n", "-c", str(clients), "-j", "2", "-T", str(seconds))
+        self._thread = threading.Thread(target=self._run, args=(compute, arguments, seconds + 180), daemon=True)
+        self._thread.start()
+
+    def _run(self, compute: Compute, arguments: tuple[str, ...], timeout: float) -> None:
+        try:
+            self.output = compute.pgbench(*arguments, timeout=timeout)
+        except BaseException as error:
+            self.failure = error
+
+    def finish(self, timeout: float = 240.0) -> str:
+        """Wait for the end; raises what pgbench failed with."""
+        self._thread.join(timeout)
+        assert not self._thread.is_alive(), "pgbench did not end"
+        if self.failure is not None:
+            raise self.failure
+        return self.output
+
+
+def dump(compute: Compute) -> str:
+    """pg_dumpall of a compute, without the lines that differ from run to run."""
+    command = [compute.cluster.binary("pg_dumpall"), "-h", "127.0.0.1", "-p", str(compute.port), "-U", "cloud_admin"]
+    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=300, env={"PGPASSWORD": "cloud_admin"})
+    return "\n".join(line for line in done.stdout.splitlines() if not line.startswith(("\\restrict", "\\unrestrict")))

@@ -17,9 +17,9 @@ from neon_services.protocols import pgwire
 from neon_services.protocols.safekeeper_messages import AppendRequest, parse_append_response
 from tests.unit.pageserver.ingest.wal_builder import START as INGEST_START
 from tests.unit.pageserver.ingest.wal_builder import empty_timeline
-from tests.unit.safekeeper.streams.test_append_lane import SEGMENT, START, Node
+from tests.unit.safekeeper.streams.support import SEGMENT, START, Node
 from tests.unit.safekeeper.walmaker import WalMaker
-from tests.unit.test_former_programs import ids, old
+from tests.unit.source_support import ids, old
 from tests.unit.wal.stock_postgres import PORT, stock_postgres
 from tests.unit.walproposer.proposer_harness import ProposerHarness, run
 

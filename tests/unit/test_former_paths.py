@@ -20,7 +20,7 @@ import pytest
 from neon_services.compat.former_paths import ALIASES
 from neon_services.compat.tables import REMOVED
 from tests.releases import RELEASES, REPOSITORY, WITH_PUBLIC_NAMES, released_tree
-from tests.unit.test_imports import imported_names
+from tests.unit.source_support import imported_names
 
 #: A later release put another field of the same type at a position, so only calls by keyword keep their meaning.
 REORDERED = {"neon_services.consensus.proposer.Member", "neon_services.wal.xact.XactRecord"}

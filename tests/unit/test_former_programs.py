@@ -18,6 +18,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from tests.unit.source_support import ids, old
+
 START = 0x0100_0028
 PROGRAMS = {}
 
@@ -26,15 +28,6 @@ def program(function):
     """A program gets an empty directory, and yields what it observes."""
     PROGRAMS[function.__name__] = function
     return function
-
-
-def old(path):
-    return import_module(f"neon_services.{path}")
-
-
-def ids():
-    names = old("ground.ids")
-    return old("pageserver.shard").TenantShardId(names.TenantId(bytes(range(16)))), names.TimelineId(bytes(15) + b"\7")
 
 
 def environment(remote=None):

@@ -1,11 +1,10 @@
 """Imports go downward only, between packages and within them; a service imports no other service."""
 
-import ast
-import gc
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from tests.unit.source_support import imported_names
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 #: From the ground up. A package may import those to its left.
@@ -33,18 +32,6 @@ PACKAGES = (*LAYERS, *SERVICES, *TOOLS, *READERS)
 FOLDERS = sorted(
     str(path.parent.relative_to(REPOSITORY / "neon_services")) for path in REPOSITORY.glob("neon_services/*/**/__init__.py")
 )
-
-
-def imported_names(path: Path) -> Iterator[str]:
-    """The full name of all that a file imports with ``from``, also inside functions and for types only."""
-    gc.disable()  # CPython 3.11.2 raises a SystemError when it collects garbage inside ast.parse
-    try:
-        tree = ast.parse(path.read_text())
-    finally:
-        gc.enable()
-    for node in ast.walk(tree):
-        if isinstance(node, ast.ImportFrom) and node.module is not None:
-            yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
 def imported(path: Path) -> list[tuple[str, ...]]:

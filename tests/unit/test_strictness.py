@@ -125,3 +125,9 @@ def test_commands_that_run_beside_each_other_must_all_pass(statuses: tuple[int, 
     commands = [f"echo {number}; exit {status}" for number, status in enumerate(statuses)]
     done = subprocess.run([REPOSITORY / "tools/beside", *commands], text=True, capture_output=True, timeout=60, check=False)
     assert (done.returncode, done.stdout) == (max(statuses), "0\n1\n2\n3\n")
+
+
+def test_nothing_imports_from_a_file_of_tests() -> None:
+    """What tests share belongs in tests/support, or in a support.py beside them."""
+    imports = re.compile(r"(?m)^ *(from|import) tests\..*\btest_\w+")
+    assert [path for path in REPOSITORY.glob("tests/**/*.py") if imports.search(path.read_text())] == []

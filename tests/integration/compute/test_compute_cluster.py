@@ -7,19 +7,12 @@ import psycopg
 import pytest
 
 from neon_services.compute.node.node import SUPERSEDED
-from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import XLOG_BLCKSZ, parse_lsn
 from tests import seeds
+from tests.integration.compute.support import branch
 from tests.support.cluster import Cluster, Compute, http, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
-
-
-def branch(cluster: Cluster, name: str, lsn: str | None = None) -> Compute:
-    """A compute on a new branch of the main timeline, so that tests do not disturb each other."""
-    timeline = TimelineId.generate()
-    cluster.create_timeline(timeline, ancestor=cluster.timeline, lsn=lsn)
-    return cluster.make_compute(name, timeline)
 
 
 def end(compute: Compute) -> None:

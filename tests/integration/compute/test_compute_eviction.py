@@ -1,56 +1,20 @@
 """A database that is larger than the compute's cache."""
 
-import shutil
-import subprocess
-import tempfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 
 import psycopg
 import pytest
 
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
-from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import parse_lsn
-from tests.support.cluster import LIBRARIES, REPOSITORY, make_directory, wait_until
-from tests.support.full_disk import mount
+from tests.integration.compute.support import LIMIT_MB, ROWS, built_with
+from tests.integration.compute.support import make as make
+from tests.support.cluster import wait_until
 from tests.support.io_methods import each_io_method
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
-
-LIMIT_MB = 16
-SMALL = {"neon.cache_limit": f"{LIMIT_MB}MB", "shared_buffers": "1MB", "autovacuum": "off"}
-ROWS = "select g as id, 0 as n, repeat(md5(g::text), 28) as filler from generate_series(1, {}) g"  # 8 to a page
-
-
-@pytest.fixture
-def make(cluster):
-    made = []
-
-    def make(disk_mb=0, libraries=LIBRARIES, may_panic=False, **settings):
-        timeline = TimelineId.generate()
-        cluster.create_timeline(timeline, ancestor=cluster.timeline)
-        compute = cluster.make_compute(f"c{str(timeline)[:8]}", timeline, **SMALL | settings)
-        if disk_mb:
-            make_directory(compute.process.directory)
-            assert mount(compute.process.directory, f"size={disk_mb}m")
-            subprocess.run(["chown", "postgres:", compute.process.directory], check=True)
-        compute.process.environment["NEON_LIB_DIR"] = str(libraries)
-        made.append((compute, disk_mb, may_panic))
-        compute.start()
-        return compute
-
-    yield make
-    for compute, disk_mb, may_panic in made:
-        compute.kill_everything()
-        if disk_mb:
-            subprocess.run(["umount", "-l", compute.process.directory], check=True)
-        if may_panic:
-            continue
-        assert "PANIC" not in compute.process.log.read_text()
-        assert 'worker "neon cache"' not in compute.process.log.read_text().split("shutdown request")[0]
 
 
 def cache(compute):
@@ -199,22 +163,6 @@ PLANTED = {
         read_while_it_is_evicted,
     ),
 }
-
-
-def built_with(cluster, changes):
-    """A directory of libraries whose neon.so has these changes."""
-    directory = Path(tempfile.mkdtemp(dir=cluster.base))
-    directory.chmod(0o755)
-    shutil.copytree(LIBRARIES / f"pg{cluster.major}", directory / f"pg{cluster.major}", ignore=shutil.ignore_patterns("neon.*"))
-    (directory / "native").symlink_to(LIBRARIES / "native")
-    sources = shutil.copytree(REPOSITORY / "postgres_ext/neon", directory / "neon")
-    for name, old, new in changes:
-        text = (sources / name).read_text()
-        assert text.count(old) == 1, old
-        (sources / name).write_text(text.replace(old, new))
-    build = ["make", "-s", "-j2", f"OUT={directory}/pg{cluster.major}", f"PG_CONFIG={cluster.binary('pg_config')}", "CC=cc -w"]
-    subprocess.run([*build, "NEON_EXTRA_CFLAGS=-O0 -g0"], cwd=sources, check=True)
-    return directory
 
 
 @pytest.mark.long

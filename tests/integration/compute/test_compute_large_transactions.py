@@ -6,13 +6,12 @@ from functools import partial
 import psycopg
 import pytest
 
-from tests.integration.compute import test_compute_eviction
-from tests.integration.compute.test_compute_eviction import ROWS, built_with
+from tests.integration.compute.support import ROWS, built_with
+from tests.integration.compute.support import make as make
 from tests.support.cluster import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
-make = test_compute_eviction.make
 TINY = {"neon.cache_limit": "8MB"}
 FILLER = "repeat(md5(g::text), 28)"
 

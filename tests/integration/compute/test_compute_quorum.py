@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 from neon_services.ground.ids import TimelineId
-from tests.integration.compute.test_compute_eviction import built_with
+from tests.integration.compute.support import built_with
 from tests.support.cluster import PASSWORD, USER, Cluster, Compute, wait_until
 from tests.support.compute_fixture import SUPERUSER, Database, run, running_stock
 from tests.waiting import is_running

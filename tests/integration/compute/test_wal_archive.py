@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import psycopg
 import pytest
 
-from tests.integration.compute.test_compute_cluster import branch
+from tests.integration.compute.support import branch
 from tests.support.cluster import make_directory, wait_until
 from tests.support.compute_fixture import run
 

@@ -10,7 +10,6 @@ import urllib.error
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 import psycopg
@@ -21,67 +20,11 @@ from neon_services.ground.ids import TimelineId
 from neon_services.local import services
 from neon_services.local.processes import give_to_services, make_directory
 from tests.credentials import Authority, TokenKey
-from tests.ports import first_agent_port
-from tests.support.cluster import PASSWORD, Cluster, Process, descendants, free_port, http, wait_until
+from tests.support.cluster import PASSWORD, Cluster, descendants, free_port, http, wait_until
+from tests.support.endpoint_support import Agent, query
 from tests.waiting import is_running
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
-
-
-class Agent:
-    """A compute agent and its API."""
-
-    def __init__(self, cluster: Cluster, *options: str, token: str | None = None) -> None:
-        self.cluster, self.token = cluster, token
-        http_port = free_port()
-        self.url = f"http://127.0.0.1:{http_port}/v1"
-        self.process: Process = services.compute_agent(cluster.base, http_port, first_agent_port(), *options)
-
-    def start(self) -> None:
-        self.process.start()
-        services.wait_ready(self.process, f"{self.url}/status")
-
-    def wake(
-        self,
-        endpoint: str,
-        timeline: TimelineId | None = None,
-        timeout_s: int = -1,
-        storage: dict[str, Any] | None = None,
-        **settings: str,
-    ) -> dict[str, Any]:
-        """PUT the endpoint; the answer."""
-        storage = self.cluster.storage_of(timeline or self.cluster.timeline) | (storage or {})
-        config = services.compute_config(storage, PASSWORD, settings)
-        major = self.cluster.major
-        body = {"config": config, "pg_version": major, "compute_units": 1.0, "suspend_timeout_seconds": timeout_s}
-        return http("PUT", f"{self.url}/endpoint/{endpoint}", body, timeout=90, token=self.token)
-
-    def look(self, endpoint: str) -> dict[str, Any]:
-        return http("GET", f"{self.url}/endpoint/{endpoint}")
-
-    def suspend(self, endpoint: str) -> dict[str, Any]:
-        return http("POST", f"{self.url}/endpoint/{endpoint}/suspend", timeout=90)
-
-    def delete(self, endpoint: str) -> None:
-        http("DELETE", f"{self.url}/endpoint/{endpoint}", timeout=90)
-
-    def directory(self, endpoint: str) -> Path:
-        return self.process.directory / endpoint
-
-    def pids(self, endpoint: str) -> tuple[int, int]:
-        """compute_ctl and postmaster."""
-        ctl = int((self.directory(endpoint) / "pgdata.lock").read_text())
-        return ctl, int((self.directory(endpoint) / "pgdata/postmaster.pid").read_text().split()[0])
-
-
-def query(endpoint: dict[str, Any], sql: str) -> list[tuple[Any, ...]]:
-    """Rows of one statement, over TCP."""
-    with psycopg.connect(
-        host=endpoint["host"], port=endpoint["port"], user=services.SUPERUSER, password=PASSWORD, dbname="postgres",
-        autocommit=True, connect_timeout=10,
-    ) as session:  # fmt: skip
-        cursor = session.execute(sql)  # type: ignore[call-overload]
-        return cursor.fetchall() if cursor.description else []
 
 
 @pytest.fixture(scope="module")

@@ -1,15 +1,12 @@
 """Endpoints by the API: their size, and what a wake finds of their cache."""
 
-import re
-import urllib.request
-
 import psycopg
 import pytest
 
 from neon_services.compute.catalog.privileges import LOGICAL_ROLE
 from neon_services.compute_agent.log_files import START
 from tests.support.api_support import ApiProject
-from tests.support.control_plane_support import Project
+from tests.support.endpoint_support import Endpoint
 from tests.waiting import wait_until
 
 pytestmark = [
@@ -19,38 +16,6 @@ pytestmark = [
 ]
 
 ROWS = "select g as id, 0 as n, repeat(md5(g::text), 28) as filler from generate_series(1, {}) g"  # 8 to a page
-
-
-class Endpoint:
-    def __init__(self, whole, name):
-        self.whole, self.project = whole, Project(whole, name)
-        self.id = self.project.endpoint()["id"]
-        self.query = self.project.query
-
-    def call(self, method, path="", body=None):
-        return self.project.api(method, f"{self.project.path}/endpoints/{self.id}{path}", body)["endpoint"]
-
-    def resize(self, low, high):
-        return self.call("PATCH", body={"endpoint": {"autoscaling_limit_min_cu": low, "autoscaling_limit_max_cu": high}})
-
-    def show(self, *names):
-        return self.query("select " + ", ".join(f"current_setting('{name}')" for name in names))[0]
-
-    def metric(self, name):
-        self.call("GET")  # the agent asks its computes
-        with urllib.request.urlopen(f"{self.whole.control._agent_url}/metrics") as answer:
-            found = re.search(rf'^compute_agent_{name}(?:{{endpoint_id="{self.id}"}})? (\S+)$', answer.read().decode(), re.M)
-        return float(found[1])
-
-    def fetched_by(self, sql, rows):
-        self.query("select 1")
-        before = self.metric("endpoint_fetched_pages")
-        assert self.query(sql) == rows
-        return self.metric("endpoint_fetched_pages") - before
-
-    @property
-    def parked(self):
-        return self.whole.base / "compute_agent" / f"_parked.{self.id}"
 
 
 @pytest.fixture

@@ -16,9 +16,9 @@ from neon_services.control_plane.reconcile.running_notes import read_running
 from neon_services.ground.net import parse_endpoint
 from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.local import services
-from tests.integration.endpoints.test_hangs import frozen
 from tests.support.cluster import descendants, wait_until
 from tests.support.failover_support import Served, metric, running_redundant
+from tests.support.freezing import frozen
 from tests.support.histories import Clients
 
 _TABLES = """

@@ -1,9 +1,7 @@
 """A process that hangs is a failure like one that dies, and holds up no stop."""
 
 import contextlib
-import os
 import re
-import signal
 import subprocess
 import urllib.request
 from pathlib import Path
@@ -15,24 +13,10 @@ from neon_services.ground.auth import Scope
 from neon_services.local.processes import descendants
 from neon_services.local.services import http
 from tests.support.api_support import ApiProject
+from tests.support.freezing import frozen
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster, pytest.mark.long]
-
-
-def send(number, pids):
-    for pid in pids:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, number)
-
-
-@contextlib.contextmanager
-def frozen(*pids):
-    send(signal.SIGSTOP, pids)
-    try:
-        yield
-    finally:
-        send(signal.SIGCONT, pids)
 
 
 def directory(whole, project):

@@ -20,6 +20,7 @@ from tests import seeds
 from tests.support.cluster import LIBRARIES, Cluster, Compute, make_directory, running_cluster
 from tests.support.cluster import http as request
 from tests.support.histories import Clients
+from tests.support.membership_support import write_row
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
@@ -111,18 +112,6 @@ class Operator:
                         self._start_anew()
         except BaseException as error:
             self.failure = error
-
-
-def write_row(cluster: Cluster) -> Path:
-    path = cluster.base / "row.json"
-    addresses = [
-        {"id": s.id, "host": "127.0.0.1", "pg_port": s.pg_port, "http_url": f"http://127.0.0.1:{s.http_port}"}
-        for s in cluster.safekeepers
-    ]
-    ids = {"tenant_id": str(cluster.tenant), "timeline_id": str(cluster.timeline)}
-    sets = {"generation": 1, "sk_set": [1, 2, 3], "new_sk_set": None, "pending_exclude": []}
-    path.write_text(json.dumps({**ids, **sets, "safekeepers": addresses}))
-    return path
 
 
 def migrate(row: Path, *options: str) -> tuple[int, str]:

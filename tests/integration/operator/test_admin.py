@@ -24,7 +24,7 @@ from tests.manual.shell import Shell
 from tests.releases import RELEASES, released_tree
 from tests.support.cluster import free_port, http
 from tests.support.compute_fixture import running_stock
-from tests.support.control_plane_support import Project
+from tests.support.control_plane_support import Project, restart
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.own_cluster]
@@ -53,11 +53,6 @@ def rows(shell, command):
 
 def placement(shell, project="shop"):
     return next(row for row in rows(shell, "neon-admin timelines") if row["project"] == project)
-
-
-def restart(member):
-    member.process.start()
-    services.wait_ready(member.process, f"{member.url}/v1/status")
 
 
 @contextlib.contextmanager

@@ -10,10 +10,9 @@ import pytest
 from neon_services.ground.auth import Scope
 from neon_services.local import services
 from neon_services.local.processes import SCRIPTS
-from tests.integration.operator.test_admin import restart
 from tests.manual import documented
 from tests.manual.shell import Shell
-from tests.support.control_plane_support import running_whole
+from tests.support.control_plane_support import restart, running_whole
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.proxy.test_proxy_driver import PACKAGES
 from tests.manual import documented
 from tests.manual.shell import Shell
 from tests.releases import REPOSITORY
+from tests.support.https_support import PACKAGES
 from tests.support.local_support import execute
 from tests.support.local_support import local as local
 

@@ -8,11 +8,11 @@ import pytest
 
 from neon_services.ground.auth import KeyRing, Scope
 from neon_services.local.certificates import Authority
-from tests.integration.membership.test_migrate_compute import write_row
 from tests.manual import REPOSITORY, documented
 from tests.manual.shell import Shell
 from tests.simulation.planted import PLANTED
 from tests.support.cluster import free_port, http, temporary_cluster
+from tests.support.membership_support import write_row
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]

@@ -11,13 +11,8 @@ import pytest
 from neon_services.ground.ids import TimelineId
 from tests.support.cluster import Cluster, Compute
 from tests.support.compute_fixture import SOURCE_SQL, Database, run, running_stock
+from tests.support.pageserver_support import put
 from tests.waiting import wait_until
-
-
-def put(cluster: Cluster, timeline: TimelineId, content: Any) -> None:
-    url = f"{cluster.pageserver_api}/v1/tenant/{cluster.tenant}/timeline/{timeline}/import_basebackup"
-    with urllib.request.urlopen(urllib.request.Request(url, content, method="PUT"), timeout=300) as answer:
-        assert answer.status == 201
 
 
 def backup(old: Database) -> "subprocess.Popen[bytes]":

@@ -12,9 +12,8 @@ import pytest
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import parse_lsn
 from tests import seeds
-from tests.integration.recovery.test_whole_system import Load, amcheck, dump
 from tests.support.cluster import Cluster, http, running_cluster, wait_until
-from tests.support.workload import AcknowledgedWriter, check_pgbench_invariants
+from tests.support.workload import AcknowledgedWriter, Load, check_pgbench_invariants, dump
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 
@@ -87,4 +86,4 @@ def test_killed_again_and_again_with_small_layers(cluster: Cluster) -> None:
     fresh.start()
     assert dump(fresh) == expected
     check_pgbench_invariants(fresh)
-    amcheck(fresh)
+    fresh.amcheck()

@@ -1,12 +1,12 @@
 """An operator checks the bucket of a running cluster, damages are named, and the pageserver mends what it can."""
 
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import SCRIPTS, Cluster, http, temporary_cluster, wait_until
+from tests.support.cluster import Cluster, http, temporary_cluster, wait_until
+from tests.support.pageserver_support import scrub
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
@@ -15,12 +15,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 def cluster() -> Iterator[Cluster]:
     with temporary_cluster("neon-scrub-") as running:
         yield running
-
-
-def scrub(cluster: Cluster, *options: str) -> subprocess.CompletedProcess[str]:
-    pages, wal = (f"{{local_path='{cluster.base / place}'}}" for place in ("remote", "remote-wal"))
-    command = [str(SCRIPTS / "storage_scrubber"), "--pages", pages, "--wal", wal, *options]
-    return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
 
 
 def flip(path: Path) -> bytes:

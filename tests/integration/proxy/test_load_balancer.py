@@ -15,9 +15,9 @@ import pytest
 
 from neon_services.ground.tls import client_context
 from neon_services.protocols import pgwire
-from tests.integration.proxy.test_proxy_https import connection_string
 from tests.manual import example_files
 from tests.support.cluster import free_port
+from tests.support.https_support import connection_string
 from tests.support.proxy_support import (
     ENDPOINT,
     USER,

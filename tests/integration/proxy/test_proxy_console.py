@@ -8,10 +8,10 @@ from aiohttp.web import Application
 from neon_services.protocols import pgwire
 from neon_services.proxy.https.api_forward import ApiPassing
 from neon_services.proxy.https.sql_http import STREAM_TYPE
-from tests.integration.proxy.test_proxy_https import connection_string
-from tests.integration.proxy.test_proxy_https import front as front
-from tests.integration.proxy.test_proxy_https import sql as sql
-from tests.integration.proxy.test_proxy_https import web as web
+from tests.support.https_support import connection_string
+from tests.support.https_support import front as front
+from tests.support.https_support import sql as sql
+from tests.support.https_support import web as web
 from tests.support.proxy_support import ZONE
 from tests.waiting import until
 

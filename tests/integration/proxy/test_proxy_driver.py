@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.https_support import PACKAGES
 from tests.support.proxy_support import DATABASE, ENDPOINT, PASSWORD, USER, ZONE, running_front
 
 pytestmark = [
@@ -17,8 +18,6 @@ pytestmark = [
     pytest.mark.postgres,
     pytest.mark.skipif(shutil.which("npm") is None, reason="needs Node.js"),
 ]
-
-PACKAGES = ("@neondatabase/serverless@1.2.2", "ws@8")
 
 
 def test_the_serverless_driver(tmp_path: Path) -> None:

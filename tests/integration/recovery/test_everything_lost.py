@@ -11,8 +11,8 @@ import pytest
 
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, parse_lsn
-from tests.integration.pageserver.test_scrubber import scrub
 from tests.support.cluster import REPOSITORY, SCRIPTS, Cluster, Compute, http, temporary_cluster, wait_until
+from tests.support.pageserver_support import scrub
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 

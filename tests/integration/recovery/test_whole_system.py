@@ -2,8 +2,6 @@
 
 import contextlib
 import shutil
-import subprocess
-import threading
 import time
 from collections.abc import Iterator
 
@@ -11,8 +9,8 @@ import pytest
 
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import parse_lsn
-from tests.support.cluster import Cluster, Compute, http, temporary_cluster, wait_until
-from tests.support.workload import AcknowledgedWriter, check_pgbench_invariants
+from tests.support.cluster import Cluster, http, temporary_cluster, wait_until
+from tests.support.workload import AcknowledgedWriter, Load, check_pgbench_invariants, dump
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 
@@ -21,47 +19,6 @@ pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 def cluster() -> Iterator[Cluster]:
     with temporary_cluster("neon-system-") as running:
         yield running
-
-
-class Load:
-    """pgbench in a thread; its result or its failure."""
-
-    def __init__(self, compute: Compute, seconds: int, clients: int = 8) -> None:
-        self.output = ""
-        self.failure: BaseException | None = None
-        arguments = ("-n", "-c", str(clients), "-j", "2", "-T", str(seconds))
-        self._thread = threading.Thread(target=self._run, args=(compute, arguments, seconds + 180), daemon=True)
-        self._thread.start()
-
-    def _run(self, compute: Compute, arguments: tuple[str, ...], timeout: float) -> None:
-        try:
-            self.output = compute.pgbench(*arguments, timeout=timeout)
-        except BaseException as error:
-            self.failure = error
-
-    def finish(self, timeout: float = 240.0) -> str:
-        """Wait for the end; raises what pgbench failed with."""
-        self._thread.join(timeout)
-        assert not self._thread.is_alive(), "pgbench did not end"
-        if self.failure is not None:
-            raise self.failure
-        return self.output
-
-
-def dump(compute: Compute) -> str:
-    """pg_dumpall of a compute, without the lines that differ from run to run."""
-    command = [compute.cluster.binary("pg_dumpall"), "-h", "127.0.0.1", "-p", str(compute.port), "-U", "cloud_admin"]
-    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=300, env={"PGPASSWORD": "cloud_admin"})
-    return "\n".join(line for line in done.stdout.splitlines() if not line.startswith(("\\restrict", "\\unrestrict")))
-
-
-def amcheck(compute: Compute) -> None:
-    """pg_amcheck over all databases, every heap tuple looked up in its indexes."""
-    compute.query("create extension if not exists amcheck")
-    command = [compute.cluster.binary("pg_amcheck"), "-h", "127.0.0.1", "-p", str(compute.port), "-U", "cloud_admin"]
-    command += ["-d", "postgres", "--heapallindexed", "--install-missing"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=600, env={"PGPASSWORD": "cloud_admin"})
-    assert done.returncode == 0 and not done.stdout.strip(), f"pg_amcheck: {done.stdout}\n{done.stderr}"
 
 
 def test_every_acknowledged_transaction_survives_the_loss_of_the_compute(cluster: Cluster) -> None:
@@ -83,7 +40,7 @@ def test_every_acknowledged_transaction_survives_the_loss_of_the_compute(cluster
     assert counted["accounts"] == 1_000_000
     assert counted["transactions"] > 0
     assert writer.lost() == []
-    amcheck(compute)
+    compute.amcheck()
 
 
 def test_commits_go_on_without_one_safekeeper_and_wait_without_two(cluster: Cluster) -> None:
@@ -147,7 +104,7 @@ def test_pageserver_killed_and_its_disk_lost(cluster: Cluster) -> None:
     compute.start()
     assert dump(compute) == expected
     check_pgbench_invariants(compute)
-    amcheck(compute)
+    compute.amcheck()
 
 
 def test_a_branch_in_the_past_sees_exactly_that_moment(cluster: Cluster) -> None:

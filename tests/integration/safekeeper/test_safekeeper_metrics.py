@@ -1,20 +1,17 @@
 """The metrics of running services have Neon's names and labels: what dashboards and alerts are made of."""
 
 import asyncio
-import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from aiohttp.test_utils import make_mocked_request
-from prometheus_client.parser import text_string_to_metric_families
 
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP
 from neon_services.safekeeper.diagnostics.metrics_cache import MetricsCache
 from tests.support.cluster import http
-from tests.support.membership_support import create, refusal
+from tests.support.membership_support import create, refusal, scrape
 from tests.support.offload_support import options, pageserver_has_everything, proposer
 from tests.support.safekeeper_support import Fleet, ScriptedProposer, new_ttid, read_stream, running_fleet
 from tests.unit.safekeeper.walmaker import WalMaker
@@ -86,22 +83,6 @@ NOT_HERE = {
     "safekeeper_wal_receiver_queue_depth": "there is no queue: messages are handled as they are read",
     "safekeeper_interpreted_wal_reader_tasks": "it counts tasks that share the decoding of WAL",
 }
-
-
-def scrape(url: str) -> dict[str, list[Any]]:
-    """Samples by the names in the tables above; a metric that has none yet is there with an empty list."""
-    with urllib.request.urlopen(url, timeout=10) as answer:
-        text = answer.read().decode()
-    found: dict[str, list[Any]] = {}
-    for family in text_string_to_metric_families(text):
-        if family.type == "histogram":
-            found[family.name] = [sample for sample in family.samples if sample.name.endswith("_count")]
-            continue
-        for sample in family.samples:
-            found.setdefault(sample.name, []).append(sample)
-        if not family.samples:
-            found[family.name + ("_total" if family.type == "counter" else "")] = []
-    return found
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.protocols.open_transactions import ENTRY, OpenTransactions
 from neon_services.wal.framing import build_record, record_end, record_start
 from neon_services.wal.standby_start import _filler, _lsn_of, _position
-from tests.unit.pageserver.ingest.test_counters import state_file
+from tests.unit.pageserver.ingest.wal_builder import state_file
 
 SEGMENT = 1 << 24
 

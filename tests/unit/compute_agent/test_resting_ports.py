@@ -11,7 +11,7 @@ from neon_services.compute_agent import resting_ports
 from neon_services.compute_agent.agent import Agent
 from neon_services.compute_agent.wanted import EndpointFile, HostSettings, parse_wanted
 from neon_services.ground.http import ApiError
-from tests.unit.compute_agent.test_decisions import body
+from tests.unit.compute_agent.support import body
 
 
 async def test_a_port_rests_across_a_restart_of_the_agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

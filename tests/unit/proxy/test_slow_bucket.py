@@ -21,7 +21,7 @@ from neon_services.proxy.control_plane import FRESH_S, USABLE_S, ControlPlane
 from neon_services.proxy.naming import Target
 from neon_services.proxy.refusals import Refusal
 from tests.s3_store import slow_bucket
-from tests.unit.control_plane.nodes.test_computes import _fill
+from tests.unit.control_plane.support import fill
 from tests.waiting import eventually
 
 TARGET, CLIENT = Target("e"), "192.0.2.1"
@@ -46,7 +46,7 @@ async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SimpleNamespac
     monkeypatch.setattr(computes, "_READ_PATIENCE_S", 1000)
     async with slow_bucket() as (store, storage), aiohttp.ClientSession() as session:
         log, agent, application = ControlLog(storage, writer="cp"), Agent(), make_application()
-        await log.decide("begin", _fill)
+        await log.decide("begin", fill)
         await log.decide("allow", lambda state: setattr(state.projects["p"], "allowed_ips", [CLIENT]))
         application.add_routes(ProxyApi(computes.Computes(log, agent), None).routes())
         async with TestServer(application, host="127.0.0.1") as server:

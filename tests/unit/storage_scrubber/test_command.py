@@ -15,7 +15,7 @@ from neon_services.safekeeper.offload.partial_backup import back_up_partial
 from neon_services.safekeeper.offload.wal_backup import upload_segment
 from neon_services.storage_scrubber.main import main
 from tests.unit.pageserver.engine_fixtures import Engine
-from tests.unit.pageserver.maintenance.test_scrubber import DAMAGES, flip, some_timeline
+from tests.unit.pageserver.maintenance.support import DAMAGES, flip, some_timeline
 from tests.unit.safekeeper.offload.support import SEGMENT, START, World
 from tests.unit.safekeeper.timeline_support import TTID
 

@@ -12,7 +12,7 @@ from neon_services.pageserver.layers.remote_layout import index_key, timeline_pr
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.storage_scrubber.unnamed import Unnamed, find_unnamed
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
-from tests.unit.pageserver.remote.test_takeover import CONF, rewrite, write
+from tests.unit.pageserver.remote.support import CONF, rewrite, write
 
 DAY_S = 24 * 3600.0
 

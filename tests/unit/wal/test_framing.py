@@ -11,64 +11,8 @@ from neon_services.wal import framing
 from neon_services.wal.control_data import CHECKPOINT_SIZE, CONTROL_FILE_SIZE, CheckPoint, ControlFile, DBState
 from neon_services.wal.decoder import WalDecoder
 from neon_services.wal.framing import PageHeader, build_page_header, parse_page_header
+from tests.unit.wal.control_file import CHECKPOINT, CONTROL
 from tests.unit.wal.stock_postgres import RealWal
-
-CHECKPOINT = CheckPoint(
-    redo=Lsn(0x5000028),
-    tli=1,
-    prev_tli=1,
-    full_page_writes=True,
-    wal_level=1,
-    next_full_xid=(3 << 32) | 900,
-    next_oid=16500,
-    next_multi=2,
-    next_multi_offset=5,
-    oldest_xid=700,
-    oldest_xid_db=1,
-    oldest_multi=1,
-    oldest_multi_db=5,
-    time=1700000000,
-    oldest_commit_ts_xid=0,
-    newest_commit_ts_xid=0,
-    oldest_active_xid=0,
-)
-CONTROL = ControlFile(
-    system_identifier=7711582034944757723,
-    pg_control_version=1300,
-    catalog_version_no=202209061,
-    state=DBState.SHUTDOWNED,
-    time=1700000001,
-    checkpoint_lsn=Lsn(0x5000028),
-    checkpoint=CHECKPOINT,
-    unlogged_lsn=Lsn(1000),
-    min_recovery_point=Lsn(0),
-    min_recovery_point_tli=0,
-    backup_start_point=Lsn(0),
-    backup_end_point=Lsn(0),
-    backup_end_required=False,
-    wal_level=1,
-    wal_log_hints=False,
-    max_connections=100,
-    max_worker_processes=8,
-    max_wal_senders=10,
-    max_prepared_xacts=0,
-    max_locks_per_xact=64,
-    track_commit_timestamp=True,
-    max_align=8,
-    float_format=1234567.0,
-    blcksz=8192,
-    relseg_size=131072,
-    xlog_blcksz=8192,
-    xlog_seg_size=16777216,
-    name_data_len=64,
-    index_max_keys=32,
-    toast_max_chunk_size=1996,
-    loblksize=2048,
-    float8_by_val=True,
-    data_checksum_version=1,
-    default_char_signedness=None,
-    mock_authentication_nonce=bytes(range(32)),
-)
 
 
 def test_page_header_round_trip() -> None:

@@ -14,7 +14,7 @@ from neon_services.wal.block_images import applied_images
 from neon_services.wal.decoder import WalDecoder
 from neon_services.wal.records import WalBatch
 from neon_services.wal.writer import WalWriter
-from tests.unit.wal.test_framing import CONTROL
+from tests.unit.wal.control_file import CONTROL
 
 SEGMENT = 16 << 20
 TAG = RelTag(1663, 5, 16400, 1)

@@ -24,8 +24,8 @@ from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.control_plane.state.model import Safekeeper, State
 from neon_services.ground.net import Endpoint
 from neon_services.ground.remote_storage import LocalFsStorage, RemoteStorageError
-from tests.unit.control_plane.api.test_api_keys import MINE
-from tests.unit.control_plane.api.test_api_keys import services as services
+from tests.unit.control_plane.api.support import MINE
+from tests.unit.control_plane.api.support import services as services
 from tests.waiting import eventually
 
 

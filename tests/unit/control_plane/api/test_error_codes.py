@@ -7,7 +7,7 @@ import pytest
 from neon_services.protocols.api_errors import error_body
 from neon_services.proxy.https.api_forward import _failure
 from simulation.control_plane.nodes import ComputeHost, Refusal
-from tests.unit.control_plane.api.test_node_failures import play
+from tests.unit.control_plane.api.support import play
 
 
 def test_refusals_name_their_cause():

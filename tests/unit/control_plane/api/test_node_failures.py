@@ -1,34 +1,9 @@
 """What clients of the API get when a node refuses or is away: the real control plane, over the simulation's models."""
 
 import re
-from dataclasses import replace
 
 from simulation.control_plane.nodes import ComputeHost, Refusal
-from simulation.control_plane.profile import Profile
-from simulation.control_plane.world import World
-
-
-def play(script):
-    """Run ``script(world, ask, answer of the creation)`` on a new project."""
-
-    class Scene(World):
-        def _run(self):
-            for work in (self._set_up, begin):
-                task = self.clients.loop.create_task(work())
-                self.until(3600, task.done, "the requests are answered")
-                task.result()
-
-    async def begin():
-        status, made = await world.ask("POST", "/api/v2/projects", {"project": {}}, timeout_s=200)
-        assert status == 201
-
-        async def ask(method, path, body=None):
-            return await world.ask(method, f"/api/v2/projects/{made['project']['id']}{path}", body or {}, timeout_s=200)
-
-        await script(world, ask, made)
-
-    world = Scene(1, draw=lambda rng: replace(Profile.draw(rng), control_planes=1, death=0, busy=0))
-    world.run()
+from tests.unit.control_plane.api.support import play
 
 
 def test_a_configuration_that_a_running_compute_refuses_fails_its_operation(monkeypatch):

@@ -18,8 +18,8 @@ from neon_services.control_plane.state.people import User
 from neon_services.control_plane.state.secrets import api_key_hash
 from neon_services.ground.openapi import Operation, operations_of
 from neon_services.protocols.branch_copy import Rule
-from tests.unit.control_plane.api.test_api_keys import client as client
-from tests.unit.control_plane.api.test_api_keys import services as services
+from tests.unit.control_plane.api.support import client as client
+from tests.unit.control_plane.api.support import services as services
 
 LEVELS = ("member", "viewer", "developer", "owner", "admin")
 P = "/projects/mine"

@@ -6,9 +6,9 @@ import pytest
 
 from neon_services.control_plane.api import sessions
 from neon_services.control_plane.state import users
-from tests.unit.control_plane.api.test_api_keys import KEYS, MINE, THEIRS
-from tests.unit.control_plane.api.test_api_keys import client as client
-from tests.unit.control_plane.api.test_api_keys import services as services
+from tests.unit.control_plane.api.support import KEYS, MINE, THEIRS
+from tests.unit.control_plane.api.support import client as client
+from tests.unit.control_plane.api.support import services as services
 
 
 def bearer(key):

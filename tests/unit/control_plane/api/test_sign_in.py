@@ -14,7 +14,7 @@ from yarl import URL
 from neon_services.control_plane.api.access.oidc import OidcSettings, Provider, challenge_of, read_oidc_settings
 from neon_services.control_plane.server import make_server
 from neon_services.ground.errors import ConfigError
-from tests.unit.control_plane.api.test_api_keys import services as services
+from tests.unit.control_plane.api.support import services as services
 
 OAUTH, CONSOLE, CALLBACK, VERIFIER = "/api/v2/oauth", "http://127.0.0.1:9/", "http://127.0.0.1:4711/callback", "v" * 43
 ASKED = {"client_id": "neonctl", "redirect_uri": CALLBACK, "state": "s", "code_challenge_method": "S256"}

@@ -5,7 +5,7 @@ import pytest
 from neon_services.control_plane.api import upgrade
 from neon_services.control_plane.nodes.upgrades import UpgradeWork
 from simulation.control_plane.nodes import ComputeHost, Refusal
-from tests.unit.control_plane.api.test_node_failures import play
+from tests.unit.control_plane.api.support import play
 
 
 def fails(monkeypatch, status, words):

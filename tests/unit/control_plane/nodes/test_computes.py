@@ -14,19 +14,15 @@ from neon_services.control_plane.nodes.computes import HOST_IS_FULL, Computes
 from neon_services.control_plane.proxy_api import ProxyApi
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import (
-    Branch,
     CatalogChange,
     ComputeHost,
     Endpoint,
     Pageserver,
-    Project,
-    Role,
-    Safekeeper,
     State,
-    Timeline,
 )
 from neon_services.ground.http import ApiError
 from neon_services.ground.remote_storage import LocalFsStorage
+from tests.unit.control_plane.support import fill
 
 
 class _Agent(NodeClient):
@@ -45,16 +41,6 @@ class _Agent(NodeClient):
         return {"state": "active", "timeline_id": spec["timeline_id"], "catalog_changes": outcomes}
 
 
-def _fill(state: State) -> None:
-    state.pageservers[1] = Pageserver("ps", 1, "ps", 2)
-    state.safekeepers[1] = Safekeeper("sk", 1, 2)
-    state.compute_hosts["ch"] = ComputeHost("http://ch", [15])
-    project = state.projects["p"] = Project("p", "tenant", 15, 1, 1, pageserver=1)
-    project.timelines = {name: Timeline([1], ready=True) for name in ("first", "second")}
-    project.branches["b"] = Branch("main", "first", 1, 1, default=True, roles={"me": Role(1, 1)})
-    project.endpoints["e"] = Endpoint("b", "ch", 1, 1)
-
-
 def _reset_password(state: State) -> None:
     state.projects["p"].branches["b"].note(CatalogChange("role", "me"))
 
@@ -67,7 +53,7 @@ def _restore(state: State) -> None:
 async def test_a_slow_start_takes_away_only_the_changes_that_it_has_made(tmp_path: Path, restored: bool) -> None:
     log, agent = ControlLog(LocalFsStorage(tmp_path), writer="cp"), _Agent()
     computes = Computes(log, agent)
-    await log.decide("begin", _fill)
+    await log.decide("begin", fill)
     await log.decide("reset", _reset_password)
     slow = asyncio.create_task(computes.wake("p", "e"))
     await agent.begun.wait()
@@ -95,7 +81,7 @@ class _Hanging(NodeClient):
 async def test_an_endpoint_leaves_a_host_that_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(computes_module, "_SILENCE_S", 0.01)
     log = ControlLog(LocalFsStorage(tmp_path), writer="cp")
-    await log.decide("begin", _fill)
+    await log.decide("begin", fill)
     await log.decide("another host", lambda state: state.compute_hosts.update(other=ComputeHost("http://other", [15])))
     async with asyncio.timeout(10):
         await Computes(log, _Hanging(Tokens())).wake("p", "e")
@@ -120,7 +106,7 @@ async def test_a_silent_bucket_keeps_nobody_from_an_endpoint(tmp_path: Path, mon
     monkeypatch.setattr(computes_module, "_SILENT_S", 1000)
     storage = _SilentStorage(tmp_path)
     log, other = ControlLog(storage, writer="cp"), ControlLog(LocalFsStorage(tmp_path), writer="other")
-    await log.decide("begin", _fill)
+    await log.decide("begin", fill)
     computes = Computes(log, _Full(""))
     storage.speaks.clear()
     await other.decide("restore", _restore)
@@ -160,7 +146,7 @@ def _move(state: State) -> None:
 
 async def test_an_endpoint_whose_pageserver_changes_while_it_starts_begins_anew(tmp_path: Path) -> None:
     log = ControlLog(LocalFsStorage(tmp_path), writer="cp")
-    await log.decide("begin", _fill)
+    await log.decide("begin", fill)
     agent = _Gone(log)
     assert (await Computes(log, agent).wake("p", "e"))["state"] == "active"
     assert len(agent.told) == 2
@@ -185,7 +171,7 @@ class _Full(NodeClient):
 
 async def test_an_endpoint_goes_where_there_is_room(tmp_path: Path) -> None:
     log = ControlLog(LocalFsStorage(tmp_path), writer="cp")
-    await log.decide("begin", _fill)
+    await log.decide("begin", fill)
     await log.decide(
         "more hosts", lambda state: state.compute_hosts.update({i: ComputeHost(f"http://{i}", [15]) for i in "ab"})
     )
@@ -201,7 +187,7 @@ async def test_an_endpoint_goes_where_there_is_room(tmp_path: Path) -> None:
 async def test_the_playbook_that_updates_postgres_recognises_full_hosts(tmp_path: Path) -> None:
     """It must not take them for a build on which no endpoint starts, which has the same status."""
     log = ControlLog(LocalFsStorage(tmp_path), writer="cp")
-    await log.decide("begin", _fill)
+    await log.decide("begin", fill)
     with pytest.raises(ApiError) as refusal:
         await ProxyApi(Computes(log, _Full("ch")), None).wake_compute(SimpleNamespace(query={"endpointish": "e"}))
     tasks = (Path(__file__).parents[4] / "roles/nodes/tasks/wake.yml").read_text()
@@ -228,7 +214,7 @@ class _Reserved(NodeClient):
 )
 async def test_an_endpoint_moves_only_to_a_host_that_has_its_minimum(tmp_path: Path, free: dict[str, float], host: str) -> None:
     def fill(state: State) -> None:
-        _fill(state)
+        fill(state)
         state.compute_hosts.update({i: ComputeHost(f"http://{i}", [15]) for i in "ab"})
         state.projects["p"].endpoints["e"] = Endpoint("b", "ch", 1, 1, compute_units=2, compute_units_min=2, reserves=True)
 

@@ -14,6 +14,7 @@ from neon_services.control_plane.state.model import ComputeHost, Refused, State
 from neon_services.ground.errors import ConfigError, CorruptionError
 from neon_services.ground.remote_storage import LocalFsStorage, RemoteStorageError
 from tests.s3_store import slow_bucket
+from tests.unit.control_plane.support import counting
 from tests.waiting import eventually
 
 _values = st.recursive(
@@ -31,19 +32,11 @@ def test_a_patch_makes_the_new_document_of_the_old_one(old: dict[str, object], n
     assert (patch == {}) == (old == new)
 
 
-def _count(state: State) -> int:
-    """Add one to a number that is in the state."""
-    hosts = state.compute_hosts
-    number = len(hosts) + 1
-    hosts[f"compute{number}"] = ComputeHost(url="http://127.0.0.1:3079", pg_versions=[15])
-    return number
-
-
 async def test_of_decisions_made_at_once_none_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(control_log, "SNAPSHOT_EVERY", 7)
     storages = [LocalFsStorage(tmp_path) for _ in range(4)]
     logs = [ControlLog(storage, writer=f"cp{i}") for i, storage in enumerate(storages)]
-    counted = await asyncio.gather(*(log.decide("count", _count) for _ in range(10) for log in logs))
+    counted = await asyncio.gather(*(log.decide("count", counting) for _ in range(10) for log in logs))
     assert sorted(counted) == list(range(1, 41))
     states = [await log.read() for log in [*logs, ControlLog(storages[0], writer="new")]]
     assert all(state == states[0] for state in states)
@@ -75,7 +68,7 @@ async def test_a_write_without_an_answer_counts_once(
 ) -> None:
     monkeypatch.setattr(control_log, "_RETRY_S", 0)
     log = ControlLog(_Unreliable(tmp_path, outcomes), writer="cp")
-    assert [await log.decide("count", _count), await log.decide("count", _count)] == [1, 2]
+    assert [await log.decide("count", counting), await log.decide("count", counting)] == [1, 2]
     assert log.number == 2
 
 
@@ -85,13 +78,13 @@ async def test_when_the_bucket_stays_silent_nobody_says_that_it_was_decided(
     monkeypatch.setattr(control_log, "_WRITE_PATIENCE_S", 0)
     log = ControlLog(_Unreliable(tmp_path, ["lands"]), writer="cp")
     with pytest.raises(Undecided):
-        await log.decide("count", _count)
-    assert await log.decide("count", _count) == 2  # the first had landed
+        await log.decide("count", counting)
+    assert await log.decide("count", counting) == 2  # the first had landed
 
 
 async def test_damage_is_named(tmp_path: Path) -> None:
     storage = LocalFsStorage(tmp_path)
-    await ControlLog(storage, writer="cp").decide("count", _count)
+    await ControlLog(storage, writer="cp").decide("count", counting)
     content = await storage.get(entry_key(1))
     await storage.put(entry_key(1), content.replace(b"compute1", b"compute2"))
     with pytest.raises(CorruptionError, match=r"000000000001.json is corrupt \(its checksum is wrong\): restore"):
@@ -113,7 +106,7 @@ async def test_a_store_that_overlooks_conditions_is_refused(tmp_path: Path) -> N
 async def test_what_nobody_could_read_is_not_written(tmp_path: Path) -> None:
     """A list of texts where numbers belong, as a client of the operator's API may send it."""
     log = ControlLog(LocalFsStorage(tmp_path), writer="cp")
-    await log.decide("count", _count)
+    await log.decide("count", counting)
 
     def spoil(state: State) -> None:
         state.compute_hosts["compute1"].pg_versions = ["15"]  # type: ignore[list-item]
@@ -122,7 +115,7 @@ async def test_what_nobody_could_read_is_not_written(tmp_path: Path) -> None:
         await log.decide("spoil", spoil)
     for reader in (log, ControlLog(LocalFsStorage(tmp_path), writer="new")):
         assert (await reader.read()).compute_hosts["compute1"].pg_versions == [15]
-        assert await reader.decide("count", _count) > 1
+        assert await reader.decide("count", counting) > 1
 
 
 class _Slow(LocalFsStorage):
@@ -143,7 +136,7 @@ async def test_a_flood_of_readers_shares_what_is_read(tmp_path: Path) -> None:
     storage.looks = 0
     early = [asyncio.create_task(log.read()) for _ in range(100)]
     await asyncio.sleep(0.005)  # the first look is under way, and may come too early for what follows
-    await other.decide("count", _count)
+    await other.decide("count", counting)
     late = [asyncio.create_task(log.read()) for _ in range(100)]
     assert all(len(state.compute_hosts) == 1 for state in await asyncio.gather(*late))
     await asyncio.gather(*early)
@@ -156,13 +149,13 @@ async def test_who_has_read_another_log_decides_nothing(tmp_path: Path, kept: in
     storage = LocalFsStorage(tmp_path)
     old = ControlLog(storage, writer="old")
     for _ in range(4):
-        await old.decide("count", _count)
+        await old.decide("count", counting)
     await storage.delete([entry_key(number) for number in range(kept + 1, 5)])
     new = ControlLog(storage, writer="new")
     for number in range(kept + 1, 9):
         with pytest.raises(CorruptionError, match="Restart this control plane"):
-            await old.decide("count", _count)
-        assert await new.decide("count", _count) == number
+            await old.decide("count", counting)
+        assert await new.decide("count", counting) == number
 
 
 async def test_a_stalled_deletion_of_snapshots_holds_up_no_decision(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -172,7 +165,7 @@ async def test_a_stalled_deletion_of_snapshots_holds_up_no_decision(monkeypatch:
         store.stalled = {"DeleteObjects"}
         log = ControlLog(storage, writer="cp")
         async with asyncio.timeout(20):
-            assert [await log.decide("count", _count) for _ in range(14)] == list(range(1, 15))
+            assert [await log.decide("count", counting) for _ in range(14)] == list(range(1, 15))
         await eventually(lambda: store.requests["DeleteObjects"], "the deletion")
         assert len(await storage.list_keys("control/snapshot/")) == 7
         store.resume()
@@ -184,13 +177,13 @@ async def test_two_control_planes_decide_on_a_store_that_takes_one_write_a_secon
         store.write_interval_s = 1.0
         await check_store(storage)
         logs = [ControlLog(storage, writer=name) for name in "ab"]
-        assert sorted(await asyncio.gather(*(log.decide("count", _count) for log in logs))) == [1, 2]
+        assert sorted(await asyncio.gather(*(log.decide("count", counting) for log in logs))) == [1, 2]
         assert store.throttled
 
 
 async def test_concurrent_decisions_share_an_entry_and_fail_alone():
     def refuse(state):
-        _count(state)
+        counting(state)
         raise Refused(409, "no")
 
     def spoil(state):
@@ -202,8 +195,8 @@ async def test_concurrent_decisions_share_an_entry_and_fail_alone():
 
     async with slow_bucket() as (store, storage):
         log = ControlLog(storage, writer="cp")
-        await log.decide("count", _count)
-        changes = [_count, refuse, spoil, lambda state: state.compute_hosts.pop("compute2").url, replace, *[_count] * 95]
+        await log.decide("count", counting)
+        changes = [counting, refuse, spoil, lambda state: state.compute_hosts.pop("compute2").url, replace, *[counting] * 95]
         store.requests.clear()
         first, refused, spoilt, _, replaced, *rest = await asyncio.gather(
             *(log.decide("change", change) for change in changes), return_exceptions=True
@@ -212,7 +205,7 @@ async def test_concurrent_decisions_share_an_entry_and_fail_alone():
         assert store.requests["PutObject"] == 1 and store.requests.total() <= 4
         assert await ControlLog(storage, writer="new").read() == log.state
         assert log.state.compute_hosts["compute2"].pg_versions == [17]
-        await asyncio.gather(*(log.decide("count", _count, alone=alone) for alone in (False, True, False, False)))
+        await asyncio.gather(*(log.decide("count", counting, alone=alone) for alone in (False, True, False, False)))
         assert log.number == 5
 
 
@@ -220,7 +213,7 @@ async def test_a_refusal_that_rests_on_an_unwritten_change_is_not_reported(tmp_p
     def take_name(state):
         if state.compute_hosts:
             raise Refused(409, "taken")
-        _count(state)
+        counting(state)
 
     monkeypatch.setattr(control_log, "_WRITE_PATIENCE_S", 0)
     log = ControlLog(_Unreliable(tmp_path, ["fails"]), writer="cp")
@@ -231,7 +224,7 @@ async def test_a_refusal_that_rests_on_an_unwritten_change_is_not_reported(tmp_p
 async def test_neither_a_read_nor_another_decision_depends_on_a_stalled_caller():
     async with slow_bucket() as (store, storage):
         log, store.stalled = ControlLog(storage, writer="cp"), {"PutObject"}
-        impatient, patient = (asyncio.create_task(log.decide("count", _count)) for _ in range(2))
+        impatient, patient = (asyncio.create_task(log.decide("count", counting)) for _ in range(2))
         await eventually(lambda: store.requests["PutObject"], "the write")
         assert (await log.read()).compute_hosts == {}
         impatient.cancel()
@@ -239,9 +232,9 @@ async def test_neither_a_read_nor_another_decision_depends_on_a_stalled_caller()
         assert await patient == 2
 
 
-@pytest.mark.parametrize(("what", "change"), [("next", lambda _: next(iter(()))), ("\ud800", _count)], ids=["stop", "text"])
+@pytest.mark.parametrize(("what", "change"), [("next", lambda _: next(iter(()))), ("\ud800", counting)], ids=["stop", "text"])
 async def test_a_faulty_decision_does_not_fail_its_batch(tmp_path, what, change):
     log = ControlLog(LocalFsStorage(tmp_path), writer="cp")
     async with asyncio.timeout(20):
-        faulty, good = await asyncio.gather(log.decide(what, change), log.decide("count", _count), return_exceptions=True)
+        faulty, good = await asyncio.gather(log.decide(what, change), log.decide("count", counting), return_exceptions=True)
     assert isinstance(faulty, RuntimeError | ValueError) and good == 1

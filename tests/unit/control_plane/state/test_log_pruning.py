@@ -11,7 +11,7 @@ from neon_services.control_plane.state.log_pruning import prune, refuse_unreadab
 from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.remote_storage import LocalFsStorage
-from tests.unit.control_plane.state.test_log import _count
+from tests.unit.control_plane.support import counting
 
 
 @pytest.fixture
@@ -22,7 +22,7 @@ def log(tmp_path, monkeypatch):
 
 async def grow(log, tmp_path, last, old):
     while len((await log.read()).compute_hosts) < last:
-        await log.decide("count", _count)
+        await log.decide("count", counting)
     for number in range(1, old + 1):
         os.utime(tmp_path / entry_key(number), (0, time.time() - KEPT_S - 1))
     await prune(log.storage)
@@ -33,7 +33,7 @@ async def grow(log, tmp_path, last, old):
 async def test_only_old_entries_behind_all_snapshots_go(log, tmp_path, last, old, first):
     assert await grow(log, tmp_path, last, old) == list(range(first, last + 1))
     await LogRepair(log).check()
-    assert await ControlLog(log.storage, writer="new").decide("count", _count) == last + 1
+    assert await ControlLog(log.storage, writer="new").decide("count", counting) == last + 1
 
 
 async def test_a_pruned_log_that_became_shorter_is_only_reported(log, tmp_path):
@@ -69,10 +69,10 @@ async def test_a_control_plane_that_was_suspended_for_a_day_continues_at_the_end
             return await super().put_new(key, content, **options)
 
     sleeper = ControlLog(Suspending(tmp_path), writer="sleeper", now=lambda: now[0])
-    await sleeper.decide("count", _count)
+    await sleeper.decide("count", counting)
     if while_writing:
         with pytest.raises(Undecided, match="suspended"):
-            await sleeper.decide("count", _count)
+            await sleeper.decide("count", counting)
     else:
         await suspend()
-    assert await sleeper.decide("count", _count) == 23
+    assert await sleeper.decide("count", counting) == 23

@@ -10,7 +10,7 @@ from neon_services.control_plane.state.log_copy import LogCopy
 from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.remote_storage import LocalFsStorage
-from tests.unit.control_plane.state.test_log import _count
+from tests.unit.control_plane.support import counting
 from tests.waiting import eventually
 
 
@@ -20,7 +20,7 @@ async def log(tmp_path, monkeypatch):
     monkeypatch.setattr(control_log, "SNAPSHOT_EVERY", 4)
     made = ControlLog(LocalFsStorage(tmp_path), writer="running")
     for _ in range(11):
-        await made.decide("count", _count)
+        await made.decide("count", counting)
     return made
 
 
@@ -29,7 +29,7 @@ async def test_missing_entries_are_written_again(log, gone):
     await log.storage.delete([key for prefix in gone for key in await log.storage.list_keys(prefix)])
     await LogRepair(log).check()
     assert await ControlLog(log.storage, writer="new").read() == log.state
-    assert await log.decide("count", _count) == 12
+    assert await log.decide("count", counting) == 12
 
 
 @pytest.mark.parametrize("content", [b"", b'{"crc32c":1', b"x" * 200])
@@ -50,14 +50,14 @@ async def test_a_decision_that_fails_starts_the_repair(log):
     await eventually(lambda: repair.problem is None, "the first check")
     await log.storage.delete(await log.storage.list_keys("control/"))
     with pytest.raises(CorruptionError, match="keep it running"):
-        await log.decide("count", _count)
+        await log.decide("count", counting)
     await eventually(lambda: log.storage.list_keys("control/snapshot/"), "the repair")
-    assert await log.decide("count", _count) == 12
+    assert await log.decide("count", counting) == 12
     running.cancel()
 
 
 async def test_a_whole_log_is_left_as_it_is(log, caplog):
-    await ControlLog(log.storage, writer="other").decide("count", _count)
+    await ControlLog(log.storage, writer="other").decide("count", counting)
     before = await log.storage.list_keys("")
     await LogRepair(log).check()
     assert await log.storage.list_keys("") == before
@@ -93,8 +93,8 @@ async def test_a_restart_before_the_repair_restores_the_log_from_the_disk(log, t
     await LogCopy(log, tmp_path, "this").save()
     await log.storage.delete(await log.storage.list_keys(gone))
     assert (await started(log, tmp_path, "another bucket")).number < 11
-    assert await (await started(log, tmp_path)).decide("count", _count) == 12
-    assert await ControlLog(log.storage, writer="elsewhere").decide("count", _count) == 13
+    assert await (await started(log, tmp_path)).decide("count", counting) == 12
+    assert await ControlLog(log.storage, writer="elsewhere").decide("count", counting) == 13
 
 
 async def test_a_restored_bucket_wins_over_the_copy_which_is_kept(log, tmp_path):

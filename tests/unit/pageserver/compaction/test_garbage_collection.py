@@ -1,7 +1,6 @@
 """Forgetting history and merging what is left: what may be read stays as it was, and nothing stops for good."""
 
 import asyncio
-import signal
 import struct
 import time
 from pathlib import Path
@@ -17,29 +16,14 @@ from neon_services.pageserver.compaction import compact_and_gc
 from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
 from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.layers import merge
-from neon_services.pageserver.layers.format import HEADER_SIZE, LayerWriter
+from neon_services.pageserver.layers.format import HEADER_SIZE
 from neon_services.pageserver.layers.layer_map import LayerMap
-from neon_services.pageserver.layers.values import IMAGE, WAL, WAL_INIT, ValueBatch, split_key
+from neon_services.pageserver.layers.values import IMAGE, WAL_INIT, split_key
 from neon_services.pageserver.maintenance.scheduler import Housekeeper
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.timeline import Timeline
+from tests.unit.pageserver.compaction.support import CONF, PAGE, flushed, merge_without_end, put
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
-
-CONF = {"compaction_threshold": 3, "gc_horizon": 0, "pitr_interval": "0s", "lsn_lease_length": "0s", "compaction_period": "1ms"}
-PAGE = 1 << 120 | 5
-
-
-def put(timeline: Timeline, key: int, value: bytes, kind: int = WAL) -> int:
-    lsn = timeline.last_record_lsn + 8
-    timeline.ingest(ValueBatch.build([(*split_key(key), lsn, kind, value)]), lsn, timeline.last_record_lsn)
-    return lsn
-
-
-async def flushed(timeline: Timeline, *values: bytes, key: int = PAGE + 1) -> None:
-    """A layer of level 0."""
-    for value in values:
-        put(timeline, key, value, IMAGE)
-    await timeline.freeze_and_flush()
 
 
 async def test_a_merge_puts_nothing_of_the_future_into_a_branch(tmp_path: Path):
@@ -62,17 +46,6 @@ async def test_a_merge_puts_nothing_of_the_future_into_a_branch(tmp_path: Path):
     assert await maintain(main)
     assert await branch.get(*split_key(PAGE), lsn) == b"base" + b"." * 80
     await engine.crash()
-
-
-def merge_without_end(work: merge.Merge, images: ValueBatch) -> None:
-    """In a process of its own: hang with an unfinished layer."""
-
-    def hang(_: LayerWriter) -> int:
-        while True:
-            signal.pause()
-
-    LayerWriter.finish = hang
-    merge.carry_out(work, images)
 
 
 async def test_a_merge_that_hangs_does_not_keep_a_timeline_from_stopping(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):

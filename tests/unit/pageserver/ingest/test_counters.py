@@ -2,7 +2,6 @@
 
 import random
 import struct
-from dataclasses import replace
 
 import pytest
 
@@ -13,25 +12,28 @@ from neon_services.pageserver.page_service.slru_repair import LAST_MEMBERS_PAGE,
 from neon_services.pageserver.timeline import slru
 from neon_services.pageserver.timeline.relations import Relations
 from neon_services.wal.control_data import CheckPoint
-from tests.unit.pageserver.ingest.wal_builder import FIRST_XID, Wal, empty_timeline, ingest_all, make_checkpoint
+from tests.unit.pageserver.ingest.wal_builder import (
+    ABORT,
+    ABORT_PREPARED,
+    COMMIT,
+    COMMIT_PREPARED,
+    FIRST_XID,
+    HAS_INFO,
+    ONLINE,
+    PREPARE,
+    SHUTDOWN,
+    Wal,
+    checkpoint,
+    empty_timeline,
+    ingest_all,
+    state_file,
+)
 
-COMMIT, PREPARE, ABORT, COMMIT_PREPARED, ABORT_PREPARED, HAS_INFO = 0x00, 0x10, 0x20, 0x30, 0x40, 0x80
-SHUTDOWN, ONLINE = 0x00, 0x10
 XIDS_PER_SEGMENT = 32 * 32768
 
 
 async def counters(timeline, lsn):
     return CheckPoint.parse(await timeline.get(*keys.CHECKPOINT, lsn))
-
-
-def checkpoint(**fields):
-    return replace(CheckPoint.parse(make_checkpoint()), **fields).to_bytes()
-
-
-def state_file(xid, subxids=(), origin_lsn=0):
-    gid = b"a gid\0"
-    header = struct.pack("<IIIIqI6i?xHQq", 0, 0, xid, 5, 0, 10, len(subxids), 0, 0, 0, 0, 0, False, len(gid), origin_lsn, 0)
-    return header + gid.ljust(8, b"\0") + struct.pack(f"<{len(subxids)}I", *subxids)
 
 
 @pytest.mark.parametrize("opcode", [COMMIT, ABORT])

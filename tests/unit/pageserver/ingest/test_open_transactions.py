@@ -8,8 +8,18 @@ import pytest
 from neon_services.pageserver.ingest.open_transactions import read_open_transactions
 from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.wal.record_kinds import STANDBY, XACT, XLOG
-from tests.unit.pageserver.ingest.test_counters import COMMIT, HAS_INFO, PREPARE, SHUTDOWN, checkpoint, state_file
-from tests.unit.pageserver.ingest.wal_builder import FIRST_XID, Wal, empty_timeline, ingest_all
+from tests.unit.pageserver.ingest.wal_builder import (
+    COMMIT,
+    FIRST_XID,
+    HAS_INFO,
+    PREPARE,
+    SHUTDOWN,
+    Wal,
+    checkpoint,
+    empty_timeline,
+    ingest_all,
+    state_file,
+)
 
 LOCK, RUNNING_XACTS, ASSIGNMENT, HAS_LOCKS = 0x00, 0x10, 0x50, 1 << 6
 

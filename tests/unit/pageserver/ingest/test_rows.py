@@ -8,7 +8,7 @@ from neon_services.pageserver.ingest.rows import RowBuilder
 from neon_services.pageserver.layers.delta import write_level0
 from neon_services.pageserver.layers.in_memory import KEPT_BYTES_MIN, InMemoryLayer
 from neon_services.pageserver.layers.values import WAL
-from tests.unit.pageserver.layers.test_layer_files import OWNER, THREADS, open_layer
+from tests.unit.pageserver.layers.support import OWNER, THREADS, open_layer
 
 
 async def test_large_and_small_batches_in_any_order(tmp_path):

@@ -2,7 +2,7 @@
 
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -16,6 +16,7 @@ from neon_services.pageserver.read.reconstruct import Reconstructor
 from neon_services.pageserver.timeline.relations import encode_databases
 from neon_services.pageserver.timeline.slru import encode_segments
 from neon_services.pageserver.timeline.timeline import Timeline, in_memory_timeline
+from neon_services.wal.control_data import CheckPoint
 from neon_services.wal.records import RECORD_DTYPE, REF_DTYPE, REF_IMPLIED_VM, REF_WILL_INIT, WalBatch
 from neon_services.wal.redo_frames import RedoRequest, RedoResult, RedoStatus
 
@@ -114,3 +115,17 @@ async def page(timeline: Timeline, rel: int, block: int, lsn: int, fork: int = 0
     """The text of a page as FakeRedo makes it; ``zero`` for zeros."""
     content = await timeline.get(*keys.relation_block(keys.RelTag(1663, 5, rel, fork), block), lsn)
     return content.rstrip(b"\0").decode() or "zero"
+
+
+COMMIT, PREPARE, ABORT, COMMIT_PREPARED, ABORT_PREPARED, HAS_INFO = 0x00, 0x10, 0x20, 0x30, 0x40, 0x80
+SHUTDOWN, ONLINE = 0x00, 0x10
+
+
+def checkpoint(**fields):
+    return replace(CheckPoint.parse(make_checkpoint()), **fields).to_bytes()
+
+
+def state_file(xid, subxids=(), origin_lsn=0):
+    gid = b"a gid\0"
+    header = struct.pack("<IIIIqI6i?xHQq", 0, 0, xid, 5, 0, 10, len(subxids), 0, 0, 0, 0, 0, False, len(gid), origin_lsn, 0)
+    return header + gid.ljust(8, b"\0") + struct.pack(f"<{len(subxids)}I", *subxids)

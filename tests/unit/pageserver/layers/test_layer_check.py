@@ -14,7 +14,7 @@ from neon_services.pageserver.layers.delta import write_level0
 from neon_services.pageserver.layers.format import FOOTER_SIZE, HEADER_SIZE
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.maintenance.describe_loss import describe
-from tests.unit.pageserver.layers.test_layer_files import OWNER, THREADS, open_layer, random_layer, small_files
+from tests.unit.pageserver.layers.support import OWNER, THREADS, open_layer, random_layer, small_files
 
 
 async def damage_of(

@@ -7,7 +7,7 @@ from neon_services.pageserver.layers.image import ImageLayerWriter
 from neon_services.pageserver.layers.lru_cache import LruCache
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.remote_reader import RemoteLayerFile
-from tests.unit.pageserver.layers.test_layer_files import OWNER, THREADS
+from tests.unit.pageserver.layers.support import OWNER, THREADS
 
 PAGES = 20_000
 

@@ -5,9 +5,8 @@ import pytest
 from neon_services.ground.ids import TimelineId
 from neon_services.pageserver.maintenance import scheduler
 from neon_services.pageserver.maintenance.busy_timelines import BusyTimelines
-from tests.unit.pageserver.compaction.test_garbage_collection import CONF, flushed
+from tests.unit.pageserver.compaction.support import CONF, due_for_a_merge, flushed, is_merged
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
-from tests.unit.pageserver.maintenance.test_slow_steps import due_for_a_merge, is_merged
 
 
 @pytest.fixture

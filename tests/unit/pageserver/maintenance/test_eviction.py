@@ -2,34 +2,17 @@
 
 import asyncio
 import errno
-import random
 import time
 from pathlib import Path
 
 import pytest
 
-from neon_services.ground.ids import TimelineId
-from neon_services.pageserver.layers.layer import Layer, local_copies
-from neon_services.pageserver.layers.values import IMAGE
+from neon_services.pageserver.layers.layer import local_copies
 from neon_services.pageserver.maintenance.eviction import evict_idle, evict_oldest, evict_when_due
 from neon_services.pageserver.settings import DiskLimits
-from neon_services.pageserver.timeline.timeline import Timeline
-from tests.unit.pageserver.engine_fixtures import Engine, new_shard, write
+from tests.unit.pageserver.engine_fixtures import Engine
+from tests.unit.pageserver.maintenance.support import KEYS, uploaded
 from tests.waiting import until
-
-KEYS = 200
-
-
-async def uploaded(engine: Engine) -> tuple[Timeline, dict[int, bytes], Layer]:
-    """A timeline with one evicted layer of incompressible pages."""
-    timeline = await (await engine.attach(new_shard())).create_timeline(TimelineId.generate(), pg_version=15)
-    pages = {key: random.Random(key).randbytes(8192) for key in range(KEYS)}
-    write(timeline, 2000, *((key, IMAGE, page) for key, page in pages.items()))
-    await timeline.freeze_and_flush()
-    await timeline.uploads.wait(10)
-    layer = next(x for x in timeline.layer_map.layers if x.name.lsn_end == 2001)
-    assert layer.evict()
-    return timeline, pages, layer
 
 
 async def test_a_page_of_an_evicted_layer_costs_its_block_until_much_is_read(tmp_path: Path):

@@ -13,8 +13,7 @@ from neon_services.pageserver.maintenance.repair import scrub_timeline
 from neon_services.pageserver.tenants.secondary import heatmap_of
 from neon_services.pageserver.tenants.upcalls import Assignment
 from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine
-from tests.unit.pageserver.maintenance.test_scrubber import copies, newest, some_timeline
-from tests.unit.pageserver.tenants.test_secondary import follow
+from tests.unit.pageserver.maintenance.support import copies, follow, newest, some_timeline
 
 
 @pytest.fixture

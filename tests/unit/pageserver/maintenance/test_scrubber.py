@@ -1,69 +1,18 @@
 """A damaged copy of a layer is mended from the other one, wherever the damage is, and two damaged ones are left to a person."""
 
 import asyncio
-import random
-import shutil
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
-from neon_services.pageserver.layers.layer import Layer
 from neon_services.pageserver.layers.remote_layout import index_key
-from neon_services.pageserver.layers.shard import TenantShardId
-from neon_services.pageserver.layers.values import IMAGE, ValueBatch
 from neon_services.pageserver.maintenance import scrubber
 from neon_services.pageserver.maintenance.repair import scrub_layer, scrub_timeline
 from neon_services.pageserver.maintenance.scrubber import Pace, Position, Scrubber
 from neon_services.pageserver.remote.index_part import IndexPart
 from neon_services.pageserver.timeline.timeline import Timeline
 from tests.unit.pageserver.engine_fixtures import Engine
-
-
-def flip(at: int) -> Callable[[Path, Path], None]:
-    def damage(path: Path, other: Path) -> None:
-        content = bytearray(path.read_bytes())
-        content[at] ^= 1
-        path.write_bytes(content)
-
-    return damage
-
-
-#: What may happen to a copy; ``other`` is the same place of another layer.
-DAMAGES: dict[str, Callable[[Path, Path], object]] = {
-    "header": flip(20),
-    "data block": flip(300),
-    "index block": flip(-260),
-    "directory": flip(-70),
-    "footer": flip(-20),
-    "truncated": lambda path, other: path.write_bytes(path.read_bytes()[:-100]),
-    "empty": lambda path, other: path.write_bytes(b""),
-    "missing": lambda path, other: path.unlink(),
-    "swapped": lambda path, other: shutil.copy(other, path),
-}
-
-
-async def some_timeline(engine: Engine, layers: int = 3, ttid: TenantTimelineId | None = None) -> Timeline:
-    ttid = ttid or TenantTimelineId(TenantId.generate(), TimelineId.generate())
-    timeline = await (await engine.attach(TenantShardId(ttid.tenant_id))).create_timeline(ttid.timeline_id, pg_version=15)
-    for number in range(layers):
-        lsn = timeline.last_record_lsn + 8
-        value = random.Random(number).randbytes(5000)
-        timeline.ingest(ValueBatch.build([(0, key, lsn, IMAGE, value) for key in range(40)]), lsn, 0)
-        await timeline.freeze_and_flush()
-    await timeline.uploads.wait(10)
-    return timeline
-
-
-def copies(engine: Engine, layer: Layer) -> tuple[Path, Path]:
-    """The local file and the object."""
-    return layer.path, engine.base / "remote" / layer.remote_key
-
-
-def newest(timeline: Timeline) -> list[Layer]:
-    """The last two layers that were flushed."""
-    return sorted(timeline.layer_map.layers, key=lambda layer: layer.name.lsn_end)[-2:]
+from tests.unit.pageserver.maintenance.support import DAMAGES, copies, flip, newest, some_timeline
 
 
 @pytest.mark.long

@@ -4,11 +4,10 @@ import asyncio
 
 import pytest
 
-from neon_services.ground.ids import TimelineId
 from neon_services.pageserver.compaction import compact_and_gc
 from neon_services.pageserver.layers import merge
 from neon_services.pageserver.maintenance import scheduler
-from tests.unit.pageserver.compaction.test_garbage_collection import CONF, flushed, merge_without_end
+from tests.unit.pageserver.compaction.support import CONF, due_for_a_merge, is_merged, merge_without_end
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
 from tests.waiting import eventually
 
@@ -24,17 +23,6 @@ async def tenant(tmp_path, monkeypatch):
     with pytest.raises(asyncio.CancelledError):
         await housekeeping
     await engine.crash()
-
-
-async def due_for_a_merge(tenant):
-    timeline = await tenant.create_timeline(TimelineId.generate(), pg_version=15)
-    for _ in range(3):
-        await flushed(timeline, b"x")
-    return timeline
-
-
-def is_merged(timeline):
-    return sum(layer.name.is_l0 for layer in timeline.layer_map.layers) < 3
 
 
 @pytest.mark.long

@@ -19,8 +19,8 @@ from neon_services.pageserver.remote import upload_queue
 from neon_services.pageserver.remote.upload_queue import UploadQueue
 from tests.s3_store import Upload, slow_bucket
 from tests.unit.pageserver.engine_fixtures import Engine
-from tests.unit.pageserver.maintenance.test_scrubber import some_timeline
-from tests.unit.pageserver.remote.test_upload_queue import OWNER, as_written, index_of
+from tests.unit.pageserver.maintenance.support import some_timeline
+from tests.unit.pageserver.remote.support import OWNER, as_written, index_of
 from tests.waiting import eventually
 
 

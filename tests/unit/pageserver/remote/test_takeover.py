@@ -10,37 +10,16 @@ import pytest
 from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.remote_storage import RemoteStorageError
-from neon_services.pageserver.compaction.compact_and_gc import forget_history, maintain
-from neon_services.pageserver.compaction.image_creation import create_image_layers
 from neon_services.pageserver.layers.names import LayerName
 from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_layout import index_key, layer_key, timeline_prefix
 from neon_services.pageserver.layers.remote_writes import RemoteWrites
-from neon_services.pageserver.layers.values import IMAGE, WAL, ValueBatch
 from neon_services.pageserver.maintenance.orphans import delete_unnamed_objects
 from neon_services.pageserver.remote import takeover
 from neon_services.pageserver.remote.index_part import find_indexes, newest_generation
 from neon_services.pageserver.tenants import tenant as tenant_module
-from neon_services.pageserver.timeline.timeline import Timeline
 from tests.unit.pageserver.engine_fixtures import INITDB_LSN, Engine, new_shard
-
-CONF = {"compaction_threshold": 2, "gc_horizon": 0, "pitr_interval": "0s", "lsn_lease_length": "0s"}
-
-
-async def write(timeline: Timeline, count: int) -> None:
-    for _ in range(count):
-        lsn = timeline.last_record_lsn + 8
-        kind = IMAGE if lsn == INITDB_LSN + 16 else WAL
-        timeline.ingest(ValueBatch.build([(0, 2, lsn, kind, b"%d," % lsn)]), lsn, 0)
-        await timeline.freeze_and_flush()
-
-
-async def rewrite(timeline: Timeline) -> int:
-    """Everything that makes old layers superfluous; how many were removed here."""
-    while await maintain(timeline):
-        pass
-    await create_image_layers(timeline)
-    return len(await forget_history(timeline))
+from tests.unit.pageserver.remote.support import CONF, rewrite, write
 
 
 @pytest.mark.long

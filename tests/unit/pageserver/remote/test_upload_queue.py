@@ -8,18 +8,14 @@ import pytest
 
 from neon_services.ground import supervision
 from neon_services.ground.errors import Cancelled, ClusterTakenOver
-from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.remote_storage import LocalFsStorage, RemoteStorageError
 from neon_services.pageserver.layers.names import LayerName
-from neon_services.pageserver.layers.owner import LayerOwner
 from neon_services.pageserver.layers.remote_writes import RemoteWrites
-from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.remote import upload_queue
-from neon_services.pageserver.remote.index_part import IndexPart, LayerMetadata
+from neon_services.pageserver.remote.index_part import IndexPart
 from neon_services.pageserver.remote.upload_queue import UploadQueue
+from tests.unit.pageserver.remote.support import OWNER, as_written, index_of
 from tests.waiting import eventually
-
-OWNER = LayerOwner(TenantShardId(TenantId.generate()), TimelineId.generate(), 1)
 
 
 class Unruly(LocalFsStorage):
@@ -56,14 +52,6 @@ class Unruly(LocalFsStorage):
         assert not {f"k/{name}" for name in self.index.layers} & set(keys), "a layer of the index is deleted"
         self.layers -= set(keys)
         self.deleted.set()
-
-
-async def as_written(path: Path) -> None:
-    """The files of these tests do not exist."""
-
-
-def index_of(lsn: int, names: set[LayerName]) -> IndexPart:
-    return IndexPart(lsn, None, None, 0, 8, 8, 15, {name: LayerMetadata(1, 1) for name in names})
 
 
 @pytest.mark.parametrize("seed", range(8))

@@ -9,7 +9,7 @@ from neon_services.ground.ids import TimelineId
 from neon_services.ground.remote_storage import LocalFsStorage, RemoteStorageError
 from neon_services.pageserver.location_config import LocationConf
 from neon_services.pageserver.remote.index_copies import IndexCopies
-from tests.unit.pageserver.compaction.test_garbage_collection import flushed
+from tests.unit.pageserver.compaction.support import flushed
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
 
 

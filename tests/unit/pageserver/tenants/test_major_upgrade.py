@@ -23,7 +23,7 @@ from tests.unit.pageserver.page_service.thread_fixtures import (
     thread_engine,
     write,
 )
-from tests.unit.wal.test_first_checkpoint import CONTROL
+from tests.unit.wal.stopped_cluster import CONTROL
 
 STOPPED = b"global/pg_control\0" + dataclasses.replace(CONTROL, state=DBState.SHUTDOWNED).to_bytes()
 END = INHERITED.encode() + b"\0"

@@ -13,8 +13,8 @@ from neon_services.pageserver.remote import takeover
 from neon_services.pageserver.tenants.upcalls import Assignment
 from neon_services.pageserver.walreceiver import backpressure
 from tests.s3_store import slow_bucket
-from tests.unit.pageserver.engine_fixtures import Engine, new_shard
-from tests.unit.pageserver.maintenance.test_eviction import KEYS, uploaded, write
+from tests.unit.pageserver.engine_fixtures import Engine, new_shard, write
+from tests.unit.pageserver.maintenance.support import KEYS, uploaded
 
 
 async def test_deleted_branches_do_not_slow_an_attachment_and_their_marks_expire(tmp_path, monkeypatch):

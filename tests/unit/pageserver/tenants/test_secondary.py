@@ -1,6 +1,5 @@
 """A secondary location follows heatmaps, and an attachment there uses its files."""
 
-import asyncio
 import math
 
 import pytest
@@ -9,6 +8,7 @@ from neon_services.ground.http import ApiError
 from neon_services.ground.ids import TimelineId
 from neon_services.pageserver.tenants.secondary import Heatmap, HotLayer, heatmap_of
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
+from tests.unit.pageserver.maintenance.support import follow
 
 
 @pytest.fixture
@@ -20,13 +20,6 @@ async def pair(tmp_path):
     yield second, shard, heatmap_of(tenant.timelines.values())
     await first.crash()
     await second.tenants.shutdown()
-
-
-async def follow(engine, shard, heatmap):
-    await engine.tenants.follow_heatmap(shard, heatmap)
-    secondary = engine.tenants.copies[shard]
-    await asyncio.wait([secondary._task])
-    return {path.name for path in secondary.files()}
 
 
 async def test_an_attachment_finds_the_copies_and_refuses_a_late_heatmap(pair):

@@ -11,7 +11,7 @@ import pytest
 
 from neon_services.proxy.relay import Opening
 from neon_services.proxy.tcp.native_relay import Copying, take_from_loop
-from tests.unit.proxy.test_relay import accepted, on_uvloop
+from tests.unit.proxy.support import accepted, on_uvloop
 from tests.waiting import eventually
 
 

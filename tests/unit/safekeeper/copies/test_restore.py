@@ -14,7 +14,7 @@ from neon_services.safekeeper.offload.wal_backup import upload_segment
 from neon_services.safekeeper.timeline import Timeline
 from neon_services.safekeeper.timelines import TimelineAwaited, Timelines
 from neon_services.wal.oracle import OracleDecoder
-from tests.unit.safekeeper.offload.support import SEGMENT, START, World
+from tests.unit.safekeeper.offload.support import SEGMENT, START, World, new_host, wal_of
 from tests.unit.safekeeper.timeline_support import TTID
 from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 
@@ -22,29 +22,11 @@ from tests.unit.safekeeper.walmaker import PG_VERSION, SYSTEM_ID, WalMaker
 LONG_AGO = 1_000_000_000
 
 
-def new_host(world: World, name: str = "new") -> Timelines:
-    """Everything is gone but the bucket."""
-    datadir = world.base / name
-    datadir.mkdir(exist_ok=True)
-    timelines = Timelines(datadir, 2, sync=False)
-    timelines.storage = world.bucket
-    return timelines
-
-
 async def offload(world: World, *, partial: bool = True) -> None:
     for segment in range(START // SEGMENT, world.wal.end // SEGMENT):
         await upload_segment(world.timeline, segment)
     if partial:
         await back_up_partial(world.timeline)
-
-
-async def wal_of(timeline: Timeline, begin: int, end: int) -> bytes:
-    reader = timeline.reader()
-    found = b""
-    while begin + len(found) < end:
-        found += await reader.read(begin + len(found), end - begin - len(found))
-    reader.close()
-    return found
 
 
 async def go_on(timeline: Timeline, wal: WalMaker, term: int) -> None:

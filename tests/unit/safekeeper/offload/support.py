@@ -1,5 +1,6 @@
 """A timeline with a few small segments of committed WAL, and a bucket that can be told to fail."""
 
+import asyncio
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -8,6 +9,10 @@ from neon_services.consensus.acceptor import AcceptorState
 from neon_services.ground.lsn import Lsn
 from neon_services.ground.remote_storage import LocalFsStorage, RemoteStorageError
 from neon_services.protocols.safekeeper_messages import NO_MEMBERSHIP, ProposerElected, TermLsn, VoteRequest
+from neon_services.safekeeper.offload.eviction import evict
+from neon_services.safekeeper.offload.partial_backup import back_up_partial
+from neon_services.safekeeper.offload.removal import remove_wal
+from neon_services.safekeeper.offload.wal_backup import WalBackup
 from neon_services.safekeeper.timeline import Timeline
 from neon_services.safekeeper.timelines import Timelines
 from tests.unit.safekeeper.timeline_support import TTID, Leader
@@ -118,3 +123,51 @@ class World:
 
     def save(self) -> None:
         self.timeline.run(self.timeline.acceptor.persist_volatile())
+
+
+def new_host(world: World, name: str = "new") -> Timelines:
+    """Everything is gone but the bucket."""
+    datadir = world.base / name
+    datadir.mkdir(exist_ok=True)
+    timelines = Timelines(datadir, 2, sync=False)
+    timelines.storage = world.bucket
+    return timelines
+
+
+async def wal_of(timeline: Timeline, begin: int, end: int) -> bytes:
+    reader = timeline.reader()
+    found = b""
+    while begin + len(found) < end:
+        found += await reader.read(begin + len(found), end - begin - len(found))
+    reader.close()
+    return found
+
+
+async def idle_world(base: Path) -> World:
+    """Everything is in the bucket, and the last segment also on the disk."""
+    world = World(base)
+    world.wal.records(30)
+    world.append(world.wal.end)
+    await back_up(world, 5 * SEGMENT)
+    world.timeline.acceptor.remote_consistent_lsn = world.timeline.acceptor.commit_lsn
+    world.save()
+    await remove_wal(world.timeline, 5)
+    await back_up_partial(world.timeline)
+    return world
+
+
+async def evicted(world: World, *, delete_file: bool = True) -> bool:
+    return await evict(world.timeline, min_resident_s=0.0, delete_file=delete_file, clock=lambda: 1e18)
+
+
+async def back_up(world: World, upto: int) -> None:
+    """Send until backup_lsn is there."""
+    task = asyncio.create_task(WalBackup(world.timeline, asyncio.Semaphore(5), 5).run())
+    arrived = asyncio.Event()
+    world.timeline.on_change = lambda timeline: arrived.set() if timeline.acceptor.backup_lsn >= upto else None
+    try:
+        async with asyncio.timeout(20):
+            await arrived.wait()
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)

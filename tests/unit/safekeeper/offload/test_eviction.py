@@ -13,13 +13,11 @@ from neon_services.ground.remote_storage import RemoteStorageError
 from neon_services.safekeeper.api.status import memory_dump, timeline_status
 from neon_services.safekeeper.log import remote_wal
 from neon_services.safekeeper.log.control_file import ControlFile
-from neon_services.safekeeper.offload.eviction import EvictionView, evict, look, may_evict
+from neon_services.safekeeper.offload.eviction import EvictionView, look, may_evict
 from neon_services.safekeeper.offload.partial_backup import back_up_partial, partial_name, uploaded
 from neon_services.safekeeper.offload.presence import check_presence
-from neon_services.safekeeper.offload.removal import remove_wal
 from neon_services.safekeeper.offload.wal_backup import upload_segment
-from tests.unit.safekeeper.offload.support import SEGMENT, START, World, failing
-from tests.unit.safekeeper.offload.test_wal_backup import back_up
+from tests.unit.safekeeper.offload.support import SEGMENT, START, World, evicted, failing, idle_world
 
 IDLE = EvictionView(
     evicted=False,
@@ -44,23 +42,6 @@ def test_the_condition() -> None:
             value = getattr(IDLE, field.name)
             other = 1 if value == 0 and not isinstance(value, bool) else not value
             assert not may_evict(replace(IDLE, **{field.name: other}), 60.0), field.name
-
-
-async def idle_world(base: Path) -> World:
-    """Everything is in the bucket, and the last segment also on the disk."""
-    world = World(base)
-    world.wal.records(30)
-    world.append(world.wal.end)
-    await back_up(world, 5 * SEGMENT)
-    world.timeline.acceptor.remote_consistent_lsn = world.timeline.acceptor.commit_lsn
-    world.save()
-    await remove_wal(world.timeline, 5)
-    await back_up_partial(world.timeline)
-    return world
-
-
-async def evicted(world: World, *, delete_file: bool = True) -> bool:
-    return await evict(world.timeline, min_resident_s=0.0, delete_file=delete_file, clock=lambda: 1e18)
 
 
 async def test_eviction_and_return(tmp_path: Path) -> None:

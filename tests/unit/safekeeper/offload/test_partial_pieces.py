@@ -30,9 +30,7 @@ from neon_services.safekeeper.offload.tasks import Offload
 from neon_services.storage_scrubber.wal import check_wal
 from tests.releases import RELEASES, released_tree
 from tests.s3_store import Store, slow_bucket
-from tests.unit.safekeeper.copies.test_restore import new_host, wal_of
-from tests.unit.safekeeper.offload.support import SEGMENT, START, World
-from tests.unit.safekeeper.offload.test_eviction import evicted, idle_world
+from tests.unit.safekeeper.offload.support import SEGMENT, START, World, evicted, idle_world, new_host, wal_of
 from tests.unit.safekeeper.timeline_support import TTID, Clock, Leader
 from tests.unit.safekeeper.walmaker import WalMaker
 from tests.waiting import eventually

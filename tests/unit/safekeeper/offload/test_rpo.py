@@ -10,8 +10,8 @@ from neon_services.safekeeper.copies.restore import read_log
 from neon_services.safekeeper.log.remote_wal import Offloaded
 from neon_services.safekeeper.offload.tasks import STAND_IN_DELAY_S, Offload
 from neon_services.safekeeper.upload_lag import UploadLag
+from tests.unit.safekeeper.offload.scene import Scene
 from tests.unit.safekeeper.offload.support import SEGMENT, START, failing
-from tests.unit.safekeeper.offload.test_tasks import Scene
 
 INTERVAL_S = 5
 

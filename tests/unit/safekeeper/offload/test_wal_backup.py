@@ -1,6 +1,5 @@
 """Who sends full segments, which ones, that only good bytes are sent, and that they leave the disk only when they arrived."""
 
-import asyncio
 import itertools
 from pathlib import Path
 
@@ -13,8 +12,8 @@ from neon_services.ground.remote_storage import ObjectDiffers, RemoteStorageErro
 from neon_services.safekeeper.log.segment_check import read_segment
 from neon_services.safekeeper.offload import wal_backup
 from neon_services.safekeeper.offload.removal import remove_wal
-from neon_services.safekeeper.offload.wal_backup import Candidate, UploadWindow, WalBackup, backup_required, elect_offloader
-from tests.unit.safekeeper.offload.support import SEGMENT, START, World, failing
+from neon_services.safekeeper.offload.wal_backup import Candidate, UploadWindow, backup_required, elect_offloader
+from tests.unit.safekeeper.offload.support import SEGMENT, START, World, back_up, failing
 
 
 def timeline_id(number: int) -> TimelineId:
@@ -106,19 +105,6 @@ def test_a_window_that_others_overtook() -> None:
     assert window.next(Lsn(50), Lsn(90)) == [5]  # 2 is still under way
     assert window.finished(2, Lsn(50)) == 50
     assert window.next(Lsn(50), Lsn(90)) == [6]
-
-
-async def back_up(world: World, upto: int) -> None:
-    """Send until backup_lsn is there."""
-    task = asyncio.create_task(WalBackup(world.timeline, asyncio.Semaphore(5), 5).run())
-    arrived = asyncio.Event()
-    world.timeline.on_change = lambda timeline: arrived.set() if timeline.acceptor.backup_lsn >= upto else None
-    try:
-        async with asyncio.timeout(20):
-            await arrived.wait()
-    finally:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
 
 
 async def test_all_full_segments_arrive_although_the_store_fails(tmp_path: Path) -> None:
