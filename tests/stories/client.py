@@ -20,6 +20,8 @@ import psycopg
 SESSIONS = 4
 COMMITS_OF_A_SESSION = 25  # then it connects anew: that must work all the time, too
 PAYLOAD = 32768
+#: A file beside that of the connection string, while a playbook runs. At full pace, clients leave it a third of the CPU time.
+PLAYING, _PAUSE_BESIDE_PLAYBOOK_S = "playing", 0.5
 
 
 def connect(uri: Path) -> psycopg.Connection:
@@ -42,7 +44,7 @@ def commit(uri: Path, name: int, numbers: "itertools.count[int]", log: TextIO, p
                     if (row := session.execute("SELECT pg_current_wal_insert_lsn()::text").fetchone()) is not None:
                         tell(commit=number, lsn=row[0])
                     number = next(numbers)
-                    time.sleep(pause_s)
+                    time.sleep(max(pause_s, _PAUSE_BESIDE_PLAYBOOK_S) if uri.with_name(PLAYING).exists() else pause_s)
         except psycopg.Error as error:
             tell(error=" ".join(str(error).split())[:300])
             time.sleep(0.1)

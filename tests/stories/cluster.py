@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import IO, Any, Self
 
 from tests import seeds
+from tests.stories.client import PLAYING
 from tests.suites.other_release import RELEASES
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -147,6 +148,7 @@ class Cluster:
         inventory.write_text(json.dumps({"all": {"vars": self.variables, "children": hosts}}))
         argv = ["ansible-playbook", playbook, f"--inventory={REPOSITORY}/molecule/shared/hosts", f"--inventory={inventory}"]
         began, said, left = time.monotonic(), [], line
+        (self.home / PLAYING).touch()
         with (
             subprocess.Popen(
                 [*argv, *options],
@@ -168,6 +170,7 @@ class Cluster:
                     time.sleep(late_s)
                     os.killpg(running.pid, signal.SIGKILL)
                     break
+        (self.home / PLAYING).unlink()
         text, took = "".join(said), time.monotonic() - began
         if kill_at and left:
             raise Failed(f"{playbook} did not come to {kill_at!r}: see {log}\n{text[-3000:]}")

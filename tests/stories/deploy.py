@@ -11,7 +11,7 @@ from collections import Counter
 from unittest.mock import patch
 
 from tests.stories.cluster import Cluster, Groups
-from tests.stories.interruptions import GROUPS, PAUSE_S, expect_none, judge, look
+from tests.stories.interruptions import GROUPS, expect_none, judge, look
 
 _SMALL: Groups = {group: {host: own for host, own in hosts.items() if host != "four"} for group, hosts in GROUPS.items()}
 NAME = "interrupted-deploy"
@@ -30,7 +30,7 @@ def run() -> None:
         cluster.make_hosts("one", "two", "three")
         repeat_with_kills(cluster, deployment)
         faults = judge(cluster, deployed, [])
-        with cluster.clients(PAUSE_S) as log:
+        with cluster.clients() as log:
             log.goes_on()
             grow(cluster)
             repeat_with_kills(cluster, growth)

@@ -24,8 +24,6 @@ GROUPS: Groups = {
     "pageservers": {"two": {"pageserver_node_id": 1}, "four": {"pageserver_node_id": 2}},
     "computes": {"two": {}, "four": {}},
 }
-#: Clients are there to notice a lost commit. At their usual pace they take more CPU time than the playbooks.
-PAUSE_S = 0.5
 _HOSTS = list(GROUPS["safekeepers"])
 _OTHER_SETTINGS = {  # they rewrite files, replace the firewall, and restart safekeepers and pageservers
     "pageserver_settings": {"gc_horizon": 65 << 20},
@@ -54,7 +52,7 @@ def deployed(name: str, *, killed: bool = False) -> Iterator[tuple[Cluster, Stat
 def operate(cluster: Cluster, expected: State, *playbooks: list[str]) -> tuple[Log, list[str]]:
     """Run these under load; the clients' log, and what was not as expected."""
     faults = []
-    with cluster.clients(PAUSE_S) as log:
+    with cluster.clients() as log:
         for playbook in playbooks:
             log.goes_on()
             cluster.play(*playbook)
