@@ -259,7 +259,7 @@ SHARDS = {
         f"{_DEPLOYMENT} docs/start/three-servers.md docs/operate/one-address.md",
         "typed three_servers one_address drivers/ deploy.py interruptions host_state real_kernel client __",
         {"typed": 14, "three-servers": 18, "two-operators": 24, "runbooks-first-cluster": 14}
-        | {"floating-address": 26, "load-balancer": 16}
+        | {"floating-address": 20, "reboots": 18, "load-balancer": 16}
         | {"interrupted-deploy": 40, "interrupted-removal": 40, "interrupted-restarts": 40},
     ),
     "upgrades": _stories(

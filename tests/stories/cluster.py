@@ -83,11 +83,11 @@ class Cluster:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         if kind is not None:
-            self._save_journals()
+            self.save_journals()
         if kind is None or not os.environ.get("KEEP"):
             self.lab("destroy")
 
-    def _save_journals(self) -> None:
+    def save_journals(self) -> None:
         """For a host that is off or hangs, the file gets the lab's error, which must not hide the story's own."""
         for host in self.hosts:
             with (self.home / f"{host}.journal").open("w") as journal:

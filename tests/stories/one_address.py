@@ -13,10 +13,12 @@ from pathlib import Path
 from tests.manual import example_files
 from tests.stories.cluster import Cluster, Failed, say
 from tests.stories.debian import GROUPS
+from tests.stories.deployed import start_deployed
 from tests.stories.drivers import Drivers, drivers
 from tests.waiting import wait_until
 
 SERVERS = ("one", "two", "three")
+_PACKAGES = "keepalived,haproxy,prometheus,prometheus-node-exporter"
 _SLEEP = "SELECT pg_sleep(3600)"
 _SLEEPING = f"FROM pg_stat_activity WHERE query LIKE '{_SLEEP}%' AND state = 'active'"
 _READY = "import sys, urllib.request; urllib.request.urlopen(f'http://{sys.argv[1]}/ready', timeout=5)"
@@ -25,19 +27,14 @@ _READY = "import sys, urllib.request; urllib.request.urlopen(f'http://{sys.argv[
 @contextmanager
 def three_servers(name: str) -> Iterator[Cluster]:
     with Cluster(name, copy.deepcopy(GROUPS) | {"object_store": {"store": {}}}) as cluster:
-        prepare(cluster)
+        main = {"name": "main", "endpoint": {"standby": True, "suspend_after_s": -1}}
+        cluster.variables |= {"neon_projects": [{"name": "shop", "branches": [main]}], "firewall_other_ports": "closed"}
         yield cluster
 
 
-def prepare(cluster: Cluster) -> None:
-    main = {"name": "main", "endpoint": {"standby": True, "suspend_after_s": -1}}
-    cluster.variables |= {
-        "neon_projects": [{"name": "shop", "branches": [main]}],
-        "projects_hostaddr": "",
-        "projects_uri_file": str(cluster.home / "uri"),
-        "firewall_other_ports": "closed",
-    }
-    cluster.make_hosts("store", *SERVERS, also="keepalived,haproxy,prometheus,prometheus-node-exporter")
+def make_hosts(cluster: Cluster) -> None:
+    cluster.variables |= {"projects_hostaddr": "", "projects_uri_file": str(cluster.home / "uri")}
+    cluster.make_hosts("store", *SERVERS, also=_PACKAGES)
 
 
 @contextmanager
@@ -120,11 +117,11 @@ def without_control_planes(cluster: Cluster) -> Iterator[None]:
 
 def floating_address() -> None:
     with three_servers("floating-address") as cluster:
+        make_hosts(cluster)
         address = deploy_floating_address(cluster)
         with connected(cluster, address) as clients:
             move_floating_address(cluster, clients)
             keep_floating_address(cluster, clients)
-        reboot(cluster)
         cluster.variables["proxy_floating_address"] = ""
         cluster.play_once("site.yml", "--tags", "proxy")
         cluster.variables["proxy_floating_address"] = address
@@ -187,6 +184,15 @@ def keep_floating_address(cluster: Cluster, clients: Drivers) -> None:
     wait_until_whole(cluster)
 
 
+def planned_reboots() -> None:
+    with three_servers("reboots") as cluster:
+        address = "{{ hostvars.one.ansible_host.rpartition('.')[0] }}.250"
+        cluster.variables |= {"proxy_floating_address": address, "projects_hostaddr": address}
+        start_deployed(cluster, also=_PACKAGES)
+        reboot(cluster)
+        cluster.save_journals()  # they explain a long pause
+
+
 def reboot(cluster: Cluster) -> None:
     """An interrupted run has left a host drained."""
     cluster.play_once("playbooks/reboot.yml", "--limit", "one", kill_at="TASK [Reboot the host]")
@@ -206,6 +212,7 @@ def reboot(cluster: Cluster) -> None:
 
 def load_balancer() -> None:
     with three_servers("load-balancer") as cluster:
+        make_hosts(cluster)
         balance(cluster)
 
 
@@ -242,4 +249,4 @@ def proxy_in_use(cluster: Cluster) -> str:
     return host
 
 
-PARTS = {"floating-address": floating_address, "load-balancer": load_balancer}
+PARTS = {"floating-address": floating_address, "reboots": planned_reboots, "load-balancer": load_balancer}
