@@ -21,7 +21,7 @@ _TO_SMALL_DISK = f"""
     units=$(systemctl list-units --plain --no-legend {_SERVICES} | cut -d' ' -f1)
     systemctl stop $units
     while computes=$(ps -eo pid,unit:80 | awk '$2 == "compute_agent.service" {{ print $1 }}' | grep .); do
-        kill -KILL $computes || true
+        kill -KILL $computes 2>/dev/null || true  # some have ended since
     done
     mv {_DISK} {_DISK}.old
     mount --mkdir -t tmpfs -o size=1500M,mode=755 tmpfs {_DISK}
