@@ -186,7 +186,7 @@ def keep_floating_address(cluster: Cluster, clients: Drivers) -> None:
 
 def planned_reboots() -> None:
     with three_servers("reboots") as cluster:
-        address = "{{ hostvars.one.ansible_host.rpartition('.')[0] }}.250"
+        address = "{{ ansible_host.rpartition('.')[0] }}.250"
         cluster.variables |= {"proxy_floating_address": address, "projects_hostaddr": address}
         start_deployed(cluster, also=_PACKAGES)
         reboot(cluster)
