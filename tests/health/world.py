@@ -6,6 +6,8 @@ import contextvars
 import itertools
 import json
 import os
+import socket
+import struct
 import subprocess
 import threading
 import time
@@ -24,6 +26,7 @@ from tests.support.link_proxy import LinkProxy
 
 _ALERTS = Path(__file__).resolve().parents[2] / "roles/monitoring/files/alerts.yml"
 _CLIENT_PORT = contextvars.ContextVar("the port of the relay's client")
+_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST = 4, 20, 1
 _PAGES, _STRIDE = 4096, 67
 
 
@@ -36,14 +39,23 @@ def pids_of(machine):
     return [machine.process.popen.pid, *descendants(machine.process.popen.pid)] if machine.process.running else []
 
 
-def _has_port(machine, port):
-    rows = (line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:])
-    sockets = {f"socket:[{row[9]}]" for row in rows if int(row[1].partition(":")[2], 16) == port}
+def _socket_inode(port, peer_port):
+    """By sock_diag(7); 0 if it is closed. Reading /proc/net/tcp for each link probe would stall the relay for all clients."""
+    address = socket.inet_aton("127.0.0.1")
+    ends = struct.pack("!HH16s16sIii", port, peer_port, address, address, 0, -1, -1)
+    request = struct.pack("BBxxi", socket.AF_INET, socket.IPPROTO_TCP, -1) + ends
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(struct.pack("IHHII", 16 + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST, 0, 0) + request)
+        kind, inode = struct.unpack_from("4xH78xI", kernel.recv(4096))
+    return inode if kind == _SOCK_DIAG_BY_FAMILY else 0
+
+
+def _has_socket(machine, inode):
     for pid in pids_of(machine):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             for descriptor in Path(f"/proc/{pid}/fd").iterdir():
                 with contextlib.suppress(FileNotFoundError):
-                    if str(descriptor.readlink()) in sockets:
+                    if str(descriptor.readlink()) == f"socket:[{inode}]":
                         return True
     return False
 
@@ -59,11 +71,13 @@ class Relay(LinkProxy):
     def _blocks(self, port):
         machines, known = self._isolated
         if machines and port not in known:
-            known[port] = any(_has_port(machine, port) for machine in machines)
+            inode = _socket_inode(port, self.port)
+            known[port] = inode and any(_has_socket(machine, inode) for machine in machines)
         return known.get(port)
 
     async def _serve(self, from_client, to_client):
         _CLIENT_PORT.set(to_client.get_extra_info("peername")[1])
+        self._isolated[1].pop(_CLIENT_PORT.get(), None)  # an earlier client may have had this port
         await super()._serve(from_client, to_client)
 
     async def _carry(self, source, target, way):
