@@ -213,12 +213,12 @@ class _Reserved(NodeClient):
     ("free", "host"), [({"ch": 2, "a": 9, "b": 9}, "ch"), ({"ch": 1, "a": 1, "b": 2}, "b"), ({"ch": 0, "a": 1, "b": 1}, "ch")]
 )
 async def test_an_endpoint_moves_only_to_a_host_that_has_its_minimum(tmp_path: Path, free: dict[str, float], host: str) -> None:
-    def fill(state: State) -> None:
+    def fill_more(state: State) -> None:
         fill(state)
         state.compute_hosts.update({i: ComputeHost(f"http://{i}", [15]) for i in "ab"})
         state.projects["p"].endpoints["e"] = Endpoint("b", "ch", 1, 1, compute_units=2, compute_units_min=2, reserves=True)
 
     log = ControlLog(LocalFsStorage(tmp_path), writer="cp")
-    await log.decide("begin", fill)
+    await log.decide("begin", fill_more)
     assert (await Computes(log, _Reserved(**free)).wake("p", "e"))["state"] == "active"
     assert log.state.projects["p"].endpoints["e"].compute_host == host
