@@ -31,6 +31,7 @@ from neon_services.wal.framing import record_start
 
 _TAIL_BYTES = 64 << 10
 _SAVE_EVERY_SEGMENTS = 64
+_PIECE_BYTES_MIN = 32 << 10
 
 
 @dataclass(frozen=True)
@@ -59,7 +60,7 @@ class BranchBackup:
         self.folder = target.open(*self.ids)
         self._lock = _lock(self.folder.location)
         self.catalog = self.folder.catalog()
-        self._notes = notes(self.catalog)  # as stored
+        self._notes = {} if self.catalog.upgrade() else notes(self.catalog)  # as stored
         self.events: list[str] = []
         if self.catalog.chains and self.catalog.chains[-1].recipients and not policy.recipients:
             self._lock.close()
@@ -115,18 +116,22 @@ class BranchBackup:
         while chain.end_lsn < source.commit_lsn:
             segment = segment_number(chain.end_lsn)
             first = segment * WAL_SEGMENT_SIZE
-            from_lsn, until_lsn = max(first, chain.timeline_start_lsn), min(first + WAL_SEGMENT_SIZE, source.commit_lsn)
+            until_lsn, pieces = min(first + WAL_SEGMENT_SIZE, source.commit_lsn), chain.piece_keys()
+            is_whole = until_lsn % WAL_SEGMENT_SIZE == 0
+            offset = 0 if is_whole else _piece_offset(chain)
+            # The digest of the tail needs more than a short piece.
+            from_lsn = max(first, chain.timeline_start_lsn, first + offset - _TAIL_BYTES)
             wal = source.read(Lsn(from_lsn), Lsn(until_lsn))
-            partial = until_lsn % WAL_SEGMENT_SIZE != 0
-            content = b"".join(encrypted([_page_headers(chain, from_lsn - first) + wal], chain.recipients))
-            self.folder.put(chain.segment_key(segment, partial=partial), content)
-            was_partial = chain.end_lsn > from_lsn
+            content = wal[first + offset - from_lsn :] if offset else _page_headers(chain, from_lsn - first) + wal
+            key = chain.segment_key(segment) if is_whole else chain.piece_key(segment, offset)
+            self.folder.put(key, b"".join(encrypted([content], chain.recipients)))
             tail = wal[-_TAIL_BYTES:]
+            chain.pieces = sorted({*chain.pieces, offset}) if offset else []
             chain.end_lsn, chain.tail_lsn = Lsn(until_lsn), Lsn(until_lsn - len(tail))
             chain.tail_sha256 = hashlib.sha256(tail).hexdigest()
-            if not partial and (was_partial or segment % _SAVE_EVERY_SEGMENTS == 0):
+            if is_whole and (pieces or segment % _SAVE_EVERY_SEGMENTS == 0):
                 self._save()
-                self.folder.delete([chain.segment_key(segment, partial=True)])
+                self.folder.delete(pieces)
 
     def base_is_due(self) -> bool:
         chain = self.catalog.open_chain
@@ -221,6 +226,15 @@ class BranchBackup:
                 self.folder.put(key, content)
         self._notes = wanted
         self.folder.put(CATALOG, self.catalog.encode())
+
+
+def _piece_offset(chain: Chain) -> int:
+    """Where the next upload of the last segment begins. A short piece is replaced by a longer one, which bounds their number.
+
+    It depends on the catalog alone, so a run replaces what a killed one has stored.
+    """
+    last, end = max(chain.pieces, default=0), chain.end_lsn % WAL_SEGMENT_SIZE
+    return last if end - last < _PIECE_BYTES_MIN or chain.end_lsn == chain.timeline_start_lsn else end
 
 
 def _page_headers(chain: Chain, size: int) -> bytes:

@@ -4,6 +4,7 @@ A *chain* is one unbroken history of WAL with its base backups. Invariants: the 
 has no gap from its first base's ``wal_from_lsn`` to ``end_lsn``, and ``end_lsn`` is at or after every base.
 """
 
+import re
 import time
 from collections.abc import Iterable, Set
 from typing import Annotated
@@ -14,7 +15,7 @@ from neon_services.ground.errors import CorruptionError
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, segment_file_name, segment_number
 
 CATALOG = "backup.json"
-_FORMAT = 1
+_FORMAT = 2  # the first had no pieces
 
 
 def stamp(time_s: float) -> str:
@@ -47,6 +48,7 @@ class Chain(msgspec.Struct, kw_only=True):
     complete_s: float = 0  #: it has every commit before this time
     bases: list[Base] = []  #: oldest first
     closed: str = ""  #: why it does not go on
+    pieces: list[int] = []  #: the offsets in the last segment at which its objects after the first begin
 
     @property
     def suffix(self) -> str:
@@ -55,16 +57,24 @@ class Chain(msgspec.Struct, kw_only=True):
     def base_key(self, base: Base) -> str:
         return f"{self.name}/base/{stamp(base.time_s)}_{base.lsn:016X}.tar.gz{self.suffix}"
 
-    def segment_key(self, segment: int, *, partial: bool) -> str:
-        return f"{self.name}/wal/{segment_file_name(segment)}{'.partial' if partial else ''}{self.suffix}"
+    def segment_key(self, segment: int) -> str:
+        return f"{self.name}/wal/{segment_file_name(segment)}{self.suffix}"
+
+    def piece_key(self, segment: int, offset: int) -> str:
+        return f"{self.name}/wal/{segment_file_name(segment)}.partial{f'.{offset}' if offset else ''}{self.suffix}"
+
+    def piece_keys(self) -> list[str]:
+        """Of the last segment."""
+        offsets = [0, *self.pieces] if self.end_lsn % WAL_SEGMENT_SIZE else []
+        return [self.piece_key(segment_number(self.end_lsn), offset) for offset in offsets]
 
     def wal_keys(self, base: Base) -> list[str]:
         """The segments that a restore from this base may read."""
         if self.end_lsn == self.timeline_start_lsn:
             return []
         last = segment_number(self.end_lsn)
-        keys = [self.segment_key(segment, partial=False) for segment in range(segment_number(base.wal_from_lsn), last)]
-        return keys + ([self.segment_key(last, partial=True)] if self.end_lsn % WAL_SEGMENT_SIZE else [])
+        keys = [self.segment_key(segment) for segment in range(segment_number(base.wal_from_lsn), last)]
+        return keys + self.piece_keys()
 
     def needed_keys(self) -> list[str]:
         """All its bases and segments."""
@@ -73,7 +83,7 @@ class Chain(msgspec.Struct, kw_only=True):
 
 def missing(keys: Iterable[str], stored: Set[str]) -> list[str]:
     """A run may have completed the last segment since the catalog was written."""
-    return sorted(key for key in keys if stored.isdisjoint((key, key.replace(".partial", ""))))
+    return sorted(key for key in keys if stored.isdisjoint((key, re.sub(r"\.partial(\.\d+)?", "", key))))
 
 
 class Catalog(msgspec.Struct, kw_only=True):
@@ -91,9 +101,14 @@ class Catalog(msgspec.Struct, kw_only=True):
             raise CorruptionError(
                 f"{where} is corrupt ({error}): delete it to begin again; the stored backups stay, and never expire"
             ) from None
-        if catalog.format != _FORMAT:
+        if not 1 <= catalog.format <= _FORMAT:
             raise CorruptionError(f"{where} has format {catalog.format}: use the release that wrote it")
         return catalog
+
+    def upgrade(self) -> bool:
+        """Whether an earlier release has written it."""
+        is_old, self.format = self.format < _FORMAT, _FORMAT
+        return is_old
 
     def encode(self) -> bytes:
         return msgspec.json.format(msgspec.json.encode(self)) + b"\n"

@@ -4,6 +4,7 @@ import json
 
 from neon_services.admin.backup.catalog import Catalog, Chain, format_time
 from neon_services.ground.lsn import format_lsn
+from neon_services.ground.postgres_majors import postgres_major
 
 README, SCRIPT = "README.txt", "restore.sh"
 
@@ -57,11 +58,12 @@ done
 mkdir -m 700 "$PGDATA"
 {read} "$BASE" | tar -xz -C "$PGDATA"
 cd "$PGDATA"
+printf %s "${{RAISED_LIMITS:-}}" >> postgresql.conf
 SUPERUSER=cloud_admin
 [ ! -e neon.superuser ] || SUPERUSER=$(cat neon.superuser)
 echo "owner \"$(id -un)\" \"$SUPERUSER\"" > pg_ident.conf
 
-# The last segment is stored as far as it is written, as NAME.partial. Status 255 makes recovery fail; 1 ends it.
+# The last segment is stored in pieces: NAME.partial, then NAME.partial.OFFSET. Status 255 makes recovery fail; 1 ends it.
 cat > postgresql.auto.conf <<'END'
 restore_command = '{restore_command}'
 recovery_target_action = promote
@@ -75,9 +77,21 @@ ADVICE="If the backup has no commit after the time, restore without a time."
   ADVICE="This directory has the commits only up to {complete}; later ones may be of another history. See README.txt."
 SOCKET=$(mktemp -d)
 trap 'pg_ctl stop -s -m immediate 2> /dev/null || true; rm -r "$SOCKET"' EXIT
-pg_ctl start -s -t 86400 -l restore.log -o "-c listen_addresses= -c autovacuum=off -k $SOCKET -p 5432" 2> /dev/null || true
+OPTIONS="-c listen_addresses= -c lc_messages=C -c autovacuum=off -k $SOCKET -p 5432"
+pg_ctl start -s -t 86400 -l restore.log -o "$OPTIONS" 2> /dev/null || true
+# The server may have got a higher limit after the base backup. Recovery cannot resume, so begin again with ten times as much.
+raise() {{
+  grep -q "FATAL: *$1" restore.log || return 1
+  export RAISED_LIMITS="${{RAISED_LIMITS:-}}$2 = $((10 * $(postgres -C "$2") + 10))"$'\n'
+  echo "Beginning again with a higher $2." >&2
+  cd / && rm -r "$PGDATA" "$SOCKET" && exec bash "$BACKUP/restore.sh" "$PGDATA" "$TIME"
+}}
 until pg_isready -q -h "$SOCKET" -p 5432 -U "$SUPERUSER" -d postgres; do
-  pg_ctl status > /dev/null || fail "recovery failed: $(grep -m 1 -E 'FATAL|PANIC' <(grep -v 'database system is' restore.log))
+  pg_ctl status > /dev/null ||
+    raise 'could not find free replication state' {origins_setting} ||
+    raise 'maximum number of prepared transactions' max_prepared_transactions ||
+    raise 'out of shared memory' max_locks_per_transaction ||
+    fail "recovery failed: $(grep -m 1 -E 'FATAL|PANIC' <(grep -v 'database system is' restore.log))
 $ADVICE The log is $PGDATA/restore.log"
   sleep 0.2
 done
@@ -96,8 +110,9 @@ choose a time before the last commit that precedes the drop. $(grep -o 'last com
 echo "Restored $PGDATA up to LSN $high/$low."
 """
 _RESTORE_COMMAND = (
-    'for f in "$BACKUP"/wal/%f{suffix} "$BACKUP"/wal/%f.partial{suffix}; do test -e "$f" || continue; '
-    '{read} "$f" > %p && truncate -s 16M %p && exit 0; exit 255; done; exit 1'
+    'w="$BACKUP"/wal/%f; f=$w{suffix}; test -e "$f" || f=$w.partial{suffix}; test -e "$f" || exit 1; : > %p; '
+    'while test -e "$f"; do test -s "$f" && {read} "$f" >> %p || exit 255; f=$w.partial.$(wc -c < %p){suffix}; done; '
+    "truncate -s 16M %p || exit 255"
 )
 
 
@@ -125,6 +140,7 @@ def _script(chain: Chain) -> str:
         complete_s=int(chain.complete_s),
         key='\nKEY=$(realpath -e "${KEY:?set it to the file with the secret key}"); export KEY' if chain.recipients else "",
         read=read,
+        origins_setting=postgres_major(chain.pg_version).origins_setting,
         restore_command=_RESTORE_COMMAND.format(read=read, suffix=chain.suffix),
         bases=" \\\n            ".join(chain.base_key(base).rpartition("/")[2] for base in chain.bases),
         end=chain.end_lsn,

@@ -4,7 +4,6 @@ The data and the script are not trusted: pg_amcheck evaluates a tenant's index e
 in namespaces without a network or other processes, and the secret key is gone before any SQL runs.
 """
 
-import contextlib
 import itertools
 import math
 import os
@@ -23,7 +22,7 @@ from neon_services.admin.backup.target import Folder
 from neon_services.admin.client import read_file
 from neon_services.admin.cluster import branch_names
 from neon_services.ground.errors import ConfigError, CorruptionError, NeonError
-from neon_services.ground.lsn import segment_number
+from neon_services.ground.lsn import segment_file_name, segment_number
 from neon_services.ground.remote_storage import ObjectNotFound
 
 _USER = "nobody"
@@ -96,19 +95,25 @@ class Drill:
             raise CorruptionError(f"{len(lost)} files are missing, such as {self.target.location}/{prefix}{lost[0]}")
 
     def _download(self, prefix: str, chain: Chain, base: Base, work: Path) -> None:
+        def fetch(key: str) -> bool:
+            try:
+                self.target.download(prefix + key, work / "chain" / key.partition("/")[2])
+            except ObjectNotFound:
+                return False
+            return True
+
         for directory in ("base", "wal"):
             (work / "chain" / directory).mkdir(parents=True)
         for key in (f"{chain.name}/{SCRIPT}", chain.base_key(base)):
             self.target.download(prefix + key, work / "chain" / key.partition("/")[2])
         # The script may be newer than the catalog, but not than the WAL that is read after it.
         for segment in itertools.count(segment_number(base.wal_from_lsn)):
-            for partial in (False, True, False):  # a backup may replace the partial one at any moment
-                key = chain.segment_key(segment, partial=partial)
-                with contextlib.suppress(ObjectNotFound):
-                    self.target.download(prefix + key, work / "chain" / key.partition("/")[2])
-                    break
-            else:
-                return
+            if not fetch(chain.segment_key(segment)):
+                for key in self.target.list_keys(f"{prefix}{chain.name}/wal/"):
+                    if f"/{segment_file_name(segment)}.partial" in key:
+                        fetch(key.removeprefix(prefix))
+                if not fetch(chain.segment_key(segment)):  # a backup may have replaced the pieces meanwhile
+                    return
 
     def _restore_and_check(self, work: Path, programs: Path) -> str:
         if self.identity is not None:

@@ -83,7 +83,7 @@ def test_any_time_is_restored_across_open_transactions_suspension_and_a_crash(wh
     last = insert(shop)
     backups.run()
     assert len(backups.catalog()["chains"]) == len(backups.files("base")) == 1
-    assert [path.suffix for path in backups.files("wal")] == ["", ".partial"]
+    assert [path.suffix for path in backups.files("wal")][:2] == ["", ".partial"]
     for expected, moment in moments:
         assert rows(backups, moment) == expected
     with backups.restored() as session:
@@ -353,3 +353,47 @@ def test_failures_of_the_storage(whole, shell, shop):
     last = insert(shop)
     backups.run()
     assert len(backups.catalog()["chains"]) == 1 and rows(backups) == last
+
+
+def test_limits_that_rose_after_the_base_do_not_stop_a_restore(shell, new_project):
+    project = new_project()
+    project.sql("select")
+    backups = Backups(shell, project)
+    backups.run()
+    if project.whole.major >= 18:
+        project.sql("alter system set max_active_replication_origins = 30", role="root")
+    project.configure(max_replication_slots="30", max_prepared_transactions="2", max_locks_per_transaction="1000")
+    project.work("restart")
+    origins = "pg_replication_origin_create('o' || n), pg_replication_origin_advance('o' || n, '0/1000')"
+    project.sql(f"select {origins} from generate_series(1, 12) n", role="root")
+    project.sql("begin", "select count(pg_advisory_xact_lock(n)) from generate_series(1, 25000) n", "prepare transaction 'p'")
+    backups.run()
+    with backups.restored() as session:
+        counts = "select count(*), (select count(*) from pg_prepared_xacts) from pg_replication_origin_status"
+        assert session.execute(counts).fetchall() == [(12, 1)]
+
+
+def test_a_run_uploads_about_the_new_wal_and_a_lost_piece_is_noticed(shell, new_project):
+    project = new_project()
+    project.sql("create table t (id serial primary key, value text) with (autovacuum_enabled = off)")
+    project.sql(SWITCH, role="root")
+    insert(project, 20_000)
+    backups = Backups(shell, project)
+    backups.run()
+    old = backups.catalog() | {"format": 1}
+    del old["chains"][0]["pieces"]
+    (backups.folder / "backup.json").write_text(json.dumps(old))
+    for count, is_killed in ((1, False), (1000, True), (1, False), (1000, False), (1, False)):
+        before, catalog = {path: path.read_bytes() for path in backups.files("wal")}, backups.catalog()
+        expected = insert(project, count)
+        backups.run()
+        uploaded = sum(len(content) for path in backups.files("wal") if (content := path.read_bytes()) != before.get(path))
+        assert 0 < uploaded <= backups.catalog()["chains"][0]["end_lsn"] - catalog["chains"][0]["end_lsn"] + (32 << 10)
+        if is_killed:
+            (backups.folder / "backup.json").write_text(json.dumps(catalog))
+    assert rows(backups) == expected
+    backups.verify()
+    backups.files("wal")[-2].unlink()
+    with pytest.raises(RestoreFailed, match="WAL is missing"):
+        rows(backups)
+    assert "is missing" in backups.run()
