@@ -301,6 +301,7 @@ def examine(store: Mapping[str, str]) -> Fault | None:
     if second.status != 412:
         return (
             f"the object store {'refuses' if first.status == 501 else 'ignores'} conditional writes (If-None-Match)",
-            "use a store that supports conditional writes: otherwise two control planes would overwrite each other",
+            "use a store that supports conditional writes: otherwise two control planes would overwrite each other. "
+            "Older Ceph supports them only in a bucket without versioning",
         )
     return None

@@ -51,6 +51,7 @@ class Store(ThreadingHTTPServer):
         self.writable = ""  #: and change objects only below this one
         self.latency_s = 0.0  #: of every request
         self.ranges = True  #: False: it ignores the header Range
+        self.reports_absent = False  #: as an error of DeleteObjects, as Garage does
         self.denied: set[str] = set()  #: operations that get 403
         self.stalled: set[str] = set()  #: operations that wait until ``resume``
         self.write_interval_s = 0.0  #: a second write to a key within this time gets 429, as at R2
@@ -213,9 +214,10 @@ class Handler(BaseHTTPRequestHandler):
         return 200, b""
 
     def DeleteObjects(self) -> Answer:
-        for key in re.findall("<Key>(.*?)</Key>", self.body.decode()):
-            self.server.objects.pop(f"{self.key}/{key}", None)
-        return 200, b"<DeleteResult/>"
+        keys = re.findall("<Key>(.*?)</Key>", self.body.decode())
+        absent = [key for key in keys if self.server.objects.pop(f"{self.key}/{key}", None) is None]
+        errors = "".join(f"<Error><Code>NoSuchKey</Code><Key>{key}</Key></Error>" for key in absent)
+        return 200, f"<DeleteResult>{errors if self.server.reports_absent else ''}</DeleteResult>".encode()
 
     def CreateMultipartUpload(self) -> Answer:
         name = uuid.uuid4().hex

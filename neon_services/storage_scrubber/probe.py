@@ -83,7 +83,7 @@ async def _write_and_read(storage: RemoteStorage, directory: str, small: str, la
         await storage.put_new(small, content[:64], metadata={"purpose": "probe"})
         _expect(await storage.get(small) == content[:64], "the store returned different bytes")
     with _step("a conditional write", "a store that honours If-None-Match, or two control planes would overwrite each other"):
-        _expect(not await storage.put_new(small, b"other"), "the store replaced the object")
+        _expect(not await storage.put_new(small, b"other"), "the store replaced the object, as older Ceph does with versioning")
     with _step("replacing an object", "to rewrite their indexes, and to read the new content at once"):
         await storage.put(small, content[:100])
         _expect(await storage.get(small) == content[:100], "the store returned different bytes")

@@ -109,6 +109,8 @@ class Diagnosis:
         if self.log.is_silent:
             error = self.log.read_error or "no answer"
             yield Problem(Cause.BUCKET, f"the control plane on {socket.gethostname()} cannot read the bucket: {error}")
+        if self.log.store_problem:
+            yield Problem(Cause.BUCKET, f"the control plane decides nothing: {self.log.store_problem}")
         if self.proxy_heard_at is not None and time.monotonic() > self.proxy_heard_at + _PROXY_SILENCE_S:
             yield Problem(Cause.PROXY, "no proxy is in contact with the control plane")
         if self.log_repair.problem:

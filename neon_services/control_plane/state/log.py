@@ -45,6 +45,12 @@ _WRITE_PATIENCE_S = 15.0
 _RETRY_S = 0.2
 _SILENT_AFTER_S = 12.0
 READ_PATIENCE_S = 0.5
+_CHECK_PATIENCE_S = 2.0
+_CHECK_HOLDS_S = 5.0  # not for each decision: R2 takes one write a second to a key
+_UNCONDITIONAL = (
+    "this object store replaces objects although If-None-Match forbids it, so decisions could be lost. Older Ceph does that "
+    "in a bucket with versioning; see docs/operate/object-storage.md for stores that work"
+)
 
 
 class Undecided(NeonError):
@@ -98,13 +104,21 @@ def _state(before: State, document: Document, patch: Document) -> State:
 
 async def check_store(storage: RemoteStorage) -> None:
     """Raise ConfigError when the store overlooks conditions: decisions of other control planes could be lost."""
-    key = "control/conditional-writes"
-    await storage.put_new(key, b"a store that keeps this text does not replace objects when it must not")
-    if await storage.put_new(key, b"replaced"):
-        raise ConfigError(
-            "remote_storage: this object store replaces objects although If-None-Match forbids it, so decisions could be lost. "
-            "Use a store with conditional writes: AWS S3, MinIO, Ceph, R2, SeaweedFS 4"
-        )
+    deadline = time.monotonic() + _CHECK_PATIENCE_S
+    while True:
+        try:
+            if await _ignores_conditions(storage):
+                raise ConfigError(f"remote_storage: {_UNCONDITIONAL}")
+            return
+        except RemoteStorageError:  # such as the 409 of AWS when control planes start together
+            if time.monotonic() > deadline:
+                raise
+            await asyncio.sleep(_RETRY_S)
+
+
+async def _ignores_conditions(storage: RemoteStorage) -> bool:
+    key, text = "control/conditional-writes", b"a store that keeps this text does not replace objects when it must not"
+    return await storage.put_new(key, text) and await storage.put_new(key, b"replaced")
 
 
 class ControlLog:
@@ -129,6 +143,8 @@ class ControlLog:
         self._read_at = time.monotonic()  # when the bucket last said that there is no further entry
         self._current_at = now()  # the same on the wall clock, which also counts the time that the host was suspended
         self.read_error = ""  #: of the last attempt since then
+        self.store_problem = ""  #: why nothing can be decided, as of the last attempt
+        self._checked_until = 0.0
         self._late_reads: set[asyncio.Task[State]] = set()  # those for which ``read_soon`` has stopped waiting
         self.listeners: set[Callable[[], None]] = set()  #: called after each entry
 
@@ -282,6 +298,7 @@ class ControlLog:
         deadline = time.monotonic() + _WRITE_PATIENCE_S
         while True:
             try:
+                await self._check_conditions()
                 if await self.storage.put_new(key, content):
                     break
                 # a try whose answer was lost may have created it
@@ -300,6 +317,14 @@ class ControlLog:
         if number % SNAPSHOT_EVERY == 0:
             await self._write_snapshot()
         return True
+
+    async def _check_conditions(self) -> None:
+        """Raises Undecided, and RemoteStorageError."""
+        if self.storage.may_ignore_conditions and (began := time.monotonic()) > self._checked_until:
+            self.store_problem = _UNCONDITIONAL if await _ignores_conditions(self.storage) else ""
+            if self.store_problem:
+                raise Undecided(self.store_problem)
+            self._checked_until = began + _CHECK_HOLDS_S
 
     # -- snapshots: where readers begin
 

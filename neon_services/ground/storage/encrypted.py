@@ -41,6 +41,7 @@ class EncryptedStorage(RemoteStorage):
 
     def __init__(self, inner: RemoteStorage, keyring: Keyring) -> None:
         self.inner, self.keyring = inner, keyring
+        self.may_ignore_conditions = inner.may_ignore_conditions
         self._is_checked = self._is_marked = False
         self._checking = asyncio.Lock()
 

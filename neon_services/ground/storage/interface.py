@@ -37,6 +37,8 @@ class StoredObject:
 class RemoteStorage(ABC):
     """Asynchronous access to objects. Every call may raise RemoteStorageError."""
 
+    may_ignore_conditions = False  #: whether ``put_new`` relies on a server, whose configuration can change at any time
+
     @abstractmethod
     async def put(self, key: str, content: bytes, *, metadata: dict[str, str] | None = None) -> None:
         """Store an object; replaces an existing one atomically. A directory keeps no metadata."""

@@ -47,6 +47,8 @@ class _ChunksAsFile(io.RawIOBase):
 class S3Storage(Threaded):
     """Objects in an S3 bucket, by boto3."""
 
+    may_ignore_conditions = True
+
     def __init__(
         self,
         *,
@@ -204,8 +206,9 @@ class S3Storage(Threaded):
 
             def remove(objects: list[dict[str, str]] = objects) -> None:
                 answer = self._client.delete_objects(Bucket=self._bucket, Delete={"Objects": objects, "Quiet": True})
-                if answer.get("Errors"):
-                    raise RemoteStorageError(f"S3 delete in bucket {self._bucket}: {answer['Errors'][0]}")
+                # Garage reports an absent key as an error.
+                if errors := [error for error in answer.get("Errors", ()) if error.get("Code") != "NoSuchKey"]:
+                    raise RemoteStorageError(f"S3 delete in bucket {self._bucket}: {errors[0]}")
 
             await self._delete(self._guarded, "delete", remove)
 

@@ -124,3 +124,11 @@ async def test_only_old_uploads_below_the_prefix_are_aborted() -> None:
         store.uploads = {"old": Upload("/b/ours/a", old), "new": Upload("/b/ours/a"), "theirs": Upload("/b/ours2/a", old)}
         assert await storage.abort_abandoned_uploads(3600) == 1
         assert set(store.uploads) == {"new", "theirs"}
+
+
+async def test_an_absent_key_is_deleted_also_where_the_store_calls_that_an_error() -> None:
+    async with slow_bucket() as (store, storage):
+        store.reports_absent = True
+        await storage.put("present", b"")
+        await storage.delete(["absent", "present"])
+        assert store.objects == {}

@@ -238,3 +238,29 @@ async def test_a_faulty_decision_does_not_fail_its_batch(tmp_path, what, change)
     async with asyncio.timeout(20):
         faulty, good = await asyncio.gather(log.decide(what, change), log.decide("count", counting), return_exceptions=True)
     assert isinstance(faulty, RuntimeError | ValueError) and good == 1
+
+
+async def test_nothing_is_decided_while_a_store_has_stopped_obeying_conditions(monkeypatch) -> None:
+    monkeypatch.setattr("neon_services.control_plane.state.log._CHECK_HOLDS_S", 0)
+    async with slow_bucket() as (store, storage):
+        log = ControlLog(storage, writer="a")
+        await log.decide("count", counting)
+        store.conditions = "overlook"
+        with pytest.raises(Undecided, match="versioning"):
+            await log.decide("count", counting)
+        assert log.store_problem and await storage.list_keys("control/log/") == [entry_key(1)]
+        store.conditions = "honour"
+        assert await log.decide("count", counting) == 2 and not log.store_problem
+
+
+async def test_the_check_of_the_store_survives_a_conflict(tmp_path: Path) -> None:
+    conflicts = [RemoteStorageError("ConditionalRequestConflict")]
+
+    class Contended(LocalFsStorage):
+        async def put_new(self, *arguments):
+            if conflicts:
+                raise conflicts.pop()
+            return await super().put_new(*arguments)
+
+    await check_store(Contended(tmp_path))
+    assert (tmp_path / "control/conditional-writes").exists()
