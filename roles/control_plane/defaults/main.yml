@@ -21,6 +21,8 @@ control_plane_oidc_client_secret: ""
 control_plane_oidc_scopes: [openid, profile, email]
 control_plane_oidc_groups_claim: groups
 control_plane_oidc_admin_groups: []
+control_plane_oidc_allowed_groups: []
+control_plane_oidc_allowed_domains: []
 control_plane_oidc_ca_certificate: ""
 control_plane_console_url: >-
   https://console.{{ control_plane_zone }}{{ '' if __control_plane_https_port | int == 443 else ':' ~ __control_plane_https_port }}/

@@ -81,6 +81,16 @@ argument_specs:
         type: list
         elements: str
         default: []
+      control_plane_oidc_allowed_groups:
+        description: Groups whose members may sign in. With no allowed group or domain, every account of the provider may.
+        type: list
+        elements: str
+        default: []
+      control_plane_oidc_allowed_domains:
+        description: Domains whose verified email addresses may sign in.
+        type: list
+        elements: str
+        default: []
       control_plane_oidc_ca_certificate:
         description: PEM text of the CA of the provider's certificate. Empty for the system's CAs.
         type: str

@@ -30,6 +30,7 @@ _DISCOVERY_LIFE_S = 60.0
 _ANSWER_MAX_BYTES = 1 << 20
 _LEEWAY_S = 60
 _TEXT_MAX = 256
+_GOOGLE = "https://accounts.google.com"
 _LOOPBACK = ("127.0.0.1", "localhost", "::1")
 
 
@@ -43,6 +44,9 @@ class OidcSettings(msgspec.Struct, forbid_unknown_fields=True):
     scopes: list[str] = msgspec.field(default_factory=lambda: ["openid", "profile", "email"])
     groups_claim: str = "groups"
     admin_groups: list[str] = []
+    #: With either, only their members and those of ``admin_groups`` sign in.
+    allowed_groups: list[str] = []
+    allowed_domains: list[str] = []
     ca_certificate: str = ""  #: PEM; "": the system's
 
 
@@ -124,13 +128,28 @@ class Provider:
             if more.get("sub") != claims["sub"]:
                 raise Refused(401, "the provider's userinfo is about another user than its ID token")
         groups = sorted({*self._groups(claims), *self._groups(more)})
+        if not groups and isinstance(elsewhere := claims.get("_claim_names"), dict) and settings.groups_claim in elsewhere:
+            raise Refused(403, "the provider has left out your groups, which are too many: let it send only those with roles")
         if len(groups) > GROUPS_MAX:
             raise Refused(403, f"the provider has sent more than {GROUPS_MAX} groups: let it send only those that have roles")
         claims |= more
-        name = _text(claims.get("name") or claims.get("preferred_username"))
+        self._admit(claims, groups)
         # Owners choose users by this address, so one that a person could have typed is left out.
         email = "" if claims.get("email_verified") in (False, "false") else _text(claims.get("email"))
-        return Identity(settings.issuer, claims["sub"], name, email, groups)
+        # Without an address the name identifies the person, and many providers let everybody edit the display name.
+        display, login = _text(claims.get("name")), _text(claims.get("preferred_username"))
+        return Identity(settings.issuer, claims["sub"], (display or login) if email else (login or display), email, groups)
+
+    def _admit(self, claims: dict[str, Any], groups: list[str]) -> None:
+        settings, address = self.settings, _text(claims.get("email"))
+        if settings.issuer == _GOOGLE:  # a private account there can have a verified address of any domain
+            domain = _text(claims.get("hd"))
+        else:
+            domain = address.rpartition("@")[2] if "@" in address and claims.get("email_verified") in (True, "true") else ""
+        is_member = not {*settings.allowed_groups, *settings.admin_groups}.isdisjoint(groups)
+        is_of_domain = bool(domain) and domain.isascii() and domain.lower() in map(str.lower, settings.allowed_domains)
+        if (settings.allowed_groups or settings.allowed_domains) and not (is_member or is_of_domain):
+            raise Refused(403, "your account has neither a group nor a verified domain that may sign in: ask an administrator")
 
     def _verified(self, token: str, key_set: dict[str, Any], nonce: str) -> dict[str, Any]:
         settings = self.settings

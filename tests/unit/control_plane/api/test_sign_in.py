@@ -101,6 +101,37 @@ async def test_a_user_is_a_subject_and_not_an_address(client, provider):
 async def test_an_unverified_address_is_not_shown(client, provider):
     provider.userinfo = {"email_verified": False, "name": "Mallory"}
     assert (await session_of(client, await sign_in(client, provider)))["name"] == "Mallory"
+    provider.userinfo |= {"name": "ada@example.org", "preferred_username": "mallory"}
+    assert (await session_of(client, await sign_in(client, provider)))["name"] == "mallory"
+
+
+async def test_groups_that_the_provider_has_left_out_are_not_taken_for_none(client, provider):
+    provider.claims = {"_claim_names": {"groups": "src1"}}
+    assert "too many" in await (await come_back(client, provider)).text()
+
+
+@pytest.mark.parametrize(
+    ("claims", "is_google", "is_admitted"),
+    [
+        ({"email_verified": True}, False, True),
+        ({}, False, False),
+        ({"email_verified": True, "email": "ada@not-example.org"}, False, False),
+        ({"groups": ["staff"]}, False, True),
+        ({"groups": ["ops"]}, False, True),
+        ({"groups": ["guests"], "hd": "example.org"}, False, False),
+        ({"email_verified": True}, True, False),
+        ({"hd": "example.org"}, True, True),
+    ],
+)
+async def test_only_the_allowed_domains_and_groups_become_users(
+    services, provider, monkeypatch, claims, is_google, is_admitted
+):
+    if is_google:
+        monkeypatch.setattr("neon_services.control_plane.api.access.oidc._GOOGLE", provider.issuer)
+    limits = {"admin_groups": ["ops"], "allowed_groups": ["staff"], "allowed_domains": ["Example.org"]}
+    provider.userinfo, settings = claims, OidcSettings(provider.issuer, "neon", CONSOLE, "secret", **limits)
+    async with TestClient(TestServer(make_server(services, None, provider=Provider(settings)))) as client:
+        assert ((await come_back(client, provider)).status != 403) == bool(services.log.state.users) == is_admitted
 
 
 @pytest.mark.parametrize("place", ["claims", "userinfo"])
