@@ -295,6 +295,34 @@ paths:
         '413': {$ref: '#/components/responses/413'}
         '422': {$ref: '#/components/responses/422'}
         default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/follow/verify:
+    post:
+      tags: [Projects]
+      summary: Begin to compare the rows with those of a logical source, unless that runs. The state of following has the result
+      operationId: post_projects_project_id_follow_verify
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: false
+        content:
+          application/json:
+            schema: {$ref: '#/components/schemas/Verify'}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/FollowResult'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        default: {$ref: '#/components/responses/Other'}
   /projects/{project_id}/cutover:
     post:
       tags: [Projects]
@@ -3227,6 +3255,9 @@ components:
         slot: {description: The name of the slot that is made at the source. Defaults to a random one., type: string, default: ''}
         max_rate_mb: {description: MiB a second of a physical first copy. 0 is no limit., type: integer, minimum: 0, maximum: 1024,
           default: 0}
+        exclude:
+          $ref: '#/components/schemas/Exclusions'
+          default: {}
       required: [name, source]
       additionalProperties: false
     Login:
@@ -3248,6 +3279,24 @@ components:
           default: prefer
         sslrootcert: {description: 'PEM certificates to trust, or the word system.', type: string, maxLength: 524288, default: ''}
       required: [host]
+    Exclusions:
+      type: object
+      properties:
+        schemas:
+          type: array
+          items: {type: string, maxLength: 1000, pattern: '\A[^\x00\n]*\Z'}
+          default: []
+        tables:
+          description: Each as SCHEMA.TABLE. Also views and sequences.
+          type: array
+          items: {type: string, maxLength: 1000, pattern: '\A[^\x00\n]*\Z'}
+          default: []
+        extensions:
+          type: array
+          items: {type: string, maxLength: 1000, pattern: '\A[^\x00\n]*\Z'}
+          default: []
+        of_provider: {description: Also what belongs to a known managed service., type: boolean, default: true}
+      additionalProperties: false
     FollowingProject:
       type: object
       properties:
@@ -3261,6 +3310,7 @@ components:
       type: object
       properties:
         branch_id: {type: string}
+        comparison: {$ref: '#/components/schemas/Comparison'}
         copied_at: {format: date-time, description: The first time that can be branched. Absent until then., type: string}
         copied_bytes: {description: 'Of the first copy, while that runs.', type: integer}
         host: {description: The source's hosts., type: string}
@@ -3275,6 +3325,22 @@ components:
           enum: [copying, ended, following, starting, stopped, waiting]
         total_bytes: {description: An estimate of that copy's size., type: integer}
       required: [branch_id, copied_bytes, host, lag_bytes, lag_seconds, message, method, slot, slot_bytes, state, total_bytes]
+    Comparison:
+      type: object
+      properties:
+        state:
+          description: DDL makes a passed comparison none again.
+          enum: [different, failed, none, passed, running]
+          default: none
+        compared_bytes: {type: integer, minimum: 0, default: 0}
+        total_bytes: {description: An estimate., type: integer, minimum: 0, default: 0}
+        different:
+          description: The first 100 tables that differ.
+          type: array
+          items: {type: string, maxLength: 1000}
+          default: []
+        message: {description: Why it has failed., type: string, maxLength: 1000, default: ''}
+        finished_at: {description: 'In seconds since 1970, or 0.', type: number, default: 0}
     FollowResult:
       type: object
       properties:
@@ -3288,11 +3354,18 @@ components:
           type: object
           default: {}
       additionalProperties: false
+    Verify:
+      type: object
+      properties:
+        max_rate_mb: {description: MiB a second that each side reads. 0 is no limit., type: integer, minimum: 0, maximum: 1024, default: 0}
+        only_new: {description: Skip the tables whose last comparison still holds., type: boolean, default: false}
+        recopy: {description: First copy the tables again that have failed the last one. Implies only_new., type: boolean, default: false}
+      additionalProperties: false
     CutoverBody:
       type: object
       properties:
         dry_run: {description: 'Only check, and list the warnings.', type: boolean, default: false}
-        force: {description: Do not wait for the source. Commits that have not arrived are lost., type: boolean, default: false}
+        force: {description: Do not wait for the source or a comparison. Commits that have not arrived are lost., type: boolean, default: false}
       additionalProperties: false
     CutoverResult:
       type: object

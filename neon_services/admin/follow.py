@@ -1,6 +1,7 @@
 """The commands of a project that follows an outside Postgres."""
 
 import time
+from functools import partial
 from typing import Any
 
 from neon_services.admin.client import RequestFailed
@@ -50,17 +51,49 @@ def source(cluster: Cluster, name: str, changes: dict[str, Any], *, retry: bool)
     status = cluster.control("GET", path)["follow"]
     if status["state"] in ("waiting", "stopped"):
         return Result([_row(name, status)], problems=[status["message"]])
-    return Result([_row(name, status)], status["message"])
+    return Result([_row(name, status)], status["message"], problems=_differences(name, status.get("comparison", {})))
+
+
+def verify(cluster: Cluster, name: str, wish: dict[str, Any]) -> Result:
+    """The comparison goes on in the cluster if this command is interrupted."""
+    path, progress, shown_at = _path(cluster, name), Progress(), time.monotonic()
+    status = cluster.control("POST", f"{path}/verify", wish, timeout_s=300)["follow"]
+    while (found := status.get("comparison", {})).get("state") == "running" and status["state"] != "stopped":
+        if time.monotonic() > shown_at + _SHOWN_EVERY_S:
+            compared = f"compared {found['compared_bytes'] >> 20} of about {found['total_bytes'] >> 20} MiB"
+            waiting = "waiting for the source's open transactions, and for its commits to arrive"
+            progress.step(printable(status["message"]) or (compared if found["compared_bytes"] else waiting))
+            shown_at = time.monotonic()
+        time.sleep(_POLL_S)
+        status = cluster.control("GET", path)["follow"]
+    if found.get("state") == "passed":
+        return Result(message="Every table has the source's rows.")
+    if found.get("state") == "different":
+        return Result([{"table": table} for table in found["different"]], problems=_differences(name, found))
+    reason = found.get("message") or status["message"] or "the endpoint has restarted, or DDL has run: try again"
+    raise NeonError(f"the comparison has not finished: {printable(reason)}")
+
+
+def _differences(name: str, comparison: dict[str, Any]) -> list[str]:
+    tables = ", ".join(comparison.get("different", ()))
+    fix = f"`neon-admin verify-source {name} --recopy` copies them again"
+    return [f"the rows of {tables} differ from the source's: {fix}"] if tables else []
 
 
 def _row(name: str, status: dict[str, Any]) -> dict[str, Any]:
     figures = ("lag_seconds", "lag_bytes") if "copied_at" in status else ("copied_bytes", "total_bytes")
-    return {"project": name} | {field: status[field] for field in ("method", "host", "state", *figures, "slot", "slot_bytes")}
+    row = {"project": name} | {field: status[field] for field in ("method", "host", "state", *figures, "slot", "slot_bytes")}
+    return row | {"comparison": status["comparison"]["state"]} if "comparison" in status else row
 
 
 def cut_over(cluster: Cluster, name: str, timeout_s: int, *, force: bool, check_only: bool) -> Result:
     path, progress = f"{_path(cluster, name)}/cutover", Progress()
-    warnings = cluster.control("POST", path, {"dry_run": True, "force": force}, timeout_s=300)["warnings"]
+    check = partial(cluster.control, "POST", path, {"dry_run": True, "force": force}, timeout_s=300)
+    warnings, status = check()["warnings"], cluster.control("GET", _path(cluster, name))["follow"]
+    if not force and "comparison" in status and status["comparison"]["state"] != "passed":
+        progress.step("comparing the rows first; the source can stay writable meanwhile")
+        verify(cluster, name, {"only_new": True})
+        warnings = check()["warnings"]  # it refuses tables that differ
     if check_only:
         return Result([{"warning": warning} for warning in warnings], f"Project {name} can be cut over.")
     for warning in warnings:

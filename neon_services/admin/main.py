@@ -189,6 +189,13 @@ def make_parser() -> argparse.ArgumentParser:
     )
     sub.add_argument("--slot", metavar="NAME", help="with --follow: name of the slot to create on the source")
     sub.add_argument("--max-rate", type=_number, metavar="MIB", help="with --follow: MiB a second of the first copy")
+    for kind, form in (("schema", "NAME"), ("table", "SCHEMA.NAME"), ("extension", "NAME")):
+        text = f"with --follow=logical: leave this {kind} out; * stands for any text; repeatable"
+        sub.add_argument(f"--exclude-{kind}", action="append", default=[], metavar=form, help=text)
+    sub.add_argument("--include-provider", action="store_true", help="do not leave out what belongs to a known managed service")
+    sub = command("verify-source", "compare the rows of every table with those of a logical source", _verify_source, "tenant")
+    sub.add_argument("--max-rate", type=_number, default=0, metavar="MIB", help="MiB a second that each side reads")
+    sub.add_argument("--recopy", action="store_true", help="first copy the tables again that have failed the last comparison")
     sub = command("source", "show how a project follows its source, or change the source's address or login", _source, "tenant")
     _add_source_options(sub, is_new=False)
     sub.add_argument("--retry", action="store_true", help="try again after following has stopped")
@@ -196,7 +203,7 @@ def make_parser() -> argparse.ArgumentParser:
         "cutover", "wait for the source's shutdown, and make the branch that follows it writable", _cut_over, "tenant"
     )
     sub.add_argument("--check", action="store_true", help="only check, and list the warnings")
-    sub.add_argument("--force", action="store_true", help="the source is lost: go on with the commits that have arrived")
+    sub.add_argument("--force", action="store_true", help="go on with the commits that have arrived, compared or not")
     sub.add_argument("--timeout", type=_number, default=900, metavar="SECONDS", help="how long to wait (default: 900)")
     sub = command("export", "write a data directory for stock Postgres", _export, "timeline")
     sub.add_argument("--directory", type=Path, metavar="DIR", help="a new directory (default: tar on standard output)")
@@ -277,11 +284,17 @@ def _import_project(cluster: Cluster, arguments: argparse.Namespace) -> Result:
     follows = arguments.follow != "no"
     if not follows and (arguments.slot or arguments.max_rate):
         raise ConfigError("--slot and --max-rate need --follow")
+    names = {f"{kind}s": getattr(arguments, f"exclude_{kind}") for kind in ("schema", "table", "extension")}
+    excludes = any(names.values()) or arguments.include_provider
+    if excludes and arguments.follow != "logical":
+        raise ConfigError("--exclude-schema, --exclude-table, --exclude-extension and --include-provider need --follow=logical")
     login = {"user": "postgres"} | _login(arguments, for_follower=follows)
     if follows:
         if "password" not in login and "PGPASSWORD" in os.environ:  # as libpq would in this process
             login["password"] = os.environ["PGPASSWORD"]
         options = {"method": arguments.follow, "slot": arguments.slot or "", "max_rate_mb": arguments.max_rate or 0}
+        if excludes:
+            options["exclude"] = names | {"of_provider": not arguments.include_provider}
         return follow.follow(cluster, {"name": arguments.name, "source": login, **options})
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that it cleans up
     return transfer.import_project(cluster, arguments.name, {name: value for name, value in login.items() if value})
@@ -289,6 +302,10 @@ def _import_project(cluster: Cluster, arguments: argparse.Namespace) -> Result:
 
 def _source(cluster: Cluster, arguments: argparse.Namespace) -> Result:
     return follow.source(cluster, arguments.tenant, _login(arguments, for_follower=True), retry=arguments.retry)
+
+
+def _verify_source(cluster: Cluster, arguments: argparse.Namespace) -> Result:
+    return follow.verify(cluster, arguments.tenant, {"max_rate_mb": arguments.max_rate, "recopy": arguments.recopy})
 
 
 def _cut_over(cluster: Cluster, arguments: argparse.Namespace) -> Result:

@@ -30,6 +30,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.http import ApiError, json_response, read_json_object
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.protocols.catalogs import StoredCatalog
+from neon_services.protocols.follow import Verify
 
 _FILLING_GENERATION = 1
 
@@ -68,6 +69,7 @@ class ImportApi:
             web.post("/control/v1/follow", _handler(follow.create, FollowBody)),
             web.get("/control/v1/follow/{project}", _handler(status, dict)),
             web.patch("/control/v1/follow/{project}", _handler(follow.update, SourceChange)),
+            web.post("/control/v1/follow/{project}/verify", _handler(follow.verify, Verify)),
             web.post("/control/v1/follow/{project}/cutover", _handler(follow.cut_over, CutoverBody)),
         ]
 

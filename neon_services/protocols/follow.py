@@ -24,6 +24,13 @@ COPIED_FILE = re.compile(f"{STORED_FILE.pattern}|pg_twophase/[0-9A-F]{{8,16}}|pg
 #: Superusers whose names need no escapes in pg_hba.conf or in a script.
 PLAIN_ROLE = "[A-Za-z0-9_][A-Za-z0-9_.@-]*"
 SUBSCRIPTION = "neon_follow"  #: of a logical follower
+SCRATCH_DATABASE = "neon_follow_scratch"  #: in which it tries a restore, for some seconds
+#: Settings that the data need, or that change what queries return.
+SOURCE_SETTINGS = [
+    *("max_prepared_transactions", "max_locks_per_transaction", "track_commit_timestamp"),
+    *("timezone", "datestyle", "intervalstyle", "default_text_search_config", "lc_monetary", "lc_numeric", "lc_time"),
+]
+DIFFERENT_MAX = 100  #: tables that a report names
 REPORT_BYTES_MAX = 1 << 20
 TEXT_MAX = 1000
 
@@ -58,6 +65,36 @@ class Login(Struct, frozen=True, omit_defaults=True):
         return list(dict.fromkeys(zip(hosts, map(int, ports * (len(hosts) // len(ports))), strict=True)))
 
 
+class Exclusions(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """What logical replication leaves out. Names have no quotes, and * stands for any text."""
+
+    schemas: list[_Word] = []
+    tables: Annotated[list[_Word], about("Each as SCHEMA.TABLE. Also views and sequences.")] = []
+    extensions: list[_Word] = []
+    of_provider: Annotated[bool, about("Also what belongs to a known managed service.")] = True
+
+
+class Verify(Struct, frozen=True, forbid_unknown_fields=True):
+    """A request to compare the rows of a logical follower with the source's."""
+
+    max_rate_mb: Annotated[int, Meta(ge=0, le=1024), about("MiB a second that each side reads. 0 is no limit.")] = 0
+    only_new: Annotated[bool, about("Skip the tables whose last comparison still holds.")] = False
+    recopy: Annotated[bool, about("First copy the tables again that have failed the last one. Implies only_new.")] = False
+
+
+class Comparison(Struct):
+    """Of all tables' rows with the source's."""
+
+    state: Annotated[
+        Literal["none", "running", "passed", "different", "failed"], about("DDL makes a passed comparison none again.")
+    ] = "none"
+    compared_bytes: _Amount = 0
+    total_bytes: Annotated[_Amount, about("An estimate.")] = 0
+    different: Annotated[list[_Text], about("The first 100 tables that differ.")] = []
+    message: Annotated[_Text, about("Why it has failed.")] = ""
+    finished_at: Annotated[float, about("In seconds since 1970, or 0.")] = 0
+
+
 class Origin(Struct, frozen=True):
     """Where the first copy begins, and from where on the WAL has made it consistent."""
 
@@ -80,6 +117,7 @@ class Order(Struct, frozen=True):
     subscriber_id: int = 0  #: the system identifier of a logical follower
     attempt: int = 0  #: another one makes a follower that has stopped begin again
     is_copied: bool = False  #: the control plane knows that the first copy is complete; for an inspection: only check the login
+    exclusions: Exclusions = Exclusions()
 
 
 class Request(Struct, frozen=True):
@@ -87,8 +125,9 @@ class Request(Struct, frozen=True):
 
     order: Order
     version: int = 0  #: of the control log; an older order is ignored
-    #: sync: wait for what the source has now. check: find the warnings. cutover: wait for the end of the source's writes.
+    #: sync: wait for what the source has now. check: what would stop a cutover. cutover: wait for the end of its writes.
     question: Literal["", "sync", "check", "cutover"] = ""
+    verify: Verify | None = None
 
 
 class Facts(Struct, frozen=True):
@@ -100,6 +139,7 @@ class Facts(Struct, frozen=True):
     settings: dict[_Word, _Word]
     system_id: _Word = ""
     owners: list[_Word] = []  #: its roles that are named like the owner of a project
+    exclusions: Exclusions | None = None  #: the order's, and the provider's
 
 
 class Report(Struct, omit_defaults=True):
@@ -121,6 +161,8 @@ class Report(Struct, omit_defaults=True):
     obstacle: _Text = ""  #: the answer to a question; empty: none
     warnings: list[_Text] = []
     facts: Facts | None = None
+    comparison: Comparison | None = None  #: None from a physical follower, and from one of release 0.4.0
+    settings: dict[_Word, _Word] | None = None  #: the source's ``SOURCE_SETTINGS``, when it last answered
 
 
 def encode_piece(path: str, content: bytes) -> bytes:

@@ -3,19 +3,17 @@
 from collections.abc import Mapping
 
 from neon_services.ground.errors import NeonError
-from neon_services.protocols.follow import Facts
+from neon_services.protocols.follow import SOURCE_SETTINGS, Facts
 from neon_services.source.sessions import Session, column, rows
 
-#: Settings that the data need, or that change what queries return.
-_SETTINGS = [
-    *("max_prepared_transactions", "max_locks_per_transaction", "track_commit_timestamp"),
-    *("timezone", "datestyle", "intervalstyle", "default_text_search_config", "lc_monetary", "lc_numeric", "lc_time"),
-]
+
+async def read_settings(session: Session) -> dict[str, str]:
+    query = "SELECT lower(name), setting FROM pg_settings WHERE lower(name) = ANY(%s) AND source = ANY(%s)"
+    return dict(await rows(session, query, SOURCE_SETTINGS, ["configuration file", "command line"]))
 
 
 async def describe(session: Session, login: Mapping[str, str], *, one_database: bool = False) -> Facts:
-    query = "SELECT lower(name), setting FROM pg_settings WHERE lower(name) = ANY(%s) AND source = ANY(%s)"
-    settings: dict[str, str] = dict(await rows(session, query, _SETTINGS, ["configuration file", "command line"]))
+    settings = await read_settings(session)
     query = "SELECT unnest(ARRAY[datcollate, datctype]) FROM pg_database WHERE datname = current_database() OR NOT %s"
     locales = {*await column(session, query, one_database), *(v for name, v in settings.items() if name.startswith("lc_"))}
     databases = await column(

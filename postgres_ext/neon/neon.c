@@ -155,6 +155,7 @@ _PG_init(void)
 	neon_hold_logins();
 	neon_gate_tcp();
 	neon_count_traffic();
+	neon_watch_subscriber();
 	neon_register_worker();
 	neon_bound_cache();
 }

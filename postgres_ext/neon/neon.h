@@ -39,4 +39,7 @@ extern void neon_gate_tcp(void);
 /* ---- traffic.c: the bytes sent to clients */
 extern void neon_count_traffic(void);
 
+/* ---- subscriber.c: a barrier and the last error, for the workers of a logical follower */
+extern void neon_watch_subscriber(void);
+
 #endif							/* NEON_H */

@@ -29,3 +29,19 @@ def test_follow_and_cut_over(tab, site):
         source.stop()
         expect(tab.dialog).to_contain_text("The branch is writable")
         assert execute(for_drivers(tab.dialog.locator("pre").inner_text()), "SELECT note FROM orders") == [("first",)]
+
+
+def test_compare_rows(tab, site):
+    with Sources(site.local.data.parent) as sources:
+        source = sources.managed()
+        tab.click("Follow a database")
+        tab.dialog.get_by_label("Replication").first.select_option("logical")
+        login = {"Hosts": "127.0.0.1", "Port": str(source.port), "Role": "mover", "Password": PASSWORD, "Database": "shop"}
+        tab.submit("Follow", {"Name": "managed", **login})
+        tab.click("Close", tab.dialog)
+        expect(tab.main.get_by_text("Following", exact=True)).to_be_visible(timeout=120_000)
+        expect(tab.main).to_contain_text("Not compared")
+        tab.click("Compare rows")
+        tab.click("Compare", tab.dialog)
+        expect(tab.main.get_by_text("Equal", exact=True)).to_be_visible(timeout=120_000)
+        tab.photograph("compared")

@@ -17,6 +17,7 @@ from tests.waiting import wait_until
 
 PASSWORD = "it's a \\ s€cret:"
 AMCHECK = ("pg_amcheck", "--install-missing", "--heapallindexed", "--no-strict-names", "--exclude-schema=pg_*temp_*")
+WRITABLE = "set default_transaction_read_only = off"
 _NUMBERS = itertools.count()
 _HBA = "local all,replication all trust\nhostssl all,replication mover 127.0.0.1/32 scram-sha-256\n"
 
@@ -60,6 +61,9 @@ class Source(Database):
         ((lsn,),) = primary.sql("select pg_current_wal_flush_lsn()")
         wait_until(lambda: self.sql(f"select pg_last_wal_replay_lsn() >= '{lsn}'")[0][0], "the standby")
 
+    def fence(self, database="shop"):
+        self.sql(f"alter database {database} set default_transaction_read_only = on")
+
     def promote(self):
         assert self.sql("select pg_promote()") == [(True,)]
 
@@ -93,6 +97,13 @@ class Sources(contextlib.ExitStack):
         roles = (f"create role mover login replication password $${PASSWORD}$$", f"alter role postgres password $${PASSWORD}$$")
         made.sql(*roles, "create database shop", database="postgres")
         made.sql("create table orders (id serial primary key, note text)", "insert into orders (note) values ('first')")
+        return made
+
+    def managed(self, *statements, **settings):
+        """For logical replication: mover is a member of app, which owns the database and runs the statements."""
+        made = self.primary(wal_level="logical", **settings)
+        made.sql("create role app", "create role reader login", "grant app to mover", "alter database shop owner to app")
+        made.sql("alter table orders owner to app", "set role app", *statements)
         return made
 
     def copy(self, of, *options, **settings):
@@ -197,6 +208,19 @@ class Follows(ApiProject):
     def check(self, server, branch, database="shop"):
         """The complaints of pg_amcheck."""
         return self.program(server, AMCHECK[0], branch, *AMCHECK[1:], database=database, statuses=(0, 2))
+
+    def compare(self, **wish):
+        """The result of a comparison of rows."""
+        self.api("POST", f"{self.path}/follow/verify", wish)
+        return wait_until(
+            lambda: (found := self.status()["comparison"])["state"] != "running" and found, "its end", 900, interval=0.2
+        )
+
+    def drift(self):
+        """What a check of the cutover refuses."""
+        status, message = self.refused("POST", f"{self.path}/cutover", {"dry_run": True})
+        assert status == 422, message
+        return message
 
     def cut_over(self, **wish):
         def attempt():

@@ -127,8 +127,9 @@ async def _grant_all(session: Session, database: str, role: str) -> None:
 
 
 async def ensure_health_check_table(session: Session) -> None:
-    """What ``check_writability`` writes to."""
-    row = await (await session.execute("SELECT to_regclass('public.health_check') IS NOT NULL")).fetchone()
+    """What ``check_writability`` writes to. An outside Postgres may have dropped the schema."""
+    query = "SELECT to_regclass('public.health_check') IS NOT NULL OR to_regnamespace('public') IS NULL"
+    row = await (await session.execute(query)).fetchone()
     if not row or not row[0]:
         await session.execute(
             "CREATE TABLE IF NOT EXISTS public.health_check (id serial PRIMARY KEY, updated_at timestamptz DEFAULT now());"
@@ -141,6 +142,9 @@ async def check_writability(socket_directory: str, port: int, major: int = 0) ->
     try:
         async with await connect(socket_directory, port, major) as session:
             await session.execute("SET statement_timeout = '30s'")
+            if await (await session.execute("SELECT 1 WHERE to_regnamespace('public') IS NULL")).fetchone():
+                await session.execute("SELECT pg_logical_emit_message(true, 'health_check', '')")
+                return
             await session.execute(
                 "INSERT INTO public.health_check VALUES (1, now()) ON CONFLICT (id) DO UPDATE SET updated_at = now()"
             )

@@ -18,10 +18,11 @@ LOGICAL_ROLE = "neon_logical_replication"
 #: A member of one of these may do on this host what its system user may; a superuser is a member of all roles.
 _HOST_ROLES = ["pg_execute_server_program", "pg_read_server_files", "pg_write_server_files"]
 #: What owners have and may grant. The parts of pg_monitor are named because ADMIN OPTION does not extend to them.
-_GRANTABLE = sql.SQL(
-    "pg_read_all_data, pg_write_all_data, pg_monitor, pg_read_all_settings, pg_read_all_stats, pg_stat_scan_tables,"
-    " pg_signal_backend"
+GRANTABLE_ROLES = (
+    *("pg_read_all_data", "pg_write_all_data", "pg_signal_backend"),
+    *("pg_monitor", "pg_read_all_settings", "pg_read_all_stats", "pg_stat_scan_tables"),
 )
+_GRANTABLE = sql.SQL(", ").join(map(sql.Identifier, GRANTABLE_ROLES))
 #: Owners of the first releases got CREATEROLE only from this version on.
 _ALWAYS_HAD_CREATEROLE = 160000
 

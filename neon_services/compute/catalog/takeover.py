@@ -11,11 +11,11 @@ import psycopg
 from psycopg import sql
 
 from neon_services.compute.catalog.database_changes import forget_unfinished_copies
+from neon_services.compute.catalog.following import end_following
 from neon_services.compute.postgres_conf import SUPERUSER
 from neon_services.compute.sessions import Server, Session, column, execute, exists
 from neon_services.ground.errors import NeonError
 from neon_services.protocols.catalogs import NOT_UTF8
-from neon_services.protocols.follow import SUBSCRIPTION
 
 log = logging.getLogger(__name__)
 
@@ -27,19 +27,6 @@ _CRON_JOBS = (
     " AND classid = 'pg_class'::regclass AND objid = to_regclass('cron.job')"
     " AND (SELECT rolsuper FROM pg_class JOIN pg_roles ON relowner = pg_roles.oid WHERE pg_class.oid = objid)"
 )
-_FOLLOWS = (
-    "FROM pg_subscription JOIN pg_database ON subdbid = pg_database.oid"
-    " WHERE subname = %s AND datname = current_database() AND subowner = session_user::regrole"
-)
-# Only for columns that begin an index, so that a start scans no table.
-_ADVANCE_SEQUENCES = """
-SELECT format('SELECT setval(%1$s, m) FROM (SELECT max(%2$I) FROM %3$s) AS t(m) WHERE m <= %4$s AND m >= %5$s',
-    seqrelid, attname, attrelid::regclass, seqmax, coalesce(pg_sequence_last_value(seqrelid), seqstart))
-FROM pg_sequence JOIN pg_depend ON classid = 'pg_class'::regclass AND objid = seqrelid AND refclassid = classid
-JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid
-WHERE seqincrement > 0 AND NOT seqcycle AND atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype)
-  AND EXISTS (SELECT FROM pg_index WHERE indrelid = attrelid AND indkey[0] = attnum AND indpred IS NULL)
-"""
 _ADD_SUPERUSER = """
 INSERT INTO pg_authid
     (oid, rolname, rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolcanlogin, rolreplication, rolbypassrls, rolconnlimit)
@@ -96,21 +83,12 @@ async def _take_over(server: Server, session: Session, verifiers: Mapping[str, s
         if NOT_UTF8 not in database:  # nothing can connect to such a name from here
             async with server.inside(session, database) as inside:
                 await forget_unfinished_copies(inside)
-                await _end_following(inside)
+                await end_following(inside)
     if verifiers is not None:
         roles = await (await session.execute("SELECT oid, rolname, coalesce(rolpassword, '') FROM pg_authid")).fetchall()
         changed = [(verifiers.get(name), oid) for oid, name, verifier in roles if verifier != verifiers.get(name, "")]
         async with session.transaction(), session.cursor() as cursor:  # by oid: ALTER ROLE cannot spell every name
             await cursor.executemany("UPDATE pg_authid SET rolpassword = %s WHERE oid = %s", changed)
-
-
-async def _end_following(session: Session) -> None:
-    """Drop a logical follower's subscription. At a past moment its sequences may be some seconds behind the rows."""
-    if not await exists(session, _FOLLOWS, SUBSCRIPTION):
-        return
-    for statement in await column(session, _ADVANCE_SEQUENCES):
-        await session.execute(statement)
-    await execute(session, "DROP SUBSCRIPTION {}", SUBSCRIPTION)
 
 
 async def store_system_settings(server: Server) -> None:

@@ -16,7 +16,7 @@ from neon_services.control_plane.nodes.specs import make_request, make_spec, wit
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Branch, Endpoint, Follow, Project, Refused, State
 from neon_services.control_plane.state.secrets import PasswordSeal
-from neon_services.protocols.follow import Login, Order, Report, Request
+from neon_services.protocols.follow import Exclusions, Login, Order, Report, Request, Verify
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ class Followers:
             return report
         raise problem
 
-    async def ask(self, project_id: str, question: Any = "") -> Report:
+    async def ask(self, project_id: str, question: Any = "", verify: Verify | None = None) -> Report:
         """Give the order that the log calls for. Raises NodeError, Missing, Refused."""
         state, version = self._log.state, self._log.number
         project = state.projects.get(project_id)
@@ -90,7 +90,7 @@ class Followers:
             if host not in state.compute_hosts:
                 raise NodeError(f"compute host {host} is not registered")
             url = f"{state.compute_hosts[host].url}/v1/endpoint/{endpoint_id}"
-            report = await self._post(host, url, body, Request(order, version, question))
+            report = await self._post(host, url, body, Request(order, version, question, verify))
         except NodeError as error:
             self.note(
                 project_id, replace(self.heard(project_id).report, state="waiting", message=f"no follower: {error.reason}")
@@ -106,7 +106,9 @@ class Followers:
             return order
         order = replace(order, attempt=follow.attempt)
         if follow.is_logical:
-            return replace(order, task="subscribe", is_copied=bool(follow.copied_at))
+            return replace(
+                order, task="subscribe", is_copied=bool(follow.copied_at), exclusions=follow.exclusions or Exclusions()
+            )
         if not project.timelines[follow.timeline].ready:
             return replace(order, task="copy", max_rate_mb=follow.max_rate_mb)
         return replace(order, task="stream", history=follow.history, start_lsn=follow.start_lsn)

@@ -178,6 +178,8 @@ class Following(Collector):
         if report.new_history and follow.history and report.new_history[-1][0] >= follow.history[-1][0]:
             wanted.history = report.new_history
         wanted.subscriber_id = follow.subscriber_id or report.subscriber_id
+        if report.settings is not None:
+            wanted.settings = {name: report.settings[name] for name in protocol.SOURCE_SETTINGS if name in report.settings}
         if not follow.copied_at and timeline.ready:
             if follow.is_logical and report.state == "following":
                 first_lsn = await self._timelines.last_commit(self._log.state, project, follow.timeline, may_wake=True)
@@ -239,6 +241,9 @@ class Following(Collector):
         problems, notes = [], []
         for _, project, status in self._statuses():
             message = "".join(c if c.isprintable() else " " for c in status.message)  # it may quote the source
+            if status.report.comparison and status.report.comparison.different:
+                text = f"project {project.name} has other rows than its source: see `neon-admin source {project.name}`"
+                problems.append(Problem(Cause.SOURCE, text, False))
             if status.is_problem:
                 reason = message or f"it is {status.lag_s:.0f} s behind"
                 problems.append(Problem(Cause.SOURCE, f"project {project.name} does not follow its source: {reason}", False))

@@ -23,7 +23,7 @@ from neon_services.ground.errors import NeonError
 from neon_services.ground.validation import about
 from neon_services.protocols.api_errors import Cause
 from neon_services.protocols.branch_copy import Rule
-from neon_services.protocols.follow import History, Login
+from neon_services.protocols.follow import Exclusions, History, Login
 
 T = TypeVar("T")
 
@@ -350,6 +350,8 @@ class Follow(_Part):
     attempt: int = 0  # counts the requests to try again
     ended_at: float = 0  # by a cutover
     is_released: bool = False  # the source has dropped the slot
+    exclusions: Exclusions | None = None
+    settings: dict[str, str] | None = None  # the source's latest, which a cutover takes
 
 
 _Allowance = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]

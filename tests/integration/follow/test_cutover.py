@@ -105,3 +105,25 @@ def test_the_way_back_by_logical_replication(sources, follow):
         f"create subscription back connection $c${project.conninfo(OWNER, None, 'shop')}$c$ publication back with ({options})"
     )
     wait_until(lambda: source.sql(NOTES) == [("first",), ("here",)], "the row")
+
+
+def test_it_takes_the_last_settings_of_a_hardened_source(sources, follow):
+    source = sources.primary(intervalstyle="iso_8601")
+    source.sql("drop schema public", "revoke all on database postgres from public", database="postgres")
+    project = follow(source)
+    own = project.endpoint()["settings"]["pg_settings"] | {"intervalstyle": "sql_standard"}
+    project.api(
+        "PATCH", f"{project.path}/endpoints/{project.endpoint()['id']}", {"endpoint": {"settings": {"pg_settings": own}}}
+    )
+    source.stop()
+    source.start("-c max_prepared_transactions=20 -c track_commit_timestamp=on -c timezone=Asia/Tokyo")
+    source.sql("insert into orders (note) values ('stamped')")
+    wait_until(lambda: project.notes() == ["first", "stamped"], "the commit")
+    queries = "show timezone", "show max_prepared_transactions", "select max(pg_xact_commit_timestamp(xmin)) from orders"
+    expected = list(map(source.sql, queries))
+    source.stop()
+    project.cut_over()
+    assert [project.sql(query, role=OWNER) for query in queries] == expected
+    assert project.sql("show intervalstyle") == [("sql_standard",)]
+    project.add_role("later")
+    assert project.sql("select current_user", role="later") == [("later",)]

@@ -7,7 +7,7 @@ import pytest
 
 from tests.manual import documented
 from tests.support.backup_support import admin_shell
-from tests.support.follow_support import PASSWORD, Follows, Refusal, assert_same, plain_dump
+from tests.support.follow_support import PASSWORD, WRITABLE, Follows, Refusal, assert_same, plain_dump
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -28,15 +28,11 @@ create trigger stamp before insert on orders for each row execute function stamp
 create unlogged table cache (n int);
 grant select on orders to reader;
 """
-WRITABLE = "set default_transaction_read_only = off"
 
 
 @pytest.fixture
 def source(sources):
-    made = sources.primary(wal_level="logical")
-    made.sql("create role app", "create role reader login", "grant app to mover", "alter database shop owner to app")
-    made.sql("alter table orders owner to app", "set role app", SCHEMA)
-    return made
+    return sources.managed(SCHEMA)
 
 
 def test_branches_and_cutover(source, follow):
@@ -57,7 +53,8 @@ def test_branches_and_cutover(source, follow):
     assert "takes writes" in wait_until(
         lambda: (m := project.refused("POST", f"{project.path}/cutover")[1]).count("ALTER") and m, "it"
     )
-    with source.connect("shop") as old:
+    source.sql("alter role app login")
+    with psycopg.connect(host=str(source.sockets), port=source.port, user="app", dbname="shop", autocommit=True) as old:
         source.sql("alter database shop set default_transaction_read_only = on")
         assert "may still write" in project.refused("POST", f"{project.path}/cutover")[1]
         old.execute("insert into orders (note) values ('last')")
@@ -71,7 +68,7 @@ def test_schema_drift_stops_it_until_the_same_change_is_made(source, follow):
     project = follow(source, method="logical")
     change = ("set role app", "alter table orders add price int", "create table later (id int primary key)")
     source.sql(*change, "insert into orders (note, price) values ('priced', 3)", "insert into later values (7)")
-    project.wait_for("stopped", "column public.orders.price is new")
+    project.wait_for("stopped", "table public.orders now has `price integer`")
     assert "schema has changed" in project.api("POST", f"{project.path}/branches", {})["operations"][0]["warning"]
     project.sql(WRITABLE, *change)
     project.wait_for()
@@ -87,18 +84,23 @@ def test_changes_of_access_and_behaviour_are_drift(source, follow):
         "create policy own on parts to reader, app using (id in (select 1))", "revoke connect on database shop from public"
     )
     source.sql("alter role reader set work_mem = '5MB'", "alter role app in database shop set search_path = 'Odd name', public")
-    source.sql("alter database shop set lock_timeout = '1h'")
+    source.sql(
+        "alter database shop set lock_timeout = '1h'", "set role app", "create function vat(n int) returns int return n * 1 + 2"
+    )
     project = follow(source, method="logical")
     settings = "select setrole::regrole::text, setdatabase <> 0, setconfig from pg_db_role_setting order by 1"
     for query in (settings, "select has_database_privilege('reader', 'shop', 'connect')"):
         assert project.sql(query) == source.sql(query)
     for change, named in [
-        ("alter policy own on parts using (id = 2)", "policy own"),
-        ("revoke select on orders from reader", "a privilege of public.orders"),
-        ("grant update (note) on orders to reader", "a privilege of column"),
+        ("alter policy own on parts using (id = 2)", "policy public.parts own"),
+        ("revoke select on orders from reader", "a privilege of TABLE orders"),
+        ("grant update (note) on orders to reader", "a privilege of COLUMN orders.note"),
         ("create or replace view recent as select * from orders where id > 5", "view public.recent"),
-        ("alter table orders disable trigger stamp", "trigger stamp"),
+        ("alter table orders disable trigger stamp", "trigger public.orders stamp"),
         ("alter sequence orders_id_seq increment 5", "sequence public.orders_id_seq"),
+        ("create or replace function vat(n int) returns int return n * (1 + 2)", "function public.vat"),
+        ("alter default privileges for role app grant select on tables to reader", "default acl"),
+        ("alter table low alter o set statistics 5", "table public.low"),
     ]:
         source.sql(change)
         assert named in drift_of(project)
@@ -125,10 +127,11 @@ def test_ddl_that_changes_rows_has_the_table_copied_again(source, follow):
 def test_a_retry_gets_past_changes_that_cannot_be_applied(source, follow):
     project = follow(source, method="logical")
     source.sql("begin; insert into low values (2); alter table low rename to lower; insert into lower values (3); commit")
-    project.wait_for("stopped", "relation public.lower is new")
+    project.wait_for("stopped", "table public.lower is new")
     project.sql(WRITABLE, "alter table low rename to lower")
     source.sql("alter table orders add gone int", "update orders set gone = 1", "alter table orders drop gone")
     project.wait_for("waiting", "copies all tables again")
+    assert 'relation "public.low" does not exist' in project.status()["message"]
     assert project.refused("POST", f"{project.path}/cutover", {"dry_run": True})[0] == 422
     project.api("PATCH", f"{project.path}/follow", {})
     wait_until(lambda: project.sql("select id from parts order by 1") == [(1,), (2,), (3,)], "the rows")
@@ -152,6 +155,13 @@ def test_what_would_break_the_source_is_refused(sources, source, follow):
         ("set role app; create table keyless (n int)", "drop table keyless", "keyless have no replica identity"),
         ("create table theirs (n int primary key)", "drop table theirs", "theirs belong to others"),
         ("alter table low enable row level security, force row level security", "drop table low", "cannot be read in full"),
+        ("set role app; create table j (v json); alter table j replica identity full", "drop table j", "public.j has no key"),
+        (
+            "create function a(text) returns text immutable language plpgsql as 'begin return $1 || null::mood; end';"
+            " alter table orders add constraint by_a check (a(note) is null)",
+            "drop function a cascade",
+            "by_a on table public.orders calls a function that depends on the search_path",
+        ),
     ]:
         source.sql(change)
         with pytest.raises(Refusal, match=message):

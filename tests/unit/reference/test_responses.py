@@ -12,7 +12,7 @@ import yaml
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.users import Identity, note_sign_in
 from neon_services.protocols.collations import CollationReport, Mismatch
-from neon_services.protocols.follow import Facts, Report
+from neon_services.protocols.follow import Comparison, Facts, Report
 from neon_services.protocols.usage import Sample, Samples
 from simulation.bucket import BucketClient
 from simulation.control_plane import process
@@ -193,6 +193,7 @@ async def use_following(call):
 
     log = ControlLog(BucketClient(call.world.bucket, call.world.clients.loop), writer="tests", now=time.time)
     await log.decide("the first copy is complete", finish_copy)
+    await call(f"POST {project}/follow/verify", {"max_rate_mb": 5})
     await call(f"GET {project}/follow")
     await call(f"POST {project}/cutover", {"force": True})
 
@@ -272,7 +273,7 @@ def complete_the_models(monkeypatch):
     answers["collations"] = msgspec.to_builtins(CollationReport([Mismatch("neondb", "default", "2.36", "2.41", 1, ["i"])]))
     answers["logs"] = {"lines": ["2001-01-01 00:00:00.000 UTC [1] LOG:  checkpoint starting"], "cursor": "0123abcd-64"}
     answers["metrics"] = msgspec.to_builtins(Samples(10, [Sample(1, 0.5, 1 << 20, 2, None, 0)]))
-    answers["follow"] = msgspec.to_builtins(Report("ended", facts=Facts(15, "a", [], {})))
+    answers["follow"] = msgspec.to_builtins(Report("ended", facts=Facts(15, "a", [], {}), comparison=Comparison()))
     databases = [{"oid": 16384, "name": "neondb", "owner": "neondb_owner"}]
     monkeypatch.setattr(
         ComputeHost, "handle", lambda host, method, path, body: answers.get(path[-1]) or modelled(host, method, path, body)

@@ -5,15 +5,17 @@ import logging
 import os
 from pathlib import Path
 
-from neon_services.protocols.follow import TEXT_MAX, Order, Report, State
+from neon_services.protocols.follow import TEXT_MAX, Order, Report, State, Verify
 
 log = logging.getLogger(__name__)
 
 APPLICATION_NAME = "neon_follow"
 SYNC_PATIENCE_S = 2.0
 #: The role's own settings must not end our commands, and none of them may queue behind the application's locks.
-_OPTIONS = "-c statement_timeout=0 -c lock_timeout=2s -c default_transaction_read_only=off"
-_NAMED = 5
+_OPTIONS = (
+    "-c statement_timeout=0 -c lock_timeout=2s -c default_transaction_read_only=off -c idle_in_transaction_session_timeout=0"
+    " -c idle_session_timeout=0"
+)
 _SYSTEM_CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"  # libpq knows the word only from version 16 on
 
 Login = dict[str, str]
@@ -27,9 +29,9 @@ def write_secret(path: Path, text: str) -> str:
     return str(staged.rename(path))
 
 
-def some(names: list[str]) -> str:
+def some(names: list[str], most: int = 5) -> str:
     """For a message."""
-    return ", ".join(names[:_NAMED]) + (f" and {len(names) - _NAMED} more" if len(names) > _NAMED else "")
+    return ", ".join(names[:most]) + (f" and {len(names) - most} more" if len(names) > most else "")
 
 
 class Follower(abc.ABC):
@@ -71,6 +73,12 @@ class Follower(abc.ABC):
     async def answer(self, question: str) -> tuple[str, list[str]]:
         """The obstacle and the warnings; see ``protocols.follow.Request``."""
         return self._report.message or "the first copy is not complete", []
+
+    def verify(self, wish: Verify) -> None:  # noqa: B027 - a physical follower has the source's own pages
+        """Begin a comparison of rows, unless one runs."""
+
+    async def close(self) -> None:  # noqa: B027
+        """End the work that goes on between calls of ``run``."""
 
     def say(self, state: State, message: str = "", *, is_final: bool = False) -> None:
         if self._report.is_final:

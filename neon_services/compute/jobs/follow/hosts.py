@@ -15,6 +15,7 @@ from neon_services.compute.jobs.follow.follower import Login
 from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
 from neon_services.protocols.follow import History, Order
 from neon_services.protocols.pgwire import startup_message
+from neon_services.source.checks import read_settings
 from neon_services.source.sessions import Session, SourceError, column, connect, rows
 
 _PROBE_TIMEOUT_S = 8.0
@@ -47,6 +48,7 @@ class HostStatus:
     is_standby: bool = False
     has_primary: bool = False  #: it is a standby that receives WAL
     slot_lsn: int = 0  #: 0 without a valid slot
+    settings: dict[str, str] | None = None
 
     @property
     def wal_timeline(self) -> int:
@@ -58,11 +60,22 @@ async def probe(host: str, login: Login, slot: str) -> HostStatus:
         async with asyncio.timeout(_PROBE_TIMEOUT_S), connect(login, "database") as session:
             ((system_id, timeline, lsn, _),) = await rows(session, "IDENTIFY_SYSTEM")
             ((is_standby, has_primary, slot_lsn),) = await rows(session, _STATE, slot)
+            settings = await read_settings(session)
             history, version = await _history(session, int(timeline)), session.info.server_version
     except (SourceError, TimeoutError) as error:
         return HostStatus(host, str(error) or "the source does not answer", await _ping(login))
     return HostStatus(
-        host, "", "up", system_id, version, history, parse_lsn(lsn), is_standby, has_primary, parse_lsn(slot_lsn or "0/0")
+        host,
+        "",
+        "up",
+        system_id,
+        version,
+        history,
+        parse_lsn(lsn),
+        is_standby,
+        has_primary,
+        parse_lsn(slot_lsn or "0/0"),
+        settings,
     )
 
 

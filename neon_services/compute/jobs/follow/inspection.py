@@ -7,12 +7,14 @@ from msgspec.structs import replace
 from psycopg import sql
 
 from neon_services.compute.jobs.follow import hosts
-from neon_services.compute.jobs.follow.follower import Follower, Login
-from neon_services.compute.jobs.follow.publication import check_publisher
+from neon_services.compute.jobs.follow.follower import Follower, Login, some
+from neon_services.compute.jobs.follow.subscriber import scope
+from neon_services.compute.jobs.follow.subscriber.dumps import run
+from neon_services.compute.jobs.follow.subscriber.publication import check_publisher
 from neon_services.compute.node.postgres_process import server_version
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE
-from neon_services.protocols.follow import PLAIN_ROLE, Facts, Order
+from neon_services.protocols.follow import PLAIN_ROLE, Exclusions, Facts, Order
 from neon_services.source.checks import check_base_backup, describe
 from neon_services.source.sessions import Session, SourceError, column, connect, rows
 
@@ -44,6 +46,11 @@ class Inspection(Follower):
 
     async def _check_login(self) -> None:
         """A new one, of a source that is followed."""
+        if self.order.is_logical:  # Aurora refuses a part of the probe below
+            async with connect(self.primary_login, "database") as session:
+                if self.order.subscriber_id and not (await column(session, _SLOTS, self.order.slot))[0]:
+                    raise NeonError(f"that server lacks the slot {self.order.slot}: correct the address")
+            return
         statuses = await hosts.probe_all(self.logins, self.order.slot)
         for status in statuses:
             if status.problem and (status.reach == "up" or all(other.problem for other in statuses)):
@@ -54,9 +61,22 @@ class Inspection(Follower):
     async def _inspect_logical(self) -> Facts:
         async with connect(self.primary_login) as session:
             facts = await self._describe(session, self.primary_login)
-            self._report.warnings += await check_publisher(session)
+            exclusions = await scope.complete(session, self.order.exclusions)
+            await self._check_extensions(session, exclusions, facts.pg_version)
+            self._report.warnings += await check_publisher(session, exclusions)
         async with connect(self.primary_login, "database"):  # managed services give the right by a role of their own
-            return facts
+            return replace(facts, exclusions=exclusions)
+
+    async def _check_extensions(self, session: Session, exclusions: Exclusions, major: int) -> None:
+        if not (pg_config := self._installations / str(major) / "bin" / "pg_config").exists():
+            return  # the control plane refuses a major that no host has
+        installed = Path((await run("find the extensions", b"", pg_config, "--sharedir")).decode().strip(), "extension")
+        excluded, missing = await scope.read_scope(session, exclusions), []
+        for name in await column(session, "SELECT extname FROM pg_extension ORDER BY 1"):
+            if not (excluded.omits("EXTENSION", "-", name) or (installed / f"{name}.control").exists()):
+                missing.append(name)
+        if missing:
+            raise NeonError(f"the compute hosts lack the extension {some(missing)}: install it, or use --exclude-extension")
 
     async def _inspect_physical(self) -> Facts:
         statuses = await hosts.probe_all(self.logins, self.order.slot)

@@ -49,10 +49,13 @@ class Orders:
         body = await request.json()
         asked = convert(body, Request)
         follower, work = await self._take(asked, parse_spec(body["spec"]))
+        if asked.verify is not None:
+            follower.verify(asked.verify)
         if asked.order.task == "inspect" or (asked.order.task == "release" and asked.question):
             await asyncio.wait([work], timeout=_INSPECTION_S)
         elif asked.question:
             obstacle, warnings = await follower.answer(asked.question)
+            warnings = [warning[:TEXT_MAX] for warning in warnings]
             return _json(msgspec.structs.replace(follower.report(), obstacle=obstacle[:TEXT_MAX], warnings=warnings))
         return _json(follower.report())
 
@@ -77,6 +80,8 @@ class Orders:
         if work is not None:
             work.cancel()
             await asyncio.wait([work])
+        if self._follower is not None:
+            await self._follower.close()
 
     async def until_idle(self) -> None:
         while time.monotonic() < self._asked_at + IDLE_S or (self._work is not None and not self._work.done()):  # noqa: ASYNC110

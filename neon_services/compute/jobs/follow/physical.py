@@ -179,6 +179,8 @@ class PhysicalFollower(Follower):
     def _note_status(self, status: HostStatus, at: float) -> None:
         if not status.problem and (status.has_primary or not status.is_standby):
             self._progress.source_had(status.lsn, at)
+            if not status.is_standby or len(self.logins) == 1:
+                self._report.settings = status.settings
         if self._streams_from is not None and not status.problem:
             is_cut_off = status.is_standby and not status.has_primary
             self.say("following", f"the standby {status.host} receives no WAL from its primary" if is_cut_off else "")
@@ -305,6 +307,7 @@ class PhysicalFollower(Follower):
             await self._wait(lambda: self._probe_rounds > known and not self._obstacle())
             return self._obstacle() or ("" if self._probe_rounds > known else "the source's hosts are being checked"), []
         if question == "check":
+            await self._sync()  # which reads the settings
             if (status := self._streams_from) is not None:
                 self._warnings = await cutover_warnings(self.logins[status.host], self.order.slot)
             unknown = ["the source could not be asked for its unlogged tables: if it has any, they are empty here"]

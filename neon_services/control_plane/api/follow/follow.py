@@ -31,9 +31,11 @@ from neon_services.ground.openapi import route
 from neon_services.ground.pgtime import precise_time
 from neon_services.ground.validation import about
 from neon_services.protocols import follow as protocol
-from neon_services.protocols.follow import Login, Order
+from neon_services.protocols.follow import SOURCE_SETTINGS, Comparison, Exclusions, Login, Order, Report, Verify
 
 log = logging.getLogger(__name__)
+
+_OLD_FOLLOWER = "the endpoint of the branch runs an earlier release, which cannot compare rows: restart the endpoint"
 
 Method = Literal["physical", "logical"]
 
@@ -46,6 +48,7 @@ class FollowBody(msgspec.Struct, forbid_unknown_fields=True):
     method: Method = "physical"
     slot: Annotated[str, about("The name of the slot that is made at the source. Defaults to a random one.")] = ""
     max_rate_mb: Annotated[int, Meta(ge=0, le=1024), about("MiB a second of a physical first copy. 0 is no limit.")] = 0
+    exclude: Exclusions = Exclusions()
 
 
 class SourceChange(msgspec.Struct, forbid_unknown_fields=True):
@@ -58,7 +61,7 @@ class CutoverBody(msgspec.Struct, forbid_unknown_fields=True):
     """The body of POST; it may be absent."""
 
     dry_run: Annotated[bool, about("Only check, and list the warnings.")] = False
-    force: Annotated[bool, about("Do not wait for the source. Commits that have not arrived are lost.")] = False
+    force: Annotated[bool, about("Do not wait for the source or a comparison. Commits that have not arrived are lost.")] = False
 
 
 class FollowStatus(TypedDict):
@@ -74,6 +77,7 @@ class FollowStatus(TypedDict):
     lag_seconds: float
     slot_bytes: Annotated[int, about("WAL that the slot holds at the source.")]
     copied_at: NotRequired[Annotated[resources.Time, about("The first time that can be branched. Absent until then.")]]
+    comparison: NotRequired[Comparison]
 
 
 class FollowResult(TypedDict):
@@ -109,6 +113,26 @@ def _check_login(login: Login) -> None:
         raise Refused(422, "source.sslrootcert must be the text of PEM certificates, or the word system")
 
 
+def _refusal(follow: Follow, report: Report) -> str:
+    """What stops a cutover, and does not end by waiting."""
+    if report.comparison is None:
+        return _OLD_FOLLOWER if follow.is_logical else ""
+    if report.comparison.different and report.comparison.state != "running":
+        tables = ", ".join(report.comparison.different[:5])
+        return f"the rows of {tables} differ from the source's: copy them again with `neon-admin verify-source NAME --recopy`"
+    return ""
+
+
+def _with_source_settings(project: Project, current: dict[str, str], latest: dict[str, str] | None) -> dict[str, str]:
+    """The project's defaults have the source's first settings. A value that differs from those is the owner's, and stays."""
+    if latest is None:
+        return current
+    defaults = project.endpoint_defaults.get("pg_settings", {})
+    first, own = ({name.lower(): value for name, value in found.items()} for found in (defaults, current))
+    taken = {name for name in SOURCE_SETTINGS if own.get(name) == first.get(name)}
+    return {n: value for n, value in current.items() if n.lower() not in taken} | {n: latest[n] for n in latest if n in taken}
+
+
 class FollowWork:
     """For ``/api/v2`` and for neon-admin. All raise Refused, Missing, NodeError, NoRoom."""
 
@@ -125,9 +149,14 @@ class FollowWork:
             raise Refused(422, "logical replication copies one database: give its name as dbname")
         if is_logical and wish.max_rate_mb:
             raise Refused(422, "only a physical first copy can be throttled: omit the rate")
-        report = await services.followers.inspect(state, Order("inspect", wish.source, slot, is_logical))
+        if not is_logical and wish.exclude != Exclusions():
+            raise Refused(422, "physical replication copies the whole server: exclude nothing, or use logical replication")
+        order = Order("inspect", wish.source, slot, is_logical, exclusions=wish.exclude)
+        report = await services.followers.inspect(state, order)
         facts, timeline = report.facts, str(TimelineId.generate())
         assert facts is not None
+        if facts.exclusions is None and wish.exclude != Exclusions():
+            raise Refused(422, "a compute host runs an earlier release, which can exclude nothing: finish the upgrade first")
         await check_computes(services, state, facts.pg_version, facts.locales, facts.settings)
         ids = project_id, new_id("br-"), new_id("ep-")
 
@@ -147,6 +176,7 @@ class FollowWork:
                 is_logical=is_logical,
                 system_id=facts.system_id,
                 max_rate_mb=wish.max_rate_mb,
+                exclusions=facts.exclusions,
             )
 
         await services.change(project_id, f"project {wish.name} follows a source", create)
@@ -170,6 +200,8 @@ class FollowWork:
             "lag_seconds": round(status.lag_s, 3),
             "slot_bytes": status.report.slot_bytes,
         }
+        if status.report.comparison is not None:
+            body["comparison"] = msgspec.to_builtins(status.report.comparison)
         return {"follow": body | {"copied_at": format_time(follow.copied_at + 1)} if follow.copied_at else body}
 
     async def update(self, project_id: str, wish: SourceChange) -> FollowResult:
@@ -188,6 +220,7 @@ class FollowWork:
             raise Refused(422, "the database of logical replication cannot be changed: follow it in another project")
         if wish.source:
             check = Order("inspect", login, known.slot, known.is_logical, known.system_id, is_copied=True)
+            check = msgspec.structs.replace(check, subscriber_id=known.subscriber_id if known.copied_at else 0)
             await self._services.followers.inspect(state, check)
 
         def update(state: State) -> None:
@@ -196,6 +229,16 @@ class FollowWork:
             follow.attempt += not wish.source
 
         await self._services.change(project_id, f"change the source of {project_id}", update)
+        return self.status(project_id)
+
+    async def verify(self, project_id: str, wish: Verify) -> FollowResult:
+        project = (await self._services.log.read()).project(project_id)
+        if not (follow := _follow_of(project)).is_logical:
+            raise Refused(422, "only logical replication is compared: physical replication copies the source's pages and WAL")
+        if not (follow.copied_at and project.is_following):
+            raise Refused(422, "rows are compared only from the end of the first copy until following ends")
+        if (await self._services.followers.ask(project_id, verify=wish)).comparison is None:
+            raise Refused(422, _OLD_FOLLOWER)
         return self.status(project_id)
 
     async def cut_over(self, project_id: str, wish: CutoverBody) -> CutoverResult:
@@ -214,31 +257,49 @@ class FollowWork:
             )
         if wish.dry_run:
             interruption = [f"the follower is {status.state}: {status.message}"] if status.message else []
-            return {"warnings": interruption + await self._check(project_id, project), "operations": []}
+            return {"warnings": interruption + await self._check(project_id, project, wish), "operations": []}
+        obstacle, refusal, warnings = follow.stopped, "", []
         try:
-            obstacle = follow.stopped or (await services.followers.ask(project_id, "cutover")).obstacle
+            if not follow.stopped:
+                report = await services.followers.ask(project_id, "cutover")
+                obstacle, refusal, warnings = report.obstacle, _refusal(follow, report), list(report.warnings)
         except NodeError as error:
             obstacle = f"the follower does not answer: {error.reason}"
-        if obstacle and not wish.force:
-            raise Refused(423, obstacle)
-        warnings = [f"the cutover was forced, so later commits of the source are not here ({obstacle})"] if obstacle else []
+        if reason := refusal or obstacle:
+            if not wish.force:
+                raise Refused(422 if refusal else 423, reason)
+            warnings.insert(0, f"the cutover was forced, so later commits of the source are not here ({reason})")
         return await self._switch(project_id, project, follow, warnings)
 
-    async def _check(self, project_id: str, project: Project) -> list[str]:
-        """Whatever would make the first start slow or fail must show before the source is stopped."""
-        services = self._services
-        await services.catalog(project_id, _follow_of(project).branch)  # the pageserver keeps up
-        for endpoint in project.endpoints_of(_follow_of(project).branch).values():
-            await check_computes(services, services.log.state, project.pg_version, [], endpoint.pg_settings)
+    async def _check(self, project_id: str, project: Project, wish: CutoverBody) -> list[str]:
+        """Whatever would stop the cutover, or make the first start slow or fail, must show before the source is stopped."""
+        services, follow, warnings, refusal = self._services, _follow_of(project), [], ""
+        await services.catalog(project_id, follow.branch)  # the pageserver keeps up
         try:
-            return (await services.followers.ask(project_id, "check")).warnings if project.is_following else []
+            if project.is_following:
+                report = await services.followers.ask(project_id, "check")
+                warnings, refusal = list(report.warnings), report.obstacle or _refusal(follow, report)
+                if report.comparison is not None and report.comparison.state in ("none", "running", "failed"):
+                    warnings.append("the rows have yet to be compared with the source's: keep it writable until they are")
         except NodeError as error:
-            return [f"the follower does not answer: {error.reason}"]
+            warnings = [f"the follower does not answer: {error.reason}"]
+        if refusal and not wish.force:
+            raise Refused(422, refusal)
+        latest = None if wish.force else self._latest_settings(project_id, follow)
+        for endpoint in project.endpoints_of(follow.branch).values():
+            settings = _with_source_settings(project, endpoint.pg_settings, latest)
+            await check_computes(services, services.log.state, project.pg_version, [], settings)
+        return [refusal, *warnings] if refusal else warnings
+
+    def _latest_settings(self, project_id: str, follow: Follow) -> dict[str, str] | None:
+        reported = self._services.followers.heard(project_id).report.settings
+        return follow.settings if reported is None else reported
 
     async def _switch(self, project_id: str, project: Project, follow: Follow, warnings: list[str]) -> CutoverResult:
         services = self._services
         end = await services.timelines.last_commit(services.log.state, project, follow.timeline, may_wake=True)
         heard = services.followers.heard(project_id)
+        settings = self._latest_settings(project_id, follow)
 
         def switch(state: State) -> str:
             changed, now = state.project(project_id), time.time()
@@ -246,13 +307,20 @@ class FollowWork:
             if draft.ended_at:
                 raise Refused(409, f"project {changed.name} has been cut over already")
             draft.ended_at, draft.is_released, branch.updated_at = now, False, now
+            for endpoint in changed.endpoints_of(follow.branch).values():
+                endpoint.pg_settings = _with_source_settings(project, endpoint.pg_settings, settings)
             if follow.is_logical:
                 take_over(branch, None)  # drops the subscription
             else:
                 replace_timeline(changed, branch, branch_off(state, changed, branch, Point(follow.timeline, end)), now)
             return add_operation(changed, "apply_config" if follow.is_logical else "create_timeline", branch=follow.branch)
 
-        operation = await configure(services, project_id, f"cut project {project_id} over", switch)
+        try:
+            operation = await configure(services, project_id, f"cut project {project_id} over", switch)
+        except Refused as error:  # production is down by now, so a bad setting must not stop the cutover
+            warnings.append(f"the endpoint has not got the source's latest settings: {error}")
+            settings = None
+            operation = await configure(services, project_id, f"cut project {project_id} over", switch)
         result: CutoverResult = {"warnings": warnings, "operations": services.operations(project_id, [operation])}
         try:
             await self._start(project_id, follow, result)
@@ -288,6 +356,7 @@ class FollowHandlers:
             web.post("/projects/follow", self.create),
             web.get("/projects/{project}/follow", self.get),
             web.patch("/projects/{project}/follow", self.update),
+            web.post("/projects/{project}/follow/verify", self.verify),
             web.post("/projects/{project}/cutover", self.cut_over),
         ]
 
@@ -306,6 +375,11 @@ class FollowHandlers:
     async def update(self, request: web.Request) -> FollowResult:
         """Check and change the source's address or login, or try again after following has stopped."""
         return await self._work.update(request.match_info["project"], await read_body(request, SourceChange))
+
+    @route(role="admin", body=Verify)
+    async def verify(self, request: web.Request) -> FollowResult:
+        """Begin to compare the rows with those of a logical source, unless that runs. The state of following has the result."""
+        return await self._work.verify(request.match_info["project"], await read_body(request, Verify))
 
     @route(role="admin", body=CutoverBody, errors=[409, 423])
     async def cut_over(self, request: web.Request) -> CutoverResult:

@@ -26,7 +26,7 @@ P = "/projects/mine"
 KEEP = dict.fromkeys(("database_name", "schema_name", "table_name", "column_name"), "*") | {"keep": True}
 #: The policy, written down independently of the routes' declarations. The first pattern that matches counts.
 POLICY = {
-    r"POST /projects(/follow)?$|\S+ /cluster|PATCH .*/follow$|.*/(cutover|upgrade)$|(PATCH|DELETE) .*/members/": "admin",
+    r"POST /projects(/follow)?$|\S+ /cluster|PATCH .*/follow$|.*/(cutover|verify|upgrade)$|(PATCH|DELETE) .*/members/": "admin",
     r"(PATCH|DELETE) /projects/{project}$|POST /projects/{project}/recover|.*/(grants|set_as_\w+)$|PUT .*/approved_": "owner",
     r"GET .*/(reveal_password|connection_uri|logs|values|schema|compare_schema|collations)$": "developer",
     r"GET /projects/{project}": "viewer",

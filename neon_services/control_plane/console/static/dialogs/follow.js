@@ -24,6 +24,15 @@ const STATES = {
   ended: ["Ended", ""],
 };
 
+/** @type {typeof STATES} */
+const COMPARISONS = {
+  none: ["Not compared", ""],
+  running: ["Being compared", "warn"],
+  passed: ["Equal", "good"],
+  different: ["Different", "bad"],
+  failed: ["The comparison has failed", "bad"],
+};
+
 /** @param {string[]} texts */
 const listed = (texts) => texts.length > 0 && warning(h("ul", ...texts.map((text) => h("li", text))));
 
@@ -74,6 +83,29 @@ async function cutOver(context) {
   });
 }
 
+/** @param {Context} context */
+function compareRows(context) {
+  const content = [
+    h("p", "This reads every table on both sides, as of one moment. The source can take writes meanwhile."),
+    field("MiB a second", input("rate", { type: "number", min: 0, max: 1024, value: "0" }), "0 is no limit."),
+    checkbox("recopy", "First copy the tables again that differed last time"),
+  ];
+  ask("Compare rows", content, "Compare", async (/** @type {Values} */ { rate, recopy }) => {
+    await change("POST", `${context.projectPath}/follow/verify`, { max_rate_mb: Number(rate), recopy: Boolean(recopy) });
+    await context.done("The comparison has begun");
+  });
+}
+
+/** @param {Values} comparison */
+function comparisonFacts({ state, compared_bytes, total_bytes, different, message }) {
+  return {
+    Rows: status(...COMPARISONS[state]),
+    ...(state === "running" && { Compared: `${bytes(compared_bytes)} of about ${bytes(total_bytes)}` }),
+    ...(different.length > 0 && { "Tables that differ": different.join(", ") }),
+    ...(message && { Cause: message }),
+  };
+}
+
 /** @param {Values} follow */
 function details(follow) {
   const figures = follow.copied_at
@@ -84,6 +116,7 @@ function details(follow) {
       State: status(...STATES[follow.state]),
       Source: `${follow.host}, by ${follow.method} replication`,
       ...figures,
+      ...(follow.comparison && comparisonFacts(follow.comparison)),
       Slot: `${follow.slot} holds ${bytes(follow.slot_bytes)}`,
     }),
     follow.message && h(".padded", warning(follow.message)),
@@ -92,14 +125,17 @@ function details(follow) {
 
 /** For a branch that follows a source. @param {Context} context */
 export function sourceCard(context) {
-  const place = h("div");
+  const [place, compare] = [h("div"), h("span", { hidden: true }, writeButton("Compare rows", () => compareRows(context), "small"), " ")];
   const refresh = () =>
     get(`${context.projectPath}/follow`).then(
-      ({ follow }) => void fill(place, details(follow)),
+      ({ follow }) => {
+        compare.hidden = !(follow.comparison && follow.copied_at);
+        fill(place, details(follow));
+      },
       (error) => void fill(place, failure(error)),
     );
   refresh();
   poll(2, context.signal, refresh);
   const isOperator = session.is_admin;
-  return card("Source", isOperator && writeButton("Cut over", () => cutOver(context), "small"), place);
+  return card("Source", isOperator && h("span", compare, writeButton("Cut over", () => cutOver(context), "small")), place);
 }

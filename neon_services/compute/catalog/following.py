@@ -1,0 +1,58 @@
+"""The end of logical following in a database: at a cutover, and in each branch of the branch that follows."""
+
+import logging
+
+import msgspec
+import psycopg
+
+from neon_services.compute.sessions import Session, column, execute, exists
+from neon_services.protocols.follow import SCRATCH_DATABASE, SUBSCRIPTION
+
+log = logging.getLogger(__name__)
+
+OUR_SUBSCRIPTION = f"""FROM pg_subscription s WHERE subname = '{SUBSCRIPTION}' AND subowner = session_user::regrole
+    AND subdbid = (SELECT oid FROM pg_database WHERE datname = current_database())"""
+MEMORY = f"SELECT coalesce(obj_description(oid, 'pg_subscription'), '{{}}') {OUR_SUBSCRIPTION}"
+LAST_COMMIT = f"SELECT coalesce(pg_replication_origin_progress('pg_' || oid, false), '0/0')::text {OUR_SUBSCRIPTION}"
+# Only for columns that begin an index, so that a start scans no table. A value far beyond the sequence was chosen by hand.
+_ADVANCE_SEQUENCES = """
+SELECT format('SELECT setval(%1$s, m) FROM %2$s s, LATERAL (SELECT max(t.%3$I) FROM %4$s t '
+    'WHERE t.%3$I BETWEEN s.last_value AND least(s.last_value + %5$s * 1e8, %6$s)::int8) AS found(m)',
+    seqrelid, seqrelid::regclass, attname, attrelid::regclass, seqincrement, seqmax)
+FROM pg_sequence JOIN pg_depend ON classid = 'pg_class'::regclass AND objid = seqrelid AND refclassid = classid
+JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid
+WHERE seqincrement > 0 AND NOT seqcycle AND atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype)
+  AND EXISTS (SELECT FROM pg_index WHERE indrelid = attrelid AND indkey[0] = attnum AND indpred IS NULL)
+"""
+
+
+class HeldBack(msgspec.Struct):
+    """The part of the follower's memory that says how this database deliberately differs from the source."""
+
+    constraints: list[str] = []  #: statements that add those which are NOT VALID, and would refuse old rows of a copy
+    triggers: list[str] = []  #: statements that enable those which would fire for replicated rows
+    sequences_lsn: str = ""  #: the sequences were read after this commit of the source
+
+
+async def end_following(session: Session) -> None:
+    """Drop the subscription, which must be detached, if this database has it."""
+    if not await exists(session, OUR_SUBSCRIPTION):
+        return
+    held = msgspec.json.decode((await column(session, MEMORY))[0], type=HeldBack)
+    if [held.sequences_lsn] != await column(session, LAST_COMMIT):
+        for statement in await column(session, _ADVANCE_SEQUENCES):
+            await session.execute(statement)
+    await execute(session, "DROP DATABASE IF EXISTS {} WITH (FORCE)", SCRATCH_DATABASE)
+    async with session.transaction():
+        await execute(session, "DROP SUBSCRIPTION {}", SUBSCRIPTION)  # it ends the workers, so no trigger fires in one
+        # Event triggers come last, or they would fire for the other statements.
+        await run_held_back(session, [*held.constraints, *sorted(held.triggers, key=lambda one: one.startswith("ALTER EVENT"))])
+
+
+async def run_held_back(session: Session, statements: list[str]) -> None:
+    for statement in statements:
+        try:
+            async with session.transaction():
+                await session.execute(statement.encode())
+        except psycopg.ProgrammingError as error:  # a migration has changed its object since
+            log.warning("%s: %s", statement, error)

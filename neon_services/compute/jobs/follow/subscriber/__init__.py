@@ -1,0 +1,1 @@
+"""The parts of logical following; ``follow/logical.py`` drives them."""

@@ -1,0 +1,183 @@
+"""The source's side of logical replication: what it must allow, what is published, and how far it has written."""
+
+import re
+from collections.abc import Iterable
+from typing import Literal
+
+import psycopg
+from psycopg import sql
+
+from neon_services.compute.jobs.follow.follower import APPLICATION_NAME, some
+from neon_services.compute.jobs.follow.subscriber import roles
+from neon_services.compute.jobs.follow.subscriber.scope import excluded_names, read_scope
+from neon_services.ground.errors import NeonError
+from neon_services.ground.lsn import parse_lsn
+from neon_services.protocols.follow import TEXT_MAX, Exclusions
+from neon_services.source.sessions import Session, column, rows
+
+#: The user's relations, without those of extensions and those that ``Scope.apply`` has excluded.
+_RELATIONS = """
+(SELECT c.*, c.oid::regclass::text AS name FROM pg_class c WHERE c.oid >= 16384 AND relpersistence <> 't' AND relkind <> 't'
+    AND relnamespace NOT IN ('pg_toast'::regnamespace, 'information_schema'::regnamespace)
+    AND c.oid <> ALL(coalesce(current_setting('follow.excluded', true), '{}')::oid[])
+    AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')) AS c
+"""
+TABLES = f"SELECT name, c.oid FROM {_RELATIONS} WHERE relkind = 'r' AND relpersistence = 'p'"
+_PUBLISHED = "c.oid IN (SELECT prrelid FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid WHERE pubname = %s)"
+_IDENTITY = """FROM pg_index WHERE indrelid = c.oid AND indisvalid AND indimmediate
+    AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END"""
+#: The first two would break writes at the source once it publishes the tables.
+_REFUSALS = {
+    "have no replica identity, so their updates would fail at the source: give each a primary key that is not deferrable, "
+    "or REPLICA IDENTITY FULL": f"{TABLES} AND relreplident <> 'f' AND NOT EXISTS (SELECT {_IDENTITY})",
+    "have a generated column in their replica identity, so their updates would fail at the source: choose another identity": (
+        f"""{TABLES} AND current_setting('server_version_num')::int >= 180000 AND EXISTS (SELECT FROM pg_attribute
+        WHERE attrelid = c.oid AND attgenerated <> '' AND NOT attisdropped
+            AND (relreplident = 'f' OR EXISTS (SELECT {_IDENTITY} AND attnum = ANY(indkey))))"""
+    ),
+    "belong to others, and only an owner may publish a table: grant their owners to the role, or use --exclude-schema": (
+        f"{TABLES} AND NOT pg_has_role(relowner, 'USAGE')"
+    ),
+    "cannot be read in full: grant the role SELECT and USAGE of their schemas, and BYPASSRLS": (
+        f"""SELECT name FROM {_RELATIONS} WHERE relkind IN ('r', 'p', 'S') AND NOT (has_table_privilege(oid, 'SELECT')
+        AND has_schema_privilege(relnamespace, 'USAGE') AND NOT row_security_active(oid))"""
+    ),
+}
+_WARNINGS = {
+    "unlogged tables stay empty": f"SELECT name FROM {_RELATIONS} WHERE relkind = 'r' AND relpersistence = 'u'",
+    "materialized views are as of the first copy, until you refresh them": f"SELECT name FROM {_RELATIONS} WHERE relkind = 'm'",
+    "large objects are not copied": "SELECT count(*)::text FROM pg_largeobject_metadata HAVING count(*) > 0",
+    "the rows of extensions' tables are not copied": "SELECT unnest(extconfig)::regclass::text FROM pg_extension",
+    "user mappings lose their options": "SELECT srvname || ' for ' || usename FROM pg_user_mappings WHERE umoptions IS NULL",
+    "publications are not copied": "SELECT pubname FROM pg_publication WHERE pubname <> current_setting('follow.publication')",
+    "tablespaces are not copied, but their contents are": "SELECT spcname FROM pg_tablespace WHERE oid >= 16384",
+    "settings that load libraries are not copied": (
+        "SELECT DISTINCT setting FROM pg_db_role_setting, unnest(setconfig) setting WHERE setting ~ '^[a-z_]*_libraries='"
+    ),
+    "security labels are not copied": "SELECT DISTINCT provider FROM pg_seclabel",
+    "subscriptions are not copied": (
+        "SELECT subname FROM pg_subscription JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database()"
+    ),
+}
+#: Each gives objects, with a query that fails where a worker of the subscription would. Those have an empty search_path.
+_PROBES = {
+    "has no key and a column that cannot be compared, so its updates cannot be applied: give it a primary key": f"""
+        SELECT name, 'EXPLAIN SELECT DISTINCT 1, * FROM ONLY ' || name FROM ({TABLES} AND relreplident = 'f') t
+        WHERE NOT EXISTS (SELECT FROM pg_index WHERE indrelid = t.oid AND indisprimary AND indimmediate)""",
+    "calls a function that depends on the search_path: give that function its own, by ALTER FUNCTION ... SET search_path": f"""
+        SELECT pg_describe_object(class, id, 0), format('SELECT %s FROM ONLY %s LIMIT 1', pg_get_expr(tree, t.oid), name)
+        FROM ({TABLES}) t JOIN (SELECT tableoid, oid, conrelid, conbin FROM pg_constraint
+            UNION ALL SELECT 'pg_class'::regclass, indexrelid, indrelid, indexprs FROM pg_index
+            UNION ALL SELECT 'pg_class'::regclass, indexrelid, indrelid, indpred FROM pg_index
+            UNION ALL SELECT d.tableoid, oid, adrelid, adbin FROM pg_attrdef d
+                JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) WHERE attgenerated <> ''
+        ) AS expression(class, id, relation, tree) ON relation = t.oid
+        WHERE tree IS NOT NULL
+            AND EXISTS (SELECT FROM pg_depend WHERE (classid, objid) = (class, id) AND refclassid = 'pg_proc'::regclass)""",
+}
+#: How to enable each as it is, and how to enable it as usual.
+_REPLICA_TRIGGERS = f"""
+SELECT concat(head, CASE mode WHEN 'A' THEN ' ALWAYS' ELSE ' REPLICA' END, tail), head || tail FROM (
+    SELECT 'ALTER TABLE ONLY ' || name || ' ENABLE', tgenabled, ' TRIGGER ' || quote_ident(tgname)
+        FROM {_RELATIONS} JOIN pg_trigger ON tgrelid = c.oid WHERE NOT tgisinternal
+    UNION ALL SELECT format('ALTER EVENT TRIGGER %I ENABLE', evtname), evtenabled, '' FROM pg_event_trigger
+) AS found(head, mode, tail) WHERE mode IN ('A', 'R')
+"""
+_POSITION = """
+SELECT pg_current_wal_flush_lsn()::text, pg_current_wal_insert_lsn()::text, restart_lsn::text FROM pg_replication_slots
+WHERE slot_name = %s AND wal_status <> 'lost'
+"""
+_MAY_EMIT = "SELECT bool_and(has_function_privilege(oid, 'EXECUTE')) FROM pg_proc WHERE proname = 'pg_logical_emit_message'"
+#: For sessions on both sides, whose answers are compared as text.
+SPELLING = "SET quote_all_identifiers = off; SET standard_conforming_strings = on; SET datestyle = ISO; SET timezone = UTC"
+_SEQUENCES, _SEQUENCES_AT_ONCE = f"SELECT name FROM {_RELATIONS} WHERE relkind = 'S'", 200
+
+
+async def check_publisher(session: Session, exclusions: Exclusions) -> list[str]:
+    """The warnings. Raises NeonError for whatever would fail later, here or at the source."""
+    if await column(session, "SELECT 1 WHERE current_setting('wal_level') <> 'logical'"):
+        raise NeonError("logical replication needs wal_level = logical at the source: set it there, and restart it")
+    if await column(session, "SELECT 1 WHERE NOT has_database_privilege(current_database(), 'CREATE')"):
+        raise NeonError("the role may not create a publication: grant it CREATE on the database")
+    scope = await read_scope(session, exclusions)
+    await scope.apply(session)
+    refusal = scope.refusal() or await would_be_synchronous(session) or await unpublishable(session)
+    if refusal := refusal or await _cannot_be_applied(session):
+        raise NeonError(refusal)
+    return await left_out(session, exclusions)
+
+
+async def _cannot_be_applied(session: Session) -> str:
+    for text, queries in _PROBES.items():
+        for name, query in await rows(session, queries):
+            try:
+                async with session.transaction(force_rollback=True):
+                    await session.execute(f"SET TRANSACTION READ ONLY; {query}".encode())
+            except (psycopg.errors.UndefinedFunction, psycopg.errors.UndefinedTable, psycopg.errors.UndefinedObject) as error:
+                return f"{name} {text} ({error.diag.message_primary})"
+    return ""
+
+
+async def would_be_synchronous(session: Session) -> str:
+    (names,) = await column(session, "SHOW synchronous_standby_names")
+    if not {"*", APPLICATION_NAME} & set(re.findall(r"[\w*]+", names.lower())):
+        return ""
+    return "synchronous_standby_names would make the source's commits wait for this cluster: name its own standbys there"
+
+
+async def unpublishable(session: Session) -> str:
+    for text, query in _REFUSALS.items():
+        if names := sorted(await column(session, query)):
+            return f"{some(names)} {text}"
+    return ""
+
+
+async def left_out(session: Session, exclusions: Exclusions, publication: str = "") -> list[str]:
+    await column(session, "SELECT set_config('follow.publication', %s, false)", publication)
+    scope = await read_scope(session, exclusions)
+    await scope.apply(session)
+    found = {text: sorted(await column(session, query)) for text, query in _WARNINGS.items()}
+    warnings = [*await excluded_names(session, exclusions), *scope.warnings(), *await roles.not_copied(session)]
+    return [text[:TEXT_MAX] for text in (*warnings, *(f"{text}: {some(names)}" for text, names in found.items() if names))]
+
+
+async def unpublish_endangered(session: Session, publication: str) -> None:
+    """The tables whose updates fail at the source while they are published."""
+    found = [await column(session, f"{query} AND {_PUBLISHED}", publication) for query in list(_REFUSALS.values())[:2]]
+    await alter(session, publication, "DROP", sorted(set().union(*found)))
+
+
+async def position(session: Session, slot: str, *, flushes: bool) -> tuple[int, int] | None:
+    """An LSN that the stream will reach, and the bytes that the slot holds; None without the slot.
+
+    With ``flushes`` it is behind every commit so far. One with synchronous_commit = off is not sent until it is flushed.
+    """
+    if not (found := await rows(session, _POSITION, slot)):
+        return None
+    flushed, inserted, restart = map(parse_lsn, found[0])
+    if flushes and inserted > flushed:
+        # A commit without WAL of its own is left to the WAL writer, which takes longer.
+        (may_emit,) = await column(session, _MAY_EMIT)
+        write = f"pg_logical_emit_message(true, '{APPLICATION_NAME}', '')" if may_emit else "pg_current_xact_id()"
+        await session.execute(f"SET synchronous_commit = local; SELECT {write}".encode())
+    return inserted if flushes else flushed, max(0, flushed - restart)
+
+
+async def replica_triggers(session: Session) -> dict[str, str]:
+    return dict(await rows(session, _REPLICA_TRIGGERS))
+
+
+async def alter(session: Session, publication: str, action: Literal["ADD", "DROP"], tables: Iterable[str]) -> None:
+    for table in tables:  # one at a time, so that no lock is held while another is waited for
+        parts = sql.Identifier(publication), sql.SQL(action), sql.SQL(table)
+        await session.execute(sql.SQL("ALTER PUBLICATION {} {} TABLE ONLY {}").format(*parts))
+
+
+async def read_sequences(session: Session) -> dict[str, tuple[int, bool]]:
+    """The arguments of setval(), by sequence."""
+    names, found = await column(session, _SEQUENCES), dict[str, tuple[int, bool]]()
+    for first in range(0, len(names), _SEQUENCES_AT_ONCE):
+        numbered = enumerate(names[first : first + _SEQUENCES_AT_ONCE], first)
+        query = " UNION ALL ".join(f"SELECT {number}, last_value, is_called FROM {name}" for number, name in numbered)
+        found |= {names[number]: (value, is_called) for number, value, is_called in await rows(session, query)}
+    return found

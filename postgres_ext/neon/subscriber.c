@@ -1,0 +1,102 @@
+/*
+ * subscriber.c
+ *		What a logical follower (compute/jobs/follow/subscriber) needs from the
+ *		workers of its subscription, and cannot get by SQL.
+ *
+ * The barrier: to compare rows with a snapshot of the source, the apply worker
+ * must stop exactly at that snapshot's LSN.  The follower writes the LSN to
+ * BARRIER_FILE while no worker runs, and holds the advisory lock with that key.
+ * The worker waits for the lock before it commits the first later transaction.
+ * So a follower that dies, or leaves the file behind, stops nothing.
+ *
+ * Errors: Postgres only counts those of a subscription.  The last one is kept in
+ * ERROR_FILE, as the OID of the table being copied, the message and the context,
+ * separated by zero bytes.
+ */
+#include "neon.h"
+
+#include <fcntl.h>
+#include <unistd.h>
+
+#include "access/xact.h"
+#include "miscadmin.h"
+#include "replication/origin.h"
+#include "replication/walreceiver.h"
+#include "replication/worker_internal.h"
+#include "storage/lock.h"
+
+#define SUBSCRIPTION	"neon_follow"
+#define BARRIER_FILE	"neon.apply_barrier"
+#define ERROR_FILE		"neon.apply_error"
+
+static emit_log_hook_type previous_emit_log = NULL;
+
+static bool
+is_our_worker(void)
+{
+	return MyLogicalRepWorker != NULL && MySubscription != NULL && strcmp(MySubscription->name, SUBSCRIPTION) == 0;
+}
+
+static XLogRecPtr
+read_barrier(void)
+{
+	XLogRecPtr	lsn = InvalidXLogRecPtr;
+	int			file = OpenTransientFile(BARRIER_FILE, O_RDONLY);
+
+	if (file < 0 && errno == ENOENT)
+		return InvalidXLogRecPtr;
+	if (file < 0 || read(file, &lsn, sizeof(lsn)) < 0)
+		ereport(ERROR, (errcode_for_file_access(), errmsg("could not read file \"%s\": %m", BARRIER_FILE)));
+	CloseTransientFile(file);
+	return lsn;
+}
+
+static void
+wait_at_barrier(XactEvent event, void *argument)
+{
+	static bool is_read = false;
+	static XLogRecPtr barrier;
+	LOCKTAG		tag;
+
+	if (event != XACT_EVENT_PRE_COMMIT || !is_our_worker())
+		return;
+	if (!is_read)
+		barrier = read_barrier();
+	is_read = true;
+	/* The worker has set this to the end of the source's commit record. */
+	if (barrier == InvalidXLogRecPtr || replorigin_session_origin_lsn <= barrier)
+		return;
+	Assert(IsTransactionState());
+	SET_LOCKTAG_ADVISORY(tag, MyDatabaseId, (uint32) (barrier >> 32), (uint32) barrier, 1);
+	LockAcquire(&tag, ShareLock, false, false);
+	barrier = InvalidXLogRecPtr;
+}
+
+static void
+keep_error(ErrorData *error)
+{
+	if (error->elevel >= ERROR && error->sqlerrcode != ERRCODE_ADMIN_SHUTDOWN && error->message != NULL && is_our_worker())
+	{
+		char		text[2048];
+		int			length = snprintf(text, sizeof(text), "%u%c%.900s%c%.900s", MyLogicalRepWorker->relid, 0, error->message, 0,
+									  error->context != NULL ? error->context : "");
+		int			file = open(ERROR_FILE, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
+
+		Assert(length > 0 && length < (int) sizeof(text));
+		/* ereport() must not be called from its own hook. */
+		if (file < 0 || write(file, text, length) != length)
+			write_stderr("could not write file \"%s\"\n", ERROR_FILE);
+		if (file >= 0)
+			close(file);
+	}
+	if (previous_emit_log != NULL)
+		previous_emit_log(error);
+}
+
+void
+neon_watch_subscriber(void)
+{
+	RegisterXactCallback(wait_at_barrier, NULL);
+	previous_emit_log = emit_log_hook;
+	emit_log_hook = keep_error;
+}

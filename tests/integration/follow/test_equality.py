@@ -1,0 +1,157 @@
+"""A logical follower equals its source after a cutover, or says where it does not."""
+
+import contextlib
+import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.manual import documented
+from tests.support.backup_support import admin_shell
+from tests.support.follow_support import WRITABLE, assert_same, plain_dump
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
+
+ACTING = """
+create table accounts (id int primary key, version int default 0, amount int);
+create table audit (id uuid primary key default gen_random_uuid(), account int);
+create function counted() returns trigger language plpgsql as
+    $$begin new.version = new.version + 1; insert into public.audit (account) values (new.id); return new; end$$;
+create trigger counted before insert or update on accounts for each row execute function counted();
+create trigger only_there before insert on accounts for each row execute function counted();
+alter table accounts enable always trigger counted, enable replica trigger only_there;
+insert into accounts (id, amount) values (1, -5), (2, 7);
+alter table accounts add constraint positive check (amount > 0) not valid;
+comment on constraint positive on accounts is 'old rows break it';
+create table parts (id int primary key) partition by list (id);
+alter table parts add constraint early check (id > 0) not valid;
+create table later partition of parts default;
+create domain small as int;
+create table tenants (id small primary key);
+insert into tenants values (100);
+alter domain small add constraint below check (value < 10) not valid;
+alter table tenants enable row level security, force row level security;
+create table invoices (id serial primary key);
+insert into invoices values (3), (2027001);
+alter sequence invoices_id_seq restart with 2027000;
+"""
+RIGHTS = """
+select m.rolname, m.rolcanlogin, m.rolcreatedb, m.rolconnlimit, m.rolconfig, r.rolname, pg_has_role(m.oid, r.oid, 'usage'),
+    pg_has_role(m.oid, r.oid, 'member with admin option'), has_database_privilege(m.oid, 'shop', 'create with grant option')
+from pg_roles m, pg_roles r
+where m.rolname ~ '^(reader|lead|chief|intern|gone)' and r.rolname ~ '^(app|pg_read_all|pg_mon)' order by 1, 6
+"""
+
+
+@contextlib.contextmanager
+def repeating(source, *statements):
+    """Each in a session of its own, as fast as it can."""
+    done = threading.Event()
+
+    def repeat(statement):
+        with source.connect("shop") as session:
+            for _ in itertools.takewhile(lambda _: not done.wait(0.003), range(100_000)):
+                session.execute(statement)
+
+    with ThreadPoolExecutor() as threads:
+        running = [threads.submit(repeat, statement) for statement in statements]
+        try:
+            yield
+        finally:
+            done.set()
+    for one in running:
+        one.result()
+
+
+def test_nothing_acts_on_replicated_rows_and_the_last_commit_arrives_unflushed(sources, follow):
+    source = sources.managed(ACTING, wal_writer_delay="10s")
+    source.sql("alter role mover bypassrls")
+    with repeating(source, "select pg_current_xact_id(), pg_sleep(3)"):  # longer than the follower waits for a lock
+        project = follow(source, method="logical")
+    source.sql("insert into accounts (id, amount) values (3, 1)")
+    assert project.compare()["state"] == "passed"
+    source.fence()
+    source.sql(WRITABLE, "set synchronous_commit = off", *["insert into orders (note) values ('unflushed')"] * 2)
+    assert project.cut_over()["warnings"] == []
+    dumps = project.program(source, "pg_dump", None), source.program("pg_dump", "--no-publications", "shop").stdout
+    assert_same(*map(plain_dump, dumps))
+
+
+def test_rows_are_compared_at_one_moment_and_a_difference_stops_the_cutover(whole, sources, follow):
+    source = sources.managed(
+        "create table hot (id int primary key, n int, at timestamptz, f float8, b bytea, i interval)",
+        "insert into hot select g, 0, now(), random(), 'x', '1 day' from generate_series(1, 20) g",
+        "create table wide (id int primary key, pad text) with (fillfactor = 10)",
+        "insert into wide select g, repeat('x', 900) from generate_series(1, 1100) g",
+    )
+    for setting in ("timezone = 'Asia/Tokyo'", "extra_float_digits = -3", "bytea_output = escape", "intervalstyle = iso_8601"):
+        source.sql(f"alter role mover set {setting}")
+    project, shell = follow(source, method="logical"), admin_shell(whole, whole.base / "comparer")
+    with repeating(source, "update hot set n = n + 1", "insert into orders (note) values ('more')"):
+        assert "Every table" in shell.run(documented("sudo neon-admin verify-source shop", {"shop": project.id}))
+        project.sql(WRITABLE, "update wide set pad = 'y' || substr(pad, 2) where id = 1100")
+        assert project.compare(max_rate_mb=50)["different"] == ["public.wide"]
+    project.work("restart")
+    wait_until(lambda: "public.wide differ" in project.drift(), "the follower to know it again")
+    source.fence()
+    assert project.refused("POST", f"{project.path}/cutover")[0] == 422
+    assert "Every table" in shell.run(f"neon-admin verify-source {project.id} --recopy")
+    assert "postgresql://" in shell.run(f"neon-admin cutover {project.id}")
+    assert project.sql("select count(distinct pad), count(*) from wide") == [(1, 1100)]
+
+
+def test_ddl_calls_for_another_comparison_and_swapped_tables_for_another_copy(sources, follow):
+    tables = (f"create table {name} as select '{name}' v; alter table {name} replica identity full" for name in "ab")
+    source = sources.managed(*tables, "alter table orders add code varchar check (code in ('a', 'b'))")
+    project = follow(source, method="logical")
+    source.sql("alter table a rename to c; alter table b rename to a; alter table c rename to b")
+    assert project.compare()["state"] == "passed"
+    assert project.sql("table a") == [("b",)]
+    # A restore has respelled the first constraint, and not this one.
+    migration = "alter table orders add kind varchar check (kind in ('c', 'd'))", "update a set v = gen_random_uuid()"
+    source.sql(*migration)
+    assert "kind character varying" in project.drift()
+    project.sql(WRITABLE, *migration)
+    assert project.wait_for().status()["comparison"]["state"] == "none"
+    source.fence()
+    with pytest.raises(AssertionError, match=r"rows of public\.a differ"):
+        project.cut_over()
+    assert "public.a differ" in project.cut_over(force=True)["warnings"][0]
+
+
+def test_roles_and_the_databases_properties_stay_equal(sources, follow):
+    source = sources.managed()
+    source.sql(
+        "create role lead createdb; grant app to lead with admin option; grant pg_read_all_data, pg_checkpoint to reader"
+    )
+    source.sql("create role intern; create role gone; grant create on database shop to gone")
+    source.sql("grant app to intern" + " with inherit false, set false" * (source.major >= 16))
+    project = follow(source, method="logical")
+    assert "roles lose these rights: pg_checkpoint of reader" in project.warnings
+    assert project.sql(RIGHTS) == source.sql(RIGHTS)
+    source.sql("revoke pg_read_all_data from reader; revoke admin option for app from lead; alter role lead rename to chief")
+    source.sql("drop owned by gone; drop role gone; create role reader2 login connection limit 3 in role pg_monitor")
+    source.sql("grant create on database shop to intern with grant option; alter role reader set search_path = 'a b', c")
+    source.sql("alter role reader2 set default_transaction_read_only = off")
+    assert "the roles reader2 have their own" in project.drift()
+    assert project.sql(RIGHTS) == source.sql(RIGHTS)
+
+    source.sql("alter role reader2 reset all", "alter system set timezone = 'Asia/Tokyo'", "select pg_reload_conf()")
+    source.fence()
+    assert project.compare()["state"] == "passed"
+    with repeating(source, "begin read write; insert into orders default values; commit"):
+        wait_until(lambda: project.sql("select 1 from orders offset 1"), "writes in spite of the fence")
+        for _ in range(5):
+            assert project.refused("POST", f"{project.path}/cutover")[0] == 423
+    with source.connect("shop", application_name="of the provider"):
+        assert "of the provider" in project.cut_over()["warnings"][0]
+    for query in (RIGHTS, "show timezone", "select count(*) from orders"):
+        assert project.sql(query) == source.sql(query)
+
+
+def test_a_copy_that_fails_has_postgress_error_and_its_table(sources, follow):
+    source = sources.managed("alter table orders add constraint only_there check (current_user <> 'cloud_admin')")
+    project = follow(source, method="logical", waits=False).wait_for("waiting", "the copy of table public.orders fails")
+    assert 'violates check constraint "only_there"' in project.last["message"] and "first" not in project.last["message"]
