@@ -75,10 +75,11 @@ def _stories(paths: str, files: str, costs: dict[str, int]) -> Shard:
 def _on_conda(major: int, *more: Part) -> Shard:
     run = f"python -m tests.majors {major}"
     parts = [
+        Part(f"quick-{major}", 3, f"{run} {_SHORT_DIFFERENTIAL}"),
         Part(f"suites-{major}", 10, f"{run} tests.suites"),
         Part(f"history-{major}", 14, f"{run} tests.history"),
         Part(f"differential-{major}", 12, f"{run} tests.differential --shrink 0"),
-        Part(f"follow-{major}", 8, f"{run} pytest -q tests/integration/follow/test_regression.py"),
+        Part(f"follow-{major}", 14, f"{run} {_FOLLOWING}"),
         Part(f"processes-{major}", 24, f"{_MAKE} test-major MAJOR={major}"),
     ]
     return Shard(f"{_DIFFERS_BY_MAJOR} tests/majors.py tests/postgres_", [*parts, *more])
@@ -95,6 +96,7 @@ _WITH_ASSERTIONS = "python -m tests.majors cassert"
 _WITH_LTO = "python -m tests.majors lto"
 _WITH_MAJORS = "python -m tests.majors --conda 15,17,18"
 _SHORT_DIFFERENTIAL = "tests.differential --seed ${NEON_SEED:-3} --steps 60 --readers 20 --shrink 0"
+_FOLLOWING = "pytest -q tests/integration/follow/test_regression.py tests/integration/follow/test_equality.py"
 _FEW_SCHEDULES = "python -m simulation --schedules 1000 --first 100; python -m simulation.failover --first 512 --schedules 10"
 _MORE_SCHEDULES = "NEON_SIM_SEEDS=3000 pytest -q " + " ".join(
     f"tests/simulation/test_{world}.py::test_schedules" for world in ("consensus", "services")
@@ -178,10 +180,10 @@ SHARDS = {
         [_folder("backup", 4)],
     ),
     "following": Shard(
-        "source/ compute*follow* control_plane/*follow* admin/follow.py protocols/follow.py"
+        "source/ compute*follow* control_plane/*follow* admin/follow.py protocols/follow.py */subscriber.c"
         " pageserver/ingest/ tests/*/follow/ docs/use/follow.md",
         [
-            *_split("follow", (4, 10), "cutover"),
+            *_split("follow", (6, 26), "cutover equality"),
             Part("differential-follow", 8, "python -m tests.differential --follow 25 --shrink 0"),
         ],
     ),
@@ -226,11 +228,11 @@ SHARDS = {
     "other-major": Shard(
         f"{_DIFFERS_BY_MAJOR} compute/node/pooler tests/suites/ tests/pgvector/",
         [
-            Part("suites-17", 6, "python -m tests.majors 17 tests.suites"),
+            Part("quick-17", 3, f"python -m tests.majors 17 {_SHORT_DIFFERENTIAL}"),
             Part("suites-other-major", 12, "python -m tests.suites --other-release"),
             Part("history-other-major", 16, "python -m tests.history --other-release"),
             Part("processes-other-major", 26, f"{_MAKE} test-other-major"),
-            Part("follow-17", 8, "python -m tests.majors 17 pytest -q tests/integration/follow/test_regression.py"),
+            Part("follow-17", 14, f"python -m tests.majors 17 {_FOLLOWING}"),
             Part("pgvector", 5, "python -m tests.majors 17 pytest -q tests/pgvector"),
         ],
     ),
