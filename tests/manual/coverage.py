@@ -33,6 +33,7 @@ NOT_RUN = {
     "export OBJC_DISABLE_INITIALIZE_FORK_SAFETY=YES": "it has an effect on macOS only",
     "make mutations": "it rewrites tests/simulation/mutations.md; the shard `simulation` finds the same planted bugs",
     "make stories STORIES=real-kernel": "it takes longer than CI may",
+    "make bench": "it runs benchmarks",
     "make scale": "it runs benchmarks",
     "make soak": "the shard `simulation` runs six days of its four weeks",
 }

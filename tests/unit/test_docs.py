@@ -54,6 +54,7 @@ def test_every_command_is_run_by_a_test() -> None:
 @pytest.mark.long
 def test_the_benchmarks_of_the_manual_can_be_imported() -> None:
     names = {found[1] for found in map(coverage.BENCHMARK.fullmatch, manual.commands()) if found}
+    names |= {f"tests.benchmarks.{path.stem}" for path in REPOSITORY.glob("tests/benchmarks/bench_*.py")}
     assert len(list(map(import_module, names))) > 5
 
 
