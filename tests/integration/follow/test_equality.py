@@ -37,6 +37,12 @@ create table invoices (id serial primary key);
 insert into invoices values (3), (2027001);
 alter sequence invoices_id_seq restart with 2027000;
 """
+DDL_AUDIT = """
+create function note_ddl() returns event_trigger language plpgsql as $$begin insert into public.audit default values; end$$;
+create event trigger ddl on ddl_command_end execute function note_ddl();
+alter event trigger ddl enable always;
+create foreign data wrapper of_the_superuser
+"""
 RIGHTS = """
 select m.rolname, m.rolcanlogin, m.rolcreatedb, m.rolconnlimit, m.rolconfig, r.rolname, pg_has_role(m.oid, r.oid, 'usage'),
     pg_has_role(m.oid, r.oid, 'member with admin option'), has_database_privilege(m.oid, 'shop', 'create with grant option')
@@ -67,16 +73,17 @@ def repeating(source, *statements):
 
 def test_nothing_acts_on_replicated_rows_and_the_last_commit_arrives_unflushed(sources, follow):
     source = sources.managed(ACTING, wal_writer_delay="10s")
-    source.sql("alter role mover bypassrls")
+    source.sql("alter role mover bypassrls", DDL_AUDIT)
     with repeating(source, "select pg_current_xact_id(), pg_sleep(3)"):  # longer than the follower waits for a lock
         project = follow(source, method="logical")
     source.sql("insert into accounts (id, amount) values (3, 1)")
     assert project.compare()["state"] == "passed"
     source.fence()
     source.sql(WRITABLE, "set synchronous_commit = off", *["insert into orders (note) values ('unflushed')"] * 2)
+    expected = source.program("pg_dump", "--no-publications", "shop").stdout
     assert project.cut_over()["warnings"] == []
-    dumps = project.program(source, "pg_dump", None), source.program("pg_dump", "--no-publications", "shop").stdout
-    assert_same(*map(plain_dump, dumps))
+    assert_same(plain_dump(project.program(source, "pg_dump", None)), plain_dump(expected))
+    assert project.sql("select rolname from pg_roles where rolsuper") == [("cloud_admin",)]
 
 
 def test_rows_are_compared_at_one_moment_and_a_difference_stops_the_cutover(whole, sources, follow):

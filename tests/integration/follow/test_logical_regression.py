@@ -7,6 +7,7 @@ import pytest
 from tests.suites.servers import Server
 from tests.suites.sources import fetch_tests
 from tests.support.follow_support import Refusal, assert_same, plain_dump
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 
@@ -40,7 +41,8 @@ def test_it_equals_a_restored_dump_after_the_cutover(sources, follow):
             named = re.search(r"(table|index) (\S+) calls a function", message)
             assert named, message
             source.sql(f"drop {named[1]} {named[2]} cascade", database="regression")
-    project.wait_for(timeout=900)
+    wait_until(lambda: (status := project.status())["message"] or "copied_at" in status, "the first copy", 900, interval=1)
+    project.wait_for(timeout=30)
     assert project.compare()["state"] == "passed", project.status()
     source.fence("regression")
     project.cut_over()
@@ -51,4 +53,6 @@ def test_it_equals_a_restored_dump_after_the_cutover(sources, follow):
     source.program("psql", "-Xq", "--set=ON_ERROR_STOP=1", "-f", script, "restored")
     ours = project.program(source, "pg_dump", None, *DUMP, database="regression")
     assert ours.count("CREATE TABLE ") > 300
-    assert_same(sorted(plain_dump(ours)), sorted(plain_dump(source.program("pg_dump", *DUMP, "restored").stdout)))
+    dumps = ours, source.program("pg_dump", *DUMP, "restored").stdout
+    # The comments name the owner of the catalog, which is the compute's superuser here.
+    assert_same(*(sorted(line for line in plain_dump(dump) if not line.startswith("-- Name: ")) for dump in dumps))

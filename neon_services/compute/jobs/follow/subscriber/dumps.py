@@ -23,6 +23,14 @@ _HEADER = re.compile(
 _FOOTER = "--\n-- PostgreSQL database dump complete\n"
 #: ``Subscription.disarm_triggers`` keeps the source's modes for the cutover.
 _TRIGGER_MODE = re.compile(r"(?m)^ALTER ((FOREIGN )?TABLE .* ENABLE (\w+ )?TRIGGER .*|EVENT TRIGGER .* ENABLE( \w+)?);\n+")
+#: Only a superuser can become their owner, and no role of the source is one here. Nobody else sees the restore's transaction.
+_OF_SUPERUSERS = ("EVENT TRIGGER", "FOREIGN DATA WRAPPER")
+_AS_SUPERUSERS = """
+WITH raised AS (UPDATE pg_authid SET rolsuper = true WHERE NOT rolsuper RETURNING oid)
+SELECT set_config('follow.raised', array_agg(oid)::text, true) FROM raised;
+{}
+UPDATE pg_authid SET rolsuper = false WHERE oid = ANY(current_setting('follow.raised')::oid[]);
+"""
 _CATALOGS = """
 SELECT oid::regclass::text FROM pg_class WHERE relnamespace = 'pg_catalog'::regnamespace AND relkind = 'r' AND NOT relisshared
     AND relname !~ '^pg_(statistic(_ext_data)?$|largeobject|subscription)' AND has_table_privilege(oid, 'SELECT') ORDER BY oid
@@ -59,9 +67,9 @@ class Dump:
             if scope.omits(*name):
                 script.append(header[1] or "")
                 continue
-            script.append(header[0] + body)
+            script += header[0], _AS_SUPERUSERS.format(body) if name.kind in _OF_SUPERUSERS else body
             if name.kind in ("TRIGGER", "EVENT TRIGGER"):
-                body = _TRIGGER_MODE.sub("", body)
+                body = re.sub(r";\n+", ";\n", _TRIGGER_MODE.sub("", body))
             elif name.kind in ("ACL", "DEFAULT ACL"):  # their order is that of the grants
                 body = "\n".join(sorted(body.splitlines()))
             elif name.kind in ("TABLE", "MATERIALIZED VIEW") and " = heap;" not in access_method:
@@ -115,5 +123,5 @@ async def run(what: str, script: bytes, *command: str | Path) -> bytes:
         if process.returncode is None:
             process.kill()
     if process.returncode:
-        raise NeonError(f"cannot {what}: {' '.join(complaint[-700:].decode(errors='replace').split())}")
+        raise NeonError(f"cannot {what}: {' '.join(complaint[-700:].decode(errors='replace').split()).rstrip('.')}")
     return output

@@ -167,10 +167,11 @@ class Subscription:
                 await cursor.executemany("SELECT setval(%s::regclass, %s::int8, %s)", changed)
 
     async def refresh_views(self, but: Container[str]) -> None:
-        """A dump has created them in the order of their dependencies."""
-        for name in await column(self.session, EMPTY_VIEWS):
-            try:
-                if name not in but:
+        """One can need another, so this repeats while it gets further. The check of a cutover names those that stay empty."""
+        tried: list[str] = []
+        while (empty := [name for name in await column(self.session, EMPTY_VIEWS) if name not in but]) != tried:
+            for name in (tried := empty):
+                try:
                     await self.session.execute(f"REFRESH MATERIALIZED VIEW {name}".encode())
-            except psycopg.Error as error:  # reading it says that it needs a refresh
-                log.warning("the materialized view %s stays empty: %s", name, one_line(error))
+                except psycopg.Error as error:
+                    log.warning("the materialized view %s is still empty: %s", name, one_line(error))
