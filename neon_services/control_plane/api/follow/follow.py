@@ -261,6 +261,8 @@ class FollowWork:
         obstacle, refusal, warnings = follow.stopped, "", []
         try:
             if not follow.stopped:
+                if wish.force and follow.is_logical:  # the next question waits for no commit while rows are not compared
+                    await services.followers.ask(project_id, "sync")
                 report = await services.followers.ask(project_id, "cutover")
                 obstacle, refusal, warnings = report.obstacle, _refusal(follow, report), list(report.warnings)
         except NodeError as error:
