@@ -76,7 +76,7 @@ def _on_conda(major: int, *more: Part) -> Shard:
     run = f"python -m tests.majors {major}"
     parts = [
         Part(f"quick-{major}", 3, f"{run} {_SHORT_DIFFERENTIAL}"),
-        Part(f"suites-{major}", 10, f"{run} tests.suites"),
+        Part(f"suites-{major}", 6, f"{run} tests.suites"),
         Part(f"history-{major}", 14, f"{run} tests.history"),
         Part(f"differential-{major}", 12, f"{run} tests.differential --shrink 0"),
         Part(f"follow-{major}", 14, f"{run} {_FOLLOWING}"),
@@ -107,7 +107,7 @@ SHARDS = {
         f"{_PAGES} pageserver/timeline/ pageserver/maintenance/eviction.py pageserver/page_service/ compute/datadir/"
         " libraries.mk tests/suites/ tests/history/",
         [
-            Part("suites-evicting", 8, "python -m tests.suites --evicting"),
+            Part("suites-evicting", 9, "python -m tests.suites --evicting"),
             Part("suites", 7, "python -m tests.suites"),
             Part("history", 12, "python -m tests.history"),
         ],
@@ -115,7 +115,7 @@ SHARDS = {
     ),
     "console": Shard(
         "control_plane/console/ proxy/https/ tests/console/ tests/support/console_support.py tools/javascript/",
-        _split("browser", (3, 7), "main_story pages login", "tests/console", "pytest -q"),
+        _split("browser", (4, 7), "main_story pages login", "tests/console", "pytest -q"),
         kind="browser",
     ),
     "safekeepers": Shard(
@@ -183,7 +183,7 @@ SHARDS = {
         "source/ compute*follow* control_plane/*follow* admin/follow.py protocols/follow.py */subscriber.c"
         " pageserver/ingest/ tests/*/follow/ docs/use/follow.md",
         [
-            *_split("follow", (6, 26), "cutover equality"),
+            *_split("follow", (6, 28), "cutover equality"),
             Part("differential-follow", 8, "python -m tests.differential --follow 25 --shrink 0"),
         ],
     ),
@@ -195,7 +195,7 @@ SHARDS = {
             Part("schedules-quick", 4, _FEW_SCHEDULES),
             Part("planted-bugs", 17, f"{_PYTEST} -m long tests/simulation"),
             Part("schedules", 18, _MORE_SCHEDULES),
-            Part("link-states", 18, "python -m simulation.failover --schedules 512"),
+            Part("link-states", 26, "python -m simulation.failover --schedules 512"),
             Part("link-schedules", 14, "python -m simulation.failover --first 512 --schedules 120"),
         ],
     ),
@@ -260,8 +260,8 @@ SHARDS = {
     "deployment": _stories(
         f"{_DEPLOYMENT} docs/start/three-servers.md docs/operate/one-address.md",
         "typed three_servers one_address drivers/ deploy.py interruptions host_state real_kernel client __",
-        {"typed": 14, "three-servers": 18, "two-operators": 24, "runbooks-first-cluster": 14}
-        | {"floating-address": 20, "reboots": 18, "load-balancer": 16}
+        {"typed": 11, "three-servers": 18, "two-operators": 24, "runbooks-first-cluster": 14}
+        | {"floating-address": 20, "reboots": 11, "load-balancer": 16}
         | {"interrupted-deploy": 40, "interrupted-removal": 40, "interrupted-restarts": 40},
     ),
     "upgrades": _stories(
@@ -273,17 +273,17 @@ SHARDS = {
     ),
     "disasters": _stories(
         "roles/safekeeper/ roles/pageserver/ roles/nodes/ roles/compute_agent/ playbooks/recover.yml playbooks/remove_"
-        " control_plane/reconcile/ safekeeper/copies/ *disk_"
+        " control_plane/reconcile/ safekeeper/copies/ ground/disk_ safekeeper/disk_"
         " mirror/ roles/bucket_mirror/ playbooks/encrypt.yml playbooks/rotate_",
         "disks recover mirror safekeepers failover servers",
-        {"disks": 12, "recover": 18, "mirror-site": 26, "mirror-wipe": 12, "safekeepers": 18, "failover": 26, "servers": 24},
+        {"disks": 14, "recover": 18, "mirror-site": 26, "mirror-wipe": 12, "safekeepers": 18, "failover": 26, "servers": 24},
     ),
     "scheduled-backups": _stories("roles/backup/ admin/backup/", "backups", {"backups": 12}),
     "runbooks": _stories(
         "roles/monitoring/ roles/tokens/ roles/endpoint_certificate/ roles/remote_storage/ playbooks/*port.yml admin/"
         " docs/operate/ *metrics.py ground/auth.py ground/reload.py",
         "alerts runbooks secrets",
-        {"runbooks-transfer": 12, "alerts-storage": 20, "alerts-endpoints": 18, "runbooks-hosts": 20}
+        {"runbooks-transfer": 10, "alerts-storage": 20, "alerts-endpoints": 18, "runbooks-hosts": 20}
         | {"secrets-s3": 12, "secrets-tokens": 16, "secrets-certificate": 12},
     ),
 }

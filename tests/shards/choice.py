@@ -55,7 +55,7 @@ def default_base(repository: Path) -> str:
 
 
 def _rotated(items: Sequence, turn: int) -> list:
-    return [*items[turn % len(items) :], *items[: turn % len(items)]]
+    return [*items[turn % len(items) :], *items[: turn % len(items)]] if items else []
 
 
 def called_for(paths: Sequence[str], turn: int = 0) -> list[str]:
@@ -101,6 +101,8 @@ def for_ci(paths: Sequence[str], turn: int) -> list[Part]:
     shards = [SHARDS[name] for name in called_for(paths, turn)]
     of_each_kind = {shard.kind: shard for shard in reversed(shards) if shard.kind}.values()
     quick = (shard.quick for shard in (*of_each_kind, *shards))
-    others = filter(None, chain(*zip_longest(*(_rotated(shard.parts[1:], turn) for shard in shards if shard.parts[1:]))))
+    # A shard goes on to its next part when every shard has been first.
+    waiting = [_rotated(shard.parts[1:], turn // len(shards)) for shard in SHARDS.values() if shard in shards]
+    others = filter(None, chain(*zip_longest(*_rotated(waiting, turn))))
     imported = (SHARDS[name].quick for name in reached_by_imports(paths, turn))
     return _filled([], chain(quick, others, imported), CI_COST_MAX)
