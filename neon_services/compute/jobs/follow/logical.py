@@ -29,7 +29,7 @@ from neon_services.source.sessions import column
 log = logging.getLogger(__name__)
 
 _PASSFILE = "neon.source.pgpass"
-_PERIOD_S, _COPY_PERIOD_S = 10.0, 1.0
+_PERIOD_S, _COPY_PERIOD_S = 5.0, 1.0
 _REST_FACTOR = 20  # reading a large schema takes no more than this part of the source's time
 _QUIET_S = 1.0
 _COMPARISON_ROUNDS = 3

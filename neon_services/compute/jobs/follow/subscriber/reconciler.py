@@ -66,7 +66,12 @@ class Reconciler:
         self.progress, self.memory = Progress(), Memory()
         self.tables: dict[str, Table] = {}  #: the source's
         self.versions: dict[str, str] | None = None  #: of all tables, while the schemas agree and none is being copied
-        self.cost_s = 0.0  #: of the last round, at the source
+        self._costs_s = 0.0, 0.0
+
+    @property
+    def cost_s(self) -> float:
+        """Of a round at the source: the smaller of the last two, because one dump after a migration is no lasting load."""
+        return min(self._costs_s)
 
     def uncompared(self) -> list[str] | None:
         if self.versions is None:
@@ -171,7 +176,7 @@ class Reconciler:
             )
         if skips:
             self._failure = None
-        memory.attempt, self.cost_s = self._order.attempt, time.monotonic() - began
+        memory.attempt, self._costs_s = self._order.attempt, (self._costs_s[1], time.monotonic() - began)
         return found
 
     async def _unpublish(self, source: Session, names: set[str]) -> None:
