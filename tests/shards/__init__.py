@@ -283,7 +283,7 @@ SHARDS = {
         "roles/monitoring/ roles/tokens/ roles/endpoint_certificate/ roles/remote_storage/ playbooks/*port.yml admin/"
         " docs/operate/ *metrics.py ground/auth.py ground/reload.py",
         "alerts runbooks secrets",
-        {"runbooks-transfer": 10, "alerts-storage": 20, "alerts-endpoints": 18, "runbooks-hosts": 20}
+        {"runbooks-transfer": 6, "alerts-storage": 20, "alerts-endpoints": 18, "runbooks-hosts": 20}
         | {"secrets-s3": 12, "secrets-tokens": 16, "secrets-certificate": 12},
     ),
 }
