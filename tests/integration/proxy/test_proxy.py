@@ -75,7 +75,7 @@ def test_tls_that_ends_here_binds_passwords_all_the_same(front: Front, options: 
 def test_a_compute_with_a_certificate_of_its_own(front: Front) -> None:
     """Where TLS ends at the proxy, the password is then bound to none, and not refused for being bound to the wrong one."""
     access, own = front.server.pgdata / "pg_hba.conf", (front.directory / "server.crt").read_bytes()
-    certificate, key = front.server.pgdata / "server.crt", front.server.data / "server.key"
+    certificate, key = front.server.pgdata / "server.crt", front.server.pgdata / "server.key"
     before = access.read_text(), key.read_bytes()
     new_key, new_certificate, _ = front.authority.issue(f"*.{ZONE}")
 
