@@ -57,6 +57,9 @@ class Store(ThreadingHTTPServer):
         self.write_interval_s = 0.0  #: a second write to a key within this time gets 429, as at R2
         self.sessions: dict[str, str] | None = None  #: the valid access keys with their session tokens; None: any
         self.requests: Counter[str] = Counter()  #: by operation, counted on arrival
+        self.callers: Counter[tuple[str, str]] = Counter()  #: the same by access key and operation
+        self.delete_markers: set[str] = set()  #: the paths that would have one in a versioned bucket
+        self.markers_scanned = 0
         self.throttled = self.bytes_in = self.bytes_out = 0
         self.written_s: dict[str, float] = {}
         self.resumed = threading.Event()
@@ -122,6 +125,7 @@ class Handler(BaseHTTPRequestHandler):
         operation = self._operation()
         with store.lock:
             store.requests[operation] += 1
+            store.callers[self.headers.get("Authorization", "").partition("=")[2].partition("/")[0], operation] += 1
             store.bytes_in += len(self.body)
             if self.command == "GET":
                 store.asked.append(self.path)
@@ -184,7 +188,9 @@ class Handler(BaseHTTPRequestHandler):
             return _error(403, "AccessDenied")
         rows = {}
         start, objects = f"{self.key}/{prefix}", self.server.objects.copy()
-        for path, content in sorted((path, objects[path]) for path in objects if path.startswith(start)):
+        after = f"{self.key}/{self.query.get('start-after', '')}"
+        self.server.markers_scanned += sum(path.startswith(start) and path > after for path in self.server.delete_markers)
+        for path, content in sorted((path, objects[path]) for path in objects if path.startswith(start) and path > after):
             key = path.removeprefix(f"{self.key}/")
             directory, slash, _ = key.removeprefix(prefix).partition("/")
             if slash and self.query.get("delimiter"):
@@ -215,6 +221,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def DeleteObjects(self) -> Answer:
         keys = re.findall("<Key>(.*?)</Key>", self.body.decode())
+        self.server.delete_markers.update(f"{self.key}/{key}" for key in keys)
         absent = [key for key in keys if self.server.objects.pop(f"{self.key}/{key}", None) is None]
         errors = "".join(f"<Error><Code>NoSuchKey</Code><Key>{key}</Key></Error>" for key in absent)
         return 200, f"<DeleteResult>{errors if self.server.reports_absent else ''}</DeleteResult>".encode()

@@ -56,7 +56,7 @@ async def expire(store: Store, retention_s: float, replicated: Callable[[], Coll
 
 
 async def find_losses(store: Store, point: Point) -> list[str]:
-    """The directories in which blobs of a point are missing or have another size. Raises RemoteStorageError."""
+    """The directories in which blobs of a point are missing or truncated. Raises RemoteStorageError."""
     manifests, lost = _manifests(point), []
     if isinstance(store.storage, EncryptedStorage):
         keyring = store.storage.keyring
@@ -64,7 +64,9 @@ async def find_losses(store: Store, point: Point) -> list[str]:
     for directory in (OF_CLUSTER, *manifests):
         sizes = {stored.key: stored.size for stored in await store.storage.list_objects(directory)}
         try:
-            if any(sizes.get(blob.key) != blob.size for blob in await _named(store, point, directory, manifests)):
+            if any(
+                sizes.get(blob.key, -1) < blob.offset + blob.size for blob in await _named(store, point, directory, manifests)
+            ):
                 lost.append(directory)
         except CorruptionError:
             lost.append(directory)

@@ -1,8 +1,10 @@
 """What a mirror stores, as JSON in zstd frames with a checksum.
 
 A *restore point* names one *manifest* for each project, and a manifest names one *base* for each timeline. All but the points
-are *blobs*: objects with a name of their own, which are written once. A manifest has its project's part of the control plane's
-state, so each project is consistent in itself, and one that cannot be copied does not hold the others back.
+are *blobs*: ranges of objects that are written once. A manifest has its project's part of the control plane's state, so each
+project is consistent in itself, and one that cannot be copied does not hold the others back.
+
+In version 1 each blob is a whole object. Since version 2 a manifest shares its object with the pieces of WAL that it adds.
 """
 
 from typing import Any, TypeVar
@@ -14,13 +16,14 @@ from neon_services.ground.errors import CorruptionError
 
 T = TypeVar("T")
 
-VERSION = 1
+VERSION = 2
 
 
 class Blob(msgspec.Struct, frozen=True, array_like=True):
     key: str
     size: int
     digest: str
+    offset: int = 0
 
 
 class Base(msgspec.Struct):

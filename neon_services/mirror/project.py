@@ -83,7 +83,7 @@ class ProjectCopy:
         if manifest.source == self._site.place:
             for timeline_id, shape in _needed(msgspec.convert(manifest.document, Project, str_keys=True)).items():
                 known = manifest.timelines[timeline_id]
-                base, wal = await self._store.load(known.base, Base), self._wal_copy(timeline_id, dict(known.wal))
+                base, wal = await self._store.load(known.base, Base), self._wal_copy(timeline_id, known.wal)
                 timelines[timeline_id] = Published(Version(shape, base, known.base, wal), known)
             self._manifest = manifest
             for timeline_id, published in timelines.items():
@@ -120,6 +120,10 @@ class ProjectCopy:
     @property
     def corruption(self) -> str:
         return next((text for copy in self._timelines.values() if copy.newest for text in copy.newest.wal.corrupt.values()), "")
+
+    @property
+    def is_written(self) -> bool:
+        return any(copy.poll_until for copy in self._timelines.values())
 
     @property
     def must_copy_wal(self) -> bool:
@@ -166,17 +170,24 @@ class ProjectCopy:
             await self._publish(self._manifest.document, versions, now)
 
     async def _publish(self, document: dict[str, Any], versions: dict[str, Version], now: float) -> None:
-        entries = {i: TimelineManifest(one.blob, *one.wal.continuing(one.base.lsn)) for i, one in versions.items()}
+        pack, entries = self._store.pack(self.directory), dict[str, TimelineManifest]()
+        for timeline_id, one in versions.items():
+            wal, end_lsn = one.wal.continuing(one.base.lsn)
+            blobs = {name: part if isinstance(part, Blob) else await pack.add(part) for name, part in wal.items()}
+            entries[timeline_id] = TimelineManifest(one.blob, blobs, end_lsn)
         manifest = Manifest(self._site.place, document, entries)
         advanced = {i for i, entry in entries.items() if entry.end_lsn > self._timelines[i].end_lsn}
         if manifest != self._manifest:
-            self.blob = await self._store.put(self.directory, encode(manifest))
+            blob = await pack.add(encode(manifest))
+            await self._store.write(pack)
+            self.blob = blob
         self._manifest = manifest
         for timeline_id in self._timelines.keys() | versions.keys():  # tell() may have dropped a record during the write
             copy, version = self._timelines[timeline_id], versions.get(timeline_id)
             published = Published(version, entries[timeline_id]) if version else None
             copy.publish(published, has_advanced=timeline_id in advanced, poll_until=now + ACTIVE_S)
             if version:
+                version.wal.tail |= entries[timeline_id].wal
                 version.wal.forget_before(min(one.base.lsn for one in copy.versions))
 
     # -- bases
@@ -200,7 +211,8 @@ class ProjectCopy:
 
     async def _list(self) -> int:
         pages = await self._site.pages.list_objects(f"tenants/{self.tenant}/")
-        return hash((*pages, *await self._site.wal.list_objects(f"{self.tenant}/")))
+        # Listing written WAL is slow in a versioned bucket, and needless: its next layer changes the other listing.
+        return hash((*pages, *([] if self.is_written else await self._site.wal.list_objects(f"{self.tenant}/"))))
 
     def _outdated(self) -> set[str]:
         return {i for i, copy in self._timelines.items() if copy.state in (State.NO_BASE, State.BASE_BEHIND)}
@@ -241,7 +253,7 @@ class ProjectCopy:
         done, parsed = self._progress[name], index.parsed
         pages = await copy_layers(self._site.pages, self._store, index, done.pages, self._memory)
         pages[index.key] = await self._store.keep(self.directory, index.content, done.pages.get(index.key))
-        segments = await done.wal.copy_history(parsed.disk_consistent_lsn, done.segments)
+        segments = await done.wal.copy_history(parsed.disk_consistent_lsn, done.segments, before.base.lsn if before else 0)
         ancestor = str(parsed.ancestor_timeline or "")
         base = Base(pages, segments, parsed.disk_consistent_lsn, index.owner.generation, ancestor, parsed.ancestor_lsn)
         blob = await self._store.keep(self.directory, encode(base), before.blob if before else None)

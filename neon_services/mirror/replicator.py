@@ -31,8 +31,9 @@ from neon_services.protocols.health import MIRROR_LAG_MAX_S
 
 log = logging.getLogger(__name__)
 
-INTERVAL_S = 8.0
+INTERVAL_S = 12.0
 SWEEP_S = 300.0  # all of a project's objects are listed this often
+_IDLE_PER_SWEEP = 24  # with more projects, idle ones are listed less often: the cluster makes no request for them
 _REFRESHES_AT_ONCE, _LAYERS_AT_ONCE = 8, 3
 _ADVICE = "see docs/operate/corruption.md, or give the mirror of another cluster a new prefix"
 
@@ -203,6 +204,8 @@ class Replicator:
                 jobs.must_resume = copy.blob is not None
             copy, jobs = self._projects[project_id]
             copy.tell(control.document["projects"][project_id], project, self._notes.latest)
+            if copy.is_written:
+                jobs.sweep_at = min(jobs.sweep_at, now + self._sweep_s)
             if jobs.must_resume or copy.must_refresh or now >= jobs.sweep_at:
                 jobs.begin("copying layers", partial(self._refresh, copy, jobs))
             if not jobs.must_resume and copy.must_copy_wal:
@@ -229,7 +232,9 @@ class Replicator:
         """A failure is not retried at once: that would read a corrupt layer again and again."""
         delay_s = self._sweep_s * random.uniform(0.8, 1)  # so that projects drift apart
         await jobs.attempt("sweeping", partial(copy.refresh, everything=True))
-        jobs.sweep_at = time.monotonic() + (delay_s / 5 if "sweeping" in jobs.errors else delay_s)
+        jobs.sweep_at = time.monotonic() + delay_s * (
+            0.2 if "sweeping" in jobs.errors else max(1, len(self._projects) / _IDLE_PER_SWEEP)
+        )
 
     async def _refresh_records(self) -> None:
         records, jobs = self._records, self._of_records

@@ -71,6 +71,18 @@ async def _digest(content: bytes) -> str:
     return digest.hexdigest()[:32]
 
 
+class Pack:
+    """Blobs that are written as one object, because stores charge for each request."""
+
+    def __init__(self, key: str) -> None:
+        self.key, self.parts = key, list[bytes]()
+
+    async def add(self, content: bytes) -> Blob:
+        blob = Blob(self.key, len(content), await _digest(content), sum(map(len, self.parts)))
+        self.parts.append(content)
+        return blob
+
+
 class Store:
     """The methods raise RemoteStorageError, and those that read also CorruptionError."""
 
@@ -79,10 +91,18 @@ class Store:
         self.number = 0  #: of the newest point that this process knows
         self.written_bytes = 0
 
-    async def put(self, directory: str, content: bytes) -> Blob:
-        blob = Blob(f"{directory}{self.number:012d}-{os.urandom(8).hex()}", len(content), await _digest(content))
-        await self.storage.put(blob.key, content)
+    def pack(self, directory: str) -> Pack:
+        return Pack(f"{directory}{self.number:012d}-{os.urandom(8).hex()}")
+
+    async def write(self, pack: Pack) -> None:
+        content = b"".join(pack.parts)
+        await self.storage.put(pack.key, content)
         self.written_bytes += len(content)
+
+    async def put(self, directory: str, content: bytes) -> Blob:
+        pack = self.pack(directory)
+        blob = await pack.add(content)
+        await self.write(pack)
         return blob
 
     async def keep(self, directory: str, content: bytes, known: Blob | None) -> Blob:
@@ -91,7 +111,7 @@ class Store:
 
     async def get(self, blob: Blob) -> bytes:
         try:
-            content = await self.storage.get(blob.key)
+            content = await self.storage.get(blob.key, blob.offset, blob.offset + blob.size)
         except ObjectNotFound:
             raise CorruptionError(f"the mirror's object {blob.key} is missing") from None
         if await _digest(content) != blob.digest:
@@ -110,7 +130,7 @@ class Store:
             point = decode(point_key(number), await self.storage.get(point_key(number)), Point)
         except ObjectNotFound:
             raise CorruptionError(f"restore point {number} is missing: it may have just expired") from None
-        if point.version != VERSION:
+        if point.version > VERSION:
             raise ConfigError(f"restore point {number} has format {point.version}: use the release that wrote it")
         return point
 

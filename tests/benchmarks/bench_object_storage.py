@@ -1,13 +1,12 @@
 """The cost table of docs/operate/object-storage.md: requests and bytes of the production code, counted at the S3 mock.
 
-Usage: python -m tests.benchmarks.bench_object_storage [--idle-seconds N]
+Usage: python -m tests.benchmarks.bench_object_storage [--bill BRANCHES]
 """
 
 import argparse
 import asyncio
 import os
 import random
-import subprocess
 import tempfile
 import time
 from collections.abc import Iterator
@@ -15,19 +14,23 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
+import psycopg
+
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn
+from neon_services.local import services
 from neon_services.pageserver.layers.values import IMAGE, ValueBatch
 from neon_services.pageserver.maintenance.repair import scrub_timeline
 from neon_services.safekeeper.offload.partial_backup import back_up_partial, collect_garbage, send_partial
 from neon_services.safekeeper.offload.wal_backup import upload_segment
 from neon_services.storage_scrubber.probe import probe
 from tests.s3_store import ENVIRONMENT, Store, running_store, slow_bucket
-from tests.support.cluster import SCRIPTS
-from tests.support.epoch_support import services
+from tests.support.control_plane_support import Project, running_whole
+from tests.support.mirror_support import Mirrored
 from tests.unit.pageserver.engine_fixtures import Engine, new_shard
 from tests.unit.safekeeper.offload import support
 
+PRICES = {"GetObject": 4e-7, "DeleteObjects": 0}
 MIB = 1 << 20
 UPLOADS_A_DAY = 96  # --partial-backup-timeout 15m
 PIECES_A_DAY, PIECES_COUNTED = 17280, 240  # --wal-upload-interval 5s
@@ -90,34 +93,51 @@ async def pages(base: Path) -> None:
             await probe(storage)
 
 
-def idle(base: Path, seconds: float) -> None:
-    base.mkdir()
+def bill(branches: int, seconds: int) -> None:
+    """One control plane, one pageserver, four safekeepers and a mirror, encrypted. Each project commits once a second."""
+
+    def option(base: Path, name: str = "remote") -> str:
+        bucket = f"bucket_name = 'b', bucket_region = 'r', endpoint = '{store.url}', prefix_in_bucket ="
+        keys = f"root_keys_file = '{base / services.ROOT_KEY}', keys = {{ {bucket} '{name.removesuffix('-wal')}' }}"
+        return f"{{ {bucket} '{name}', encryption = {{ {keys} }} }}"
+
     with running_store() as store, ExitStack() as stack:
-        # one decision: a control plane with an empty log also lists its snapshots at every look
-        table = f"{{ bucket_name = 'b', bucket_region = 'r', endpoint = '{store.url}' }}"
-        command = [SCRIPTS / "control_plane", "api-key", "--name", "bench", "--remote-storage", table]
-        subprocess.run(command, env=os.environ | ENVIRONMENT, check=True, stdout=subprocess.DEVNULL)
-        for url, service in services(base, store.url, epoch=1).items():
-            service.environment |= ENVIRONMENT
-            service.start()
-            stack.callback(service.kill)
-            service.wait_http(url)
-        time.sleep(65)  # past what a start does once
-        with counted(store, "a day of an idle safekeeper, pageserver and control plane", 86400 / seconds):
-            time.sleep(seconds)
+        stack.enter_context(patch.dict(os.environ, ENVIRONMENT))
+        stack.enter_context(patch.object(services, "bucket_option", option))
+        stack.enter_context(patch.object(Mirrored, "mirror_option", property(lambda it: f"--mirror={option(it.base, 'far')}")))
+        whole = stack.enter_context(running_whole("bill", kind=Mirrored, encrypt=True, environment=ENVIRONMENT))
+        uris = [Project(whole, f"p{number}").uri() for number in range(branches)]
+        sessions = [stack.enter_context(psycopg.connect(uri, autocommit=True)) for uri in uris]
+        whole.mirror.environment["AWS_ACCESS_KEY_ID"] = "mirror"
+        whole.mirror.start()
+        for duration in (90, seconds):  # the first has what a start does once
+            before, until = store.callers.copy(), time.monotonic() + duration
+            while time.monotonic() < until:
+                for session in sessions:
+                    session.execute("select pg_logical_emit_message(true, '', repeat('x', 1000))")
+                time.sleep(1)
+        assert whole.mirror_status()["works"] and not whole.mirror_status()["problems"]
+        dollars = {"cluster": 0.0, "mirror": 0.0}
+        for (caller, operation), count in (store.callers - before).items():
+            dollars["mirror" if caller == "mirror" else "cluster"] += count * PRICES.get(operation, 5e-6) * 30 * 86400 / seconds
+        print(f"30 days of {branches} written branches:", ", ".join(f"{who} ${amount:.2f}" for who, amount in dollars.items()))
+        print(dict(store.callers - before), store.markers_scanned, "delete markers scanned")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--idle-seconds", type=float, default=120)
-    seconds = parser.parse_args().idle_seconds
+    parser.add_argument(
+        "--bill", type=int, metavar="BRANCHES", help="instead, the monthly price of a running cluster's requests"
+    )
+    parser.add_argument("--seconds", type=int, default=900)
+    options = parser.parse_args()
+    if options.bill is not None:
+        bill(options.bill, options.seconds)
+        return
     print("| work | PUT, POST, LIST | GET | deletions | MiB up | MiB down |\n|---|---|---|---|---|---|")
     with tempfile.TemporaryDirectory(prefix="neon-cost-") as directory:
-        base = Path(directory)
-        base.chmod(0o755)
-        asyncio.run(wal(base / "wal"))
-        asyncio.run(pages(base / "pages"))
-        idle(base / "idle", seconds)
+        asyncio.run(wal(Path(directory, "wal")))
+        asyncio.run(pages(Path(directory, "pages")))
 
 
 if __name__ == "__main__":

@@ -1,21 +1,32 @@
 """A mirror beside the whole system on loopback, and the loss of the site."""
 
+import asyncio
 import contextlib
 import json
 import secrets
 import shutil
 import subprocess
+import time
 
+from neon_services.control_plane.state.log import ControlLog
+from neon_services.ground.lsn import parse_lsn
+from neon_services.ground.remote_storage import open_remote_storage, parse_remote_storage_option
 from neon_services.local import services
 from neon_services.local.processes import AS_USER, SCRIPTS, Process, kill, make_directory
+from neon_services.mirror.formats import Manifest
+from neon_services.mirror.restore import choose_point
+from neon_services.mirror.store import Store
 from tests.support.cluster import descendants, free_port
 from tests.support.control_plane_support import Whole
+from tests.waiting import wait_until
+
+PATIENCE_S = 180
 
 
 class Mirrored(Whole):
     """With the default intervals of uploads. ``mirror`` is not started."""
 
-    def __init__(self, base, encrypt=False):
+    def __init__(self, base, encrypt=False, environment=()):
         make_directory(base)
         if encrypt:
             services.make_root_key(base)
@@ -28,6 +39,8 @@ class Mirrored(Whole):
         argv = [str(SCRIPTS / "neon-mirror"), "run", self.mirror_option, *self.site_options(), f"--listen=127.0.0.1:{port}"]
         self.mirror = Process("mirror", argv, base / "mirror")
         self.control.process.argv += ["--mirror-url", self.mirror_url]
+        for process in (*self.services, self.control.process, self.mirror):
+            process.environment.update(environment)
 
     @property
     def mirror_option(self):
@@ -91,3 +104,44 @@ class Mirrored(Whole):
 
     def logs(self):
         return super().logs() + (f"\n--- mirror\n{self.mirror.tail(25)}" if self.mirror.popen else "")
+
+
+def opened(option):
+    return open_remote_storage(parse_remote_storage_option(option))
+
+
+def state(whole):
+    return asyncio.run(ControlLog(opened(services.bucket_option(whole.base)), writer="tests").read())
+
+
+def stored(whole, project):
+    return state(whole).projects[project.path.rpartition("/")[2]]
+
+
+async def newest_manifest(whole, project):
+    store = Store(opened(whole.mirror_option.removeprefix("--mirror=")))
+    point = await choose_point(store, None) if await store.numbers() else None
+    blob = point and point.projects.get(project.path.rpartition("/")[2])
+    return blob and (point.at, await store.load(blob, Manifest))
+
+
+def mirrored(whole, project, *branches):
+    """Wait until a point has the branches as they are now; its time."""
+    lsns = {
+        stored(whole, project).branches[i].timeline: parse_lsn(project.query("select pg_current_wal_flush_lsn()", i)[0][0])
+        for i in branches
+    }
+    began = time.time()
+
+    def has_all():
+        _, manifest = asyncio.run(newest_manifest(whole, project)) or (0, None)
+        found = manifest and all(i in manifest.timelines and manifest.timelines[i].end_lsn >= lsn for i, lsn in lsns.items())
+        return found and whole.mirror_status()["lag_s"] < time.time() - began and whole.mirror_status()["newest_point"]
+
+    return wait_until(has_all, "the mirror to have the commits", PATIENCE_S)
+
+
+def start_mirror(whole):
+    whole.mirror.argv += ["--interval=1s"]
+    whole.mirror.start()
+    services.wait_ready(whole.mirror, f"{whole.mirror_url}/status")

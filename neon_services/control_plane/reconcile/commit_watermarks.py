@@ -81,6 +81,8 @@ async def keep_notes(storage: RemoteStorage, watch: NodeWatch) -> None:
         state, seen = watch.latest
         if seen.timelines != noted:
             before = await read_notes(storage)
+            if any(0 <= time.time() - note.at < 0.9 * PERIOD_S for note in before.latest.values()):
+                continue  # another control plane keeps the notes, and a versioned bucket stores every write
             notes = await asyncio.to_thread(before.after, state, seen.timelines.values(), time.time())
             if notes != before:
                 await storage.put(KEY, encode_object(msgspec.to_builtins(notes)))

@@ -145,6 +145,9 @@ class EncryptedStorage(RemoteStorage):
         found = await self.inner.list_objects(prefix)
         return [one if one.key in PLAIN_OBJECTS else replace(one, size=cipher.plain_size(one.size)) for one in found]
 
+    async def list_keys_after(self, prefix: str, after: str) -> list[str]:
+        return await self.inner.list_keys_after(prefix, after)
+
     async def list_directories(self, prefix: str) -> list[str]:
         return await self.inner.list_directories(prefix)
 

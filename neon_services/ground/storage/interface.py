@@ -94,6 +94,10 @@ class RemoteStorage(ABC):
         """The keys of these objects."""
         return [found.key for found in await self.list_objects(prefix)]
 
+    async def list_keys_after(self, prefix: str, after: str) -> list[str]:
+        """Those that sort after a key. A versioned bucket then need not scan the delete markers before that key."""
+        return [key for key in await self.list_keys(prefix) if key > after]
+
     @abstractmethod
     async def list_directories(self, prefix: str) -> list[str]:
         """The distinct next path components below ``prefix`` (which ends in ``/`` or is empty), sorted."""

@@ -177,10 +177,16 @@ class S3Storage(Threaded):
         return b"" if end is not None and end <= start else self._guarded(key, load)
 
     async def list_objects(self, prefix: str) -> list[StoredObject]:
+        return await self._list(prefix)
+
+    async def list_keys_after(self, prefix: str, after: str) -> list[str]:
+        return [found.key for found in await self._list(prefix, StartAfter=self._prefix + after) if found.key > after]
+
+    async def _list(self, prefix: str, **options: str) -> list[StoredObject]:
         def load() -> list[StoredObject]:
             found: list[StoredObject] = []
             for page in self._client.get_paginator("list_objects_v2").paginate(
-                Bucket=self._bucket, Prefix=self._prefix + prefix
+                Bucket=self._bucket, Prefix=self._prefix + prefix, **options
             ):
                 for item in page.get("Contents", ()):
                     key = item["Key"].removeprefix(self._prefix)

@@ -4,6 +4,9 @@ Layout: ``<tenant>/<timeline>/<segment name>`` is a full segment; it holds commi
 every safekeeper's copy is the same. ``<segment name>_..._sk<id>.partial`` belongs to the safekeeper with that id alone. It
 holds the segment from its first byte, or, with ``_from<LSN>`` in its name, from that LSN on. Such a *piece* continues an object
 of the same safekeeper and segment whose commit_lsn is that LSN: only committed bytes are taken from there, which never change.
+
+In a versioned bucket each replaced piece leaves a delete marker, which listings must scan. So periodic work reads objects by
+name, or lists only after the last one that it knows.
 """
 
 import asyncio
@@ -62,16 +65,16 @@ def piece_start(name: str) -> Lsn | None:
     return Lsn(int(found[5], 16)) if found and found[5] else None
 
 
+def _promised_size(name: str, segment_size: int) -> int:
+    if found := _PARTIAL.fullmatch(name):
+        return int(found[3], 16) - (piece_start(name) or parse_segment_file_name(found[1], segment_size) * segment_size)
+    return segment_size
+
+
 def whole_names(objects: Iterable[StoredObject], segment_size: int) -> set[str]:
     """The names of the objects that have all the bytes that their names promise."""
-    names = set()
-    for stored in objects:
-        name, size = stored.key.rpartition("/")[2], segment_size
-        if found := _PARTIAL.fullmatch(name):
-            size = int(found[3], 16) - (piece_start(name) or parse_segment_file_name(found[1], size) * size)
-        if stored.size >= size:
-            names.add(name)
-    return names
+    sizes = {stored.key.rpartition("/")[2]: stored.size for stored in objects}
+    return {name for name, size in sizes.items() if size >= _promised_size(name, segment_size)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +132,18 @@ class RemoteWal:
     async def names(self) -> list[str]:
         """All objects. Raises RemoteStorageError."""
         return [key.removeprefix(self._prefix) for key in await self.storage.list_keys(self._prefix)]
+
+    async def names_after(self, name: str) -> list[str]:
+        """Raises RemoteStorageError."""
+        return [key.removeprefix(self._prefix) for key in await self.storage.list_keys_after(self._prefix, self.key(name))]
+
+    async def has_whole(self, name: str, segment_size: int) -> bool:
+        """Reads the object's last byte. Raises RemoteStorageError."""
+        size = _promised_size(name, segment_size)
+        try:
+            return bool(await self.storage.get(self.key(name), size - 1, size))
+        except (ObjectNotFound, NotAuthentic):
+            return False
 
     def segment_key(self, segment: int, segment_size: int) -> str:
         """The key of a full segment."""

@@ -157,7 +157,7 @@ async def back_up_partial(timeline: Timeline) -> None:
 async def send_partial(timeline: Timeline, *, whole: bool = False, verify: bool = True) -> None:
     """Have the log's end in the bucket; with ``whole`` as one object. Raises NeonError, OSError. See Timeline.unbroken().
 
-    ``verify`` lists the earlier pieces first. Frequent uploads leave that to presence.py: a listing costs as much as an upload.
+    ``verify`` checks the earlier pieces first. Frequent uploads leave that to presence.py: it costs as much as an upload.
     """
     while True:
         async with timeline.partial_backup_lock:
@@ -184,8 +184,8 @@ async def _as_piece(timeline: Timeline, wanted: PartialSegment, verify: bool) ->
     segment = segment_file_name(wanted.flush_lsn // size, size)
     kept = continued(timeline.control.partial_backup, wanted, size, acceptor.state.timeline_start_lsn)
     if kept and verify:
-        present = await remote.storage.list_keys(remote.key(segment))
-        kept = tuple(itertools.takewhile(lambda part: remote.key(part.name) in present, kept))
+        present = await asyncio.gather(*(remote.has_whole(part.name, size) for part in kept))
+        kept = kept[: [*present, False].index(False)]
     start = kept[-1].commit_lsn if kept else None
     name = partial_name(segment, wanted.term, wanted.flush_lsn, wanted.commit_lsn, acceptor.node_id, start)
     return replace(wanted, name=name), kept

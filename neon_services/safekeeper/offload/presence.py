@@ -7,13 +7,14 @@ import asyncio
 import itertools
 import logging
 import os
+import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import segment_file_name
-from neon_services.ground.remote_storage import RemoteStorage, StoredObject
+from neon_services.ground.remote_storage import RemoteStorage, RemoteStorageError, StoredObject
 from neon_services.ground.supervision import report_failure
 from neon_services.safekeeper.log.control_file import DELETING, UPLOADED
 from neon_services.safekeeper.log.remote_wal import Offloaded, timeline_prefix, whole_names
@@ -26,34 +27,78 @@ log = logging.getLogger(__name__)
 
 PERIOD_S = 300.0
 _FIRST_DELAY_S = 60.0  # until peers and pageservers have said what is needed
+_SLOW_PAGE_S, _SLOW_PERIOD_S = 1.0, 86400.0
 
 
 async def keep_present(storage: RemoteStorage, timelines: Callable[[], Iterable[Timeline]]) -> None:
     """Until cancelled. Raises RemoteStorageError."""
     await asyncio.sleep(_FIRST_DELAY_S)
+    slow_until: dict[str, float] = {}
     while True:
-        await check_presence(storage, timelines())
+        await check_presence(storage, timelines(), slow_until)
         await asyncio.sleep(PERIOD_S)
 
 
-async def check_presence(storage: RemoteStorage, timelines: Iterable[Timeline]) -> None:
-    """One pass, with sixteen listings at most while nothing is missing. Raises RemoteStorageError."""
+async def check_presence(
+    storage: RemoteStorage, timelines: Iterable[Timeline], slow_until: dict[str, float] | None = None
+) -> None:
+    """One pass, with sixteen listings at most while nothing is missing. Raises RemoteStorageError.
+
+    ``slow_until`` carries from pass to pass which groups of timelines are not to be listed.
+    """
     groups: dict[str, dict[str, Timeline]] = defaultdict(dict)
     for timeline in timelines:
         prefix = timeline_prefix(timeline.ttid)
         groups[prefix[0]][prefix] = timeline
     for group in groups.values():
-        objects: dict[str, list[StoredObject]] = defaultdict(list)
-        for stored in await storage.list_objects(os.path.commonprefix(list(group))):  # noqa: RUF071
-            objects[f"{stored.key.rpartition('/')[0]}/"].append(stored)
+        common = os.path.commonprefix(list(group))  # noqa: RUF071
+        objects = await _list_unless_slow(storage, common, {} if slow_until is None else slow_until)
         for prefix, timeline in group.items():
             await asyncio.sleep(0)  # there may be thousands, and commits wait
+            if not timeline.segment_size:
+                continue
             try:
-                names = whole_names(objects[prefix], timeline.segment_size) if timeline.segment_size else set()
+                names = await _probe(timeline) if objects is None else whole_names(objects[prefix], timeline.segment_size)
                 suspected = _missing_segments(timeline, names), _missing_pieces(timeline, names)
                 timeline.lost_objects = await _repair(timeline, suspected[0]) if any(suspected) else []
             except (NeonError, OSError) as error:
                 report_failure("repair of missing WAL", error, subject=str(timeline.ttid), then="; retrying")
+
+
+async def _list_unless_slow(
+    storage: RemoteStorage, prefix: str, slow_until: dict[str, float]
+) -> dict[str, list[StoredObject]] | None:
+    """The objects by timeline. A listing that delete markers have made slow is repeated only after a day."""
+    began = time.monotonic()
+    if began < slow_until.get(prefix[0], 0):
+        return None
+    try:
+        listed = await storage.list_objects(prefix)
+    except RemoteStorageError as error:
+        if time.monotonic() - began < _SLOW_PAGE_S:
+            raise
+        report_failure("listing WAL", error, then="; checking recent objects by name")
+        slow_until[prefix[0]] = began + _SLOW_PERIOD_S
+        return None
+    if time.monotonic() - began > _SLOW_PAGE_S * (1 + len(listed) // 1000):
+        slow_until[prefix[0]] = began + _SLOW_PERIOD_S
+    objects: dict[str, list[StoredObject]] = defaultdict(list)
+    for stored in listed:
+        objects[f"{stored.key.rpartition('/')[0]}/"].append(stored)
+    return objects
+
+
+async def _probe(timeline: Timeline) -> set[str]:
+    """In place of a listing: checks what a recovery needs, and assumes that older segments are as last listed."""
+    assert timeline.remote is not None
+    size, state = timeline.segment_size, timeline.acceptor.state
+    end = state.backup_lsn // size
+    first = max(state.timeline_start_lsn // size, min(state.remote_consistent_lsn // size, end - 1))
+    recent = [segment_file_name(number, size) for number in range(first, end)]
+    absent = {name for name in recent + _missing_pieces(timeline, ()) if not await timeline.remote.has_whole(name, size)}
+    # Asked again, because uploads have gone on meanwhile.
+    expected = {segment_file_name(number, size) for number in _missing_segments(timeline, ())}
+    return expected.union(_missing_pieces(timeline, ())).difference(absent, timeline.lost_objects)
 
 
 def _missing_segments(timeline: Timeline, names: Collection[str]) -> list[int]:

@@ -12,7 +12,7 @@ import asyncio
 import logging
 
 from neon_services.ground.errors import CorruptionError
-from neon_services.ground.lsn import XLOG_BLCKSZ
+from neon_services.ground.lsn import XLOG_BLCKSZ, segment_file_name
 from neon_services.safekeeper import metrics
 from neon_services.safekeeper.log.remote_wal import Offloaded
 from neon_services.safekeeper.offload.wal_backup import upload_segment
@@ -35,7 +35,11 @@ async def remove_offloaded_wal(timeline: Timeline, below: int) -> None:
     """
     remote, size = timeline.remote, timeline.segment_size
     assert remote is not None
-    offloaded = sorted(Offloaded.of(await remote.names(), size).segments)
+    if timeline.removed_offloaded_below and await remote.has_whole(segment_file_name(below, size), size):
+        first = max(timeline.removed_offloaded_below, timeline.acceptor.state.timeline_start_lsn // size)
+        offloaded = list(range(first, below + 1))
+    else:
+        offloaded = sorted(Offloaded.of(await remote.names(), size).segments)
     keys = [remote.segment_key(segment, size) for segment in offloaded[:-1] if segment < below]
     if timeline.cancelled or timeline.removal_held:
         return

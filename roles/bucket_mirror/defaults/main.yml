@@ -10,5 +10,5 @@ bucket_mirror_local_path: ""
 bucket_mirror_source_access_key: ""
 bucket_mirror_source_secret_key: ""
 bucket_mirror_retention: 14d
-bucket_mirror_interval: 8s
+bucket_mirror_interval: 12s
 bucket_mirror_http_port: 7690

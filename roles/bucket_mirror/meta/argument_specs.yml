@@ -49,7 +49,7 @@ argument_specs:
       bucket_mirror_interval:
         description: Time between two restore points while the cluster is written.
         type: str
-        default: 8s
+        default: 12s
       bucket_mirror_http_port:
         description: Port of the status and the metrics.
         type: int

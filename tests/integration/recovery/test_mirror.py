@@ -10,65 +10,19 @@ from datetime import UTC, datetime
 import psycopg
 import pytest
 
-from neon_services.control_plane.state.log import ControlLog
 from neon_services.ground.lsn import parse_lsn
-from neon_services.ground.remote_storage import open_remote_storage, parse_remote_storage_option
 from neon_services.local import services
 from neon_services.local.processes import AS_USER, SCRIPTS
-from neon_services.mirror.formats import Manifest
-from neon_services.mirror.restore import choose_point
-from neon_services.mirror.store import Store
 from tests.manual import documented
 from tests.manual.shell import Shell
+from tests.releases import RELEASES, released_python
 from tests.support.control_plane_support import Project, running_whole
-from tests.support.mirror_support import Mirrored
+from tests.support.mirror_support import PATIENCE_S, Mirrored, mirrored, newest_manifest, start_mirror, stored
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.postgres, pytest.mark.cluster, pytest.mark.own_cluster]
 
 MARKER = "marker-7f3a9c"
-PATIENCE_S = 180
-
-
-def opened(option):
-    return open_remote_storage(parse_remote_storage_option(option))
-
-
-def state(whole):
-    return asyncio.run(ControlLog(opened(services.bucket_option(whole.base)), writer="tests").read())
-
-
-def stored(whole, project):
-    return state(whole).projects[project.path.rpartition("/")[2]]
-
-
-async def newest_manifest(whole, project):
-    store = Store(opened(whole.mirror_option.removeprefix("--mirror=")))
-    point = await choose_point(store, None) if await store.numbers() else None
-    blob = point and point.projects.get(project.path.rpartition("/")[2])
-    return blob and (point.at, await store.load(blob, Manifest))
-
-
-def mirrored(whole, project, *branches):
-    """Wait until a point has the branches as they are now; its time."""
-    lsns = {
-        stored(whole, project).branches[i].timeline: parse_lsn(project.query("select pg_current_wal_flush_lsn()", i)[0][0])
-        for i in branches
-    }
-    began = time.time()
-
-    def has_all():
-        _, manifest = asyncio.run(newest_manifest(whole, project)) or (0, None)
-        found = manifest and all(i in manifest.timelines and manifest.timelines[i].end_lsn >= lsn for i, lsn in lsns.items())
-        return found and whole.mirror_status()["lag_s"] < time.time() - began and whole.mirror_status()["newest_point"]
-
-    return wait_until(has_all, "the mirror to have the commits", PATIENCE_S)
-
-
-def start_mirror(whole):
-    whole.mirror.argv += ["--interval=1s"]
-    whole.mirror.start()
-    services.wait_ready(whole.mirror, f"{whole.mirror_url}/status")
 
 
 def with_marker(paths):
@@ -169,4 +123,23 @@ def test_a_destroyed_bucket_is_restored_to_a_time_before(disaster):
         assert "shop/later: lost: it was created after the restore point" in report
         (main,) = recovered["branches"]
         assert main["lost_bytes"] > 0 and parse_lsn(main["noted_lsn"]) >= end_lsn
+        assert digest(shop) == expected
+
+
+def test_the_mirror_of_the_last_release_is_continued():
+    with running_whole("mirror-old", kind=Mirrored) as whole:
+        shop, program = Project(whole, "shop"), whole.mirror.argv[0]
+        whole.mirror.argv[0] = str(released_python(RELEASES["0.4.0"]).with_name("neon-mirror"))
+        start_mirror(whole)
+        shop.query("create table t as select i, md5(i::text) as text from generate_series(1, 1000) i")
+        early = f"--time={datetime.fromtimestamp(mirrored(whole, shop, shop.main) + 0.001, UTC).isoformat()}"
+        whole.mirror.kill()
+        whole.mirror.argv[0] = program
+        start_mirror(whole)
+        shop.query("delete from t where i % 3 = 0")
+        mirrored(whole, shop, shop.main)
+        expected = digest(shop)
+        assert "is intact" in whole.run_mirror("verify", whole.mirror_option, early)
+        whole.kill_site()
+        whole.recover_from_mirror()
         assert digest(shop) == expected

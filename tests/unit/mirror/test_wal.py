@@ -7,8 +7,10 @@ from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.mirror import wal as wal_copy
 from neon_services.mirror.store import Store
 from neon_services.mirror.wal import WalCopy
-from neon_services.safekeeper.offload.partial_backup import send_partial
+from neon_services.safekeeper.offload import presence
+from neon_services.safekeeper.offload.partial_backup import collect_garbage, send_partial
 from neon_services.safekeeper.offload.wal_backup import upload_segment
+from tests.s3_store import slow_bucket
 from tests.unit.safekeeper.offload.support import SEGMENT, START, World
 from tests.unit.safekeeper.timeline_support import TTID
 
@@ -84,3 +86,30 @@ async def test_segments_before_a_base_become_its_history_without_a_second_copy(s
     assert await copy.copy_history(world.wal.end, {}) == full
     copy.forget_before(world.wal.end)
     assert not full.keys() & copy.tail.keys() and copy.continuing(world.wal.end) == (copy.tail, world.wal.end)
+
+
+async def test_a_new_leader_whose_pieces_sort_first_is_followed_at_once(scene):
+    world, copy = scene
+    for term in (9, 10):
+        world.lead(term)
+        for _ in range(2):
+            await commit(world)
+            await copy.copy_tail(START)
+            assert copy.continuing(START)[1] == world.wal.end
+
+
+async def test_periodic_work_scans_no_delete_markers(tmp_path, monkeypatch):
+    monkeypatch.setattr(wal_copy, "_SIZE", SEGMENT)
+    monkeypatch.setattr(presence, "_SLOW_PAGE_S", 0)
+    async with slow_bucket(0) as (store, bucket):
+        world, slow_until = World(tmp_path, 0, bucket), {}
+        copy = WalCopy(bucket, Store(LocalFsStorage(tmp_path / "mirror")), TTID, {})
+        for turn in range(20):
+            await commit(world)
+            await collect_garbage(world.timeline)
+            await copy.copy_tail(START)
+            await copy.copy_history(START, {}, START)
+            if turn % 19 == 0:
+                await presence.check_presence(bucket, [world.timeline], slow_until)
+            assert copy.continuing(START)[1] == world.wal.end
+        assert len(store.delete_markers) > 10 and store.markers_scanned == 0

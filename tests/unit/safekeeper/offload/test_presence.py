@@ -1,5 +1,6 @@
 """WAL that vanishes from the bucket is uploaded again, or reported."""
 
+import math
 from types import SimpleNamespace
 
 import pytest
@@ -11,8 +12,8 @@ from neon_services.safekeeper.offload.removal import remove_offloaded_wal
 from tests.unit.safekeeper.offload.support import SEGMENT, World, back_up, evicted, idle_world
 
 
-async def lost_after_check(world):
-    await check_presence(world.bucket, [world.timeline])
+async def lost_after_check(world, by_name=False):
+    await check_presence(world.bucket, [world.timeline], dict.fromkeys("0123456789abcdef", math.inf if by_name else 0))
     return [int(name[-2:], 16) if len(name) == 24 else "partial" for name in world.timeline.lost_objects]
 
 
@@ -33,7 +34,8 @@ async def test_an_emptied_bucket_gets_segments_and_the_last_one_again(tmp_path):
 
 
 @pytest.mark.parametrize("size", [0, 100])
-async def test_truncated_objects_are_uploaded_again(tmp_path, size):
+@pytest.mark.parametrize("by_name", [False, True])
+async def test_truncated_objects_are_uploaded_again(tmp_path, size, by_name):
     world = World(tmp_path)
     await back_up(world, 5 * SEGMENT)
     world.save()
@@ -41,12 +43,13 @@ async def test_truncated_objects_are_uploaded_again(tmp_path, size):
     before = world.bucket.objects()
     for key in await world.bucket.list_keys(""):
         await world.bucket.put(key, await world.bucket.get(key, 0, size))
-    assert await lost_after_check(world) == []
+    assert await lost_after_check(world, by_name) == []
     assert world.bucket.objects() == before
 
 
 @pytest.mark.parametrize("number", [0, 1, 2])
-async def test_a_chain_with_a_missing_piece_becomes_whole_again(tmp_path, number):
+@pytest.mark.parametrize("by_name", [False, True])
+async def test_a_chain_with_a_missing_piece_becomes_whole_again(tmp_path, number, by_name):
     world = await idle_world(tmp_path)
     for _ in range(2):
         world.wal.records(3)
@@ -59,7 +62,7 @@ async def test_a_chain_with_a_missing_piece_becomes_whole_again(tmp_path, number
 
     before = await last_segment()
     await world.bucket.delete([world.timeline.remote.key(world.timeline.control.partial_backup[number].name)])
-    assert await lost_after_check(world) == []
+    assert await lost_after_check(world, by_name) == []
     assert await last_segment() == before
 
 
