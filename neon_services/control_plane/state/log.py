@@ -46,7 +46,7 @@ _RETRY_S = 0.2
 _SILENT_AFTER_S = 12.0
 READ_PATIENCE_S = 0.5
 _CHECK_PATIENCE_S = 2.0
-_CHECK_HOLDS_S = 5.0  # not for each decision: R2 takes one write a second to a key
+_CHECK_KEY, _CHECK_KEYS = "control/conditional-writes", 16  # several, because R2 takes one write a second to a key
 _UNCONDITIONAL = (
     "this object store replaces objects although If-None-Match forbids it, so decisions could be lost. Older Ceph does that "
     "in a bucket with versioning; see docs/operate/object-storage.md for stores that work"
@@ -116,8 +116,8 @@ async def check_store(storage: RemoteStorage) -> None:
             await asyncio.sleep(_RETRY_S)
 
 
-async def _ignores_conditions(storage: RemoteStorage) -> bool:
-    key, text = "control/conditional-writes", b"a store that keeps this text does not replace objects when it must not"
+async def _ignores_conditions(storage: RemoteStorage, key: str = _CHECK_KEY) -> bool:
+    text = b"a store that keeps this text does not replace objects when it must not"
     return await storage.put_new(key, text) and await storage.put_new(key, b"replaced")
 
 
@@ -144,7 +144,6 @@ class ControlLog:
         self._current_at = now()  # the same on the wall clock, which also counts the time that the host was suspended
         self.read_error = ""  #: of the last attempt since then
         self.store_problem = ""  #: why nothing can be decided, as of the last attempt
-        self._checked_until = 0.0
         self._late_reads: set[asyncio.Task[State]] = set()  # those for which ``read_soon`` has stopped waiting
         self.listeners: set[Callable[[], None]] = set()  #: called after each entry
 
@@ -298,7 +297,7 @@ class ControlLog:
         deadline = time.monotonic() + _WRITE_PATIENCE_S
         while True:
             try:
-                await self._check_conditions()
+                await self._check_conditions(number)
                 if await self.storage.put_new(key, content):
                     break
                 # a try whose answer was lost may have created it
@@ -318,13 +317,13 @@ class ControlLog:
             await self._write_snapshot()
         return True
 
-    async def _check_conditions(self) -> None:
+    async def _check_conditions(self, number: int) -> None:
         """Raises Undecided, and RemoteStorageError."""
-        if self.storage.may_ignore_conditions and (began := time.monotonic()) > self._checked_until:
-            self.store_problem = _UNCONDITIONAL if await _ignores_conditions(self.storage) else ""
+        if self.storage.may_ignore_conditions:
+            ignores = await _ignores_conditions(self.storage, f"{_CHECK_KEY}-{number % _CHECK_KEYS}")
+            self.store_problem = _UNCONDITIONAL if ignores else ""
             if self.store_problem:
                 raise Undecided(self.store_problem)
-            self._checked_until = began + _CHECK_HOLDS_S
 
     # -- snapshots: where readers begin
 

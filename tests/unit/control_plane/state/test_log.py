@@ -202,7 +202,8 @@ async def test_concurrent_decisions_share_an_entry_and_fail_alone():
             *(log.decide("change", change) for change in changes), return_exceptions=True
         )
         assert (first, type(refused), type(spoilt), replaced, rest) == (2, Refused, ValueError, None, list(range(3, 98)))
-        assert store.requests["PutObject"] == 1 and store.requests.total() <= 4
+        # Two of the writes check the store's conditions, on a key that is new.
+        assert log.number == 2 and store.requests["PutObject"] == 3 and store.requests.total() <= 6
         assert await ControlLog(storage, writer="new").read() == log.state
         assert log.state.compute_hosts["compute2"].pg_versions == [17]
         await asyncio.gather(*(log.decide("count", counting, alone=alone) for alone in (False, True, False, False)))
@@ -240,8 +241,7 @@ async def test_a_faulty_decision_does_not_fail_its_batch(tmp_path, what, change)
     assert isinstance(faulty, RuntimeError | ValueError) and good == 1
 
 
-async def test_nothing_is_decided_while_a_store_has_stopped_obeying_conditions(monkeypatch) -> None:
-    monkeypatch.setattr("neon_services.control_plane.state.log._CHECK_HOLDS_S", 0)
+async def test_nothing_is_decided_while_a_store_has_stopped_obeying_conditions() -> None:
     async with slow_bucket() as (store, storage):
         log = ControlLog(storage, writer="a")
         await log.decide("count", counting)
