@@ -3,6 +3,9 @@
 A control plane repeats its ``Order`` every second, and gets a ``Report``. The first copy of a physical follower is the page
 service's command ``follow TENANT TIMELINE MAJOR``, in COPY BOTH mode. Each message is a path, a zero byte and the next piece of
 that file. ``ORIGIN_FILE`` comes first and, with the backup's end, last; the answer says that the timeline is in the bucket.
+
+With the further word ``resume`` the pageserver first sends what it has of an unfinished copy. If the follower then repeats that
+copy's origin, it omits those bytes; any other origin begins a new copy.
 """
 
 import re
@@ -21,6 +24,7 @@ FOLLOWED = "neon.followed"
 SUPERUSER_FILE = "neon.superuser"
 #: What the first copy stores. The source's configuration files and keys go no further than the follower.
 COPIED_FILE = re.compile(f"{STORED_FILE.pattern}|pg_twophase/[0-9A-F]{{8,16}}|pg_commit_ts/[0-9A-F]{{1,5}}")
+RELATION_FILE = re.compile(r"(global|base/[0-9]+)/[0-9][^/]*")
 #: Superusers whose names need no escapes in pg_hba.conf or in a script.
 PLAIN_ROLE = "[A-Za-z0-9_][A-Za-z0-9_.@-]*"
 SUBSCRIPTION = "neon_follow"  #: of a logical follower
@@ -101,6 +105,10 @@ class Origin(Struct, frozen=True):
     start_lsn: int
     history: History
     consistent_lsn: int = 0
+    #: Changes when the files of the source may no longer fit those that are copied. Empty: the copy cannot be resumed.
+    server: str = ""
+    total_bytes: int = 0
+    begun_at: float = 0  #: two backups of a standby can have the same start LSN
 
 
 class Order(Struct, frozen=True):
@@ -172,3 +180,14 @@ def encode_piece(path: str, content: bytes) -> bytes:
 
 def encode_origin(origin: Origin) -> bytes:
     return encode_piece(ORIGIN_FILE, msgspec.json.encode(origin))
+
+
+def decode_origin(message: bytes) -> Origin:
+    """Raises ValueError."""
+    return msgspec.json.decode(message.removeprefix(f"{ORIGIN_FILE}\0".encode()), type=Origin)
+
+
+def encode_stored(origin: bytes, sizes: dict[str, int]) -> list[bytes]:
+    """The origin's message if there is one, JSON lists of paths with their stored bytes, and an empty message."""
+    items, step = list(sizes.items()), 10_000
+    return [*filter(None, [origin]), *(msgspec.json.encode(items[i : i + step]) for i in range(0, len(items), step)), b""]

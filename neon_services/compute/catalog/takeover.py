@@ -12,6 +12,7 @@ from psycopg import sql
 
 from neon_services.compute.catalog.database_changes import forget_unfinished_copies
 from neon_services.compute.catalog.following import end_following
+from neon_services.compute.catalog.privileges import ensure_privileges
 from neon_services.compute.postgres_conf import SUPERUSER
 from neon_services.compute.sessions import Server, Session, column, execute, exists
 from neon_services.ground.errors import NeonError
@@ -27,6 +28,9 @@ _CRON_JOBS = (
     " AND classid = 'pg_class'::regclass AND objid = to_regclass('cron.job')"
     " AND (SELECT rolsuper FROM pg_class JOIN pg_roles ON relowner = pg_roles.oid WHERE pg_class.oid = objid)"
 )
+_CLOSED_TO_PUBLIC = (
+    f"SELECT datname FROM pg_database WHERE {_IS_VALID} AND NOT has_database_privilege('public', oid, 'CONNECT')"
+)
 _ADD_SUPERUSER = """
 INSERT INTO pg_authid
     (oid, rolname, rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolcanlogin, rolreplication, rolbypassrls, rolconnlimit)
@@ -40,21 +44,26 @@ WHERE held.mode <> 'AccessShareLock'
 """
 
 
-async def adopt_outside_data(stand_in: Server, attach_proposer: Callable[[], Awaitable[None]]) -> None:
+async def adopt_outside_data(stand_in: Server, attach_proposer: Callable[[], Awaitable[None]], privileged_role: str) -> None:
     """Add the role and the database that computes log in with to the data of an outside Postgres. Raises NeonError."""
     try:
         try:
             session = await stand_in.connect()
-        except psycopg.OperationalError:  # the source may have dropped the database postgres
+        except psycopg.OperationalError:  # the source may have dropped or closed the database postgres
             session = await stand_in.connect("template1")
         async with session:
             # DDL would wait for the walproposer, which needs this role to connect.
             await session.execute("SET synchronous_commit = off")
             await session.execute("UPDATE pg_authid SET rolname = rolname || '_' || oid WHERE rolname = %s", (SUPERUSER,))
+            await session.execute("UPDATE pg_database SET datallowconn = true WHERE datname = 'postgres' AND NOT datallowconn")
             await session.execute(_ADD_SUPERUSER, (SUPERUSER,))
             await attach_proposer()
             if not await exists(session, "FROM pg_database WHERE datname = 'postgres'"):
                 await session.execute("CREATE DATABASE postgres TEMPLATE template0")
+            if closed := await column(session, _CLOSED_TO_PUBLIC):
+                await ensure_privileges(session, privileged_role)
+                for name in (name for name in closed if NOT_UTF8 not in name):
+                    await execute(session, "GRANT CONNECT ON DATABASE {} TO {}", name, privileged_role)
     except psycopg.Error as error:
         raise NeonError(f"cannot create the role {SUPERUSER} as {stand_in.superuser}: {str(error).strip()}") from error
 

@@ -398,7 +398,7 @@ class ComputeNode:
         log.info("Postgres serves on port %d, reading at %s", settings.port, format_lsn(base_lsn))
         if self.directory.stand_in:
             stand_in = replace(self.server, superuser=self.directory.stand_in)
-            await adopt_outside_data(stand_in, lambda: self._attach(settings, base_lsn))
+            await adopt_outside_data(stand_in, lambda: self._attach(settings, base_lsn), self.options.privileged_role)
             self._write_access(SUPERUSER)
             self._postgres.reload()
         else:

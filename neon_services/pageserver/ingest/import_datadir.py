@@ -106,8 +106,15 @@ class FileImporter:
             self._origins(content)
         else:
             self._database_file(directory, name, content)
-        if self._bytes <= _BATCH_BYTES:
-            return None
+        return self._take_batch() if self._bytes > _BATCH_BYTES else None
+
+    def resume(self) -> ValueBatch:
+        """Before all files but the relations come again. Their new content gets a later LSN than the returned batch."""
+        for known in (*self._slru_segments, self._prepared):
+            known.clear()
+        return self._take_batch()
+
+    def _take_batch(self) -> ValueBatch:
         batch, self._rows, self._bytes, self._seen = self._rows.finish(), RowBuilder(b""), 0, {}
         self._lsn = Lsn(min(self._lsn + 1, self._last_lsn))
         return batch

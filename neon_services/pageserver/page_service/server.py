@@ -27,6 +27,7 @@ from neon_services.pageserver.page_service.metrics import BATCH_SIZE, QUERY_TYPE
 from neon_services.pageserver.page_service.requests import PageRequests
 from neon_services.pageserver.page_service.threads import PageThreads
 from neon_services.pageserver.read.thread_stream import INPUT_BYTES, ThreadStream
+from neon_services.pageserver.tenants.unfinished_copies import UnfinishedCopies
 from neon_services.pageserver.timeline.timeline import DEFAULT_WAIT_LSN_TIMEOUT_S, Timeline
 from neon_services.protocols import pagestream, pg_access
 from neon_services.protocols.packed_statistics import PACKED_STATISTICS
@@ -65,7 +66,7 @@ class PageService:
         """Without ``keys`` nobody is asked for a token."""
         self.find_timeline = find_timeline
         self.upgrade = upgrade
-        self.first_copy = first_copy
+        self.first_copy, self.unfinished_copies = first_copy, UnfinishedCopies()
         self.access = pg_access.PgAccess(keys, Scope.PAGESERVER_API)
         self.wait_lsn_timeout_s = wait_lsn_timeout_s
         self.threads = PageThreads()
@@ -187,24 +188,32 @@ class _Session:
         await self._receive_timeline(connection, partial(upgrade, timeline_id, ancestor, lsn, pg_version))
 
     async def _follow(self, connection: ServerConnection, first_copy: FirstCopy, words: list[str], sql: str) -> None:
+        resumes = words[3:] == ["resume"]
         try:
-            tenant, timeline, major = words
+            tenant, timeline, major = words[:3] if resumes else words
             ttid, pg_version = TenantTimelineId(TenantId.parse(tenant), TimelineId.parse(timeline)), int(major)
         except ValueError:
-            raise ServerError("XX000", f"expected follow TENANT TIMELINE MAJOR: {sql[:200]!r}") from None
+            raise ServerError("XX000", f"expected follow TENANT TIMELINE MAJOR [resume]: {sql[:200]!r}") from None
         pg_access.check_write(self._claims, ttid)
-        await self._receive_timeline(connection, partial(first_copy, ttid, pg_version))
+        await self._receive_timeline(connection, partial(first_copy, ttid, pg_version), ttid if resumes else None)
 
     async def _receive_timeline(
-        self, connection: ServerConnection, make: Callable[[AsyncIterator[bytes]], Awaitable[Timeline]]
+        self,
+        connection: ServerConnection,
+        make: Callable[[AsyncIterator[bytes]], Awaitable[Timeline]],
+        resumed: TenantTimelineId | None = None,
     ) -> None:
-        async def messages() -> AsyncIterator[bytes]:
+        async def messages(greeting: list[bytes]) -> AsyncIterator[bytes]:
             connection.begin_copy_both()  # only now, so that a refusal is the answer to the command
+            for part in greeting:
+                connection.send_copy_data(part)
             while (message := await connection.next_copy_data()) is not None:
                 yield message
 
         try:
-            timeline = await make(messages())
+            timeline = await (
+                self._service.unfinished_copies.receive(resumed, make, messages) if resumed else make(messages([]))
+            )
         except (ApiError, OSError) as error:
             raise ServerError("XX000", str(error)) from error
         connection.send_copy_data(format_lsn(timeline.last_record_lsn).encode())

@@ -10,8 +10,6 @@ import logging
 from collections.abc import AsyncIterator
 from dataclasses import replace
 
-import msgspec
-
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.lsn import INVALID_LSN, TLI, Lsn, format_lsn
 from neon_services.ground.postgres_majors import postgres_major
@@ -22,7 +20,7 @@ from neon_services.pageserver.tenants.import_cluster import IMPORT_LSNS
 from neon_services.pageserver.tenants.timelines import TimelineFactory
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols.aux_files import encode_aux_file
-from neon_services.protocols.follow import COPIED_FILE, FOLLOWED, ORIGIN_FILE, Origin
+from neon_services.protocols.follow import COPIED_FILE, FOLLOWED, ORIGIN_FILE, Origin, decode_origin
 from neon_services.wal.control_data import ControlFile
 
 log = logging.getLogger(__name__)
@@ -30,10 +28,16 @@ log = logging.getLogger(__name__)
 
 async def import_first_copy(messages: AsyncIterator[bytes], major: int, make: TimelineFactory) -> Timeline:
     """From the messages of protocols/follow.py. Raises ProtocolViolation, CorruptionError."""
-    start_lsn = Lsn(_origin(await anext(messages, b"")).start_lsn)
+    first = await anext(messages, b"")
+    start_lsn = Lsn(_origin(first).start_lsn)
     first_lsn, control = Lsn(start_lsn - IMPORT_LSNS), None
     timeline, importer = make(start_lsn, first_lsn=first_lsn, pg_version=major), FileImporter(major, first_lsn, start_lsn)
     async for message in messages:
+        if message == first:  # a resumed copy, which has all but the relations again
+            control = None
+            if len(rest := importer.resume()):
+                await ingest_batch(timeline, rest)
+            continue
         name, _, content = message.partition(b"\0")
         path = name.decode(errors="replace")
         if path == ORIGIN_FILE and control is not None:
@@ -50,7 +54,7 @@ async def import_first_copy(messages: AsyncIterator[bytes], major: int, make: Ti
 
 def _origin(message: bytes) -> Origin:
     try:
-        origin = msgspec.json.decode(message.removeprefix(f"{ORIGIN_FILE}\0".encode()), type=Origin)
+        origin = decode_origin(message)
     except ValueError as error:
         raise ProtocolViolation(f"the base backup does not say where it begins and ends: {error}") from None
     if not IMPORT_LSNS < origin.start_lsn < 1 << 63 or origin.start_lsn % 8:

@@ -127,3 +127,23 @@ def test_it_takes_the_last_settings_of_a_hardened_source(sources, follow):
     assert project.sql("show intervalstyle") == [("sql_standard",)]
     project.add_role("later")
     assert project.sql("select current_user", role="later") == [("later",)]
+
+
+def test_the_check_rehearses_it(sources, follow):
+    source = sources.primary()
+    source.sql("revoke connect on database shop from public", "grant connect on database shop to mover")
+    source.sql("alter role mover set session_preload_libraries = plpgsql")
+    project = follow(source)
+    source.sql("alter database postgres allow_connections false")
+    for harm, cause, cure in (
+        ("template1 allow_connections false", "did not start", "template1 allow_connections true"),
+        ("shop set session_preload_libraries = absent", "could not log in", "shop reset all"),
+    ):
+        with source.connect("shop") as session:
+            session.execute(f"alter database {harm}")
+            assert cause in project.drift()
+            session.execute(f"alter database {cure}")
+    project.cut_over(dry_run=True)
+    assert list(project.branches()) == ["main"]
+    source.stop()
+    assert project.query(NOTES, uri=f"{project.cut_over()['connection_uri']}&hostaddr=127.0.0.1") == [("first",)]

@@ -12,6 +12,7 @@ from msgspec import Meta
 from neon_services.control_plane.api import resources, responses
 from neon_services.control_plane.api.catalog import add_role
 from neon_services.control_plane.api.copies import Point, branch_off
+from neon_services.control_plane.api.follow.rehearsal import rehearse
 from neon_services.control_plane.api.imports import add_imported_project, check_computes, free_owner_name
 from neon_services.control_plane.api.middleware import STATE, format_time, read_body
 from neon_services.control_plane.api.postgres_settings import configure
@@ -288,9 +289,12 @@ class FollowWork:
         if refusal and not wish.force:
             raise Refused(422, refusal)
         latest = None if wish.force else self._latest_settings(project_id, follow)
+        settings: dict[str, str] = {}
         for endpoint in project.endpoints_of(follow.branch).values():
             settings = _with_source_settings(project, endpoint.pg_settings, latest)
             await check_computes(services, services.log.state, project.pg_version, [], settings)
+        if not follow.is_logical and (refusal := await rehearse(services, project_id, follow, settings)) and not wish.force:
+            raise Refused(422, f"{refusal}. Remove the cause and check again, or force the cutover")
         return [refusal, *warnings] if refusal else warnings
 
     def _latest_settings(self, project_id: str, follow: Follow) -> dict[str, str] | None:
