@@ -22,6 +22,17 @@
         tasks_from: preflight
   tags: [always]
 
+- name: Prevent restarts by package updates
+  hosts: storage_broker:safekeepers:pageservers:computes:control_plane:proxies:bucket_mirror:object_store
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Configure needrestart
+      ansible.builtin.import_role:
+        name: cluster
+        tasks_from: needrestart
+  tags: [always]
+
 - name: Prepare the machines
   hosts: storage_broker:safekeepers:pageservers:computes:control_plane:proxies:bucket_mirror
   become: true

@@ -144,6 +144,7 @@ _SHARED = (
     Path("/usr/local/sbin/neon-keys"),
     Path("/usr/local/sbin/neon-mirror"),
     Path("/etc/neon-firewall.nft"),
+    Path("/etc/needrestart/conf.d/neon.conf"),
     _MESH,
     _MESH.with_name("neon-names.sh"),
     _NO_MAIN_CLUSTER,
