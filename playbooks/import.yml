@@ -5,6 +5,7 @@
 # The source's password is import_password, by default PGPASSWORD of the control node.
 # Optional: import_port, import_user, import_dbname, import_sslmode, import_sslrootcert.
 # With import_follow=physical or logical the project follows the source; optional then: import_slot, import_max_rate.
+# Only with logical: import_exclude_schemas, import_exclude_tables, import_exclude_extensions, import_include_provider.
 # A control plane's host connects to the source, or a compute host to follow it. A failed import leaves no project, and can be repeated.
 #
 # More: docs/use/import-export.md
@@ -43,7 +44,10 @@
   tasks:
     - name: Copy the source into a new project
       neon_admin:
-        arguments:
+        arguments: "{{ __arguments | flatten }}"
+        stdin: "{{ import_password | default(lookup('ansible.builtin.env', 'PGPASSWORD')) | string }}"
+      vars:
+        __arguments:
           - import-project
           - --host={{ import_host }}
           - --port={{ import_port | default(5432) }}
@@ -54,10 +58,13 @@
           - --follow={{ import_follow | default('no', true) }}
           - --slot={{ import_slot | default('') }}
           - --max-rate={{ import_max_rate | default(0) }}
+          - "{{ import_exclude_schemas | default([]) | neon_list | map('regex_replace', '^', '--exclude-schema=') | list }}"
+          - "{{ import_exclude_tables | default([]) | neon_list | map('regex_replace', '^', '--exclude-table=') | list }}"
+          - "{{ import_exclude_extensions | default([]) | neon_list | map('regex_replace', '^', '--exclude-extension=') | list }}"
+          - "{{ ['--include-provider'] if import_include_provider | default(false) | bool else [] }}"
           - --password-stdin
           - --
           - "{{ import_project }}"
-        stdin: "{{ import_password | default(lookup('ansible.builtin.env', 'PGPASSWORD')) | string }}"
       register: __import
 
     - name: Print the connection string

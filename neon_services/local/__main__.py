@@ -14,6 +14,8 @@ import sys
 import time
 from pathlib import Path
 
+import msgspec
+
 from neon_services import __version__
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.ids import TenantId, TimelineId
@@ -35,6 +37,7 @@ from neon_services.local.processes import (
     end_leftovers,
     give_to_services,
     kill_descendants,
+    write_private,
 )
 from neon_services.local.state import choose_ports, claim, read_state
 from neon_services.local.tokens import Tokens
@@ -42,6 +45,7 @@ from neon_services.local.tokens import Tokens
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _SOCKET_PATH_MAX = 107
 _STOP_TIMEOUT_S = 60.0
+_OIDC_COPY = "control_plane-oidc.json"  # the services' user may be unable to read the original
 
 
 def build_parser() -> argparse.ArgumentParser:
@@ -74,6 +78,9 @@ def build_parser() -> argparse.ArgumentParser:
         "--encrypt",
         action="store_true",
         help="encrypt the bucket of a new directory, with a root key in its file root.key; later starts keep that",
+    )
+    parser.add_argument(
+        "--oidc-config", type=Path, metavar="FILE", help="JSON file with the OIDC provider that users sign in with"
     )
     return parser
 
@@ -125,6 +132,15 @@ class LocalCluster(Cluster):
         self.control_plane_port = self.control.port
         self.started: list[Process] = []
         self.uri = self._console_key = ""
+
+    def enable_sign_in(self, config: Path) -> None:
+        """Raises ConfigError."""
+        from neon_services.control_plane.api.access.oidc import read_oidc_settings  # slow to import
+
+        settings = read_oidc_settings(config, f"http://{services.HOST}:{self.state.ports['console']}")
+        write_private(self.base / _OIDC_COPY, msgspec.json.encode(settings).decode())
+        self.control.process.argv += [f"--oidc-config={self.base / _OIDC_COPY}"]
+        print(f"the redirect URI to register at {settings.issuer} is {settings.console_url.rstrip('/')}/api/v2/oauth/callback")
 
     def start(self) -> None:
         """Start everything, and return when Postgres serves. Raises ServiceFailed."""
@@ -195,7 +211,7 @@ Data, logs, the bucket (remote, remote-wal) and the CA certificate (tls/ca-local
 Ctrl-C stops everything; the next start continues with the same data."""
 
 
-def run(data: Path, cache_limit_mb: int = 0, *, encrypt: bool = False) -> None:
+def run(data: Path, cache_limit_mb: int = 0, *, encrypt: bool = False, oidc_config: Path | None = None) -> None:
     """Run the cluster until a stop signal. Raises NeonError when something fails or ends by itself."""
     began = time.monotonic()
     if AS_USER:
@@ -219,6 +235,8 @@ def run(data: Path, cache_limit_mb: int = 0, *, encrypt: bool = False) -> None:
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup means to go on
                 signal.signal(number, signal.default_int_handler)
         cluster = LocalCluster(data, majors, cache_limit_mb)
+        if oidc_config is not None:
+            cluster.enable_sign_in(oidc_config)
         try:
             cluster.start()
             print(f"ready after {time.monotonic() - began:.1f} s\n{cluster.describe()}")
@@ -242,7 +260,7 @@ def main() -> int:
         parser.error(f"--cache-limit-mb: {arguments.cache_limit_mb} is not a size; 0 means no limit")
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     try:
-        run(arguments.data.resolve(), arguments.cache_limit_mb, encrypt=arguments.encrypt)
+        run(arguments.data.resolve(), arguments.cache_limit_mb, encrypt=arguments.encrypt, oidc_config=arguments.oidc_config)
     except KeyboardInterrupt:
         return 0
     except (NeonError, OSError, subprocess.TimeoutExpired) as error:

@@ -17,6 +17,7 @@ from tests.clients import INSTALLED
 from tests.manual import documented
 from tests.support.cluster import free_port
 from tests.support.console_support import new_tab, running_browser
+from tests.support.local_support import local as local
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -24,25 +25,29 @@ pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 CONSOLE = f"https://console.{ZONE}/"
 
 
-@pytest.fixture(scope="module")
-def provider(whole):
-    port, tls, control = free_port(), whole.base / "tls", whole.control.process
-    command = ["node", Path(__file__).with_name("provider.mjs"), INSTALLED / "oidc/node_modules", str(port), tls]
-    with subprocess.Popen([*command, f"{CONSOLE}api/v2/oauth/callback"], stdout=subprocess.PIPE, text=True) as process:
+@contextlib.contextmanager
+def running_provider(port, tls, callback):
+    command = ["node", Path(__file__).with_name("provider.mjs"), INSTALLED / "oidc/node_modules", str(port), tls, callback]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert "listening\n" in iter(process.stdout.readline, "")
-            settings = {"issuer": f"https://127.0.0.1:{port}", "client_id": "neon", "client_secret": "a+secret/with:signs%"}
-            settings |= {"console_url": CONSOLE, "admin_groups": ["database-admins"]}
-            write_private(
-                whole.base / "oidc.json", json.dumps(settings | {"ca_certificate": (tls / "ca-local.pem").read_text()})
-            )
-            control.stop()
-            control.argv += ["--oidc-config", str(whole.base / "oidc.json")]
-            control.start()
-            wait_ready(control, f"{whole.control.url}/status")
             yield process
         finally:
             process.kill()
+
+
+@pytest.fixture(scope="module")
+def provider(whole):
+    port, tls, control = free_port(), whole.base / "tls", whole.control.process
+    with running_provider(port, tls, f"{CONSOLE}api/v2/oauth/callback") as process:
+        settings = {"issuer": f"https://127.0.0.1:{port}", "client_id": "neon", "client_secret": "a+secret/with:signs%"}
+        settings |= {"console_url": CONSOLE, "admin_groups": ["database-admins"]}
+        write_private(whole.base / "oidc.json", json.dumps(settings | {"ca_certificate": (tls / "ca-local.pem").read_text()}))
+        control.stop()
+        control.argv += ["--oidc-config", str(whole.base / "oidc.json")]
+        control.start()
+        wait_ready(control, f"{whole.control.url}/status")
+        yield process
 
 
 @pytest.fixture(scope="module")
@@ -179,3 +184,20 @@ def test_keys_work_while_the_provider_is_down(project, provider, browser, whole)
     with new_tab(browser, None, ignore_https_errors=True) as tab:
         tab.log_in(whole.control.key, CONSOLE)
         expect(tab.main).to_contain_text("shop")
+
+
+def test_neon_local_admits_a_group(whole, browser, local):
+    port, tls, config = free_port(), whole.base / "tls", local.data.with_name("oidc.json")
+    settings = {"issuer": f"https://127.0.0.1:{port}", "client_id": "neon", "client_secret": "a+secret/with:signs%"}
+    settings |= {"allowed_groups": ["/teams/backend"], "ca_certificate": (tls / "ca-local.pem").read_text()}
+    config.write_text(json.dumps(settings))
+    local.argv += ["--oidc-config", str(config)]
+    local.start()
+    callback = re.search(r"(http://\S+/)api/v2/oauth/callback", local.text)
+    with running_provider(port, tls, callback[0]):
+        for name, text in (("dana", "You have no role in a project"), ("victor", "neither a group")):
+            with browser.new_context(ignore_https_errors=True) as context:
+                (page := context.new_page()).goto(callback[1])
+                page.get_by_text("Sign in with your company account").click()
+                log_in_at_provider(page, name)
+                expect(page.locator("body")).to_contain_text(text)

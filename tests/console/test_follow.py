@@ -33,11 +33,12 @@ def test_follow_and_cut_over(tab, site):
 
 def test_compare_rows(tab, site):
     with Sources(site.local.data.parent) as sources:
-        source = sources.managed()
+        source = sources.managed("create table a ()", "create table b ()")
         tab.click("Follow a database")
         tab.dialog.get_by_label("Replication").first.select_option("logical")
         login = {"Hosts": "127.0.0.1", "Port": str(source.port), "Role": "mover", "Password": PASSWORD, "Database": "shop"}
-        tab.submit("Follow", {"Name": "managed", **login})
+        tab.submit("Follow", {"Name": "managed", "Tables to leave out": "public.a, public.b", **login})
+        expect(tab.dialog).to_contain_text("left out: public.a, public.b")
         tab.click("Close", tab.dialog)
         expect(tab.main.get_by_text("Following", exact=True)).to_be_visible(timeout=120_000)
         expect(tab.main).to_contain_text("Not compared")

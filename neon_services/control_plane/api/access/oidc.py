@@ -73,10 +73,11 @@ def challenge_of(verifier: str) -> str:
     return base64.urlsafe_b64encode(hashlib.sha256(verifier.encode(errors="replace")).digest()).decode().rstrip("=")
 
 
-def read_oidc_settings(path: Path) -> OidcSettings:
-    """Raises ConfigError."""
+def read_oidc_settings(path: Path, console_url: str = "") -> OidcSettings:
+    """``console_url`` is for a file that has none. Raises ConfigError."""
     try:
-        settings = msgspec.json.decode(path.read_bytes(), type=OidcSettings)
+        given = msgspec.json.decode(path.read_text(encoding="utf-8-sig"), type=dict[str, Any])
+        settings = msgspec.convert({"console_url": console_url} | given, OidcSettings)
         ssl.create_default_context(cadata=settings.ca_certificate or None)
     except (OSError, ValueError, msgspec.DecodeError) as error:
         raise ConfigError(f"--oidc-config: {path}: {error}") from None

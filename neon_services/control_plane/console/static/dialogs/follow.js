@@ -33,14 +33,27 @@ const COMPARISONS = {
   failed: ["The comparison has failed", "bad"],
 };
 
+/** @param {string} text */
+const names = (text) => text.split(",").map((name) => name.trim()).filter(Boolean);
+
 /** @param {string[]} texts */
 const listed = (texts) => texts.length > 0 && warning(h("ul", ...texts.map((text) => h("li", text))));
 
 /** @param {Context} context */
 export function followSource(context) {
+  const exclusions = h(
+    "div",
+    { hidden: true },
+    field("Schemas to leave out", input("schemas"), "Separated by commas; * stands for any text."),
+    field("Tables to leave out", input("tables"), "Each as SCHEMA.TABLE."),
+    field("Extensions to leave out", input("extensions")),
+    checkbox("provider", "Also copy what belongs to the managed service"),
+  );
+  const replication = select("method", METHODS);
+  replication.addEventListener("change", () => (exclusions.hidden = replication.value !== "logical"));
   const fields = [
     field("Name", input("name", { required: true })),
-    field("Replication", select("method", METHODS)),
+    field("Replication", replication),
     field("Hosts", input("host", { required: true }), "With failover, all of them, separated by commas."),
     field("Port", input("port", { value: "5432", required: true })),
     field("Role", input("user", { required: true }), "It needs REPLICATION, and access from every compute host."),
@@ -48,10 +61,14 @@ export function followSource(context) {
     field("Database", input("dbname"), "Logical replication copies only this one."),
     field("TLS", select("sslmode", ["require", "verify-full", "prefer"])),
     field("CA certificate", h("textarea", { name: "sslrootcert", rows: 2 }), "For verify-full: PEM text, or the word system."),
+    exclusions,
   ];
-  ask("Follow a database", fields, "Follow", async (/** @type {Values} */ { name, method, ...source }) => {
+  ask("Follow a database", fields, "Follow", async (/** @type {Values} */ values) => {
+    const { name, method, schemas, tables, extensions, provider, ...source } = values;
+    const excluded = { schemas: names(schemas), tables: names(tables), extensions: names(extensions), of_provider: !provider };
+    const exclude = method === "logical" ? excluded : {};
     source.sslrootcert = source.sslrootcert.trim();
-    const { project, warnings } = await change("POST", "/projects/follow", { name: name.trim(), method, source });
+    const { project, warnings } = await change("POST", "/projects/follow", { name: name.trim(), method, source, exclude });
     await context.done(`Created ${project.name}`, `#/projects/${project.id}/branch`);
     if (warnings.length) inform("The first copy has begun", listed(warnings));
   });
