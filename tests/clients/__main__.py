@@ -27,22 +27,23 @@ _NPM = {
         | {"drizzle-orm": "0.45.4", "drizzle-kit": "0.31.11", "@neondatabase/serverless": "1.2.2", "pg": "^8", "tsx": "^4"}
     },
 }
-_PIP = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--target", "."]
+CONDA = ["micromamba", "create", "-qy", "--prefix", "./env", "--override-channels", "-c", "conda-forge"]
+PIP = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--target", "."]
 _COMMANDS = {
     **dict.fromkeys(_NPM, ("npm", "install", "--loglevel=error", "--no-audit", "--no-fund", "--ignore-scripts")),
-    "python": (*_PIP, "neon-api==0.3.0", "django==5.2.*", "dj-database-url==3.1.2"),
-    "tofu": ("micromamba", "create", "-qy", "--prefix", "./env", "--override-channels", "-c", "conda-forge", "opentofu=1.11"),
+    "python": (*PIP, "neon-api==0.3.0", "django==5.2.*", "dj-database-url==3.1.2"),
+    "tofu": (*CONDA, "opentofu=1.11"),
 }
 _INSIDE = "--inside"
 _ADDRESS, _NO_SUCH_NAME = b"\0\1", 3
 
 
-def install() -> None:
-    for name, command in _COMMANDS.items():
+def install(commands: dict[str, tuple[str, ...]]) -> None:
+    for name, command in commands.items():
         directory, wanted = INSTALLED / name, json.dumps([command[1:], _NPM.get(name)])
         if (directory / ".installed").exists() and (directory / ".installed").read_text() == wanted:
             continue
-        print(f"installing the clients of {name}", flush=True)
+        print(f"installing {name}", flush=True)
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir(parents=True)
         if name in _NPM:
@@ -79,13 +80,13 @@ def run_inside(module: list[str]) -> int:
         return subprocess.run([sys.executable, "-m", *module], env=environment).returncode
 
 
-def main(arguments: list[str]) -> int:
+def main(arguments: list[str], commands: dict[str, tuple[str, ...]] = _COMMANDS) -> int:
     if arguments[:1] == [_INSIDE]:
         return run_inside(arguments[1:])
     if not arguments or arguments[0].startswith("-"):
         print(__doc__)
         return 2
-    install()
+    install(commands)
     return subprocess.run(
         ["unshare", "--net", "--mount", sys.executable, "-m", "tests.clients", _INSIDE, *arguments]
     ).returncode

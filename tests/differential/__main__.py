@@ -11,6 +11,7 @@ from pathlib import Path
 
 from debian_images.shell import say
 from neon_services.local.services import installed_majors
+from tests.differential import logical
 from tests.differential.bench import Bench, running_bench
 from tests.differential.generator import generate, with_follower, with_readers, with_upgrades
 from tests.differential.script import UPGRADES, Script
@@ -36,6 +37,7 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--follow", type=int, metavar="STEPS", help="add a step `follow` before every so many")
     parser.add_argument("--readers", type=int, metavar="STEPS", help="add a step `readers` after every so many")
     parser.add_argument("--upgrades", action="store_true", help="begin on the oldest major, and upgrade to each newer one")
+    parser.add_argument("--logical", action="store_true", help="instead, migrate a stock server that is followed logically")
     options = parser.parse_args(arguments)
     if options.upgrades and (options.standbys or len(installed_majors()) < 2):
         parser.error("--upgrades takes no --standbys, and needs several majors: run it with tests.majors")
@@ -100,6 +102,9 @@ def check_that_it_did_something(tally: Counter[str]) -> None:
 def main(arguments: list[str]) -> int:
     """The exit status."""
     options = parse_arguments(arguments)
+    if options.logical:
+        say(f"no difference: {dict(logical.run(options.seed or 0, options.steps or _STEPS))}")
+        return 0
     oldest, *newer = sorted(installed_majors())
     for batch in batches(options):
         upgrades = options.upgrades or any(step.action in UPGRADES for script in batch.values() for step in script.steps)

@@ -3,6 +3,7 @@
 import contextlib
 import difflib
 import itertools
+import re
 import shutil
 import urllib.error
 from datetime import datetime
@@ -18,6 +19,7 @@ from tests.waiting import wait_until
 PASSWORD = "it's a \\ s€cret:"
 AMCHECK = ("pg_amcheck", "--install-missing", "--heapallindexed", "--no-strict-names", "--exclude-schema=pg_*temp_*")
 WRITABLE = "set default_transaction_read_only = off"
+_PORTABLE = ("--no-publications", "--no-subscriptions", "--no-unlogged-table-data", "--no-blobs", "--no-tablespaces")
 _NUMBERS = itertools.count()
 _HBA = "local all,replication all trust\nhostssl all,replication mover 127.0.0.1/32 scram-sha-256\n"
 
@@ -235,3 +237,59 @@ class Follows(ApiProject):
             return wait_until(attempt, "the cutover")
         except AssertionError as error:
             raise AssertionError(f"{error}: {self.obstacle}\n{self.logs()}") from None
+
+    def repeat(self, statements):
+        """The source's DDL on the logical follower, as the manual says."""
+        with psycopg.connect(self.conninfo(self.role, None, "shop"), autocommit=True) as session:
+            session.execute(f"{WRITABLE}; set role app")
+            for statement in statements:
+                try:
+                    session.execute(statement)
+                except psycopg.IntegrityError as error:
+                    session.execute(f'truncate "{error.diag.schema_name}"."{error.diag.table_name}" cascade')
+                    session.execute(statement)
+
+    def settle(self):
+        """Take the follower's advice until it would agree to a cutover; what it has advised."""
+        advice = []
+
+        def agrees():
+            try:
+                self.api("POST", f"{self.path}/cutover", {"dry_run": True})
+                self.last = self.compare(only_new=True)
+                return self.last["state"] == "passed"
+            except urllib.error.HTTPError as error:
+                self.last = refusal_of(error)[1]
+            if "--recopy" in self.last:
+                advice.append(self.last)
+                self.compare(recopy=True)
+            elif "retry:" in self.last:
+                advice.append(self.last)
+                self.api("PATCH", f"{self.path}/follow", {})
+                wait_until(lambda: "retry:" not in self.status()["message"], "the retry")
+            return False
+
+        try:
+            wait_until(agrees, "the follower", 150, interval=1)
+        except AssertionError as error:
+            raise AssertionError(f"{error}: {self.last}\n{self.logs()}") from None
+        return advice
+
+    def assert_equals_restored(self, source, branch=None, database="shop"):
+        """A logical follower against a dump of the source that stock Postgres has restored; our dump."""
+        source.program("pg_dump", *_PORTABLE, "-f", script := source.pgdata.parent / "dump", database)
+        source.sql("drop database if exists restored", "create database restored template template0", database="postgres")
+        source.program("psql", "-Xq", "--set=ON_ERROR_STOP=1", "-f", script, "restored")
+        ours = self.program(source, "pg_dump", branch, *_PORTABLE, database=database)
+        assert_same(*map(_in_any_order, (ours, source.program("pg_dump", *_PORTABLE, "restored").stdout)))
+        return ours
+
+    def become_superuser(self):
+        self.add_role("root", superuser=True)
+        self.role = "root"
+
+
+def _in_any_order(dump):
+    """Each line with its object, but without the owner's name in the comments, which for the catalog is cloud_admin here."""
+    parts = (plain_dump(part) for part in re.split(r"\n-- (?:Data for )?Name: ", dump))
+    return sorted(f"{lines[0].partition('; Owner')[0]}: {line}" for lines in parts for line in lines[1:] if line.strip("-"))

@@ -6,7 +6,7 @@ import pytest
 
 from tests.suites.servers import Server
 from tests.suites.sources import fetch_tests
-from tests.support.follow_support import Refusal, assert_same, plain_dump
+from tests.support.follow_support import Refusal
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -24,7 +24,6 @@ do $$declare name text; begin
         end;
     end loop;
 end$$"""
-DUMP = ("--no-publications", "--no-subscriptions", "--no-unlogged-table-data", "--no-blobs", "--no-tablespaces")
 
 
 def test_it_equals_a_restored_dump_after_the_cutover(sources, follow):
@@ -46,13 +45,5 @@ def test_it_equals_a_restored_dump_after_the_cutover(sources, follow):
     assert project.compare()["state"] == "passed", project.status()
     source.fence("regression")
     project.cut_over()
-    project.add_role("root", superuser=True)
-    project.role = "root"
-    source.program("pg_dump", *DUMP, "-f", script := sources.directory / "dump", "regression")
-    source.sql("create database restored template template0")
-    source.program("psql", "-Xq", "--set=ON_ERROR_STOP=1", "-f", script, "restored")
-    ours = project.program(source, "pg_dump", None, *DUMP, database="regression")
-    assert ours.count("CREATE TABLE ") > 300
-    dumps = ours, source.program("pg_dump", *DUMP, "restored").stdout
-    # The comments name the owner of the catalog, which is the compute's superuser here.
-    assert_same(*(sorted(line for line in plain_dump(dump) if not line.startswith("-- Name: ")) for dump in dumps))
+    project.become_superuser()
+    assert project.assert_equals_restored(source, database="regression").count("CREATE TABLE ") > 300

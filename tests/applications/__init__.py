@@ -1,0 +1,1 @@
+"""Real applications from PyPI, whose databases are followed while they migrate."""

@@ -1,0 +1,1 @@
+"""The services on real object stores: MinIO, and the gateway of Ceph."""
