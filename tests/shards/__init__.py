@@ -96,7 +96,10 @@ _WITH_ASSERTIONS = "python -m tests.majors cassert"
 _WITH_LTO = "python -m tests.majors lto"
 _WITH_MAJORS = "python -m tests.majors --conda 15,17,18"
 _SHORT_DIFFERENTIAL = "tests.differential --seed ${NEON_SEED:-3} --steps 60 --readers 20 --shrink 0"
-_FOLLOWING = "pytest -q tests/integration/follow/test_regression.py tests/integration/follow/test_equality.py"
+_FOLLOWING = "pytest -q " + " ".join(
+    f"tests/integration/follow/test_{name}.py" for name in ("regression", "logical_regression", "equality")
+)
+_LOGICAL = "logical logical_regression providers"
 _FEW_SCHEDULES = "python -m simulation --schedules 1000 --first 100; python -m simulation.failover --first 512 --schedules 10"
 _MORE_SCHEDULES = "NEON_SIM_SEEDS=3000 pytest -q " + " ".join(
     f"tests/simulation/test_{world}.py::test_schedules" for world in ("consensus", "services")
@@ -122,7 +125,7 @@ SHARDS = {
         "safekeeper/ walproposer/ consensus/ lanes/ storage_broker/ protocols/ ground/ neon_native/lane/ neon_native/wal/"
         f" {_COMMON} wal/ tests/*/safekeeper/ tests/integration/membership/ tests/unit/wal tests/unit/protocols/",
         [
-            *_split("safekeeper", (4, 13), "safekeeper safekeeper_crashes safekeeper_offload_postgres walproposer"),
+            *_split("safekeeper", (4, 13), "safekeeper_crashes safekeeper_offload_postgres walproposer"),
             _folder("membership", 14),
             _slow_units("safekeeper", 2, "safekeeper wal walproposer protocols"),
         ],
@@ -131,12 +134,13 @@ SHARDS = {
         "pageserver/ storage_scrubber/ wal/ ground/ protocols/ neon_native/pageserver/ postgres_ext/*redo/ postgres_ext/waldec/"
         " tests/*/pageserver/ tests/integration/recovery/ tests/unit/ground/ tests/releases.py safekeeper/log/"
         " control_plane/state/ local/state.py tests/fuzz/inline_redo tests/s3_store.py"
-        " tests/aging/ mirror/",
+        " tests/aging/ tests/stores/ mirror/",
         [
             Part("aging", 4, "python -m tests.aging"),
             _folder("pageserver", 6),
             _folder("recovery", 22),
             _slow_units("pageserver", 6, "pageserver ground"),
+            Part("stores", 5, "python -m tests.stores pytest -q tests/stores"),
             Part("history-short", 3, "pytest -q tests/history"),
         ],
     ),
@@ -163,7 +167,7 @@ SHARDS = {
     "control-plane": Shard(
         "control_plane/ compute/catalog/ compute/jobs/ postgres_ext/neon/privileges/ tests/integration/api/ pytest_plugin/"
         f" {_COMMON} tests/unit/control_plane/ tests/unit/reference/",
-        [*_split("api", (5, 27), "api_catalog api_restore owner"), _slow_units("control-plane", 1, "control_plane reference")],
+        [*_split("api", (5, 27), "api_restore owner"), _slow_units("control-plane", 1, "control_plane reference")],
     ),
     "clients": Shard(
         "control_plane/api/ control_plane/console/ proxy/https/ docs/guides/ tests/clients/",
@@ -181,10 +185,14 @@ SHARDS = {
     ),
     "following": Shard(
         "source/ compute*follow* control_plane/*follow* admin/follow.py protocols/follow.py */subscriber.c"
-        " pageserver/ingest/ tests/*/follow/ docs/use/follow.md",
+        " pageserver/ingest/ tests/*/follow/ tests/applications/ docs/use/follow.md",
         [
-            *_split("follow", (6, 28), "cutover equality"),
+            _split("follow", (6, 0), "cutover equality")[0],
+            _split("follow", (0, 20), f"cutover equality {_LOGICAL}")[1],
+            Part("follow-logical", 10, _split("follow", (0, 0), _LOGICAL)[0].command),
             Part("differential-follow", 8, "python -m tests.differential --follow 25 --shrink 0"),
+            Part("differential-logical", 4, "python -m tests.differential --logical"),
+            Part("applications", 8, "python -m tests.applications pytest -q tests/applications"),
         ],
     ),
     "simulation": Shard(
@@ -233,6 +241,7 @@ SHARDS = {
             Part("history-other-major", 16, "python -m tests.history --other-release"),
             Part("processes-other-major", 26, f"{_MAKE} test-other-major"),
             Part("follow-17", 14, f"python -m tests.majors 17 {_FOLLOWING}"),
+            Part("applications-17", 8, "python -m tests.majors 17 tests.applications pytest -q tests/applications"),
             Part("pgvector", 5, "python -m tests.majors 17 pytest -q tests/pgvector"),
         ],
     ),

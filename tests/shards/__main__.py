@@ -20,7 +20,8 @@ def run(parts: Sequence[Part], beside: Sequence[str] = ()) -> int:
 def explain(heading: str, paths: Sequence[str], parts: Sequence[Part]) -> None:
     direct, imported = choice.called_for(paths), choice.reached_by_imports(paths)
     print(f"{heading}: {', '.join(direct) or 'no shard'}" + (f"; by imports: {', '.join(imported)}" if imported else ""))
-    if left_out := [SHARDS[name].quick.name for name in direct + imported if SHARDS[name].quick not in parts]:
+    wanted = dict.fromkeys([*choice.own_parts(paths), *(SHARDS[name].quick for name in direct + imported)])
+    if left_out := [part.name for part in wanted if part not in parts]:
         print(f'there is no time for: make shard SHARD="{" ".join(left_out)}"')
 
 
@@ -35,8 +36,8 @@ def main() -> int:
     arguments = parser.parse_args()
     if unknown := [name for name in arguments.names if name not in SHARDS | PARTS]:
         parser.error(f"there is no shard or part {', '.join(unknown)}: `make shards` lists them")
-    if arguments.names and arguments.affected:
-        parser.error("give either names of shards or --affected")
+    if bool(arguments.names) + arguments.affected + arguments.all > 1:
+        parser.error("give only one of: names of shards, --affected, --all")
     if arguments.base and (not arguments.affected or arguments.base.startswith("-")):
         parser.error("--base takes a commit, and needs --affected")
     try:

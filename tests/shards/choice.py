@@ -6,11 +6,11 @@ import subprocess
 import sys
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from itertools import chain, zip_longest
 from pathlib import Path
 
-from tests.shards import SHARDS, Part
+from tests.shards import REPOSITORY, SHARDS, Part
 from tests.shards.imports import importers
+from tests.shards.subjects import own_part
 
 #: In minutes of one core, of which there are two. CI has 35 minutes, and ``make test`` takes 15; ``make affected`` has 20.
 CI_COST_MAX = 32
@@ -18,12 +18,12 @@ AFFECTED_COST_MAX = 40
 #: CI does not know what was pushed together. So the commits of this time before a commit count as its change.
 RECENT_HOURS = 4
 #: Files of slow tests that need no other server or namespace.
-_PLAIN_TEST = re.compile(r"tests/(integration/\w+|console|health)/test_\w+\.py")
+_PLAIN_TEST = re.compile(r"tests/(integration/\w+|console|health)/test_[^/]+\.py")
 _PATHS = ("--name-only", "--no-renames", "-z")  # a file that moves counts in both places
 
 
 def _git(repository: Path, *arguments: str) -> list[str]:
-    output = subprocess.check_output(["git", *arguments], cwd=repository, text=True)
+    output = subprocess.check_output(["git", *arguments], cwd=repository, text=True, errors="surrogateescape")
     return [line for line in re.split("[\0\n]", output) if line]
 
 
@@ -87,22 +87,32 @@ def _filled(chosen: list[Part], candidates: Iterable[Part], cost_max: int) -> li
     return chosen
 
 
-def for_change(paths: Sequence[str], repository: Path) -> list[Part]:
-    """The quick part of every shard of the paths, the changed tests, and the importers' quick parts that there is time for."""
-    chosen = [SHARDS[name].quick for name in called_for(paths)]
+def own_parts(paths: Sequence[str]) -> list[Part]:
+    """Those that exercise the paths. A plain test needs none, because it can run alone."""
+    found = (own_part(path) for path in sorted(set(paths)) if not _PLAIN_TEST.fullmatch(path))
+    return list(dict.fromkeys(filter(None, found)))
+
+
+def _changed_tests(paths: Sequence[str], repository: Path, beside: list[Part]) -> list[Part]:
     tests = [path for path in sorted(set(paths)) if _PLAIN_TEST.fullmatch(path) and (repository / path).exists()]
-    if tests := [path for path in tests if not any(path in part.command for part in chosen)]:
-        chosen.append(Part("changed-tests", 2 * len(tests), shlex.join(["pytest", "-q", *tests])))
-    return _filled(chosen, (SHARDS[name].quick for name in reached_by_imports(paths)), AFFECTED_COST_MAX)
+    tests = [path for path in tests if not any(path in part.command.split() for part in beside)]
+    return [Part("changed-tests", 2 * len(tests), shlex.join(["pytest", "-q", *tests]))] if tests else []
+
+
+def for_change(paths: Sequence[str], repository: Path) -> list[Part]:
+    """The quick parts of the paths' shards, and the changed tests. As time allows, their own parts and the importers'."""
+    chosen = [SHARDS[name].quick for name in called_for(paths)]
+    more = [*own_parts(paths), *(SHARDS[name].quick for name in reached_by_imports(paths))]
+    return _filled(chosen + _changed_tests(paths, repository, chosen), more, AFFECTED_COST_MAX)
 
 
 def for_ci(paths: Sequence[str], turn: int) -> list[Part]:
-    """What fits, in this order: the quick parts, one of each kind first; the other parts in rotation; those of importers."""
+    """What fits, in the order that docs/internals/testing.md gives."""
     shards = [SHARDS[name] for name in called_for(paths, turn)]
-    of_each_kind = {shard.kind: shard for shard in reversed(shards) if shard.kind}.values()
-    quick = (shard.quick for shard in (*of_each_kind, *shards))
-    # A shard goes on to its next part when every shard has been first.
-    waiting = [_rotated(shard.parts[1:], turn // len(shards)) for shard in SHARDS.values() if shard in shards]
-    others = filter(None, chain(*zip_longest(*_rotated(waiting, turn))))
-    imported = (SHARDS[name].quick for name in reached_by_imports(paths, turn))
-    return _filled([], chain(quick, others, imported), CI_COST_MAX)
+    of_each_kind = [shard.quick for shard in {shard.kind: shard for shard in reversed(shards) if shard.kind}.values()]
+    quick = [shard.quick for shard in shards]
+    changed = [*quick, *_changed_tests(paths, REPOSITORY, quick), *_rotated(own_parts(paths), turn)]
+    rotating = _rotated([part for shard in SHARDS.values() if shard in shards for part in shard.parts], turn // 2)
+    imported = [SHARDS[name].quick for name in reached_by_imports(paths, turn)]
+    # Most changes have enough quick parts to fill the time, so every second commit begins with the rotation.
+    return _filled([], of_each_kind + (rotating + changed if turn % 2 else changed + rotating) + imported, CI_COST_MAX)

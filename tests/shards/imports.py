@@ -16,8 +16,8 @@ _MENTION = re.compile(rf"\b((?:{'|'.join(_PACKAGES)})(?=\.| import )[\w.]*)(?: i
 def _by_module() -> dict[str, set[str]]:
     found = defaultdict(set)
     for file in (file for package in _PACKAGES for file in (REPOSITORY / package).rglob("*.py")):
-        if not (path := str(file.relative_to(REPOSITORY))).startswith(_IGNORED):
-            for module, names in _MENTION.findall(file.read_text()):
+        if file.is_file() and not (path := str(file.relative_to(REPOSITORY))).startswith(_IGNORED):
+            for module, names in _MENTION.findall(file.read_text(errors="replace")):
                 for name in (module, *(f"{module}.{name}" for name in re.findall(r"\w+", names))):
                     found[name].add(path)
     return found

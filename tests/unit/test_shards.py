@@ -11,6 +11,7 @@ import pytest
 
 from tests.shards import PARTS, REPOSITORY, SHARDS, Part, Shard, choice
 from tests.shards import __main__ as command
+from tests.shards.subjects import SUBJECTS
 from tests.stories import __main__ as stories
 from tests.stories import deployed
 
@@ -18,7 +19,7 @@ TESTS = REPOSITORY / "tests"
 COMMANDS = "\n".join(part.command for part in PARTS.values())
 FILES = subprocess.check_output(["git", "ls-files"], cwd=REPOSITORY, text=True).splitlines()
 PATTERNS = {pattern for shard in SHARDS.values() for pattern in shard.paths.split()}
-TURNS = range(14)
+TURNS = range(28)
 
 
 def example_of(pattern: str) -> str | None:
@@ -67,7 +68,7 @@ def test_every_source_file_calls_for_a_shard() -> None:
 
 
 def test_every_pattern_names_a_file() -> None:
-    assert [pattern for pattern in PATTERNS if example_of(pattern) is None] == []
+    assert [pattern for pattern in PATTERNS.union(*map(str.split, SUBJECTS.values())) if example_of(pattern) is None] == []
 
 
 @pytest.mark.parametrize(
@@ -136,6 +137,31 @@ def test_a_changed_test_runs_unless_it_was_deleted() -> None:
     changed, deleted = "tests/integration/compute/test_slots.py", "tests/integration/compute/test_gone.py"
     commands = " ".join(part.command for part in choice.for_change([changed, deleted], REPOSITORY))
     assert changed in commands and deleted not in commands
+
+
+@pytest.mark.parametrize(
+    ("path", "part"),
+    [
+        ("playbooks/recover.yml", "story-recover"),
+        ("tests/stories/recover.py", "story-recover"),
+        ("tests/clients/test_guides.py", "published-clients"),
+        ("tests/pgvector/test_indexes.py", "pgvector"),
+        ("tests/partitions/faults.py", "partitions"),
+        ("tests/support/masking_schema.sql", "api"),
+        ("molecule/firewall/molecule.yml", "roles"),
+    ],
+)
+def test_a_file_calls_for_the_part_that_exercises_it(path: str, part: str) -> None:
+    assert choice.own_parts([path]) == [PARTS[part]]
+
+
+def test_quick_parts_do_not_keep_the_others_out_of_ci() -> None:
+    assert any(PARTS["history"] in choice.for_ci(["postgres_ext/neon/tcp_gate.c"], turn) for turn in TURNS)
+
+
+def test_no_part_deselects_a_file_that_it_names() -> None:
+    named = [word for part in PARTS.values() if "not smoke" in part.command for word in part.command.split() if word in FILES]
+    assert [path for path in named if re.search(r"pytestmark = .*smoke", (REPOSITORY / path).read_text())] == []
 
 
 def test_parts_name_only_files_that_exist() -> None:
