@@ -6,6 +6,7 @@ import itertools
 import re
 import shutil
 import urllib.error
+from collections import Counter
 from datetime import datetime
 
 import psycopg
@@ -248,6 +249,7 @@ class Follows(ApiProject):
                 except psycopg.IntegrityError as error:
                     session.execute(f'truncate "{error.diag.schema_name}"."{error.diag.table_name}" cascade')
                     session.execute(statement)
+                session.commit()  # a script may have begun a transaction
 
     def settle(self):
         """Take the follower's advice until it would agree to a cutover; what it has advised."""
@@ -276,12 +278,20 @@ class Follows(ApiProject):
         return advice
 
     def assert_equals_restored(self, source, branch=None, database="shop"):
-        """A logical follower against a dump of the source that stock Postgres has restored; our dump."""
+        """A logical follower against the source. A line may also be as stock Postgres respells it in a restore. Our dump."""
         source.program("pg_dump", *_PORTABLE, "-f", script := source.pgdata.parent / "dump", database)
         source.sql("drop database if exists restored", "create database restored template template0", database="postgres")
         source.program("psql", "-Xq", "--set=ON_ERROR_STOP=1", "-f", script, "restored")
         ours = self.program(source, "pg_dump", branch, *_PORTABLE, database=database)
-        assert_same(*map(_in_any_order, (ours, source.program("pg_dump", *_PORTABLE, "restored").stdout)))
+        dumps = ours, script.read_text(), source.program("pg_dump", *_PORTABLE, "restored").stdout
+        here, there, restored = map(_by_object, dumps)
+        expected = {name: (there if here.get(name) == there.get(name) else restored).get(name, []) for name in there | restored}
+        for name in here.keys() & there.keys() & restored.keys():
+            if len(here[name]) == len(there[name]) and not Counter(here[name]) - (
+                Counter(there[name]) | Counter(restored[name])
+            ):
+                expected[name] = here[name]
+        assert_same(*([f"{name}: {line}" for name in sorted(found) for line in found[name]] for found in (here, expected)))
         return ours
 
     def become_superuser(self):
@@ -289,7 +299,9 @@ class Follows(ApiProject):
         self.role = "root"
 
 
-def _in_any_order(dump):
-    """Each line with its object, but without the owner's name in the comments, which for the catalog is cloud_admin here."""
-    parts = (plain_dump(part) for part in re.split(r"\n-- (?:Data for )?Name: ", dump))
-    return sorted(f"{lines[0].partition('; Owner')[0]}: {line}" for lines in parts for line in lines[1:] if line.strip("-"))
+def _by_object(dump):
+    """Sorted lines, without the owner's name in the comments, which for the catalog is cloud_admin here."""
+    found = {}
+    for header, *lines in map(plain_dump, re.split(r"\n-- (?:Data for )?Name: ", dump)):
+        found.setdefault(header.partition("; Owner")[0], []).extend(line for line in lines if line.strip("-"))
+    return {name: sorted(lines) for name, lines in found.items() if lines}

@@ -47,8 +47,7 @@ async def take_snapshots(login: Login, subscription: Subscription, source: Sessi
     await source.execute(_SETTINGS)
     with on_branch():
         await here.execute(f"{SPELLING}; {_SETTINGS}".encode())
-        await subscription.alter("DISABLE")
-        await _wait(subscription, None)
+        await subscription.stop_worker()
     async with connect(login, "database") as sender:
         await sender.execute(f"SET lock_timeout = '{_SNAPSHOT_S}s'".encode())
         create = f"CREATE_REPLICATION_SLOT neon_compare_{secrets.token_hex(6)} TEMPORARY LOGICAL pgoutput (SNAPSHOT 'export')"
@@ -68,12 +67,12 @@ async def take_snapshots(login: Login, subscription: Subscription, source: Sessi
         await column(subscription.session, "SELECT pg_advisory_unlock_all()")
 
 
-async def _wait(subscription: Subscription, lsn: int | None) -> None:
-    """Until the worker has committed all up to that LSN, or without one until it has ended."""
+async def _wait(subscription: Subscription, lsn: int) -> None:
+    """Until the worker has committed all up to that LSN."""
     until = time.monotonic() + _CATCH_UP_S
     while time.monotonic() < until:
         applied, pid = await subscription.applied()
-        if (not pid) if lsn is None else applied >= lsn or await column(subscription.session, _IS_BLOCKED, pid):
+        if applied >= lsn or await column(subscription.session, _IS_BLOCKED, pid):
             return
         if failure := await subscription.take_failure():
             raise NeonError(failure.text)

@@ -157,6 +157,8 @@ class Reconciler:
         reserved = await roles.reserved_names(subscription.session, self._privileged_role)
         if skips := memory.attempt != self._order.attempt and memory.stuck_lsn >= (await subscription.applied())[0]:
             await subscription.configure(self._conninfo, enabled=False)
+        if memory.attempt != self._order.attempt:
+            recopy = [*recopy, *(name for name, is_copied in (await subscription.tables()).items() if not is_copied)]
         async with self.source() as source:
             if (position := await publication.position(source, slot, flushes=waits)) is None:
                 return None
@@ -223,7 +225,10 @@ class Reconciler:
         await subscription.suspend_constraints(memory)
         if new:
             await subscription.alter("REFRESH PUBLICATION")
+            if copied:  # a running worker goes on applying older WAL to a table that has left the subscription
+                await subscription.stop_worker()
             await subscription.empty(new, memory)
+            await subscription.alter("ENABLE")
             async with self.source() as source:
                 await publication.alter(source, self._order.slot, "ADD", new)
         if new or copied.keys() != self.tables.keys():
@@ -249,7 +254,7 @@ class Reconciler:
         if self._failure is not None:
             failure, then = self._failure
             if (await subscription.tables()).get(failure.copied_table) is False:
-                return failure.text
+                return f"{failure.text}. If the table has rows here, a retry empties it"
             if not failure.copied_table and self.progress.arrived_lsn < then:
                 memory.stuck_lsn = self.progress.arrived_lsn
                 return f"{failure.text}. {_RETRY}"

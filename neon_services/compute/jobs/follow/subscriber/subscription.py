@@ -1,5 +1,6 @@
 """This side of logical replication: the subscription, its workers, and what must not act on the rows that they write."""
 
+import asyncio
 import contextlib
 import logging
 import re
@@ -49,6 +50,7 @@ FROM pg_constraint parent JOIN pg_constraint own USING (conname, contype)
 JOIN pg_inherits ON (inhparent, inhrelid) = (parent.conrelid, own.conrelid) JOIN pg_class c ON c.oid = inhrelid
 WHERE contype = 'c' AND relispartition AND own.convalidated AND NOT own.conislocal AND NOT parent.convalidated
 """
+_STOP_S, _POLL_S = 600, 0.05
 _GONE = "the subscription was dropped"
 EMPTY_VIEWS = "SELECT oid::regclass::text FROM pg_class WHERE NOT relispopulated ORDER BY oid"
 
@@ -120,6 +122,14 @@ class Subscription:
         if found["subenabled"] != enabled:
             (self.pgdata / _ERROR_FILE).unlink(missing_ok=True)  # its cause may be gone
             await self.alter("ENABLE" if enabled else "DISABLE")
+
+    async def stop_worker(self) -> None:
+        await self.alter("DISABLE")
+        for _ in range(int(_STOP_S / _POLL_S)):
+            if not (await self.applied())[1]:
+                return
+            await asyncio.sleep(_POLL_S)
+        raise NeonError(f"the subscription has not finished its transaction in {_STOP_S} s: a session here may hold a lock")
 
     async def take_failure(self) -> Failure | None:
         """The last one since the previous call. Without the error's detail and context, which quote rows."""
