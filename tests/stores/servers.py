@@ -18,6 +18,7 @@ public addr = 127.0.0.1
 auth cluster required = none
 auth service required = none
 auth client required = none
+ms mon client mode = crc
 run dir = {base}
 crash dir = {base}
 log file = {base}/$name.log

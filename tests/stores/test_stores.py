@@ -42,11 +42,16 @@ class Bucket:
         self.client.put_bucket_versioning(Bucket=self.name, VersioningConfiguration={"Status": "Enabled"})
 
 
+def listens(port):
+    with socket.socket() as client:
+        return client.connect_ex(("127.0.0.1", port)) == 0
+
+
 @pytest.fixture(scope="module", params=["minio", "ceph"])
 def server(request, tmp_path_factory):
-    with contextlib.ExitStack() as stack, socket.socket() as client:
+    with contextlib.ExitStack() as stack:
         getattr(servers, request.param)(stack, tmp_path_factory.mktemp(request.param), port := free_port())
-        wait_until(lambda: client.connect_ex(("127.0.0.1", port)) == 0, "the store", 120)
+        wait_until(lambda: listens(port), "the store", 120)
         yield request.param, f"http://127.0.0.1:{port}"
 
 

@@ -200,11 +200,17 @@ class S3Storage(Threaded):
             names: list[str] = []
             paginator = self._client.get_paginator("list_objects_v2")
             for page in paginator.paginate(Bucket=self._bucket, Prefix=self._prefix + prefix, Delimiter="/"):
-                full = (item["Prefix"] for item in page.get("CommonPrefixes", ()))
+                full = [item["Prefix"] for item in page.get("CommonPrefixes", ())]
+                if "MinIO" in page["ResponseMetadata"]["HTTPHeaders"].get("server", ""):
+                    full = list(filter(self._has_objects, full))  # it also lists those that have only delete markers
                 names += [name.removeprefix(self._prefix + prefix).strip("/") for name in full]
             return sorted(names)
 
         return await self._call(prefix, load)
+
+    def _has_objects(self, full_prefix: str) -> bool:
+        page = self._client.list_objects_v2(Bucket=self._bucket, Prefix=full_prefix, MaxKeys=2)
+        return bool(page.get("Contents") or page.get("IsTruncated"))
 
     async def delete(self, keys: list[str]) -> None:
         for first in range(0, len(keys), 1000):
