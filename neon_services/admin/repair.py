@@ -190,7 +190,12 @@ def resume_compaction(cluster: Cluster, name: str) -> Result:
     failure = cluster.client.call(Scope.PAGESERVER_API, "PUT", cluster.node(PAGESERVER, tenant.pageserver).http, path)[
         "failure"
     ]
-    return Result([], f"Compaction resumes. It had stopped because {failure}." if failure else "Compaction was not stopped.")
+    return Result(
+        [],
+        f"Compaction resumes, and is verified again when it next runs. It had stopped because {failure}."
+        if failure
+        else "Compaction was not stopped.",
+    )
 
 
 def recover(cluster: Cluster) -> Result:

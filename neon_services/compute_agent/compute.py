@@ -13,6 +13,7 @@ import os
 import signal
 import stat
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, BinaryIO, Self
@@ -111,7 +112,7 @@ class Compute:
         self.figures: dict[str, float] = {}  #: of its last answer
         self.stale_indexes = ""  #: likewise
         self._trouble: Problem | None = None  # that compute_ctl has reported
-        self.difference: Problem | None = None  #: between one of its pages and the pageserver's
+        self.on_difference: Callable[[str], None] = lambda _: None  #: between one of its pages and the pageserver's
         self._stillness, self._hangs = Stillness(), False
 
     def environment(self) -> dict[str, str]:
@@ -124,9 +125,7 @@ class Compute:
             self.dropped = message["X_DROPPED"]
             return
         if "X_DIFFERENCE" in message:
-            text = message["X_DIFFERENCE"][:MESSAGE_CHARACTERS]
-            advice = "dump its databases before it restarts, see docs/operate/verification.md"
-            self.difference = Problem(Cause.VERIFICATION, f"{text}: {advice}", blocks_clients=False) if text else None
+            self.on_difference(message["X_DIFFERENCE"][:MESSAGE_CHARACTERS])
             return
         if "X_TROUBLE" in message:
             cause, _, text = message["X_TROUBLE"].partition(" ")
@@ -225,7 +224,7 @@ class Compute:
     @property
     def trouble(self) -> Problem | None:
         """Why it does not serve its clients although its processes live."""
-        return Problem(Cause.HANG, "compute_ctl hangs") if self._hangs else self._trouble or self.difference
+        return Problem(Cause.HANG, "compute_ctl hangs") if self._hangs else self._trouble
 
     def kill_if_hung(self) -> None:
         """To be called once in each period of ``hangs.py``. compute_ctl watches Postgres, but cannot watch itself."""

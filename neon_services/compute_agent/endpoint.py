@@ -19,6 +19,7 @@ import msgspec
 
 from neon_services.compute_agent.compute import STOP_TIMEOUT_S, Compute, ComputeFailed
 from neon_services.compute_agent.directory import Directory
+from neon_services.compute_agent.finding import Finding
 from neon_services.compute_agent.metering import Reading
 from neon_services.compute_agent.place import Place
 from neon_services.compute_agent.resting_ports import REST_S
@@ -104,6 +105,7 @@ class Endpoint:
         self._directory = Directory(directory)
         self._file_path = directory.with_suffix(".json")
         self._fence = directory.with_suffix(".fence")
+        self._finding = Finding(directory.with_suffix(".difference"))
         self._place = place
         self._lock = asyncio.Lock()
         self._dumping = asyncio.Lock()  # a dump takes the agent's memory
@@ -164,7 +166,8 @@ class Endpoint:
                 self._repeat_failure(wanted, since=asked_at)
                 await self._stop()  # waits for one that is ending
                 await self._start(wanted)
-            assert self._compute is not None
+            assert self._compute is not None and self.file is not None
+            self._finding.end_if_accepted(self.file.wanted)
             if cold and wanted.change_ids:
                 await self._compute.ask_outcomes()
             outcomes = {i: outcome for i, outcome in (self._compute.outcomes or {}).items() if i in wanted.change_ids}
@@ -258,7 +261,7 @@ class Endpoint:
     def release_port(self) -> bool:
         """Give up the port and the cache, if no proxy can remember the address. The next start is like a first one."""
         is_gone = not self._lock.locked() and self._compute is None and not self._directory.path.exists()
-        if self.file is None or time.monotonic() < self.ended_at + REST_S or not is_gone:
+        if self.file is None or time.monotonic() < self.ended_at + REST_S or not is_gone or self._finding.problem:
             return False
         self._drop_cache()
         self._file_path.unlink(missing_ok=True)
@@ -335,7 +338,7 @@ class Endpoint:
         if self._failure is not None and now < self._failure.at + _FAILURE_NEWS_S:
             is_tried = self._starting is not None or now < self._failure.at + _FAILURE_RETRY_S
             return Problem(Cause.START, f"it cannot start: {self._failure.error}"[:MESSAGE_CHARACTERS], is_tried)
-        return trouble
+        return trouble or self._finding.problem
 
     def kill_if_hung(self) -> None:
         """See ``Compute.kill_if_hung``."""
@@ -344,7 +347,7 @@ class Endpoint:
 
     def _abort_stuck_start(self) -> None:
         """The endpoint has left this host. If its start here could go on one day, it would fence the new primary."""
-        if self._starting is not None and self.problem() is not None:
+        if self._starting is not None and self.problem() not in (None, self._finding.problem):
             self._starting.abort()
 
     @property
@@ -398,6 +401,7 @@ class Endpoint:
                 pass
 
     def _forget(self) -> None:
+        self._finding.note("")
         self._drop_cache()
         self._leave_port()
         self.file = None
@@ -564,6 +568,7 @@ class Endpoint:
 
     def _watch(self, compute: Compute) -> None:
         self._unwatch()
+        compute.on_difference = self._finding.note
         self._watcher = supervise("endpoint", lambda: self._suspend_when_idle(compute), subject=self.id)
 
     def _unwatch(self) -> None:
@@ -574,7 +579,7 @@ class Endpoint:
     def _seconds_until_idle(self, compute: Compute) -> float | None:
         assert self.file is not None
         # its files may be the only good copy
-        used_at = time.time() if compute.difference else max(self._used_at, compute.last_active or 0.0)
+        used_at = time.time() if self._finding.problem else max(self._used_at, compute.last_active or 0.0)
         return seconds_until_idle(time.time(), used_at, self.file.wanted.idle_timeout_s)
 
     async def _suspend_when_idle(self, compute: Compute) -> None:

@@ -65,5 +65,8 @@ def test_an_endpoint_whose_page_differs_stays_up_for_a_dump(whole):
     wait_until(lambda: other.endpoint()["current_state"] == "idle", "a later suspension", 240, interval=1)
     assert project.endpoint()["current_state"] == "active"
     assert "the right text" in subprocess.check_output([whole.binary("pg_dump"), project.conninfo()], text=True)
+    project.work("suspend")
+    project.sql("select")
+    assert "differs on the pageserver" in str(project.endpoint())
     project.configure(**{"neon.verify_interval": "0"})
     wait_until(lambda: not finding(whole), "the end of the report")
