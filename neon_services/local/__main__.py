@@ -41,6 +41,7 @@ from neon_services.local.processes import (
 )
 from neon_services.local.state import choose_ports, claim, read_state
 from neon_services.local.tokens import Tokens
+from neon_services.protocols.oidc_settings import read_oidc_settings
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _SOCKET_PATH_MAX = 107
@@ -135,8 +136,6 @@ class LocalCluster(Cluster):
 
     def enable_sign_in(self, config: Path) -> None:
         """Raises ConfigError."""
-        from neon_services.control_plane.api.access.oidc import read_oidc_settings  # slow to import
-
         settings = read_oidc_settings(config, f"http://{services.HOST}:{self.state.ports['console']}")
         write_private(self.base / _OIDC_COPY, msgspec.json.encode(settings).decode())
         self.control.process.argv += [f"--oidc-config={self.base / _OIDC_COPY}"]

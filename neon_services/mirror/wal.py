@@ -96,7 +96,7 @@ class WalCopy:
         That has the history of the base at ``earlier_lsn``. If the tail continues it, the source is listed only once a day.
         """
         end = base_lsn // _SIZE
-        known: dict[str, Blob | bytes] = self.tail | copied
+        known: dict[str, Blob | bytes] = {**self.tail, **copied}
         numbers = Offloaded.of(known, _SIZE).segments
         if self.corrupt or time.monotonic() >= self._list_history_at or not numbers >= {*range(earlier_lsn // _SIZE, end)}:
             numbers = (await self._list(0)).segments

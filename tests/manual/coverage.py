@@ -19,6 +19,7 @@ RUN_AS = {
     "python -m tests.aging": "python -m tests.aging",
     "make stories": "python -m tests.stories",
     "NEON_SEED=... python -m tests.stories PART": "python -m tests.stories",
+    "python -m tests.differential --logical": "python -m tests.differential --logical",
     "pytest tests/differential": "pytest -q tests/differential",
     "tools/part --table": "tools/part --table",
 }

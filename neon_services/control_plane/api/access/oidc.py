@@ -10,8 +10,7 @@ import hashlib
 import json
 import ssl
 import time
-from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 from urllib.parse import quote_plus
 
 import aiohttp
@@ -21,7 +20,8 @@ from yarl import URL
 
 from neon_services.control_plane.state.model import Refused
 from neon_services.control_plane.state.users import Identity
-from neon_services.ground.errors import ConfigError
+from neon_services.protocols.oidc_settings import OidcSettings, is_private
+from neon_services.protocols.oidc_settings import read_oidc_settings as read_oidc_settings
 
 GROUPS_MAX = 1000  #: of a user
 _ALGORITHMS = ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"]
@@ -31,23 +31,6 @@ _ANSWER_MAX_BYTES = 1 << 20
 _LEEWAY_S = 60
 _TEXT_MAX = 256
 _GOOGLE = "https://accounts.google.com"
-_LOOPBACK = ("127.0.0.1", "localhost", "::1")
-
-
-class OidcSettings(msgspec.Struct, forbid_unknown_fields=True):
-    """The file of ``--oidc-config``."""
-
-    issuer: str
-    client_id: Annotated[str, msgspec.Meta(min_length=1)]
-    console_url: str  #: where browsers reach the console
-    client_secret: str = ""
-    scopes: list[str] = msgspec.field(default_factory=lambda: ["openid", "profile", "email"])
-    groups_claim: str = "groups"
-    admin_groups: list[str] = []
-    #: With either, only their members and those of ``admin_groups`` sign in.
-    allowed_groups: list[str] = []
-    allowed_domains: list[str] = []
-    ca_certificate: str = ""  #: PEM; "": the system's
 
 
 class _Metadata(msgspec.Struct):
@@ -59,32 +42,9 @@ class _Metadata(msgspec.Struct):
     token_endpoint_auth_methods_supported: list[str] = msgspec.field(default_factory=lambda: ["client_secret_basic"])
 
 
-def is_private(url: str) -> bool:
-    """Whether secrets may be sent there."""
-    try:
-        parsed = URL(url)
-    except ValueError:
-        return False
-    return bool(parsed.host) and (parsed.scheme == "https" or (parsed.scheme == "http" and parsed.host in _LOOPBACK))
-
-
 def challenge_of(verifier: str) -> str:
     """PKCE's method S256."""
     return base64.urlsafe_b64encode(hashlib.sha256(verifier.encode(errors="replace")).digest()).decode().rstrip("=")
-
-
-def read_oidc_settings(path: Path, console_url: str = "") -> OidcSettings:
-    """``console_url`` is for a file that has none. Raises ConfigError."""
-    try:
-        given = msgspec.json.decode(path.read_text(encoding="utf-8-sig"), type=dict[str, Any])
-        settings = msgspec.convert({"console_url": console_url} | given, OidcSettings)
-        ssl.create_default_context(cadata=settings.ca_certificate or None)
-    except (OSError, ValueError, msgspec.DecodeError) as error:
-        raise ConfigError(f"--oidc-config: {path}: {error}") from None
-    for name in ("issuer", "console_url"):
-        if not is_private(url := getattr(settings, name)):
-            raise ConfigError(f"--oidc-config: {name} must be an https:// URL, not {url!r}")
-    return settings
 
 
 class Provider:
