@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 PREPARE = """
 do $$declare name text; begin
     for name in select oid::regclass from pg_class c where oid >= 16384 and relkind = 'r' loop
-        continue when to_regclass(name) is null;
+        continue when not exists (select from pg_class where oid = to_regclass(name));
         execute format('alter table %s replica identity full', name);
         begin
             execute format('explain select distinct 1, * from only %s', name);
