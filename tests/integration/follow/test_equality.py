@@ -1,5 +1,6 @@
 """A logical follower equals its source after a cutover, or says where it does not."""
 
+import asyncio
 import contextlib
 import itertools
 import threading
@@ -7,6 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from neon_services.compute.jobs.follow.subscriber.publication import check_publisher
+from neon_services.ground.errors import NeonError
+from neon_services.protocols.follow import Exclusions
+from neon_services.source.sessions import connect
 from tests.manual import documented
 from tests.support.backup_support import admin_shell
 from tests.support.follow_support import WRITABLE, assert_same, plain_dump
@@ -126,6 +131,57 @@ def test_ddl_calls_for_another_comparison_and_swapped_tables_for_another_copy(so
     with pytest.raises(AssertionError, match=r"rows of public\.a differ"):
         project.cut_over()
     assert "public.a differ" in project.cut_over(force=True)["warnings"][0]
+
+
+def test_rows_that_diverge_after_a_comparison_stop_the_cutover(sources, follow):
+    tax = "create or replace function tax(n int) returns int immutable return n * {}"
+    source = sources.managed(
+        "create table tags (v numeric); alter table tags replica identity full; insert into tags values (1.0), (1.00)",
+        f"{tax.format(21)}; create table g (id int primary key, v int generated always as (tax(id)) stored)",
+    )
+    project = follow(source, method="logical")
+    ((publication,),) = source.sql("select pubname from pg_publication")
+    source.sql(f"alter publication {publication} set (publish = 'insert')")
+    assert f"publication {publication} was altered" in project.drift()
+    source.sql(f"alter publication {publication} set (publish = 'insert, update, delete, truncate')")
+    assert project.wait_for().compare()["state"] == "passed"
+    source.sql(f"{tax.format(50)}; insert into g values (2); {tax.format(21)}", "delete from tags where v::text = '1.00'")
+    source.fence()
+    with pytest.raises(AssertionError, match=r"rows of public\.g differ"):
+        project.cut_over()
+    source.sql(WRITABLE, "update g set id = id")
+    project.compare(recopy=True)
+    with pytest.raises(AssertionError, match=r"rows of public\.tags differ"):
+        project.cut_over()
+    project.compare(recopy=True)
+    project.cut_over()
+    assert project.sql("select v::text from tags") == [("1.0",)]
+
+
+def test_what_a_dump_would_lose_is_named_beforehand(sources):
+    source = sources.managed(
+        "create extension hstore; create table queue (id int); alter extension hstore add table queue",
+        "create schema old; create table old.p (id int) partition by list (id); create table live partition of old.p default",
+        "create table large with (fillfactor = 10) as select 1.0 v, repeat('x', 900) from generate_series(1, 4500)",
+        "alter table large replica identity full; create table child (id int primary key references orders)",
+        "create function h() returns bool return true",
+        "create function ok(text) returns bool language plpgsql as 'begin return h(); end'",
+        "create domain email text check (ok(value)); alter table orders add sender email default 'a'",
+    )
+
+    async def check():
+        async with connect({"host": str(source.sockets), "port": source.port, "user": "postgres", "dbname": "shop"}) as session:
+            await session.execute("set search_path = ''")
+            return await check_publisher(session, Exclusions(["old"]))
+
+    with pytest.raises(NeonError, match="email_check calls a function"):
+        asyncio.run(check())
+    source.sql("alter function ok set search_path = public; alter table child disable trigger all")
+    source.sql(
+        "create index broken on child (id); update pg_index set indisvalid = false where indexrelid = 'broken'::regclass"
+    )
+    named = {warning.rpartition(": public.")[2] for warning in asyncio.run(check())}
+    assert named >= {"queue", "live", "large", "child", "broken"}
 
 
 def test_roles_and_the_databases_properties_stay_equal(sources, follow):

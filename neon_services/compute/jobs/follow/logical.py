@@ -18,6 +18,7 @@ from neon_services.compute.catalog.following import LAST_COMMIT
 from neon_services.compute.jobs.follow.follower import Follower, some, write_secret
 from neon_services.compute.jobs.follow.subscriber import comparison, fence, publication
 from neon_services.compute.jobs.follow.subscriber.reconciler import Reconciler
+from neon_services.compute.jobs.follow.subscriber.scope import read_scope
 from neon_services.compute.jobs.follow.subscriber.subscription import Subscription, on_branch
 from neon_services.compute.sessions import Server, exists
 from neon_services.ground.errors import NeonError
@@ -150,13 +151,28 @@ class LogicalFollower(Follower):
         if self._reconciler.uncompared() is None and (obstacle := await self._sync()):
             return obstacle, []
         obstacle = self._why_rows_may_differ() or await self._why_source_may_write() or await self._sync()
-        if obstacle := obstacle or self._why_rows_may_differ():
+        if obstacle := obstacle or self._why_rows_may_differ() or await self._recheck():
             return obstacle, []
         async with self._reconciler.source() as source:
             writers = await fence.read_writers(source)
         if writers.sessions and not await self._is_quiet():
             return f"the source must make no commit for {_QUIET_S:.0f} s: a session can override its read-only default", []
         return self._fence.obstacle(writers), writers.warnings()
+
+    async def _recheck(self) -> str:
+        """The source should be quiet now, so this takes no snapshots; a mismatch only calls for a real comparison."""
+        reconciler = self._reconciler
+        async with self._subscription() as subscription, reconciler.source() as source:
+            await (await read_scope(source, self.order.exclusions)).apply(source)
+            await comparison.prepare(source, here := subscription.session)
+            memory = await subscription.recall()
+            for name in reconciler.tables.keys() & await column(source, publication.RECHECKED):
+                columns = reconciler.tables[name].shape.columns
+                if not await comparison.has_equal_rows(source, here, name, columns, 0, lambda _: None):
+                    memory.equal.pop(name, None)
+            await subscription.remember(memory)
+            reconciler.memory = memory
+        return self._why_rows_may_differ()
 
     async def _why_source_may_write(self) -> str:
         async with self._reconciler.source() as source:

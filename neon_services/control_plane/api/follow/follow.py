@@ -248,9 +248,10 @@ class FollowWork:
         follow = _follow_of(project)
         if follow.ended_at:
             raise Refused(409, f"project {project.name} has been cut over already")
-        if not follow.copied_at:
-            raise Refused(422, "the first copy is not complete, so there is nothing to cut over to: wait for it")
         status = status_of(services.followers, project_id, project, follow)
+        if not follow.copied_at:
+            cause = status.message or "wait for it"
+            raise Refused(422, f"the first copy is not complete, so there is nothing to cut over to: {cause}")
         is_stuck = status.state == "stopped" or (wish.dry_run and follow.is_logical and status.state == "waiting")
         if is_stuck and not wish.force:
             raise Refused(

@@ -42,11 +42,16 @@ SELECT pg_relation_size(oid) / 8192 FROM pg_class WHERE oid = %s::regclass AND r
 Checksum = tuple[int, int]
 
 
-async def take_snapshots(login: Login, subscription: Subscription, source: Session, here: Session) -> None:
-    """Begin a transaction in both sessions. Replication pauses meanwhile, and the caller enables it after a NeonError."""
+async def prepare(source: Session, here: Session) -> None:
     await source.execute(_SETTINGS)
     with on_branch():
         await here.execute(f"{SPELLING}; {_SETTINGS}".encode())
+
+
+async def take_snapshots(login: Login, subscription: Subscription, source: Session, here: Session) -> None:
+    """Begin a transaction in both sessions. Replication pauses meanwhile, and the caller enables it after a NeonError."""
+    await prepare(source, here)
+    with on_branch():
         await subscription.stop_worker()
     async with connect(login, "database") as sender:
         await sender.execute(f"SET lock_timeout = '{_SNAPSHOT_S}s'".encode())

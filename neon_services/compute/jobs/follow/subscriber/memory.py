@@ -13,11 +13,12 @@ from neon_services.compute.catalog.following import HeldBack
 from neon_services.compute.jobs.follow.subscriber.publication import TABLES
 from neon_services.source.sessions import Session, rows
 
-#: A table's row type changes when it is renamed, and not by TRUNCATE.
+#: A table's row type changes when it is renamed, and not by TRUNCATE. Each side computes generated columns by its functions.
 _TABLES = f"""
 SELECT name, c.oid::text, relpages::int8 * 8192, coalesce((SELECT concat_ws(',', r.oid, p.xmin) FROM pg_publication_rel r
         JOIN pg_publication p ON p.oid = prpubid WHERE prrelid = c.oid AND pubname = %s), ''),
-    (SELECT xmin::text FROM pg_type WHERE oid = reltype),
+    (SELECT xmin::text FROM pg_type WHERE oid = reltype) || CASE WHEN bool_or(attgenerated <> '') THEN (
+        SELECT concat(',', sum(xmin::text::int8)) FROM pg_proc WHERE oid >= 16384 AND provolatile = 'i') ELSE '' END,
     relfilenode::int8, coalesce(md5(string_agg(a.xmin::text, ',' ORDER BY attnum)), ''),
     coalesce(json_object_agg(attname, attnum) FILTER (WHERE attnum > 0), '{{}}'),
     coalesce(max(attnum) FILTER (WHERE atthasmissing), 0)

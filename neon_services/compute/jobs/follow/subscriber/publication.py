@@ -43,7 +43,39 @@ _REFUSALS = {
         AND has_schema_privilege(relnamespace, 'USAGE') AND NOT row_security_active(oid))"""
     ),
 }
+#: Without a key, the subscriber changes the first row that compares equal, which may be another: 1.0 for 1.00, or a citext's
+#: other case. A cutover compares such tables again, as many as fit into its pause.
+_AMBIGUOUS = f"""
+SELECT name FROM (SELECT name, sum(pg_table_size(oid) + (256 << 10)) OVER (ORDER BY pg_table_size(oid), oid) <= 32 << 20 AS fits
+    FROM ({TABLES} AND relreplident = 'f') t
+    WHERE NOT EXISTS (SELECT FROM pg_index WHERE indrelid = t.oid AND indisprimary AND indimmediate)
+    AND EXISTS (SELECT FROM pg_attribute LEFT JOIN pg_collation l ON l.oid = attcollation
+        WHERE attrelid = t.oid AND attnum > 0 AND NOT attisdropped AND NOT (collisdeterministic IS NOT FALSE AND (
+            atttypid = ANY('{{bool,int2,int4,int8,uuid,date,time,timestamp,timestamptz,bytea,text,varchar}}'::regtype[])
+            OR atttypid = ANY('{{numeric,bpchar}}'::regtype[]) AND atttypmod > 0)))) found
+"""
+RECHECKED = f"{_AMBIGUOUS} WHERE fits"
+_IS_NARROWED = """
+SELECT 1 FROM pg_publication p WHERE pubname = %s AND (NOT (pubinsert AND pubupdate AND pubdelete AND pubtruncate) OR EXISTS (
+    SELECT FROM pg_publication_rel r WHERE prpubid = p.oid AND jsonb_strip_nulls(to_jsonb(r)) ?| '{prqual,prattrs}'))
+"""
 _WARNINGS = {
+    "an update or delete after the comparison can hit another row that compares equal, unless these get a primary key": (
+        f"{_AMBIGUOUS} WHERE NOT fits"
+    ),
+    "extensions' tables are only as CREATE EXTENSION makes them": """
+        SELECT c.oid::regclass::text FROM pg_class c JOIN pg_depend ON (classid, objid, deptype) = (c.tableoid, c.oid, 'e')
+        WHERE relkind IN ('r', 'p') EXCEPT SELECT unnest(extconfig)::regclass::text FROM pg_extension""",
+    "these partitions are left out with their parents": """
+        SELECT c.oid::regclass::text FROM pg_class c JOIN pg_inherits ON inhrelid = c.oid JOIN pg_class p ON p.oid = inhparent
+        WHERE p.relkind = 'p' AND c.relnamespace <> p.relnamespace
+            AND p.oid = ANY(current_setting('follow.excluded')::oid[])""",
+    "invalid indexes are not copied": (
+        f"SELECT name FROM {_RELATIONS} JOIN pg_index ON indexrelid = c.oid WHERE relkind = 'i' AND NOT indisvalid"
+    ),
+    "foreign keys whose triggers are disabled are enforced here": (
+        f"SELECT DISTINCT name FROM {_RELATIONS} JOIN pg_trigger ON tgrelid = c.oid WHERE tgisinternal AND tgenabled = 'D'"
+    ),
     "unlogged tables stay empty": f"SELECT name FROM {_RELATIONS} WHERE relkind = 'r' AND relpersistence = 'u'",
     "materialized views are as of the first copy, until you refresh them": f"SELECT name FROM {_RELATIONS} WHERE relkind = 'm'",
     "large objects are not copied": "SELECT count(*)::text FROM pg_largeobject_metadata HAVING count(*) > 0",
@@ -73,7 +105,11 @@ _PROBES = {
                 JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) WHERE attgenerated <> ''
         ) AS expression(class, id, relation, tree) ON relation = t.oid
         WHERE tree IS NOT NULL
-            AND EXISTS (SELECT FROM pg_depend WHERE (classid, objid) = (class, id) AND refclassid = 'pg_proc'::regclass)""",
+            AND EXISTS (SELECT FROM pg_depend WHERE (classid, objid) = (class, id) AND refclassid = 'pg_proc'::regclass)
+        UNION ALL SELECT pg_describe_object(k.tableoid, k.oid, 0),
+            format('SELECT %s FROM (SELECT %I FROM ONLY %s LIMIT 1) t (value)', pg_get_expr(conbin, 0), attname, name)
+        FROM ({TABLES}) t JOIN pg_attribute ON attrelid = t.oid AND NOT attisdropped JOIN pg_constraint k ON contypid = atttypid
+        WHERE EXISTS (SELECT FROM pg_depend WHERE (classid, objid, refclassid) = (k.tableoid, k.oid, 'pg_proc'::regclass))""",
 }
 #: How to enable each as it is, and how to enable it as usual.
 _REPLICA_TRIGGERS = f"""
@@ -123,6 +159,12 @@ async def would_be_synchronous(session: Session) -> str:
     if not {"*", APPLICATION_NAME} & set(re.findall(r"[\w*]+", names.lower())):
         return ""
     return "synchronous_standby_names would make the source's commits wait for this cluster: name its own standbys there"
+
+
+async def narrowed(session: Session, publication: str) -> str:
+    if not await column(session, _IS_NARROWED, publication):
+        return ""
+    return f"the publication {publication} was altered to leave out changes, rows or columns: undo that at the source"
 
 
 async def unpublishable(session: Session) -> str:

@@ -170,7 +170,7 @@ class Reconciler:
             if skips:  # it fails until the worker has ended, and the next round repeats it
                 await column(source, "SELECT pg_replication_slot_advance(%s, pg_current_wal_flush_lsn())", slot)
             refusal = dump.scope.refusal() or await publication.would_be_synchronous(source)
-            refusal = refusal or await publication.unpublishable(source)
+            refusal = refusal or await publication.unpublishable(source) or await publication.narrowed(source, slot)
             locale, their_roles = await read_locale(source), await roles.read_roles(source, reserved)
             (timeline,) = await column(source, "SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)")
             found = _Source(

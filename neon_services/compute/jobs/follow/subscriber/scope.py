@@ -15,6 +15,8 @@ _PROVIDERS = {
             "storage",
             "realtime",
             "_realtime",
+            "_analytics",
+            "_supavisor",
             "vault",
             "graphql",
             "graphql_public",
@@ -30,7 +32,7 @@ _PROVIDERS = {
     "cloudsqlsuperuser": Exclusions(["google_vacuum_mgmt"], extensions=["google_*"]),
     # Azure grants privileges on the catalog, also on functions that only it has.
     "azure_pg_admin": Exclusions(["pg_catalog"], extensions=["azure", "azure_*", "pgaadauth", "pg_qs", "pgms_*"]),
-    "neon_superuser": Exclusions(["neon", "neon_migration"], extensions=["neon", "neon_utils"]),
+    "neon_superuser": Exclusions(["neon", "neon_migration"], extensions=["neon", "neon_utils", "pg_session_jwt"]),
 }
 #: It exists in only one database of a server, and its jobs must not run twice.
 _OF_ALL_PROVIDERS = Exclusions(extensions=["pg_cron"])
