@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 
+import msgspec
+
 from neon_services.admin.backup.age import encrypted
 from neon_services.admin.backup.base import base_archive, written
 from neon_services.admin.backup.catalog import CATALOG, Base, Chain, missing, stamp
@@ -69,14 +71,14 @@ class BranchBackup:
 
     def _notice_losses(self) -> None:
         """Otherwise retention would count on a base that is gone, and a broken chain would go on until the next base."""
-        stored = set(self.folder.list_keys("")) if self.catalog.chains else set()
-        self._notes = {key: content for key, content in self._notes.items() if key in stored}
+        stored = self.folder.sizes("") if self.catalog.chains else {}
+        self._notes = {key: content for key, content in self._notes.items() if stored.get(key) == len(content)}
         for chain, base in self.catalog.bases():
-            if chain.base_key(base) not in stored:
+            if stored.get(chain.base_key(base), 0) < base.stored_bytes:
                 chain.bases.remove(base)
-                self.events.append(f"{chain.base_key(base)} is missing")
-        if (last := self.catalog.open_chain) and last.bases and (lost := missing(last.wal_keys(last.bases[-1]), stored)):
-            self._close(last, f"{lost[0]} is missing")
+                self.events.append(f"{chain.base_key(base)} is missing or truncated")
+        if (last := self.catalog.open_chain) and last.bases and (lost := missing(last.wal_sizes(last.bases[-1]), stored)):
+            self._close(last, f"{lost[0]} is missing or truncated")
 
     def copy_wal(self, placement: Placement) -> None:
         """Extend the open chain to the last commit, or close it."""
@@ -165,9 +167,8 @@ class BranchBackup:
                     meanwhile()
             finally:
                 interrupted.set()
-        storing.result()
-        if base not in chain.bases:
-            chain.bases.append(base)
+        base = msgspec.structs.replace(base, stored_bytes=storing.result())
+        chain.bases = [*(other for other in chain.bases if chain.base_key(other) != chain.base_key(base)), base]
         self._notes = {}  # restores those that were deleted by accident
         self._save()
         self._sweep()
@@ -188,7 +189,7 @@ class BranchBackup:
         self._save()
         return chain
 
-    def _store_base(self, chain: Chain, base: Base, source: BaseSource, interrupted: threading.Event) -> None:
+    def _store_base(self, chain: Chain, base: Base, source: BaseSource, interrupted: threading.Event) -> int:
         progress = Progress()
         progress.total_bytes = base.size_bytes
 
@@ -202,7 +203,7 @@ class BranchBackup:
         with contextlib.closing(source.fullbackup()) as fullbackup:
             archive = base_archive(received(fullbackup), base, chain.pg_version)
             with contextlib.closing(encrypted(archive, chain.recipients)) as content:
-                self.folder.put_stream(chain.base_key(base), content, base.size_bytes)
+                return self.folder.put_stream(chain.base_key(base), content, base.size_bytes)
 
     def expire(self) -> None:
         keep_s = self._policy.keep_s
@@ -214,7 +215,7 @@ class BranchBackup:
     def _sweep(self) -> None:
         """Delete what has expired, and what killed runs have left."""
         for chain in self.catalog.chains:
-            stored, needed = self.folder.list_keys(f"{chain.name}/"), {*chain.needed_keys(), *self._notes}
+            stored, needed = self.folder.list_keys(f"{chain.name}/"), {*chain.needed_sizes(), *self._notes}
             self.folder.delete([key for key in stored if key not in needed])
         self.catalog.chains = [chain for chain in self.catalog.chains if chain.bases]
         self._save()

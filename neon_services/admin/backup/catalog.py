@@ -4,9 +4,10 @@ A *chain* is one unbroken history of WAL with its base backups. Invariants: the 
 has no gap from its first base's ``wal_from_lsn`` to ``end_lsn``, and ``end_lsn`` is at or after every base.
 """
 
+import itertools
 import re
 import time
-from collections.abc import Iterable, Set
+from collections.abc import Mapping
 from typing import Annotated
 
 import msgspec
@@ -16,6 +17,7 @@ from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, segment_file_name, s
 
 CATALOG = "backup.json"
 _FORMAT = 2  # the first had no pieces
+_AGE_CHUNK_BYTES, _AGE_TAG_BYTES = 64 << 10, 16
 
 
 def stamp(time_s: float) -> str:
@@ -32,6 +34,7 @@ class Base(msgspec.Struct, frozen=True):
     lsn: Lsn
     wal_from_lsn: Lsn  #: the start of its last record, which Postgres reads again when recovery ends
     size_bytes: int = 0  #: of its databases
+    stored_bytes: int = 1  #: of its file; earlier releases did not record it
 
 
 class Chain(msgspec.Struct, kw_only=True):
@@ -68,22 +71,31 @@ class Chain(msgspec.Struct, kw_only=True):
         offsets = [0, *self.pieces] if self.end_lsn % WAL_SEGMENT_SIZE else []
         return [self.piece_key(segment_number(self.end_lsn), offset) for offset in offsets]
 
-    def wal_keys(self, base: Base) -> list[str]:
-        """The segments that a restore from this base may read."""
+    def wal_sizes(self, base: Base) -> dict[str, int]:
+        """The files that a restore from this base may read, and the least size of each."""
         if self.end_lsn == self.timeline_start_lsn:
-            return []
-        last = segment_number(self.end_lsn)
-        keys = [self.segment_key(segment) for segment in range(segment_number(base.wal_from_lsn), last)]
-        return keys + self.piece_keys()
+            return {}
+        segments = range(segment_number(base.wal_from_lsn), segment_number(self.end_lsn))
+        sizes = dict.fromkeys(map(self.segment_key, segments), WAL_SEGMENT_SIZE)
+        bounds = itertools.pairwise([0, *self.pieces, self.end_lsn % WAL_SEGMENT_SIZE])
+        sizes |= {key: end - start for key, (start, end) in zip(self.piece_keys(), bounds, strict=False)}
+        tag_bytes = _AGE_TAG_BYTES if self.recipients else 0
+        return {key: size + size // _AGE_CHUNK_BYTES * tag_bytes for key, size in sizes.items()}
 
-    def needed_keys(self) -> list[str]:
-        """All its bases and segments."""
-        return [*map(self.base_key, self.bases), *self.wal_keys(self.bases[0])] if self.bases else []
+    def needed_sizes(self) -> dict[str, int]:
+        """The same for all its bases and their WAL."""
+        bases = {self.base_key(base): base.stored_bytes for base in self.bases}
+        return bases | self.wal_sizes(self.bases[0]) if bases else {}
 
 
-def missing(keys: Iterable[str], stored: Set[str]) -> list[str]:
-    """A run may have completed the last segment since the catalog was written."""
-    return sorted(key for key in keys if stored.isdisjoint((key, re.sub(r"\.partial(\.\d+)?", "", key))))
+def missing(needed: Mapping[str, int], stored: Mapping[str, int]) -> list[str]:
+    """The absent and the truncated files. A run may have completed the last segment since the catalog was written."""
+
+    def is_intact(key: str) -> bool:
+        whole = re.sub(r"\.partial(\.\d+)?", "", key)
+        return stored[whole] >= WAL_SEGMENT_SIZE if whole != key and whole in stored else stored.get(key, 0) >= needed[key]
+
+    return sorted(itertools.filterfalse(is_intact, needed))
 
 
 class Catalog(msgspec.Struct, kw_only=True):

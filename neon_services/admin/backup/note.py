@@ -34,6 +34,7 @@ architecture, and the locales and extensions that the databases use.
      psql -h /tmp -p 5433 -U cloud_admin -l
 
 Unlogged tables are empty. Replication slots and the endpoint's settings are not in the backup.
+Set shared_preload_libraries for extensions that need it, such as pg_stat_statements.
 postgresql.auto.conf.exported has what ALTER SYSTEM had set when the base backup was taken.
 Subscriptions do not run until you remove max_logical_replication_workers from postgresql.conf.
 """
@@ -96,8 +97,13 @@ $ADVICE The log is $PGDATA/restore.log"
   sleep 0.2
 done
 # Recovery goes on to the first commit after the time, and DROP DATABASE deletes its files before it commits.
-DROPPED=${{TIME:+$(psql -XAt -h "$SOCKET" -p 5432 -U "$SUPERUSER" -d postgres \
-  -c 'select datname from pg_catalog.pg_database where datconnlimit operator(pg_catalog.=) -2')}}
+invalid() {{
+  PGOPTIONS='-c search_path=pg_catalog -c role=none' psql -XAt -h "$SOCKET" -p 5432 -U "$SUPERUSER" -d postgres \
+    -c "select datname from pg_database where datconnlimit = -2 and (pg_stat_file('base/' || oid, true)).isdir is $1"
+}}
+DROPPED=${{TIME:+$(invalid null)}}
+INVALID=${{TIME:+$(invalid true)}}
+[[ -z $INVALID ]] || echo "warning: the database $INVALID is invalid: a DROP had begun. An earlier time may have it." >&2
 pg_ctl stop -s -t 86400
 : > postgresql.auto.conf
 

@@ -57,8 +57,17 @@ class Folder:
     def put(self, key: str, content: bytes) -> None:
         asyncio.run(self._storage.put(key, content))
 
-    def put_stream(self, key: str, chunks: Iterator[bytes], size_hint: int) -> None:
-        asyncio.run(self._storage.put_stream(key, chunks, size_hint))
+    def put_stream(self, key: str, chunks: Iterator[bytes], size_hint: int) -> int:
+        """The number of bytes that it has sent."""
+        sent = 0
+
+        def counted(chunk: bytes) -> bytes:
+            nonlocal sent
+            sent += len(chunk)
+            return chunk
+
+        asyncio.run(self._storage.put_stream(key, map(counted, chunks), size_hint))
+        return sent
 
     def download(self, key: str, path: Path) -> None:
         """Into a new file. Raises ObjectNotFound."""
@@ -70,7 +79,10 @@ class Folder:
                 return
 
     def list_keys(self, prefix: str) -> list[str]:
-        return asyncio.run(self._storage.list_keys(prefix))
+        return list(self.sizes(prefix))
+
+    def sizes(self, prefix: str) -> dict[str, int]:
+        return {found.key: found.size for found in asyncio.run(self._storage.list_objects(prefix))}
 
     def list_directories(self, prefix: str) -> list[str]:
         return asyncio.run(self._storage.list_directories(prefix))

@@ -37,7 +37,15 @@ export PGHOST PGUSER PGDATA=data PATH=$PGBIN:$PATH
 export PGOPTIONS='-c statement_timeout=0 -c default_transaction_read_only=off -c role=none -c search_path=pg_catalog'
 trap 'pg_ctl stop -s -m immediate; rm -r "$PGHOST"' EXIT
 pg_ctl start -s -t 3600 -l data/check.log -o "-c listen_addresses= -c autovacuum=off -k $PGHOST"
+# pg_amcheck clears the search_path, on which the functions of an index may rely. This copy is discarded.
+psql -XAt -0 -d postgres -c 'select datname from pg_database where datallowconn and datconnlimit <> -2' |
+  xargs -0 -I NAME env PGDATABASE=NAME psql -Xq -c "$2"
 pg_amcheck --all --install-missing --heapallindexed >&2
+"""
+_SET_SEARCH_PATHS = """
+UPDATE pg_proc SET proconfig = proconfig || format('search_path=%s, public', pronamespace::regnamespace)
+WHERE oid IN (SELECT refobjid FROM pg_depend JOIN pg_index ON indexrelid = objid WHERE refclassid = 'pg_proc'::regclass)
+    AND NOT EXISTS (SELECT FROM unnest(proconfig) setting WHERE setting LIKE 'search_path=%')
 """
 
 
@@ -90,9 +98,11 @@ class Drill:
 
     def _check_complete(self, prefix: str, catalog: Catalog) -> None:
         """Also of the bases and segments that this restore does not read."""
-        stored = {key.removeprefix(prefix) for key in self.target.list_keys(prefix)}
-        if lost := missing({*notes(catalog), *(key for chain in catalog.chains for key in chain.needed_keys())}, stored):
-            raise CorruptionError(f"{len(lost)} files are missing, such as {self.target.location}/{prefix}{lost[0]}")
+        stored = {key.removeprefix(prefix): size for key, size in self.target.sizes(prefix).items()}
+        needed = {key: size for chain in catalog.chains for key, size in chain.needed_sizes().items()}
+        if lost := missing(needed | dict.fromkeys(notes(catalog), 1), stored):
+            example = f"{self.target.location}/{prefix}{lost[0]}"
+            raise CorruptionError(f"{len(lost)} files are missing or truncated, such as {example}")
 
     def _download(self, prefix: str, chain: Chain, base: Base, work: Path) -> None:
         def fetch(key: str) -> bool:
@@ -118,7 +128,7 @@ class Drill:
     def _restore_and_check(self, work: Path, programs: Path) -> str:
         if self.identity is not None:
             (work / "key").write_bytes(read_file(self.identity))
-        command = ["bash", "-c", _CHECK, "bash", "" if self.time_s is None else f"@{self.time_s:.6f}"]
+        command = ["bash", "-c", _CHECK, "bash", "" if self.time_s is None else f"@{self.time_s:.6f}", _SET_SEARCH_PATHS]
         if os.geteuid() == 0:
             user = pwd.getpwnam(_USER)
             for path in (*work.rglob("*"), work):

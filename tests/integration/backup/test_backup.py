@@ -1,6 +1,7 @@
 """``neon-admin backup`` against real services. Stock Postgres restores each backup, and must have the branch's rows."""
 
 import json
+import os
 import signal
 import subprocess
 import tarfile
@@ -97,7 +98,7 @@ def test_any_time_is_restored_across_open_transactions_suspension_and_a_crash(wh
     assert "has the commits only up to" in backups.verify("--time 2100-01-01T00:00:00Z", status=1)
     assert "begins later" in backups.verify("--time 2020-01-01T00:00:00Z", status=2)
 
-    backups.files("wal")[-1].write_bytes(bytes(100))
+    backups.files("wal")[-1].write_bytes(bytes(backups.files("wal")[-1].stat().st_size))
     assert "WAL is missing or corrupt" in backups.verify(status=1)
     backups.files("wal")[0].unlink()
     assert "1 files are missing" in backups.verify(status=1)
@@ -181,16 +182,18 @@ def test_a_history_that_does_not_continue_the_backup_begins_a_chain(shell, shop,
     assert old["end_lsn"] == catalog["chains"][0]["end_lsn"] and old["bases"] and new["bases"]
 
 
-def test_lost_files_are_replaced_and_never_make_a_good_base_expire(shell, shop):
+@pytest.mark.parametrize("lose", [os.unlink, lambda path: os.truncate(path, path.stat().st_size - 1)], ids=["gone", "cut"])
+def test_lost_files_are_replaced_and_never_make_a_good_base_expire(shell, shop, lose):
     backups = Backups(shell, shop)
     backups.run()
     after_newest_base(backups)
     insert(shop)
     backups.run("--new-base")
     after_newest_base(backups)
-    backups.files("base")[-1].unlink()
-    assert "is missing" in backups.run("--keep 1ms") and len(backups.files("base")) == 1
-    backups.files("wal")[0].unlink()
+    good, newest = backups.files("base")
+    lose(newest)
+    assert "is missing" in backups.run("--keep 1ms") and good.exists() and len(backups.catalog()["chains"][0]["bases"]) == 1
+    lose(backups.files("wal")[0])
     assert "is missing" in backups.run()
     assert rows(backups) == shop.sql(ROWS)
 
@@ -205,6 +208,21 @@ def test_a_restore_into_the_drop_of_a_database_says_so(shell, shop):
     backups.run()
     with pytest.raises(RestoreFailed, match="database doomed was being dropped"):
         rows(backups, moment)
+
+
+def test_a_cancelled_drop_and_an_index_that_needs_its_search_path_are_no_corruption(shell, shop):
+    shop.sql("create database doomed", role="root")
+    shop.sql("update pg_database set datconnlimit = -2 where datname = 'doomed'", role="root")
+    shop.sql("create function f(int) returns int language sql immutable as 'select $1'")
+    shop.sql("create function g(int) returns int language plpgsql immutable as 'begin return f($1); end'")
+    shop.sql("create table indexed (n int); create index on indexed (g(n)); insert into indexed values (1)")
+    backups = Backups(shell, shop)
+    backups.run()
+    after_newest_base(backups)
+    moment = clock(shop)
+    insert(shop)
+    backups.run()
+    assert "found no corruption" in backups.verify(f"--time {moment}")
 
 
 def test_a_safekeeper_gives_out_only_committed_wal(whole, shop):
