@@ -19,7 +19,7 @@ from prometheus_client import REGISTRY
 from neon_services import __version__
 from neon_services.control_plane.admin_audit import event_of
 from neon_services.control_plane.api.access.keys import KeyBody, add_key, keep_saving_key_uses, make_key, save_key_uses
-from neon_services.control_plane.api.access.oidc import Provider, read_oidc_settings
+from neon_services.control_plane.api.access.oidc import Provider
 from neon_services.control_plane.api.backup_schedule import keep_schedules
 from neon_services.control_plane.api.limits import Limits
 from neon_services.control_plane.api.responses import Front
@@ -66,6 +66,7 @@ from neon_services.ground.storage.filling import refuse_incomplete
 from neon_services.ground.supervision import supervise
 from neon_services.protocols import shared_options
 from neon_services.protocols.admin_commands import Command, operator_name
+from neon_services.protocols.oidc_settings import read_oidc_settings
 
 log = logging.getLogger(__name__)
 

@@ -1,5 +1,6 @@
 """The file that names an OIDC provider, which neon-local passes on to the control plane."""
 
+import re
 import ssl
 from pathlib import Path
 from typing import Annotated, Any
@@ -42,10 +43,18 @@ def read_oidc_settings(path: Path, console_url: str = "") -> OidcSettings:
     try:
         given = msgspec.json.decode(path.read_text(encoding="utf-8-sig"), type=dict[str, Any])
         settings = msgspec.convert({"console_url": console_url} | given, OidcSettings)
-        ssl.create_default_context(cadata=settings.ca_certificate or None)
     except (OSError, ValueError, msgspec.DecodeError) as error:
         raise ConfigError(f"--oidc-config: {path}: {error}") from None
     for name in ("issuer", "console_url"):
         if not is_private(url := getattr(settings, name)):
             raise ConfigError(f"--oidc-config: {name} must be an https:// URL, not {url!r}")
+    if "/.well-known/" in settings.issuer:
+        raise ConfigError("--oidc-config: issuer is the discovery document's URL: remove /.well-known/ and what follows")
+    for domain in settings.allowed_domains:
+        if not re.fullmatch(r"[\w-]+(\.[\w-]+)*", domain, re.ASCII):
+            raise ConfigError(f"--oidc-config: allowed_domains: write {domain!r} like example.org, in ASCII and without @ or *")
+    try:
+        ssl.create_default_context(cadata=settings.ca_certificate or None)
+    except (ssl.SSLError, TypeError):
+        raise ConfigError("--oidc-config: ca_certificate must be the text of a PEM certificate, not a file's name") from None
     return settings

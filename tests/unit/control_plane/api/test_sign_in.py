@@ -244,10 +244,20 @@ async def test_a_misconfigured_provider_is_named(client, provider, metadata, rea
     assert reason in await (await begin(client)).text()
 
 
-@pytest.mark.parametrize("change", [{"issuer": "http://id.example.org"}, {"admin_group": "ops"}, {"ca_certificate": "x"}])
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"issuer": "http://id.example.org"},
+        {"issuer": "https://id.example.org/.well-known/openid-configuration"},
+        {"admin_group": "ops"},
+        {"ca_certificate": "x"},
+        {"allowed_domains": ["@example.org"]},
+        {"allowed_domains": ["example.org, example.com"]},
+    ],
+)
 def test_bad_settings_stop_the_start(tmp_path, change):
     (tmp_path / "oidc").write_text(
         json.dumps({"issuer": "https://id.example.org", "client_id": "n", "console_url": CONSOLE} | change)
     )
-    with pytest.raises(ConfigError, match="--oidc-config"):
+    with pytest.raises(ConfigError, match=f"--oidc-config.*{next(iter(change))}"):
         read_oidc_settings(tmp_path / "oidc")
