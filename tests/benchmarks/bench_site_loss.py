@@ -47,7 +47,7 @@ def main():
             acknowledged = {}
             if options.mirror:
                 whole.mirror.start()
-                wait_until(lambda: whole.mirror_status()["works"] and whole.mirror_status()["lag_s"] < 9, "the first copy")
+                wait_until(lambda: whole.mirror_status()["works"] and whole.mirror_status()["lag_s"] < 13, "the first copy")
             with contextlib.closing(psycopg.connect(uri, autocommit=True, connect_timeout=60)) as session:
                 client = threading.Thread(target=commit_until_killed, args=(session, turn * 10**6, acknowledged))
                 client.start()

@@ -218,3 +218,16 @@ def test_a_copy_that_fails_has_postgress_error_and_its_table(sources, follow):
     source = sources.managed("alter table orders add constraint only_there check (current_user <> 'cloud_admin')")
     project = follow(source, method="logical", waits=False).wait_for("waiting", "the copy of table public.orders fails")
     assert 'violates check constraint "only_there"' in project.last["message"] and "first" not in project.last["message"]
+
+
+def test_a_database_in_sql_ascii_keeps_the_bytes_of_its_comments(sources, follow):
+    source = sources.managed()
+    source.sql("update pg_database set encoding = 0, datcollate = 'C', datctype = 'C' where datname = 'shop'")
+    source.sql(r"comment on table orders is E'caf\xe9'")
+    project = follow(source, method="logical")
+    source.sql(r"comment on table orders is E'caf\xe8'")
+    assert "the comment on TABLE orders" in project.drift()
+    source.sql(r"comment on table orders is E'caf\xe9'")
+    source.fence()
+    assert project.wait_for().cut_over()["lsn"] != "0/0"
+    assert project.sql("select convert_to(obj_description('orders'::regclass), 'SQL_ASCII')") == [(b"caf\xe9",)]

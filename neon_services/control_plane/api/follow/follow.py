@@ -306,6 +306,7 @@ class FollowWork:
         services = self._services
         end = await services.timelines.last_commit(services.log.state, project, follow.timeline, may_wake=True)
         heard = services.followers.heard(project_id)
+        arrived_lsn = heard.report.lsn  # a follower that restarts during the switch reports none
         settings = self._latest_settings(project_id, follow)
 
         def switch(state: State) -> str:
@@ -339,7 +340,7 @@ class FollowWork:
             warnings.append(f"the branch is writable, but its endpoint has not started: {error}")
         if not follow.is_logical:
             warnings.append(how_to_release(follow))
-        return result | {"lsn": format_lsn(heard.report.lsn) if follow.is_logical else end}
+        return result | {"lsn": format_lsn(arrived_lsn) if follow.is_logical else end}
 
     async def _start(self, project_id: str, follow: Follow, result: CutoverResult) -> None:
         services = self._services

@@ -14,9 +14,7 @@ from neon_services.protocols.follow import Exclusions
 from neon_services.source.sessions import Session, column
 
 #: pg_dump gives up before the default deadlock_timeout, so that a migration at the source is not the victim of a deadlock.
-_OPTIONS = (
-    "-ws --lock-wait-timeout=900 --encoding=UTF8 --no-publications --no-subscriptions --no-tablespaces --no-security-labels"
-)
+_OPTIONS = "-ws --lock-wait-timeout=900 --no-publications --no-subscriptions --no-tablespaces --no-security-labels"
 _HEADER = re.compile(
     r"(?m)^(SET default_table_access_method = .*\n\n)?--\n-- Name: (.*); Type: (.*); Schema: (.*); Owner: .*\n--\n"
 )
@@ -81,16 +79,17 @@ class Dump:
         self.digest = digest(sorted(self.objects.items()))
 
 
-async def dump(programs: Path, conninfo: str, scope: Scope, whose: str) -> Dump:
-    """Raises NeonError."""
-    options = *_OPTIONS.split(), *scope.dump_options(), "--dbname", conninfo
-    return Dump((await run(f"read {whose} schema", b"", programs / "pg_dump", *options)).decode(), scope)
+async def dump(programs: Path, conninfo: str, scope: Scope, whose: str, *, is_sql_ascii: bool) -> Dump:
+    """In a database of the encoding SQL_ASCII, comments and bodies can hold any bytes. Raises NeonError."""
+    options = *_OPTIONS.split(), *scope.dump_options(), "-E", "SQL_ASCII" if is_sql_ascii else "UTF8", "--dbname", conninfo
+    text = await run(f"read {whose} schema", b"", programs / "pg_dump", *options)
+    return Dump(text.decode(errors="surrogateescape"), scope)
 
 
 async def restore(programs: Path, conninfo: str, script: str) -> None:
     """In one transaction. Raises NeonError."""
     options = "-Xqw1", "--set=ON_ERROR_STOP=1", "--dbname", conninfo, "-f-"
-    await run("create the source's schema", script.encode(), programs / "psql", *options)
+    await run("create the source's schema", script.encode(errors="surrogateescape"), programs / "psql", *options)
 
 
 class Dumper:
@@ -108,7 +107,8 @@ class Dumper:
         stamp = await column(session, query)
         if self._last is None or self._last[0] != stamp:
             scope = await read_scope(session, self._exclusions)
-            self._last = stamp, await dump(self._programs, self._conninfo, scope, self._whose)
+            is_sql_ascii = session.info.parameter_status("server_encoding") == "SQL_ASCII"
+            self._last = stamp, await dump(self._programs, self._conninfo, scope, self._whose, is_sql_ascii=is_sql_ascii)
         await self._last[1].scope.apply(session)
         return self._last[1]
 

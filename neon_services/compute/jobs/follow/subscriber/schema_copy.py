@@ -28,6 +28,7 @@ _LOCALE = ("encoding", "datlocprovider", "datcollate", "datctype", "daticulocale
 _IMPLIED = ("ACL", "COMMENT", "SCHEMA")
 _HEALTH_CHECK = re.compile("(TABLE |SEQUENCE )?health_check(_id_seq| id| health_check_pkey)?")
 _QUOTED_MAX = 80
+_SQL_ASCII = 0  # in pg_database
 
 
 async def read_locale(session: Session) -> Locale:
@@ -96,7 +97,7 @@ class SchemaCopy:
                 raise NeonError(f"cannot tell whether {different[0]} has changed: {error}") from error
         memory.equivalent = sorted({pairs[name] for name in pairs.keys() - different} | (equivalent if different else set()))
         different.sort(key=lambda name: (name.kind != "TABLE", name.kind in _IMPLIED, name))
-        return [f"{name} {_change(there.get(name), here.get(name))}" for name in different]
+        return [f"{name} {_change(there.get(name), here.get(name))}".encode(errors="replace").decode() for name in different]
 
     def _is_expected(self, name: Name, there: Collection[Name], here: Collection[Name], memory: Memory) -> bool:
         if name not in there:  # every compute has this table
@@ -118,7 +119,8 @@ class SchemaCopy:
                 await execute(admin, "CREATE DATABASE {} TEMPLATE template0 CONNECTION LIMIT 0", SCRATCH_DATABASE)
                 await create_database(admin, SCRATCH_DATABASE, locale)
                 await restore(self._programs, conninfo, schema.script)
-                return (await dump(self._programs, conninfo, Scope([]), "the restored")).objects
+                is_sql_ascii = locale["encoding"] == _SQL_ASCII
+                return (await dump(self._programs, conninfo, Scope([]), "the restored", is_sql_ascii=is_sql_ascii)).objects
             finally:
                 await admin.execute(drop)
 
