@@ -4125,6 +4125,24 @@ components:
           - {type: integer, minimum: 0}
           - {type: 'null'}
           default: null
+        local_cache_hit_ratio:
+          description: Of the other accesses, the share that needed no pageserver.
+          anyOf:
+          - {type: number, minimum: 0, maximum: 1}
+          - {type: 'null'}
+          default: null
+        working_set_bytes:
+          description: Distinct pages read past shared buffers in 5 to 10 minutes.
+          anyOf:
+          - {type: integer, minimum: 0}
+          - {type: 'null'}
+          default: null
+        cache_limit_bytes:
+          description: How much the local cache can keep.
+          anyOf:
+          - {type: integer, minimum: 0}
+          - {type: 'null'}
+          default: null
       required: [time, cpu_cores, memory_bytes, connections, cache_hit_ratio, lag_bytes]
     RoleList:
       type: object

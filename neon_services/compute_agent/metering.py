@@ -45,17 +45,22 @@ class _Saved(msgspec.Struct):
     runs: dict[str, tuple[float, Counters]] = {}  # by endpoint: the start, and what is counted
 
 
+def _ratio(before: Reading, now: Reading, *names: str) -> float | None:
+    if not {*names} <= now.figures.keys() & before.figures.keys():
+        return None
+    hits, misses = (now.figures[name] - before.figures[name] for name in names)
+    return round(hits / (hits + misses), 4) if min(hits, misses) >= 0 and hits + misses else None  # statistics can be reset
+
+
 def _sample(before: Reading, now: Reading) -> Sample:
-    cores = ratio = None
+    cores = None
     if now.resources.cpu_s is not None and before.resources.cpu_s is not None and now.at > before.at:
         cores = round(max(0, now.resources.cpu_s - before.resources.cpu_s) / (now.at - before.at), 3)
-    if {"buffer_hits", "buffer_reads"} <= now.figures.keys() & before.figures.keys():
-        hits, reads = (now.figures[name] - before.figures[name] for name in ("buffer_hits", "buffer_reads"))
-        if min(hits, reads) >= 0 and hits + reads:  # statistics can be reset
-            ratio = round(hits / (hits + reads), 4)
+    ratio, local = _ratio(before, now, "buffer_hits", "buffer_reads"), _ratio(before, now, "cache_hits", "cache_misses")
+    cache = local, now.figures.get("working_set_bytes"), now.figures.get("cache_limit_bytes")
     lag = now.figures.get("replica_lag_bytes", now.figures.get("pageserver_lag_bytes"))
     limits = now.units, int(now.units * UNIT_MEMORY_BYTES), now.figures.get("max_connections")
-    return Sample(now.at, cores, now.resources.memory_bytes, now.figures.get("connections"), ratio, lag, *limits)
+    return Sample(now.at, cores, now.resources.memory_bytes, now.figures.get("connections"), ratio, lag, *limits, *cache)
 
 
 class Metering:

@@ -84,6 +84,11 @@ class Sample(Struct):
     cpu_limit_cores: Annotated[Amount | None, about("Its maximum compute units at that time.")] = None
     memory_limit_bytes: Annotated[Count | None, about("The memory of those units.")] = None
     connections_limit: Annotated[Count | None, about("Postgres's max_connections.")] = None
+    local_cache_hit_ratio: Annotated[
+        Annotated[float, Meta(ge=0, le=1)] | None, about("Of the other accesses, the share that needed no pageserver.")
+    ] = None
+    working_set_bytes: Annotated[Count | None, about("Distinct pages read past shared buffers in 5 to 10 minutes.")] = None
+    cache_limit_bytes: Annotated[Count | None, about("How much the local cache can keep.")] = None
 
 
 class Samples(Struct):

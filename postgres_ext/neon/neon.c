@@ -142,6 +142,8 @@ _PG_init(void)
 	neon_keep_slots();
 	neon_guard_archiver();
 	neon_limit_lag();
+	neon_look_ahead_in_scans();
+	neon_look_ahead_in_plans();
 	neon_guard_catalogs();
 	neon_replace_import(dlsym, neon_dlsym, "dlsym");
 	neon_guard_slot_functions();

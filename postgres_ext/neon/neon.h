@@ -9,7 +9,7 @@
 #ifndef NEON_H
 #define NEON_H
 
-#include "cache/cache.h"
+#include "prefetch/prefetch.h"
 
 /* ---- utility.c: statements that would copy files behind the storage manager */
 extern void neon_install_utility_hook(void);
@@ -41,5 +41,8 @@ extern void neon_count_traffic(void);
 
 /* ---- subscriber.c: a barrier and the last error, for the workers of a logical follower */
 extern void neon_watch_subscriber(void);
+
+/* ---- explain.c */
+extern void neon_explain(const NeonUtility *call, const ExplainStmt *statement);
 
 #endif							/* NEON_H */

@@ -138,26 +138,6 @@ check_nesting(Node *statement, ProcessUtilityContext context)
 				 errmsg("a function cannot run DDL while \"neon.forbid_nested_ddl\" is on")));
 }
 
-/* Neon's tools send these options for counters that only Neon's computes have. */
-static Node *
-without_neon_options(const ExplainStmt *statement)
-{
-	ExplainStmt *plain = memcpy(palloc(sizeof(ExplainStmt)), statement, sizeof(ExplainStmt));
-	ListCell   *cell;
-
-	plain->options = NIL;
-	foreach(cell, statement->options)
-	{
-		DefElem    *option = lfirst_node(DefElem, cell);
-
-		if (strcmp(option->defname, "filecache") == 0 || strcmp(option->defname, "prefetch") == 0)
-			(void) defGetBoolean(option);
-		else
-			plain->options = lappend(plain->options, option);
-	}
-	return (Node *) plain;
-}
-
 static void
 run_statement(const NeonUtility *call, Node *statement)
 {
@@ -167,7 +147,7 @@ run_statement(const NeonUtility *call, Node *statement)
 	PG_TRY();
 	{
 		if (IsA(statement, ExplainStmt))
-			neon_run_utility(call, without_neon_options((ExplainStmt *) statement));
+			neon_explain(call, (ExplainStmt *) statement);
 		else if (!neon_run_role_statement(call, statement) && !neon_run_publication_statement(call, statement) &&
 				 !neon_run_extension_statement(call, statement) && !neon_run_event_trigger_statement(call, statement))
 			neon_run_utility(call, statement);

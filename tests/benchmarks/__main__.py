@@ -10,7 +10,7 @@ import time
 _RUN = {
     "commit": "--commits 5000",
     "zones": "--round-trip-ms 50 --seconds 2 --bulk-mb 16",
-    "throughput": "--scale 10 --seconds 2",
+    "workloads": "",
     "proxy": "--scale 5 --seconds 2 --pairs 3",
     "pooler": "--clients 1000 --seconds 10",
     "sustained_ingest": "--scale 10 --seconds 5 --times 1",

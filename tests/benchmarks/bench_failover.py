@@ -42,6 +42,17 @@ def lose_compute_host(project: Served, clients: Clients) -> tuple[float, float]:
     return committed - begun, scanned - committed
 
 
+def warmth(project: Served) -> float:
+    """Read-only pgbench's rate in the first 5 s after a failover, divided by its rate before."""
+    project.wait_until_watched()
+    *_, before = (pgbench.tps(project.whole.major, project.address, ["-S", "-c4"], 5) for _ in range(2))
+    (lost := project.host).kill()
+    project.query("select 1", uri=project.address)
+    after = pgbench.tps(project.whole.major, project.address, ["-S", "-c4"], 5)
+    lost.start()
+    return after / before
+
+
 def drain(project: Served) -> float:
     """The longest wait for a commit while the endpoint leaves its host, with all of pgbench's table dirty."""
     project.wait_until_watched()
@@ -102,6 +113,10 @@ def main() -> None:
             report(f"compute host drained, {name}: pause", [drain(project) for _ in times], "< 3 s")
         clients.stop()
         row("violations in the clients' history", str(len(clients.verdict())), "0")
+        for standby in (True, False):
+            project.change(standby=standby, settings={"pg_settings": {"neon.hot_pages_interval": "2s"}})
+            ratio = statistics.median(warmth(project) for _ in times)
+            row(f"reads in the 5 s after a failover / before, {standby=}", f"{ratio:.2f}", "0.8")
         whole.add_pageserver()
         report("pageserver lost: next uncached read", [lose_pageserver(whole, project) for _ in times], "<= 5 s")
 

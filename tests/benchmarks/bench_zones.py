@@ -7,12 +7,10 @@ without the relay. The relay acknowledges TCP segments at once, so the kernel's 
 
 import argparse
 import asyncio
-import contextlib
 import statistics
 import subprocess
 import tempfile
 import time
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +18,7 @@ import psycopg
 
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, parse_lsn
 from neon_services.local.processes import give_to_services
+from tests.benchmarks.relay import delayed
 from tests.benchmarks.table import row
 from tests.support.walproposer_support import PlainPostgres
 from tests.support.walproposer_world import World
@@ -27,27 +26,6 @@ from tests.waiting import until
 
 CLIENTS = (1, 8, 64)
 NO_PIPELINING = {"pipeline_after_ms": 3_600_000}
-
-
-@contextlib.asynccontextmanager
-async def delaying_relay(port: int, one_way_s: float) -> AsyncIterator[int]:
-    """The port of a relay that delivers each byte so much later, however many are on their way."""
-    loop = asyncio.get_running_loop()
-
-    async def carry(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
-        try:
-            with contextlib.suppress(ConnectionResetError):  # how a killed walproposer ends its connections
-                while data := await source.read(1 << 20):
-                    loop.call_later(one_way_s, lambda data=data: target.is_closing() or target.write(data))
-        finally:
-            target.close()
-
-    async def serve(from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
-        from_server, to_server = await asyncio.open_connection("127.0.0.1", port)
-        await asyncio.gather(carry(from_client, to_server), carry(from_server, to_client))
-
-    async with await asyncio.start_server(serve, "127.0.0.1", 0, limit=1 << 20) as server:
-        yield server.sockets[0].getsockname()[1]
 
 
 def latencies_ms(postgres: PlainPostgres, clients: int, seconds: int, round_trip_ms: float) -> list[float]:
@@ -106,14 +84,13 @@ async def measure(
 
 async def compare(world: World, options: argparse.Namespace, round_trip_ms: float) -> None:
     """Print the rows of one round trip."""
-    async with contextlib.AsyncExitStack() as stack:
-        settings: dict[str, Any] = {}
-        if round_trip_ms:
-            relays = [delaying_relay(member.pg_port, round_trip_ms / 2000) for member in world.safekeepers]
-            ports = [await stack.enter_async_context(relay) for relay in relays]
-            settings = {"safekeepers": [f"127.0.0.1:{port}" for port in ports]}
-        ours, our_bulk = await measure(world, options, round_trip_ms, settings)
-        base, base_bulk = await measure(world, options, round_trip_ms, settings | NO_PIPELINING)
+    settings: dict[str, Any] = {}
+    if round_trip_ms:
+        settings = {
+            "safekeepers": [f"127.0.0.1:{delayed(member.pg_port, round_trip_ms / 1000)}" for member in world.safekeepers]
+        }
+    ours, our_bulk = await measure(world, options, round_trip_ms, settings)
+    base, base_bulk = await measure(world, options, round_trip_ms, settings | NO_PIPELINING)
     where = f"{round_trip_ms:g} ms round trip" if round_trip_ms else "loopback"
     for clients, *both in zip(CLIENTS, ours, base, strict=True):
         if round_trip_ms:

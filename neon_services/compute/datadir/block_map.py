@@ -41,7 +41,8 @@ STATE_NO_FILE = 2
 #: Behind the fixed part: the library's counters, then horizon, cached blocks, and the offset of the later entries.
 _CHANGING = struct.Struct("<104x16Q3Q")
 _DIFFERENCE = struct.Struct("<272x4IQ")
-_VERIFIED = 7
+_VERIFIED, _ROUND_TRIPS = 7, 8
+_REGISTERS = 1024  # of each of the two sketches behind the difference
 _CACHED_BLOCKS_AT = _CHANGING.size - 16
 _FETCHED, _EVICTED, _SENT = 0, 5, 6
 _LATER_SLOTS = (1 << 16) + 48000
@@ -70,6 +71,11 @@ class CacheState:
     sent_bytes: int = 0  #: to clients
     verified_pages: int = 0
     difference: str = ""  #: the page that differs on the pageserver: see postgres_ext/neon/cache/verify.c
+    round_trips: int = 0
+    hits: int = 0
+    misses: int = 0
+    capacity_bytes: int = 0
+    working_set_bytes: int = 0  #: of the last five to ten minutes
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,14 +99,23 @@ def word_counts(sizes: np.ndarray) -> np.ndarray:
 def read_cache_state(path: Path) -> CacheState:
     """From the map of a running server. Raises OSError."""
     with path.open("rb") as file:
-        header = file.read(_DIFFERENCE.size).ljust(_DIFFERENCE.size, b"\0")
+        header = file.read(HEADER_SIZE).ljust(HEADER_SIZE, b"\0")
     *counters, horizon, blocks, _ = _CHANGING.unpack_from(header)
     base_lsn = _FIXED.unpack_from(header, _PREFIX.size)[1]
     cached_bytes = blocks * BLOCK_SIZE if blocks < 1 << 63 else 0
-    spc, db, rel, block, lsn = _DIFFERENCE.unpack(header)
+    spc, db, rel, block, lsn = _DIFFERENCE.unpack_from(header)
     difference = f"block {block} of relation {spc}/{db}/{rel} differs on the pageserver at LSN {format_lsn(lsn)}" if lsn else ""
     fetched, evicted, sent, verified = (counters[n] for n in (_FETCHED, _EVICTED, _SENT, _VERIFIED))
-    return CacheState(Lsn(horizon or base_lsn), cached_bytes, fetched, evicted, sent, verified, difference)
+    trips, hits, misses, capacity = counters[_ROUND_TRIPS : _ROUND_TRIPS + 4]
+    reads = trips, hits, misses, capacity * BLOCK_SIZE, _distinct_blocks(header) * BLOCK_SIZE
+    return CacheState(Lsn(horizon or base_lsn), cached_bytes, fetched, evicted, sent, verified, difference, *reads)
+
+
+def _distinct_blocks(header: bytes) -> int:
+    """HyperLogLog's estimate, with a standard error of 3 %."""
+    ranks = np.frombuffer(header, np.uint8, 2 * _REGISTERS, _DIFFERENCE.size).reshape(2, -1).max(axis=0)
+    estimate, empty = 0.7205 * _REGISTERS**2 / np.exp2(-ranks.astype(float)).sum(), np.count_nonzero(ranks == 0)
+    return int(_REGISTERS * np.log(_REGISTERS / empty) if empty and estimate < 2.5 * _REGISTERS else estimate)
 
 
 def read_sizes(content: bytes) -> np.ndarray:

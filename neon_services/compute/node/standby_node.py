@@ -48,7 +48,7 @@ class StandbyNode(ReadOnlyNode):
     async def _build(self) -> DataDirectory:
         directory = await super()._build()
         sizes = read_sizes((directory.path / MAP_FILE).read_bytes())
-        with (directory.path / HOT_PAGES).open("ab") as file:  # a primary that never stops has left no list, or an old one
+        with (directory.path / HOT_PAGES).open("ab") as file:  # a young primary has written no list yet
             file.write(list_smallest(sizes, self.spec.setting("effective_cache_size")))
         return directory
 

@@ -18,7 +18,11 @@ _DEFAULTS = ""  # in the place of an endpoint's id
 _PLAIN = {PRELOAD: ",".join(DEFAULT_LIBRARIES)}
 #: A compute passes these to our library, which a plain Postgres does not have.
 _LAG_SETTINGS = ("max_replication_write_lag", "max_replication_flush_lag", "max_replication_apply_lag")
-_VERIFY_SETTING, _VERIFY = "neon.verify_interval", re.compile(r"0|[1-9][0-9]{0,3} ?(ms)?|([1-9]|[1-5][0-9]|60) ?s")
+_LIBRARY_SETTINGS = {
+    "neon.verify_interval": (r"0|[1-9][0-9]{0,3} ?(ms)?|([1-9]|[1-5][0-9]|60) ?s", "0, 1ms to 9999ms, or 1s to 60s"),
+    "neon.hot_pages_interval": (r"0|[1-9][0-9]{0,2} ?(s|min)?", "0, 1s to 999s, or 1min to 999min"),
+    "neon.prefetch": (r"(?i)on|off|true|false", "on or off"),
+}
 _LAG = re.compile(r"-1|[0-9]{1,6} ?(kB|MB|GB)?|[0-9]{7,9} ?(kB|MB)?")
 #: Twice a pageserver's checkpoint_distance. With less, writers would wait for its checkpoint_timeout.
 _LAG_MIN_MB = 512
@@ -91,9 +95,10 @@ async def _check(services: Services, wanted: _Configuration, old: dict[str, str]
         raise Refused(422, f"pg_settings: {bad} must be a size like 256MB, or -1, not {settings[bad][:80]!r}")
     if bad := next((name for name in _LAG_SETTINGS[1:] if 0 < _megabytes(settings.get(name, "-1")) < _LAG_MIN_MB), None):
         raise Refused(422, f"pg_settings: {bad} must be -1 or at least {_LAG_MIN_MB}MB: pageservers write in large steps")
-    if not _VERIFY.fullmatch(interval := settings.get(_VERIFY_SETTING, "0")):
-        raise Refused(422, f"pg_settings: {_VERIFY_SETTING} must be 0, 1ms to 9999ms, or 1s to 60s, not {interval[:80]!r}")
-    body = {"settings": {name: value for name, value in settings.items() if name not in (*_LAG_SETTINGS, _VERIFY_SETTING)}}
+    for name, (pattern, choice) in _LIBRARY_SETTINGS.items():
+        if name in settings and not re.fullmatch(pattern, settings[name]):
+            raise Refused(422, f"pg_settings: {name} must be {choice}, not {settings[name][:80]!r}")
+    body = {"settings": {name: value for name, value in settings.items() if name not in (*_LAG_SETTINGS, *_LIBRARY_SETTINGS)}}
     try:
         answer = await services.computes.ask_any_host(
             services.log.state, pg_version, "POST", "check_settings", body | {"compute_units": compute_units}

@@ -25,7 +25,7 @@ recursive_worktable_factor row_security search_path seq_page_cost shared_buffers
 stats_fetch_consistency synchronize_seqscans synchronous_commit tcp_* temp_buffers temp_file_limit timezone track_*
 transaction_timeout transform_null_equals vacuum_* wal_buffers wal_compression wal_keep_size wal_level wal_sender_timeout
 wal_skip_threshold wal_writer_* work_mem xmlbinary xmloption io_combine_limit max_active_replication_origins
-neon.verify_interval
+neon.hot_pages_interval neon.prefetch neon.verify_interval
 """
 
 

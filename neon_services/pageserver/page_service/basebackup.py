@@ -54,6 +54,7 @@ from neon_services.protocols.aux_files import (
     ALTER_SYSTEM,
     BRANCHED,
     CLEAN_STOP,
+    HOT_PAGES,
     ORIGIN,
     ORIGINS_FILE,
     STATISTICS,
@@ -343,6 +344,16 @@ class _Basebackup:
             for name in STATISTICS:
                 self._files.pop(name, None)
         await self._leave_parents_archive_alone()
+        await self._inherit_hot_pages()
+
+    async def _inherit_hot_pages(self) -> None:
+        """Only for a branch's first start: after that, what it has read itself is the better guess."""
+        parent, (high, low) = self._timeline.ancestor, keys.aux_file(HOT_PAGES)
+        if parent is None or not self._options.skeleton or not self._timeline.is_at_branch_point(self._lsn):
+            return
+        if self._lsn <= parent.last_record_lsn and parent.retention_at(self._lsn).keeps(self._lsn):
+            for _, _, value in await parent.scan(high, low, high, low + 1, self._lsn):
+                self._files.update(decode_aux_files(value))
 
     async def _leave_parents_archive_alone(self) -> None:
         """A branch's WAL segments have the names of its parent's, and would replace them in the parent's archive."""

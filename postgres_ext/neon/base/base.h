@@ -54,6 +54,8 @@ extern int	neon_pageserver_retry_timeout;	/* ms */
 extern int	neon_pageserver_response_log_timeout;	/* ms */
 extern int	neon_pageserver_response_disconnect_timeout;	/* ms */
 extern int	neon_readahead_buffer_size; /* blocks */
+extern bool neon_look_ahead;
+extern int	neon_hot_pages_interval;	/* s; 0: never */
 extern int	neon_fill_delay;	/* ms, -1 = never */
 extern int	neon_max_write_lag; /* MB; 0 or less: no limit */
 extern int	neon_max_flush_lag;
@@ -84,6 +86,10 @@ typedef struct NeonShared
 	pg_atomic_uint64 fixed_blocks;	/* first pages and maps in the cache, as last measured */
 	pg_atomic_uint64 futile_passes; /* of eviction, in which nothing could go */
 	pg_atomic_uint32 awaits_replay; /* the worker does, so nothing that replay needs may wait for the worker */
+	pg_atomic_uint64 ticks;		/* see neon_clock() */
+	pg_atomic_uint64 room_blocks;	/* a smaller cache takes every fetched page */
+	pg_atomic_uint32 victim;	/* see cache/admission.c */
+	pg_atomic_uint32 prewarmed_database;	/* the last one whose catalogs a backend has fetched */
 	Latch	   *cache_latch;	/* of the worker, while it runs */
 	pg_atomic_uint64 connstring_begun;	/* a reader's copy is good when both */
 	pg_atomic_uint64 connstring_done;	/* are equal before and after copying */
@@ -97,6 +103,7 @@ extern NeonShared *neon_shared;
 extern LWLockPadded *neon_locks;
 extern void neon_request_shared_memory(void);
 extern void neon_attach_shared_memory(void);
+extern void *neon_map_shared(size_t size);
 extern void neon_set_worker_function(BackgroundWorker *worker, const char *function);
 extern void neon_publish_connstring(const char *connstring);
 extern uint64 neon_connstring_generation(void);

@@ -34,6 +34,8 @@ typedef RelFileLocator NeonLocator;
 #define NeonSpcOid(file)		((file).locator.spcOid)
 #define NeonDbOid(file)			((file).locator.dbOid)
 #define NeonRelNumber(file)		((file).locator.relNumber)
+#define NeonLocatorOf(relation)	((relation)->rd_locator)
+#define NeonInitBufferTag(tag, locator, fork, block)	InitBufferTag(&(tag), &(locator), fork, block)
 #define NeonBufferDbOid(tag)	((tag).dbOid)
 #define NeonBufferLocator(tag)	BufTagGetRelFileLocator(&(tag))
 #define NeonIsTemp(file)		RelFileLocatorBackendIsTemp(file)
@@ -48,6 +50,8 @@ typedef RelFileNode NeonLocator;
 #define NeonSpcOid(file)		((file).node.spcNode)
 #define NeonDbOid(file)			((file).node.dbNode)
 #define NeonRelNumber(file)		((file).node.relNode)
+#define NeonLocatorOf(relation)	((relation)->rd_node)
+#define NeonInitBufferTag		INIT_BUFFERTAG
 #define NeonBufferDbOid(tag)	((tag).rnode.dbNode)
 #define NeonBufferLocator(tag)	((tag).rnode)
 #define NeonIsTemp(file)		RelFileNodeBackendIsTemp(file)

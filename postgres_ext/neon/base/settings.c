@@ -29,6 +29,8 @@ int			neon_pageserver_retry_timeout = 60000;
 int			neon_pageserver_response_log_timeout = 10000;
 int			neon_pageserver_response_disconnect_timeout = 150000;
 int			neon_readahead_buffer_size = 256;
+bool		neon_look_ahead = true;
+int			neon_hot_pages_interval = 300;
 int			neon_fill_delay = 1000;
 int			neon_max_write_lag = 256;
 int			neon_max_flush_lag = 10240;
@@ -210,6 +212,10 @@ neon_define_settings(void)
 	DefineCustomIntVariable("neon.readahead_buffer_size",
 							"Largest number of blocks that a process reads ahead.", NULL,
 							&neon_readahead_buffer_size, 256, 16, 1024, PGC_USERSET, GUC_UNIT_BLOCKS, NULL, NULL, NULL);
+	DefineCustomBoolVariable("neon.prefetch", "Prefetches for index scans, joins, inserts, parallel scans, vacuum and a first login.", NULL,
+							 &neon_look_ahead, true, PGC_USERSET, 0, NULL, NULL, NULL);
+	DefineCustomIntVariable("neon.hot_pages_interval", "Least time between two lists of hot pages in the WAL; 0 for none.", NULL,
+							&neon_hot_pages_interval, 300, 0, 86400, PGC_SIGHUP, GUC_UNIT_S, NULL, NULL, NULL);
 	DefineCustomIntVariable("neon.fill_delay",
 							"Delay before a background worker fetches old pg_xact and creates the files of unread relations; -1 for never.", NULL,
 							&neon_fill_delay, 1000, -1, INT_MAX, PGC_POSTMASTER, GUC_UNIT_MS, NULL, NULL, NULL);

@@ -5,6 +5,7 @@
 #include "base/base.h"
 
 #include <dlfcn.h>
+#include <sys/mman.h>
 
 #include "miscadmin.h"
 #include "storage/shmem.h"
@@ -39,6 +40,10 @@ neon_attach_shared_memory(void)
 		pg_atomic_init_u64(&neon_shared->fixed_blocks, 0);
 		pg_atomic_init_u64(&neon_shared->futile_passes, 0);
 		pg_atomic_init_u32(&neon_shared->awaits_replay, 0);
+		pg_atomic_init_u64(&neon_shared->ticks, 0);
+		pg_atomic_init_u64(&neon_shared->room_blocks, PG_INT64_MAX);
+		pg_atomic_init_u32(&neon_shared->victim, PG_UINT32_MAX);
+		pg_atomic_init_u32(&neon_shared->prewarmed_database, 0);
 		pg_atomic_init_u64(&neon_shared->connstring_begun, 0);
 		pg_atomic_init_u64(&neon_shared->connstring_done, 0);
 		neon_publish_connstring(neon_pageserver_connstring);
@@ -84,6 +89,17 @@ neon_copy_connstring(char *copy)
 			return done;
 		pg_usleep(10);			/* the postmaster is in the middle of a copy of 4 kB */
 	}
+}
+
+/* Zeros that take memory only where they are touched, unlike the server's shared memory.  In the postmaster. */
+void *
+neon_map_shared(size_t size)
+{
+	void	   *memory = mmap(NULL, size, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+
+	if (memory == MAP_FAILED)
+		ereport(FATAL, (errcode(ERRCODE_OUT_OF_MEMORY), errmsg("could not allocate the state of the local cache: %m")));
+	return memory;
 }
 
 /* Let a worker begin with a function of this library. */

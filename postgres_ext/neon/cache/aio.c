@@ -43,7 +43,7 @@ neon_set_up_aio(void)
 {
 	md_complete = aio_md_readv_cb.complete_shared;
 	neon_replace_import(md_complete, complete_read, "md_readv_complete");
-	/* only with this method do read streams announce blocks, which readahead.c then requests; I/O workers would idle */
+	/* only with this method do read streams announce blocks, which ring.c then requests; I/O workers would idle */
 	SetConfigOption("io_method", "sync", PGC_POSTMASTER, PGC_S_DYNAMIC_DEFAULT);
 }
 #endif

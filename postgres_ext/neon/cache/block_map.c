@@ -27,6 +27,7 @@ NeonMapEntry *neon_entries = NULL;
 
 StaticAssertDecl(sizeof(NeonMapEntry) == 32, "the map's entries are written by other programs");
 StaticAssertDecl(offsetof(NeonMapHeader, difference) == 272, "compute_ctl reads it there");
+StaticAssertDecl(offsetof(NeonMapHeader, working_set) == 296, "compute_ctl reads it there");
 StaticAssertDecl(sizeof(NeonMapHeader) <= NEON_MAP_HEADER_SIZE, "the map's header must fit");
 
 static void

@@ -47,6 +47,10 @@ typedef enum NeonCounter
 	NEON_PAGES_EVICTED,
 	NEON_BYTES_SENT,			/* to clients */
 	NEON_PAGES_VERIFIED,		/* found equal to the pageserver's */
+	NEON_ROUND_TRIPS,			/* that a process has made one after the other */
+	NEON_CACHE_HITS,			/* reads, of blocks that were not in shared buffers */
+	NEON_CACHE_MISSES,
+	NEON_CAPACITY_BLOCKS,		/* not a sum: how many the cache keeps */
 	NEON_COUNTERS = 16
 } NeonCounter;
 
@@ -82,6 +86,7 @@ typedef struct NeonMapHeader
 	uint32		unused;
 	uint32		starts;			/* of a server on this directory */
 	NeonDifference difference;
+	uint8		working_set[2][1024];	/* HyperLogLog of the blocks read in this period and the last one */
 } NeonMapHeader;
 
 extern NeonMapHeader *neon_map;
@@ -102,7 +107,7 @@ typedef struct NeonChunk
 {
 	uint32		stamp;			/* changes with each eviction; that of a file's first chunk also with each resize */
 	uint32		written;		/* the round of the last write; 0: none */
-	uint32		used;			/* the round of the last read or write */
+	uint32		used;			/* neon_clock() at the last read or write */
 	uint32		saved;			/* the round in which transient state was last saved; 0: none */
 } NeonChunk;
 
@@ -151,6 +156,30 @@ neon_next_round(void)
 	return pg_atomic_add_fetch_u32(&neon_shared->round, 1);
 }
 
+/* It advances with misses and new blocks, so it orders uses finely when that matters.  It wraps around. */
+#define NEON_CLOCK_BLOCKS	16
+
+static inline uint32
+neon_clock(void)
+{
+	return (uint32) (pg_atomic_read_u64(&neon_shared->ticks) / NEON_CLOCK_BLOCKS);
+}
+
+static inline void
+neon_tick(int blocks)
+{
+	pg_atomic_fetch_add_u64(&neon_shared->ticks, blocks);
+}
+
+static inline void
+neon_note_use(NeonChunk *chunk)
+{
+	uint32		now = neon_clock();
+
+	if (chunk->used != now)
+		chunk->used = now;
+}
+
 static inline XLogRecPtr
 neon_horizon(void)
 {
@@ -184,6 +213,15 @@ neon_fork_hash(const NeonRelFile *file, ForkNumber fork)
 		NeonRelNumber(*file) * 0xC2B2AE35u ^ (uint32) fork * 0x27D4EB2Fu;
 
 	return hash ^ hash >> 15;
+}
+
+static inline uint64
+neon_block_hash(Oid db, uint32 rel, BlockNumber block)
+{
+	uint64		hash = ((uint64) (db * 0x85EBCA6Bu ^ rel) << 32 | block) * UINT64CONST(0x9E3779B97F4A7C15);
+
+	hash = (hash ^ hash >> 32) * UINT64CONST(0xD6E8FEB86659FD93);
+	return hash ^ hash >> 32;
 }
 
 /* The search ends: the last slot of a table is always empty. */

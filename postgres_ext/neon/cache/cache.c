@@ -9,7 +9,6 @@
  */
 #include "cache/cache.h"
 
-#include <sys/mman.h>
 #include <sys/statvfs.h>
 #include <unistd.h>
 
@@ -116,6 +115,8 @@ neon_cache_is_short(void)
 
 	if (neon_cached_blocks() > of_limit(90))
 		wake_worker();
+	if (disk.free < disk.reserve)
+		pg_atomic_write_u64(&neon_shared->room_blocks, 0);	/* until the worker looks */
 	return disk.free < disk.reserve || neon_cached_blocks() >= of_limit(100);
 }
 
@@ -214,6 +215,14 @@ neon_pwrite(int fd, const void *buffer, size_t size, off_t offset)
 	return written;
 }
 
+/* A little below the goal, which eviction overshoots by up to a chunk. */
+static void
+publish_room(void)
+{
+	pg_atomic_write_u64(&neon_shared->room_blocks, Max(goal() - NEON_CHUNK_BLOCKS, 0));
+	pg_atomic_write_u64(&neon_map->counters[NEON_CAPACITY_BLOCKS], size_for(90, 110));
+}
+
 /* How long to wait before the next one. */
 static long
 pass(void)
@@ -221,10 +230,17 @@ pass(void)
 	Disk		disk = look_at_disk();
 
 	neon_next_round();
+	neon_tick(NEON_CLOCK_BLOCKS);
+	publish_room();
+	neon_age_working_set();
+	neon_log_hot_pages();
 	if (neon_advance_settled_round())
 		neon_expire_transient_files();
 	if (!is_due() && disk.free >= disk.floor)
+	{
+		neon_refresh_victim();
 		return neon_prewarm_some(goal()) ? 0 : ROUND_MS;
+	}
 	if (neon_evict(goal) > 0 || (!is_due() && look_at_disk().free >= disk.floor))
 		return 0;
 	if (disk.free < disk.floor && neon_may_write_wal())
@@ -255,6 +271,7 @@ neon_cache_worker_main(Datum arg)
 	on_shmem_exit(forget_latch, 0);
 	__atomic_store_n(&neon_shared->cache_latch, MyLatch, __ATOMIC_RELEASE);
 	MemoryContextSwitchTo(context);
+	publish_room();
 	for (bool measured = false;;)
 	{
 		neon_wait_on_latch(pause_ms, NEON_WAIT_CACHE_WORKER_MAIN);
@@ -280,11 +297,11 @@ neon_bound_cache(void)
 {
 	BackgroundWorker worker = {0};
 
-	/* not of the server's shared memory, whose users are expected to clear it: most of this is never touched */
-	neon_chunks = mmap(NULL, NEON_CHUNK_SLOTS * sizeof(NeonChunk), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
-	if (neon_chunks == MAP_FAILED)
-		ereport(FATAL, (errcode(ERRCODE_OUT_OF_MEMORY), errmsg("could not allocate the state of the local cache: %m")));
+	neon_chunks = neon_map_shared(NEON_CHUNK_SLOTS * sizeof(NeonChunk));
 	neon_reset_transient_files();
+	neon_set_up_admission();
+	neon_set_up_statistics();
+	neon_replay_hot_pages();
 	neon_replace_import(pwrite, neon_pwrite, "pwrite");
 	strlcpy(worker.bgw_name, "neon cache", BGW_MAXLEN);
 	strlcpy(worker.bgw_type, "neon cache", BGW_MAXLEN);

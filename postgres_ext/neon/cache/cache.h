@@ -32,8 +32,7 @@ typedef enum NeonWrapper
 	NEON_WRITE, NEON_NBLOCKS, NEON_TRUNCATE, NEON_ZEROEXTEND, NEON_STARTREAD, NEON_WRAPPERS
 } NeonWrapper;
 
-extern bool neon_disk_is_full;	/* pages that this process fetched last could not be kept */
-extern uint32 neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, uint32 stamp, bool *absent);
+extern uint32 neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, uint32 stamp);
 extern uint64 neon_wrapper_calls[NEON_WRAPPERS];	/* of this process */
 
 extern const NeonOverride neon_overrides[];
@@ -45,7 +44,7 @@ extern void neon_set_up_aio(void);
 extern void neon_finish_read(PgAioHandle *handle, SMgrRelation reln, ForkNumber fork, BlockNumber block, BlockNumber nblocks);
 #endif
 
-/* ---- cache.c, evict.c, horizon.c, map_growth.c, prewarm.c: the cache is bounded */
+/* ---- cache.c, evict.c, horizon.c, map_growth.c: the cache is bounded */
 extern void neon_bound_cache(void);
 extern bool neon_cache_is_short(void);
 extern bool neon_may_write_wal(void);
@@ -56,7 +55,61 @@ extern int64 neon_evict(int64 (*goal) (void));
 extern uint32 neon_move_horizon(void);
 extern NeonMapEntry *neon_map_add(const NeonRelFile *file);
 extern bool neon_entry_cover(NeonMapEntry *entry, BlockNumber nblocks);
+
+/* A chunk of a main fork that has data in its file. */
+typedef struct NeonCandidate
+{
+	NeonRelFile file;
+	BlockNumber first;
+	uint32		present;		/* blocks */
+	uint32		age;			/* of its last use */
+} NeonCandidate;
+
+extern NeonCandidate *neon_list_chunks(size_t *count);
+
+/* ---- admission.c: which fetched pages are worth a write */
+extern void neon_set_up_admission(void);
+extern bool neon_admit(const NeonMapEntry *entry, BlockNumber block);
+extern void neon_choose_victim(const NeonCandidate *chunks, size_t count);
+extern void neon_refresh_victim(void);
+
+static inline bool
+neon_cache_has_room(void)
+{
+	return neon_cached_blocks() < (int64) pg_atomic_read_u64(&neon_shared->room_blocks);
+}
+
+/* ---- prewarm.c, hot_pages.c: a new compute starts with the pages of another */
+#define NEON_HOT_FILE	"neon.hot"
+
+typedef struct NeonHotRun
+{
+	uint32		spc,
+				db,
+				rel,
+				block,
+				count;
+} NeonHotRun;
+
 extern bool neon_prewarm_some(int64 blocks_max);
+extern void neon_prewarm_catalogs(const NeonMapEntry *missed);
+extern void neon_log_hot_pages(void);
+extern void neon_replay_hot_pages(void);
+
+/* ---- statistics.c: hits, misses and the working set */
+typedef enum NeonExplained
+{
+	NEON_EXPLAIN_CACHE_HITS, NEON_EXPLAIN_CACHE_MISSES, NEON_EXPLAIN_PREFETCH_HITS, NEON_EXPLAIN_PREFETCH_MISSES,
+	NEON_EXPLAIN_REQUESTS, NEON_EXPLAIN_ROUND_TRIPS, NEON_EXPLAINED
+} NeonExplained;
+
+extern uint64 neon_misses;		/* of this process */
+extern void neon_set_up_statistics(void);
+extern void neon_count_hits(const NeonRelFile *file, ForkNumber fork, BlockNumber block, int count);
+extern void neon_count_miss(const NeonMapEntry *entry, BlockNumber block, uint32 installed_behind);
+extern void neon_age_working_set(void);
+extern void neon_explain_count(NeonExplained what, uint64 n);
+extern uint64 neon_explained(NeonExplained what);
 
 /* ---- verify.c, page_mask.c: the pageserver's pages are ours */
 extern long neon_verify_pages(void);
@@ -69,10 +122,29 @@ neon_page_is_zero(const char *page)
 	return page[0] == 0 && memcmp(page, page + 1, BLCKSZ - 1) == 0;
 }
 
-/* ---- readahead.c: pages on their way */
-extern uint32 neon_fetch_run(NeonMapEntry *entry, BlockNumber block, char **pages, uint32 *stamp);
-extern void neon_fetched_run_done(BlockNumber block, uint32 count);
-extern void neon_fetched_page_read(void);
+/* ---- readahead.c: which pages follow a miss */
+#define NEON_MAP_PAGE_BLOCKS	((BLCKSZ - MAXALIGN(SizeOfPageHeaderData)) * BITS_PER_BYTE / BITS_PER_HEAPBLOCK)	/* of a visibility map */
+
+extern BlockNumber (*neon_parallel_chunk_end) (const NeonMapEntry *entry, BlockNumber block);
+extern bool neon_read_ahead(NeonMapEntry *entry, BlockNumber block, bool was_requested, bool was_hinted);
+extern void neon_learn_cost(double took_us, uint64 asked);
+extern bool neon_must_fetch(const NeonMapEntry *entry, BlockNumber block);
+
+/* ---- ring.c: pages on their way */
+typedef enum NeonReason
+{
+	NEON_GUESS,
+	NEON_HINT,					/* a scan will read it */
+	NEON_PROBE					/* the same, and the next probe requests what follows: a guess would only add waste */
+} NeonReason;
+
+extern const char *neon_fetch(NeonMapEntry *entry, BlockNumber block);
+extern uint32 neon_keep_fetched(bool may_wait);
+extern void neon_drop_fetched(void);
+extern bool neon_request_ahead(NeonMapEntry *entry, BlockNumber block, NeonReason reason);
+extern void neon_send_requests(void);
+extern bool neon_await_block(NeonMapEntry *entry, BlockNumber block);
+extern void neon_install_requested(void);
 extern void neon_prefetch_block(NeonMapEntry *entry, BlockNumber block);
 extern void neon_abandon_prefetches(void);
 

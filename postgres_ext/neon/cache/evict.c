@@ -9,7 +9,7 @@
  * 1. A chunk goes only when its last write is before the horizon, and a page of it only
  *    when it is in WAL: some index builds log their pages only at the end.
  * 2. The chunk's stamp changes before its blocks become absent.  That voids pages of
- *    an older horizon in the read-ahead rings (readahead.c).
+ *    an older horizon in the read-ahead rings (ring.c).
  * 3. It changes again before the holes are punched.  That makes a reader repeat a read
  *    that may have got zeros (hydrate.c).
  *
@@ -32,12 +32,7 @@
 
 #define CHUNK_BYTES		((off_t) NEON_CHUNK_BLOCKS * BLCKSZ)
 
-typedef struct Candidate
-{
-	NeonRelFile file;
-	BlockNumber first;			/* of the chunk */
-	uint32		used;			/* the round of its last use */
-} Candidate;
+typedef NeonCandidate Candidate;
 
 typedef struct Candidates
 {
@@ -54,8 +49,9 @@ typedef struct Stored
 } Stored;
 
 static void
-add_chunks(Candidates *found, int directory, const char *name, NeonRelFile file, BlockNumber segment)
+add_chunks(Candidates *found, int directory, const char *name, NeonRelFile file, BlockNumber segment, off_t size)
 {
+	const NeonMapEntry *entry = neon_map_lookup(&file, MAIN_FORKNUM);
 	int			fd = openat(directory, name, O_RDONLY | O_CLOEXEC);
 
 	if (fd < 0)
@@ -63,10 +59,15 @@ add_chunks(Candidates *found, int directory, const char *name, NeonRelFile file,
 	for (off_t at = segment == 0 ? BLCKSZ : 0; (at = lseek(fd, at, SEEK_DATA)) >= 0; at += CHUNK_BYTES - at % CHUNK_BYTES)
 	{
 		BlockNumber first = segment * RELSEG_SIZE + at / CHUNK_BYTES * NEON_CHUNK_BLOCKS;
+		BlockNumber end = Min(first + NEON_CHUNK_BLOCKS, segment * RELSEG_SIZE + size / BLCKSZ);
+		uint32		used = __atomic_load_n(&neon_chunk(&file, first)->used, __ATOMIC_ACQUIRE);
+		uint32		present = 0;
 
+		for (BlockNumber block = first; block < end; block++)
+			present += !neon_block_absent(entry, block);
 		if (found->count == found->capacity)
 			found->items = repalloc_huge(found->items, (found->capacity *= 2) * sizeof(Candidate));
-		found->items[found->count++] = (Candidate) {file, first, neon_chunk(&file, first)->used};
+		found->items[found->count++] = (Candidate) {file, first, present, neon_clock() - used};
 	}
 	close(fd);
 }
@@ -98,7 +99,7 @@ scan_database(const char *path, Oid tablespace, Oid database, Candidates *found,
 		NeonSpcOid(file) = tablespace;
 		NeonDbOid(file) = database;
 		if (found != NULL && status.st_blocks > 0 && (*rest == '.' || (*rest == '\0' && status.st_size > BLCKSZ)))
-			add_chunks(found, dirfd(directory), item->d_name, file, *rest == '.' ? strtoul(rest + 1, NULL, 10) : 0);
+			add_chunks(found, dirfd(directory), item->d_name, file, *rest == '.' ? strtoul(rest + 1, NULL, 10) : 0, status.st_size);
 	}
 	FreeDir(directory);
 	return bytes / BLCKSZ;
@@ -299,7 +300,7 @@ evict_chunk(const Candidate *chunk, const Stored *stored)
 	}
 	CloseTransientFile(fd);
 	/* what has to stay is not looked at again before all else */
-	state->used = neon_round();
+	neon_note_use(state);
 	return count;
 }
 
@@ -309,9 +310,21 @@ compare_use(const void *a, const void *b)
 	const Candidate *one = a,
 			   *other = b;
 
-	if (one->used != other->used)
-		return one->used < other->used ? -1 : 1;
+	if (one->age != other->age)
+		return one->age > other->age ? -1 : 1;
 	return one->first < other->first ? -1 : one->first > other->first;
+}
+
+/* The least recently used first.  It also corrects the count of cached blocks. */
+NeonCandidate *
+neon_list_chunks(size_t *count)
+{
+	Candidates	found = {.capacity = 1024,.items = palloc(1024 * sizeof(Candidate))};
+
+	scan(&found);
+	qsort(found.items, found.count, sizeof(Candidate), compare_use);
+	*count = found.count;
+	return found.items;
 }
 
 /*
@@ -322,7 +335,8 @@ int64
 neon_evict(int64 (*goal) (void))
 {
 	static Stored stored = {0};
-	Candidates	found = {.capacity = 1024,.items = palloc(1024 * sizeof(Candidate))};
+	Candidate  *chunk;
+	size_t		left;
 	bool		moved = false;
 	int64		evicted = 0,
 				wanted;
@@ -330,10 +344,9 @@ neon_evict(int64 (*goal) (void))
 	/* a primary that is starting cannot move the horizon behind the writes of an earlier server yet */
 	if (!neon_is_standby && RecoveryInProgress())
 		return 0;
-	scan(&found);
+	chunk = neon_list_chunks(&left);
 	wanted = neon_cached_blocks() - goal();
-	qsort(found.items, found.count, sizeof(Candidate), compare_use);
-	for (Candidate *chunk = found.items; chunk < found.items + found.count && evicted < wanted; chunk++)
+	for (; left > 0 && evicted < wanted; chunk++, left--)
 	{
 		/* an earlier server on this directory may have written any chunk */
 		bool		is_unsure = stored.round == 0 && neon_map->starts > 1;
@@ -357,5 +370,6 @@ neon_evict(int64 (*goal) (void))
 		neon_count_cached(-count);
 		evicted += count;
 	}
+	neon_choose_victim(chunk, left);
 	return evicted;
 }

@@ -111,15 +111,6 @@ neon_truncate(SMgrRelation reln, ForkNumber fork, BlockNumber old_blocks, BlockN
 	end_resize(&NeonRelFileOf(reln));
 }
 
-static inline void
-note_use(NeonChunk *chunk)
-{
-	uint32		round = neon_round();
-
-	if (chunk->used != round)
-		chunk->used = round;
-}
-
 /* Keep eviction and installation from the block's chunk, and note the write.  Returns the entry as of now. */
 static NeonMapEntry *
 begin_write(SMgrRelation reln, ForkNumber fork, BlockNumber block)
@@ -133,7 +124,7 @@ begin_write(SMgrRelation reln, ForkNumber fork, BlockNumber block)
 	written = chunk->written;
 	while (written < round && !__atomic_compare_exchange_n(&chunk->written, &written, round, true, __ATOMIC_SEQ_CST, __ATOMIC_RELAXED))
 		;
-	note_use(chunk);
+	neon_note_use(chunk);
 	return neon_map_lookup(&NeonRelFileOf(reln), fork);
 }
 
@@ -153,7 +144,10 @@ end_write(SMgrRelation reln, NeonMapEntry *entry, BlockNumber block, int count, 
 		neon_block_mark(entry, block + i);
 	LWLockRelease(neon_chunk_lock(neon_chunk(&NeonRelFileOf(reln), block)));
 	if (added > 0 && !NeonIsTemp(NeonRelFileOf(reln)))
+	{
 		neon_count_cached(added);
+		neon_tick(added);
+	}
 }
 
 static void
@@ -249,15 +243,12 @@ write_run(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count)
 	return written == (ssize_t) size;
 }
 
-bool		neon_disk_is_full = false;
-
 /*
  * Put pages that were requested under this stamp, in a row from block on, into the local
- * file, up to the first one that is there already.  Returns how many were put there; *absent
- * says whether the first one still had to be.
+ * file, up to the first one that is there already.  Returns how many were put there.
  */
 uint32
-neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, uint32 stamp, bool *absent)
+neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, uint32 stamp)
 {
 	uint32		install = 0;
 	LWLock	   *lock = neon_entry_lock(entry, block);
@@ -267,18 +258,16 @@ neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, 
 	LWLockAcquire(lock, LW_EXCLUSIVE);
 	while (install < count && neon_block_absent(entry, block + install))
 		install++;
-	*absent = install > 0;
 	if (stamp != neon_entry_stamp(entry, block))
 		install = 0;
-	neon_disk_is_full = install > 0 && (neon_cache_is_short() || !write_run(entry, block, pages, install));
-	if (neon_disk_is_full)
+	if (install > 0 && (neon_cache_is_short() || !write_run(entry, block, pages, install)))
 		install = 0;
 	for (uint32 i = 0; i < install; i++)
 		neon_block_mark(entry, block + i);
 	LWLockRelease(lock);
 	if (install > 0)
 	{
-		note_use(neon_chunk_at(entry->db, entry->rel, block));
+		neon_note_use(neon_chunk_at(entry->db, entry->rel, block));
 		neon_count_cached(install);
 		neon_count(NEON_INSTALLS, 1);
 		neon_count(NEON_PAGES_INSTALLED, install);
@@ -286,31 +275,27 @@ neon_install(NeonMapEntry *entry, BlockNumber block, char *pages, uint32 count, 
 	return install;
 }
 
-/*
- * Read an absent block: fetch it, and install it together with the blocks behind
- * it that have arrived as well.  A single one is installed while the process waits
- * for another.  When the cache is full it stays absent.  False when another process
- * has installed, written or truncated it meanwhile.
- */
+/* Fetch the first of so many blocks.  False when another process has installed, written or truncated it meanwhile. */
 static bool
-read_absent(NeonMapEntry *entry, BlockNumber block, void *buffer)
+read_absent(NeonMapEntry *entry, BlockNumber block, void *buffer, int count)
 {
-	char	   *pages;
-	uint32		stamp;
-	uint32		count;
-	uint32		installed = 0;
+	const char *page;
 	bool		absent;
 
-	NEON_INTERRUPTIBLE(count = neon_fetch_run(entry, block, &pages, &stamp));
-	absent = neon_block_absent(entry, block);
-	if (count > 1)
-		installed = neon_install(entry, block, pages, count, stamp, &absent);
-	if (absent)
-		memcpy(buffer, pages, BLCKSZ);
-	if (absent && count == 1)
-		neon_fetched_page_read();
+	for (int i = 0; count > 1 && i < count && neon_block_absent(entry, block + i); i++)
+		if (!neon_request_ahead(entry, block + i, NEON_HINT))
+			break;
+	NEON_INTERRUPTIBLE(page = neon_fetch(entry, block));
+	if ((absent = neon_block_absent(entry, block)))
+		memcpy(buffer, page, BLCKSZ);
+	if (absent && neon_admit(entry, block))
+		neon_count_miss(entry, block, neon_keep_fetched(true));
 	else
-		neon_fetched_run_done(block, Max(installed, 1));	/* those that were not installed are still wanted */
+	{
+		neon_drop_fetched();
+		neon_count_miss(entry, block, 0);
+	}
+	NEON_INTERRUPTIBLE(neon_prewarm_catalogs(entry));
 	return absent;
 }
 
@@ -326,9 +311,10 @@ read_some(SMgrRelation reln, ForkNumber fork, BlockNumber block, void **buffers,
 	while (present < in_chunk(block, count) && !neon_block_absent(entry, block + present))
 		present++;
 	if (present == 0)
-		return read_absent(entry, block, *buffers);
+		return read_absent(entry, block, *buffers, count);
 	md_read(reln, fork, block, buffers, present);
-	note_use(chunk);
+	neon_count_hits(&NeonRelFileOf(reln), fork, block, present);
+	neon_note_use(chunk);
 	pg_read_barrier();
 	return __atomic_load_n(&chunk->stamp, __ATOMIC_SEQ_CST) == stamp ? present : 0;
 }
@@ -355,7 +341,7 @@ write_some(SMgrRelation reln, ForkNumber fork, BlockNumber block, const void **p
 	count = in_chunk(block, count);
 	if (neon_block_absent(entry, block))
 	{
-		if (is_base_image(entry, *pages) && neon_cache_is_short())
+		if (is_base_image(entry, *pages) && (!neon_cache_has_room() || neon_cache_is_short()))
 			return 1;			/* it can be fetched again */
 		neon_need_room(reln, count, TransactionIdIsValid(GetTopTransactionIdIfAny()));
 	}

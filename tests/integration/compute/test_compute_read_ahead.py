@@ -65,6 +65,7 @@ def test_pages_that_came_without_a_wait_are_kept(compute: Database) -> None:
     compute.query("create extension if not exists pg_prewarm")
     blocks = "select pg_prewarm('big', '{}', 'main', b, b) from generate_series(40, 300, 32) b"
     with compute.connect() as session:
+        session.execute("select pg_prewarm('big', 'read', 'main', 335, 335)")  # a session connects at its first miss
         session.execute(blocks.format("prefetch"))
         session.execute("select pg_prewarm('big', 'read', 'main', 1, 1)")  # answers come in order
         before = map_counters(compute)

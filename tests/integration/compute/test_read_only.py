@@ -88,6 +88,15 @@ def test_replicas_follow_their_branch_through_restarts_of_the_primary(whole, pro
     wait_until(lambda: metric(whole, one, "replica_lag_bytes") == metric(whole, one, "replica_lag_seconds") == 0, "no lag")
 
 
+def test_a_replica_prefetches(project):
+    project.query(f"create table t as {ROWS.format(30_000)}; create index on t (id); create index on t (hashint4(id)); analyze")
+    with psycopg.connect(Replica(project).uri) as session:
+        session.execute("set enable_seqscan = off; set enable_mergejoin = off; set enable_hashjoin = off")
+        for rows in ("t order by hashint4(id) limit 300", "generate_series(1, 200) g join t on id = g * 7919 % 30000"):
+            ((counts,),) = session.execute(f"explain (analyze, prefetch, format json) select n from {rows}").fetchone()
+            assert counts["Prefetch Hits"] > 100 and counts["Round Trips"] <= 30
+
+
 def test_transactions_that_are_open_at_the_start_of_a_replica(project):
     primary(project, "PATCH", body={"endpoint": {"settings": {"pg_settings": {"max_prepared_transactions": "2"}}}})
     project.query("create table t (what text)")

@@ -48,6 +48,32 @@ def fetched_pages(project):
     return services.http("GET", f"http://{project.host.address}:{int(port) + 1}/status")["figures"]["fetched_pages"]
 
 
+def test_a_standby_and_a_new_branch_fetch_what_a_running_primary_has_read(whole):
+    project = Served(whole, "hot", standby=False)
+    # The standby's own choice, the smallest relations, then has no room for the table.
+    settings = {"neon.hot_pages_interval": "1s", "effective_cache_size": "24MB"}
+    project.change(settings={"pg_settings": settings})
+    for table, rows in (("t", 80_000), ("a", 70_000), ("b", 70_000)):
+        project.query(f"create table {table} as select g as v, repeat('x', 200) from generate_series(1, {rows}) g")
+    project.query("vacuum")
+    project.change(settings={"pg_settings": settings | {"effective_cache_size": "8MB"}})
+    project.api("POST", f"{project.path}/endpoints/{project.endpoint_id}/restart")
+    project.change(standby=True, settings={"pg_settings": settings})
+    project.wait_until_watched()
+    (other,) = set(whole.hosts.values()) - {project.host}
+    ((path,),) = project.query("select pg_relation_filepath('t')")
+
+    def cached(endpoint, hosts):
+        return sum(file.stat().st_blocks * 512 for host in hosts for file in host.directory.glob(f"{endpoint}/{path}"))
+
+    wait_until(lambda: "prewarmed" in (other.directory / f"{project.endpoint_id}.log").read_text(), "the standby's start")
+    assert cached(project.endpoint_id, [other]) < 10e6
+    project.query(_SUMS)
+    wait_until(lambda: cached(project.endpoint_id, [other]) > 10e6, "the standby to follow the primary's reads")
+    project.query("select 1", branch := project.make_branch("child"))
+    wait_until(lambda: cached(project.endpoint(branch)["id"], whole.hosts.values()) > 10e6, "the branch's prewarming")
+
+
 def test_a_standby_is_promoted_with_its_cache_and_dead_sessions_end(whole):
     project = Served(whole, "standby", standby=False)
     project.query(_TABLES)

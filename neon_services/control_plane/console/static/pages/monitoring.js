@@ -4,7 +4,7 @@ import { endpointPicker } from "../lib/connection.js";
 import { h } from "../lib/dom.js";
 import { bytes, duration, number, percent } from "../lib/format.js";
 import { field, select } from "../lib/forms.js";
-import { empty, heading, poll, show } from "../lib/ui.js";
+import { empty, heading, poll, show, warning } from "../lib/ui.js";
 
 const FIGURES = {
   cpu_cores: { title: "CPU cores", format: number, least: 0.5, limit: "cpu_limit_cores" },
@@ -13,12 +13,25 @@ const FIGURES = {
   cache_hit_ratio: { title: "Shared buffer hit rate", format: percent, least: 1 },
   lag_bytes: { title: "WAL lag", format: bytes, least: 2 ** 20 },
 };
+// The week's history does not have these.
+const RECENT_FIGURES = {
+  local_cache_hit_ratio: { title: "Local cache hit rate", format: percent, least: 1 },
+  working_set_bytes: { title: "Working set", format: bytes, least: 2 ** 26 },
+};
 const RANGES = [
   ["1", "Last hour"],
   ["6", "Last 6 hours"],
   ["24", "Last 24 hours"],
   ["168", "Last 7 days"],
 ];
+
+/** Misses alone are no reason: a cache that is still filling has many. @param {Record<string, any>[]} samples */
+function cacheAdvice(samples) {
+  const short = samples.slice(-30).findLast((one) => one.working_set_bytes > one.cache_limit_bytes && (one.local_cache_hit_ratio ?? 1) < 0.9);
+  if (!short) return null;
+  const sizes = `The working set is ${bytes(short.working_set_bytes)}, and the local cache keeps ${bytes(short.cache_limit_bytes)}.`;
+  return warning(`${sizes} A larger cache would help if these pages are read repeatedly.`);
+}
 
 /** @param {import("../lib/context.js").Context} context */
 export default function monitoringPage(context) {
@@ -52,9 +65,10 @@ export default function monitoringPage(context) {
     const merged = interval > 10 && ": the mean of CPU and hit rate, and the peak of the others";
     return h(
       ".stack",
+      cacheAdvice(samples),
       h(
         ".columns",
-        Object.entries(FIGURES).map(([name, figure]) => chart(figure, points(name, figure.limit), span)),
+        Object.entries({ ...FIGURES, ...(hours === 1 && RECENT_FIGURES) }).map(([name, figure]) => chart(figure, points(name, figure.limit), span)),
       ),
       h(
         "p.muted",

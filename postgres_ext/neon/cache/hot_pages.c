@@ -1,0 +1,119 @@
+/*
+ * hot_pages.c
+ *		A running primary lists its hot pages in the WAL, for its standby, its branches and its successor.
+ *
+ * It does so only after its cache has changed, so an idle server writes no WAL.
+ */
+#include "cache/cache.h"
+
+#include "access/xlog.h"
+#include "access/xlog_internal.h"
+#include "access/xloginsert.h"
+#include "optimizer/optimizer.h"
+#include "postmaster/postmaster.h"
+#include "replication/message.h"
+#include "storage/buf_internals.h"
+#include "storage/fd.h"
+#include "utils/timestamp.h"
+
+#define RUNS_MAX		4096
+#define CHANGE_MIN		(8 * NEON_CHUNK_BLOCKS)
+#define PRESENT_MIN		(NEON_CHUNK_BLOCKS / 8) /* of a chunk with fewer, most would be fetched in vain */
+#define STAGED_FILE		NEON_HOT_FILE ".new"
+
+static int
+compare_place(const void *a, const void *b)
+{
+	const NeonCandidate *one = a,
+			   *other = b;
+	int			order = memcmp(&one->file, &other->file, sizeof(one->file));
+
+	return order != 0 ? order : one->first < other->first ? -1 : one->first > other->first;
+}
+
+/* The hottest pages are never read from their files.  Without a lock a tag may be torn, which only marks another chunk. */
+static void
+note_shared_buffers(void)
+{
+	for (int i = 0; i < NBuffers; i++)
+	{
+		BufferDesc *buffer = GetBufferDescriptor(i);
+
+		if (BUF_STATE_GET_USAGECOUNT(pg_atomic_read_u32(&buffer->state)) > 1)
+			neon_note_use(neon_chunk(&(NeonRelFile) {NeonBufferLocator(buffer->tag), NEON_NO_BACKEND}, buffer->tag.blockNum));
+	}
+}
+
+/* The most recently used chunks that fit into effective_cache_size; the number of runs. */
+static size_t
+list_runs(NeonHotRun *runs)
+{
+	size_t		count,
+				chosen = 0,
+				length = 0;
+	NeonCandidate *chunks = neon_list_chunks(&count);
+
+	for (size_t i = count; i-- > 0 && chosen < (size_t) effective_cache_size / NEON_CHUNK_BLOCKS;)
+		if (chunks[i].present >= PRESENT_MIN)
+			chunks[count - ++chosen] = chunks[i];
+	chunks += count - chosen;
+	qsort(chunks, chosen, sizeof(*chunks), compare_place);
+	for (NeonCandidate *chunk = chunks; chunk < chunks + chosen && length < RUNS_MAX; chunk++)
+	{
+		if (chunk == chunks || chunk->first != chunk[-1].first + NEON_CHUNK_BLOCKS ||
+			memcmp(&chunk->file, &chunk[-1].file, sizeof(chunk->file)) != 0)
+			runs[length++] = (NeonHotRun) {NeonSpcOid(chunk->file), NeonDbOid(chunk->file), NeonRelNumber(chunk->file), chunk->first, 0};
+		runs[length - 1].count += NEON_CHUNK_BLOCKS;
+	}
+	return length;
+}
+
+/* In the worker. */
+void
+neon_log_hot_pages(void)
+{
+	static TimestampTz listed_at = 0;
+	static int64 added_then = 0;
+	int64		added = neon_cached_blocks() + pg_atomic_read_u64(&neon_map->counters[NEON_PAGES_EVICTED]);
+	NeonHotRun *runs;
+	size_t		size;
+
+	if (neon_hot_pages_interval == 0 || RecoveryInProgress() || llabs(added - added_then) < CHANGE_MIN ||
+		!TimestampDifferenceExceeds(Max(listed_at, PgStartTime), GetCurrentTimestamp(), 1000 * neon_hot_pages_interval) ||
+		!neon_may_write_wal())
+		return;
+	listed_at = GetCurrentTimestamp();
+	added_then = added;
+	note_shared_buffers();
+	runs = palloc(RUNS_MAX * sizeof(*runs));
+	if ((size = list_runs(runs) * sizeof(*runs)) == 0)
+		return;
+	neon_begin_file_message(NEON_HOT_FILE, size);
+	XLogRegisterData((char *) runs, size);
+	XLogFlush(neon_end_file_message());
+	ereport(LOG, (errmsg("listed %zu runs of hot pages", size / sizeof(*runs))));
+}
+
+static void
+redo_message(XLogReaderState *record)
+{
+	const xl_logical_message *message = (const xl_logical_message *) XLogRecGetData(record);
+	FILE	   *file;
+	bool		ok;
+
+	logicalmsg_redo(record);
+	if (message->dbId != InvalidOid || strcmp(message->message, "neon-file:" NEON_HOT_FILE) != 0)
+		return;
+	file = AllocateFile(STAGED_FILE, PG_BINARY_W);
+	ok = file != NULL && fwrite(message->message + message->prefix_size, 1, message->message_size, file) == message->message_size;
+	if ((file != NULL && FreeFile(file) != 0) || !ok || rename(STAGED_FILE, NEON_HOT_FILE) != 0)
+		ereport(LOG, (errcode_for_file_access(), errmsg("could not write file \"%s\": %m", NEON_HOT_FILE)));
+}
+
+/* Only on a standby that waits for a failover, which listens nowhere.  A replica's own clients decide what it caches. */
+void
+neon_replay_hot_pages(void)
+{
+	if (neon_is_standby && ListenAddresses[0] == '\0')
+		RmgrTable[RM_LOGICALMSG_ID].rm_redo = redo_message;
+}

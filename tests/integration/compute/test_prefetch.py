@@ -1,0 +1,80 @@
+"""Reading rows early changes no answer, error, notice or lock. The oracle is the same statement without it."""
+
+import psycopg
+import pytest
+
+from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
+from tests.integration.compute.support import make as make
+
+pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
+
+SETUP = """
+create table t (id int primary key, name text unique, n int, pad text) with (fillfactor = 10);
+insert into t select g, md5(g::text), g % 50, repeat('x', 600) from generate_series(1, 8000) g;
+create index on t (n desc, id); create index with_posting_lists on t ((length(pad) + id / 4));
+create table k as select g, 0 as gone, nullif(g * 7919 % 8100, 7919) as i from generate_series(1, 300) g;
+alter table k drop gone, add later int default 7;
+create function loud(n int) returns int immutable language plpgsql as $$begin raise notice '%', n; return n; end$$;
+create domain checked as int check (loud(value) > 0)"""
+JOIN = "k join t on id = i"
+#: With whether it must save round trips.
+STATEMENTS = {
+    f"select g, later, name from {JOIN}": True,
+    "select k, id from k left join t on name = md5(i::text)": True,
+    "select g, name from k join t on n = i % 50 and id = i::int8": True,
+    "select g from k where not exists (select from t where id = i and pad <> '')": True,
+    f"select u.name from {JOIN} join t u on u.id = 8000 - t.id": True,
+    f"select (select sum(n) from {JOIN} where g % 3 = x) from generate_series(0, 2) x": False,
+    f"select (select min(n) from (select n from {JOIN} where g > x limit 40) y) from generate_series(0, 200, 90) x": False,
+    "select name from t where id = any (array(select i from k)) order by id desc": True,
+    f"select name from {JOIN} where 1 / (g - 60) < 5 limit 55": False,
+    f"select name from {JOIN} where 1 / (g - 60) < 5": True,
+    f"select sqrt(55 - g + 0 * n) from {JOIN} where 1 / (g - 60) < 5": True,
+    "select loud(g), sqrt(55 - g + 0 * n) from k join t on id = i + 1 / (g - 60)": True,
+    f"select loud(-n) from {JOIN} where loud(g) > 0": False,
+    f"select loud(-n) from {JOIN} where cardinality(('{{' || g || '}}')::checked[]) > 0": False,
+    "insert into t select -g, md5('n' || g), 0, to_timestamp(g) from k"
+    " returning pad, set_config('timezone', (id % 9)::text, true)": False,
+    "select g, count(pad) from k join t on length(pad) + id / 4 = i group by 1 order by 1": False,
+    "select name from k join t on id = loud(i)": False,
+    f"select name from {JOIN} for update limit 40": False,
+    "update t set n = -g from k where id = i returning g, name": True,
+    "insert into t select i, g, g from k where i > 0 on conflict (id) do update set n = -1 returning name": True,
+    "insert into t select case g when 55 then 1 else -g end, md5('n' || g), 1 / (g - 60) from k": False,
+    f"declare c scroll cursor for select name from {JOIN}; move all c; move backward 90 c; fetch 9 c": False,
+}
+
+
+def outcome(compute, statement, prefetch):
+    """What a client can see, and the round trips."""
+    with compute.connect() as session, session.transaction(force_rollback=True):
+        seen = []
+        session.add_notice_handler(lambda notice: seen.append(notice.message_primary))
+        session.execute(f"set neon.prefetch = {prefetch}; set join_collapse_limit = 1")
+        before = read_cache_state(compute.pgdata / MAP_FILE).round_trips
+        try:
+            cursor = session.execute(statement)
+            while cursor.nextset():
+                pass
+            seen.append(cursor.fetchall())
+        except (psycopg.DataError, psycopg.IntegrityError) as error:
+            seen.append(str(error))
+        trips = read_cache_state(compute.pgdata / MAP_FILE).round_trips - before
+        if "for update" in statement:
+            seen.append(session.execute("select count(*) from t where xmax = pg_current_xact_id()::xid").fetchall())
+    return seen, trips
+
+
+def test_nothing_changes_but_the_round_trips(make):
+    plans = {f"enable_{kind}": "off" for kind in ("hashjoin", "mergejoin", "bitmapscan", "material")}
+    compute = make(jit="off", max_parallel_workers_per_gather="0", **plans)
+    compute.query(SETUP)
+    compute.query("vacuum analyze")
+    differences = {}
+    for statement, saves in STATEMENTS.items():
+        compute.kill_everything()
+        compute.start()
+        (ours, trips), (expected, _) = (outcome(compute, statement, prefetch) for prefetch in ("on", "off"))
+        if ours != expected or (saves and trips > 60):
+            differences[statement] = trips, str(ours)[-200:], str(expected)[-200:]
+    assert differences == {}
