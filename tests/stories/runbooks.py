@@ -300,11 +300,23 @@ def follow_and_cut_over(cluster: Cluster) -> None:
     expect(str(cluster.ask("SELECT string_agg(w, '' ORDER BY w) FROM words")), "aBd")
 
 
+def follow_a_part(cluster: Cluster) -> None:
+    """Neither excluded table has a key, so the source would be refused with them."""
+    on = partial(_on_one, cluster)
+    on("pg_conftool 15 old set wal_level logical && pg_ctlcluster 15 old start")
+    on("psql -p 5440 shop -c 'CREATE TABLE kept (n int PRIMARY KEY); CREATE SCHEMA logs CREATE TABLE lines ()'", "postgres")
+    move_in = documented("ansible-playbook playbooks/import.yml", {"old-server": "127.0.0.1", "shop": "part"})
+    move_in += " -e import_follow=logical -e import_dbname=shop -e import_exclude_schemas=logs"
+    cluster.operate(move_in, fails_with="public.words")
+    expect(cluster.operate(f"{move_in} -e import_exclude_tables=public.words"), "The branch main follows 127.0.0.1")
+
+
 def transfer() -> None:
     with Cluster("transfer", {}) as cluster:
         deploy_on_one_host(cluster)
         import_and_export(cluster)
         follow_and_cut_over(cluster)
+        follow_a_part(cluster)
 
 
 def first_cluster() -> None:
