@@ -82,4 +82,5 @@ def open_store(table: dict[str, Any]) -> Threaded:
         endpoint=table.get("endpoint"),
         concurrency=min(int(table.get("concurrency_limit", 16)), 100),
         profile=table.get("profile"),
+        range_readers=0 if "concurrency_limit" in table else 64,
     )

@@ -134,6 +134,7 @@ class ControlLog:
         self._deciding: asyncio.Task[None] | None = None
         self._pruning: asyncio.Task[None] | None = None
         self._reads_begun = self._last_read = 0
+        self._had_patch = False  # the last batch of decisions
         self.number = 0  # of the last entry that is in the state
         self._last_id = ""  # of that entry
         self.recent: deque[tuple[int, Document]] = deque(maxlen=SNAPSHOT_EVERY)  #: the last entries, for log_repair.py
@@ -222,7 +223,9 @@ class ControlLog:
     async def _commit(self, batch: list[Decision]) -> bool:
         """False if another control plane was faster."""
         # Side by side, to save a round trip. Entries that the read brings name their predecessor, which continues the proof.
-        read, is_same_log = await asyncio.gather(self.read(), self._is_same_log(), return_exceptions=True)
+        # A check of the store is billed as a write, so it runs early only while decisions do change something.
+        early = [self._check_conditions(self.number + 1)] if self.storage.may_ignore_conditions and self._had_patch else []
+        read, is_same_log, *checked = await asyncio.gather(self.read(), self._is_same_log(), *early, return_exceptions=True)
         if isinstance(read, BaseException):
             raise read
         state, number, last_id = self.state, self.number, self._last_id
@@ -230,12 +233,13 @@ class ControlLog:
             what, patch = apply_batch(batch, self._document, state, partial(setattr, self, "state"))
         finally:
             self.state = state
+        self._had_patch = bool(patch)
         if not patch:
             return True
         entry = {"id": str(uuid.uuid4()), "after": last_id, "at": self._now(), "by": self._writer, "what": what, "patch": patch}
         if is_same_log is not True and not await self._is_same_log():  # the first look may have been for a pruned entry
             raise self._another_log()
-        return self.number == number and await self._write(number + 1, entry)
+        return self.number == number and await self._write(number + 1, entry, is_checked=checked == [None])
 
     async def _read_on(self) -> None:
         began_at = self._now()
@@ -291,13 +295,15 @@ class ControlLog:
     async def _entry(self, number: int) -> Document:
         return decode_object(entry_key(number), await self.storage.get(entry_key(number)))
 
-    async def _write(self, number: int, entry: Document) -> bool:
+    async def _write(self, number: int, entry: Document, *, is_checked: bool = False) -> bool:
         """Whether this is now entry ``number``. Raises Undecided, whose text goes to all clients of the batch."""
         key, content = entry_key(number), encode_object(entry)
         deadline = time.monotonic() + _WRITE_PATIENCE_S
         while True:
             try:
-                await self._check_conditions(number)
+                if not is_checked:
+                    await self._check_conditions(number)
+                is_checked = False
                 if await self.storage.put_new(key, content):
                     break
                 # a try whose answer was lost may have created it

@@ -58,8 +58,9 @@ class S3Storage(Threaded):
         endpoint: str | None = None,
         concurrency: int = 16,
         profile: str | None = None,
+        range_readers: int = 0,
     ) -> None:
-        super().__init__(concurrency)
+        super().__init__(concurrency, range_readers)
         import boto3
         import botocore.session
         from botocore.config import Config
@@ -84,7 +85,7 @@ class S3Storage(Threaded):
             endpoint_url=endpoint,
             verify=chosen_ca or ssl.get_default_verify_paths().cafile,
             config=Config(
-                max_pool_connections=6 * concurrency,  # half are uploads, of which boto3 sends ten parts at once
+                max_pool_connections=6 * concurrency + range_readers,  # boto3 sends ten parts of an upload at once
                 retries={"max_attempts": 3, "mode": "standard"},
                 connect_timeout=5,
                 read_timeout=30,

@@ -12,12 +12,15 @@ from neon_services.ground.storage.interface import RemoteStorage
 from neon_services.ground.storage.marker import PlainGuard
 
 T = TypeVar("T")
+_RANGE_BYTES_MAX = 2 << 20
 
 
 class Threaded(RemoteStorage):
-    def __init__(self, concurrency: int) -> None:
+    def __init__(self, concurrency: int, range_readers: int = 0) -> None:
+        """``range_readers`` are further threads for reads of ranges, of which one query can need hundreds at once."""
         writers = max(1, concurrency // 2)
         self._readers = ThreadPoolExecutor(max(1, concurrency - writers), thread_name_prefix="remote-storage-reads")
+        self._range_readers = ThreadPoolExecutor(range_readers, "remote-storage-ranges") if range_readers else self._readers
         self._writers = ThreadPoolExecutor(writers, thread_name_prefix="remote-storage-writes")
         self._deleters = ThreadPoolExecutor(max(1, writers // 2), thread_name_prefix="remote-storage-deletions")
         self._calls: set[Future[Any]] = set()
@@ -45,7 +48,9 @@ class Threaded(RemoteStorage):
         return result
 
     async def get(self, key: str, start: int = 0, end: int | None = None) -> bytes:
-        return await self._read(self._load, key, start, end)
+        if end is None or end - start > _RANGE_BYTES_MAX:
+            return await self._read(self._load, key, start, end)
+        return await asyncio.wrap_future(self._start(self._range_readers, self._reading, self._load, key, start, end))
 
     async def get_file(self, key: str, path: Path) -> None:
         content = await self.get(key)
@@ -74,5 +79,5 @@ class Threaded(RemoteStorage):
         return any(call.running() for call in tuple(self._calls))
 
     async def close(self) -> None:
-        for threads in (self._readers, self._writers, self._deleters):
+        for threads in (self._readers, self._range_readers, self._writers, self._deleters):
             threads.shutdown(wait=False, cancel_futures=True)
