@@ -183,7 +183,8 @@ extern bool neon_pagestream_connected(void);
 extern bool neon_pagestream_connect(void);
 extern void neon_pagestream_disconnect(void);
 extern bool neon_pagestream_request(uint64 request_id, const NeonMapEntry *entry, BlockNumber block);
-extern bool neon_pagestream_request_at(const NeonRelFile *file, BlockNumber block, XLogRecPtr lsn, XLogRecPtr changed_lsn);
+extern bool neon_pagestream_fetch_at(const NeonRelFile *file, BlockNumber block, XLogRecPtr lsn, XLogRecPtr changed_lsn,
+									 int timeout_ms, NeonPageResponse *response);
 extern bool neon_pagestream_request_xact(uint32 segment);
 extern bool neon_pagestream_lease(XLogRecPtr lsn);
 extern bool neon_pagestream_flush(void);

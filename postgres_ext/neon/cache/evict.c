@@ -238,6 +238,9 @@ carry_out(Choice *choice, int fd, const Candidate *chunk, NeonMapEntry *entry, B
 			count++;
 		}
 	__atomic_fetch_add(&state->stamp, 1, __ATOMIC_SEQ_CST);
+	/* one call for a sparse chunk, and not one for each page */
+	for (int i = 0; count > 0 && i < NEON_CHUNK_BLOCKS; i++)
+		choice->holes[i] |= neon_block_absent(entry, chunk->first + i);
 	punch(fd, chunk->first, choice->holes);
 	return count;
 }

@@ -11,11 +11,14 @@
 #include "access/xloginsert.h"
 #include "access/xlogrecovery.h"
 #include "catalog/pg_control.h"
+#include "catalog/pg_database_d.h"
+#include "catalog/pg_tablespace_d.h"
 #include "miscadmin.h"
 #include "replication/syncrep.h"
 #include "replication/walsender_private.h"
 
 #define POLL_MS			5
+#define CONFIRM_MS		1000
 #define LEASE_RETRY_MS	1000
 
 static void
@@ -23,6 +26,16 @@ pause_briefly(void)
 {
 	neon_wait_on_latch(POLL_MS, NEON_WAIT_HORIZON);
 	CHECK_FOR_INTERRUPTS();
+}
+
+/* Without commits, its feedback takes up to a second, for which writers may be waiting.  A block beyond the end costs it no read. */
+static bool
+pageserver_confirms(XLogRecPtr lsn)
+{
+	NeonRelFile any = {{GLOBALTABLESPACE_OID, InvalidOid, DatabaseRelationId}, NEON_NO_BACKEND};
+	NeonPageResponse response;
+
+	return neon_pagestream_fetch_at(&any, MaxBlockNumber, lsn, lsn, CONFIRM_MS, &response) && response.error == NULL;
 }
 
 /* The end of a new record, when pageservers have received it: reads at an LSN that they lack would wait. */
@@ -36,9 +49,11 @@ received_end_of_wal(void)
 	XLogRegisterData((char *) &nothing, sizeof(nothing));
 	lsn = XLogInsert(RM_XLOG_ID, XLOG_NOOP);
 	XLogFlush(lsn);
-	while (((volatile WalSndCtlData *) WalSndCtl)->lsn[SYNC_REP_WAIT_APPLY] < lsn)
+	while (!neon_is_committed(lsn))
 		pause_briefly();
-	NeonEnsure(neon_is_committed(lsn));
+	if (!pageserver_confirms(lsn))
+		while (((volatile WalSndCtlData *) WalSndCtl)->lsn[SYNC_REP_WAIT_APPLY] < lsn)
+			pause_briefly();
 	return lsn;
 }
 

@@ -22,6 +22,7 @@
 #include "utils/timestamp.h"
 
 #define CONNECT_TIMEOUT_MS	10000
+#define POLL_MS				200
 #define TAG_GETPAGE			2
 #define TAG_PAGE			102
 #define TAG_ERROR			103
@@ -336,15 +337,6 @@ neon_pagestream_request(uint64 request_id, const NeonMapEntry *entry, BlockNumbe
 	return request_page(request_id, entry, block, horizon, horizon);
 }
 
-/* The same at another LSN, for a block of a main fork that has not changed since changed_lsn. */
-bool
-neon_pagestream_request_at(const NeonRelFile *file, BlockNumber block, XLogRecPtr lsn, XLogRecPtr changed_lsn)
-{
-	NeonMapEntry fork = {.spc = NeonSpcOid(*file),.db = NeonDbOid(*file),.rel = NeonRelNumber(*file),.fork = MAIN_FORKNUM};
-
-	return request_page(0, &fork, block, lsn, changed_lsn);
-}
-
 /* The same for a segment of pg_xact, as of the horizon. */
 bool
 neon_pagestream_request_xact(uint32 segment)
@@ -475,4 +467,26 @@ neon_pagestream_wait(long timeout_ms)
 			neon_pagestream_flush();
 	}
 	CHECK_FOR_INTERRUPTS();
+}
+
+/*
+ * Get a block of a main fork at another LSN than the horizon, once the pageserver has the WAL up to changed_lsn.
+ * False, and disconnected, without an answer in time.
+ */
+bool
+neon_pagestream_fetch_at(const NeonRelFile *file, BlockNumber block, XLogRecPtr lsn, XLogRecPtr changed_lsn, int timeout_ms,
+						 NeonPageResponse *response)
+{
+	NeonMapEntry fork = {.spc = NeonSpcOid(*file),.db = NeonDbOid(*file),.rel = NeonRelNumber(*file),.fork = MAIN_FORKNUM};
+	TimestampTz deadline = TimestampTzPlusMilliseconds(GetCurrentTimestamp(), timeout_ms);
+	NeonReceived what = NEON_RECEIVED_BROKEN;
+
+	neon_abandon_prefetches();
+	if ((streaming || neon_pagestream_connect()) && request_page(0, &fork, block, lsn, changed_lsn) && neon_pagestream_flush())
+		while ((what = neon_pagestream_receive(response)) == NEON_RECEIVED_NOTHING && !ShutdownRequestPending &&
+			   GetCurrentTimestamp() < deadline)
+			neon_pagestream_wait(POLL_MS);
+	if (what != NEON_RECEIVED_RESPONSE)
+		neon_pagestream_disconnect();
+	return what == NEON_RECEIVED_RESPONSE;
 }

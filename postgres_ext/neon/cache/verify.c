@@ -127,23 +127,6 @@ report(const Sample *wrong, const char *detail)
 			 errhint("Eviction has stopped. Dump the database before this compute restarts: see docs/operate/verification.md.")));
 }
 
-/* False when the pageserver gives no answer, which readers report. */
-static bool
-fetch(NeonPageResponse *response)
-{
-	TimestampTz deadline = TimestampTzPlusMilliseconds(GetCurrentTimestamp(), ANSWER_TIMEOUT_MS);
-	NeonReceived received = NEON_RECEIVED_BROKEN;
-
-	if ((neon_pagestream_connected() || neon_pagestream_connect()) &&
-		neon_pagestream_request_at(&sample.file, sample.block, sample.lsn, PageGetLSN(sample.page.data)) && neon_pagestream_flush())
-		while ((received = neon_pagestream_receive(response)) == NEON_RECEIVED_NOTHING && !ShutdownRequestPending &&
-			   GetCurrentTimestamp() < deadline)
-			neon_pagestream_wait(POLL_MS);
-	if (received != NEON_RECEIVED_RESPONSE)
-		neon_pagestream_disconnect();
-	return received == NEON_RECEIVED_RESPONSE;
-}
-
 static void
 compare(const NeonPageResponse *response)
 {
@@ -207,7 +190,8 @@ step(TimestampTz now)
 	take_sample();
 	if (sample.lsn == 0 || sample.lsn > received_lsn() || !neon_is_committed(sample.lsn))
 		return neon_verify_interval;
-	if (fetch(&response))
+	/* readers report a pageserver that gives no answer */
+	if (neon_pagestream_fetch_at(&sample.file, sample.block, sample.lsn, PageGetLSN(sample.page.data), ANSWER_TIMEOUT_MS, &response))
 		compare(&response);
 	sample.lsn = 0;
 	/* a long history or a read from the bucket uses up the budget of many pages */
