@@ -28,6 +28,9 @@ extern size_t ZSTD_compressCCtx(ZSTD_CCtx *context, void *out, size_t room, cons
 /* Huffman coding saves little on a block that shrinks so many times.  On text it saves a quarter to a half, in the same time. */
 #define SHRINKS 10
 #define SHRINKS_IF_FAST 4
+/* It also doubles the time of each read, so it has to save more than this part.  Some blocks are compressed both ways to see. */
+#define SAVED_PART 8
+#define SAMPLE_EVERY 32
 
 static _Thread_local ZSTD_DCtx *context;
 static _Thread_local uint8_t *scratch;
@@ -106,6 +109,15 @@ neon_copy_values(const struct neon_value *values, size_t count)
 	return count;
 }
 
+static bool
+huffman_pays(ZSTD_CCtx *packer, const uint8_t *data, size_t raw, size_t with_it)
+{
+	uint8_t    *out = scratch_of(raw);
+	size_t		without = out ? ZSTD_compressCCtx(packer, out, raw, data, raw, FAST_LEVEL) : SIZE_MAX;
+
+	return with_it < without - without / SAVED_PART;
+}
+
 /*
  * Compress consecutive blocks, whose raw lengths are given, and fill in their stored lengths; how many bytes that makes.
  * A block that has a stored length already begins with its stored bytes, which are copied.
@@ -116,16 +128,25 @@ size_t
 neon_pack_blocks(const uint8_t *data, struct neon_block *blocks, size_t count, bool fast, uint8_t *out)
 {
 	ZSTD_CCtx  *packer = ZSTD_createCCtx();
-	size_t		used = 0;
+	size_t		used = 0,
+				candidates = 0;
+	bool		pays = true;
 
 	for (struct neon_block *block = blocks; block < blocks + count; data += block->raw, used += block->stored, block++)
 	{
 		size_t		stored = SIZE_MAX;	/* error codes are huge numbers, too */
 		uint32_t	shrinks = fast && block->raw != PAGE_BYTES ? SHRINKS_IF_FAST : SHRINKS;
-		int			level = block > blocks && block[-1].stored < block[-1].raw / shrinks ? FAST_LEVEL : COMPRESSION_LEVEL;
 
 		if (block->stored == 0 && packer != NULL)
-			stored = ZSTD_compressCCtx(packer, out + used, block->raw, data, block->raw, level);
+		{
+			bool		is_candidate = block == blocks || block[-1].stored >= block[-1].raw / shrinks;
+			bool		is_sample = is_candidate && candidates++ % SAMPLE_EVERY == 1;
+
+			stored = ZSTD_compressCCtx(packer, out + used, block->raw, data, block->raw,
+									   is_sample || (is_candidate && pays) ? COMPRESSION_LEVEL : FAST_LEVEL);
+			if (is_sample)
+				pays = stored >= block->raw || huffman_pays(packer, data, block->raw, stored);
+		}
 		if (stored < block->raw)
 			block->stored = (uint32_t) stored;
 		else

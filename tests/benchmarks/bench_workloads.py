@@ -88,13 +88,13 @@ def bounded(stock, megabytes):
         group.rmdir()
 
 
-def compare(title, compute, stock, chosen, pairs):
-    """The ratios, by workload. Queries get no warm-up: each finds the cache as the one before has left it."""
+def compare(title, compute, stock, chosen, pairs, is_cached=False):
+    """With a small cache a query runs once, and finds the cache as the one before has left it."""
     print(f"{title}: ratio, our rate, stock's rate, and our pages and round trips in one run", flush=True)
     ratios = {}
     for name, work in chosen.items():
-        sides, turns = (compute.connstr, stock.uri), 1 if name.startswith("Q") else pairs
-        for side in sides if turns > 1 else ():
+        sides, turns = (compute.connstr, stock.uri), 1 if name.startswith("Q") and not is_cached else pairs
+        for side in () if name.startswith("Q") else sides:
             work(side)
         before = read_cache_state(compute.pgdata / MAP_FILE)
         runs = [[work(side) for side in sides[::step]][::step] for step in ((-1) ** turn for turn in range(turns))]
@@ -145,7 +145,7 @@ def main():
             server.query("checkpoint")
         checkpoint(compute, "compact=true")  # what would otherwise run beside the first workloads
         against = partial(compare, stock=stock, chosen=workloads(cluster.major, options), pairs=options.pairs)
-        against("all cached", compute)
+        against("all cached", compute, is_cached=True)
         against("small cache", small_compute(cluster, "near", options.size))
         against("small cache and 0.5 ms", small_compute(cluster, "far", options.size, _ROUND_TRIP_S))
         if not Path("/sys/fs/cgroup/memory").is_dir():

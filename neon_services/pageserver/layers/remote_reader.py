@@ -25,6 +25,7 @@ from neon_services.pageserver.layers.reader import LayerFile
 _TAIL_MIN = 64 * 1024
 _TAIL_SHARE = 256  # the directory of a large layer, and the index of an image, are rarely longer than this part of it
 _IMAGE_ROW_BYTES = 6  # in its compressed index; consecutive pages take a little over 4
+_OVERLAPPING_PER_WAIT = 8  # concurrent requests cost CPU time, but no round trips of their own
 _REQUEST_BYTES_MAX = 1 << 20  # several requests at once are faster than a long one
 
 
@@ -42,6 +43,7 @@ class RemoteLayerFile(LayerFile):
         self._gap_bytes = 0
         self._ahead: ReadAhead | None = None
         self.requests = 0  #: that reads have waited for
+        self._overlapping = 0  # of those: sent together with another one
         self.received_bytes = 0  #: by those
 
     @classmethod
@@ -81,7 +83,8 @@ class RemoteLayerFile(LayerFile):
 
     def spent_bytes(self, request_bytes: int) -> int:
         """How much could have been downloaded in the time that reads have waited."""
-        return self.received_bytes + self.requests * request_bytes + (0 if self._ahead is None else self._ahead.served_bytes)
+        waits = self.requests - self._overlapping + self._overlapping // _OVERLAPPING_PER_WAIT
+        return self.received_bytes + waits * request_bytes + (0 if self._ahead is None else self._ahead.served_bytes)
 
     async def stored_blocks(self, kind: int, numbers: list[int], threads: Executor) -> list[bytes | memoryview]:
         try:
@@ -101,7 +104,10 @@ class RemoteLayerFile(LayerFile):
                 first = last + 1
 
     async def _read_all(self, places: list[tuple[int, int]], threads: Executor) -> list[bytes | bytearray]:
-        return list(await asyncio.gather(*(self._read_range(start, start + size) for start, size in places)))
+        before = self.requests
+        contents = await asyncio.gather(*(self._read_range(start, start + size) for start, size in places))
+        self._overlapping = min(self.requests, self._overlapping + max(0, min(self.requests - before, len(places)) - 1))
+        return list(contents)
 
     async def _read_range(self, start: int, end: int) -> bytes:
         if self._ahead is None or (content := await self._ahead.read(start, end)) is None:

@@ -21,3 +21,10 @@ def test_blocks_of_both_levels_unpack():
     packed = pack_blocks(b"".join(blocks), np.full(BLOCKS, BLOCK_BYTES), fast=True)
     assert [zstandard.decompress(frame) for frame in np.split(packed.content, np.cumsum(packed.stored)[:-1])] == blocks
     assert packed.stored.tolist() != pack_blocks(b"".join(blocks), np.full(BLOCKS, BLOCK_BYTES)).stored.tolist()
+
+
+def test_pages_on_which_huffman_coding_saves_little_are_stored_without_it():
+    rng = random.Random(1)
+    blocks = [bytes(rng.choices(range(170), k=4000)).ljust(BLOCK_BYTES) for _ in range(BLOCKS)]
+    stored = pack_blocks(b"".join(blocks), np.full(BLOCKS, BLOCK_BYTES)).stored
+    assert stored[1] < 4000 < np.median(stored) < 1.15 * stored[1]
