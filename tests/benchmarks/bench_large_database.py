@@ -181,6 +181,7 @@ def large(gigabytes):
             for _ in range(gigabytes):
                 compute.query(_UPDATE.format(f"1 + (random() * {rows - 1})::int8", _ROWS_PER_GB // 50))
         reads(compute, store)
+        cluster.pageserver.kill()  # before its bucket goes
 
 
 def main():

@@ -66,6 +66,7 @@ class S3Storage(Threaded):
         from botocore.config import Config
 
         from neon_services.ground.s3_credentials import ProcessProvider
+        from neon_services.ground.storage.s3_ranges import RangeReader
 
         session = botocore.session.Session(profile=profile)
         if profile is not None and profile not in session.available_profiles:
@@ -75,6 +76,7 @@ class S3Storage(Threaded):
         session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=_parse_timestamp)
         # left to itself botocore trusts a list of its own, which lacks the CAs that were installed on this host
         chosen_ca = session.get_config_variable("ca_bundle") or os.environ.get("REQUESTS_CA_BUNDLE")
+        ca_file = chosen_ca or ssl.get_default_verify_paths().cafile
 
         self._bucket = bucket
         self._prefix = prefix.strip("/") + "/" if prefix.strip("/") else ""
@@ -83,7 +85,7 @@ class S3Storage(Threaded):
             "s3",
             region_name=region,
             endpoint_url=endpoint,
-            verify=chosen_ca or ssl.get_default_verify_paths().cafile,
+            verify=ca_file,
             config=Config(
                 max_pool_connections=6 * concurrency + range_readers,  # boto3 sends ten parts of an upload at once
                 retries={"max_attempts": 3, "mode": "standard"},
@@ -94,6 +96,7 @@ class S3Storage(Threaded):
                 s3={"addressing_style": "path"} if endpoint else {},
             ),
         )
+        self._ranges = RangeReader(session, self._client, bucket, ca_file)
         self._client.meta.events.register("before-send.s3", self._before_attempt)
         for operation in ("PutObject", "UploadPart", "DeleteObjects"):  # a bucket with Object Lock demands it of uploads
             self._client.meta.events.register(f"before-call.s3.{operation}", _add_content_md5)
@@ -167,6 +170,8 @@ class S3Storage(Threaded):
 
     def _load(self, key: str, start: int = 0, end: int | None = None) -> bytes:
         def load() -> bytes:
+            if end is not None and (content := self._ranges.read(self._prefix + key, start, end)) is not None:
+                return content
             extra = {} if start == 0 and end is None else {"Range": f"bytes={start}-{'' if end is None else end - 1}"}
             try:
                 return self._client.get_object(Bucket=self._bucket, Key=self._prefix + key, **extra)["Body"].read()
