@@ -43,6 +43,19 @@ def test_a_week_is_drawn_with_its_limits_while_the_endpoint_is_suspended(tab, si
     assert project.api("GET", project.endpoint)["endpoint"]["current_state"] == "idle"
 
 
+@pytest.mark.parametrize(("working_set_mb", "warnings"), [(500, 1), (50, 0)])
+def test_a_larger_cache_is_advised_only_if_the_working_set_does_not_fit(tab, project, working_set_mb, warnings):
+    def with_misses(route):
+        now = time.strftime("%FT%TZ", time.gmtime())
+        sample = {"local_cache_hit_ratio": 0.5, "working_set_bytes": working_set_mb << 20, "cache_limit_bytes": 64 << 20}
+        route.fulfill(json=route.fetch().json() | {"samples": [sample | {"timestamp": now}]})
+
+    tab.page.route("**/endpoints/*/metrics*", with_misses)
+    tab.open(f"{project.path}/monitoring")
+    expect(tab.page.get_by_role("img", name="Local cache hit rate: at most 50")).to_be_visible()
+    expect(tab.main.get_by_text("A larger cache would help")).to_have_count(warnings)
+
+
 def test_a_blocked_query_is_shown_below_its_blocker_and_both_are_stopped(tab, project):
     project.sql("CREATE TABLE contested AS SELECT 1 AS i")
     tab.open(f"{project.path}/activity")

@@ -77,6 +77,7 @@ def _on_conda(major: int, *more: Part) -> Shard:
     parts = [
         Part(f"quick-{major}", 3, f"{run} {_SHORT_DIFFERENTIAL}"),
         Part(f"suites-{major}", 6, f"{run} tests.suites"),
+        Part(f"prefetch-{major}", 4, f"{run} {_PREFETCH}"),
         Part(f"history-{major}", 14, f"{run} tests.history"),
         Part(f"differential-{major}", 12, f"{run} tests.differential --shrink 0"),
         Part(f"follow-{major}", 14, f"{run} {_FOLLOWING}"),
@@ -99,6 +100,7 @@ _SHORT_DIFFERENTIAL = "tests.differential --seed ${NEON_SEED:-3} --steps 60 --re
 _FOLLOWING = "pytest -q " + " ".join(
     f"tests/integration/follow/test_{name}.py" for name in ("regression", "logical_regression", "equality")
 )
+_PREFETCH = "pytest -q tests/integration/compute/test_prefetch.py tests/integration/compute/test_round_trips.py"
 _LOGICAL = "logical logical_regression providers"
 _FEW_SCHEDULES = "python -m simulation --schedules 1000 --first 100; python -m simulation.failover --first 512 --schedules 10"
 _MORE_SCHEDULES = "NEON_SIM_SEEDS=3000 pytest -q " + " ".join(
@@ -147,7 +149,11 @@ SHARDS = {
     "computes": Shard(
         f"{_COMMON} compute/ compute_host/ walproposer/ postgres_ext/neon/ pageserver/page_service/"
         " tests/integration/compute/ tests/fuzz/page_mask",
-        _split("compute", (5, 16), "compute_eviction restarts"),
+        [
+            _split("compute", (5, 0), "compute_eviction restarts")[0],
+            _split("compute", (0, 16), "compute_eviction restarts prefetch round_trips")[1],
+            Part("prefetch", 4, _PREFETCH),
+        ],
     ),
     "connections": Shard(
         "compute_agent/ compute_host/ proxy/ neon_native/proxy/ compute/node/ control_plane/reconcile/ control_plane/nodes/"
@@ -240,6 +246,7 @@ SHARDS = {
             Part("suites-other-major", 12, "python -m tests.suites --other-release"),
             Part("history-other-major", 16, "python -m tests.history --other-release"),
             Part("processes-other-major", 26, f"{_MAKE} test-other-major"),
+            Part("prefetch-17", 4, f"python -m tests.majors 17 {_PREFETCH}"),
             Part("follow-17", 14, f"python -m tests.majors 17 {_FOLLOWING}"),
             Part("applications-17", 8, "python -m tests.majors 17 tests.applications pytest -q tests/applications"),
             Part("pgvector", 5, "python -m tests.majors 17 pytest -q tests/pgvector"),

@@ -66,6 +66,12 @@ async def add_key(control, name):
     await control.decide(name, lambda state: state.api_keys.update({name: ApiKey(name, "", 0)}), alone=True)
 
 
+async def test_it_accepts_the_signature_of_a_range_request_without_the_client(bucket):
+    await (storage := bucket.open()).put(key := "a b/ü+%~", b"content")
+    storage._client.get_object = None
+    assert await storage.get(key, 1, 4) == b"ont"
+
+
 async def test_it_passes_the_checks_of_a_deployment(bucket):
     settings = {"endpoint": bucket.url, "region": "us-east-1", "bucket": bucket.name, "prefix": "production"}
     assert examine(settings | {"access_key": servers.KEY, "secret_key": servers.KEY}) is None

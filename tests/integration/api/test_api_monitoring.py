@@ -156,6 +156,7 @@ def test_metrics_show_the_load_and_do_not_keep_the_endpoint_awake(whole, new_pro
         wait_for_sample("the load", lambda one: one["connections"] == 2 and one["cache_hit_ratio"] > 0.5)
         wait_until(lambda: sum(one["cpu_cores"] for one in samples()) >= 0.2, "the CPU time", 30)
         assert 20 << 20 < samples()[-1]["memory_bytes"] < 1 << 30
+        assert 0 < samples()[-1]["working_set_bytes"] < samples()[-1]["cache_limit_bytes"]
         assert samples()[-1]["connections_limit"] == int(session.execute("show max_connections").fetchone()[0])
         assert samples()[-1]["cpu_limit_cores"] == project.endpoint()["autoscaling_limit_max_cu"]
         session.execute("insert into t select * from t limit 1")
