@@ -5,6 +5,10 @@ Run as root: ``python -m tests.benchmarks.bench_workloads [--size 1] [--seconds 
 At size 1 each workload has 330 MB, and shared buffers and the small cache have 64 MB each. A figure is our rate divided by
 stock's. Stock reads from the kernel's cache, except in the last column: there a memory cgroup leaves it as much as our small
 cache, plus 64 MB for its processes, and the rest comes from the disk. The pageserver's memory is not bounded.
+
+What limits the small cache, by perf: in TPC-H the pageserver shares the two CPUs, and mostly decompresses pages. In pgbench
+nearly each transaction misses one page, whose round trip costs as much CPU time as the transaction, half of it in the kernel.
+Q20's correlated subquery is not batched, so it suffers most from a network.
 """
 
 import argparse

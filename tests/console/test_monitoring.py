@@ -48,7 +48,7 @@ def test_a_larger_cache_is_advised_only_if_the_working_set_does_not_fit(tab, pro
     def with_misses(route):
         now = time.strftime("%FT%TZ", time.gmtime())
         sample = {"local_cache_hit_ratio": 0.5, "working_set_bytes": working_set_mb << 20, "cache_limit_bytes": 64 << 20}
-        route.fulfill(json=route.fetch().json() | {"samples": [sample | {"timestamp": now}]})
+        route.fulfill(json=route.fetch().json() | {"samples": [sample | {"time": now}]})
 
     tab.page.route("**/endpoints/*/metrics*", with_misses)
     tab.open(f"{project.path}/monitoring")

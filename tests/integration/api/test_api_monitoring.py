@@ -146,7 +146,10 @@ def test_metrics_show_the_load_and_do_not_keep_the_endpoint_awake(whole, new_pro
         return project.api("GET", f"{path}/metrics")["samples"]
 
     def wait_for_sample(what, holds):
-        wait_until(lambda: any(None not in one.values() and holds(one) for one in samples()), what, 60)
+        def is_whole(sample):  # only a read past shared buffers gives a local hit ratio
+            return None not in (sample | {"local_cache_hit_ratio": 0}).values()
+
+        wait_until(lambda: any(is_whole(one) and holds(one) for one in samples()), what, 60)
 
     wait_until(samples, "the first sample", 30)
     pageserver = Machine(whole.pageserver, "")
@@ -156,6 +159,7 @@ def test_metrics_show_the_load_and_do_not_keep_the_endpoint_awake(whole, new_pro
         wait_for_sample("the load", lambda one: one["connections"] == 2 and one["cache_hit_ratio"] > 0.5)
         wait_until(lambda: sum(one["cpu_cores"] for one in samples()) >= 0.2, "the CPU time", 30)
         assert 20 << 20 < samples()[-1]["memory_bytes"] < 1 << 30
+        wait_until(lambda: any(one["local_cache_hit_ratio"] is not None for one in samples()), "reads of catalogs", 30)
         assert 0 < samples()[-1]["working_set_bytes"] < samples()[-1]["cache_limit_bytes"]
         assert samples()[-1]["connections_limit"] == int(session.execute("show max_connections").fetchone()[0])
         assert samples()[-1]["cpu_limit_cores"] == project.endpoint()["autoscaling_limit_max_cu"]
