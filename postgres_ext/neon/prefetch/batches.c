@@ -144,17 +144,12 @@ neon_make_batch(PlanState *consumer)
 	PlanState  *source = outerPlanState(consumer);
 	NeonBatch  *batch;
 	List	   *lookups;
-	ListCell   *cell;
 
 	if (is_join ? ((NestLoop *) consumer->plan)->nestParams == NIL :
 		!IsA(consumer, ModifyTableState) || ((ModifyTableState *) consumer)->operation != CMD_INSERT)
 		return NULL;
 	if ((IsA(source, ResultState) && outerPlanState(source) == NULL) || !neon_is_pure_plan(source->plan))
 		return NULL;
-	/* a parameter can stand for a subquery, which runs when it is first needed */
-	foreach(cell, consumer->state->es_plannedstmt->subplans)
-		if (!bms_is_empty(consumer->plan->allParam) && !neon_is_pure_plan(lfirst(cell)))
-			return NULL;
 	lookups = is_join ? lookups_of_inner(innerPlanState(consumer), NULL) : lookups_of_insert((ModifyTableState *) consumer);
 	if (lookups == NIL)
 		return NULL;
@@ -245,6 +240,16 @@ compute_keys(NeonBatch *batch)
 	}
 }
 
+/* What a builtin function raises for its arguments.  The two exceptions are also codes of file errors, which can leave I/O unfinished. */
+static bool
+is_about_data(int code)
+{
+	int			category = ERRCODE_TO_CATEGORY(code);
+
+	return category == ERRCODE_DATA_EXCEPTION || category == ERRCODE_FEATURE_NOT_SUPPORTED || category == ERRCODE_PROGRAM_LIMIT_EXCEEDED ||
+		(category == ERRCODE_SYNTAX_ERROR_OR_ACCESS_RULE_VIOLATION && code != ERRCODE_INSUFFICIENT_PRIVILEGE && code != ERRCODE_WRONG_OBJECT_TYPE);
+}
+
 /* The error in the data that has ended the work, or NULL. */
 static ErrorData *
 attempt(void (*work) (NeonBatch *), NeonBatch *batch)
@@ -261,7 +266,7 @@ attempt(void (*work) (NeonBatch *), NeonBatch *batch)
 	PG_CATCH();
 	{
 		/* a worker's error can arrive in the middle of a buffer's I/O, and has no order anyway */
-		if (ERRCODE_TO_CATEGORY(geterrcode()) != ERRCODE_DATA_EXCEPTION || IsInParallelMode() || GetUserId() != user)
+		if (!is_about_data(geterrcode()) || IsInParallelMode() || GetUserId() != user)
 			PG_RE_THROW();
 		LWLockReleaseAll();
 		MemoryContextSwitchTo(batch->memory);

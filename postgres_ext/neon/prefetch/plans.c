@@ -117,6 +117,7 @@ neon_examine_plan(void)
 		return;
 	current->due_misses = neon_misses + (neon_misses - current->first_misses) / 4 + MISSES_MIN;
 	before = MemoryContextSwitchTo(current->query->estate->es_query_cxt);
+	neon_begin_purity(current->query->planstate);
 	(void) add_batches(current->query->planstate, &(Walk) {NULL, current->reads_all, true});
 	MemoryContextSwitchTo(before);
 }

@@ -4,6 +4,7 @@
  */
 #include "prefetch/prefetch.h"
 
+#include "access/sysattr.h"
 #include "catalog/pg_aggregate.h"
 #include "catalog/pg_proc.h"
 #include "nodes/nodeFuncs.h"
@@ -11,6 +12,34 @@
 #include "utils/fmgrtab.h"
 #include "utils/lsyscache.h"
 #include "utils/syscache.h"
+
+/* The parameters whose next use may run a subquery, which must neither run early nor go on after an error. */
+static Bitmapset *lazy_parameters;
+
+static bool
+add_lazy_parameters(PlanState *node, void *unused)
+{
+	ListCell   *each,
+			   *parameter;
+
+	foreach(each, node->initPlan)
+	{
+		SubPlanState *subquery = lfirst(each);
+
+		foreach(parameter, subquery->subplan->setParam)
+			if (node->state->es_param_exec_vals[lfirst_int(parameter)].execPlan != NULL || !bms_is_empty(subquery->planstate->plan->extParam))
+				lazy_parameters = bms_add_member(lazy_parameters, lfirst_int(parameter));
+	}
+	return planstate_tree_walker(node, add_lazy_parameters, NULL);
+}
+
+/* The questions that follow are about this query, as far as it has run. */
+void
+neon_begin_purity(PlanState *top)
+{
+	lazy_parameters = NULL;
+	(void) add_lazy_parameters(top, NULL);
+}
 
 /*
  * A user's function can do anything, whatever it declares.  So can stable builtins: they run the checks of domains and the
@@ -37,16 +66,22 @@ static bool
 is_impure(Node *node, void *context)
 {
 	static const NodeTag plain[] = {
-		T_List, T_TargetEntry, T_RangeTblFunction, T_SortGroupClause, T_Var, T_Const, T_Param, T_Aggref, T_FuncExpr, T_OpExpr,
+		T_List, T_TargetEntry, T_RangeTblFunction, T_SortGroupClause, T_Const, T_Aggref, T_FuncExpr, T_OpExpr,
 		T_DistinctExpr, T_NullIfExpr, T_ScalarArrayOpExpr, T_BoolExpr, T_FieldSelect, T_RelabelType, T_CoerceViaIO,
 		T_ArrayCoerceExpr, T_CaseExpr, T_CaseTestExpr, T_ArrayExpr, T_RowExpr, T_RowCompareExpr, T_CoalesceExpr, T_MinMaxExpr,
 		T_NullTest, T_BooleanTest
 	};
 
-	for (size_t i = 0; node != NULL && i < lengthof(plain); i++)
+	if (node == NULL)
+		return false;
+	if (IsA(node, Param))
+		return ((Param *) node)->paramkind == PARAM_EXEC && bms_is_member(((Param *) node)->paramid, lazy_parameters);
+	if (IsA(node, Var))			/* cmin, xmax and cmax change when the statement itself locks or updates the row */
+		return ((Var *) node)->varattno <= MinCommandIdAttributeNumber && ((Var *) node)->varattno >= MaxCommandIdAttributeNumber;
+	for (size_t i = 0; i < lengthof(plain); i++)
 		if (nodeTag(node) == plain[i])
 			return check_functions_in_node(node, is_impure_function, NULL) || expression_tree_walker(node, is_impure, NULL);
-	return node != NULL;
+	return true;
 }
 
 bool
@@ -98,9 +133,10 @@ neon_is_pure_plan(Plan *plan)
 		case T_Agg:
 		case T_Unique:
 		case T_Material:
-		case T_Memoize:
 		case T_ProjectSet:
 			return neon_is_pure_plan(outerPlan(plan));
+		case T_Memoize:
+			return neon_is_pure_expression(((Memoize *) plan)->param_exprs) && neon_is_pure_plan(outerPlan(plan));
 		case T_Limit:
 			return neon_is_pure_expression(((Limit *) plan)->limitCount) && neon_is_pure_expression(((Limit *) plan)->limitOffset) &&
 				neon_is_pure_plan(outerPlan(plan));

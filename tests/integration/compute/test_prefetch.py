@@ -15,6 +15,8 @@ create index on t (n desc, id); create index with_posting_lists on t ((length(pa
 create table k as select g, 0 as gone, nullif(g * 7919 % 8100, 7919) as i from generate_series(1, 300) g;
 alter table k drop gone, add later int default 7;
 create function loud(n int) returns int immutable language plpgsql as $$begin raise notice '%', n; return n; end$$;
+create function lock_next(int) returns int language sql as 'select 1 from k where g = $1 + 1 for update';
+create table words as select unnest('{1,oops,7}'::text[]) word;
 create domain checked as int check (loud(value) > 0)"""
 JOIN = "k join t on id = i"
 #: With whether it must save round trips.
@@ -38,6 +40,13 @@ STATEMENTS = {
     "select g, count(pad) from k join t on length(pad) + id / 4 = i group by 1 order by 1": False,
     "select name from k join t on id = loud(i)": False,
     f"select name from {JOIN} for update limit 40": False,
+    "select name from k join t on id = case g when 60 then (select max(word::int) from words) else i end": False,
+    "select from k, lateral (select n from t where id = case g % 9 when 0 then (select loud(g)) else i end offset 0) x": False,
+    "select loud(-n), z from (select i, case g when 60 then (select loud(count(*)::int) from words) end z from k offset 0) k"
+    " join t on id = i": False,
+    f"select name from {JOIN} where g > (select count(*) from words)": True,
+    f"select 1 / (g - 59 + 0 * n) from {JOIN} where (case g when 60 then 'a b' else 'a' end)::tsquery is not null": False,
+    f"select k.xmax = pg_current_xact_id()::xid, lock_next(g + 0 * n) from {JOIN}": False,
     "update t set n = -g from k where id = i returning g, name": True,
     "insert into t select i, g, g from k where i > 0 on conflict (id) do update set n = -1 returning name": True,
     "insert into t select case g when 55 then 1 else -g end, md5('n' || g), 1 / (g - 60) from k": False,
