@@ -228,18 +228,19 @@ static long
 pass(void)
 {
 	Disk		disk = look_at_disk();
+	bool		is_listing;
 
 	neon_next_round();
 	neon_tick(NEON_CLOCK_BLOCKS);
 	publish_room();
 	neon_age_working_set();
-	neon_log_hot_pages();
+	is_listing = neon_log_hot_pages();
 	if (neon_advance_settled_round())
 		neon_expire_transient_files();
 	if (!is_due() && disk.free >= disk.floor)
 	{
 		neon_refresh_victim();
-		return neon_prewarm_some(goal()) ? 0 : ROUND_MS;
+		return neon_prewarm_some(goal()) || is_listing ? 0 : ROUND_MS;
 	}
 	if (neon_evict(goal) > 0 || (!is_due() && look_at_disk().free >= disk.floor))
 		return 0;

@@ -93,7 +93,7 @@ typedef struct NeonHotRun
 
 extern bool neon_prewarm_some(int64 blocks_max);
 extern void neon_prewarm_catalogs(const NeonMapEntry *missed);
-extern void neon_log_hot_pages(void);
+extern bool neon_log_hot_pages(void);
 extern void neon_replay_hot_pages(void);
 
 /* ---- statistics.c: hits, misses and the working set */
@@ -141,6 +141,7 @@ typedef enum NeonReason
 extern const char *neon_fetch(NeonMapEntry *entry, BlockNumber block);
 extern uint32 neon_keep_fetched(bool may_wait);
 extern void neon_drop_fetched(void);
+extern bool neon_open_ring(void);
 extern bool neon_request_ahead(NeonMapEntry *entry, BlockNumber block, NeonReason reason);
 extern void neon_send_requests(void);
 extern bool neon_await_block(NeonMapEntry *entry, BlockNumber block);

@@ -17,6 +17,7 @@
 #include "utils/timestamp.h"
 
 #define RUNS_MAX		4096
+#define STEP_BLOCKS		NEON_CHUNK_BLOCKS
 #define CHANGE_MIN		(8 * NEON_CHUNK_BLOCKS)
 #define PRESENT_MIN		(NEON_CHUNK_BLOCKS / 8) /* of a chunk with fewer, most would be fetched in vain */
 #define STAGED_FILE		NEON_HOT_FILE ".new"
@@ -31,20 +32,42 @@ compare_place(const void *a, const void *b)
 	return order != 0 ? order : one->first < other->first ? -1 : one->first > other->first;
 }
 
-/* The hottest pages are never read from their files.  Without a lock a tag may be torn, which only marks another chunk. */
-static void
-note_shared_buffers(void)
+/*
+ * The hottest pages stay in shared buffers: they are never read from their files, and never missed twice, so a full cache has
+ * not admitted them.  Note their use and fetch them, from this buffer on; the buffer to go on with.
+ * Without a lock a tag may be torn, which only names another page.
+ */
+static int
+keep_shared_buffers(int next, int64 *budget)
 {
-	for (int i = 0; i < NBuffers; i++)
-	{
-		BufferDesc *buffer = GetBufferDescriptor(i);
+	int			fetched = 0;
 
-		if (BUF_STATE_GET_USAGECOUNT(pg_atomic_read_u32(&buffer->state)) > 1)
-			neon_note_use(neon_chunk(&(NeonRelFile) {NeonBufferLocator(buffer->tag), NEON_NO_BACKEND}, buffer->tag.blockNum));
+	for (; next < NBuffers && fetched < STEP_BLOCKS; next++)
+	{
+		uint32		state = pg_atomic_read_u32(&GetBufferDescriptor(next)->state);
+		BufferTag	tag = GetBufferDescriptor(next)->tag;
+		NeonRelFile file = {NeonBufferLocator(tag), NEON_NO_BACKEND};
+		NeonMapEntry *entry;
+
+		if (BUF_STATE_GET_USAGECOUNT(state) < 2 || !(state & BM_VALID) || tag.forkNum != MAIN_FORKNUM)
+			continue;
+		neon_note_use(neon_chunk(&file, tag.blockNum));
+		entry = neon_map_lookup(&file, MAIN_FORKNUM);
+		if ((*budget)-- <= 0 || !neon_block_absent(entry, tag.blockNum) || !neon_entry_ensure_files(entry, true))
+			continue;
+		if (fetched++ == 0 && !neon_open_ring())
+			*budget = 0;		/* readers report a pageserver that is away */
+		(void) neon_request_ahead(entry, tag.blockNum, NEON_PROBE);
 	}
+	if (fetched > 0)
+	{
+		neon_install_requested();
+		neon_pagestream_disconnect();
+	}
+	return next;
 }
 
-/* The most recently used chunks that fit into effective_cache_size; the number of runs. */
+/* The most recently used chunks that fit into effective_cache_size and the cache; the number of runs. */
 static size_t
 list_runs(NeonHotRun *runs)
 {
@@ -52,8 +75,10 @@ list_runs(NeonHotRun *runs)
 				chosen = 0,
 				length = 0;
 	NeonCandidate *chunks = neon_list_chunks(&count);
+	uint64		room = pg_atomic_read_u64(&neon_shared->room_blocks),
+				blocks_max = Min((uint64) effective_cache_size, room);
 
-	for (size_t i = count; i-- > 0 && chosen < (size_t) effective_cache_size / NEON_CHUNK_BLOCKS;)
+	for (size_t i = count; i-- > 0 && chosen < blocks_max / NEON_CHUNK_BLOCKS;)
 		if (chunks[i].present >= PRESENT_MIN)
 			chunks[count - ++chosen] = chunks[i];
 	chunks += count - chosen;
@@ -68,30 +93,37 @@ list_runs(NeonHotRun *runs)
 	return length;
 }
 
-/* In the worker. */
-void
+/* In the worker; whether it has more to do at once.  It works in steps, so that eviction goes on. */
+bool
 neon_log_hot_pages(void)
 {
 	static TimestampTz listed_at = 0;
-	static int64 added_then = 0;
-	int64		added = neon_cached_blocks() + pg_atomic_read_u64(&neon_map->counters[NEON_PAGES_EVICTED]);
+	static int64 changes_then = 0,
+				budget;
+	static int	next_buffer = 0;
+	int64		changes = neon_cached_blocks() + pg_atomic_read_u64(&neon_map->counters[NEON_PAGES_EVICTED]) +
+		pg_atomic_read_u64(&neon_map->counters[NEON_CACHE_MISSES]);
 	NeonHotRun *runs;
 	size_t		size;
 
-	if (neon_hot_pages_interval == 0 || RecoveryInProgress() || llabs(added - added_then) < CHANGE_MIN ||
+	if (neon_hot_pages_interval == 0 || RecoveryInProgress() || llabs(changes - changes_then) < CHANGE_MIN ||
 		!TimestampDifferenceExceeds(Max(listed_at, PgStartTime), GetCurrentTimestamp(), 1000 * neon_hot_pages_interval) ||
 		!neon_may_write_wal())
-		return;
+		return false;
+	if (next_buffer == 0)
+		budget = pg_atomic_read_u64(&neon_shared->room_blocks) / 2;
+	if ((next_buffer = keep_shared_buffers(next_buffer, &budget) % NBuffers) > 0)
+		return true;
 	listed_at = GetCurrentTimestamp();
-	added_then = added;
-	note_shared_buffers();
+	changes_then = changes;
 	runs = palloc(RUNS_MAX * sizeof(*runs));
 	if ((size = list_runs(runs) * sizeof(*runs)) == 0)
-		return;
+		return false;
 	neon_begin_file_message(NEON_HOT_FILE, size);
 	XLogRegisterData((char *) runs, size);
 	XLogFlush(neon_end_file_message());
 	ereport(LOG, (errmsg("listed %zu runs of hot pages", size / sizeof(*runs))));
+	return false;
 }
 
 static void

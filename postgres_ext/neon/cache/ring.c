@@ -365,6 +365,18 @@ request(NeonMapEntry *entry, BlockNumber block, NeonReason reason)
 	return i;
 }
 
+/* Prepare for requests ahead without a read; false when the pageserver cannot be reached. */
+bool
+neon_open_ring(void)
+{
+	if (ring_size == 0)
+		make_ring();
+	if (neon_pagestream_connected())
+		return true;
+	forget_in_flight();
+	return neon_pagestream_connect();
+}
+
 /* Ask for an absent block, if that needs no waiting; false if that is no news.  It is sent by neon_send_requests(). */
 bool
 neon_request_ahead(NeonMapEntry *entry, BlockNumber block, NeonReason reason)

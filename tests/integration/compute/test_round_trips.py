@@ -139,6 +139,15 @@ def test_a_full_cache_keeps_its_working_set_and_adopts_a_new_one(cold):
     wait_until(lambda: cost(compute, "", other)[1] < 50, "the new working set to be cached")
 
 
+def test_a_full_cache_takes_the_pages_that_stay_in_shared_buffers(cold):
+    compute = cold(**{"neon.cache_limit": "32MB", "shared_buffers": "128MB", "neon.hot_pages_interval": "1s"})
+    file = compute.pgdata / compute.query("select pg_relation_filepath('t')")[0][0]
+    scan, hot = "select count(pad) from dirty", f"{SCAN} where id <= 20000"
+    for statement in (scan, hot, hot, hot, scan):
+        compute.query(statement)
+    wait_until(lambda: file.stat().st_blocks * 512 > 4e6, "the hot pages to be in the local cache")
+
+
 def test_explain_counts_in_every_format(cold):
     compute = cold(shared_buffers="1MB")
 
