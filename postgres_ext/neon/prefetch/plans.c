@@ -160,17 +160,16 @@ parallel_chunk_end(const NeonMapEntry *entry, BlockNumber block)
 		own = scan->rs_parallelworkerdata;
 		if (!scan->rs_inited || block >= shared->phs_nblocks || own->phsw_nallocated >= shared->phs_nblocks)
 			continue;
-		/* from Postgres 17 on, the scan has taken some blocks more than it has read */
-		position = ((uint64) block + shared->phs_nblocks - shared->phs_startblock) % shared->phs_nblocks;
-		if (own->phsw_nallocated - position > (NEON_VECTORED ? CHUNK_BLOCKS - 1 - Min(own->phsw_chunk_remaining, CHUNK_BLOCKS - 33) : 0))
-			continue;
 		end = Min(own->phsw_nallocated + own->phsw_chunk_remaining + 1, shared->phs_nblocks);
 		size = Min(CHUNK_BLOCKS, Max((shared->phs_nblocks - end) / 4, CHUNK_BLOCKS / 8));
 		/* near the end of the table the server halves the size before it uses it */
 		if (end - 1 > (BlockNumber) (shared->phs_nblocks - size * RAMPDOWN_CHUNKS))
 			size *= 2;
 		own->phsw_chunk_size = Max(own->phsw_chunk_size, size);
-		return block + (end - position);
+		/* from Postgres 17 on, the scan has taken some blocks more than it has read, which may be of its next chunk */
+		position = ((uint64) block + shared->phs_nblocks - shared->phs_startblock) % shared->phs_nblocks;
+		if (own->phsw_nallocated - position <= (NEON_VECTORED ? CHUNK_BLOCKS - 1 - Min(own->phsw_chunk_remaining, CHUNK_BLOCKS - 33) : 0))
+			return block + (end - position);
 	}
 	return 0;
 }

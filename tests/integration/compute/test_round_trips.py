@@ -1,6 +1,8 @@
 """How many round trips to the pageserver, one after the other, ordinary work pays on an empty cache; and how many pages."""
 
 import contextlib
+import os
+import signal
 import subprocess
 import xml.etree.ElementTree as ET
 
@@ -10,6 +12,7 @@ import yaml
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.ground.ids import TimelineId
 from tests.integration.compute.support import branch
+from tests.support.cluster import descendants, titled
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -87,6 +90,9 @@ def cold(cluster, loaded):
         stack.callback(compute.wipe)
         stack.callback(compute.kill_everything)
         compute.start()
+        # The counters are the server's, and compute_ctl's monitoring misses catalog pages too.
+        os.kill(pid := compute.process.popen.pid, signal.SIGSTOP)
+        wait_until(lambda: not titled(descendants(pid), b" SELECT"), "its queries to end")
         return compute
 
     with contextlib.ExitStack() as stack:
@@ -141,7 +147,7 @@ def test_a_full_cache_keeps_its_working_set_and_adopts_a_new_one(cold):
 
 def test_a_full_cache_takes_the_pages_that_stay_in_shared_buffers(cold):
     compute = cold(**{"neon.cache_limit": "32MB", "shared_buffers": "128MB", "neon.hot_pages_interval": "1s"})
-    file = compute.pgdata / compute.query("select pg_relation_filepath('t')")[0][0]
+    file = compute.pgdata / compute.query("select pg_relation_filepath('t')")[0][0].replace("base", "base.neon")
     scan, hot = "select count(pad) from dirty", f"{SCAN} where id <= 20000"
     for statement in (scan, hot, hot, hot, scan):
         compute.query(statement)

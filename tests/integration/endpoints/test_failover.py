@@ -61,10 +61,10 @@ def test_a_standby_and_a_new_branch_fetch_what_a_running_primary_has_read(whole)
     project.change(standby=True, settings={"pg_settings": settings})
     project.wait_until_watched()
     (other,) = set(whole.hosts.values()) - {project.host}
-    ((path,),) = project.query("select pg_relation_filepath('t')")
+    ((path,),) = project.query("select replace(pg_relation_filepath('t'), 'base', 'base.neon')")
 
     def cached(endpoint, hosts):
-        return sum(file.stat().st_blocks * 512 for host in hosts for file in host.directory.glob(f"{endpoint}/{path}"))
+        return sum(file.stat().st_blocks * 512 for host in hosts for file in host.directory.glob(f"{endpoint}/*/{path}"))
 
     wait_until(lambda: "prewarmed" in (other.directory / f"{project.endpoint_id}.log").read_text(), "the standby's start")
     assert cached(project.endpoint_id, [other]) < 10e6
