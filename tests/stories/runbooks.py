@@ -307,7 +307,7 @@ def follow_a_part(cluster: Cluster) -> None:
     on("psql -p 5440 shop -c 'CREATE TABLE kept (n int PRIMARY KEY); CREATE SCHEMA logs CREATE TABLE lines ()'", "postgres")
     move_in = documented("ansible-playbook playbooks/import.yml", {"old-server": "127.0.0.1", "shop": "part"})
     move_in += " -e import_follow=logical -e import_dbname=shop -e import_exclude_schemas=logs"
-    cluster.operate(move_in, fails_with="public.words")
+    cluster.operate(move_in, fails_with="have no replica identity")
     expect(cluster.operate(f"{move_in} -e import_exclude_tables=public.words"), "The branch main follows 127.0.0.1")
 
 
