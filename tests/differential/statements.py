@@ -52,8 +52,8 @@ def change_rows(random: Random, table: str) -> str:
         f"update {table} set n = n + 1 where {_ids(random)}",
         f"update {table} set body = 'update {first}' where {_ids(random)}",
         f"delete from {table} where id > {first} or id % 10 = {number}",
-        f"select count(*), sum(id) from {table} where n = {number}",
-        f"select count(*), sum(n) from {series}, lateral (select n from {table} where id = g * 37 % {_LAST_ID} offset 0) x",
+        f"select count(*), sum(id) from {table} where n = {number} union all select count(*), sum(n)"
+        f" from {series}, lateral (select n from {table} where id = g * 37 % {_LAST_ID} offset 0) x order by 1, 2",
         f"select count(*), sum(id) from {table} where array[n, id % 7] @> array[{number}]",
         f"select count(*), sum(id) from {table} where int4range(id, id + 5) @> {first} or left(body, 20) = 'upsert'",
     ))  # fmt: skip
