@@ -151,6 +151,7 @@ parallel_chunk_end(const NeonMapEntry *entry, BlockNumber block)
 		ParallelBlockTableScanWorker own;
 		uint64		position,
 					end,
+					length,
 					size;
 
 		if (scan == NULL || scan->rs_base.rs_rd->rd_tableam != GetHeapamTableAmRoutine() || scan->rs_base.rs_parallel == NULL ||
@@ -165,10 +166,11 @@ parallel_chunk_end(const NeonMapEntry *entry, BlockNumber block)
 		/* near the end of the table the server halves the size before it uses it */
 		if (end - 1 > (BlockNumber) (shared->phs_nblocks - size * RAMPDOWN_CHUNKS))
 			size *= 2;
+		length = Max(own->phsw_chunk_size, CHUNK_BLOCKS);
 		own->phsw_chunk_size = Max(own->phsw_chunk_size, size);
 		/* from Postgres 17 on, the scan has taken some blocks more than it has read, which may be of its next chunk */
 		position = ((uint64) block + shared->phs_nblocks - shared->phs_startblock) % shared->phs_nblocks;
-		if (own->phsw_nallocated - position <= (NEON_VECTORED ? CHUNK_BLOCKS - 1 - Min(own->phsw_chunk_remaining, CHUNK_BLOCKS - 33) : 0))
+		if (position == own->phsw_nallocated || (NEON_VECTORED && position < own->phsw_nallocated && end - position <= length))
 			return block + (end - position);
 	}
 	return 0;

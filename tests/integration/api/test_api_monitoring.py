@@ -157,6 +157,7 @@ def test_metrics_show_the_load_and_do_not_keep_the_endpoint_awake(whole, new_pro
         session.execute(TABLE.format("t"))
         second.execute(BURN.format(200))
         wait_for_sample("the load", lambda one: one["connections"] == 2 and one["cache_hit_ratio"] > 0.5)
+        project.query("select count(description) from pg_description", uri=f"{project.uri()}&dbname=postgres")  # misses
         wait_until(lambda: sum(one["cpu_cores"] for one in samples()) >= 0.2, "the CPU time", 30)
         assert 20 << 20 < samples()[-1]["memory_bytes"] < 1 << 30
         wait_until(lambda: any(one["local_cache_hit_ratio"] is not None for one in samples()), "reads of catalogs", 30)

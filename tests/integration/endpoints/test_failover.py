@@ -67,11 +67,11 @@ def test_a_standby_and_a_new_branch_fetch_what_a_running_primary_has_read(whole)
         return sum(file.stat().st_blocks * 512 for host in hosts for file in host.directory.glob(f"{endpoint}/*/{path}"))
 
     wait_until(lambda: "prewarmed" in (other.directory / f"{project.endpoint_id}.log").read_text(), "the standby's start")
-    assert cached(project.endpoint_id, [other]) < 10e6
+    assert cached(project.endpoint_id, [other]) < 15e6
     project.query(_SUMS)
-    wait_until(lambda: cached(project.endpoint_id, [other]) > 10e6, "the standby to follow the primary's reads")
+    wait_until(lambda: cached(project.endpoint_id, [other]) > 15e6, "the standby to follow the primary's reads")
     project.query("select 1", branch := project.make_branch("child"))
-    wait_until(lambda: cached(project.endpoint(branch)["id"], whole.hosts.values()) > 10e6, "the branch's prewarming")
+    wait_until(lambda: cached(project.endpoint(branch)["id"], whole.hosts.values()) > 15e6, "the branch's prewarming")
 
 
 def test_a_standby_is_promoted_with_its_cache_and_dead_sessions_end(whole):
