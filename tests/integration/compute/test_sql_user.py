@@ -150,12 +150,12 @@ def test_the_specification_gives_nobody_a_superuser_of_somebody_else(cluster: Cl
 
 def test_a_compute_starts_although_the_specification_cannot_be_applied(compute: Compute) -> None:
     compute.query("drop table public.health_check")
-    compute.query("drop schema public cascade")
+    compute.query("create type public.health_check as enum ()")
     compute.kill_everything()
     compute.start()
     status = http("GET", f"http://127.0.0.1:{compute.http_port}/status")
-    assert status["status"] == "running" and 'schema "public" does not exist' in status["error"]
-    compute.query("create schema public")
+    assert status["status"] == "running" and 'type "health_check" already exists' in status["error"]
+    compute.query("drop type public.health_check")
 
 
 def test_prepared_transactions_and_databases_wait_for_the_quorum(cluster: Cluster, compute: Compute) -> None:
