@@ -174,7 +174,7 @@ def test_a_history_that_does_not_continue_the_backup_begins_a_chain(shell, shop,
         "no longer has the WAL": {"timeline_start_lsn": 8, "end_lsn": 16, "tail_sha256": ""},
     }[reason]
     for segment in range(chain["end_lsn"] // WAL_SEGMENT_SIZE + 1):  # or the chain would end because its files are missing
-        (backups.folder / chain["name"] / "wal" / segment_file_name(segment)).touch()
+        (backups.folder / chain["name"] / "wal" / segment_file_name(segment)).write_bytes(bytes(WAL_SEGMENT_SIZE))
     (backups.folder / "backup.json").write_text(json.dumps(catalog))
     insert(shop)
     assert reason in backups.run()
