@@ -6,6 +6,7 @@ The file is also the script that runs them, so it imports the project only insid
 import asyncio
 import json
 import os
+import runpy
 import struct
 import subprocess
 import sys
@@ -18,7 +19,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from tests.unit.source_support import ids, old
+# By its path, because this file also runs in a release's tree, whose package tests lacks that module.
+_SUPPORT = runpy.run_path(str(Path(__file__).with_name("source_support.py")))
+ids, old = _SUPPORT["ids"], _SUPPORT["old"]
 
 START = 0x0100_0028
 PROGRAMS = {}
