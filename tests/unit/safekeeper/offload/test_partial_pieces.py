@@ -183,7 +183,7 @@ import asyncio, sys
 from pathlib import Path
 from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.safekeeper.timelines import Timelines
-from tests.unit.safekeeper.timeline_support import TTID
+from tests.unit.safekeeper.test_timelines import TTID  # where the releases have it
 
 if Path("neon_services/safekeeper/partial_backup.py").exists():
     from neon_services.safekeeper import partial_backup
