@@ -32,6 +32,8 @@ description:
     The module fails then, too. It does not wait for C(status_timeout_s) when the service is in a crash loop.
   - The unit carries a digest of itself and of the files that the service reads. The process has it in its environment, which is
     what is compared. So it does not matter which run changed something, and whether that run came to its end.
+  - A service is reloaded instead of restarted if its process and the unit have the same C(NEON_RELOADS_WITH) in their
+    environment. Its C(ExecReload) must start a new main process.
 options:
   name:
     description: Name of the unit.
@@ -137,6 +139,7 @@ ARGUMENTS = {
     "patience_s": {"type": "int", "default": 60},
 }
 VARIABLE = "NEON_STARTED_WITH"
+RELOADS = "NEON_RELOADS_WITH"
 UNITS = Path("/etc/systemd/system")
 CRASH_LOOP = 3  # so many automatic restarts in a row
 
@@ -155,6 +158,7 @@ class Seen:
     started_with: str | None = None  # the digest in the environment of the main process
     needs_reload: bool = False  # systemd has not read the unit since it changed
     restarts: int = 0  # by systemd, since the last start or restart by hand
+    reloads_with: str | None = None  # that variable of the main process, with its name
 
 
 def version(path: Path) -> str:
@@ -187,13 +191,14 @@ def complete(unit: str, code: Mapping[str, str], reads: list[str]) -> tuple[str,
 
 
 def plan(seen: Seen, unit: str, digest: str) -> list[str]:
-    """What is to do, in this order: write, reload, enable, and one of start and restart."""
+    """What is to do, in this order: write, reload, enable, and one of start, restart and replace."""
     written = [] if seen.unit == unit else ["write"]
     reloaded = ["reload"] if written or seen.needs_reload else []
     enabled = [] if seen.enabled else ["enable"]  # last: what has never started must not take a port at the next boot
     if seen.state not in ("active", "activating", "reloading"):
         return [*written, *reloaded, "start", *enabled]
-    return [*written, *reloaded, *([] if seen.started_with == digest else ["restart"]), *enabled]
+    renewal = "replace" if seen.state == "active" and f"\nEnvironment={seen.reloads_with}\n" in unit else "restart"
+    return [*written, *reloaded, *([] if seen.started_with == digest else [renewal]), *enabled]
 
 
 def run(*argv: str) -> str:
@@ -220,6 +225,7 @@ def look(name: str) -> Seen:
         started_with=next((line.partition("=")[2] for line in environment if line.startswith(f"{VARIABLE}=")), None),
         needs_reload=shown["NeedDaemonReload"] == "yes",
         restarts=int(shown["NRestarts"]),
+        reloads_with=next((line for line in environment if line.startswith(f"{RELOADS}=")), None),
     )
 
 
@@ -246,7 +252,7 @@ def carry_out(steps: list[str], name: str, unit: str, *, wait: bool, forget: lis
             for path in forget if step == "start" else ():
                 Path(path).unlink(missing_ok=True)
             try:
-                run("systemctl", step, *([] if wait else ["--no-block"]), name)
+                run("systemctl", "reload" if step == "replace" else step, *([] if wait else ["--no-block"]), name)
             except ServiceError as error:
                 raise ServiceError(f"{error}\n{journal(name)}") from error
 
@@ -282,7 +288,10 @@ def go_back(p: Mapping[str, Any], unit: str) -> str:
     """Run what ran before, because what should run now does not; says how that went."""
     digest = unit.partition(f"{VARIABLE}=")[2].partition("\n")[0] or None
     try:
-        start(["write", "reload", "restart"], p, unit, digest)
+        # after a failed replacement the old process still serves
+        seen = look(p["name"])
+        serves = seen.reloads_with is not None and seen.state == "active" and seen.started_with == digest
+        start(["write", "reload", *([] if serves else ["restart"])], p, unit, digest)
     except ServiceError as error:
         return f"The rollback failed, the previous version does not start either: {error}"
     return "Rolled back: the previous version is running again"
@@ -325,12 +334,12 @@ def main() -> None:
             unit = unit.replace("[Unit]\n", f"[Unit]\n{lines(p['data'])}", 1)
         steps = plan(seen, unit, digest)
         if not module.check_mode:
-            if p["check"] and {"start", "restart"} & {*steps}:
+            if p["check"] and {"start", "restart", "replace"} & {*steps}:
                 run(*p["check"])
             if p["safekeepers"] and "restart" in steps and seen.state == "active":  # one that cannot start is missing already
                 token = Path(p["token_file"]).read_text().strip() if p["token_file"] else None
                 wait_for_others(p["safekeeper_id"], p["safekeepers"], p["patience_s"], token)
-            can_go_back = seen.unit is not None and {"write", "restart"} <= {*steps}
+            can_go_back = seen.unit is not None and "write" in steps and bool({"restart", "replace"} & {*steps})
             try:
                 start(steps, p, unit, digest, can_go_back=can_go_back)
             except ServiceError as error:

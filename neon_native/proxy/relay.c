@@ -3,8 +3,10 @@
  *
  * Invariants: bytes keep their order.  Nothing more is read from a side while the other has yet to take what was read before.
  * When one side ends, what is under way in both directions is still delivered, for as long as the linger time at most; then the
- * session is listed as ended.  Descriptors stay the caller's, who closes them after that, and not before.  (An end is seen when all
+ * session is listed as ended.  Channels stay the caller's, who may use them again after that, and not before.  (An end is seen when all
  * that came before it has been read: who takes nothing keeps his session, as without a proxy.)
+ *
+ * A kept session (kept.c) is listed as soon as its backend has left, with the client's channel intact.
  *
  * Whoever wants to end a session calls shutdown() for both sockets, from any thread: it looks as if both sides had ended.
  */
@@ -12,33 +14,28 @@
 #include <pthread.h>
 #include <stdbool.h>
 #include <stdlib.h>
-#include <string.h>
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
-#include <sys/socket.h>
 #include <time.h>
 #include <unistd.h>
 
 #include "relay.h"
 
 #define MOST_EVENTS 256
-#define BUFFER_BYTES (256 * 1024)
 
 typedef struct Session Session;
 
 typedef struct Side
 {
 	Session    *session;
-	int			fd;
+	Channel    *channel;
 	uint32_t	events;			/* what is waited for */
-	char	   *unsent;			/* read from the other side, and not taken by this one yet; NULL for nothing */
-	size_t		begin;
-	size_t		end;
 } Side;
 
 struct Session
 {
-	Side		sides[2];
+	Side		sides[2];		/* the client, and the compute */
+	Kept	   *kept;			/* or NULL */
 	uint64_t	id;
 	bool		ending;			/* one side has ended, so neither is read any more */
 	bool		over;
@@ -61,7 +58,7 @@ struct Copier
 	Session    *added;
 	Session    *ended;
 	bool		stop;
-	char		buffer[BUFFER_BYTES];
+	char		buffer[CHANNEL_BUFFER_BYTES];
 };
 
 static int64_t
@@ -114,17 +111,18 @@ notify(int fd)
 		;
 }
 
-/* Copy between these sockets until copier_next_ended() names the session.  -1 with errno. */
+/* Copy between these channels until copier_next_ended() names the session.  -1 with errno. */
 int
-copier_add(Copier *copier, uint64_t id, int fd, int other_fd)
+copier_add(Copier *copier, uint64_t id, Channel *client, Channel *compute, Kept *kept)
 {
 	Session    *session = calloc(1, sizeof(Session));
 
 	if (session == NULL)
 		return -1;
 	session->id = id;
-	session->sides[0] = (Side) {.session = session, .fd = fd};
-	session->sides[1] = (Side) {.session = session, .fd = other_fd};
+	session->sides[0] = (Side) {.session = session, .channel = client};
+	session->sides[1] = (Side) {.session = session, .channel = compute};
+	session->kept = kept;
 	pthread_mutex_lock(&copier->lock);
 	session->next = copier->added;
 	copier->added = session;
@@ -155,14 +153,6 @@ copier_next_ended(Copier *copier, uint64_t *id)
 }
 
 static void
-drop_unsent(Side *side)
-{
-	free(side->unsent);
-	side->unsent = NULL;
-	side->begin = side->end = 0;
-}
-
-static void
 finish(Copier *copier, Session *session)
 {
 	for (int i = 0; i < 2; i++)
@@ -170,8 +160,7 @@ finish(Copier *copier, Session *session)
 		Side	   *side = &session->sides[i];
 
 		if (side->events != 0)
-			epoll_ctl(copier->epoll_fd, EPOLL_CTL_DEL, side->fd, NULL);
-		drop_unsent(side);
+			epoll_ctl(copier->epoll_fd, EPOLL_CTL_DEL, side->channel->fd, NULL);
 	}
 	if (session->ending)
 	{
@@ -192,7 +181,7 @@ wait_for(Copier *copier, Side *side, uint32_t events)
 
 	if (events == side->events)
 		return true;
-	if (epoll_ctl(copier->epoll_fd, change, side->fd, &event) != 0)
+	if (epoll_ctl(copier->epoll_fd, change, side->channel->fd, &event) != 0)
 		return false;
 	side->events = events;
 	return true;
@@ -202,13 +191,24 @@ wait_for(Copier *copier, Side *side, uint32_t events)
 static void
 go_on(Copier *copier, Session *session)
 {
-	Side	   *one = &session->sides[0],
-			   *other = &session->sides[1];
-	bool		reads = !session->ending;
+	Side	   *client = &session->sides[0],
+			   *compute = &session->sides[1];
+	uint32_t	to_client = client->channel->unsent.data ? EPOLLOUT : 0,
+				to_compute = compute->channel->unsent.data ? EPOLLOUT : 0;
+	bool		is_over = session->ending && !to_client && !to_compute;
+	uint32_t	of_client = (!session->ending && !to_compute ? EPOLLIN : 0) | to_client,
+				of_compute = (!session->ending && !to_client ? EPOLLIN : 0) | to_compute;
 
-	if ((session->ending && one->unsent == NULL && other->unsent == NULL) ||
-		!wait_for(copier, one, (reads && other->unsent == NULL ? EPOLLIN : 0) | (one->unsent ? EPOLLOUT : 0)) ||
-		!wait_for(copier, other, (reads && one->unsent == NULL ? EPOLLIN : 0) | (other->unsent ? EPOLLOUT : 0)))
+	if (session->kept != NULL && !session->ending)
+	{
+		is_over = kept_has_left(session->kept, compute->channel);
+		if (kept_is_leaving(session->kept)) /* its compute waits to stop, so the echo must not wait for a slow client */
+		{
+			of_client = to_client;
+			of_compute = EPOLLIN;
+		}
+	}
+	if (is_over || !wait_for(copier, client, of_client) || !wait_for(copier, compute, of_compute))
 		finish(copier, session);
 }
 
@@ -222,47 +222,23 @@ begin_to_end(Copier *copier, Session *session)
 	copier->last_ending = session;
 }
 
-/*
- * How much of this the side takes now.  All, when it takes nothing any more: that its connection is broken is learned from
- * reading, after its last words.
- */
-static size_t
-give(const Side *side, const char *data, size_t length)
-{
-	ssize_t		sent;
-
-	do
-		sent = send(side->fd, data, length, MSG_NOSIGNAL | MSG_DONTWAIT);
-	while (sent < 0 && errno == EINTR);
-	if (sent < 0)
-		return errno == EAGAIN ? 0 : length;
-	return (size_t) sent;
-}
-
 static void
 receive(Copier *copier, Side *from, Side *to)
 {
-	ssize_t		received = recv(from->fd, copier->buffer, sizeof(copier->buffer), MSG_DONTWAIT);
-	size_t		sent;
+	Session    *session = from->session;
+	bool		has_marks = session->kept != NULL && from == &session->sides[1];
+	size_t		length = channel_read_batch(from->channel, copier->buffer);
+	bool		has_gap;
 
-	if (received <= 0)
-	{
-		if (received == 0 || (errno != EAGAIN && errno != EINTR))
-			begin_to_end(copier, from->session);
-		return;
-	}
-	sent = give(to, copier->buffer, (size_t) received);
-	if (sent == (size_t) received)
-		return;
-	to->end = (size_t) received - sent;
-	to->unsent = malloc(to->end);
-	if (to->unsent == NULL)
-	{
-		to->end = 0;
-		begin_to_end(copier, from->session);	/* a gap would be worse than an end */
-		return;
-	}
-	memcpy(to->unsent, copier->buffer + sent, to->end);
+	if (has_marks)
+		length = kept_filter(session->kept, copier->buffer, length);
+	else if (session->kept != NULL)
+		kept_note_client(session->kept, copier->buffer, length);
+	has_gap = !channel_write(to->channel, copier->buffer, length);
+	if (has_gap && session->kept != NULL)
+		session->kept->is_corrupt = true;
+	if (has_gap || (from->channel->at_end && !has_marks))
+		begin_to_end(copier, session);
 }
 
 static void
@@ -273,12 +249,8 @@ handle(Copier *copier, Side *side, uint32_t events)
 
 	if (session->over)
 		return;
-	if (side->unsent != NULL && (events & (EPOLLOUT | EPOLLERR | EPOLLHUP)))
-	{
-		side->begin += give(side, side->unsent + side->begin, side->end - side->begin);
-		if (side->begin == side->end)
-			drop_unsent(side);
-	}
+	if ((side->events & EPOLLOUT) && (events & (EPOLLOUT | EPOLLERR | EPOLLHUP)))
+		(void) channel_flush(side->channel);
 	if ((side->events & EPOLLIN) && !session->ending && (events & (EPOLLIN | EPOLLERR | EPOLLHUP)))
 		receive(copier, side, other);
 	go_on(copier, session);
@@ -317,6 +289,9 @@ exchange(Copier *copier)
 
 		added->next = NULL;
 		copier->sessions++;
+		/* The login may have left input in OpenSSL's buffers. */
+		for (int i = 1; i >= 0 && !added->ending; i--)
+			receive(copier, &added->sides[i], &added->sides[!i]);
 		go_on(copier, added);
 		added = next;
 	}

@@ -29,6 +29,7 @@ NAMES: dict[str, dict[str, str]] = {
     ".compute.proposer_child": {_COMPUTE: "default_command"},
     ".compute.walproposer": {".compat.lazy_member": "LAZY_MARGIN_S PAGESERVER_READS_S"},
     ".compute.walproposer_main": {".walproposer.main": "DEFAULT_STOP_TIMEOUT_S emit log main propose synchronise"},
+    ".proxy.relay": {".compat.python_relay": "relay"},
     ".consensus.acceptor": {_SAFEKEEPER: "Acceptor.feedback_response"},
     ".control_plane.api.account": {
         ".control_plane.api.access.keys": "KeyBody CreatedKey ListedKey RevokedKey add_api_key"

@@ -6,6 +6,7 @@ Neon's convention: an error is ``{"msg": "..."}`` with a fitting status; an empt
 import asyncio
 import json
 import logging
+import socket
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any, NotRequired, TypedDict
@@ -168,11 +169,21 @@ def make_application(metrics: Callable[[web.Request], Awaitable[web.Response]] =
 
 async def serve(application: web.Application, host: str, port: int) -> web.AppRunner:
     """Start listening; the caller stops it with ``await runner.cleanup()``. Raises OSError when the port is taken."""
+    await web.TCPSite(runner := await _set_up(application), host, port, reuse_address=True).start()
+    return runner
+
+
+async def serve_socket(application: web.Application, listener: socket.socket) -> web.AppRunner:
+    """The same on a socket that listens already."""
+    await web.SockSite(runner := await _set_up(application), listener).start()
+    return runner
+
+
+async def _set_up(application: web.Application) -> web.AppRunner:
     runner = web.AppRunner(
         application, access_log=None, keepalive_timeout=KEEPALIVE_TIMEOUT_S, shutdown_timeout=SHUTDOWN_TIMEOUT_S
     )
     await runner.setup()
-    await web.TCPSite(runner, host, port, reuse_address=True).start()
     return runner
 
 

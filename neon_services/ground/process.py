@@ -64,12 +64,12 @@ def configure_logging(log_format: str = "plain") -> None:
     logging.getLogger("aiohttp.access").setLevel(logging.WARNING)
 
 
-def notify_systemd(state: str, *, may_drop: bool = False) -> None:
+def notify_systemd(state: str, *, may_drop: bool = False, address: str | None = None) -> None:
     """Send a state such as ``READY=1`` to systemd, or to whoever else has started this process and wants to know.
 
     With ``may_drop`` this does not wait for a receiver whose queue is full.
     """
-    address = os.environ.get("NOTIFY_SOCKET")
+    address = address or os.environ.get("NOTIFY_SOCKET")
     if not address:
         return
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:

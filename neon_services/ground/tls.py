@@ -50,6 +50,7 @@ class ServerTls(Reloadable):
         self._alpn = alpn
         self.current: ssl.SSLContext
         self.certificate = b""  #: the one of ``current``, as clients see it (DER)
+        self.key_and_chain = b"", b""  #: of ``current`` (PEM)
         super().__init__("--ssl-key-file, --ssl-cert-file")
         self.listening = self._make()
         self.listening.sni_callback = self._choose
@@ -62,7 +63,7 @@ class ServerTls(Reloadable):
         return _content(self._key_file), _content(self._cert_file)
 
     def _apply(self, content: tuple[bytes, bytes]) -> None:
-        self.current = self._make()
+        self.current, self.key_and_chain = self._make(), content
         try:
             certificate = load_pem_x509_certificate(content[1])
         except ValueError as error:  # OpenSSL takes it, and that is what counts

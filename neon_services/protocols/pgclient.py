@@ -1,10 +1,12 @@
 """A small asynchronous Postgres-wire client for what psycopg does not speak: COPY BOTH and Neon's own commands."""
 
 import asyncio
+import hashlib
 import logging
 import ssl
 import struct
 from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
 
 from neon_services.ground.errors import ConfigError, NeonError, ProtocolViolation
 from neon_services.ground.tls import HANDSHAKE_TIMEOUT_S, ClientTls, SslMode
@@ -16,7 +18,53 @@ log = logging.getLogger(__name__)
 _AUTH, _STATUS, _KEY, _READY, _ERROR, _NOTICE = b"RSKZEN"
 _ROW_DESCRIPTION, _ROW, _COMPLETE, _EMPTY = b"TDCI"
 _COPY_DATA, _COPY_DONE, _COPY_BOTH, _COPY_OUT = b"dcWH"
-_CLEARTEXT, _SASL, _SASL_CONTINUE, _SASL_FINAL = 3, 10, 11, 12  # what a server may ask for
+_CLEARTEXT, _MD5, _SASL, _SASL_CONTINUE, _SASL_FINAL = 3, 5, 10, 11, 12  # what a server may ask for
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Md5Secret:
+    """What pg_authid stores of an MD5 password, which is enough to log in."""
+
+    stored: str
+
+
+Credential = str | scram.Keys | Md5Secret
+
+
+class Authentication:
+    """A client's side of one login."""
+
+    def __init__(self, password: Credential | None, peer: str) -> None:
+        self._password, self._peer = password, peer
+        self._exchange: scram.ScramClient | None = None
+
+    async def answer(self, request: bytes) -> bytes:
+        """The message, if any, that answers the body of an authentication request. Raises NeonError."""
+        code, content, password, exchange = int.from_bytes(request[:4], "big"), request[4:], self._password, self._exchange
+        if code in (_CLEARTEXT, _SASL) and password is None:
+            raise NeonError(f"server {self._peer} asks for a password and none was given")
+        if code == _CLEARTEXT and isinstance(password, str):
+            return pgwire.password_message(password)
+        if code == _MD5 and isinstance(password, Md5Secret):
+            return pgwire.password_message("md5" + hashlib.md5(password.stored[3:].encode() + content).hexdigest())
+        if code == _SASL and isinstance(password, str | scram.Keys) and scram.MECHANISM.encode() in content.split(b"\0"):
+            self._exchange = scram.ScramClient(password)
+            first = self._exchange.first
+            return pgwire.message(b"p", scram.MECHANISM.encode() + b"\0" + struct.pack("!i", len(first)) + first)
+        if code == _SASL_CONTINUE and exchange is not None:
+            is_slow = isinstance(password, str)
+            return pgwire.message(
+                b"p", await asyncio.to_thread(exchange.answer, content) if is_slow else exchange.answer(content)
+            )
+        if code == _SASL_FINAL and exchange is not None:
+            exchange.check(content)
+        elif code != 0:
+            raise NeonError(f"server {self._peer} asks for authentication method {code}, which this client does not speak")
+        elif exchange is not None and not exchange.server_is_known:
+            raise ProtocolViolation(
+                f"server {self._peer} accepted the login without proof that it knows the password's verifier"
+            )
+        return b""
 
 
 class PgClient(FrameConnection):
@@ -86,32 +134,15 @@ class PgClient(FrameConnection):
 
     async def _authenticate(self, parameters: dict[str, str], password: str | scram.Keys | None) -> None:
         self.write(pgwire.startup_message(parameters))
-        exchange: scram.ScramClient | None = None
+        authentication = Authentication(password, self.peer)
         while True:
             tag, body = await self._next()
             if tag == _READY:
                 return
             if tag != _AUTH:
                 raise ProtocolViolation(f"unexpected message {chr(tag)!r} during startup")
-            code = int.from_bytes(body[:4], "big")
-            if code in (_CLEARTEXT, _SASL) and password is None:
-                raise NeonError(f"server {self.peer} asks for a password and none was given")
-            if code == _CLEARTEXT and isinstance(password, str):
-                self.write(pgwire.password_message(password))
-            elif code == _SASL and password is not None and scram.MECHANISM.encode() in body[4:].split(b"\0"):
-                exchange = scram.ScramClient(password)
-                head = scram.MECHANISM.encode() + b"\0" + struct.pack("!i", len(exchange.first))
-                self.write(pgwire.message(b"p", head + exchange.first))
-            elif code == _SASL_CONTINUE and exchange is not None:
-                self.write(pgwire.message(b"p", await asyncio.to_thread(exchange.answer, body[4:])))
-            elif code == _SASL_FINAL and exchange is not None:
-                exchange.check(body[4:])
-            elif code != 0:
-                raise NeonError(f"server {self.peer} asks for authentication method {code}, which this client does not speak")
-            elif exchange is not None and not exchange.server_is_known:
-                raise ProtocolViolation(
-                    f"server {self.peer} accepted the login without proof that it knows the password's verifier"
-                )
+            if response := await authentication.answer(body):
+                self.write(response)
 
     async def query(self, sql: str) -> list[list[str | None]]:
         """Run a simple query; its rows as text. Raises ServerError."""

@@ -138,6 +138,13 @@ class ScramServer:
         return Keys(client_key, verifier.server_key), f"v={_encode(_hmac(verifier.server_key, said))}".encode()
 
 
+def keys_of_exchange(verifier: Verifier, first: bytes, challenge: bytes, final: bytes) -> Keys:
+    """The client's keys, from an exchange that another server has accepted. Raises ValueError."""
+    without_proof, _, proof = final.rpartition(b",p=")
+    said = b",".join((first.partition(b",,")[2], challenge, without_proof))
+    return Keys(_xor(base64.b64decode(proof), _hmac(verifier.stored_key, said)), verifier.server_key)
+
+
 class ScramClient:
     """One exchange: send ``first``, then what ``answer`` returns, then ``check`` what the server says last."""
 

@@ -14,6 +14,7 @@ from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.supervision import report_failure
 from neon_services.proxy.metrics import FAILURES
 from neon_services.proxy.proxy_protocol import read_header
+from neon_services.proxy.sockets import until_ready
 
 log = logging.getLogger(__name__)
 
@@ -28,17 +29,27 @@ _IPV4_AS_IPV6 = "::ffff:"
 
 async def clients(listener: socket.socket) -> AsyncIterator[tuple[socket.socket, str]]:
     """Each client with its address, until cancelled."""
-    loop = asyncio.get_running_loop()
-    while True:
+    while listener.fileno() >= 0:
         try:
-            client, address = await loop.sock_accept(listener)
-        except ConnectionError:
-            continue  # it left before its turn
+            await until_ready(listener)
+            if listener.fileno() < 0:
+                break
+            client, address = listener.accept()
+            client.setblocking(False)
+        except (ConnectionError, BlockingIOError):
+            continue  # it left before its turn, or another process of this proxy has taken it
         except OSError as error:
             report_failure("accepting clients", error, then="; continuing")
             await asyncio.sleep(ACCEPT_PAUSE_S)  # out of descriptors or memory: connections that end give some back
             continue
         yield client, address[0].removeprefix(_IPV4_AS_IPV6)
+    await asyncio.Event().wait()
+
+
+def stop_accepting(listener: socket.socket) -> None:
+    """Close it without cancelling its task, which may be busy with the handshakes of accepted clients."""
+    asyncio.get_running_loop().remove_reader(listener)
+    listener.close()
 
 
 async def accept_clients(listener: socket.socket, balancers: Networks, serve: Serve) -> None:

@@ -65,6 +65,11 @@ class Computes:
         self.moves = Moves()
         self._clients = Places(limits.connections_per_client)
 
+    @property
+    def connections(self) -> int:
+        """Of clients, on all ports."""
+        return self._clients.taken
+
     def admit_client(self, address: str) -> Callable[[], None]:
         """Count a new connection; the function that gives its place back. Raises Refusal."""
         group = address_group(address)

@@ -5,6 +5,7 @@ may be asked, and the next one is when one does not answer.
 """
 
 import asyncio
+import contextlib
 import json
 import logging
 import time
@@ -57,6 +58,7 @@ class Compute:
     endpoint: str = ""
     moves: int | None = None  #: see moves.py
     direct_port: int | None = None  #: if ``port`` is that of its pooler
+    keeps_sessions: bool = False
 
     @property
     def direct(self) -> "Compute":
@@ -107,6 +109,7 @@ class ControlPlane:
         self._unreachable: set[str] = set()  # those whose machine does not even refuse connections
         self._misses = dict.fromkeys(urls, 0)  # unanswered questions for news in a row
         self._cut_off = dict.fromkeys(urls, 0)  # answers in a row with that rank
+        self._has_news = asyncio.Event()
         self.own_port = 0  #: at which compute agents can check their link to this proxy
 
     async def check_address(self, endpoint: str, address: str) -> None:
@@ -153,6 +156,7 @@ class ControlPlane:
                 # one of an earlier release does not know the question
                 news = msgspec.json.decode(content, type=_News) if answer.status == 200 else _News({}, _NO_NEWS_S)
                 self._news[url], self._misses[url] = news, 0
+                self._has_news.set()
                 self._cut_off[url] = self._cut_off[url] + 1 if news.rank >= _CUT_OFF else 0
                 self._unreachable.discard(url)
             except (aiohttp.ClientError, OSError, ValueError, Unanswered) as error:
@@ -166,6 +170,11 @@ class ControlPlane:
                 self._give_up_on(url)
             hear(url, news.moves)
             await asyncio.sleep(min(max(news.again_in_s, _NEWS_RETRY_S), _NO_NEWS_S))
+
+    async def wait_for_news(self) -> None:
+        """Until a control plane has answered for the first time, or has had the time for it."""
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._has_news.wait(), 2 * _NEWS_TIMEOUT_S)
 
     def _is_in_minority(self, misses: int = _MISSES_MAX) -> bool:
         return 2 * sum(self._misses[url] >= misses for url in self._unreachable) > len(self._misses)
@@ -218,7 +227,8 @@ class ControlPlane:
         except ConfigError as error:
             raise NotNow(f"the control plane's answer is invalid: {error}") from error
         moves, pooler_port = (aux[name] if isinstance(aux.get(name), int) else None for name in ("moves", "pooler_port"))
-        compute = Compute(host, port, str(aux.get("cold_start_info", "unknown")), target.endpoint, moves)
+        start, keeps = str(aux.get("cold_start_info", "unknown")), aux.get("keep_sessions") is True
+        compute = Compute(host, port, start, target.endpoint, moves, keeps_sessions=keeps)
         return compute if pooler_port is None else replace(compute, port=pooler_port, direct_port=port)
 
     async def _ask_verifier(self, key: tuple[str, str]) -> str:

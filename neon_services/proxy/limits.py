@@ -80,6 +80,10 @@ class Places:
         self._taken[key] += 1
         return lambda: self._give_back(key)
 
+    @property
+    def taken(self) -> int:
+        return self._taken.total()
+
     def _give_back(self, key: str) -> None:
         self._taken[key] -= 1
         if not self._taken[key]:

@@ -1,10 +1,13 @@
 """``proxy``: the front door of all endpoints, with Neon's command line as far as it fits."""
 
 import argparse
+import asyncio
 import ipaddress
 import logging
+import os
 import re
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import prometheus_client
@@ -19,6 +22,7 @@ from neon_services.proxy.computes import LimitSettings
 from neon_services.proxy.control_plane import TOKEN_VARIABLE
 from neon_services.proxy.limits import parse_rate
 from neon_services.proxy.server import ProxyConfig, ProxyServer
+from neon_services.proxy.succession import detach
 
 log = logging.getLogger(__name__)
 
@@ -94,6 +98,13 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="URL",
         help="another proxy that shares a floating address with this one, as http://HOST:7001; may be repeated",
     )
+    parser.add_argument(
+        "--run-directory",
+        type=Path,
+        metavar="PATH",
+        help="take over the listening sockets of a running proxy with the same directory, which keeps its sessions",
+    )
+    parser.add_argument("--detach", action="store_true", help="return once the proxy serves, and leave it running")
     parser.add_argument("--allow-cleartext", action="store_true", help="accept clients without TLS; only on 127.0.0.1 or ::1")
     parser.add_argument("--handshake-timeout", default="15s", metavar="DURATION", help="time limit for a client's handshake")
     parser.add_argument(
@@ -186,6 +197,7 @@ def read_config(arguments: argparse.Namespace) -> ProxyConfig:
         wake_timeout_s=_seconds(arguments.wake_timeout, "--wake-timeout"),
         balancers=tuple(map(_balancers, arguments.proxy_protocol_from)),
         floating_peers=tuple(_url(text, "--floating-peer") for text in arguments.floating_peer),
+        run_directory=arguments.run_directory,
     )
 
 
@@ -219,15 +231,20 @@ def _seconds(text: str, option: str) -> float:
     return duration / 1000
 
 
-async def _serve(arguments: argparse.Namespace) -> int:
+async def _serve(arguments: argparse.Namespace, on_ready: Callable[[], None] | None = None) -> int:
+    # systemd would take the end of this process for that of the service, which another process may be running.
+    systemd = os.environ.pop("NOTIFY_SOCKET", "")
     config = read_config(arguments)
     server = ProxyServer(config)
     await server.start()
     log.info("serving *.%s on %s:%d", config.zone, config.postgres[0], server.postgres_port)
-    notify_systemd("READY=1")
-    received = await wait_for_stop_signal()
-    log.info("got %s, stopping", received.name)
-    notify_systemd("STOPPING=1")
+    notify_systemd(f"MAINPID={os.getpid()}\nREADY=1", address=systemd)
+    signalled = asyncio.create_task(wait_for_stop_signal())
+    await server.retire_predecessors()
+    if on_ready is not None:
+        on_ready()
+    await asyncio.wait([signalled, asyncio.create_task(server.wait_until_unused())], return_when=asyncio.FIRST_COMPLETED)
+    log.info("%s, stopping", f"got {signalled.result().name}" if signalled.done() else "the last connection has ended")
     await server.stop()
     return 0
 
@@ -237,7 +254,8 @@ def main(argv: list[str] | None = None) -> int:
     arguments = make_parser().parse_args(argv)
     configure_logging(arguments.log_format)
     prometheus_client.disable_created_metrics()
-    return run_service(lambda: _serve(arguments))
+    on_ready = detach() if arguments.detach else None
+    return run_service(lambda: _serve(arguments, on_ready))
 
 
 if __name__ == "__main__":

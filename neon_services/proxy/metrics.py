@@ -15,3 +15,7 @@ COMPUTE_SECONDS = Histogram(
 POOLED_SESSIONS = Gauge("proxy_http_pool_opened_connections", "Sessions for SQL over HTTP, in use or waiting for it")
 FAILED_OVER_SESSIONS = Counter("proxy_failed_over_sessions", "Connections closed because their endpoint moved to another host")
 PGBOUNCER_SESSIONS = Gauge("proxy_pgbouncer_sessions", "Open sessions of Postgres clients at the poolers of endpoints")
+KEPT_SESSIONS = Gauge("proxy_kept_sessions", "Open sessions that can outlive their compute")
+DETACHED_SESSIONS = Gauge("proxy_detached_sessions", "Kept sessions that have no backend until their next statement")
+RESUMED_SESSIONS = Counter("proxy_resumed_sessions", "Resumes of kept sessions, after a handover or a crash", ["reason"])
+ENDED_SESSIONS = Counter("proxy_ended_sessions", "Kept sessions that were closed or could not resume", ["reason"])

@@ -97,6 +97,20 @@ class Startup:
         """Who wants to log in."""
         return self.parameters.get(b"user", b"").decode("utf-8", "replace")
 
+    def packet_with(self, name: bytes, value: bytes) -> bytes:
+        return _packet(self.packet[4:8], self.parameters | {name: value})
+
+    @property
+    def plain(self) -> "Startup":
+        """For a client that is past the point where Postgres could negotiate the protocol's version or extensions with it."""
+        parameters = {name: value for name, value in self.parameters.items() if not name.startswith(b"_pq_.")}
+        return Startup(_packet(_PROTOCOL_3_0, parameters), parameters, self.options)
+
+
+def _packet(version: bytes, parameters: dict[bytes, bytes]) -> bytes:
+    body = b"".join(name + b"\0" + value + b"\0" for name, value in parameters.items()) + b"\0"
+    return struct.pack("!i", len(body) + 8) + version + body
+
 
 def read_startup(packet: bytes) -> Startup:
     """Take our words out of a StartupMessage; everything else stays as it is. Raises ProtocolViolation."""
@@ -112,8 +126,7 @@ def read_startup(packet: bytes) -> Startup:
         parameters[b"options"] = options.for_postgres
         if not options.for_postgres:
             del parameters[b"options"]
-        body = b"".join(name + b"\0" + value + b"\0" for name, value in parameters.items()) + b"\0"
-        packet = struct.pack("!i", len(body) + 8) + packet[4:8] + body
+        packet = _packet(packet[4:8], parameters)
     return Startup(packet, parameters, options)
 
 

@@ -5,9 +5,9 @@ Invariant: nothing here is kept that another proxy behind the same name would ne
 """
 
 import asyncio
+import logging
 import resource
 import socket
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -18,11 +18,11 @@ from aiohttp import web
 
 from neon_services.ground.auth import TokenSource
 from neon_services.ground.errors import ConfigError
-from neon_services.ground.http import json_response, make_application, serve
+from neon_services.ground.http import json_response, make_application, serve_socket
 from neon_services.ground.reload import watch
 from neon_services.ground.supervision import supervise
 from neon_services.ground.tls import ServerTls
-from neon_services.proxy.accepting import Networks
+from neon_services.proxy.accepting import HEADER_TIMEOUT_S, Networks, stop_accepting
 from neon_services.proxy.computes import Computes, LimitSettings
 from neon_services.proxy.control_plane import ControlPlane
 from neon_services.proxy.floating import ConnectionLists
@@ -31,8 +31,11 @@ from neon_services.proxy.https.listener import accept, make_runner
 from neon_services.proxy.https.sql_http import SqlOverHttp
 from neon_services.proxy.https.sql_pool import SqlPool
 from neon_services.proxy.https.websocket import PostgresOverWebSocket
+from neon_services.proxy.succession import Succession
 from neon_services.proxy.tcp.cancel import Cancelling
 from neon_services.proxy.tcp.listener import PostgresFront
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -61,6 +64,7 @@ class ProxyConfig:
     local_web: tuple[str, int] | None = None
     balancers: Networks = ()
     floating_peers: tuple[str, ...] = ()
+    run_directory: Path | None = None
 
 
 def most_connections() -> int:
@@ -85,7 +89,10 @@ class ProxyServer:
         self._https_tls = ServerTls(config.tls_key, config.tls_cert, alpn=("http/1.1",))
         self._tasks: list[asyncio.Task[None]] = []
         self._listener: socket.socket | None = None
-        self._web_listeners: list[socket.socket] = []
+        self._listeners: dict[str, socket.socket] = {}  # by option and address
+        self._inherited: dict[str, socket.socket] = {}
+        self._succession: Succession | None = None
+        self._retired = asyncio.Event()
         self._connections = ConnectionLists()
 
     async def start(self) -> None:
@@ -93,12 +100,13 @@ class ProxyServer:
         config = self._config
         self._session = aiohttp.ClientSession(trust_env=False, connector=aiohttp.TCPConnector(limit=0))
         self._control_plane = ControlPlane(self._session, config.auth_endpoints, config.token)
-        computes = Computes(self._control_plane, config.limits, config.wake_timeout_s)
+        cancelling = Cancelling()
+        computes = self._computes = Computes(self._control_plane, config.limits, config.wake_timeout_s)
         self._front = PostgresFront(
             config.zone,
             self._postgres_tls,
             computes,
-            Cancelling(),
+            cancelling,
             allow_cleartext=config.allow_cleartext,
             handshake_timeout_s=config.handshake_timeout_s,
             most=most_connections(),
@@ -111,9 +119,13 @@ class ProxyServer:
         self._runners: list[web.AppRunner] = []
         self._pool = SqlPool(computes)
         self._api = ApiPassing(config.control_planes) if config.control_planes else None
+        for url in config.auth_endpoints:
+            self._tasks.append(supervise("following failovers", partial(self._control_plane.follow, url, computes.moves.hear)))
+        accepting = []
         try:
-            self._runners.append(await _listening("--http", config.http, partial(serve, application)))
-            self._listener = await _listening("--proxy", config.postgres, self._listen)
+            await self._inherit()
+            self._runners.append(await serve_socket(application, (await self._listen("--http", config.http)).dup()))
+            self._listener = await self._listen("--proxy", config.postgres)
             for option, address, tls in (("--wss", config.https, self._https_tls), ("--local-web", config.local_web, None)):
                 if address is None:
                     continue
@@ -122,16 +134,18 @@ class ProxyServer:
                 runner = make_runner(sql, websocket, self._api, self._control_plane.why_not_ready)
                 self._runners.append(runner)
                 await runner.setup()
-                listener = await _listening(option, address, self._listen)
+                listener = await self._listen(option, address)
                 assert runner.server is not None
                 serving = partial(accept, listener, runner.server, tls, computes, most_connections() // 4, config.balancers)
-                self._tasks.append(supervise("accepting HTTPS clients", serving))
-                self._web_listeners.append(listener)
+                accepting.append(serving)
         except ConfigError:
             await self.stop()
             raise
-        for url in config.auth_endpoints:
-            self._tasks.append(supervise("following failovers", partial(self._control_plane.follow, url, computes.moves.hear)))
+        self._tasks += [supervise("accepting HTTPS clients", serving) for serving in accepting]
+        if self._succession is not None:
+            cancelling.pass_on = self._succession.pass_cancel
+            answering = partial(self._succession.serve, self._listeners, self._retire, cancelling.deliver)
+            self._tasks.append(supervise("answering newer processes", answering))
         for url in config.floating_peers:
             copying = partial(self._connections.copy_from, self._session, url)
             self._tasks.append(supervise("listing a peer's connections", copying))
@@ -140,9 +154,47 @@ class ProxyServer:
             supervise("reloading of certificates", partial(watch, [self._postgres_tls, self._https_tls], CERTIFICATE_RELOAD_S))
         )
 
-    async def _listen(self, host: str, port: int) -> socket.socket:
-        listener = await _listen(host, port)
-        return self._connections.recording(listener) if self._config.floating_peers else listener
+    async def _inherit(self) -> None:
+        if (directory := self._config.run_directory) is not None:
+            try:
+                self._succession = Succession(directory)
+                self._inherited = await self._succession.inherit()
+            except OSError as error:
+                raise ConfigError(f"--run-directory: cannot use {directory}: {error.strerror or error}") from error
+        if self._inherited:  # a check of readiness that failed would move the floating address, and end its sessions
+            await self._control_plane.wait_for_news()
+
+    async def _listen(self, option: str, address: tuple[str, int]) -> socket.socket:
+        name = f"{option}={address[0]}:{address[1]}"
+        try:
+            listener = self._inherited.pop(name, None) or await _listen(*address)
+        except OSError as error:
+            raise ConfigError(f"{option}: cannot listen on {address[0]}:{address[1]}: {error.strerror or error}") from error
+        listener.setblocking(False)
+        if self._config.floating_peers and option != "--http":
+            listener = self._connections.recording(listener)
+        self._listeners[name] = listener
+        return listener
+
+    async def retire_predecessors(self) -> None:
+        while self._inherited:
+            self._inherited.popitem()[1].close()
+        if self._succession is not None:
+            await self._succession.retire_predecessors()
+
+    async def _retire(self) -> None:
+        log.info("a newer process accepts clients now; this one ends with its last %d connections", self._computes.connections)
+        self._retired.set()
+        while self._listeners:
+            stop_accepting(self._listeners.popitem()[1])
+        await self._runners.pop(0).cleanup()  # probes that keep their connections must ask the newer one
+
+    async def wait_until_unused(self) -> None:
+        """Until a newer process has taken over, and the last connection has ended."""
+        await self._retired.wait()
+        await asyncio.sleep(HEADER_TIMEOUT_S)  # a connection counts only when its PROXY protocol header has arrived
+        while self._computes.connections:  # noqa: ASYNC110 - nothing depends on how soon it ends
+            await asyncio.sleep(1)
 
     async def _ready(self, _: web.Request) -> web.Response:
         """For load balancers and the floating address. ``/status`` only says that the process runs."""
@@ -160,9 +212,10 @@ class ProxyServer:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        for listener in (self._listener, *self._web_listeners):
-            if listener is not None:
-                listener.close()
+        for listener in self._listeners.values():
+            listener.close()
+        if self._succession is not None:
+            self._succession.close()
         await self._front.stop()
         for runner in self._runners:
             await runner.cleanup()
@@ -176,13 +229,4 @@ class ProxyServer:
 async def _listen(host: str, port: int) -> socket.socket:
     """A listening socket; one on ``[::]`` is for IPv4, too."""
     [(family, _, _, _, address), *_] = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    listener = socket.create_server(address[:2], family=family, backlog=BACKLOG, dualstack_ipv6=family == socket.AF_INET6)
-    listener.setblocking(False)
-    return listener
-
-
-async def _listening(option: str, address: tuple[str, int], listen: Callable[[str, int], Awaitable[T]]) -> T:
-    try:
-        return await listen(*address)
-    except OSError as error:
-        raise ConfigError(f"{option}: cannot listen on {address[0]}:{address[1]}: {error.strerror or error}") from error
+    return socket.create_server(address[:2], family=family, backlog=BACKLOG, dualstack_ipv6=family == socket.AF_INET6)

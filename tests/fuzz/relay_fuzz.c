@@ -29,6 +29,7 @@ typedef struct Outer			/* a client or a compute */
 {
 	int			fd;				/* -1: closed */
 	int			inner;			/* what the copier has of it */
+	Channel    *channel;
 	uint64_t	to_send;
 	uint64_t	sent;
 	uint64_t	received;
@@ -74,8 +75,9 @@ begin(Copier *copier, Session *session, uint64_t id)
 
 		CHECK(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK, 0, pair) == 0);
 		session->outer[i] = (Outer) {.fd = pair[0], .inner = pair[1], .to_send = roll(2) ? roll(300) : roll(2000000)};
+		session->outer[i].channel = channel_new(pair[1]);
 	}
-	CHECK(copier_add(copier, id, session->outer[0].inner, session->outer[1].inner) == 0);
+	CHECK(copier_add(copier, id, session->outer[0].channel, session->outer[1].channel, NULL) == 0);
 }
 
 static void
@@ -183,6 +185,8 @@ main(int argc, char **argv)
 					if (sessions[i].id == id)
 					{
 						sessions[i].ended = true;
+						channel_free(sessions[i].outer[0].channel);
+						channel_free(sessions[i].outer[1].channel);
 						close(sessions[i].outer[0].inner);
 						close(sessions[i].outer[1].inner);
 					}

@@ -13,7 +13,9 @@ from tests import seeds
 
 @pytest.mark.long
 @pytest.mark.postgres
-@pytest.mark.parametrize(("driver", "load"), [("pagestream_fuzz", "5000 inputs"), ("relay_fuzz", "2000 sessions")])
+@pytest.mark.parametrize(
+    ("driver", "load"), [("pagestream_fuzz", "5000 inputs"), ("relay_fuzz", "2000 sessions"), ("kept_fuzz", "50000 streams")]
+)
 def test_sanitizers_find_nothing(fuzzers: Path, driver: str, load: str) -> None:
     seed = seeds.current()
     print("seed", seed)

@@ -17,7 +17,6 @@ from neon_services.proxy.refusals import Refusal
 
 log = logging.getLogger(__name__)
 
-_EXTENSION = "_pq_."  # of the protocol: would be between the client and Postgres
 _MAX_PASSWORD_BYTES = 16 * 1024
 
 
@@ -66,8 +65,8 @@ async def begin_session(
 
 async def log_in_as_asked(compute: Compute, startup: Startup, password: str | Keys) -> SqlSession:
     """Raises Refusal, or OSError when the compute cannot be reached."""
-    texts = {name.decode("utf-8", "replace"): value.decode("utf-8", "replace") for name, value in startup.parameters.items()}
-    parameters = {name: text for name, text in texts.items() if not name.startswith(_EXTENSION)}
+    asked = startup.plain.parameters
+    parameters = {name.decode("utf-8", "replace"): value.decode("utf-8", "replace") for name, value in asked.items()}
     parameters.setdefault("database", parameters.get("user", ""))
     try:
         return await log_in(compute, parameters, password)

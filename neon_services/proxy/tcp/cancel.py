@@ -8,7 +8,8 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 
 from neon_services.proxy.computes import send_cancel
 from neon_services.proxy.control_plane import Compute
@@ -28,6 +29,22 @@ class Cancelling:
     def __init__(self) -> None:
         self._sessions: dict[str, Counter[tuple[str, int]]] = {}
         self._rate = RateLimit((_RATE,), time.monotonic)
+        self._resuming: dict[bytes, asyncio.Event] = {}
+        self.pass_on: Callable[[str, bytes], Awaitable[None]] | None = None  #: to earlier processes of this proxy
+
+    @contextmanager
+    def postponed(self, key: bytes) -> Iterator[None]:
+        """Requests with this key wait, because the statement that they cancel has no backend yet."""
+        resumed = self._resuming[key] = asyncio.Event()
+        try:
+            yield
+        finally:
+            self._resuming.pop(key, None)
+            resumed.set()
+
+    async def wait_for_backend(self, packet: bytes) -> None:
+        if resumed := self._resuming.get(packet[8:]):
+            await resumed.wait()
 
     def session(self, address: str, compute: Compute) -> Callable[[], None]:
         """A client's session has begun; call the function when it ends."""
@@ -50,6 +67,13 @@ class Cancelling:
             CANCELLATIONS.labels("limited").inc()
             log.warning("too many cancel requests from the network of %s: one was dropped", address)
             return
+        await self.deliver(address, packet)
+        if self.pass_on is not None:
+            await self.pass_on(address, packet)
+
+    async def deliver(self, address: str, packet: bytes) -> None:
+        """To the computes of this process's sessions."""
+        await self.wait_for_backend(packet)
         computes = list(self._sessions.get(address, ()))
         CANCELLATIONS.labels("found" if computes else "not_found").inc()
         if not computes:

@@ -2,7 +2,8 @@
 
 TLS goes through to the compute where that is possible, untouched. It ends here for clients whose endpoint, or what they want of
 it, is only said inside; for those that begin with TLS at once, which Postgres understands since 17 only; for clients of a
-pooler; and to tell of errors. Where computes have the same certificate, the password exchange can be bound to it either way.
+pooler; for kept sessions; and to tell of errors. Where computes have the same certificate, the password exchange can be bound
+to it either way.
 
 While an endpoint's Postgres starts or stops, it closes new connections unanswered (tcp_gate.c in postgres_ext). So a
 proxy with a cached address asks the control plane again, and its client waits instead of getting an error.
@@ -16,20 +17,21 @@ import logging
 import socket
 import struct
 from contextlib import ExitStack
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Literal
 
 from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.net import keep_alive
 from neon_services.ground.supervision import report_failure, supervise
-from neon_services.ground.tls import HANDSHAKE_TIMEOUT_S, ClientTls, ServerTls
+from neon_services.ground.tls import ServerTls
 from neon_services.protocols import pgwire
+from neon_services.protocols.pgclient import Credential
 from neon_services.proxy import refusals
 from neon_services.proxy.accepting import Networks, accept_clients
-from neon_services.proxy.computes import Computes, Link, connect_in_clear, open_link
+from neon_services.proxy.computes import Computes, Link, open_link
 from neon_services.proxy.control_plane import Compute
-from neon_services.proxy.https.cleartext import begin_session, greeting, log_in_as_asked, read_password
-from neon_services.proxy.https.sql_session import SqlSession
+from neon_services.proxy.https.cleartext import read_password
 from neon_services.proxy.metrics import CONNECTIONS, FAILURES, OPEN_CONNECTIONS, PGBOUNCER_SESSIONS
 from neon_services.proxy.naming import (
     BRANCH_PREFIX,
@@ -43,20 +45,30 @@ from neon_services.proxy.naming import (
     target_of,
 )
 from neon_services.proxy.refusals import Refusal
-from neon_services.proxy.relay import LINGER_S, Opening, relay
+from neon_services.proxy.relay import LINGER_S
+from neon_services.proxy.tcp.backends import Backend, log_in
 from neon_services.proxy.tcp.cancel import Cancelling
+from neon_services.proxy.tcp.channel import GOODBYE_TIMEOUT_S as GOODBYE_TIMEOUT_S
+from neon_services.proxy.tcp.channel import Channel
 from neon_services.proxy.tcp.client_hello import read_hello, server_name
 from neon_services.proxy.tcp.dead_peers import LostHosts, Session
+from neon_services.proxy.tcp.kept_session import KeptSession, first_packet, may_keep
 from neon_services.proxy.tcp.native_relay import Copying, take_from_loop
 from neon_services.proxy.tcp.peeking import peek, watched
 from neon_services.proxy.tcp.scram_login import authenticate, channel_binding
 
 log = logging.getLogger(__name__)
 
-GOODBYE_TIMEOUT_S = 5.0
 _TLS_HANDSHAKE = 22  # the first byte of a client that begins with TLS at once
 _MAX_CANCEL_BYTES = 1024
-_COMPUTE_TLS = ClientTls()  # the certificate is for clients; between our hosts the network itself is protected
+
+
+@dataclass(frozen=True, slots=True)
+class _Client:
+    channel: Channel
+    address: str
+    certificate: bytes  #: that it sees if its TLS ends here; empty in the clear
+    held: ExitStack
 
 
 class PostgresFront:
@@ -85,14 +97,13 @@ class PostgresFront:
         self._timeout_s = handshake_timeout_s
         self._most = most
         self._serving: set[asyncio.Task[None]] = set()
-        self._open: set[ExitStack] = set()  # what each connection holds
 
     async def accept(self, listener: socket.socket, balancers: Networks = ()) -> None:
         """Serve the clients of a listening socket until cancelled."""
         await accept_clients(listener, balancers, self._begin)
 
     def _begin(self, client: socket.socket, address: str) -> None:
-        if len(self._open) >= self._most:
+        if len(self._serving) >= self._most:
             FAILURES.labels("limit").inc()
             client.close()
             return
@@ -106,22 +117,16 @@ class PostgresFront:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        for held in list(self._open):
-            held.close()
         await self._copying.stop()
 
     async def _serve(self, client: socket.socket, address: str) -> None:
         CONNECTIONS.labels("tcp").inc()
         OPEN_CONNECTIONS.labels("tcp").inc()
         held = ExitStack()
-        self._open.add(held)
         held.callback(OPEN_CONNECTIONS.labels("tcp").dec)
-        held.callback(self._open.discard, held)
         held.callback(client.close)
         try:
-            if not await self._bring(client, address, held):
-                held.close()
-            return
+            await self._bring(client, address, held)
         except Refusal as error:
             FAILURES.labels(error.kind).inc()
             log.info("client %s: %s", address, error)
@@ -137,8 +142,8 @@ class PostgresFront:
             report_failure("bringing a client to its session", error, subject=address)
         held.close()
 
-    async def _bring(self, client: socket.socket, address: str, held: ExitStack) -> bool:
-        """Whether there is a session now, which closes ``held`` at its end."""
+    async def _bring(self, client: socket.socket, address: str, held: ExitStack) -> None:
+        """Until its session has ended."""
         client.setblocking(False)
         keep_alive(client)
         try:
@@ -149,7 +154,7 @@ class PostgresFront:
         async with asyncio.timeout(self._timeout_s):
             way = await self._negotiate(client, address)
             if way is None:
-                return False
+                return None
             seen, host = (0, None) if way == "cleartext" else await _peek_host(client)
         endpoint = endpoint_of_host(host, self._zone)
         link, refusal = None, None
@@ -161,14 +166,26 @@ class PostgresFront:
                     link = await self._link(Target(endpoint, pooled=asks_for_pooler(host)), address, held)
             except Refusal as error:
                 refusal = error
-        if link is not None and link.tls:
-            compute = take_from_loop(link.connection)
-            end = self._copying.begin(socket.socket(fileno=client.detach()), compute, held.close)
-            held.callback(end)
-            self._watch(Session(compute, lambda: compute.fileno() < 0, end), link.compute, held)
-        else:
-            await self._end_tls(client, address, host if endpoint else None, link, refusal, held, secure=way != "cleartext")
-        return True
+        held.callback((channel := Channel(client)).close)
+        peer = _Client(channel, address, b"" if way == "cleartext" else self._tls.certificate, held)
+        if link is not None and link.tls and not link.compute.keeps_sessions:
+            held.callback((compute := Channel(take_from_loop(link.connection))).close)
+            return await self._relay(peer, compute, link.compute)
+        async with asyncio.timeout(self._timeout_s):
+            if way != "cleartext":
+                await channel.start_tls(self._tls)
+            packet = await _read_packet(channel)
+        if int.from_bytes(packet[4:8], "big") == pgwire.CANCEL_REQUEST:
+            await self._cancel(address, host, packet)
+            return await channel.say_last(b"")  # the client takes a proper end for its answer
+        try:
+            if refusal is not None:
+                raise refusal
+            await self._serve_startup(peer, host if endpoint else None, read_startup(packet), link)
+        except Refusal as error:
+            FAILURES.labels(error.kind).inc()
+            log.info("client %s: %s", address, error)
+            await channel.say_last(_error(error))
 
     async def _negotiate(self, client: socket.socket, address: str) -> Literal["direct", "requested", "cleartext"] | None:
         """How the client comes to TLS, if at all; None when it wanted something else, which is done."""
@@ -196,141 +213,99 @@ class PostgresFront:
         link, leave = await self._computes.reach(target, address, open_link)
         held.callback(leave)
         held.callback(link.connection.abort)
-        held.callback(self._cancelling.session(address, link.compute))
         return link
 
-    async def _end_tls(
-        self,
-        client: socket.socket,
-        address: str,
-        host: str | None,
-        link: Link | None,
-        refusal: Refusal | None,
-        held: ExitStack,
-        *,
-        secure: bool,
-    ) -> None:
-        """Be the client's TLS server, and have TLS of our own with the compute. Unless ``secure``, neither side has TLS."""
-        opening, endpoint, certificate = Opening(), endpoint_of_host(host, self._zone), self._tls.certificate
-        held.callback(opening.abort)
-        async with asyncio.timeout(self._timeout_s):
-            tls, timeout_s = (self._tls.current, self._timeout_s) if secure else (None, None)
-            await asyncio.get_running_loop().connect_accepted_socket(
-                lambda: opening, client, ssl=tls, ssl_handshake_timeout=timeout_s
-            )
-            packet = await _read_packet(opening)
-        if int.from_bytes(packet[4:8], "big") == pgwire.CANCEL_REQUEST:
-            if endpoint is not None and not endpoint.startswith(BRANCH_PREFIX):
-                await self._computes.cancel(endpoint, address, packet, pooled=asks_for_pooler(host))
-            else:
-                await self._cancelling.forward(address, packet)
-            await _say(opening)  # the client takes a proper end for its answer
-            held.close()
+    async def _cancel(self, address: str, host: str | None, packet: bytes) -> None:
+        endpoint = endpoint_of_host(host, self._zone)
+        if endpoint is None or endpoint.startswith(BRANCH_PREFIX):
+            await self._cancelling.forward(address, packet)
             return
-        try:
-            if refusal is not None:
-                raise refusal
-            startup = read_startup(packet)
-            target = target_of(endpoint, startup.options)
-            session: SqlSession | None
-            if target is None:
-                session = await self._log_in(opening, address, startup, held)
-            else:
-                target = pooled_if_possible(target, host, startup)
-                link = link or await self._link(target, address, held)
-                binding = channel_binding(certificate) if secure else None
-                is_pooled = target.pooled and link.compute.direct_port is not None
-                session = await self._log_in_pooled(opening, target, address, startup, binding, held) if is_pooled else None
-            if session is not None:
-                assert session.transport is not None
-                opening.transport.write(greeting(session))
-                compute, there = Opening.of(session.transport), session.compute
-            else:
-                assert link is not None and target is not None
-                link = await self._past_pooler(link, address, held)
-                compute, there = await self._behind_or_again(link, target, address, held, secure=secure)
-                compute.transport.write(startup.packet)
-        except Refusal as error:
-            await _say(opening, _error(error))
-            raise
-        end = relay(opening, compute, held.close)
-        transport = compute.transport
-        self._watch(Session(transport.get_extra_info("socket"), transport.is_closing, end), there, held)
+        await self._cancelling.wait_for_backend(packet)
+        await self._computes.cancel(endpoint, address, packet, pooled=asks_for_pooler(host))
 
-    def _watch(self, session: Session, compute: Compute, held: ExitStack) -> None:
-        self._lost_hosts.sessions.add(session)
-        held.callback(self._lost_hosts.sessions.discard, session)
-        held.callback(self._computes.moves.watch(compute, session.end))
+    async def _serve_startup(self, client: _Client, host: str | None, startup: Startup, link: Link | None) -> None:
+        """The session of a client whose startup packet the proxy has read. Raises Refusal."""
+        target = target_of(endpoint_of_host(host, self._zone), startup.options)
+        if target is None:
+            await self._serve_by_password(client, startup.plain)
+            return
+        target = pooled_if_possible(target, host, startup)
+        link = link or await self._link(target, client.address, client.held)
+        if link.compute.direct_port is not None:
+            if target.pooled and await self._serve_pooled(client, target, startup):
+                return
+            link = await self._link(replace(target, pooled=False), client.address, client.held)
+        target, opened = replace(target, pooled=False), {(link.compute.host, link.compute.port): link}
 
-    async def _log_in_pooled(
-        self, opening: Opening, target: Target, address: str, startup: Startup, binding: bytes | None, held: ExitStack
-    ) -> SqlSession | None:
-        """A session at the pooler; None for a role with an MD5 password. Each step waits for a failover to end."""
-        computes = self._computes
-        verifier = await computes.reach_again(target, address, partial(computes.verifier, role=startup.role))
-        if verifier is None:
-            return None
+        async def connect(compute: Compute) -> Backend:
+            """The link has waited for the client's handshake, and its compute may have stopped meanwhile."""
+            ready = opened.pop((compute.host, compute.port), None)
+            return await Backend.connect(compute, first_packet(compute, startup), ready, client.certificate)
+
+        backend = await self._computes.reach_again(target, client.address, connect)
+        client.held.callback(backend.channel.close)
+        link.connection.abort()
+        credential = None
+        if may_keep(backend.compute, startup):
+            async with self._computes.moves.unless_stale(backend.compute):
+                credential = await backend.pass_login(client.channel, self._timeout_s)
+        else:
+            client.channel.write(pgwire.message(*await backend.next_message()))
+        await self._serve_session(client, backend, target, startup, credential)
+
+    async def _serve_pooled(self, client: _Client, target: Target, startup: Startup) -> bool:
+        """False for a role with an MD5 password. Each step of the login waits for a failover to end."""
+        reach = partial(self._computes.reach_again, target, client.address)
+        if (verifier := await reach(partial(self._computes.verifier, role=startup.role))) is None:
+            return False
         async with asyncio.timeout(self._timeout_s):
-            keys = await authenticate(opening, startup.role, verifier, binding)
-        session = await computes.reach_again(target, address, partial(log_in_as_asked, startup=startup, password=keys))
-        held.callback(session.abort)
-        held.callback(self._cancelling.session(address, session.compute))
-        held.enter_context(PGBOUNCER_SESSIONS.track_inprogress())
-        return session
+            keys = await authenticate(client.channel, startup.role, verifier, channel_binding(client.certificate))
+        backend = await reach(partial(log_in, packet=startup.packet, credential=keys))
+        del keys, verifier
+        client.held.callback(backend.channel.close)
+        client.channel.write(backend.greeting)
+        with PGBOUNCER_SESSIONS.track_inprogress():
+            await self._relay(client, backend.channel, backend.compute)
+        return True
 
-    async def _past_pooler(self, link: Link, address: str, held: ExitStack) -> Link:
-        """A link to Postgres itself."""
-        return link if link.compute.direct_port is None else await self._link(Target(link.compute.endpoint), address, held)
-
-    async def _behind_or_again(
-        self, link: Link, target: Target, address: str, held: ExitStack, *, secure: bool
-    ) -> tuple[Opening, Compute]:
-        """The link has waited for the client's handshake, and its compute may have stopped meanwhile."""
-
-        async def use(link: Link) -> tuple[Opening, Compute]:
-            return await self._behind(link, held, secure=secure) if link.tls else link.connection, link.compute
-
-        async def connect(compute: Compute) -> tuple[Opening, Compute]:
-            new = await open_link(compute.direct)
-            held.callback(new.connection.abort)
-            connected = await use(new)
-            held.callback(self._cancelling.session(address, new.compute))
-            return connected
-
-        try:
-            return await use(link)
-        except ConnectionError:
-            return await self._computes.reach_again(target, address, connect)
-
-    async def _behind(self, link: Link, held: ExitStack, *, secure: bool) -> Opening:
-        """TLS of our own with a compute; none if its certificate is another than the client has seen.
-
-        The client binds its password to ours. A compute would then refuse it, but does not ask for that in the clear.
-        """
-        secured = await _secured(link)
-        if secure and secured.transport.get_extra_info("ssl_object").getpeercert(binary_form=True) == self._tls.certificate:
-            return secured
-        secured.abort()
-        try:
-            clear = await connect_in_clear(link.compute)
-        except ConnectionError:
-            raise
-        except OSError as error:
-            raise refusals.no_compute() from error
-        held.callback(clear.abort)
-        return clear
-
-    async def _log_in(self, opening: Opening, address: str, startup: Startup, held: ExitStack) -> SqlSession:
+    async def _serve_by_password(self, client: _Client, startup: Startup) -> None:
         """The last way of naming an endpoint is in front of the password, so it must be shown to us."""
-        opening.transport.write(pgwire.AUTHENTICATION_CLEARTEXT)
+        client.channel.write(pgwire.AUTHENTICATION_CLEARTEXT)
         async with asyncio.timeout(self._timeout_s):
-            endpoint, password = split_password(await read_password(opening.read))
+            endpoint, password = split_password(await read_password(client.channel.read))
         target = Target(endpoint, startup.options.for_control_plane)
-        session, leave = await begin_session(self._computes, target, address, startup, password)
-        held.callback(leave)
-        held.callback(session.abort)
-        held.callback(self._cancelling.session(address, session.compute))
-        return session
+        backend, leave = await self._computes.reach(
+            target, client.address, lambda compute: log_in(compute, first_packet(compute, startup), password)
+        )
+        client.held.callback(leave)
+        client.held.callback(backend.channel.close)
+        client.channel.write(backend.greeting)
+        password = password if backend.secret else ""
+        await self._serve_session(client, backend, target, startup, password or None)
+
+    async def _serve_session(
+        self, client: _Client, backend: Backend, target: Target, startup: Startup, credential: Credential | None
+    ) -> None:
+        if credential is None:
+            await self._relay(client, backend.channel, backend.compute)
+            return
+        session = KeptSession(
+            client.channel, client.address, target, startup, credential, backend.key, self._computes, self._cancelling
+        )
+        await session.run(backend, lambda backend, kept: self._relay(client, backend.channel, backend.compute, kept))
+
+    async def _relay(self, client: _Client, channel: Channel, compute: Compute, kept: int | None = None) -> None:
+        def end() -> None:
+            channel.shut_down()
+            if kept is None:
+                client.channel.shut_down()
+
+        with ExitStack() as watches:
+            self._lost_hosts.sessions.add(session := Session(channel.socket, lambda: False, end))
+            watches.callback(self._lost_hosts.sessions.discard, session)
+            watches.callback(self._computes.moves.watch(compute, end))
+            watches.callback(self._cancelling.session(client.address, compute))
+            await self._copying.run(client.channel, channel, kept)
 
 
 async def _peek_host(client: socket.socket) -> tuple[int, str | None]:
@@ -346,34 +321,13 @@ async def _receive(client: socket.socket, count: int) -> bytes:
     return client.recv(count)
 
 
-async def _read_packet(opening: Opening) -> bytes:
+async def _read_packet(opening: Channel) -> bytes:
     """A packet without a tag, with its length."""
     head = await opening.read(4)
     length = int.from_bytes(head, "big")
     if not 8 < length <= pgwire.MAX_STARTUP_BYTES:
         raise ProtocolViolation(f"the startup packet has the invalid length {length}")
     return head + await opening.read(length - 4)
-
-
-async def _secured(link: Link) -> Opening:
-    """TLS with a compute that has agreed to it. Raises Refusal, or ConnectionError when it is gone."""
-    secure = Opening()
-    try:
-        transport = await asyncio.get_running_loop().start_tls(
-            link.connection.transport,
-            secure,
-            _COMPUTE_TLS.context(),
-            server_hostname=link.compute.host,
-            ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
-        )
-    except ConnectionResetError:
-        raise
-    except OSError as error:
-        log.warning("no TLS with %s:%d: %s", link.compute.host, link.compute.port, error or type(error).__name__)
-        raise refusals.no_compute() from error
-    assert transport is not None
-    secure.connection_made(transport)
-    return secure
 
 
 def _error(refusal: Refusal) -> bytes:
@@ -385,11 +339,3 @@ def _say_in_clear(client: socket.socket, refusal: Refusal) -> None:
         client.send(_error(refusal))  # what does not fit into an empty buffer is not worth waiting for
     except OSError:
         pass
-
-
-async def _say(opening: Opening, last_words: bytes = b"") -> None:
-    """End the connection properly, so that the client reads what it is told."""
-    opening.transport.write(last_words)
-    opening.transport.close()
-    async with asyncio.timeout(GOODBYE_TIMEOUT_S):
-        await opening.end()

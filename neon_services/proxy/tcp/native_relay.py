@@ -1,6 +1,6 @@
-"""Sessions whose bytes a thread copies without Python (neon_native/proxy/relay.c): those whose TLS ends at the compute.
+"""Sessions whose bytes a thread copies without Python (neon_native/proxy/relay.c).
 
-Invariant: the two sockets of a session are closed only after the thread has said that it is done with them.
+Invariant: the two channels of a session are used or closed only after the thread has said that it is done with them.
 """
 
 import asyncio
@@ -11,17 +11,17 @@ import os
 import socket
 import threading
 from collections.abc import Callable
-from contextlib import suppress
 from ctypes import c_int, c_uint64, c_void_p
 
 from neon_services.ground.libraries import bind_native
 from neon_services.proxy.relay import Opening
+from neon_services.proxy.tcp.channel import Channel
 
 _library = bind_native(
     copier_new=(c_void_p, c_int),
     copier_ended_fd=(c_int, c_void_p),
     copier_run=(c_int, c_void_p),
-    copier_add=(c_int, c_void_p, c_uint64, c_int, c_int),
+    copier_add=(c_int, c_void_p, c_uint64, c_void_p, c_void_p, c_void_p),
     copier_next_ended=(c_int, c_void_p, c_void_p),
     copier_stop=(None, c_void_p),
     copier_free=(None, c_void_p),
@@ -38,7 +38,7 @@ class Copying:
         if not self._copier:
             raise MemoryError("no memory or descriptors for copying sessions")
         self._numbers = itertools.count()
-        self._sessions: dict[int, tuple[tuple[socket.socket, socket.socket], Callable[[], None]]] = {}
+        self._sessions: dict[int, tuple[tuple[Channel, Channel], Callable[[], None]]] = {}
         self._thread = threading.Thread(target=self._library.copier_run, args=[self._copier], name="copying", daemon=True)
         asyncio.get_running_loop().add_reader(self._library.copier_ended_fd(self._copier), self._take_ended)
         self._thread.start()
@@ -48,11 +48,33 @@ class Copying:
 
         The answer is the function that ends the session soon, whatever is under way.
         """
-        number, ends = next(self._numbers), (client, compute)
-        for end in ends:
-            end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._sessions[number] = ends, done
-        if self._library.copier_add(self._copier, number, client.fileno(), compute.fileno()):
+        ends = Channel(client), Channel(compute)
+
+        def close() -> None:
+            for end in ends:
+                end.close()
+            done()
+
+        return self._add(*ends, None, close)
+
+    async def run(self, client: Channel, compute: Channel, kept: int | None = None) -> None:
+        """Lend the channels to the thread until a side ends, or the backend of a ``kept`` session has left."""
+        returned = asyncio.Event()
+        end = self._add(client, compute, kept, returned.set)
+        cancelled = None
+        while not returned.is_set():
+            try:
+                await returned.wait()
+            except asyncio.CancelledError as error:  # the caller would free what the thread still uses
+                cancelled = error
+                end()
+        if cancelled is not None:
+            raise cancelled
+
+    def _add(self, client: Channel, compute: Channel, kept: int | None, done: Callable[[], None]) -> Callable[[], None]:
+        number = next(self._numbers)
+        self._sessions[number] = (client, compute), done
+        if self._library.copier_add(self._copier, number, client.pointer, compute.pointer, kept):
             self._end(number)
             raise MemoryError("no memory for a session")
         return functools.partial(self._shut_down, number)
@@ -60,8 +82,7 @@ class Copying:
     def _shut_down(self, number: int) -> None:
         ends, _ = self._sessions.get(number, ((), None))
         for end in ends:
-            with suppress(OSError):  # it has ended already
-                end.shutdown(socket.SHUT_RDWR)
+            end.shut_down()
 
     def _take_ended(self) -> None:
         number = ctypes.c_uint64()
@@ -69,9 +90,7 @@ class Copying:
             self._end(number.value)
 
     def _end(self, number: int) -> None:
-        ends, done = self._sessions.pop(number)
-        for end in ends:
-            end.close()
+        _, done = self._sessions.pop(number)
         done()
 
     async def stop(self) -> None:

@@ -8,6 +8,8 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from neon_services.proxy.sockets import until_ready
+
 
 async def peek(client: socket.socket, at_least: int) -> bytes:
     """What is there, once it is so much. Raises ConnectionResetError when the client ends before that."""
@@ -17,22 +19,11 @@ async def peek(client: socket.socket, at_least: int) -> bytes:
         except BlockingIOError:
             seen = b""
         if len(seen) < at_least:
-            loop = asyncio.get_running_loop()
-            ready: asyncio.Future[None] = loop.create_future()
-            loop.add_reader(client, _resolve, ready)
-            try:
-                await ready
-            finally:
-                loop.remove_reader(client)
+            await until_ready(client)
             seen = client.recv(at_least, socket.MSG_PEEK)
     if len(seen) < at_least:
         raise ConnectionResetError("the connection ended too early")
     return seen
-
-
-def _resolve(ready: "asyncio.Future[None]") -> None:
-    if not ready.done():
-        ready.set_result(None)
 
 
 @contextmanager

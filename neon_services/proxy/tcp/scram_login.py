@@ -18,6 +18,7 @@ from neon_services.protocols.scram import Keys, ScramServer, Verifier
 from neon_services.proxy.https.cleartext import read_response
 from neon_services.proxy.refusals import Refusal, wrong_password
 from neon_services.proxy.relay import Opening
+from neon_services.proxy.tcp.channel import Channel
 
 _SASL, _SASL_CONTINUE, _SASL_FINAL = 10, 11, 12
 
@@ -34,11 +35,11 @@ def channel_binding(certificate: bytes) -> bytes | None:
     return hashlib.new("sha256" if algorithm.name in ("md5", "sha1") else algorithm.name, certificate).digest()
 
 
-async def authenticate(client: Opening, role: str, verifier: Verifier, binding: bytes | None) -> Keys:
+async def authenticate(client: Channel | Opening, role: str, verifier: Verifier, binding: bytes | None) -> Keys:
     """Everything up to AuthenticationOk. Raises Refusal, ConnectionResetError."""
 
     def say(code: int, content: bytes) -> None:
-        client.transport.write(pgwire.message(b"R", struct.pack("!i", code) + content))
+        client.write(pgwire.message(b"R", struct.pack("!i", code) + content))
 
     exchange = ScramServer(verifier, binding)
     try:

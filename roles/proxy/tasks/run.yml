@@ -1,4 +1,4 @@
-# One at a time: clients of the one that restarts connect to another.
+# One at a time: if a reload is not enough, the clients of the one that restarts connect to another.
 - name: Enable and start the proxy
   neon_service:
     name: proxy.service

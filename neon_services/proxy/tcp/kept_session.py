@@ -1,0 +1,161 @@
+"""A session that outlives its backends; see docs/internals/sessions.md.
+
+Invariants: a new backend gets the client's bytes only after it has restored the whole snapshot, and only bytes that no backend
+has executed. Each resume is a login, which passes the IP allow list and Postgres's own checks.
+"""
+
+import ctypes
+import logging
+import struct
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, closing
+from ctypes import c_bool, c_char_p, c_int, c_size_t, c_void_p
+from dataclasses import dataclass
+
+from neon_services.ground.libraries import bind_native
+from neon_services.protocols import pgwire
+from neon_services.protocols.pgclient import Credential
+from neon_services.proxy.computes import Computes
+from neon_services.proxy.control_plane import Compute
+from neon_services.proxy.metrics import DETACHED_SESSIONS, ENDED_SESSIONS, KEPT_SESSIONS, RESUMED_SESSIONS
+from neon_services.proxy.naming import Startup, Target
+from neon_services.proxy.refusals import Refusal
+from neon_services.proxy.tcp.backends import Backend, log_in
+from neon_services.proxy.tcp.cancel import Cancelling
+from neon_services.proxy.tcp.channel import Channel
+
+log = logging.getLogger(__name__)
+
+_library = bind_native(
+    kept_new=(c_void_p,),
+    kept_attach=(c_bool, c_void_p, c_void_p, c_char_p, c_size_t),
+    kept_is_leaving=(c_bool, c_void_p),
+    kept_detach=(c_int, c_void_p, c_void_p),
+    kept_snapshot=(c_void_p, c_void_p, c_void_p),
+    kept_has_pending=(c_bool, c_void_p),
+    kept_free=(None, c_void_p),
+)
+
+_PARAMETER = b"neon_proxy.session"
+_NO_OBSTACLE, _CLOSED, _TORN = 0, -1, -2
+_ADMIN_SHUTDOWN, _CONNECTION_FAILURE = "57P01", "08006"
+#: From 1, as in neon_native/proxy/marks.h.
+_OBSTACLES = (
+    ("in_flight", "a statement or transaction was in progress, and its outcome is unknown"),
+    ("too_large", "its prepared statements and settings are too large"),
+    ("temporary_objects", "it has temporary objects"),
+    ("listen", "it listens for notifications"),
+    ("held_cursor", "it has a cursor WITH HOLD"),
+    ("advisory_lock", "it holds an advisory lock"),
+    ("library", "it has used an extension or language that may keep state, such as dblink"),
+    ("random_seed", "it has set the seed of random()"),
+    ("replication", "it has a temporary replication slot, a replication origin or a backup in progress"),
+    ("asynchronous_commit", "its last commit was asynchronous, and may be lost"),
+)
+#: Those of postgres_ext/neon/sessions. A tenant must not be able to invent labels.
+_REFUSALS = ("other_version", "other_data", "other_defaults", "unlogged_tables", "idle_timeout")
+
+Relay = Callable[[Backend, int], Awaitable[None]]
+
+
+def may_keep(compute: Compute, startup: Startup) -> bool:
+    return compute.keeps_sessions and b"replication" not in startup.parameters
+
+
+def first_packet(compute: Compute, startup: Startup) -> bytes:
+    """The startup packet, which asks for a kept session where that is possible."""
+    return startup.packet_with(_PARAMETER, b"new") if may_keep(compute, startup) else startup.packet
+
+
+@dataclass(slots=True)
+class KeptSession:
+    client: Channel
+    address: str
+    target: Target
+    startup: Startup
+    credential: Credential
+    key: bytes  #: the cancel key that the client knows
+    computes: Computes
+    cancelling: Cancelling
+
+    async def run(self, backend: Backend, relay: Relay) -> None:
+        """Until the session ends."""
+        if not (kept := _library().kept_new()):
+            raise MemoryError("no memory for a session")
+        last_message = b""
+        try:
+            with KEPT_SESSIONS.track_inprogress():
+                await self._serve(kept, backend, relay)
+        except Refusal as error:
+            ENDED_SESSIONS.labels(error.kind).inc()
+            log.info("a session of %s at %s cannot resume: %s", self.address, self.target.endpoint, error)
+            text = f"terminating connection because its compute has stopped and the session cannot resume: {error}"
+            sqlstate = _CONNECTION_FAILURE if error.kind == "in_flight" else _ADMIN_SHUTDOWN
+            last_message = pgwire.error_response(text, sqlstate, "FATAL")
+        finally:
+            _library().kept_free(kept)
+        await self.client.say_last(last_message)
+
+    async def _serve(self, kept: int, backend: Backend, relay: Relay) -> None:
+        library, first = _library(), b""
+        while True:
+            with closing(backend.channel):
+                if not library.kept_attach(kept, backend.channel.pointer, first, len(first)):
+                    raise MemoryError("no memory for a session")
+                await relay(backend, kept)
+                outcome, detached_at = library.kept_detach(kept, backend.channel.pointer), time.monotonic()
+            if outcome in (_CLOSED, _TORN):
+                ENDED_SESSIONS.labels("closed" if outcome == _CLOSED else "in_flight").inc()
+                return
+            if outcome != _NO_OBSTACLE:
+                reason, text = _OBSTACLES[outcome - 1] if outcome <= len(_OBSTACLES) else ("state", "its state cannot move")
+                raise Refusal(text, reason)
+            first = b"" if library.kept_has_pending(kept) else await self._wait_for_client()
+            if first == b"X":
+                ENDED_SESSIONS.labels("closed").inc()
+                return
+            with self.cancelling.postponed(self.key):
+                backend = await self._resume(self._request(kept, time.monotonic() - detached_at))
+            RESUMED_SESSIONS.labels("handover" if library.kept_is_leaving(kept) else "crash").inc()
+            self.client.write(b"".join(backend.statuses.values()))  # server_version, for one, may have changed
+
+    async def _wait_for_client(self) -> bytes:
+        """The tag of its next message."""
+        try:
+            with DETACHED_SESSIONS.track_inprogress():
+                return await self.client.read(1)
+        except ConnectionResetError:
+            return b"X"
+
+    def _request(self, kept: int, idle_s: float) -> bytes:
+        """As ``resume()`` in postgres_ext/neon/sessions/connection.c reads it."""
+        length = c_size_t()
+        snapshot = ctypes.string_at(_library().kept_snapshot(kept, ctypes.byref(length)) or 0, length.value)
+        state = struct.pack("!qH", int(idle_s * 1000), len(self.key)) + self.key + snapshot
+        return b"".join(pgwire.message(*each) for each in ((b"P", bytes(4)), (b"d", state), (b"C", b"S\0"), (b"S", b"")))
+
+    async def _resume(self, request: bytes) -> Backend:
+        """Raises Refusal, whose kind is the reason."""
+
+        async def connect(compute: Compute) -> Backend:
+            backend = await log_in(compute, self.startup.packet_with(_PARAMETER, b"resume"), self.credential)
+            with ExitStack() as on_failure:
+                on_failure.callback(backend.channel.close)
+                await backend.read_until(b"Z")
+                if not backend.secret:
+                    raise Refusal("the endpoint runs an older release now", "other_version")
+                backend.channel.write(request)
+                try:
+                    await backend.read_until(b"Z")
+                except Refusal as error:
+                    raise Refusal(str(error), error.code if error.code in _REFUSALS else "state") from error
+                on_failure.pop_all()
+            return backend
+
+        try:
+            return await self.computes.reach_again(self.target, self.address, connect)
+        except Refusal as error:
+            if error.kind not in (*_REFUSALS, "state"):
+                error.kind = "login" if error.kind in ("user", "address_not_allowed") else "unavailable"
+            raise
