@@ -226,6 +226,12 @@
         name: projects
       run_once: true
 
+    - name: Hand endpoints with keep_sessions over to this release
+      ansible.builtin.import_role:
+        name: nodes
+        tasks_from: renew
+      run_once: true
+
 - name: Deploy the mirror of the bucket
   hosts: bucket_mirror
   become: true

@@ -34,6 +34,7 @@ _PROJECT_KEYS = (
         "suspend_after_s",
         "standby",
         "pooler_enabled",
+        "keep_sessions",
         "pg_settings",
     ),
 )

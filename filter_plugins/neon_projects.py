@@ -91,6 +91,7 @@ _COMPUTE: dict[str, _Kind] = {
     "min_compute_units": _MINIMUM,
     "suspend_after_s": _IDLE,
     "pooler_enabled": _SWITCH,
+    "keep_sessions": _SWITCH,
     "pg_settings": _MAPPING,
 }
 KEYS: dict[str, dict[str, _Kind]] = {

@@ -45,7 +45,8 @@ options:
   replicas:
     description:
       - Read replicas of the branch. Each has a C(name), and may have C(state), C(compute_units), C(min_compute_units),
-        C(suspend_after_s), C(pooler_enabled) and C(pg_settings). Replicas that are not listed stay as they are.
+        C(suspend_after_s), C(pooler_enabled), C(keep_sessions) and C(pg_settings).
+        Replicas that are not listed stay as they are.
     type: list
     elements: dict
   compute_units:
@@ -59,6 +60,9 @@ options:
     type: int
   standby:
     description: Keep a standby on another compute host while the endpoint runs, for a failover within seconds.
+    type: bool
+  keep_sessions:
+    description: Whether new sessions survive suspension, restarts, moves and failover.
     type: bool
   pooler_enabled:
     description: Whether its -pooler name leads to PgBouncer. True for a new endpoint.
@@ -100,6 +104,7 @@ _SETTINGS = {
     "min_compute_units": {"type": "float"},
     "suspend_after_s": {"type": "int"},
     "pooler_enabled": {"type": "bool"},
+    "keep_sessions": {"type": "bool"},
     "pg_settings": {"type": "dict"},
 }
 _REPLICA = {"name": {"type": "str", "required": True}, "state": ACCESS["state"], **_SETTINGS}
@@ -126,6 +131,7 @@ def plan(current: dict[str, Any] | None, params: dict[str, Any]) -> tuple[str, d
         "autoscaling_limit_min_cu": params["min_compute_units"],
         "autoscaling_limit_max_cu": units,
         "suspend_timeout_seconds": params["suspend_after_s"],
+        "keep_sessions": params.get("keep_sessions"),
         "standby": params.get("standby"),
         "pooler_enabled": params["pooler_enabled"],
         "settings": None if settings is None else {"pg_settings": {name: _text(value) for name, value in settings.items()}},

@@ -118,7 +118,7 @@
       ansible.builtin.debug:
         msg: >-
           The zone is {{ zone }}, and the bucket {{ s3_bucket }} at {{ s3_endpoint or 'AWS' }}.
-          {{ 'Production: a standby, no suspension, monitoring, and backups to ' ~ __init_backups if __init_production
+          {{ 'Production: a standby, kept sessions, no suspension, monitoring, and backups to ' ~ __init_backups if __init_production
              else 'Not for production: no standby, monitoring or backups' }}.
           Commit {{ __init_dest }}, and keep the vault password elsewhere: disaster recovery needs both. Then deploy:
           ansible-playbook {{ 'site.yml' if (__init_here ~ '/site.yml') is file else 'neon_services.cluster.site' }}

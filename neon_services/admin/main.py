@@ -142,6 +142,13 @@ def make_parser() -> argparse.ArgumentParser:
             metavar="SECONDS",
             help="how long to wait for completion (default: 900); 0: do not wait",
         )
+    sub = command(
+        "switchover",
+        "hand an endpoint over to a new compute; with keep_sessions its clients stay connected",
+        lambda c, a: placement.switch_over(c, a.endpoint_id, a.to),
+        "endpoint_id",
+    )
+    sub.add_argument("--to", metavar="HOST", help="compute host (default: its standby's, the least loaded one, or its own)")
     sub = command("deregister", "remove a drained or lost node", lambda c, a: placement.deregister(c, a.kind, a.id))
     sub.add_argument("kind", choices=list(PATHS), help="type of the node")
     sub.add_argument("id", metavar="ID", help="id of the node")

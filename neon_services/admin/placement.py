@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable
+from urllib.parse import quote
 
 from neon_services.admin.cluster import COMPUTE_HOST, PAGESERVER, PATHS, SAFEKEEPER, Cluster, Node, Tenant
 from neon_services.admin.output import Result, listed
@@ -68,6 +69,15 @@ def activate(cluster: Cluster, kind: str, node_id: int | str) -> Result:
     node = cluster.node(kind, node_id)
     _schedule(cluster, node, draining=False)
     return Result(message=f"Activated {node}.")
+
+
+def switch_over(cluster: Cluster, endpoint_id: str, host: str | None) -> Result:
+    moved = cluster.control(
+        "POST", f"/control/v1/endpoint/{quote(endpoint_id, safe='')}/switchover", {"compute_host": host}, 300
+    )
+    if moved["from"] == moved["to"]:
+        return Result(message=f"Endpoint {endpoint_id} stays on {moved['to']}, where it has restarted if it was running.")
+    return Result(message=f"Switched endpoint {endpoint_id} over from {moved['from']} to {moved['to']}.")
 
 
 def _require_active(cluster: Cluster, kind: str, ids: list[int]) -> None:

@@ -156,7 +156,8 @@ class ExternalApi:
         return _json(msgspec.to_builtins(await self._node.collations.check(server)))
 
     async def _checkpoint(self, _: web.Request) -> web.Response:
-        await self._serving("checkpoint").checkpoint()
+        self._serving("checkpoint")
+        await self._node.prepare_handover()
         return _json(None)
 
     def _serving(self, request_name: str = "pooler") -> Server:

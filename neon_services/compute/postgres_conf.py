@@ -192,6 +192,7 @@ def make_postgres_settings(
         forced |= {name: values[name] for name in ("listen_addresses", "ssl") if name in values}
     forced |= standby
     defaults = _DEFAULTS | _wal_sizes(disk_bytes) | (_CRON_DEFAULTS if "pg_cron" in preload else {})
+    defaults |= {"neon.memory_limit": f"{spec.memory_limit_mb}MB"} if spec.memory_limit_mb else {}
     workers = _OWN_WORKERS + 2 * len(_LIBRARIES_WITH_WORKERS.intersection(preload))
     needed = {**needed, "max_worker_processes": max(workers, int(needed.get("max_worker_processes", 0)))}
     forced |= _raised(_BUILT_IN | defaults | values | dict(system_settings), needed)

@@ -70,6 +70,8 @@ class ComputeSpec:
     upgrade: Target | None = None  #: ours; for ``--upgrade-pgbin``
     copy: CopyOrder | None = None  #: ours; do not serve, but fill the timeline
     follow: bool = False  #: ours; run no Postgres, but take the orders of protocols/follow.py
+    keep_sessions: bool = False  #: ours; a planned stop drains the sessions first
+    memory_limit_mb: int = 0  #: ours; not a setting, which the library of an earlier release would refuse in a reload
 
     @property
     def is_read_only(self) -> bool:
@@ -149,6 +151,8 @@ def _interpret(given: schema.Spec, changes: tuple[Change, ...]) -> ComputeSpec:
         upgrade=given.upgrade,
         copy=given.copy,
         follow=given.follow,
+        keep_sessions=given.keep_sessions,
+        memory_limit_mb=given.memory_limit_mb,
     )
 
 

@@ -100,6 +100,8 @@ class Spec(Struct):
     standby: bool = False
     copy: CopyOrder | None = None
     follow: bool = False
+    keep_sessions: bool = False
+    memory_limit_mb: Count = 0
 
 
 class Jwks(Struct):

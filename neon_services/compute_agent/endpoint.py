@@ -37,6 +37,7 @@ from neon_services.ground.durable import replace_durably, sync_directory
 from neon_services.ground.error_codes import ErrorCode
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.http import ApiError
+from neon_services.ground.libraries import lib_dir
 from neon_services.ground.supervision import supervise
 from neon_services.protocols.collations import CollationReport
 from neon_services.protocols.follow import Report
@@ -317,6 +318,7 @@ class Endpoint:
             "configuration_version": spec.get("configuration_version") or 0,
             "state": "active" if active else "idle",
             "standby": self.file.wanted.is_standby,
+            "outdated": active and self.file.release not in ("", str(lib_dir())),
             "host": self._place.settings.advertise_host,
             "port": self.file.first_port,
             "http_port": self.file.first_port + 1,
@@ -476,7 +478,7 @@ class Endpoint:
             await self._place.parking.make_room()
         sized = self._place.settings.machine.start_settings(reserved_units, wanted.compute_units)
         before = None if self.file is None else self.file.first_port
-        file = EndpointFile(wanted, self._place.choose_port(self.id, before), reserved_units, sized)
+        file = EndpointFile(wanted, self._place.choose_port(self.id, before), reserved_units, sized, str(lib_dir()))
         if before != file.first_port:
             self._leave_port()
         self._save(file)

@@ -123,6 +123,7 @@ def _settings(arguments: argparse.Namespace) -> HostSettings:
         units=arguments.compute_units,
         cache_limit_mb=arguments.cache_limit_mb,
         warm_wake=not arguments.no_warm_wake,
+        limits_memory=arguments.launcher == "systemd",
     )
 
 

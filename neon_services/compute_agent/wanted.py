@@ -14,7 +14,7 @@ from typing import Annotated, Any, Self
 
 from msgspec import Meta, Struct
 
-from neon_services.compute_agent.sizing import Machine
+from neon_services.compute_agent.sizing import UNIT_MEMORY_BYTES, Machine
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.validation import convert
 
@@ -169,6 +169,7 @@ class HostSettings:
     units: float = 0  #: that it guarantees in all
     warm_wake: bool = False
     cache_limit_mb: int = 0  #: of each endpoint
+    limits_memory: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,6 +180,7 @@ class EndpointFile:
     first_port: int
     reserved_units: float = 0  #: of its minimum, while it runs
     start_settings: dict[str, str] = field(default_factory=dict)  #: those that its size gave it at its start
+    release: str = ""  #: of the agent that started it; empty before 0.5.0
 
     def text(self, host: HostSettings, directory: Path) -> str:
         """compute_ctl's configuration, with this host's settings: its own win over the request's, those of the size do not."""
@@ -195,6 +197,9 @@ class EndpointFile:
             local |= {"ssl": "on", "ssl_cert_file": str(directory / TLS_FILE), "ssl_key_file": str(directory / TLS_FILE)}
         defaults = self.start_settings | host.machine.live_settings(self.wanted.compute_units)
         first, last = ([{"name": n, "value": v, "vartype": "string"} for n, v in part.items()] for part in (defaults, local))
+        if host.limits_memory:
+            limit = min(int(self.wanted.compute_units * UNIT_MEMORY_BYTES), host.machine.memory_bytes)
+            spec = spec | {"memory_limit_mb": limit >> 20}
         whole = {
             **self.wanted.config,
             "spec": {**spec, "cluster": {**cluster, "settings": [*first, *(cluster.get("settings") or []), *last]}},
@@ -207,6 +212,7 @@ class EndpointFile:
                 "first_port": self.first_port,
                 "reserved_units": self.reserved_units,
                 "start_settings": self.start_settings,
+                "release": self.release,
             },
         }
         return json.dumps(whole)
@@ -217,7 +223,7 @@ class EndpointFile:
         try:
             own = json.loads(text)["compute_agent"]
             size = float(own.get("reserved_units", 0)), dict(own.get("start_settings", {}))
-            return cls(parse_wanted(own), int(own["first_port"]), *size)
+            return cls(parse_wanted(own), int(own["first_port"]), *size, str(own.get("release", "")))
         except (ValueError, KeyError, TypeError) as error:
             raise ConfigError(f"not a valid endpoint file: {error!r}") from None
 

@@ -14,6 +14,7 @@ from aiohttp import web
 from neon_services.control_plane.nodes.attachments import move_project, pageserver_url
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.computes import Computes
+from neon_services.control_plane.nodes.handover import Handover
 from neon_services.control_plane.nodes.timelines import safekeeper_url
 from neon_services.control_plane.reconcile.adoption import Adoption, adopt
 from neon_services.control_plane.reconcile.recovery import Recovery
@@ -48,6 +49,7 @@ class NodeApi:
         self._nodes = nodes
         self._computes = computes
         self._recovery = recovery
+        self._handover = Handover(control_log, nodes, computes)
 
     async def _refuse_twin(self, scope: Scope, known: str | None, wished: str, node_id: int | str) -> None:
         """Raises ApiError when the node still answers at the address that is known, and is to get another one."""
@@ -89,6 +91,8 @@ class NodeApi:
             web.get("/control/v1/compute_host", self.list_compute_hosts),
             web.post("/control/v1/compute_host/{id}", self.register_compute_host),
             web.post("/control/v1/compute_host/{id}/configure", self.configure_endpoints),
+            web.post("/control/v1/compute_host/{id}/renew", self.renew_endpoints),
+            web.post("/control/v1/endpoint/{id}/switchover", self.switch_over),
             web.put("/control/v1/compute_host/{id}/config", self.schedule_compute_host),
             web.delete("/control/v1/{kind:node|safekeeper|compute_host}/{id}", self.forget),
             web.get("/control/v1/project", self.list_projects),
@@ -292,6 +296,25 @@ class NodeApi:
             return json_response({"endpoints": await self._computes.configure_host(state, host)})
         except NodeError as error:
             raise ApiError(503, str(error)) from error
+
+    async def renew_endpoints(self, request: web.Request) -> web.Response:
+        """Endpoints with keep_sessions restart if they run another release than the agent of this host."""
+        if (host := request.match_info["id"]) not in (await self._log.read()).compute_hosts:
+            raise ApiError(404, f"compute host {host} is not registered")
+        try:
+            return json_response({"endpoints": await self._handover.renew(host)})
+        except (NodeError, Refused) as error:
+            raise ApiError(422 if error.status == 422 else 503, str(error)) from error
+
+    async def switch_over(self, request: web.Request) -> web.Response:
+        """Hand an endpoint over to a new compute."""
+        host = optional_field(await read_json_object(request), "compute_host", str)
+        try:
+            return json_response(await self._handover.switch_over(request.match_info["id"], host))
+        except Missing as error:
+            raise ApiError(404, str(error)) from error
+        except (NodeError, Refused) as error:
+            raise ApiError(error.status or 503, str(error)) from error
 
     async def list_projects(self, _: web.Request) -> web.Response:
         """Which tenant each project is, where it is, and its timelines."""

@@ -62,6 +62,9 @@ class ProxyApi:
         """The address of a compute that accepts connections."""
         state, project_id, project, endpoint_id = await self._find(request)
         endpoint = project.endpoints.get(endpoint_id)
+        if endpoint is not None and endpoint.keep_sessions and endpoint.leaving_until > time.time():
+            state = await self._computes.wait_for_move(project_id, endpoint_id)
+            endpoint = (project := state.project(project_id)).endpoints.get(endpoint_id)
         branch_id = endpoint_id if endpoint is None else endpoint.branch
         if endpoint is not None and endpoint.disabled:
             raise ApiError(406, f"endpoint {endpoint_id} is disabled")
@@ -104,7 +107,8 @@ class ProxyApi:
             "compute_id": endpoint_id,
         }
         aux["cold_start_info"] = "pool_miss" if answer.get("cold") else "warm"
-        ours = {"moves": answer.get("moves"), "pooler_port": pooler_port}
+        keeps = endpoint is not None and endpoint.keep_sessions and lsn is None and moment is None
+        ours = {"moves": answer.get("moves"), "pooler_port": pooler_port, "keep_sessions": keeps or None}
         aux |= {name: value for name, value in ours.items() if value is not None}
         return json_response({"address": Address(answer["host"], answer["port"]).netloc, "server_name": None, "aux": aux})
 

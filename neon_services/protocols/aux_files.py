@@ -26,6 +26,8 @@ BRANCHED = "neon.branched"
 HOT_PAGES = "neon.hot"
 #: Written by a shutdown and read by the next start; stale after anything else. The last one says what was in shared buffers.
 STATISTICS = ("pg_stat/pgstat.stat", "pg_stat/pg_stat_statements.stat", "autoprewarm.blocks")
+#: A random text that stays while unlogged tables keep their rows, for kept sessions. Likewise stale after anything else.
+UNLOGGED_EPOCH = "neon.unlogged_epoch"
 #: The positions of replication origins. Between a magic number and a checksum, it has the ID and LSN of each.
 ORIGINS_FILE, ORIGIN = "pg_logical/replorigin_checkpoint", struct.Struct("<H6xQ")
 
@@ -36,7 +38,8 @@ _PATH = re.compile(
     r"|pg_logical/snapshots/[0-9A-F]{1,8}-[0-9A-F]{1,8}\.snap"
     r"|pg_logical/mappings/map(-[0-9a-f]{1,8}){2}-[0-9A-F]{1,8}_[0-9A-F]{1,8}(-[0-9a-f]{1,8}){2}"
     r"|pg_logical/replorigin_checkpoint"
-    r"|" + "|".join(map(re.escape, (*STATISTICS, ALTER_SYSTEM, ARCHIVE, BACKUP_HISTORIES, CLEAN_STOP, HOT_PAGES)))
+    r"|"
+    + "|".join(map(re.escape, (*STATISTICS, ALTER_SYSTEM, ARCHIVE, BACKUP_HISTORIES, CLEAN_STOP, HOT_PAGES, UNLOGGED_EPOCH)))
 )
 
 

@@ -26,7 +26,6 @@
 #define local_backend	pgstat_fetch_stat_local_beentry
 #endif
 
-#define HTTP_APPLICATION	"sql-over-http" /* as the proxy logs in */
 #define POOLER_REQUEST		"asking pools to close their idle sessions" /* as compute_ctl looks for it in the log */
 
 static volatile sig_atomic_t is_in_pool = false;
@@ -69,7 +68,7 @@ leave_pool(ParseState *state, Query *query, JumbleState *jumble)
 static void
 note_login(Port *port, int status)
 {
-	if (!am_walsender && port->application_name != NULL && strcmp(port->application_name, HTTP_APPLICATION) == 0)
+	if (!am_walsender && port->application_name != NULL && strcmp(port->application_name, NEON_HTTP_APPLICATION) == 0)
 	{
 		pqsignal(SIGUSR2, handle_request);	/* the other backends of clients ignore it */
 		previous_post_parse = post_parse_analyze_hook;

@@ -57,6 +57,7 @@ neon_shmem_request(void)
 {
 	refuse_custom_resource_managers();
 	neon_hold_workers();
+	neon_set_up_cancel_keys();
 	if (previous_shmem_request)
 		previous_shmem_request();
 	neon_request_shared_memory();
@@ -69,6 +70,7 @@ neon_shmem_startup(void)
 		previous_shmem_startup();
 	neon_attach_shared_memory();
 	neon_register_wait_events();
+	neon_guard_memory();
 }
 
 /*
@@ -111,7 +113,10 @@ neon_dlsym(void *library, const char *name)
 {
 	void	   *function = dlsym(library, name);
 
-	return function == NULL ? NULL : neon_wrap_cron(name, neon_wrap_output_plugin(name, function));
+	if (function == NULL)
+		return NULL;
+	neon_note_symbol(name, function);
+	return neon_wrap_cron(name, neon_wrap_output_plugin(name, function));
 }
 
 void
@@ -156,6 +161,7 @@ _PG_init(void)
 	neon_guard_standby();
 	neon_hold_logins();
 	neon_gate_tcp();
+	neon_keep_sessions();
 	neon_count_traffic();
 	neon_watch_subscriber();
 	neon_register_worker();

@@ -3,13 +3,13 @@
  *		A stateless compute on an unmodified Postgres.
  *
  * The files of this directory connect the parts to the server.  Each folder uses only those
- * after it: cache, commit, privileges, patches, base.  Its header includes the next one's,
+ * after it: sessions, prefetch, cache, commit, privileges, patches, base.  Its header includes the next one's,
  * so a call in the other direction does not compile.
  */
 #ifndef NEON_H
 #define NEON_H
 
-#include "prefetch/prefetch.h"
+#include "sessions/sessions.h"
 
 /* ---- utility.c: statements that would copy files behind the storage manager */
 extern void neon_install_utility_hook(void);

@@ -149,7 +149,8 @@ run_statement(const NeonUtility *call, Node *statement)
 		if (IsA(statement, ExplainStmt))
 			neon_explain(call, (ExplainStmt *) statement);
 		else if (!neon_run_role_statement(call, statement) && !neon_run_publication_statement(call, statement) &&
-				 !neon_run_extension_statement(call, statement) && !neon_run_event_trigger_statement(call, statement))
+				 !neon_run_extension_statement(call, statement) && !neon_run_event_trigger_statement(call, statement) &&
+				 !neon_run_drain_statement(statement))
 			neon_run_utility(call, statement);
 	}
 	PG_FINALLY();
@@ -191,6 +192,7 @@ neon_process_utility(PlannedStmt *pstmt, const char *query, bool read_only_tree,
 		refuse("CREATE TABLESPACE", "Data of a compute lives in the storage, not in directories.");
 	neon_close_idle_sessions(statement);
 	run_statement(&call, statement);
+	neon_note_session_statement(statement);
 	if (discards_all)
 		neon_note_discard();
 	if (is_commit_prepared)

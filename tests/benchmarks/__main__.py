@@ -12,6 +12,7 @@ _RUN = {
     "zones": "--round-trip-ms 50 --seconds 2 --bulk-mb 16",
     "workloads": "",
     "proxy": "--scale 5 --seconds 2 --pairs 3",
+    "sessions": "",
     "pooler": "--clients 1000 --seconds 10",
     "sustained_ingest": "--scale 10 --seconds 5 --times 1",
     "wake": "--times 10 --scale 0.5",

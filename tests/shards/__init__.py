@@ -157,12 +157,14 @@ SHARDS = {
     ),
     "connections": Shard(
         "compute_agent/ compute_host/ proxy/ neon_native/proxy/ compute/node/ control_plane/reconcile/ control_plane/nodes/"
+        " postgres_ext/neon/sessions/ tests/integration/sessions/"
         " tests/integration/endpoints/ tests/*/proxy/ tests/health/ admin/reports.py roles/monitoring/files/"
         " docs/operate/one-address.md"
         " admin/findings.py protocols/judgement.py protocols/node_status.py ground/disk_watch.py ground/disk_gate.py"
         " control_plane/proxy_api.py protocols/links.py pageserver/walreceiver/ tests/partitions/",
         [
-            *_split("endpoints", (6, 18), "compute_agent failover"),
+            *_split("endpoints", (6, 32), "compute_agent endpoint_restart pooler"),
+            *_split("sessions", (4, 10), "state protocol"),
             _folder("proxy", 2),
             _slow_units("proxy", 1, "proxy"),
             Part("health", 12, "pytest -q --durations=5 -n 3 tests/health"),
@@ -283,9 +285,9 @@ SHARDS = {
     "upgrades": _stories(
         "roles/neon_services/ roles/postgres/ playbooks/update_postgres.yml */neon_artifact */neon_libraries */neon_install"
         " */neon_service */neon_sources compat/ tests/releases.py docs/operate/upgrade",
-        "released upgrade postgres majors debian",
+        "released upgrade postgres sessions majors debian",
         {"from-0.4.0": 12, "from-0.1.0": 32, "from-0.2.0": 30, "from-0.3.0": 30}
-        | {"upgrade": 18, "postgres": 18, "majors": 22, "debian": 26},
+        | {"upgrade": 18, "postgres": 18, "sessions": 24, "majors": 22, "debian": 26},
     ),
     "disasters": _stories(
         "roles/safekeeper/ roles/pageserver/ roles/nodes/ roles/compute_agent/ playbooks/recover.yml playbooks/remove_"

@@ -15,12 +15,17 @@ _HOSTS = list(GROUPS["computes"])
 _PACKAGES = "/var/cache/neon/postgres"
 
 
-def run() -> None:
-    offer = subprocess.check_output(["apt-cache", "madison", "postgresql-15"], text=True)
-    builds = list(dict.fromkeys(line.split()[2] for line in offer.splitlines()))
+def two_builds() -> list[str]:
+    """The newer one first."""
+    listed = subprocess.check_output(["apt-cache", "madison", "postgresql-15"], text=True)
+    builds = list(dict.fromkeys(line.split()[2] for line in listed.splitlines()))
     if len(builds) < 2:
         raise Failed(f"apt offers only {builds} of postgresql-15: add a source with an older build")
-    new, old = builds[:2]
+    return builds[:2]
+
+
+def run() -> None:
+    new, old = two_builds()
     with Cluster(NAME, GROUPS) as cluster:
         start_deployed(cluster)
         with cluster.clients(pause_s=0.5) as log:
@@ -56,7 +61,7 @@ def on_hosts(cluster: Cluster, script: str) -> None:
         cluster.lab("exec", host, "--", "sh", "-ec", script)
 
 
-def install(cluster: Cluster, build: str) -> None:
+def offer(cluster: Cluster, build: str) -> None:
     """The lab's apt has one build only: the packages go where the playbooks keep what apt has given them."""
     packages = [f"{name}={build}" for name in ("postgresql-15", "postgresql-server-dev-15")]
     subprocess.run(["apt-get", "-qq", "download", *packages], cwd=cluster.home, check=True)
@@ -64,6 +69,10 @@ def install(cluster: Cluster, build: str) -> None:
         for package in cluster.home.glob("*.deb"):
             with package.open("rb") as content:
                 cluster.lab("exec", host, "--", "sh", "-c", f"cat > {_PACKAGES}/{package.name}", stdin=content)
+
+
+def install(cluster: Cluster, build: str) -> None:
+    offer(cluster, build)
     on_hosts(cluster, f"DEBIAN_FRONTEND=noninteractive dpkg --install {_PACKAGES}/postgresql-15_{build}_*.deb 2>&1")
 
 

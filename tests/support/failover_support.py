@@ -78,6 +78,8 @@ class Redundant(Whole):
 
     def __init__(self, base: Path, agent_options=(), offline_s=None):
         super().__init__(base)
+        self.control.proxy.argv += ["--run-directory", str(base / "proxy-run")]
+        self.earlier_proxies = []
         if offline_s is not None:
             self.control.process.argv += ["--max-offline-interval", str(offline_s)]
         self.hosts = {host.name: host for host in (ComputeHost(self, number, agent_options) for number in (1, 2))}
@@ -112,6 +114,9 @@ class Redundant(Whole):
             machine.kill()
         for host in self.hosts.values():
             host.link.close()
+        for proxy in self.earlier_proxies:
+            proxy.kill()
+            proxy.wait()
         super().close()
 
     def logs(self):

@@ -37,7 +37,7 @@ from neon_services.compute.proposer_child import ProposerChild
 from neon_services.compute_host.writeback import check_file
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import Lsn
-from neon_services.protocols.aux_files import ARCHIVE, BACKUP_HISTORIES, CLEAN_STOP, HOT_PAGES, STATISTICS
+from neon_services.protocols.aux_files import ARCHIVE, BACKUP_HISTORIES, CLEAN_STOP, HOT_PAGES, STATISTICS, UNLOGGED_EPOCH
 from neon_services.protocols.clean_stop import CleanStop
 from neon_services.protocols.packed_statistics import STATISTICS_MAX_BYTES, pack
 from neon_services.protocols.page_keys import FORK_SUFFIXES, FSM_FORK, MAIN_FORK, PAGE_SIZE, RelTag
@@ -86,6 +86,13 @@ class _Fork(NamedTuple):
 def stopped_cleanly(pgdata: Path) -> bool:
     """Whether the files are those of a clean shutdown, or of a start that changed nothing."""
     return ControlFile.parse((pgdata / CONTROL_FILE).read_bytes()).state == DBState.SHUTDOWNED
+
+
+def unlogged_epoch(pgdata: Path) -> str:
+    """That of the last compute if unlogged tables have survived it, and otherwise a new one."""
+    if not (path := pgdata / UNLOGGED_EPOCH).exists():
+        path.write_bytes(os.urandom(16))
+    return path.read_bytes().hex()
 
 
 async def keep_local_state(directory: DataDirectory, proposer: ProposerChild, hot_pages: bytes | None = None) -> list[str]:
@@ -147,6 +154,8 @@ def wal_behind_clean_stop(
     else:
         kept = [fork for fork in forks(logged=False) if fork.size]
     yield from _put(wal, wal.put_unlogged_page, itertools.chain.from_iterable(fork.pages() for fork in kept))
+    epoch = directory.path / UNLOGGED_EPOCH
+    wal.put_file(UNLOGGED_EPOCH, epoch.read_bytes()[:64] if epoch.exists() and (kept or not size) else b"")
     mark = CleanStop(Lsn(0), control.unlogged_lsn, {fork.tag: fork.size // PAGE_SIZE for fork in kept})
     end_lsn = wal.end_after_file(CLEAN_STOP, len(mark.encode()))
     wal.put_file(CLEAN_STOP, CleanStop(end_lsn, mark.unlogged_lsn, mark.unlogged).encode())

@@ -25,7 +25,7 @@ from neon_services.compute.catalog.collations import Collations
 from neon_services.compute.catalog.takeover import ARCHIVE_SETTINGS, adopt_outside_data, store_system_settings
 from neon_services.compute.datadir.archive_queue import restore_archive_queue
 from neon_services.compute.datadir.block_map import MAP_FILE, CacheState, LocalForks, read_cache_state
-from neon_services.compute.datadir.clean_stop import keep_local_state, stopped_cleanly
+from neon_services.compute.datadir.clean_stop import keep_local_state, stopped_cleanly, unlogged_epoch
 from neon_services.compute.datadir.datadir import DataDirectory
 from neon_services.compute.datadir.disk_room import delete_retired, make_room
 from neon_services.compute.datadir.hot_pages import list_hot_pages
@@ -33,6 +33,7 @@ from neon_services.compute.datadir.parked_files import find_parked, park, retire
 from neon_services.compute.datadir.preparation import Preparation
 from neon_services.compute.datadir.slot_wal import drop_former_proposer_slots, fetch_slot_wal
 from neon_services.compute.node.children import fence_orphan, place_dynamic_shared_memory, remove_stale_socket_lock
+from neon_services.compute.node.drain import drain, wait_for_removal
 from neon_services.compute.node.hang_watch import Progress
 from neon_services.compute.node.pooler import Pooler
 from neon_services.compute.node.postgres_process import PostgresProcess, server_version
@@ -73,7 +74,7 @@ _HOLD_FILE = "neon.hold"  # while it exists, no client logs in and no background
 SUPERSEDED = 4  #: the exit code of a compute that gave way to another one: it is not to be started again
 STOP_TIMEOUT_S = 30.0
 SHORT_STOP_S = 2.0
-_SLOTS_PATIENCE_S = 5.0
+_SLOTS_PATIENCE_S = _HOT_LIST_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,6 +184,13 @@ class ComputeNode:
     def outcomes(self) -> dict[int, Outcome]:
         """How the catalog changes of the specification have ended, as far as they have."""
         return {} if self._changes is None else self._changes.outcomes(self.spec.catalog_changes)
+
+    async def prepare_handover(self) -> None:
+        """While clients still work. Raises NeonError."""
+        if self.spec.keep_sessions and not self.spec.is_read_only:
+            (request := self.options.pgdata / f"{HOT_PAGES}.wanted").touch()
+            await wait_for_removal([request], _HOT_LIST_S)
+        await self.server.checkpoint()
 
     async def _stop_at_once(self) -> None:
         await self._postgres.stop("immediate")
@@ -347,7 +355,7 @@ class ComputeNode:
 
     async def _stop_in_order(self, request: StopRequest) -> int:
         notify_systemd("STOPPING=1")
-        stopping = asyncio.get_running_loop().create_task(self._postgres.stop(request.mode))
+        stopping = asyncio.get_running_loop().create_task(self._stop_postgres(request.mode))
         if request.mode == "immediate":
             await stopping
         # in a fast shutdown Postgres ends only when walproposer has got the shutdown checkpoint
@@ -366,6 +374,11 @@ class ComputeNode:
         if request.mode == "fast" and code != 0:
             notify_systemd("STATUS=Postgres did not shut down cleanly, so the next start behaves as after a crash")
         return 0 if request.mode == "fast" and code == 0 else int(request.mode == "fast" and code != 0)
+
+    async def _stop_postgres(self, mode: str) -> int:
+        if mode == "fast" and self.spec.keep_sessions and not self.spec.is_standby:
+            await asyncio.wait([self._postgres.ended], timeout=await drain(self.server))
+        return await self._postgres.stop(mode)
 
     async def _take_stock(self) -> LocalForks | None:
         return await asyncio.to_thread(take_stock, self.options.pgdata) if self._parks else None
@@ -542,8 +555,9 @@ class ComputeNode:
     async def _start_postgres(self) -> None:
         started = time.monotonic()
         assert self.settings is not None
+        environment = self._environment() | {"NEON_UNLOGGED_EPOCH": unlogged_epoch(self.options.pgdata)}
         try:
-            await self._postgres.start(self._environment(), self.settings.fixed)
+            await self._postgres.start(environment, self.settings.fixed)
             await self._postgres.wait_ready()
         except NeonError as error:
             if not self._system_settings or not stopped_cleanly(self.options.pgdata):
@@ -554,7 +568,7 @@ class ComputeNode:
             log.error("%s. Trying without what ALTER SYSTEM has set: %s", error, left_out or ", ".join(sorted(kept)))
             whole, self._system_settings = self._system_settings, kept if left_out else {}
             self._postgres = PostgresProcess(self.options.pgbin, self.options.pgdata, self.pooler.note_stale_plan)
-            await self._postgres.start(self._environment(), self._write_settings().fixed)
+            await self._postgres.start(environment, self._write_settings().fixed)
             await self._postgres.wait_ready()
             # ALTER SYSTEM rewrites this file, so taking the bad setting back would lose the others
             (self.options.pgdata / "postgresql.auto.conf").write_bytes(make_system_settings(whole))

@@ -122,7 +122,7 @@ class ReadOnlyNode(ComputeNode):
 
     async def _stop_in_order(self, request: StopRequest) -> int:
         notify_systemd("STOPPING=1")
-        await self._postgres.stop(request.mode)
+        await self._stop_postgres(request.mode)
         return 0
 
     async def _follow(self) -> None:

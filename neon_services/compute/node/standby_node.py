@@ -8,6 +8,7 @@ committed afterwards, the next election gives a higher LSN, and the files are no
 """
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Mapping
 from dataclasses import replace
@@ -18,7 +19,8 @@ from neon_services.compute.datadir.block_map import MAP_FILE, read_sizes
 from neon_services.compute.datadir.datadir import DataDirectory
 from neon_services.compute.datadir.hot_pages import list_smallest
 from neon_services.compute.datadir.parked_files import park, take_stock
-from neon_services.compute.node.following import find_source
+from neon_services.compute.node.drain import wait_for_removal
+from neon_services.compute.node.following import ask_commit_lsns, find_source
 from neon_services.compute.node.node import ComputeOptions, StopRequest
 from neon_services.compute.node.read_only_node import ReadOnlyNode
 from neon_services.compute.proposer_child import ProposerChild
@@ -34,8 +36,14 @@ log = logging.getLogger(__name__)
 
 CATCH_UP_S = 3.0  #: for a standby that lags more, a cold start is the faster way
 _FLUSH_FILE = "neon.flush"  # postgres_ext/neon/standby.c deletes it when it has written all buffers
-_ELECTION_S, _FLUSH_S = 6.0, 10.0
+_ELECTION_S, _FLUSH_S, _WARM_S = 6.0, 10.0, 15.0
 _SOURCE_PATIENCE_S, _POLL_S = 0.1, 0.005
+
+
+async def _wait_for_replay(session: Session, end: Lsn) -> Lsn:
+    while (replayed := parse_lsn((await column(session, "SELECT pg_last_wal_replay_lsn()::text"))[0])) < end:  # noqa: ASYNC110
+        await asyncio.sleep(_POLL_S)
+    return replayed
 
 
 class StandbyNode(ReadOnlyNode):
@@ -55,6 +63,15 @@ class StandbyNode(ReadOnlyNode):
     def _standby_settings(self, spec: ComputeSpec) -> Mapping[str, str]:
         # a proxy may still know this address from when the primary ran here
         return {**super()._standby_settings(spec), "listen_addresses": "", "wal_retrieve_retry_interval": "50ms"}
+
+    async def prepare_handover(self) -> None:
+        """Replay the primary's latest list of hot pages, and fetch them."""
+        if self.spec.keep_sessions:
+            with contextlib.suppress(TimeoutError, psycopg.Error):  # the promotion finds out whether it can catch up
+                async with asyncio.timeout(_FLUSH_S), await self.server.connect() as session:
+                    await _wait_for_replay(session, max((await ask_commit_lsns(self.spec)).values(), default=Lsn(0)))
+            await wait_for_removal([self.options.pgdata / f"{HOT_PAGES}{suffix}" for suffix in ("", ".reading")], _WARM_S)
+        await super().prepare_handover()
 
     async def promote(self, primary: ComputeSpec) -> None:
         """Fence the old primary and replay all its WAL, so that a stop parks the cache. Raises NeonError."""
@@ -88,9 +105,7 @@ class StandbyNode(ReadOnlyNode):
 
         changing = asyncio.create_task(change_source())
         try:
-            while (replayed := parse_lsn((await column(session, "SELECT pg_last_wal_replay_lsn()::text"))[0])) < end:  # noqa: ASYNC110
-                await asyncio.sleep(_POLL_S)
-            return replayed
+            return await _wait_for_replay(session, end)
         finally:
             changing.cancel()
 

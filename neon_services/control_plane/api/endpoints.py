@@ -50,6 +50,9 @@ class EndpointWish(EndpointSettings):
     standby: Annotated[bool | None, about("Keep a standby on another compute host while it runs. Neon has no such field.")] = (
         None
     )
+    keep_sessions: Annotated[
+        bool | None, about("New sessions survive suspension, restarts, moves and failover. Neon has no such field.")
+    ] = None
 
 
 class EndpointBody(msgspec.Struct):
@@ -77,6 +80,8 @@ def _apply_options(endpoint: Endpoint, wish: EndpointWish) -> None:
         raise Refused(422, "a read replica cannot have a standby: add another replica")
     if wish.pooler_enabled is not None:
         endpoint.pooler_enabled = wish.pooler_enabled
+    if wish.keep_sessions is not None:
+        endpoint.keep_sessions = wish.keep_sessions
     if wish.standby is not None:
         endpoint.standby, endpoint.standby_host = wish.standby, endpoint.standby_host if wish.standby else ""
 
@@ -249,7 +254,7 @@ class EndpointHandlers:
 
     @route(role="developer", errors=[422, 423])
     async def restart(self, request: web.Request) -> EndpointResult:
-        """Restart an endpoint, with an empty cache."""
+        """Restart an endpoint, with an empty cache unless it keeps its sessions."""
         return await self._work(request, "start_compute", suspend=True, start=True)
 
     async def _work(self, request: web.Request, action: Action, *, suspend: bool, start: bool) -> EndpointResult:
@@ -264,7 +269,8 @@ class EndpointHandlers:
             check_can_start(self._services.log.state.project(project_id), endpoint_id)
         stopped = None
         if suspend:
-            stopped = await self._services.computes.suspend(request[STATE], endpoint_id, endpoint, keep_cache=not start)
+            keeps = not start or endpoint.keep_sessions
+            stopped = await self._services.computes.suspend(request[STATE], endpoint_id, endpoint, keep_cache=keeps)
         if start:
             await self._wake(project_id, endpoint_id, was_stopped=suspend)
 

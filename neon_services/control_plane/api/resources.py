@@ -161,6 +161,7 @@ class Endpoint(TypedDict):
     updated_at: Time
     started_at: NotRequired[Time]
     last_active: NotRequired[Time]
+    keep_sessions: bool
     standby: bool
     standby_state: NotRequired[Annotated[str, about("With standby: active, idle, or unplaced without another compute host.")]]
     host_unreachable: NotRequired[Annotated[bool, about("Its agent does not answer, so it may run although it shows as idle.")]]

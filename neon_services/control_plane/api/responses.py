@@ -233,6 +233,7 @@ def endpoint(
         "updated_at": format_time(found.updated_at),
         "proxy_host": front.zone,
         "suspend_timeout_seconds": found.suspend_timeout_s,
+        "keep_sessions": found.keep_sessions,
         "standby": found.standby,
         "standby_state": standby_state if found.standby else "",
         "host_unreachable": running.get("host_unreachable", False),

@@ -42,7 +42,7 @@ _SILENCE_S = 5.0
 _ENTITLED_S, _BRANCH_QUORUM_S, _VERDICT_POLL_S = 30.0, 1.0, 0.25
 #: A bucket that is only slow must be waited for: others may have decided meanwhile.
 _READ_PATIENCE_S, _SILENT_S = 10.0, 10.0
-_SLOW_S = 1.0
+_SLOW_S, _MOVE_POLL_S = 1.0, 0.1
 CANNOT_START = 422  # the status that says that Postgres itself refuses to start, so that trying again does not help
 _NEEDS_PRIMARY, _CAME_LATE = 424, 408
 STANDBY_LIFE_S = 60  #: a standby that is not asked for again stops after this time
@@ -282,6 +282,17 @@ class Computes:
         there = replace(endpoint, compute_host=endpoint.standby_host, suspend_timeout_s=STANDBY_LIFE_S)
         body = make_request(project, there, spec | {"mode": "Replica", "standby": True, "catalog_changes": []})
         await self._unless_silent(state, there, self._put(state, endpoint_id, there, body, attempts=1))
+
+    async def wait_for_move(self, project_id: str, endpoint_id: str) -> State:
+        """The state after a planned move, or after a while. A proxy's own retries would add to its clients' pause."""
+        with self._until(
+            project_id, lambda p: endpoint_id not in p.endpoints or not p.endpoints[endpoint_id].leaving_until
+        ) as moved:
+            for _ in range(int(_SILENCE_S / _MOVE_POLL_S)):
+                if (await asyncio.wait([moved], timeout=_MOVE_POLL_S))[0]:
+                    break
+                await self.state_soon()  # another control plane may be moving it
+        return self._log.state
 
     @contextlib.contextmanager
     def _until(self, project_id: str, holds: Callable[[Project], bool]) -> Iterator[asyncio.Future[None]]:

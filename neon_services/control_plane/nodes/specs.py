@@ -53,6 +53,7 @@ def make_spec(
         "catalog_changes": [] if endpoint.read_only else msgspec.to_builtins(due_changes(branch)),
         "cluster": {"settings": [{"name": name, "value": value, "vartype": "string"} for name, value in settings.items()]},
     }
+    spec |= {"keep_sessions": True} if endpoint.keep_sessions else {}
     return spec | ({} if storage_token is None else {"storage_auth_token": storage_token})
 
 

@@ -33,6 +33,8 @@ def ensure_endpoint(state: State, project: Project, branch_id: str, now: float, 
 def move_endpoint(project: Project, endpoint_id: str, host: str, now: float) -> None:
     """Put an endpoint on another host in a draft. If its standby is there, the two change places."""
     endpoint = project.endpoints[endpoint_id]
+    if not endpoint.standby:
+        endpoint.standby_host = ""
     if endpoint.standby_host == host:
         endpoint.standby_host = endpoint.compute_host
     else:

@@ -274,7 +274,7 @@ class Endpoint(_Part):
     read_only: bool = False  # a replica
     pooler_enabled: bool = False
     standby: bool = False  # a client has asked for one
-    standby_host: str = ""
+    standby_host: str = ""  # without ``standby``: of its successor in a handover
     #: Counts its changes of host. Proxies and agents tell a stale compute or request by it.
     moves: int = 0
     has_closed_log: bool = False  # it came from a branch that only owners may use, with that branch's statements in its log
@@ -282,6 +282,7 @@ class Endpoint(_Part):
     start_until: float = 0  # not 0: it has failed over and does not run yet; control planes retry its start until then
     leaving_until: float = 0  # it is being stopped to leave a draining host, and must not start there until then
     failovers: list[float] = []  # the times of its last moves that were not planned, so that control planes back off together
+    keep_sessions: bool = False
 
     @property
     def reserved_units(self) -> float:

@@ -58,6 +58,7 @@ from neon_services.protocols.aux_files import (
     ORIGIN,
     ORIGINS_FILE,
     STATISTICS,
+    UNLOGGED_EPOCH,
     decode_aux_files,
     is_aux_file,
 )
@@ -341,7 +342,7 @@ class _Basebackup:
         if mark and (clean_stop := CleanStop.decode(mark)).end_lsn == self._lsn:
             self._clean_stop = clean_stop
         else:
-            for name in STATISTICS:
+            for name in (*STATISTICS, UNLOGGED_EPOCH):
                 self._files.pop(name, None)
         await self._leave_parents_archive_alone()
         await self._inherit_hot_pages()

@@ -61,6 +61,7 @@ extern int	neon_max_write_lag; /* MB; 0 or less: no limit */
 extern int	neon_max_flush_lag;
 extern int	neon_max_apply_lag;
 extern int	neon_cache_limit;	/* MB; 0: the disk */
+extern int	neon_memory_limit;	/* MB; 0: none */
 extern int	neon_verify_interval;	/* ms; 0: never */
 extern int	neon_max_cluster_size;	/* MB; 0 or less: no limit */
 extern char *neon_personal_logins;
@@ -90,6 +91,7 @@ typedef struct NeonShared
 	pg_atomic_uint64 room_blocks;	/* a smaller cache takes every fetched page */
 	pg_atomic_uint32 victim;	/* see cache/admission.c */
 	pg_atomic_uint32 prewarmed_database;	/* the last one whose catalogs a backend has fetched */
+	pg_atomic_uint32 drains;	/* backends leave at their next idle moment */
 	Latch	   *cache_latch;	/* of the worker, while it runs */
 	pg_atomic_uint64 connstring_begun;	/* a reader's copy is good when both */
 	pg_atomic_uint64 connstring_done;	/* are equal before and after copying */

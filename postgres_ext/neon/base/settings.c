@@ -29,6 +29,7 @@ int			neon_pageserver_retry_timeout = 60000;
 int			neon_pageserver_response_log_timeout = 10000;
 int			neon_pageserver_response_disconnect_timeout = 150000;
 int			neon_readahead_buffer_size = 256;
+int			neon_memory_limit = 0;
 bool		neon_look_ahead = true;
 int			neon_hot_pages_interval = 300;
 int			neon_fill_delay = 1000;
@@ -231,6 +232,8 @@ neon_define_settings(void)
 	DefineCustomIntVariable("neon.cache_limit",
 							"Disk space for the local files of relations; 0 for as much as the disk can spare.", NULL,
 							&neon_cache_limit, 0, 0, INT_MAX, PGC_SIGHUP, GUC_UNIT_MB, NULL, NULL, NULL);
+	DefineCustomIntVariable("neon.memory_limit", "Memory of the endpoint, near which its largest query is cancelled; 0 for no limit.",
+							NULL, &neon_memory_limit, 0, 0, INT_MAX, PGC_SIGHUP, GUC_UNIT_MB, NULL, NULL, NULL);
 	DefineCustomIntVariable("neon.verify_interval", "Least time between two comparisons of a page with the pageserver's; 0 for none.",
 							NULL, &neon_verify_interval, 250, 0, 60000, PGC_SIGHUP, GUC_UNIT_MS, NULL, NULL, NULL);
 	DefineCustomIntVariable("neon.max_cluster_size", "Logical size of the branch beyond which relations do not grow; -1 for no limit.",

@@ -288,6 +288,7 @@ neon_cache_worker_main(Datum arg)
 			neon_measure_cache();
 			measured = true;
 		}
+		neon_check_memory();
 		pause_ms = pass();
 		MemoryContextReset(context);
 	}

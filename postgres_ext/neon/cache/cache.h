@@ -201,4 +201,8 @@ extern void neon_guard_check(void);
 extern uint64 neon_make_files(Oid database);
 extern void neon_show_unmade_files(void);
 
+/* ---- memory.c: the largest query gives way near the memory limit */
+extern void neon_guard_memory(void);
+extern void neon_check_memory(void);
+
 #endif							/* NEON_CACHE_H */

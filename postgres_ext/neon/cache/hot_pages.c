@@ -6,6 +6,8 @@
  */
 #include "cache/cache.h"
 
+#include <unistd.h>
+
 #include "access/xlog.h"
 #include "access/xlog_internal.h"
 #include "access/xloginsert.h"
@@ -21,6 +23,7 @@
 #define CHANGE_MIN		(8 * NEON_CHUNK_BLOCKS)
 #define PRESENT_MIN		(NEON_CHUNK_BLOCKS / 8) /* of a chunk with fewer, most would be fetched in vain */
 #define STAGED_FILE		NEON_HOT_FILE ".new"
+#define REQUEST_FILE	NEON_HOT_FILE ".wanted" /* compute_ctl asks for a list now, and waits for the removal */
 
 static int
 compare_place(const void *a, const void *b)
@@ -103,12 +106,12 @@ neon_log_hot_pages(void)
 	static int	next_buffer = 0;
 	int64		changes = neon_cached_blocks() + pg_atomic_read_u64(&neon_map->counters[NEON_PAGES_EVICTED]) +
 		pg_atomic_read_u64(&neon_map->counters[NEON_CACHE_MISSES]);
+	bool		is_due = neon_hot_pages_interval > 0 && llabs(changes - changes_then) >= CHANGE_MIN &&
+		TimestampDifferenceExceeds(Max(listed_at, PgStartTime), GetCurrentTimestamp(), 1000 * neon_hot_pages_interval);
 	NeonHotRun *runs;
 	size_t		size;
 
-	if (neon_hot_pages_interval == 0 || RecoveryInProgress() || llabs(changes - changes_then) < CHANGE_MIN ||
-		!TimestampDifferenceExceeds(Max(listed_at, PgStartTime), GetCurrentTimestamp(), 1000 * neon_hot_pages_interval) ||
-		!neon_may_write_wal())
+	if ((!is_due && access(REQUEST_FILE, F_OK) != 0) || RecoveryInProgress() || !neon_may_write_wal())
 		return false;
 	if (next_buffer == 0)
 		budget = pg_atomic_read_u64(&neon_shared->room_blocks) / 2;
@@ -117,12 +120,14 @@ neon_log_hot_pages(void)
 	listed_at = GetCurrentTimestamp();
 	changes_then = changes;
 	runs = palloc(RUNS_MAX * sizeof(*runs));
-	if ((size = list_runs(runs) * sizeof(*runs)) == 0)
-		return false;
-	neon_begin_file_message(NEON_HOT_FILE, size);
-	XLogRegisterData((char *) runs, size);
-	XLogFlush(neon_end_file_message());
-	ereport(LOG, (errmsg("listed %zu runs of hot pages", size / sizeof(*runs))));
+	if ((size = list_runs(runs) * sizeof(*runs)) > 0)
+	{
+		neon_begin_file_message(NEON_HOT_FILE, size);
+		XLogRegisterData((char *) runs, size);
+		XLogFlush(neon_end_file_message());
+		ereport(LOG, (errmsg("listed %zu runs of hot pages", size / sizeof(*runs))));
+	}
+	(void) unlink(REQUEST_FILE);
 	return false;
 }
 

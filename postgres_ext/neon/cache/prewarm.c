@@ -14,6 +14,7 @@
 #include "miscadmin.h"
 #include "storage/fd.h"
 
+#define READING_FILE NEON_HOT_FILE ".reading"	/* a handover waits until it is gone */
 #define STEP_BLOCKS			(4 * NEON_CHUNK_BLOCKS)
 #define CATALOG_BLOCKS_MAX	128
 #define CATALOGS_BLOCKS_MAX	512
@@ -51,12 +52,14 @@ next_run(void)
 {
 	if (list == NULL && (list = AllocateFile(NEON_HOT_FILE, PG_BINARY_R)) != NULL)
 	{
-		(void) unlink(NEON_HOT_FILE);	/* after an ERROR the next worker does not try again */
+		if (rename(NEON_HOT_FILE, READING_FILE) != 0)	/* after an ERROR the next worker does not try again */
+			(void) unlink(NEON_HOT_FILE);
 		listed_blocks = 0;
 	}
 	if (list == NULL || fread(&run, sizeof(run), 1, list) == 1)
 		return list != NULL;
 	FreeFile(list);
+	(void) unlink(READING_FILE);
 	list = NULL;
 	run.count = 0;
 	neon_pagestream_disconnect();

@@ -76,7 +76,7 @@ argument_specs:
               endpoint:
                 description: >-
                   Its endpoint, with the optional keys compute_units, min_compute_units, suspend_after_s (-1 for never), standby,
-                  pooler_enabled and pg_settings.
+                  keep_sessions, pooler_enabled and pg_settings.
                 type: dict
               replicas:
                 description: Its read replicas. Each has a name, and may have the keys of endpoint except standby, and state (present or absent).

@@ -42,6 +42,7 @@
     suspend_after_s: "{{ item.1.endpoint.suspend_after_s | default(omit) }}"
     pg_settings: "{{ item.1.endpoint.pg_settings | default(omit) }}"
     standby: "{{ item.1.endpoint.standby | default(omit) }}"
+    keep_sessions: "{{ item.1.endpoint.keep_sessions | default(omit) }}"
     pooler_enabled: "{{ item.1.endpoint.pooler_enabled | default(omit) }}"
     read_write: "{{ item.1.endpoint is defined }}"
     replicas: "{{ item.1.replicas | default(omit) }}"

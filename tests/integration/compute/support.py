@@ -28,7 +28,8 @@ def built_with(cluster, changes):
     directory.chmod(0o755)
     shutil.copytree(LIBRARIES / f"pg{cluster.major}", directory / f"pg{cluster.major}", ignore=shutil.ignore_patterns("neon.*"))
     (directory / "native").symlink_to(LIBRARIES / "native")
-    sources = shutil.copytree(REPOSITORY / "postgres_ext/neon", directory / "neon")
+    sources = shutil.copytree(REPOSITORY / "postgres_ext/neon", directory / "postgres_ext/neon")
+    (directory / "neon_native").symlink_to(REPOSITORY / "neon_native")
     for name, old, new in changes:
         text = (sources / name).read_text()
         assert text.count(old) == 1, old

@@ -74,15 +74,17 @@ export function edit(context, endpoint) {
       ? h("small.muted", `Connection pooling is unavailable: ${noPoolerReason(endpoint)}.`)
       : checkbox("pooler_enabled", "Connection pooling", endpoint.pooler_enabled),
     endpoint.type === "read_write" && checkbox("standby", "Standby on another host, for faster failover", endpoint.standby),
+    checkbox("keep_sessions", "Keep sessions through suspension, restarts and failover", endpoint.keep_sessions),
     checkbox("disabled", "Disabled: close and refuse all connections", endpoint.disabled),
   ];
+  const switches = ["standby", "keep_sessions", "disabled", ...(endpoint.pooler_notice ? [] : ["pooler_enabled"])];
   ask(`Edit ${endpoint.id}`, fields, "Save", async (values) => {
     const entered = [
       ...["autoscaling_limit_min_cu", "autoscaling_limit_max_cu", "suspend_timeout_seconds"].map((name) => [
         name,
         Number(values[name]),
       ]),
-      ...["standby", "disabled", ...(endpoint.pooler_notice ? [] : ["pooler_enabled"])].map((name) => [name, name in values]),
+      ...switches.map((name) => [name, name in values]),
     ];
     const changed = Object.fromEntries(entered.filter(([name, value]) => value !== shown[name]));
     if (values.settings !== settings) changed.settings = { pg_settings: parseSettings(values.settings) };

@@ -1,0 +1,46 @@
+"""The first part of a planned stop of a compute whose sessions the proxy keeps.
+
+Once the drain has begun, all clients wait for the last open transaction. So all that can be done while they work comes before.
+"""
+
+import asyncio
+import contextlib
+import logging
+from pathlib import Path
+
+import psycopg
+
+from neon_services.compute.sessions import Server, exists
+
+log = logging.getLogger(__name__)
+
+CALM_S = 3.0  #: for a moment without a long transaction
+GRACE_S = 2.0  #: for the transactions that are open when the drain begins
+_TIMEOUT_S, _POLL_S = 20.0, 0.02
+_LONG_TRANSACTION = (
+    "FROM pg_stat_activity WHERE backend_type = 'client backend' AND client_port > 0 AND xact_start < now() - interval '200 ms'"
+)
+
+
+async def drain(server: Server) -> float:
+    """Let each backend leave between two transactions, and then Postgres stop; for how long to wait for that."""
+    try:
+        async with asyncio.timeout(_TIMEOUT_S), await server.connect() as session:
+            await session.execute("CHECKPOINT")
+            deadline = asyncio.get_running_loop().time() + CALM_S
+            while (is_busy := await exists(session, _LONG_TRANSACTION)) and asyncio.get_running_loop().time() < deadline:  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
+            log.info("draining sessions%s", ", although a long transaction is open" if is_busy else "")
+            await session.execute("RESET neon.drain")  # postgres_ext/neon/sessions/connection.c
+    except (psycopg.Error, TimeoutError) as error:
+        log.warning("stopping without a drain, which ends the busy sessions: %s", str(error).strip() or "timeout")
+        return 0
+    return GRACE_S
+
+
+async def wait_for_removal(files: list[Path], timeout_s: float) -> None:
+    """Of files by which the library's cache worker takes orders. They only warm a cache, so a handover goes on without."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            while any(file.exists() for file in files):  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)

@@ -1,0 +1,178 @@
+/*
+ * variables.c
+ *		The settings and the role of a kept session.
+ *
+ * They come from the server's own table, because pg_settings omits the role and
+ * custom settings such as app.tenant, on which row security depends.
+ */
+#include "sessions/sessions.h"
+
+#include "common/hashfn.h"
+#include "miscadmin.h"
+#include "utils/builtins.h"
+#include "utils/guc_tables.h"
+#include "utils/memutils.h"
+
+typedef struct config_generic Setting;
+
+bool		neon_settings_may_differ = true;	/* from the last record */
+bool		neon_library_may_set = false;	/* C code needs no statement for that: see pg_trgm's set_limit() */
+bool		neon_has_random_seed = false;
+
+static void
+visit_settings(void (*visit) (Setting *, void *), void *arg)
+{
+#if PG_VERSION_NUM >= 160000
+	/* get_guc_variables() would sort them at each call */
+	static HTAB *table = NULL;
+	HASH_SEQ_STATUS scan;
+	struct
+	{
+		const char *name;
+		Setting    *setting;
+	}		   *entry;
+
+	if (table == NULL && (table = neon_find_table("GUC hash table")) == NULL)
+		elog(FATAL, "could not find the server's table of settings");
+	hash_seq_init(&scan, table);
+	while ((entry = hash_seq_search(&scan)) != NULL)
+		visit(entry->setting, arg);
+#else
+	Setting   **all = get_guc_variables();
+
+	for (int i = 0, count = GetNumConfigOptions(); i < count; i++)
+		visit(all[i], arg);
+#endif
+}
+
+static const char *
+value_of(const Setting *setting)
+{
+	const char *value;
+
+	if (setting->vartype == PGC_REAL)	/* the server shows six digits */
+		return psprintf("%.17g", *((const struct config_real *) setting)->variable);
+	value = GetConfigOption(setting->name, false, false);
+	return value == NULL ? "" : value;
+}
+
+static void
+digest_if_of_login(Setting *setting, void *digest)
+{
+	if (setting->source >= PGC_S_GLOBAL && setting->source <= PGC_S_DATABASE_USER)
+	{
+		char	   *text = psprintf("%s=%s", setting->name, value_of(setting));
+
+		*(uint64 *) digest += hash_bytes_extended((unsigned char *) text, strlen(text), 0);
+	}
+}
+
+/* Of what ALTER ROLE and ALTER DATABASE have given this backend.  Call it before the first statement. */
+uint64
+neon_digest_login_settings(void)
+{
+	uint64		digest = 0;
+
+	visit_settings(digest_if_of_login, &digest);
+	return digest;
+}
+
+static void
+put_if_own(Setting *setting, void *out)
+{
+	bool		is_set = setting->source == PGC_S_SESSION;
+
+	/* After SET LOCAL a custom setting is empty and no longer unknown, which current_setting() tells apart. */
+	if (!is_set && !(setting->flags & GUC_CUSTOM_PLACEHOLDER))
+		return;
+	if (setting->flags & GUC_NO_RESET_ALL)	/* the roles, the seed, and those of a transaction */
+		return;
+	neon_put_text(out, setting->name);
+	pq_sendbyte(out, is_set);
+	if (is_set)
+		neon_put_text(out, value_of(setting));
+}
+
+void
+neon_put_settings(StringInfo out, bool all)
+{
+	static StringInfoData last;
+	StringInfoData fields;
+
+	if (!all && !neon_settings_may_differ && !neon_library_may_set)
+		return;
+	neon_settings_may_differ = false;
+	initStringInfo(&fields);
+	/* by OID: a name can pass to another role */
+	pq_sendint32(&fields, GetSessionUserId());
+	pq_sendint32(&fields, GetCurrentRoleId());
+	visit_settings(put_if_own, &fields);
+	if (!all && fields.len == last.len && memcmp(fields.data, last.data, last.len) == 0)
+		return;
+	neon_put_record(out, RECORD_SETTINGS, &fields);
+	if (last.data != NULL)
+		pfree(last.data);
+	last.data = memcpy(MemoryContextAlloc(TopMemoryContext, fields.len), fields.data, fields.len);
+	last.len = fields.len;
+}
+
+/* As SET would. */
+static bool
+set(const char *name, const char *value, int elevel)
+{
+	return set_config_option(name, value, superuser() ? PGC_SUSET : PGC_USERSET, PGC_S_SESSION, GUC_ACTION_SET, true, elevel, false) != 0;
+}
+
+/* The right to a setting may be the login role's or the current role's, so both try. */
+void
+neon_restore_settings(StringInfo in)
+{
+	Oid			session_user = pq_getmsgint(in, 4);
+	Oid			role = pq_getmsgint(in, 4);
+	List	   *refused = NIL;
+
+	ResetAllOptions();			/* those of a login trigger */
+	while (in->cursor < in->len)
+	{
+		const char *name = neon_get_text(in);
+		const char *value = pq_getmsgbyte(in) ? neon_get_text(in) : NULL;
+
+		if (!set(name, value, DEBUG1) && value != NULL)
+			refused = lappend(lappend(refused, (void *) name), (void *) value);
+	}
+	if (session_user != GetSessionUserId())
+		(void) set("session_authorization", GetUserNameFromId(session_user, false), ERROR);
+	if (role != GetCurrentRoleId())
+		(void) set("role", OidIsValid(role) ? GetUserNameFromId(role, false) : "none", ERROR);
+	for (int i = 0; i < list_length(refused); i += 2)
+		(void) set(list_nth(refused, i), list_nth(refused, i + 1), ERROR);
+}
+
+void
+neon_note_setting(const char *name)
+{
+	neon_settings_may_differ = true;
+	neon_has_random_seed |= name != NULL && pg_strcasecmp(name, "seed") == 0;
+}
+
+static Datum
+neon_set_config(PG_FUNCTION_ARGS)
+{
+	if (neon_session_is_kept && !PG_ARGISNULL(0))
+		neon_note_setting(TextDatumGetCString(PG_GETARG_DATUM(0)));
+	return set_config_by_name(fcinfo);
+}
+
+static Datum
+neon_setseed(PG_FUNCTION_ARGS)
+{
+	neon_has_random_seed = true;
+	return setseed(fcinfo);
+}
+
+void
+neon_watch_settings(void)
+{
+	neon_replace_function(set_config_by_name, neon_set_config, "set_config_by_name");
+	neon_replace_function(setseed, neon_setseed, "setseed");
+}
