@@ -89,11 +89,22 @@ tls_server_context(const char *key, const char *chain, const char *ciphers)
 	return context;
 }
 
+static int
+accept_any_chain(X509_STORE_CTX *chain, void *arg)
+{
+	(void) chain, (void) arg;
+	return 1;
+}
+
 /* It verifies nothing: the certificate of computes is for clients, and the mesh authenticates hosts. */
 SSL_CTX *
 tls_client_context(void)
 {
-	return new_context(TLS_client_method());
+	SSL_CTX    *context = new_context(TLS_client_method());
+
+	if (context != NULL)		/* or OpenSSL would verify the chain, and ignore the result */
+		SSL_CTX_set_cert_verify_callback(context, accept_any_chain, NULL);
+	return context;
 }
 
 /* Its channels keep it alive. */

@@ -104,6 +104,11 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="PATH",
         help="take over the listening sockets of a running proxy with the same directory, which keeps its sessions",
     )
+    parser.add_argument(
+        "--encrypted-network",
+        action="store_true",
+        help="the network to computes is encrypted, as by the mesh: pooled and resumed sessions need no TLS there",
+    )
     parser.add_argument("--detach", action="store_true", help="return once the proxy serves, and leave it running")
     parser.add_argument("--allow-cleartext", action="store_true", help="accept clients without TLS; only on 127.0.0.1 or ::1")
     parser.add_argument("--handshake-timeout", default="15s", metavar="DURATION", help="time limit for a client's handshake")
@@ -198,6 +203,7 @@ def read_config(arguments: argparse.Namespace) -> ProxyConfig:
         balancers=tuple(map(_balancers, arguments.proxy_protocol_from)),
         floating_peers=tuple(_url(text, "--floating-peer") for text in arguments.floating_peer),
         run_directory=arguments.run_directory,
+        network_is_encrypted=arguments.encrypted_network,
     )
 
 

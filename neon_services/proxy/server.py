@@ -65,6 +65,7 @@ class ProxyConfig:
     balancers: Networks = ()
     floating_peers: tuple[str, ...] = ()
     run_directory: Path | None = None
+    network_is_encrypted: bool = False
 
 
 def most_connections() -> int:
@@ -108,6 +109,7 @@ class ProxyServer:
             computes,
             cancelling,
             allow_cleartext=config.allow_cleartext,
+            network_is_encrypted=config.network_is_encrypted,
             handshake_timeout_s=config.handshake_timeout_s,
             most=most_connections(),
         )

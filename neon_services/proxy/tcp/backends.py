@@ -1,6 +1,7 @@
 """The proxy's side of a login at a compute or its pooler: with a credential of the client, or by passing the exchange on."""
 
 import asyncio
+import ipaddress
 import logging
 from contextlib import ExitStack
 from dataclasses import replace
@@ -114,13 +115,25 @@ class Backend:
         return pgwire.AUTHENTICATION_OK + b"".join(self.statuses.values()) + pgwire.message(b"K", self.key)
 
 
-async def log_in(compute: Compute, packet: bytes, credential: Credential) -> Backend:
-    """Raises Refusal, or OSError if another attempt may succeed."""
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:  # a name
+        return False
+
+
+async def log_in(compute: Compute, packet: bytes, credential: Credential, *, network_is_encrypted: bool) -> Backend:
+    """Raises Refusal, or OSError if another attempt may succeed.
+
+    Without TLS where that adds nothing: its handshakes would be a third of the work when many sessions resume.
+    """
+    is_private = network_is_encrypted or _is_loopback(compute.host)
     authentication = Authentication(credential, f"{compute.host}:{compute.port}")
     try:
         with ExitStack() as on_failure:
             async with asyncio.timeout(LOGIN_TIMEOUT_S):
-                backend = await Backend.connect(compute, packet)
+                link = Link(compute, await connect_in_clear(compute), tls=False) if is_private else None
+                backend = await Backend.connect(compute, packet, link)
                 on_failure.callback(backend.channel.close)
                 while (message := await backend.read_until(b"R", b"K"))[0] == b"R":
                     backend.channel.write(await authentication.answer(message[1]))

@@ -15,13 +15,12 @@ from dataclasses import dataclass
 
 from neon_services.ground.libraries import bind_native
 from neon_services.protocols import pgwire
-from neon_services.protocols.pgclient import Credential
 from neon_services.proxy.computes import Computes
 from neon_services.proxy.control_plane import Compute
 from neon_services.proxy.metrics import DETACHED_SESSIONS, ENDED_SESSIONS, KEPT_SESSIONS, RESUMED_SESSIONS
 from neon_services.proxy.naming import Startup, Target
 from neon_services.proxy.refusals import Refusal
-from neon_services.proxy.tcp.backends import Backend, log_in
+from neon_services.proxy.tcp.backends import Backend
 from neon_services.proxy.tcp.cancel import Cancelling
 from neon_services.proxy.tcp.channel import Channel
 
@@ -68,13 +67,16 @@ def first_packet(compute: Compute, startup: Startup) -> bytes:
     return startup.packet_with(_PARAMETER, b"new") if may_keep(compute, startup) else startup.packet
 
 
+def resume_packet(startup: Startup) -> bytes:
+    return startup.packet_with(_PARAMETER, b"resume")
+
+
 @dataclass(slots=True)
 class KeptSession:
     client: Channel
     address: str
     target: Target
-    startup: Startup
-    credential: Credential
+    log_in: Callable[[Compute], Awaitable[Backend]]
     key: bytes  #: the cancel key that the client knows
     computes: Computes
     cancelling: Cancelling
@@ -139,7 +141,7 @@ class KeptSession:
         """Raises Refusal, whose kind is the reason."""
 
         async def connect(compute: Compute) -> Backend:
-            backend = await log_in(compute, self.startup.packet_with(_PARAMETER, b"resume"), self.credential)
+            backend = await self.log_in(compute)
             with ExitStack() as on_failure:
                 on_failure.callback(backend.channel.close)
                 await backend.read_until(b"Z")

@@ -52,7 +52,7 @@ from neon_services.proxy.tcp.channel import GOODBYE_TIMEOUT_S as GOODBYE_TIMEOUT
 from neon_services.proxy.tcp.channel import Channel
 from neon_services.proxy.tcp.client_hello import read_hello, server_name
 from neon_services.proxy.tcp.dead_peers import LostHosts, Session
-from neon_services.proxy.tcp.kept_session import KeptSession, first_packet, may_keep
+from neon_services.proxy.tcp.kept_session import KeptSession, first_packet, may_keep, resume_packet
 from neon_services.proxy.tcp.native_relay import Copying, take_from_loop
 from neon_services.proxy.tcp.peeking import peek, watched
 from neon_services.proxy.tcp.scram_login import authenticate, channel_binding
@@ -84,9 +84,11 @@ class PostgresFront:
         handshake_timeout_s: float,
         most: int,
         allow_cleartext: bool = False,
+        network_is_encrypted: bool = False,
     ) -> None:
         """``most``: so many connections may be open at once."""
         self._allow_cleartext = allow_cleartext
+        self._log_in = partial(log_in, network_is_encrypted=network_is_encrypted)
         self._zone = zone
         self._tls = tls
         self._computes = computes
@@ -260,7 +262,7 @@ class PostgresFront:
             return False
         async with asyncio.timeout(self._timeout_s):
             keys = await authenticate(client.channel, startup.role, verifier, channel_binding(client.certificate))
-        backend = await reach(partial(log_in, packet=startup.packet, credential=keys))
+        backend = await reach(partial(self._log_in, packet=startup.packet, credential=keys))
         del keys, verifier
         client.held.callback(backend.channel.close)
         client.channel.write(backend.greeting)
@@ -275,7 +277,7 @@ class PostgresFront:
             endpoint, password = split_password(await read_password(client.channel.read))
         target = Target(endpoint, startup.options.for_control_plane)
         backend, leave = await self._computes.reach(
-            target, client.address, lambda compute: log_in(compute, first_packet(compute, startup), password)
+            target, client.address, lambda compute: self._log_in(compute, first_packet(compute, startup), password)
         )
         client.held.callback(leave)
         client.held.callback(backend.channel.close)
@@ -289,8 +291,9 @@ class PostgresFront:
         if credential is None:
             await self._relay(client, backend.channel, backend.compute)
             return
+        log_in_again = partial(self._log_in, packet=resume_packet(startup), credential=credential)
         session = KeptSession(
-            client.channel, client.address, target, startup, credential, backend.key, self._computes, self._cancelling
+            client.channel, client.address, target, log_in_again, backend.key, self._computes, self._cancelling
         )
         await session.run(backend, lambda backend, kept: self._relay(client, backend.channel, backend.compute, kept))
 

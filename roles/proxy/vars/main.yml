@@ -3,6 +3,7 @@ __proxy_arguments: >-
       '--wss', proxy_listen_address ~ ':' ~ proxy_https_port, '--http', proxy_http_listen_address ~ ':' ~ proxy_http_port,
       '--control-plane-token-file', cluster_token_dir ~ '/proxy.token', '--run-directory', '/run/neon-proxy',
       '--tls-cert', endpoint_certificate_installed, '--tls-key', endpoint_certificate_installed_key]
+     + (['--encrypted-network'] if cluster_mesh else [])
      + (proxy_load_balancers | neon_list | map('regex_replace', '^', '--proxy-protocol-from=') | list)
      + (__proxy_floating_peers | map('regex_replace', '^', '--floating-peer=http://') | list)
      + (proxy_control_planes | neon_list | map('regex_replace', '^', '--control-plane=') | list) + proxy_extra_args | neon_list(' ') }}
