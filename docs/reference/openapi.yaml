@@ -1582,7 +1582,7 @@ paths:
   /projects/{project_id}/endpoints/{endpoint_id}/restart:
     post:
       tags: [Endpoints]
-      summary: Restart an endpoint, with an empty cache
+      summary: Restart an endpoint, with an empty cache unless it keeps its sessions
       operationId: post_projects_project_id_endpoints_endpoint_id_restart
       parameters:
       - name: project_id
@@ -3135,6 +3135,7 @@ components:
         host: {description: The host name that clients connect to., type: string}
         host_unreachable: {description: 'Its agent does not answer, so it may run although it shows as idle.', type: boolean}
         id: {type: string}
+        keep_sessions: {type: boolean}
         last_active: {format: date-time, type: string}
         name: {type: string}
         passwordless_access: {description: A placeholder., type: boolean}
@@ -3155,8 +3156,8 @@ components:
           enum: [read_only, read_write]
         updated_at: {format: date-time, type: string}
       required: [autoscaling_limit_max_cu, autoscaling_limit_min_cu, branch_id, created_at, creation_source, current_state, disabled,
-        has_minimum, host, id, passwordless_access, pooler_enabled, pooler_mode, project_id, provisioner, proxy_host, region_id, settings,
-        standby, suspend_timeout_seconds, type, updated_at]
+        has_minimum, host, id, keep_sessions, passwordless_access, pooler_enabled, pooler_mode, project_id, provisioner, proxy_host,
+        region_id, settings, standby, suspend_timeout_seconds, type, updated_at]
     Operation:
       type: object
       properties:
@@ -3551,6 +3552,12 @@ components:
           default: null
         standby:
           description: Keep a standby on another compute host while it runs. Neon has no such field.
+          anyOf:
+          - {type: boolean}
+          - {type: 'null'}
+          default: null
+        keep_sessions:
+          description: New sessions survive suspension, restarts, moves and failover. Neon has no such field.
           anyOf:
           - {type: boolean}
           - {type: 'null'}

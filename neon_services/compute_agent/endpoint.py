@@ -318,7 +318,7 @@ class Endpoint:
             "configuration_version": spec.get("configuration_version") or 0,
             "state": "active" if active else "idle",
             "standby": self.file.wanted.is_standby,
-            "outdated": active and self.file.release not in ("", str(lib_dir())),
+            "outdated": active and self.file.release not in ("", str(lib_dir())) and not self._finding.problem,
             "host": self._place.settings.advertise_host,
             "port": self.file.first_port,
             "http_port": self.file.first_port + 1,

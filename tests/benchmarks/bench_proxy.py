@@ -8,8 +8,10 @@ Postgres has one synchronous standby. Before that, one client compares the proxy
 
 import argparse
 import contextlib
+import re
 import shutil
 import statistics
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -76,17 +78,46 @@ def latencies() -> None:
             compare("query", (first, second), 20_000)
 
 
+def _sysbench(uri: str, *arguments: str) -> str:
+    info = psycopg.conninfo.conninfo_to_dict(uri)
+    login = [
+        f"--pgsql-{name.removesuffix('name')}={info.get(name, '')}" for name in ("host", "port", "user", "password", "dbname")
+    ]
+    command = ["/usr/bin/sysbench", "oltp_read_write", "--db-driver=pgsql", "--table-size=100000", "--rand-type=uniform"]
+    return subprocess.check_output(
+        [*command, *login, *arguments], env={"PGHOSTADDR": "127.0.0.1", "PGSSLMODE": info["sslmode"]}, text=True
+    )
+
+
+def cost_of_the_hop(whole: Whole, stock: str, options: argparse.Namespace) -> None:
+    """sysbench sends 20 small statements for each transaction, so it shows the cost of a message most."""
+    for name, through in (("the proxy", Project(whole, "sysbench").uri()), ("PgBouncer", stock)):
+        _sysbench(through, "prepare")
+        with psycopg.connect(through) as session:
+            direct = partial(psycopg.conninfo.make_conninfo, through, port=session.execute("show port").fetchone()[0])
+        ways, run = (through, direct(), direct(sslmode="disable")), ("--threads=8", f"--time={options.seconds}", "run")
+        rounds = [
+            [int(re.search(r"transactions: +(\d+)", _sysbench(way, *run))[1]) for way in ways] for _ in range(options.pairs)
+        ]
+        with_tls, without = (statistics.median(each[0] / each[base] for each in rounds) for base in (1, 2))
+        row(f"sysbench through {name} / direct with TLS; without", f"{with_tls:.2f}; {without:.2f}", "(stated)")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--scale", type=int, default=10)
     parser.add_argument("--seconds", type=int, default=5)
     parser.add_argument("--pairs", type=int, default=5)
+    parser.add_argument("--only-sysbench", action="store_true")
     options = parser.parse_args()
     if shutil.which(_PGBOUNCER) is None:
         sys.exit("PgBouncer is missing: run tools/install-packages test")
-    latencies()
+    if not options.only_sysbench:
+        latencies()
     with running_whole("path") as whole, stock_behind_pgbouncer(whole) as stock:
-        pgbench.compare("proxy / PgBouncer", whole.major, Project(whole, "path").uri(), stock, options)
+        if not options.only_sysbench:
+            pgbench.compare("proxy / PgBouncer", whole.major, Project(whole, "path").uri(), stock, options)
+        cost_of_the_hop(whole, stock, options)
 
 
 if __name__ == "__main__":

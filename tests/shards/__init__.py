@@ -164,7 +164,7 @@ SHARDS = {
         " control_plane/proxy_api.py protocols/links.py pageserver/walreceiver/ tests/partitions/",
         [
             *_split("endpoints", (6, 32), "compute_agent endpoint_restart pooler"),
-            *_split("sessions", (4, 10), "state protocol"),
+            *_split("sessions", (4, 12), "state protocol"),
             _folder("proxy", 2),
             _slow_units("proxy", 1, "proxy"),
             Part("health", 12, "pytest -q --durations=5 -n 3 tests/health"),

@@ -27,8 +27,8 @@ def run() -> None:
             raise Failed("the compute does not know its memory limit")
         uri, output = cluster.connection.read_text().strip(), cluster.home / "pgbench.log"
         cluster.lab("run", "--", "pgbench", "-iq", uri)
-        command = [*LAB, "run", "--", "pgbench", "-nN", "-Mprepared", "-c8", "-R20", "-T3600", uri]
-        environment = os.environ | {"LAB_NAME": f"stories-{NAME}"}
+        command = [*LAB, "run", "--", "sh", "-c", documented("pgbench -nN")]
+        environment = os.environ | {"LAB_NAME": f"stories-{NAME}", "DATABASE_URL": uri}
         with output.open("w") as log, subprocess.Popen(command, env=environment, stderr=log, start_new_session=True) as clients:
             try:
                 for what in _events(cluster, other_build):
@@ -39,6 +39,12 @@ def run() -> None:
                     say(f"{what}: no error in {before[0][0]} transactions")
             finally:
                 os.killpg(clients.pid, signal.SIGKILL)
+
+
+def _play(cluster, command, *more):
+    """From the clone instead of the collection."""
+    _, name, _, _, *options = command.split()
+    cluster.play_once(f"playbooks/{name.rpartition('.')[2]}.yml", *options, *more)
 
 
 def _events(cluster, build):
@@ -54,11 +60,11 @@ def _events(cluster, build):
         raise Failed("the proxy or the compute still runs the old release")
     yield "a new release"
     offer(cluster, build)
-    cluster.play_once("playbooks/update_postgres.yml", "-e", f"postgres_update_to={build}")
+    _play(cluster, documented("ansible-playbook neon_services.cluster.update_postgres"), "-e", f"postgres_update_to={build}")
     expect(cluster, build)
     yield "another build of Postgres"
     command = documented("sudo neon-admin switchover").removeprefix("sudo ").split()[:2]
     say(cluster.lab("exec", "one", "--", *command, cluster.ask("SHOW neon.endpoint_id")[0][0]))
     yield "a switchover"
-    cluster.play_once("playbooks/reboot.yml", "--limit", "computes")
+    _play(cluster, documented("ansible-playbook neon_services.cluster.reboot"))
     yield "a reboot of each compute host"

@@ -72,7 +72,7 @@ class Keeping(Served):
         self._wait_until_detached()
 
     def lose_host(self):
-        self.sql("select")
+        self.sql("select 1")
         self.wait_until_watched()
         (host := self.host).freeze()
         try:

@@ -1,7 +1,7 @@
 # Other endpoints get the release at their next start, because a restart would end their sessions.
 - name: Hand endpoints with keep_sessions over to this release
   neon_api:
-    url: "{{ nodes_control_plane }}/control/v1/compute_host/{{ item.name | urlencode }}/renew"
+    url: "{{ nodes_control_plane }}/control/v1/compute_host/{{ hostvars[item.name].compute_agent_id | default(item.name) | urlencode }}/renew"
     method: POST
     token: "{{ cluster_operator_tokens.infra }}"
     accept: [404, 503] # the run names hosts that are away at its end

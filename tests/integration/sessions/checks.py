@@ -85,7 +85,8 @@ def a_pipeline_is_executed_once_and_in_order(project):
         first = session.value("select pg_backend_pid()")
         stopping = thread.submit(project.suspend)
         session.send(query(UNTIL_DRAIN) + request)
-        assert [session.answer()[-2][0] for _ in range(len(values) + 1)] == ["C"] * (len(values) + 1), session.error
+        for _ in range(len(values) + 1):
+            assert [each[0] for each in session.answer()[-2:]] == ["C", "Z"], session.error
         stopping.result()
         assert session.value("select pg_backend_pid()") != first
     digests = "".join(hashlib.md5(value.encode()).hexdigest() for value in values)
