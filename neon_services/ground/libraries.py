@@ -80,8 +80,12 @@ def library_path(pg_major: int, name: str, server: Path | str | None = None) -> 
     """
     postgres_major(pg_major)
     # A distribution's version ends with its package's: postgres (PostgreSQL) 15.20 (Debian 15.20-0+deb12u1)
-    places = [lib_dir() / f"pg{pg_major}-{build}"] if server and (build := _build(server)) else []
-    places += [lib_dir() / f"pg{pg_major}", *sorted(lib_dir().glob(f"pg{pg_major}-*"), reverse=True)]
+    places = [lib_dir() / f"pg{pg_major}"]
+    if server and (build := _build(server)):
+        # An upgrade does not restart an unchanged service, and only the newest release gets the libraries of later builds.
+        newest = (DEFAULT_LIB_DIR / NATIVE).resolve().parents[1] / f"pg{pg_major}-{build}"
+        places = [lib_dir() / newest.name, *places, *[newest] * newest.is_dir()]
+    places += sorted(lib_dir().glob(f"pg{pg_major}-*"), reverse=True)
     for place in places:
         if (place / name).is_file():
             return (place / name).absolute()
