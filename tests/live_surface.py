@@ -98,8 +98,8 @@ async def _of_mirror() -> web.Application:
 
 async def _of_proxy() -> web.Application:
     parts = {name: MagicMock() for name in ("ServerTls", "aiohttp", "ControlPlane", "PostgresFront", "SqlPool", "ApiPassing")}
-    with patch.multiple(proxy, most_connections=int, **parts):
-        return await _served(proxy, "serve", proxy.ProxyServer(MagicMock(http=("", 0))).start)
+    with patch.multiple(proxy, most_connections=int, _listen=AsyncMock(return_value=MagicMock()), **parts):
+        return await _served(proxy, "serve_socket", proxy.ProxyServer(MagicMock(http=("", 0), run_directory=None)).start)
 
 
 async def _of_broker() -> web.Application:

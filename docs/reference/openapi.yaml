@@ -927,6 +927,170 @@ paths:
         '422': {$ref: '#/components/responses/422'}
         '423': {$ref: '#/components/responses/423'}
         default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/history/transactions:
+    post:
+      tags: [Branches]
+      summary: List the largest transactions of a period
+      operationId: post_projects_project_id_branches_branch_id_history_transactions
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: false
+        content:
+          application/json:
+            schema: {$ref: '#/components/schemas/PeriodBody'}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/Status'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
+        '501': {$ref: '#/components/responses/501'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/history/transaction:
+    post:
+      tags: [Branches]
+      summary: Show the rows that a transaction has changed
+      operationId: post_projects_project_id_branches_branch_id_history_transaction
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: '#/components/schemas/TransactionBody'}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/Status'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
+        '501': {$ref: '#/components/responses/501'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/history/undo:
+    post:
+      tags: [Branches]
+      summary: Get SQL that undoes a transaction, or its conflicts. This changes nothing
+      operationId: post_projects_project_id_branches_branch_id_history_undo
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: '#/components/schemas/UndoBody'}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/Status'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
+        '501': {$ref: '#/components/responses/501'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/history/diff:
+    post:
+      tags: [Branches]
+      summary: Compare the rows of two moments or two related branches
+      operationId: post_projects_project_id_branches_branch_id_history_diff
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: false
+        content:
+          application/json:
+            schema: {$ref: '#/components/schemas/DataDiffBody'}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/Status'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
+        '501': {$ref: '#/components/responses/501'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/history/jobs/{job_id}:
+    get:
+      tags: [Branches]
+      summary: Get the progress or the result of the caller's history job
+      operationId: get_projects_project_id_branches_branch_id_history_jobs_job_id
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: job_id
+        in: path
+        required: true
+        schema: {type: string}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/Status'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        default: {$ref: '#/components/responses/Other'}
   /projects/{project_id}/branch_anonymized:
     post:
       tags: [Branches]
@@ -1006,6 +1170,72 @@ paths:
         '403': {$ref: '#/components/responses/403'}
         '404': {$ref: '#/components/responses/404'}
         default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/anonymize:
+    post:
+      tags: [Branches]
+      summary: Refresh a masked or schema-only branch from its source
+      operationId: post_projects_project_id_branches_branch_id_anonymize
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: false
+        content:
+          application/json:
+            schema: {$ref: '#/components/schemas/RefreshRules'}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/BranchResult'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
+        '501': {$ref: '#/components/responses/501'}
+        default: {$ref: '#/components/responses/Other'}
+  /projects/{project_id}/branches/{branch_id}/refresh_schedule:
+    put:
+      tags: [Branches]
+      summary: Refresh a masked or schema-only branch regularly
+      operationId: put_projects_project_id_branches_branch_id_refresh_schedule
+      parameters:
+      - name: project_id
+        in: path
+        required: true
+        schema: {type: string}
+      - name: branch_id
+        in: path
+        required: true
+        schema: {type: string}
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: '#/components/schemas/RefreshSchedule'}
+      responses:
+        '200':
+          description: OK
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/BranchResult'}
+        '400': {$ref: '#/components/responses/400'}
+        '401': {$ref: '#/components/responses/401'}
+        '403': {$ref: '#/components/responses/403'}
+        '404': {$ref: '#/components/responses/404'}
+        '413': {$ref: '#/components/responses/413'}
+        '422': {$ref: '#/components/responses/422'}
+        default: {$ref: '#/components/responses/Other'}
   /projects/{project_id}/branches/{branch_id}/approved_masking_rules:
     get:
       tags: [Branches]
@@ -1060,6 +1290,7 @@ paths:
         '404': {$ref: '#/components/responses/404'}
         '413': {$ref: '#/components/responses/413'}
         '422': {$ref: '#/components/responses/422'}
+        '423': {$ref: '#/components/responses/423'}
         default: {$ref: '#/components/responses/Other'}
   /projects/{project_id}/branches/{branch_id}/upgrade:
     post:
@@ -3072,6 +3303,9 @@ components:
         project_id: {type: string}
         protected: {type: boolean}
         recovery: {description: Only for a deleted branch., $ref: '#/components/schemas/Recovery'}
+        refresh_error: {description: Why the last refresh has failed., type: string}
+        refresh_interval_seconds: {type: integer}
+        refreshes_from: {description: The source of a masked or schema-only copy that can be refreshed., type: string}
         state_changed_at: {format: date-time, type: string}
         stored_size: {description: Bytes of its own layer files., type: integer}
         ttl_interval_seconds: {description: 'With an expiry: the time that a reset or restore gives it again.', type: integer}
@@ -3809,6 +4043,262 @@ components:
           - {type: 'null'}
           default: null
       required: [source_branch_id]
+    PeriodBody:
+      type: object
+      properties:
+        since:
+          description: A time or an LSN. Defaults to an hour before the end.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        until:
+          description: Likewise. Defaults to now.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        database_name:
+          description: Defaults to the branch's first.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        tables:
+          description: Only these, with or without their schemas.
+          type: array
+          items: {type: string}
+          default: []
+        limit: {description: 'Of transactions, or of the rows shown of each table.', type: integer, minimum: 1, maximum: 10000, default: 100}
+      additionalProperties: false
+    Status:
+      type: object
+      properties:
+        id: {type: string}
+        state:
+          enum: [failed, finished, running]
+        progress: {type: string, default: ''}
+        error: {type: string, default: ''}
+        result:
+          anyOf:
+          - {$ref: '#/components/schemas/Report'}
+          - {type: 'null'}
+          default: null
+      required: [id, state]
+    Report:
+      type: object
+      properties:
+        transactions:
+          anyOf:
+          - type: array
+            items: {$ref: '#/components/schemas/Transaction'}
+          - {type: 'null'}
+          default: null
+        tables:
+          anyOf:
+          - type: array
+            items: {$ref: '#/components/schemas/ChangedTable'}
+          - {type: 'null'}
+          default: null
+        notes:
+          description: DDL, and all else that was not compared or cannot be undone.
+          anyOf:
+          - type: array
+            items: {type: string}
+          - {type: 'null'}
+          default: null
+        conflict_count:
+          anyOf:
+          - {type: integer}
+          - {type: 'null'}
+          default: null
+        conflicts:
+          description: Up to the limit.
+          anyOf:
+          - type: array
+            items: {$ref: '#/components/schemas/Conflict'}
+          - {type: 'null'}
+          default: null
+        sql:
+          description: The undo, as one transaction. Absent with conflicts; empty without rows.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        columns:
+          description: Internal.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+    Transaction:
+      type: object
+      properties:
+        id: {type: string}
+        xid: {type: integer}
+        committed_at: {type: string}
+        rows: {description: A row that it has written twice counts twice., type: integer}
+        tables:
+          type: array
+          items: {$ref: '#/components/schemas/WrittenTable'}
+        ddl: {type: boolean}
+        partial: {description: 'It began before the WAL that could be read, so it may have written more.', type: boolean}
+      required: [id, xid, committed_at, rows, tables, ddl, partial]
+    WrittenTable:
+      type: object
+      properties:
+        table: {type: string}
+        inserted: {type: integer, default: 0}
+        updated: {type: integer, default: 0}
+        deleted: {type: integer, default: 0}
+        replaced: {description: 'It was dropped, truncated or rewritten. Those rows are not counted.', type: boolean, default: false}
+      required: [table]
+    ChangedTable:
+      type: object
+      properties:
+        table: {type: string}
+        inserted: {type: integer, default: 0}
+        updated: {type: integer, default: 0}
+        deleted: {type: integer, default: 0}
+        key:
+          description: Without a key, an update is a deleted and an inserted row.
+          type: array
+          items: {type: string}
+          default: []
+        rows:
+          description: Up to the limit.
+          type: array
+          items: {$ref: '#/components/schemas/RowChange'}
+          default: []
+        pages_read: {type: integer, default: 0}
+      required: [table]
+    RowChange:
+      type: object
+      properties:
+        before:
+          description: By column, as text. Null for an inserted row.
+          anyOf:
+          - type: object
+            additionalProperties:
+              anyOf:
+              - {type: string}
+              - {type: 'null'}
+          - {type: 'null'}
+        after:
+          description: Null for a deleted row.
+          anyOf:
+          - type: object
+            additionalProperties:
+              anyOf:
+              - {type: string}
+              - {type: 'null'}
+          - {type: 'null'}
+      required: [before, after]
+    Conflict:
+      type: object
+      properties:
+        table: {type: string}
+        reason: {type: string}
+        row: {$ref: '#/components/schemas/RowChange'}
+      required: [table, reason, row]
+    TransactionBody:
+      type: object
+      properties:
+        database_name:
+          description: Defaults to the branch's first.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        tables:
+          description: Only these, with or without their schemas.
+          type: array
+          items: {type: string}
+          default: []
+        limit: {description: 'Of transactions, or of the rows shown of each table.', type: integer, minimum: 1, maximum: 10000, default: 100}
+        role_name:
+          description: Whose rights and row security apply. Defaults to the database's owner.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        transaction_id: {description: From the list., type: string}
+      required: [transaction_id]
+      additionalProperties: false
+    UndoBody:
+      type: object
+      properties:
+        database_name:
+          description: Defaults to the branch's first.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        tables:
+          description: Only these, with or without their schemas.
+          type: array
+          items: {type: string}
+          default: []
+        limit: {description: 'Of transactions, or of the rows shown of each table.', type: integer, minimum: 1, maximum: 10000, default: 100}
+        role_name:
+          description: Whose rights and row security apply. Defaults to the database's owner.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        transaction_id: {description: From the list., type: string}
+        skip_conflicts: {description: Leave out the rows with conflicts. Otherwise those prevent the SQL., type: boolean, default: false}
+        fire_triggers: {description: 'Do not disable triggers, which only a table''s owner can.', type: boolean, default: false}
+      required: [transaction_id]
+      additionalProperties: false
+    DataDiffBody:
+      type: object
+      properties:
+        base_branch_id:
+          description: Defaults to the parent; with a base LSN or time, to this branch.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        base_lsn:
+          anyOf:
+          - {description: 'An LSN in the retained history, such as 0/1A2B3C8.', type: string}
+          - {type: 'null'}
+          default: null
+        base_timestamp:
+          anyOf:
+          - {format: date-time, description: 'A time in the retained history, instead of an LSN. Without either, the present.', type: string}
+          - {type: 'null'}
+          default: null
+        lsn:
+          anyOf:
+          - {description: 'An LSN in the retained history, such as 0/1A2B3C8.', type: string}
+          - {type: 'null'}
+          default: null
+        timestamp:
+          anyOf:
+          - {format: date-time, description: 'A time in the retained history, instead of an LSN. Without either, the present.', type: string}
+          - {type: 'null'}
+          default: null
+        database_name:
+          description: Defaults to the branch's first.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+        tables:
+          description: Only these, with or without their schemas.
+          type: array
+          items: {type: string}
+          default: []
+        limit: {description: 'Of transactions, or of the rows shown of each table.', type: integer, minimum: 1, maximum: 10000, default: 100}
+        role_name:
+          description: Whose rights and row security apply. Defaults to the database's owner.
+          anyOf:
+          - {type: string}
+          - {type: 'null'}
+          default: null
+      additionalProperties: false
     MaskedBranchBody:
       type: object
       properties:
@@ -3865,6 +4355,25 @@ components:
           type: array
           items: {$ref: '#/components/schemas/Rule'}
       required: [masking_rules]
+    RefreshRules:
+      type: object
+      properties:
+        masking_rules:
+          description: Defaults to the branch's own; if those were approved, to the approved ones.
+          type: array
+          items: {$ref: '#/components/schemas/Rule'}
+          default: []
+      additionalProperties: false
+    RefreshSchedule:
+      type: object
+      properties:
+        interval_seconds:
+          description: 'From now on. Null: never.'
+          anyOf:
+          - {type: integer, minimum: 3600, maximum: 31622400}
+          - {type: 'null'}
+      required: [interval_seconds]
+      additionalProperties: false
     Approval:
       type: object
       properties:
@@ -4150,6 +4659,24 @@ components:
           - {type: integer, minimum: 0}
           - {type: 'null'}
           default: null
+        rows_per_second:
+          description: Inserted, updated and deleted.
+          anyOf:
+          - {type: number, minimum: 0, maximum: 9.223372036854776e+18}
+          - {type: 'null'}
+          default: null
+        deadlocks:
+          description: In the interval.
+          anyOf:
+          - {type: integer, minimum: 0}
+          - {type: 'null'}
+          default: null
+        size_bytes:
+          description: The branch's logical size. Only a primary knows it.
+          anyOf:
+          - {type: integer, minimum: 0}
+          - {type: 'null'}
+          default: null
       required: [time, cpu_cores, memory_bytes, connections, cache_hit_ratio, lag_bytes]
     RoleList:
       type: object
@@ -4426,6 +4953,7 @@ components:
       type: object
       properties:
         branch_id: {type: string}
+        branch_name: {type: string}
         created_at: {format: date-time, type: string}
         created_by:
           description: The id and name of a user, or a placeholder.
@@ -4482,6 +5010,7 @@ components:
       type: object
       properties:
         branch_id: {type: string}
+        branch_name: {type: string}
         created_at: {format: date-time, type: string}
         created_by: {description: 'The ID of a user, or a placeholder.', type: string}
         expires_at: {format: date-time, type: string}
@@ -4504,6 +5033,7 @@ components:
       type: object
       properties:
         branch_id: {type: string}
+        branch_name: {type: string}
         created_at: {format: date-time, type: string}
         created_by:
           description: The id and name of a user, or a placeholder.
@@ -4532,6 +5062,7 @@ components:
       type: object
       properties:
         branch_id: {type: string}
+        branch_name: {type: string}
         created_at: {format: date-time, type: string}
         created_by:
           type: object
@@ -4555,6 +5086,7 @@ components:
       type: object
       properties:
         branch_id: {type: string}
+        branch_name: {type: string}
         created_at: {format: date-time, type: string}
         created_by: {description: 'The ID of a user, or a placeholder.', type: string}
         expires_at: {format: date-time, type: string}

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from neon_services import __version__
-from neon_services.admin import follow, placement, programs, repair, reports, transfer
+from neon_services.admin import follow, placement, programs, repair, reports, row_history, transfer
 from neon_services.admin.audit import audited
 from neon_services.admin.backup import commands as backup
 from neon_services.admin.client import TOKEN_LIFE_S, Client, read_file, read_local_state
@@ -149,6 +149,7 @@ def make_parser() -> argparse.ArgumentParser:
         "endpoint_id",
     )
     sub.add_argument("--to", metavar="HOST", help="compute host (default: its standby's, the least loaded one, or its own)")
+    row_history.add_commands(command)
     sub = command("deregister", "remove a drained or lost node", lambda c, a: placement.deregister(c, a.kind, a.id))
     sub.add_argument("kind", choices=list(PATHS), help="type of the node")
     sub.add_argument("id", metavar="ID", help="id of the node")

@@ -40,11 +40,12 @@ SELECT max(CASE
   -- the walproposer reports as replayed what the pageserver has received
   (SELECT max(sent_lsn - replay_lsn) FROM pg_stat_get_wal_senders() WHERE sync_priority > 0),
   current_setting('max_connections')::int,
+  (SELECT sum(tup_inserted + tup_updated + tup_deleted) FROM pg_stat_database), (SELECT sum(deadlocks) FROM pg_stat_database),
   bool_or(wait_event = 'SyncRep'), bool_or(starts_with(usename, '{PREFIX}'))
 FROM pg_stat_activity
 WHERE (usename = session_user AND client_port = -1 AND application_name IN ('compute_ctl', 'walproposer')) IS NOT TRUE
 """
-_FIGURES = ("connections", "buffer_hits", "buffer_reads", "pageserver_lag_bytes", "max_connections")
+_FIGURES = ("connections", "buffer_hits", "buffer_reads", "pageserver_lag_bytes", "max_connections", "rows", "deadlocks")
 
 
 class ActivityWatch:

@@ -8,6 +8,7 @@ import os
 import re
 import signal
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from neon_services.compute.http_api import ExternalApi, errors, internal_applica
 from neon_services.compute.jobs.copy_job import run_copy
 from neon_services.compute.jobs.follow.logical import LogicalFollower
 from neon_services.compute.jobs.follow.orders import Orders, job_orders
+from neon_services.compute.jobs.history.job import run_history
 from neon_services.compute.jobs.upgrade_job import UpgradeJob
 from neon_services.compute.node.node import ComputeNode, ComputeOptions
 from neon_services.compute.node.read_only_node import ReadOnlyNode
@@ -146,6 +148,10 @@ async def run(arguments: argparse.Namespace, proposer: ProposerProgram) -> int:
         return await _until_signal(asyncio.create_task(job.run(options.privileged_role)))
     if config.spec.copy is not None:
         return await _until_signal(asyncio.create_task(run_copy(options, config.spec, config.spec.copy)))
+    if config.spec.history is not None:
+        proposer.discard()
+        options = replace(options, proposer=ProposerProgram.to_execute())
+        return await _until_signal(asyncio.create_task(run_history(options, config.spec, config.spec.history)))
     if config.spec.follow:
         proposer.discard()
         return await _until_signal(asyncio.create_task(_follow(options, arguments.http_socket)))

@@ -22,6 +22,7 @@ from neon_services.ground.validation import convert, read_json
 from neon_services.protocols.branch_copy import CopyOrder
 from neon_services.protocols.catalogs import Change
 from neon_services.protocols.major_upgrade import Target
+from neon_services.protocols.row_history import Order
 
 PAGESERVER_PORT = 6400
 
@@ -72,6 +73,7 @@ class ComputeSpec:
     follow: bool = False  #: ours; run no Postgres, but take the orders of protocols/follow.py
     keep_sessions: bool = False  #: ours; a planned stop drains the sessions first
     memory_limit_mb: int = 0  #: ours; not a setting, which the library of an earlier release would refuse in a reload
+    history: Order | None = None  #: ours; do not serve, but answer this
 
     @property
     def is_read_only(self) -> bool:
@@ -151,6 +153,7 @@ def _interpret(given: schema.Spec, changes: tuple[Change, ...]) -> ComputeSpec:
         upgrade=given.upgrade,
         copy=given.copy,
         follow=given.follow,
+        history=given.history,
         keep_sessions=given.keep_sessions,
         memory_limit_mb=given.memory_limit_mb,
     )

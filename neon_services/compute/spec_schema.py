@@ -8,6 +8,7 @@ from msgspec import Meta, Struct, field
 from neon_services.ground.validation import Count, Name
 from neon_services.protocols.branch_copy import CopyOrder
 from neon_services.protocols.major_upgrade import Target
+from neon_services.protocols.row_history import Order
 
 _ACTIONS = ("delete_db", "rename_db", "delete_role", "rename_role")
 
@@ -100,6 +101,7 @@ class Spec(Struct):
     standby: bool = False
     copy: CopyOrder | None = None
     follow: bool = False
+    history: Order | None = None
     keep_sessions: bool = False
     memory_limit_mb: Count = 0
 

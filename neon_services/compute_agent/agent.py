@@ -14,6 +14,7 @@ from neon_services.compute_agent.compute import ComputeFailed
 from neon_services.compute_agent.directory import Trash
 from neon_services.compute_agent.endpoint import CONFIG, Endpoint
 from neon_services.compute_agent.follower import FollowerJob
+from neon_services.compute_agent.history import HistoryJobs
 from neon_services.compute_agent.installation import Installation
 from neon_services.compute_agent.launcher import Launcher
 from neon_services.compute_agent.log_files import read_page
@@ -81,6 +82,7 @@ class Agent:
             reclaim_port=self._reclaim_port,
         )
         self._endpoints: dict[str, Endpoint] = {}
+        self.history = HistoryJobs(self._use)
         self._past_starts = asyncio.Lock()
         self._was_full = False
         self.links = self._place.reach.links

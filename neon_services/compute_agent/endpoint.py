@@ -553,7 +553,7 @@ class Endpoint:
             await self._clear(crashed=crashed)
             # no control plane will ask for the deletion of these
             if (wanted := self.file and self.file.wanted) and (
-                wanted.past_of is not None or wanted.is_copy or wanted.is_follower
+                wanted.past_of is not None or wanted.is_copy or wanted.is_follower or wanted.is_history
             ):
                 self._place.trash.take(self._directory.path)
                 self._forget()

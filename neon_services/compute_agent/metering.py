@@ -45,11 +45,15 @@ class _Saved(msgspec.Struct):
     runs: dict[str, tuple[float, Counters]] = {}  # by endpoint: the start, and what is counted
 
 
+def _increase(before: Reading, now: Reading, name: str) -> int | None:
+    if name not in now.figures or name not in before.figures or now.figures[name] < before.figures[name]:
+        return None  # statistics can be reset
+    return now.figures[name] - before.figures[name]
+
+
 def _ratio(before: Reading, now: Reading, *names: str) -> float | None:
-    if not {*names} <= now.figures.keys() & before.figures.keys():
-        return None
-    hits, misses = (now.figures[name] - before.figures[name] for name in names)
-    return round(hits / (hits + misses), 4) if min(hits, misses) >= 0 and hits + misses else None  # statistics can be reset
+    hits, misses = (_increase(before, now, name) for name in names)
+    return None if hits is None or misses is None or not hits + misses else round(hits / (hits + misses), 4)
 
 
 def _sample(before: Reading, now: Reading) -> Sample:
@@ -60,7 +64,10 @@ def _sample(before: Reading, now: Reading) -> Sample:
     cache = local, now.figures.get("working_set_bytes"), now.figures.get("cache_limit_bytes")
     lag = now.figures.get("replica_lag_bytes", now.figures.get("pageserver_lag_bytes"))
     limits = now.units, int(now.units * UNIT_MEMORY_BYTES), now.figures.get("max_connections")
-    return Sample(now.at, cores, now.resources.memory_bytes, now.figures.get("connections"), ratio, lag, *limits, *cache)
+    rows, deadlocks = _increase(before, now, "rows"), _increase(before, now, "deadlocks")
+    rate = None if rows is None or now.at <= before.at else round(rows / (now.at - before.at), 2)
+    recent = *cache, rate, deadlocks, now.figures.get("size_bytes")
+    return Sample(now.at, cores, now.resources.memory_bytes, now.figures.get("connections"), ratio, lag, *limits, *recent)
 
 
 class Metering:

@@ -55,6 +55,10 @@ class Wanted:
         return bool(self.config["spec"].get("copy"))
 
     @property
+    def is_history(self) -> bool:
+        return bool(self.config["spec"].get("history"))
+
+    @property
     def is_follower(self) -> bool:
         """Whether it is the job that follows an outside Postgres."""
         return self.config["spec"].get("follow") is True

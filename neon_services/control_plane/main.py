@@ -22,6 +22,7 @@ from neon_services.control_plane.api.access.keys import KeyBody, add_key, keep_s
 from neon_services.control_plane.api.access.oidc import Provider
 from neon_services.control_plane.api.backup_schedule import keep_schedules
 from neon_services.control_plane.api.limits import Limits
+from neon_services.control_plane.api.refresh import keep_refreshing
 from neon_services.control_plane.api.responses import Front
 from neon_services.control_plane.api.services import PRELOAD_LIBRARIES, Services
 from neon_services.control_plane.nodes.attachments import Attachments
@@ -239,6 +240,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     work.append(supervise("draining of compute hosts", HostDrain(control_log, nodes, computes).run))
     work.append(supervise("freeing of old timelines", partial(shorten_chains, control_log, timelines)))
     work.append(supervise("scheduled snapshots", partial(keep_schedules, services)))
+    work.append(supervise("scheduled refreshes", partial(keep_refreshing, services)))
     work.append(supervise("following of sources", services.following.run))
     work.append(supervise("saving the use of keys", partial(keep_saving_key_uses, services)))
     work.append(supervise("revoking of personal logins", partial(keep_logins_current, control_log, reconciler)))

@@ -32,7 +32,9 @@ from neon_services.control_plane.api.middleware import Access
 from neon_services.control_plane.api.monitoring import MonitoringHandlers
 from neon_services.control_plane.api.past import Past
 from neon_services.control_plane.api.projects import ProjectHandlers
+from neon_services.control_plane.api.refresh import RefreshHandlers
 from neon_services.control_plane.api.restore import RestoreHandlers
+from neon_services.control_plane.api.row_history import RowHistoryHandlers
 from neon_services.control_plane.api.schema import SchemaHandlers
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.api.sessions import SessionHandlers
@@ -88,7 +90,9 @@ def public_application(services: Services, audit_log: AuditLog | None = None) ->
         ClusterHandlers(services),
         ScheduleHandlers(services),
         RestoreHandlers(services, branches),
+        RowHistoryHandlers(services, branches),
         MaskingHandlers(branches),
+        RefreshHandlers(services, branches),
         ApprovalHandlers(services),
         SnapshotHandlers(services, branches, endpoints),
         UpgradeHandlers(services, branches, endpoints),
@@ -123,7 +127,9 @@ def make_server(
     application.add_routes(AdminAudit(audit_log, services.log).routes())
     application.add_subapp("/api/v2", public_application(services, audit_log))
     application.add_routes(console_routes())
-    proxies, past = web.Application(), Past(services, BranchHandlers(services, EndpointHandlers(services)))
+    branches = BranchHandlers(services, EndpointHandlers(services))
+    application.add_routes(RowHistoryHandlers(services, branches).operator_routes())
+    proxies, past = web.Application(), Past(services, branches)
     proxies.add_routes(ProxyApi(services.computes, services.front, past, services.diagnosis).routes())
     application.add_subapp("/proxy/api/v1", proxies)
     application.add_routes(

@@ -36,3 +36,4 @@ class CopyOrder(msgspec.Struct, frozen=True):
 
     source: dict[str, Any]  #: the specification of a primary on a disposable branch of the parent
     rules: list[Rule] | None = None  #: None: copy no rows
+    approved_columns: str | None = None  #: digests of those that a wildcard may keep; None: all

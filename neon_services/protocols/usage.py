@@ -89,6 +89,9 @@ class Sample(Struct):
     ] = None
     working_set_bytes: Annotated[Count | None, about("Distinct pages read past shared buffers in 5 to 10 minutes.")] = None
     cache_limit_bytes: Annotated[Count | None, about("How much the local cache can keep.")] = None
+    rows_per_second: Annotated[Amount | None, about("Inserted, updated and deleted.")] = None
+    deadlocks: Annotated[Count | None, about("In the interval.")] = None
+    size_bytes: Annotated[Count | None, about("The branch's logical size. Only a primary knows it.")] = None
 
 
 class Samples(Struct):

@@ -24,6 +24,7 @@ _RUN = {
     "site_loss": "--times 3",
     "site_loss --mirror": "--times 2",
     "backup": "--scale 10 --interval 10",
+    "row_history": "",
     "cutover": "--scale 70",
 }
 

@@ -174,8 +174,12 @@ SHARDS = {
     ),
     "control-plane": Shard(
         "control_plane/ compute/catalog/ compute/jobs/ postgres_ext/neon/privileges/ tests/integration/api/ pytest_plugin/"
-        f" {_COMMON} tests/unit/control_plane/ tests/unit/reference/",
-        [*_split("api", (5, 27), "api_restore owner"), _slow_units("control-plane", 1, "control_plane reference")],
+        f" {_COMMON} tests/unit/control_plane/ tests/unit/reference/ tests/integration/rows/",
+        [
+            *_split("api", (5, 27), "api_restore owner"),
+            _folder("rows", 6),
+            _slow_units("control-plane", 1, "control_plane reference"),
+        ],
     ),
     "clients": Shard(
         "control_plane/api/ control_plane/console/ proxy/https/ docs/guides/ tests/clients/",

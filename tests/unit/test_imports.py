@@ -26,7 +26,7 @@ READERS = {
     "storage_scrubber": ("safekeeper", "pageserver"),
     "mirror": ("safekeeper", "pageserver", "control_plane"),
     "admin": ("local",),
-    "pytest_plugin": ("local",),
+    "pytest_plugin": (),
 }
 PACKAGES = (*LAYERS, *SERVICES, *TOOLS, *READERS)
 FOLDERS = sorted(

@@ -41,12 +41,17 @@ def primary_conninfo(spec: ComputeSpec, first: str | None, system_id: int, base_
     )
 
 
-async def _ask_commit_lsn(spec: ComputeSpec, address: str, patience_s: float) -> Lsn | None:
+async def connect_safekeeper(spec: ComputeSpec, address: str) -> pgclient.PgClient:
+    """Raises OSError, NeonError."""
     parameters = {"user": "no_user", "replication": "true", "application_name": "compute_ctl", "options": _options(spec)}
+    host, port = parse_host_port(address, what="safekeeper")
+    return await pgclient.connect(host, port, parameters=parameters, password=spec.storage_auth_token)
+
+
+async def _ask_commit_lsn(spec: ComputeSpec, address: str, patience_s: float) -> Lsn | None:
     try:
         async with asyncio.timeout(patience_s):
-            host, port = parse_host_port(address, what="safekeeper")
-            client = await pgclient.connect(host, port, parameters=parameters, password=spec.storage_auth_token)
+            client = await connect_safekeeper(spec, address)
             try:
                 rows = await client.query("TIMELINE_STATUS")
             finally:

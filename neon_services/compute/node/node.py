@@ -179,6 +179,8 @@ class ComputeNode:
         pages = {"cache_bytes": cache.cached_bytes, "fetched_pages": cache.fetched_pages, "evicted_pages": cache.evicted_pages}
         pages |= {"verified_pages": cache.verified_pages, "cache_hits": cache.hits, "cache_misses": cache.misses}
         pages |= {"cache_limit_bytes": cache.capacity_bytes, "working_set_bytes": cache.working_set_bytes}
+        if size := int.from_bytes(positions_file(self.options.pgdata).read_bytes()[16:24], "little"):  # see PositionsFile
+            pages["size_bytes"] = size
         return {**pages, **self.activity.figures, "sent_bytes": cache.sent_bytes, "pooler_failed": int(self.pooler.has_failed)}
 
     def outcomes(self) -> dict[int, Outcome]:

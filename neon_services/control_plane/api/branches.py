@@ -27,7 +27,7 @@ from neon_services.control_plane.api.middleware import (
 )
 from neon_services.control_plane.api.paging import page_of
 from neon_services.control_plane.api.postgres_settings import configure
-from neon_services.control_plane.api.root_copies import RootCopy
+from neon_services.control_plane.api.root_copies import Masking, RootCopy
 from neon_services.control_plane.api.services import Services, add_operation
 from neon_services.control_plane.api.settings import check_annotations
 from neon_services.control_plane.nodes.timelines import BeforeBranchPoint
@@ -270,11 +270,14 @@ class BranchHandlers:
         wish.parent_id = wish.parent_id or default_branch(request)
         source = project_of(request).branch(wish.parent_id)
         # The rules were approved for today's columns, which may have held other data in the past.
-        is_approved = rules is not None and rules == source.approved_rules and not (wish.parent_lsn or wish.parent_timestamp)
-        require_use(request, wish.parent_id, may_be_masked=is_approved)
+        is_present = not (wish.parent_lsn or wish.parent_timestamp)
+        is_approved = rules is not None and rules == source.approved_rules and is_present
+        is_schema = rules is None and wish.init_source == "schema-only" and is_present
+        require_use(request, wish.parent_id, may_be_masked=is_approved or is_schema)
+        masking = None if rules is None else Masking(rules, source.approved_columns if is_approved else None)
         if wish.protected or wish.owners_only:
             require(request, "owner", "protecting a branch")
-        branch_id, endpoint_ids, operations, catalog = await self._make(project_id, body, rules, request[CALLER].name)
+        branch_id, endpoint_ids, operations, catalog = await self.create_branch(project_id, body, masking, request[CALLER].name)
         answer: CreatedBranch = {
             "branch": self.describe(project_id, branch_id),
             "endpoints": await self._endpoints.describe(project_id, endpoint_ids),
@@ -294,10 +297,10 @@ class BranchHandlers:
 
     async def make(self, project_id: str, body: NewBranchBody) -> tuple[str, list[str], list[str]]:
         """Make a branch; its id, those of its endpoints, and those of the operations. Raises Refused."""
-        return (await self._make(project_id, body))[:3]
+        return (await self.create_branch(project_id, body))[:3]
 
-    async def _make(
-        self, project_id: str, body: NewBranchBody, rules: list[Rule] | None = None, creator: str = ""
+    async def create_branch(
+        self, project_id: str, body: NewBranchBody, masking: Masking | None = None, creator: str = ""
     ) -> tuple[str, list[str], list[str], Catalog]:
         wish, branch_id = body.branch, new_id("br-")
         parent_id = wish.parent_id or self._services.log.state.project(project_id).default_branch()
@@ -310,9 +313,10 @@ class BranchHandlers:
         if wish.archived:
             raise Refused(422, "archiving branches is not supported, since an unused branch costs nothing: omit archived")
         annotations = check_annotations(body.annotation_value)
-        copy = await plan_copy(self._services, project_id, parent_id, point)
-        is_root = wish.init_source == "schema-only" or rules is not None
-        root = RootCopy(self._services, project_id, branch_id, rules) if is_root else None
+        is_root = wish.init_source == "schema-only" or masking is not None
+        is_closed = bool(wish.protected or wish.owners_only) and not is_root
+        copy = await plan_copy(self._services, project_id, parent_id, point, is_closed=is_closed)
+        root = RootCopy(self._services, project_id, branch_id, masking or Masking(None)) if is_root else None
         catalog = await root.choose_passwords(copy.catalog) if root else copy.catalog
         endpoint_ids = [new_id("ep-") for _ in body.endpoints]
         operations: list[str] = []
@@ -341,7 +345,9 @@ class BranchHandlers:
             copy.apply(project, branch)
             project.branches[branch_id] = root.replace_child(state, project, branch) if root else branch
             operations.append(add_operation(project, "create_branch", branch=branch_id))
-            project.operations[operations[0]].warning = point.warning
+            (operation := project.operations[operations[0]]).warning = point.warning
+            if masking and masking.refreshes:
+                operation.action, operation.branch, operation.copy = "create_timeline", masking.refreshes, branch_id
             for endpoint_id, endpoint in zip(endpoint_ids, body.endpoints, strict=True):
                 add_endpoint(state, project, endpoint_id, branch_id, endpoint)
                 operations.append(add_operation(project, "start_compute", branch=branch_id, endpoint=endpoint_id))

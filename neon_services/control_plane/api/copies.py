@@ -58,14 +58,20 @@ class Copy:
             take_over(branch, self.passwords)
 
 
-async def plan_copy(services: Services, project_id: str, source_id: str, point: Point, *, onto: str = "") -> Copy:
-    """Read the catalogs for a copy of a branch or snapshot, which is new or replaces the data of ``onto``. Raises NodeError."""
+async def plan_copy(
+    services: Services, project_id: str, source_id: str, point: Point, *, onto: str = "", is_closed: bool = False
+) -> Copy:
+    """Read the catalogs for a copy of a branch or snapshot, which is new or replaces the data of ``onto``. Raises NodeError.
+
+    ``is_closed``: the new branch keeps developers out, so the passwords that they have must not open it.
+    """
     state = services.log.state
     project = state.project(project_id)
-    if onto and project.copied_root(project.branch(onto).timeline) is not project.copied_root(point.timeline):
+    if onto and not project.share_copy(project.branch(onto).timeline, point.timeline):
         raise Refused(
             422,
-            "a restore cannot move data into or out of a schema-only or masked branch and its children: create a new branch",
+            "a restore cannot move data into or out of a schema-only or masked branch and its children: "
+            "refresh it, or create a new branch",
         )
     snapshot = project.snapshots.get(source_id)
     source = snapshot or project.branch(source_id)
@@ -75,7 +81,7 @@ async def plan_copy(services: Services, project_id: str, source_id: str, point: 
     copy_catalog(source, draft, of_the_past=bool(point.lsn))
     stored = await services.timelines.catalog(state, project, point.timeline, point.lsn)
     copied = catalog_of(draft, stored)
-    if not (onto or point.lsn or snapshot or source.protected):
+    if not (onto or point.lsn or snapshot or source.protected or is_closed):
         return Copy(source_id, False, copied, None, {})
 
     involved = {i: project.branch(i) for i in (onto, living_id if living else "") if i}
@@ -86,7 +92,7 @@ async def plan_copy(services: Services, project_id: str, source_id: str, point: 
         today.get(onto, {}),
         today.get(living_id, {}),
         services.seal,
-        protected=living is not None and living.protected and living_id != onto,
+        protected=is_closed or (living is not None and living.protected and living_id != onto),
         deleted={*involved[onto].roles, *involved[onto].copied_roles, *source.copied_roles} if onto else (),
     )
     recorded = {i: recorded_verifiers(branch) for i, branch in involved.items()}

@@ -9,11 +9,15 @@ from neon_services.control_plane.api import resources
 from neon_services.control_plane.api.authorization import default_branch, project_of
 from neon_services.control_plane.api.branches import BranchHandlers, CreatedBranch, NewBranchBody
 from neon_services.control_plane.api.middleware import STATE, format_time, read_body
+from neon_services.control_plane.api.row_history import history_jobs
 from neon_services.control_plane.api.services import Services
 from neon_services.control_plane.state.model import Project, Refused, State
 from neon_services.ground.openapi import route
 from neon_services.ground.validation import about
 from neon_services.protocols.branch_copy import ANY, Rule
+from neon_services.protocols.row_history import Order
+
+_COLUMNS_BYTES_MAX = 512 << 10
 
 
 class MaskedBranchBody(msgspec.Struct):
@@ -68,7 +72,7 @@ class MaskingHandlers:
             raise Refused(422, "a branch is masked while it is created, never later: set start_anonymization to true")
         source = project_of(request).branch(body.branch_create.branch.parent_id or default_branch(request))
         body.masking_rules = body.masking_rules or source.approved_rules or []
-        _check(body.masking_rules)
+        check_rules(body.masking_rules)
         body.branch_create.annotation_value = body.annotation_value or body.branch_create.annotation_value
         return await self._branches.answer_creation(request, body.branch_create, body.masking_rules)
 
@@ -125,17 +129,34 @@ class ApprovalHandlers:
         """Get the rules with which developers may make masked copies of a branch."""
         return Approval(project_of(request).branch(request.match_info["branch"]).approved_rules)
 
-    @route(role="owner", body=Approval)
+    @route(role="owner", body=Approval, errors=[423])
     async def approve(self, request: web.Request) -> Approval:
-        """Approve those rules, or withdraw the approval."""
+        """Approve those rules, or withdraw the approval.
+
+        A wildcard covers the columns that exist now.
+        """
         body, branch_id = await read_body(request, Approval), request.match_info["branch"]
-        _check(body.masking_rules or [])
+        check_rules(body.masking_rules or [])
+        columns = await self._columns(request) if any(ANY in rule.path for rule in body.masking_rules or ()) else ""
 
         def approve(state: State) -> None:
-            state.project(request.match_info["project"]).branch(branch_id).approved_rules = body.masking_rules or None
+            branch = state.project(request.match_info["project"]).branch(branch_id)
+            branch.approved_rules, branch.approved_columns = body.masking_rules or None, columns
 
         await self._services.log.decide(f"approved masking rules of {branch_id}", approve)
         return Approval(body.masking_rules or None)
+
+    async def _columns(self, request: web.Request) -> str:
+        jobs = history_jobs(self._services, request)
+        now = await jobs.end_of(project_of(request).branch(jobs.branch_id).timeline)
+        job = await jobs.start(Order("columns", {}, now, now))
+        while job["state"] == "running":
+            job = await jobs.status(job["id"])
+        if job["state"] == "failed":
+            raise Refused(503, f"nothing was approved, because the columns cannot be read now: {job['error']}")
+        if len(columns := str(job["result"]["columns"])) > _COLUMNS_BYTES_MAX:
+            raise Refused(422, "a wildcard can be approved for about 40,000 columns, and the branch has more")
+        return columns
 
 
 def _rules_of(project: Project, branch_id: str) -> list[Rule]:
@@ -146,7 +167,7 @@ def _rules_of(project: Project, branch_id: str) -> list[Rule]:
     return root.masking_rules
 
 
-def _check(rules: list[Rule]) -> None:
+def check_rules(rules: list[Rule]) -> None:
     seen = set()
     for rule in rules:
         subject = f"the masking rule for {'.'.join(rule.path)}"

@@ -107,6 +107,9 @@ class Branch(Usage):
     parent_lsn: NotRequired[str]
     parent_timestamp: NotRequired[Time]
     expires_at: NotRequired[Time]
+    refreshes_from: NotRequired[Annotated[str, about("The source of a masked or schema-only copy that can be refreshed.")]]
+    refresh_interval_seconds: NotRequired[int]
+    refresh_error: NotRequired[Annotated[str, about("Why the last refresh has failed.")]]
     last_reset_at: NotRequired[Time]
     origin_id: NotRequired[
         Annotated[str, about("The branch whose history its data begin in; after a restore, maybe not its parent.")]

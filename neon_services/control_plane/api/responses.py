@@ -148,6 +148,7 @@ def branch(
     """A Branch. ``usage`` is that of its project."""
     usage, root = usage or ProjectUsage(), owner.copied_root(found.timeline)
     (origin, copied_at), follow = origin_of(owner, found), owner.follow_of(branch_id)
+    source = owner.branches.get(found.source)
     body: resources.Branch = {
         **_counters(usage.branches.get(branch_id, Counters())),
         "id": branch_id,
@@ -174,6 +175,9 @@ def branch(
         "parent_timestamp": found.parent_time,
         "expires_at": _time_if(found.expires_at),
         "last_reset_at": _time_if(found.last_reset_at),
+        "refreshes_from": found.source if source and root and not owner.share_copy(found.timeline, source.timeline) else "",
+        "refresh_interval_seconds": found.refresh_interval_s,
+        "refresh_error": found.refresh_error,
     }
     body = _without_empty(resources.Branch, body)
     if sizes := usage.timelines.get(found.timeline):  # a size of 0 is shown

@@ -3,7 +3,10 @@
 import asyncio
 import logging
 import time
+from collections.abc import Awaitable, Callable
+from functools import partial
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from neon_services.control_plane.api.services import SETTLE_S, Services
@@ -27,6 +30,14 @@ _UNITS_MIN = 1.0
 _running: set[asyncio.Task[None]] = set()  # the event loop keeps only weak references
 
 
+class Masking(Struct):
+    rules: list[Rule] | None  #: None: schema-only
+    approved_columns: str | None = None  #: with the approved rules
+    refreshes: str = ""
+    #: For that: of the finished copy's ID and catalog, the change of a draft that takes the place of ending the filling.
+    prepare: Callable[[str, Catalog], Awaitable[Callable[[Project], None]]] | None = None
+
+
 class RootCopy:
     """One creation, with its steps in their order."""
 
@@ -34,8 +45,8 @@ class RootCopy:
     _source: Branch
     _like: Endpoint
 
-    def __init__(self, services: Services, project_id: str, branch_id: str, rules: list[Rule] | None) -> None:
-        self._services, self._project_id, self._branch_id, self._rules = services, project_id, branch_id, rules
+    def __init__(self, services: Services, project_id: str, branch_id: str, masking: Masking) -> None:
+        self._services, self._project_id, self._branch_id, self._masking = services, project_id, branch_id, masking
 
     async def choose_passwords(self, copied: Catalog) -> Catalog:
         """The catalog of the copy, which shares no password with the parent."""
@@ -49,15 +60,16 @@ class RootCopy:
             raise Refused(423, f"{COPIES_MAX} branches of this project are being copied: try again when one is ready")
         major, timeline_id, now = project.timeline_major(child.timeline), str(TimelineId.generate()), time.time()
         project.timelines[timeline_id] = Timeline(
-            choose_safekeepers(state), created_at=now, pg_version=major, is_copy=True, masking_rules=self._rules
+            choose_safekeepers(state), created_at=now, pg_version=major, is_copy=True, masking_rules=self._masking.rules
         )
+        project.timelines[timeline_id].is_approved = self._masking.approved_columns is not None
         self._source, self._like = child, Endpoint(self._branch_id, "", 0, 0)
         if primary := project.endpoints.get(project.primary_of(child.parent) or ""):
             self._like.compute_units, self._like.preload = max(primary.compute_units, _UNITS_MIN), primary.preload
         # The changes that are due have the parent's verifiers, so only the source applies them.
         branch = replace(child, timeline=timeline_id, parent="", parent_lsn="", parent_time="", catalog_changes={})
         branch.inherited_settings = child.inherited_settings | {RELEASE_GUARD: "on"}
-        branch.filling = Filling(child.timeline, now + LEASE_S + SETTLE_S)
+        branch.filling = Filling(child.timeline, now + LEASE_S + SETTLE_S, self._masking.refreshes)
         take_over(branch, self._catalog.roles)
         return branch
 
@@ -77,7 +89,8 @@ class RootCopy:
             services.log, services.nodes, services.timelines, services.computes, self._project_id, self._branch_id
         )
         try:
-            await work.run(self._source, self._like)
+            prepare = self._masking.prepare and partial(self._masking.prepare, self._branch_id, self._catalog)
+            await work.run(self._source, self._like, self._masking.approved_columns, prepare)
         except NodeError as error:
             await self._delete(error.reason, 503 if error.may_pass else 422)
         except NeonError as error:

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec import Meta, Struct
 
-from neon_services.protocols import links
+from neon_services.protocols import links, row_history
 from neon_services.protocols.catalogs import Outcome
 from neon_services.protocols.collations import REPORT_BYTES_MAX, CollationReport
 from neon_services.protocols.differences import CURSOR_PATTERN
@@ -71,6 +71,7 @@ _ANSWERS = {
     "check_settings": _with_field("need_restart", list[str]),
     "fence": None,
     "copy": None,
+    "history": row_history.Status,
     "follow": Report,
     "upgrade": None,
     "pooler": _with_field("port", int),
@@ -80,7 +81,8 @@ _ANSWERS = {
 
 def size_max(url: str) -> int:
     """Bytes. The list of a host whose ports are all given to endpoints has two million."""
-    return {"schema": 128 << 20, "collations": REPORT_BYTES_MAX}.get(urlsplit(url).path.rpartition("/")[2], 8 << 20)
+    sizes = {"schema": 128 << 20, "collations": REPORT_BYTES_MAX, "history": row_history.REPORT_BYTES_MAX + 1024}
+    return sizes.get(urlsplit(url).path.rpartition("/")[2], 8 << 20)
 
 
 def check(method: str, url: str, answer: Any) -> None:

@@ -7,6 +7,7 @@ deletes the branch: here, or at any control plane when the lease expires.
 import asyncio
 import logging
 import time
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -27,6 +28,7 @@ log = logging.getLogger(__name__)
 
 LEASE_S = 30.0
 _SILENCE_S = 5.0
+_Prepare = Callable[[], Awaitable[Callable[[Project], None]]] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,22 +49,22 @@ class FillingWork:
             raise Refused(409, f"the copy into branch {branch.name} has ended")
         return project, branch, branch.filling
 
-    async def run(self, source: Branch, like: Endpoint) -> None:
+    async def run(self, source: Branch, like: Endpoint, approved_columns: str | None = None, prepare: _Prepare = None) -> None:
         """Copy from a branch that is not in the log, on a compute like this one. Raises NeonError."""
         work = f"the copy into {self.branch_id}"
         lease = asyncio.create_task(keep_lease(self.control_log, work, lambda state: self._find(state)[2], LEASE_S))
         try:
-            await self._fill(source, like)
+            await self._fill(source, like, approved_columns, prepare)
         finally:
             lease.cancel()
 
-    async def _fill(self, source: Branch, like: Endpoint) -> None:
+    async def _fill(self, source: Branch, like: Endpoint, approved_columns: str | None, prepare: _Prepare) -> None:
         state = self.control_log.state
         project, branch, filling = self._find(state)
         host = await self._choose_host(state, project.timeline_major(branch.timeline))
         await self.timelines.create(state, project, source.timeline)
         missing = await self.timelines.create(state, project, branch.timeline)
-        order = CopyOrder(self._spec(source, like), project.timelines[branch.timeline].masking_rules)
+        order = CopyOrder(self._spec(source, like), project.timelines[branch.timeline].masking_rules, approved_columns)
         spec = self._spec(replace(branch, takeover=None), like) | {"copy": msgspec.to_builtins(order)}
         url = f"{state.compute_hosts[host].url}/v1/endpoint/{filling.job_id}/copy"
         try:
@@ -73,13 +75,14 @@ class FillingWork:
                 raise Refused(501, f"compute host {host} runs an earlier release: run site.yml") from error
             raise
         end = await self.timelines.last_commit(state, project, branch.timeline, may_wake=False)
+        finish = await prepare() if prepare else lambda project: project.end_filling(self.branch_id)
 
         def complete(draft: State) -> None:
             project, branch, _ = self._find(draft)
             made = project.timelines[branch.timeline]
             made.ready, made.safekeepers_missing, made.first_lsn = True, missing, end
             branch.updated_at = time.time()
-            project.end_filling(self.branch_id)
+            finish(project)
 
         await self.control_log.decide(f"the copy into {self.branch_id} is complete", complete)
 

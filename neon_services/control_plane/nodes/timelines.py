@@ -223,6 +223,11 @@ class TimelineKeeper:
 
     async def _positions(self, state: State, project: Project, timeline_id: str) -> list[tuple[int, str, str]]:
         """What a majority of its safekeepers have: whose WAL (the leader's term), up to where, and what of it is committed."""
+        found = await self.at_safekeepers(state, project, timeline_id)
+        return [(answer["acceptor_state"]["epoch"], answer["flush_lsn"], answer["commit_lsn"]) for answer in found]
+
+    async def at_safekeepers(self, state: State, project: Project, timeline_id: str) -> list[Any]:
+        """Its status at a majority of its safekeepers. Raises NodeError."""
         members = project.timelines[timeline_id].safekeepers
         path = f"tenant/{project.tenant}/timeline/{timeline_id}"
         urls = {node_id: f"{safekeeper_url(state.safekeepers[node_id])}/{path}" for node_id in members}
@@ -236,7 +241,7 @@ class TimelineKeeper:
         if len(found) <= len(members) // 2:
             problem = next(answer for answer in answers.values() if isinstance(answer, BaseException))
             raise NodeError(f"too few safekeepers report the commit LSN of timeline {timeline_id}: {problem}") from problem
-        return [(answer["acceptor_state"]["epoch"], answer["flush_lsn"], answer["commit_lsn"]) for answer in found]
+        return found
 
     async def point(self, state: State, project: Project, timeline_id: str, lsn: str | None, moment: str | None) -> str:
         """The LSN of a point in a timeline's history, which is kept for some minutes: time enough to branch there.

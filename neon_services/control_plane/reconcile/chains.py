@@ -50,6 +50,7 @@ def forget_ancestor(state: State, project_id: str, timeline_id: str, generation:
     if project.generation == generation and (timeline := project.timelines.get(timeline_id)):
         if root := project.copied_root(timeline_id):
             timeline.is_copy, timeline.masking_rules = True, root.masking_rules
+            timeline.is_approved, timeline.lineage = root.is_approved, root.lineage
         timeline.ancestor = ""
 
 

@@ -17,6 +17,7 @@ from typing import Any
 from neon_services.control_plane.nodes.attachments import pageserver_connstring
 from neon_services.control_plane.nodes.heartbeats import Seen
 from neon_services.control_plane.state.model import PAST_PREFIX, Project, State, Timeline
+from neon_services.protocols.row_history import JOB_PREFIX
 
 _REQUEST_LIFE_S = 600.0  # no request to a node lands later than this
 _CREATIONS_AT_ONCE = 8
@@ -233,7 +234,7 @@ def _role_of(project: Project, host: str, endpoint_id: str) -> _Role:
     follows = (
         follow is not None and (endpoint_id, host) == (project.follower_id, follow.compute_host) and not follow.is_released
     )
-    if upgrades or fills or follows:
+    if upgrades or fills or follows or (endpoint_id.startswith(JOB_PREFIX) and not project.deleting):
         return _Role.JOB
     if endpoint_id.startswith(PAST_PREFIX):
         return _Role.PAST
@@ -340,7 +341,9 @@ def unfinished(project: Project, impossible: Set[str] = frozenset()) -> list[str
     waiting = {branch_id for branch_id, branch in project.branches.items() if branch.timeline in impossible or branch.filling}
     waiting |= {snapshot.parent for snapshot in project.snapshots.values() if snapshot.timeline in impossible}
     running = [
-        i for i, operation in project.operations.items() if not operation.finished_at and operation.branch not in waiting
+        i
+        for i, operation in project.operations.items()
+        if not operation.finished_at and waiting.isdisjoint((operation.branch, operation.copy))
     ]
     awaited = {i for branch in project.branches.values() for i in branch.awaited()} if running else set()
     return [i for i in running if i not in awaited and not (project.upgrade and i == project.upgrade.operation)]

@@ -102,7 +102,8 @@ def expire_branches(state: State, now: float) -> None:
 def abandon_filling(project: Project, branch_id: str, reason: str, status: int) -> None:
     """Delete a branch whose copy has failed from a draft, unless the copy has ended otherwise."""
     if branch_id in project.fillings():
-        project.end_filling(branch_id, f"the branch was not created: {reason}", status)
+        outcome = "refreshed" if project.fillings()[branch_id].refreshes else "created"
+        project.end_filling(branch_id, f"the branch was not {outcome}: {reason}", status)
         project.branches[branch_id].protected = False
         delete_branch(project, branch_id)
 

@@ -111,6 +111,8 @@ class Timeline(_Part):
     pg_version: int = 0  # 0: the one that the project was created with
     is_copy: bool = False  # the root of a schema-only or masked branch
     masking_rules: list[Rule] | None = None  # of such a root; None: schema-only
+    is_approved: bool = False  # those rules were the approved ones
+    lineage: str = ""  # the same for all roots that refreshes have given one branch
 
 
 class Role(_Part):
@@ -190,6 +192,7 @@ class Filling(_Part):
 
     source: str  # a disposable timeline that begins in the parent's
     until: float  # the end of that control plane's lease
+    refreshes: str = ""  # the branch that is to get the timeline (api/refresh.py)
 
     @property
     def job_id(self) -> str:
@@ -233,6 +236,11 @@ class Branch(_Part):
     owners_only: bool = False  # it was made from a protected branch, and no owner has opened it to developers
     revocations: int = 0  # counts the personal logins that were taken back, for computes that read its past
     approved_rules: list[Rule] | None = None  # developers may make masked copies with these
+    approved_columns: str = ""  # digests of those that it had then, if the rules have a wildcard
+    refresh_interval_s: int = 0
+    refresh_at: float = 0
+    refresh_was_allowed: bool = False  # the schedule was set with the right to a source that was protected then
+    refresh_error: str = ""  # of the last attempt
 
     def next_number(self) -> int:
         """For a change that comes after all that are due."""
@@ -310,6 +318,7 @@ class Operation(_Part):
     error: str = ""
     error_status: int = 0
     warning: str = ""
+    copy: str = ""  # the branch whose filling it waits for, to refresh ``branch``
 
 
 class Upgrade(_Part):
@@ -455,15 +464,22 @@ class Project(_Part):
             timeline = self.timelines[timeline.ancestor]
         return timeline if timeline.is_copy else None
 
+    def share_copy(self, timeline_id: str, other_id: str) -> bool:
+        """Whether both descend from the same schema-only or masked branch, or both from none."""
+        one, other = self.copied_root(timeline_id), self.copied_root(other_id)
+        return one is other or bool(one and other and one.lineage and one.lineage == other.lineage)
+
     def fillings(self) -> dict[str, Filling]:
         """The copies that are under way, by branch."""
         return {branch_id: branch.filling for branch_id, branch in self.branches.items() if branch.filling}
 
     def end_filling(self, branch_id: str, error: str = "", status: int = 0) -> None:
         """End a copy in a draft, with the operations that wait for it."""
-        self.branches[branch_id].filling = None
+        filling, self.branches[branch_id].filling = self.branches[branch_id].filling, None
+        if filling is not None and filling.refreshes in self.branches:
+            self.branches[filling.refreshes].refresh_error = error
         for operation_id, operation in self.operations.items():
-            if operation.branch == branch_id:
+            if operation.branch == branch_id or operation.copy == branch_id:
                 self.finish(operation_id, error, status)
 
     def is_paused(self, endpoint: Endpoint) -> bool:

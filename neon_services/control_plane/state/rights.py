@@ -160,6 +160,7 @@ def is_restricted(project: Project, branch_id: str) -> bool:
 def derive(project: Project, copy: Branch, source_id: str) -> None:
     """Record in a draft that a new branch or snapshot has the data of this one, so that copying widens no access."""
     copy.source, copy.owners_only, copy.approved_rules = source_id, is_restricted(project, source_id), None
+    copy.approved_columns, copy.refresh_interval_s, copy.refresh_at, copy.refresh_error = "", 0, 0, ""
     if source_id in project.snapshots:  # which may be deleted before the copy
         copy.source = project.snapshots[source_id].parent
 

@@ -10,8 +10,10 @@
 #include <time.h>
 
 #include "libpq/auth.h"
+#include "miscadmin.h"
 
 static ClientAuthentication_hook_type previous_client_authentication = NULL;
+static emit_log_hook_type previous_emit_log = NULL;
 
 bool
 neon_is_personal_login(const char *role)
@@ -34,6 +36,18 @@ is_listed(const char *role)
 	return false;
 }
 
+/* The session acts as a shared role, and log_line_prefix names no user by default. */
+static void
+name_login(ErrorData *entry)
+{
+	const char *detail;
+
+	if (previous_emit_log)
+		previous_emit_log(entry);
+	detail = entry->detail_log != NULL ? entry->detail_log : entry->detail;
+	entry->detail_log = psprintf("Personal login %s.%s%s", MyProcPort->user_name, detail ? " " : "", detail ? detail : "");
+}
+
 static void
 check_personal_login(Port *port, int status)
 {
@@ -43,6 +57,16 @@ check_personal_login(Port *port, int status)
 				(errcode(ERRCODE_INVALID_AUTHORIZATION_SPECIFICATION),
 				 errmsg("personal login \"%s\" has expired, was revoked, or belongs to another branch", port->user_name),
 				 errhint("Get a new one from the console or the API.")));
+	if (status == STATUS_ERROR && neon_is_personal_login(port->user_name))
+		ereport(FATAL,
+				(errcode(ERRCODE_INVALID_PASSWORD),
+				 errmsg("password authentication failed for user \"%s\"", port->user_name),
+				 errhint("A reset, restore or refresh of the branch can end a personal login. Get a new one from the console or the API.")));
+	if (status == STATUS_OK && neon_is_personal_login(port->user_name))
+	{
+		previous_emit_log = emit_log_hook;
+		emit_log_hook = name_login;
+	}
 	if (previous_client_authentication)
 		previous_client_authentication(port, status);
 }

@@ -14,6 +14,7 @@ from tests.support.backup_support import Backups, admin_shell
 from tests.support.compute_fixture import Database
 from tests.support.failover_support import metric
 from tests.support.follow_support import PASSWORD, Follows, Sources
+from tests.support.row_history import ask
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -175,3 +176,18 @@ def test_the_slot_advances_and_is_measured(whole, source, shop):
     url = f"{whole.control.url}/metrics"
     source.sql("insert into bulk table bulk")
     wait_until(lambda: metric(url, 'control_plane_follow_slot_bytes{project="shop"') > 1 << 20, "the metric")
+
+
+def test_a_mistake_at_the_source_is_undone_there(sources, follow):
+    source = sources.primary()
+    project = follow(source)
+    project.wait_first_time(source)
+    source.sql("update orders set note = 'lost'", "insert into orders (note) values ('later')")
+
+    def updates():
+        listed = ask(project, "transactions", tables=["orders"])["transactions"]
+        return [one for one in listed if one["tables"][0]["updated"]]
+
+    (mistake,) = wait_until(updates, "the update to arrive")
+    source.sql(ask(project, "undo", transaction_id=mistake["id"])["sql"])
+    assert source.sql("select note from orders order by id") == [("first",), ("later",)]

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from neon_services.ground import libraries
 from neon_services.ground.errors import ConfigError
 from neon_services.ground.libraries import require_a_server
 
@@ -30,3 +31,16 @@ def test_a_server_of_another_build_than_all_libraries_is_none(tmp_path: Path, mo
         require_a_server(distrib)
     (libraries / "pg15").mkdir()  # of a clone, whose build is whatever was there
     require_a_server(distrib)
+
+
+def test_a_service_that_an_upgrade_left_running_finds_the_libraries_of_a_later_build(tmp_path, monkeypatch):
+    for name in ("old/pg15-15.1", "new/pg15-15.1", "new/pg15-15.2", "new/native", "links"):
+        (tmp_path / name).mkdir(parents=True)
+        (tmp_path / name / libraries.REDO).touch()
+    (tmp_path / "links/native").symlink_to(tmp_path / "new/native")
+    monkeypatch.setattr(libraries, "DEFAULT_LIB_DIR", tmp_path / "links")
+    monkeypatch.setenv("NEON_LIB_DIR", str(tmp_path / "old"))
+    for build, release in (("15.1", "old"), ("15.2", "new")):
+        (server := tmp_path / build).write_text(f"#!/bin/sh\necho 'postgres (PostgreSQL) {build} (Debian {build})'\n")
+        server.chmod(0o755)
+        assert libraries.library_path(15, libraries.REDO, server).parent == tmp_path / release / f"pg15-{build}"

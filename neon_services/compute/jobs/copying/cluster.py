@@ -19,9 +19,11 @@ log = logging.getLogger(__name__)
 _IS_COPIED = "datname <> 'template0' AND datconnlimit <> -2"
 
 
-async def copy_cluster(source: Clients, target: Clients, rules: Sequence[Rule] | None) -> None:
+async def copy_cluster(
+    source: Clients, target: Clients, rules: Sequence[Rule] | None, approved_columns: str | None = None
+) -> None:
     """Without ``rules``, no rows. Raises CopyRefused, psycopg.Error."""
-    rows = None if rules is None else Rows(source, target, rules)
+    rows = None if rules is None else Rows(source, target, rules, approved_columns)
     async with await source.server.connect() as admin:
         opening = f"UPDATE pg_database SET datallowconn = true WHERE {_IS_COPIED} AND NOT datallowconn RETURNING datname"
         closed = await column(admin, opening)

@@ -17,7 +17,7 @@ from neon_services.compute.jobs.copying.clients import Clients, CopyRefused, con
 from neon_services.compute.jobs.copying.functions import KEY_SETTING, definitions
 from neon_services.compute.jobs.copying.routines import IS_HARMLESS
 from neon_services.compute.jobs.copying.rules import Column, Path, assign_rules
-from neon_services.compute.sessions import Session, column, execute
+from neon_services.compute.sessions import Server, Session, column, execute
 from neon_services.protocols.branch_copy import Rule
 
 _COPIED = """
@@ -62,10 +62,21 @@ WHERE p.oid >= 16384 AND proacl IS NOT NULL AND lanpltrusted AND NOT prosecdef O
 _READING = "-c default_transaction_read_only=on -c datestyle=ISO -c intervalstyle=postgres -c extra_float_digits=3"
 
 
+async def columns_of(server: Server, database: str) -> list[Column]:
+    async with await server.connect(database) as admin:
+        found = await (await admin.execute(_COLUMNS)).fetchall()
+        sequences = await (await admin.execute(_SEQUENCES)).fetchall()
+    return [Column((database, schema, name, _POSITION), {}, is_stored=False) for _, schema, name, _ in sequences] + [
+        Column((database, schema, table, name), {(database, s, t, name): n for s, t, n in lineage if n}, generated, stored)
+        for schema, table, name, generated, stored, lineage in found
+    ]
+
+
 class Rows:
     """Those of all databases, with one key."""
 
-    def __init__(self, source: Clients, target: Clients, rules: Sequence[Rule]) -> None:
+    def __init__(self, source: Clients, target: Clients, rules: Sequence[Rule], approved_columns: str | None = None) -> None:
+        self._approved_columns = approved_columns
         self._source, self._target, self._rules = source, target, rules
         self._masked = {rule.path: rule for rule in rules if not rule.keep}
         self._options = f"{_READING} -c {KEY_SETTING}={secrets.token_hex(16)}"
@@ -77,8 +88,8 @@ class Rows:
 
         ``databases``: the settings of each.
         """
-        columns = [column for database in databases for column in await self._columns(database)]
-        assigned = assign_rules(self._rules, columns)
+        columns = [column for database in databases for column in await columns_of(self._source.server, database)]
+        assigned = assign_rules(self._rules, columns, self._approved_columns)
         for path, rule in assigned.items():
             self._expressions[path[:3]][path[3]] = sql.Identifier(path[3]) if rule.keep else _expression(rule)
         for one in columns:
@@ -100,15 +111,6 @@ class Rows:
                     async with await self._source.connect(database) as reader:
                         for rule in rules:
                             await _check_expression(reader, rule)
-
-    async def _columns(self, database: str) -> list[Column]:
-        async with await self._source.server.connect(database) as admin:
-            found = await (await admin.execute(_COLUMNS)).fetchall()
-            sequences = await (await admin.execute(_SEQUENCES)).fetchall()
-        return [Column((database, schema, name, _POSITION), {}, is_stored=False) for _, schema, name, _ in sequences] + [
-            Column((database, schema, table, name), {(database, s, t, name): n for s, t, n in lineage if n}, generated, stored)
-            for schema, table, name, generated, stored, lineage in found
-        ]
 
     async def copy(self, database: str, loader: Session) -> None:
         """Fill a database's tables and set its sequences. Raises CopyRefused."""

@@ -4,6 +4,8 @@ Invariants: every stored column has a rule, and every rule without a wildcard ha
 leave its column to a wildcard, unmasked.
 """
 
+import base64
+import hashlib
 import itertools
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -26,7 +28,16 @@ class Column:
     is_stored: bool = True  #: False in a partitioned table
 
 
-def assign_rules(rules: Sequence[Rule], columns: Sequence[Column]) -> dict[Path, Rule]:
+def _digest(path: Path) -> str:
+    return base64.b64encode(hashlib.sha256("\0".join(path).encode()).digest()[:9]).decode()
+
+
+def digests(columns: Iterable[Column]) -> str:
+    """For the control plane's log, which would take ten times as much for the names."""
+    return " ".join(sorted({_digest(column.path) for column in columns if not column.inherits.keys() - {column.path}}))
+
+
+def assign_rules(rules: Sequence[Rule], columns: Sequence[Column], approved_columns: str | None = None) -> dict[Path, Rule]:
     """For the columns whose values are copied. Raises CopyRefused."""
     by_path = {rule.path: rule for rule in rules}
     unknown = {path for path in by_path if ANY not in path} - {column.path for column in columns}
@@ -40,6 +51,13 @@ def assign_rules(rules: Sequence[Rule], columns: Sequence[Column]) -> dict[Path,
         if rule is None and not column.is_generated
     )
     _refuse(uncovered, "these columns have no masking rule", 'give each a masking_function, a masking_value or "keep": true')
+    if approved_columns is not None:
+        approved = set(approved_columns.split())
+        kept = (column for column, rule in found if rule and ANY in rule.path and not column.is_generated)
+        newer = (column.path for column in kept if approved.isdisjoint(map(_digest, (column.path, *column.inherits))))
+        _refuse(
+            newer, "the approval of the rules does not cover these columns", "ask an owner to review them and approve again"
+        )
     return {column.path: rule for column, rule in found if rule and not column.is_generated}
 
 

@@ -49,6 +49,7 @@ class _Key(TypedDict):
     role: NotRequired[ProjectRole]
     expires_at: NotRequired[resources.Time]
     branch_id: NotRequired[str]
+    branch_name: NotRequired[str]
     user_id: NotRequired[Annotated[str, about("Of a personal key.")]]
     last_used_at: Annotated[resources.Time | None, about("Up to five minutes old if another control plane served the key.")]
     last_used_from_addr: Annotated[str, about("Always empty.")]
@@ -248,6 +249,8 @@ def _key(services: Services, key_id: str, key: ApiKey) -> _Key:
         body["expires_at"] = format_time(key.expires_at)
     if key.branch:
         body["branch_id"] = key.branch
+        if (project := services.log.state.projects.get(key.project)) and key.branch in project.branches:
+            body["branch_name"] = project.branches[key.branch].name
     if key.user:
         body["user_id"] = key.user
     return body

@@ -1,0 +1,104 @@
+"""The commands that list, show and undo transactions, and compare data."""
+
+import json
+from argparse import ArgumentParser, Namespace
+from collections.abc import Callable
+from typing import Any
+from urllib.parse import quote
+
+from neon_services.admin.cluster import Cluster
+from neon_services.admin.output import Result, printable
+from neon_services.admin.progress import Progress
+from neon_services.ground.errors import NeonError
+
+_KINDS = ("inserted", "updated", "deleted")
+
+
+def _ask(cluster: Cluster, arguments: Namespace, kind: str, **body: Any) -> Any:
+    cluster.require_control_plane()
+    path = f"/control/v1/history/{cluster.tenant(arguments.name).project_id}/{quote(arguments.branch, safe='')}"
+    body |= {"database_name": arguments.database, "tables": arguments.table, "limit": arguments.limit}
+    body |= {"role_name": arguments.role} if "role" in arguments else {}
+    job, progress = cluster.control("POST", f"{path}/{kind}", body), Progress()
+    while job["state"] == "running":
+        progress.step(printable(job.get("progress", "")))
+        job = cluster.control("GET", f"{path}/jobs/{job['id']}")
+    if job["state"] == "failed":
+        raise NeonError(job["error"])
+    return job["result"]
+
+
+def _counts(table: Any) -> str:
+    parts = [f"{table[kind]} {kind}" for kind in _KINDS if table[kind]]
+    return f"{table['table']}: {', '.join(parts + ['dropped, truncated or rewritten'] * table.get('replaced', False))}"
+
+
+def _images(row: Any, arguments: Namespace) -> dict[str, Any]:
+    return row if arguments.json else {side: image and json.dumps(image, ensure_ascii=False) for side, image in row.items()}
+
+
+def _rows(report: Any, arguments: Namespace) -> Result:
+    rows = [{"table": table["table"], **_images(row, arguments)} for table in report["tables"] for row in table["rows"]]
+    total = sum(table[kind] for table in report["tables"] for kind in _KINDS)
+    message = f"Showing {len(rows)} of {total} changed rows." if total else "No compared row has changed in this database."
+    return Result(rows, message, notes=[*map(_counts, report["tables"]), *report["notes"]])
+
+
+def _transactions(cluster: Cluster, arguments: Namespace) -> Result:
+    report = _ask(cluster, arguments, "transactions", since=arguments.since, until=arguments.until)
+    rows = report["transactions"]
+    for row in rows if not arguments.json else ():
+        del row["xid"]
+        row["rows"], row["tables"] = f"{row['rows']}{'+' * row.pop('partial')}", "; ".join(map(_counts, row.pop("tables")))
+    return Result(rows, "" if rows else "No transaction has written there in this period.", notes=report["notes"])
+
+
+def _undo(cluster: Cluster, arguments: Namespace) -> Result | None:
+    """Only SQL goes to standard output, so that it can be saved or piped."""
+    options = {"skip_conflicts": arguments.skip_conflicts, "fire_triggers": arguments.fire_triggers}
+    report = _ask(cluster, arguments, "undo", transaction_id=arguments.id, **options)
+    rows = [{"table": one["table"], "conflict": one["reason"], **_images(one["row"], arguments)} for one in report["conflicts"]]
+    problem = "" if report.get("sql") else "there is no row that can be undone"
+    if "sql" not in report:
+        problem = f"{report['conflict_count']} rows have conflicts: resolve them, or leave them out with --skip-conflicts"
+    if arguments.json:
+        return Result(rows, report.get("sql", ""), [problem] * bool(problem), report["notes"])
+    if text := Result(rows, notes=report["notes"]).as_text():
+        Progress().step(text)
+    if problem:
+        raise NeonError(problem)
+    print(report["sql"], end="")
+    return None
+
+
+def _diff(cluster: Cluster, arguments: Namespace) -> Result:
+    moments = {"base_": arguments.since, "": arguments.until}
+    body = {prefix + ("lsn" if "/" in text else "timestamp"): text for prefix, text in moments.items() if text}
+    return _rows(_ask(cluster, arguments, "diff", base_branch_id=arguments.base, **body), arguments)
+
+
+def _show(cluster: Cluster, arguments: Namespace) -> Result:
+    return _rows(_ask(cluster, arguments, "transaction", transaction_id=arguments.id), arguments)
+
+
+def add_commands(command: Callable[..., ArgumentParser]) -> None:
+    listing = command("transactions", "list the largest transactions of a period, by default the last hour", _transactions)
+    show = command("transaction", "show the rows that a transaction has changed", _show)
+    undo = command("undo", "print SQL that undoes a transaction; this changes nothing", _undo)
+    diff = command("diff-data", "compare the rows of two moments or two related branches", _diff)
+    for sub in (listing, show, undo, diff):
+        sub.add_argument("name", metavar="PROJECT", help="name or ID of the project")
+        sub.add_argument("--branch", default="-", help="name or ID (default: the default branch)")
+        sub.add_argument("--database", help="default: the branch's first")
+        sub.add_argument("--table", action="append", default=[], help="only this table; may be repeated")
+        sub.add_argument("--limit", type=int, default=20, metavar="N", help="lines to show, of each table (default: 20)")
+    for sub in (show, undo, diff):
+        sub.add_argument("--role", help="whose rights apply (default: the database's owner)")
+    for sub in (show, undo):
+        sub.add_argument("id", metavar="ID", help="of the transaction, from the list")
+    for sub in (listing, diff):
+        sub.add_argument("--since", metavar="MOMENT", help="a time such as 2026-12-17T15:00:00Z, or an LSN")
+        sub.add_argument("--until", metavar="MOMENT", help="likewise (default: now)")
+    diff.add_argument("--base", metavar="BRANCH", help="to compare with (default: the parent; with --since, the branch itself)")
+    undo.add_argument("--skip-conflicts", action="store_true", help="leave out the rows that have conflicts")
+    undo.add_argument("--fire-triggers", action="store_true", help="do not disable triggers during the undo")

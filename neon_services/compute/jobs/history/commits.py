@@ -1,0 +1,108 @@
+"""What committed transactions have written to the heap of one database, in columns.
+
+Invariant: a write counts at the commit of its top transaction, and only if that names its subtransaction.
+"""
+
+from collections.abc import AsyncIterator
+
+import numpy as np
+
+from neon_services.compute.jobs.history.wal_reader import WalReader, main_data, proofs_in
+from neon_services.wal import xact
+from neon_services.wal.record_kinds import (
+    HEAP,
+    HEAP2,
+    are_dated,
+    are_plain_xact_ends,
+    are_xact_ends_with_database,
+    times_of_plain_xact_ends,
+)
+from neon_services.wal.records import WalBatch
+
+COUNTS = ("inserted", "updated", "deleted")
+#: Values of ``block`` for a dropped file, and for a transaction of which earlier records may be missing.
+DROPPED, PARTIAL = 2**32 - 1, 2**32 - 2
+_COMMIT = [("xid", "<u4"), ("lsn", "<u8"), ("end_lsn", "<u8"), ("time_us", "<i8")]
+WRITE = np.dtype([*_COMMIT, ("file", "<u4"), ("block", "<u4"), *((name, "<i8") for name in COUNTS)])
+
+_OPERATION, _INSERT, _DELETE, _UPDATE, _HOT_UPDATE, _MULTI_INSERT = 0x70, 0x00, 0x10, 0x20, 0x40, 0x50
+_TUPLES_AT = 2
+
+
+def summed(writes: np.ndarray, *keys: str) -> np.ndarray:
+    """One row for each value of the keys, in their order."""
+    if not len(writes):
+        return writes
+    writes = writes[np.lexsort([writes[key] for key in reversed(keys)])]
+    starts = np.flatnonzero(np.r_[True, np.any([writes[key][1:] != writes[key][:-1] for key in keys], axis=0)])
+    sums = writes[starts]
+    for name in COUNTS:
+        sums[name] = np.add.reduceat(writes[name], starts)
+    return sums
+
+
+def _marks(marks: list[tuple[int, int, int]]) -> np.ndarray:
+    return np.array([(xid, 0, 0, 0, file, mark, 0, 0, 0) for xid, file, mark in marks], WRITE)
+
+
+def _heap_writes(batch: WalBatch, database: int, *, with_blocks: bool) -> np.ndarray:
+    refs = batch.refs[(batch.refs["db"] == database) & (batch.refs["fork"] == 0) & np.isin(batch.refs["rmid"], (HEAP, HEAP2))]
+    operation = batch.records["info"][refs["rec"]] & _OPERATION
+    is_multi = (refs["rmid"] == HEAP2) & (operation == _MULTI_INSERT)
+    wanted = is_multi | ((refs["rmid"] == HEAP) & np.isin(operation, (_INSERT, _DELETE, _UPDATE, _HOT_UPDATE)))
+    refs, operation, is_multi = refs[wanted], operation[wanted], is_multi[wanted]
+    writes, records = np.zeros(len(refs), WRITE), batch.records[refs["rec"]]
+    writes["xid"], writes["file"], writes["block"] = records["xid"], refs["rel"], refs["blk"] * with_blocks
+    writes["inserted"], writes["deleted"] = operation == _INSERT, operation == _DELETE
+    writes["updated"] = np.isin(operation, (_UPDATE, _HOT_UPDATE)) & (refs["block_id"] == 0)
+    at = (records["blob_off"].astype(np.int64) + 8 + records["main_off"] + _TUPLES_AT)[is_multi]
+    writes["inserted"][is_multi] = np.frombuffer(batch.blob, np.uint8)[at[:, None] + np.arange(2)].view("<u2").ravel()
+    return summed(writes, "xid", "file", "block")
+
+
+def ends_in(batch: WalBatch, database: int, major: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """The xids that end here, sorted; for each its commit, whose LSN is 0 for an abort; and the files that they drop."""
+    records = batch.records
+    rows = np.flatnonzero(are_dated(records) & (records["info"] & xact.OPCODE_MASK != xact.PREPARE))
+    ends, own = np.zeros(len(rows), _COMMIT), records[rows]
+    commits = np.isin(own["info"] & xact.OPCODE_MASK, (xact.COMMIT, xact.COMMIT_PREPARED))
+    ends["xid"], ends["lsn"], ends["end_lsn"] = own["xid"], own["start_lsn"] * commits, own["end_lsn"] * commits
+    ends["time_us"] = times_of_plain_xact_ends(batch, rows)
+    subxids, parents, dropped = list[int](), list[int](), []
+    for at in np.flatnonzero(~(are_plain_xact_ends(records) | are_xact_ends_with_database(batch))[rows]).tolist():
+        found = xact.parse_xact(int(own["info"][at]), main_data(batch, rows[at]), major)
+        xid = ends["xid"][at] = found.twophase_xid or int(own["xid"][at])
+        subxids += found.subxacts
+        parents += [at] * len(found.subxacts)
+        dropped += [(xid, file, DROPPED) for _, owner, file in found.relations if owner == database]
+    xids = np.r_[ends["xid"], np.array(subxids, np.uint32)]
+    order = np.argsort(xids)
+    return xids[order], np.concatenate([ends, ends[parents]])[order], _marks(dropped)
+
+
+async def committed(
+    wal: WalReader, database: int, start: int, end: int, xid: int | None = None, *, with_blocks: bool
+) -> AsyncIterator[np.ndarray]:
+    """The writes of transactions whose commits end after ``start``, up to ``end``; each whole in one array. Raises NoWal."""
+    horizon, waiting = await wal.rewind(start, xid), list[tuple[np.ndarray, np.ndarray]]()
+    first_xid = horizon.xid
+    async for batch in wal.read(horizon.lsn, end):
+        if first_xid is None and (proofs := proofs_in(batch)):
+            first_xid = proofs[0][1]
+        xids, ends, dropped = ends_in(batch, database, wal.major)
+        tops = ends["xid"][ends["xid"] == xids]
+        partial = tops if first_xid is None else tops[(tops - np.uint32(first_xid)).view(np.int32) < 0]
+        marks = _marks([(top, 0, PARTIAL) for top in partial.tolist()])
+        new = np.concatenate([_heap_writes(batch, database, with_blocks=with_blocks), dropped, marks])
+        waiting.append((np.unique(new["xid"]), new))
+        ended = [new[:0]]
+        for at, (open_xids, writes) in enumerate(waiting):
+            if (do_end := np.isin(open_xids, xids)).any():
+                has_ended = np.isin(writes["xid"], open_xids[do_end])
+                ended.append(writes[has_ended])
+                waiting[at] = open_xids[~do_end], writes[~has_ended]
+        waiting, writes = [entry for entry in waiting if len(entry[0])], np.concatenate(ended)
+        own = ends[np.searchsorted(xids, writes["xid"])]
+        for name, _ in _COMMIT:
+            writes[name] = own[name]
+        yield summed(writes[writes["end_lsn"] > start], "lsn", "file", "block")

@@ -1,0 +1,113 @@
+"""Which tables differ between two moments, and what else has changed."""
+
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+
+import numpy as np
+import psycopg
+
+from neon_services.compute.jobs.history.commits import PARTIAL
+from neon_services.compute.jobs.history.difference import Difference, Side, TooLarge
+from neon_services.compute.jobs.history.listing import STATISTICS
+from neon_services.compute.jobs.history.past import Objection, Past, Table
+
+_OBJECTS = {
+    "pg_attrdef": "defaults",
+    "pg_constraint": "constraints",
+    "pg_enum": "enum labels",
+    "pg_index": "indexes",
+    "pg_inherits": "partitions",
+    "pg_largeobject": "large objects",
+    "pg_largeobject_metadata": "large objects",
+    "pg_namespace": "schemas",
+    "pg_policy": "policies",
+    "pg_proc": "functions",
+    "pg_rewrite": "views",
+    "pg_sequence": "sequences",
+    "pg_trigger": "triggers",
+}
+
+
+class Pages:
+    """Those on which the visible rows can differ."""
+
+    def __init__(self) -> None:
+        self.are_known = True
+        self._found = [np.zeros(0, np.uint64)]
+
+    async def add(self, commits: AsyncIterator[np.ndarray]) -> None:
+        async for writes in commits:
+            self.are_known &= not (writes["block"] == PARTIAL).any()
+            self._found.append(np.unique(writes["file"].astype(np.uint64) << np.uint64(32) | writes["block"]))
+        self._found = [np.unique(np.concatenate(self._found))]
+
+    def of(self, table: Table) -> np.ndarray:
+        first, end = np.searchsorted(self._found[0], np.array([table.file << 32, table.file << 32 | PARTIAL], np.uint64))
+        return self._found[0][first:end].astype(np.uint32)
+
+
+def _pairs(before: Past, after: Past, shared: set[int]) -> Iterator[tuple[Table | None, Table | None, bool]]:
+    """By OID, and the rest by name; and whether the two are one table."""
+    left = {table.oid: table for table in after.tables if not table.is_system}
+    gone = {}
+    for table in (table for table in before.tables if not table.is_system):
+        if table.oid in left and table.oid in shared:
+            yield table, left.pop(table.oid), True
+        else:
+            gone[table.label] = table
+    yield from ((gone.pop(table.label, None), table, False) for table in left.values())
+    yield from ((table, None, False) for table in gone.values())
+
+
+def _ddl(old: Table | None, new: Table | None, is_same: bool) -> Iterator[str]:
+    if old is None or new is None or not is_same:
+        yield "was created" if old is None else "was dropped" if new is None else "is another table of the same name"
+        return
+    if old.label != new.label:
+        yield f"was renamed from {old.label}"
+    if changed := sorted({one.name for one in set(old.columns) ^ set(new.columns)}):
+        yield f"has added, dropped or altered columns: {', '.join(changed)}"
+    elif old.file != new.file:
+        yield "was truncated or rewritten"
+
+
+async def compare(
+    before: Past, after: Past, fork: Past | None, pages: Pages, names: Sequence[str], progress: Callable[[str], None]
+) -> tuple[list[Difference], list[str]]:
+    """The tables that differ, and notes. After a ``fork``, two branches give the same numbers to different tables and files."""
+    for name in names:
+        if not any(table.is_among([name]) for table in (*before.tables, *after.tables)):
+            raise Objection(f"there was no table {name} then: check the name and the database")
+    found, notes, unlogged = [], list[str](), []
+    shared = {table.oid: (table.file, table.shape) for table in (fork or before).tables}
+    for old, new, is_same in _pairs(before, after, set(shared)):
+        if not any(table and table.is_among(names) for table in (old, new)):
+            continue
+        difference = Difference(Side(before, old), Side(after, new), is_same_table=is_same)
+        table = difference.table
+        notes += (f"DDL: {table.label} {text}" for text in _ddl(old, new, is_same))
+        is_alike = old and new and is_same and (old.file, old.shape) == (new.file, new.shape) == shared[old.oid]
+        blocks = pages.of(table) if is_alike and pages.are_known else None
+        if any(table and not table.is_logged for table in (old, new)):
+            unlogged.append(table.label)
+        elif blocks is None or len(blocks):
+            try:
+                await difference.compare(blocks, progress)
+                if await _has_row_security(difference):
+                    difference.is_filtered = True
+                    notes.append(f"{table.label} has row security, so rows may be missing, or only seem new or deleted")
+            except (TooLarge, psycopg.ProgrammingError, psycopg.DataError, psycopg.InternalError) as error:
+                notes.append(f"{table.label} was not compared: {str(error).partition(chr(10))[0]}")
+            found += [difference] if difference.count else []
+    if catalogs := {t.name for t in after.tables if t.is_system and t.name not in STATISTICS and len(pages.of(t))}:
+        kinds = sorted({_OBJECTS[name] for name in catalogs & _OBJECTS.keys()} or catalogs)
+        notes.append(f"DDL: system catalogs have changed ({', '.join(kinds)}): see the schema diff")
+    if not pages.are_known:
+        notes.append("whole tables were compared, because the WAL in between is too long or not retained")
+    if unlogged:
+        notes.append(f"unlogged tables have no history: {', '.join(sorted(unlogged)[:20])}")
+    return sorted(found, key=lambda difference: difference.table.label), notes
+
+
+async def _has_row_security(difference: Difference) -> bool:
+    sides = [(side.past, side.table.oid) for side in (difference.before, difference.after) if side.table]
+    return any([await past.read(f"SELECT 1 WHERE row_security_active({oid}::oid)") for past, oid in sides])

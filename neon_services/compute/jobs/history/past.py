@@ -1,0 +1,159 @@
+"""A database at one moment: a read-only compute that no client can reach, and its tables."""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, replace
+
+import msgspec
+import psycopg
+
+from neon_services.compute.jobs.job_node import JobNode
+from neon_services.compute.node.node import ComputeOptions
+from neon_services.compute.node.read_only_node import ReadOnlyNode
+from neon_services.compute.sessions import Session, column, exists
+from neon_services.compute.spec import ComputeSpec
+from neon_services.ground.errors import NeonError
+from neon_services.ground.lsn import branch_lsn
+from neon_services.protocols.catalogs import HOST_ROLES
+from neon_services.protocols.row_history import Order
+
+_SETTINGS = {
+    "listen_addresses": "",
+    "ssl": "off",
+    "shared_buffers": "32MB",
+    "log_min_messages": "fatal",
+    "neon.fill_delay": "-1",
+}
+#: Values in forms that are read back exactly, whatever the role has set.
+_READING = {
+    "datestyle": "ISO",
+    "intervalstyle": "postgres",
+    "extra_float_digits": "3",
+    "timezone": "UTC",
+    "bytea_output": "hex",
+}
+_READING |= {"statement_timeout": "0", "idle_session_timeout": "0", "jit": "off", "max_parallel_workers_per_gather": "0"}
+_READING |= {"default_transaction_isolation": r"read\ committed", "standard_conforming_strings": "on", "enable_tidscan": "on"}
+
+_TABLES = """
+SELECT json_build_object('oid', c.oid::bigint, 'file', pg_relation_filenode(c.oid)::bigint, 'schema', nspname, 'name', relname,
+  'label', format('%I.%I', nspname, relname), 'is_logged', relpersistence = 'p',
+  'ancestors', array(SELECT relid::text FROM pg_partition_ancestors(c.oid) WHERE relid <> c.oid),
+  'columns', array(SELECT json_build_array(attnum, attname, format_type(atttypid, atttypmod), attgenerated <> '',
+      atttypid::bigint, atttypmod)
+    FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND c.oid >= 16384 ORDER BY attnum),
+  'key', coalesce((SELECT indkey[0:indnkeyatts - 1] FROM pg_index
+    WHERE indrelid = c.oid AND indisunique AND indisvalid AND indpred IS NULL AND indexprs IS NULL AND NOT EXISTS (
+      SELECT FROM pg_attribute WHERE attrelid = c.oid AND attnum = ANY (indkey[0:indnkeyatts - 1]) AND NOT attnotnull)
+    ORDER BY indisprimary DESC, indexrelid LIMIT 1), '{}'))
+FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind = 'r' AND relpersistence <> 't'
+"""
+_REACHES_HOST = (
+    "FROM pg_roles a, pg_roles b WHERE a.rolname = %s AND pg_has_role(a.oid, b.oid, 'MEMBER')"
+    " AND (b.rolsuper OR b.rolname = ANY (string_to_array(%s, ' ')))"
+)
+
+
+class Objection(NeonError):
+    """The request cannot be served as it is. The text says what to change."""
+
+
+class Column(msgspec.Struct, frozen=True, array_like=True):
+    number: int
+    name: str
+    type: str
+    is_generated: bool
+    type_oid: int
+    modifier: int
+
+
+class Table(msgspec.Struct, frozen=True):
+    oid: int
+    file: int
+    schema: str
+    name: str
+    label: str  #: for SQL, too
+    is_logged: bool
+    ancestors: tuple[str, ...]
+    columns: tuple[Column, ...]
+    key: tuple[int, ...]
+
+    @property
+    def is_system(self) -> bool:
+        return self.schema in ("pg_catalog", "information_schema")
+
+    @property
+    def shape(self) -> list[tuple[int, int]]:
+        """While this and the file stay, a row changes only with its page."""
+        return [(one.number, one.type_oid) for one in self.columns]
+
+    def is_among(self, names: Sequence[str]) -> bool:
+        """With or without the schema. A partitioned table stands for its partitions, and no name for all tables."""
+        labels = (self.label, *self.ancestors)
+        own = {
+            self.name,
+            *labels,
+            *(label.replace('"', "") for label in labels),
+            *(label.partition(".")[2] for label in labels),
+        }
+        return not names or not own.isdisjoint(names)
+
+
+class PastNode(JobNode, ReadOnlyNode):
+    def __init__(self, options: ComputeOptions, spec: ComputeSpec, lsn: int, number: int) -> None:
+        static = replace(spec, is_replica=False, static_lsn=branch_lsn(lsn), keep_sessions=False)
+        super().__init__(options, static, f"past{number}", _SETTINGS | {"port": str(5000 + number)})
+
+    def _write_access(self, superuser: str) -> None:
+        """The socket's directory is private, and the library refuses a session that connects back to it."""
+        super()._write_access(superuser)
+        self._write_file("pg_hba.conf", "local all all trust\n")
+
+
+@dataclass(slots=True)
+class Past:
+    """Only ``reader`` reads rows, because policies and casts run users' code. It is a real login, which no code can leave."""
+
+    admin: Session
+    reader: Session | None  #: None: no rows are wanted
+    database: int
+    tables: list[Table]
+
+    @classmethod
+    async def open(cls, node: PastNode, order: Order, stack: AsyncExitStack) -> "Past":
+        """Raises Objection, NeonError."""
+        server = await node.serving()
+        async with await server.connect() as session:
+            found, reaches_host = await asyncio.gather(
+                column(session, "SELECT oid FROM pg_database WHERE datname = %s", order.database),
+                exists(session, _REACHES_HOST, order.role, " ".join(HOST_ROLES)),
+            )
+        if not found:
+            raise Objection(f"database {order.database} did not exist at that moment: choose another moment or database")
+        admin, reader = await stack.enter_async_context(await server.connect(order.database)), None
+        if order.role:
+            if reaches_host and not order.may_reach_host:
+                raise Objection(f"role {order.role} was a superuser then: name another role, or ask a cluster administrator")
+            options = " ".join(f"-c {name}={value}" for name, value in _READING.items())
+            where = psycopg.conninfo.make_conninfo(host=server.socket_directory, port=server.port, dbname=order.database)
+            try:
+                reader = await Session.connect(where, user=order.role, options=options, client_encoding="utf8", autocommit=True)
+            except psycopg.OperationalError as error:
+                reason = str(error).rpartition("FATAL:")[2].strip()
+                raise Objection(f"role {order.role} could not log in at that moment ({reason}): name another role") from None
+            await stack.enter_async_context(reader)
+        return cls(admin, reader, found[0], msgspec.convert(await column(admin, _TABLES), list[Table]))
+
+    async def read(self, query: str, *parameters: str) -> list[tuple[str | None, ...]]:
+        """As the role, with Postgres's own text of each value. Parameters are $1, $2."""
+        assert self.reader is not None
+        async with psycopg.AsyncRawCursor(self.reader) as cursor:
+            result = (await cursor.execute(query.encode(), parameters or None, prepare=False)).pgresult
+            assert result is not None
+            values = ([result.get_value(row, at) for at in range(result.nfields)] for row in range(result.ntuples))
+            return [tuple(None if value is None else value.decode() for value in row) for row in values]
+
+
+def quoted(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'

@@ -1,0 +1,216 @@
+"""The history of rows: list transactions, show or undo one, and compare data. Neon has none of these routes.
+
+Invariant: rows are read as a role that the caller could get a login for, on branches that the caller may use.
+"""
+
+import re
+import time
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Any
+
+import msgspec
+from aiohttp import web
+
+from neon_services.control_plane.api.authorization import CALLER, require_use
+from neon_services.control_plane.api.branches import BranchHandlers, PastLsn, PastTime
+from neon_services.control_plane.api.middleware import read_body, read_time
+from neon_services.control_plane.api.services import Services
+from neon_services.control_plane.nodes.client import NodeError
+from neon_services.control_plane.nodes.computes import check_quota
+from neon_services.control_plane.nodes.history_jobs import HistoryJobs
+from neon_services.control_plane.state.history import former_timelines
+from neon_services.control_plane.state.model import Missing, Refused
+from neon_services.ground.http import ApiError
+from neon_services.ground.lsn import Lsn, format_lsn, parse_lsn
+from neon_services.ground.openapi import route
+from neon_services.ground.validation import about
+from neon_services.protocols.api_errors import Cause
+from neon_services.protocols.row_history import Moment, Order, Status, Stretch
+
+_PERIOD_S = 3600
+_Handler = Callable[[web.Request], Awaitable[web.Response]]
+
+
+class _Body(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+    database_name: Annotated[str | None, about("Defaults to the branch's first.")] = None
+    tables: Annotated[list[str], about("Only these, with or without their schemas.")] = []
+    limit: Annotated[int, msgspec.Meta(ge=1, le=10_000), about("Of transactions, or of the rows shown of each table.")] = 100
+
+
+class PeriodBody(_Body):
+    since: Annotated[str | None, about("A time or an LSN. Defaults to an hour before the end.")] = None
+    until: Annotated[str | None, about("Likewise. Defaults to now.")] = None
+
+
+class _RowsBody(_Body, kw_only=True):
+    role_name: Annotated[str | None, about("Whose rights and row security apply. Defaults to the database's owner.")] = None
+
+
+class TransactionBody(_RowsBody, kw_only=True):
+    transaction_id: Annotated[str, about("From the list.")]
+
+
+class UndoBody(TransactionBody, kw_only=True):
+    skip_conflicts: Annotated[bool, about("Leave out the rows with conflicts. Otherwise those prevent the SQL.")] = False
+    fire_triggers: Annotated[bool, about("Do not disable triggers, which only a table's owner can.")] = False
+
+
+class DataDiffBody(_RowsBody):
+    base_branch_id: Annotated[str | None, about("Defaults to the parent; with a base LSN or time, to this branch.")] = None
+    base_lsn: PastLsn | None = None
+    base_timestamp: PastTime | None = None
+    lsn: PastLsn | None = None
+    timestamp: PastTime | None = None
+
+
+def history_jobs(services: Services, request: web.Request) -> HistoryJobs:
+    """Without a caller, the request is an operator's."""
+    project_id, branch_id, state = request.match_info["project"], request.match_info["branch"], services.log.state
+    project = state.project(project_id)
+    if CALLER not in request and branch_id not in project.branches:
+        named = (
+            i for i, branch in project.branches.items() if branch.name == branch_id or (branch.default and branch_id == "-")
+        )
+        branch_id = next(named, branch_id)
+    if not project.timelines[project.branch(branch_id).timeline].ready:
+        raise Refused(423, f"branch {branch_id} is still being created: try again")
+    caller = request[CALLER].id if CALLER in request else "operator"
+    return HistoryJobs(services.nodes, services.timelines, services.computes, state, project_id, branch_id, caller)
+
+
+def _lsn_or_time(text: str | None) -> tuple[str | None, str | None]:
+    return (text, None) if text and "/" in text else (None, text)
+
+
+class RowHistoryHandlers:
+    def __init__(self, services: Services, branches: BranchHandlers) -> None:
+        self._services, self._branches = services, branches
+
+    def routes(
+        self, base: str = "/projects/{project}/branches/{branch}/history", wrap: Any = lambda handler: handler
+    ) -> list[web.RouteDef]:
+        jobs = (self.transactions, self.transaction, self.undo, self.diff)
+        return [
+            *(web.post(f"{base}/{job.__name__}", wrap(job)) for job in jobs),
+            web.get(f"{base}/jobs/{{job}}", wrap(self.status)),
+        ]
+
+    def operator_routes(self) -> list[web.RouteDef]:
+        """For ``neon-admin``. A branch may be a name, or "-" for the default one."""
+
+        def wrap(handler: _Handler) -> _Handler:
+            async def answer(request: web.Request) -> web.Response:
+                await self._services.computes.newest_state()
+                try:
+                    return await handler(request)
+                except Missing as error:
+                    raise ApiError(404, str(error)) from error
+                except (Refused, NodeError) as error:
+                    raise ApiError(error.status or 503, str(error)) from error
+
+            return answer
+
+        return self.routes("/control/v1/history/{project}/{branch}", wrap)
+
+    @route(role="developer", returns=Status)
+    async def status(self, request: web.Request) -> dict[str, Any]:
+        """Get the progress or the result of the caller's history job.
+
+        It waits up to two seconds for the end. A result stays for ten minutes.
+        """
+        return await history_jobs(self._services, request).status(request.match_info["job"])
+
+    @route(role="developer", body=PeriodBody, returns=Status, errors=[423, 501])
+    async def transactions(self, request: web.Request) -> dict[str, Any]:
+        """List the largest transactions of a period."""
+        body, jobs = await read_body(request, PeriodBody), history_jobs(self._services, request)
+        last, until = await self._moment(jobs, jobs.branch_id, *_lsn_or_time(body.until)), _lsn_or_time(body.until)[1]
+        lsn, since = _lsn_or_time(body.since)
+        if lsn is None and since is None:
+            end = read_time(until, "until", future=False) if until else time.time()
+            since = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(end - _PERIOD_S))
+        first = Moment(last.timeline, (await jobs.bounds(last.timeline))[1])
+        notes = ["the period begins later, with the branch, its last restore or its retained history"] * bool(body.since)
+        created_at = jobs.state.project(jobs.project_id).timelines[last.timeline].created_at
+        try:
+            if since is None or read_time(since, "since", future=False) > created_at:
+                first, notes = await self._moment(jobs, jobs.branch_id, lsn, since), []
+        except Refused as error:
+            if error.code != Cause.HISTORY_NOT_RETAINED:
+                raise
+        if first.timeline != last.timeline or (first.lsn > last.lsn and body.since):
+            raise Refused(422, "since must come before until, with no restore in between")
+        period = Stretch(last.timeline, first.lsn, last.lsn)
+        return await self._start(request, jobs, body, Order("transactions", {}, first, last, [period], notes=notes))
+
+    @route(role="developer", body=TransactionBody, returns=Status, errors=[423, 501])
+    async def transaction(self, request: web.Request) -> dict[str, Any]:
+        """Show the rows that a transaction has changed."""
+        return await self._of_transaction(request, await read_body(request, TransactionBody))
+
+    @route(role="developer", body=UndoBody, returns=Status, errors=[423, 501])
+    async def undo(self, request: web.Request) -> dict[str, Any]:
+        """Get SQL that undoes a transaction, or its conflicts. This changes nothing."""
+        return await self._of_transaction(request, await read_body(request, UndoBody))
+
+    async def _of_transaction(self, request: web.Request, body: TransactionBody) -> dict[str, Any]:
+        jobs = history_jobs(self._services, request)
+        project = jobs.state.project(jobs.project_id)
+        branch, parts = (
+            project.branch(jobs.branch_id),
+            re.fullmatch(r"([0-9]{1,10})-([0-9a-f]{6})-([0-9a-f]{1,15})", body.transaction_id.strip()),
+        )
+        timeline = next(
+            (i for i in (branch.timeline, *former_timelines(project, branch)) if parts and i.startswith(parts[2])), ""
+        )
+        if parts is None or not timeline or int(parts[1]) >> 32:
+            raise Refused(422, f"{body.transaction_id!r} is no transaction of branch {branch.name}: take its ID from the list")
+        commit, end = Moment(timeline, int(parts[3], 16)), await jobs.end_of(timeline)
+        await self._services.timelines.point(jobs.state, project, timeline, format_lsn(Lsn(commit.lsn)), None)
+        order = Order("transaction", {}, commit, end, [Stretch(timeline, commit.lsn, end.lsn)], xid=int(parts[1]))
+        if isinstance(body, UndoBody):
+            order.kind, order.skip_conflicts, order.fire_triggers = "undo", body.skip_conflicts, body.fire_triggers
+            if timeline != branch.timeline:
+                order.after = await jobs.end_of(branch.timeline)
+                between, _ = await jobs.between(Moment(timeline, commit.lsn + 1), order.after)
+                if any(one.timeline == timeline and one.start <= commit.lsn for one in between):
+                    raise Refused(422, f"a restore has already removed this transaction from branch {branch.name}")
+        return await self._start(request, jobs, body, order)
+
+    @route(role="developer", body=DataDiffBody, returns=Status, errors=[423, 501])
+    async def diff(self, request: web.Request) -> dict[str, Any]:
+        """Compare the rows of two moments or two related branches."""
+        body, jobs = await read_body(request, DataDiffBody), history_jobs(self._services, request)
+        project = jobs.state.project(jobs.project_id)
+        default = jobs.branch_id if body.base_lsn or body.base_timestamp else project.branch(jobs.branch_id).parent
+        if not (base := body.base_branch_id or default):
+            raise Refused(422, "the branch has no parent: name another branch, or an earlier moment")
+        if CALLER in request:
+            require_use(request, base)
+        else:
+            base = next((i for i, branch in project.branches.items() if branch.name == base), base)
+        before = await self._moment(jobs, base, body.base_lsn, body.base_timestamp)
+        after = await self._moment(jobs, jobs.branch_id, body.lsn, body.timestamp)
+        stretches, fork = await jobs.between(before, after)
+        return await self._start(request, jobs, body, Order("diff", {}, before, after, stretches, fork=fork))
+
+    async def _moment(self, jobs: HistoryJobs, branch_id: str, lsn: str | None, at: str | None) -> Moment:
+        point = await self._branches.point(jobs.project_id, branch_id, lsn, at)
+        return Moment(point.timeline, parse_lsn(point.lsn)) if point.lsn else await jobs.end_of(point.timeline)
+
+    async def _start(self, request: web.Request, jobs: HistoryJobs, body: _Body, order: Order) -> dict[str, Any]:
+        check_quota(jobs.state.project(jobs.project_id))
+        catalog = await self._services.catalog(jobs.project_id, jobs.branch_id)
+        order.database = body.database_name or next(iter(catalog.databases), "postgres")
+        order.tables, order.limit = body.tables, body.limit
+        if order.database not in (*catalog.databases, "postgres"):
+            raise Refused(404, f"database {order.database!r} does not exist on this branch", Cause.DATABASE_NOT_FOUND)
+        if isinstance(body, _RowsBody):
+            database = catalog.databases.get(order.database)
+            order.role = body.role_name or (database.owner if database else "")
+            order.may_reach_host = CALLER not in request or request[CALLER].is_admin
+            if (role := catalog.public_roles.get(order.role)) is None:
+                raise Refused(404, f"role {order.role!r} does not exist on this branch: name a role", Cause.ROLE_NOT_FOUND)
+            if (role.superuser or role.reaches_host) and not order.may_reach_host:
+                raise Refused(403, f"role {order.role} is a superuser, or can reach the compute host: name another role")
+        return await jobs.start(order)

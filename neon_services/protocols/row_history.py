@@ -1,0 +1,116 @@
+"""What a control plane tells the job that reads the history of rows, and what that reports. See docs/use/undo.md."""
+
+from datetime import datetime
+from typing import Annotated, Any, Literal
+
+from msgspec import Struct
+
+from neon_services.ground.validation import about
+
+JOB_PREFIX = "history-"
+REPORT_FILE = "report.json"
+REPORT_BYTES_MAX = 64 << 20
+TIMEOUT_S = 900.0
+
+Row = dict[str, str | None]
+
+
+class Source(Struct):
+    """A timeline that the job may read."""
+
+    spec: dict[str, Any]  #: of a replica
+    first_lsn: int  #: where its own WAL begins
+
+
+class Moment(Struct, frozen=True):
+    timeline: str
+    lsn: int
+
+
+class Stretch(Struct):
+    """The commits of a timeline that end after ``start``, up to ``end``."""
+
+    timeline: str
+    start: int
+    end: int
+
+
+class Order(Struct):
+    """``spec.history``."""
+
+    kind: Literal["transactions", "transaction", "undo", "diff", "columns"]
+    sources: dict[str, Source]
+    before: Moment  #: for one transaction: the start of its commit record
+    after: Moment  #: for one transaction: the present of its branch
+    stretches: list[Stretch] = []  #: all that lies between the two
+    fork: Moment | None = None  #: if each has commits that the other lacks
+    xid: int = 0
+    database: str = ""
+    role: str = ""
+    may_reach_host: bool = False
+    tables: list[str] = []
+    limit: int = 0
+    skip_conflicts: bool = False
+    fire_triggers: bool = False
+    notes: list[str] = []
+
+
+class Counts(Struct):
+    table: str
+    inserted: int = 0
+    updated: int = 0
+    deleted: int = 0
+
+
+class WrittenTable(Counts):
+    replaced: Annotated[bool, about("It was dropped, truncated or rewritten. Those rows are not counted.")] = False
+
+
+class Transaction(Struct):
+    id: str
+    xid: int
+    committed_at: datetime
+    rows: Annotated[int, about("A row that it has written twice counts twice.")]
+    tables: list[WrittenTable]
+    ddl: bool
+    partial: Annotated[bool, about("It began before the WAL that could be read, so it may have written more.")]
+
+
+class RowChange(Struct):
+    before: Annotated[Row | None, about("By column, as text. Null for an inserted row.")]
+    after: Annotated[Row | None, about("Null for a deleted row.")]
+
+
+class ChangedTable(Counts):
+    key: Annotated[list[str], about("Without a key, an update is a deleted and an inserted row.")] = []
+    rows: Annotated[list[RowChange], about("Up to the limit.")] = []
+    pages_read: int = 0
+
+
+class Conflict(Struct):
+    table: str
+    reason: str
+    row: RowChange
+
+
+class Report(Struct, omit_defaults=True):
+    transactions: list[Transaction] | None = None
+    tables: list[ChangedTable] | None = None
+    notes: Annotated[list[str] | None, about("DDL, and all else that was not compared or cannot be undone.")] = None
+    conflict_count: int | None = None
+    conflicts: Annotated[list[Conflict] | None, about("Up to the limit.")] = None
+    sql: Annotated[str | None, about("The undo, as one transaction. Absent with conflicts; empty without rows.")] = None
+    columns: Annotated[str | None, about("Internal.")] = None
+
+
+class Status(Struct, omit_defaults=True):
+    id: str
+    state: Literal["running", "finished", "failed"]
+    progress: str = ""
+    error: str = ""
+    result: Report | None = None
+
+
+def transaction_id(xid: int, commit: Moment) -> str:
+    """After a restore, an xid and an LSN can each occur twice in a branch's history."""
+    return f"{xid}-{commit.timeline[:6]}-{commit.lsn:x}"

@@ -1,0 +1,170 @@
+"""List, show and undo one transaction, and compare data."""
+
+import subprocess
+import sys
+
+import psycopg
+import pytest
+
+from tests import seeds
+from tests.differential import row_history
+from tests.manual import documented
+from tests.support.row_history import ask, commit, position
+from tests.support.stock_server import StockServer
+
+_SHOP = """
+create table customers (id int generated always as identity primary key, name text unique, credit int);
+create table orders (id int primary key, customer int references customers on delete cascade);
+insert into customers (name, credit) select 'c' || g, g from generate_series(1, 20000) g;
+insert into orders select g, g from generate_series(1, 100) g
+"""
+
+
+@pytest.fixture
+def shop(new_project):
+    (project := new_project()).sql(_SHOP)
+    return project
+
+
+def undo(project, transaction, **body):
+    return ask(project, "undo", transaction_id=transaction["id"], **body)
+
+
+def counts(report):
+    return {one["table"]: (one["inserted"], one["updated"], one["deleted"]) for one in report["tables"]}
+
+
+def test_it_agrees_with_an_audit_trigger_and_whole_tables(whole, new_project):
+    project, stock = new_project(), StockServer(whole.base / "audited", whole.major)
+    settings = {"pg_settings": {"max_prepared_transactions": "2"}}
+    project.api("PATCH", f"{project.path}/endpoints/{project.endpoint()['id']}", {"endpoint": {"settings": settings}})
+    stock.initialise()
+    stock.start()
+    try:
+        row_history.compare(project, stock.uri, seeds.current(), 6)
+    finally:
+        stock.destroy()
+
+
+def test_later_changes_are_conflicts_and_are_never_overwritten(shop):
+    mistake = commit(
+        shop,
+        "update customers set credit = 0 where id in (1, 2, 10000); delete from customers where id = 3;"
+        "delete from orders where id in (4, 5); insert into customers (name) values ('new')",
+    )
+    early = undo(shop, mistake)
+    assert counts(early) == counts(mistake) == {"public.customers": (1, 3, 1), "public.orders": (0, 0, 3)}
+    assert early["tables"][0]["pages_read"] <= 8, early["notes"]  # of more than 200
+    shop.sql("insert into orders values (200, 20001)")
+    with pytest.raises(psycopg.Error, match="would have changed other rows"):
+        shop.sql(early["sql"])
+    shop.sql("update customers set credit = 5 where id = 1")
+    with pytest.raises(psycopg.Error, match=r"1 rows of public\.customers have changed"):
+        shop.sql(early["sql"])
+    shop.sql("insert into orders values (4, 9)", "delete from customers where id = 5")
+    late = undo(shop, mistake)
+    assert "sql" not in late and [one["reason"] for one in late["conflicts"]] == [
+        "it has been changed or deleted since",
+        "a row of public.orders refers to it now",
+        "another row has its key now",
+        "the row of public.customers that it referred to does not return",
+    ]
+    shop.sql(undo(shop, mistake, skip_conflicts=True)["sql"])
+    assert shop.sql("select array_agg(credit order by id) from customers where id in (1, 2, 3, 10000)") == [([5, 2, 3, 10000],)]
+    assert shop.sql("select * from orders where id in (3, 4, 5, 200) order by 1") == [(3, 3), (4, 9), (200, 20001)]
+
+
+def test_any_name_and_type_comes_back_exactly(new_project):
+    project, name = new_project(), '"a ""%s\n$$ {b}"'
+    project.sql(f"""
+        create domain sure as int not null; create type mood as enum ('a'); create type pair as (a int, b text);
+        create table {name} ("n" char(4) primary key, "before" float8, t json, u interval, "after" bytea, "x'%" bool[],
+          d sure, m mood, p pair, z timestamptz, b bit(3), q numeric, o point);
+        insert into {name} select g, 0.1 + 0.2::float8, '{{ "ä":\t1 }}', '-1 day +2 hours', '\\x00ff', '[2:3]={{t,NULL}}',
+          1, 'a', '(,)', '2020-02-03 04:05:06.7Z', '101', 1.500, '(1,2)' from generate_series(1, 2) g""")
+    before = project.sql(rows := f"select x::text from {name} x order by 1")
+    mistake = commit(
+        project,
+        f"delete from {name} where n = '1'; update {name} set q = 1.5, p = null; insert into {name} (n, d) values (3, 3)",
+    )
+    odd = "set datestyle = german; set intervalstyle = sql_standard; set timezone = 9; set standard_conforming_strings = off"
+    project.sql(odd, undo(project, mistake)["sql"])
+    assert project.sql(rows) == before
+
+
+def test_ddl_is_named_and_the_rows_of_dropped_and_truncated_tables_return(shop):
+    shop.sql("create table altered as select 1 as a, 2 as b")
+    mistake = commit(shop, "drop table orders; truncate customers; alter table altered drop b; create view v as select")
+    shop.sql("insert into customers (name) values ('later')")
+    listed = ask(shop, "transactions", tables=["orders"])["transactions"]
+    assert [one["ddl"] for one in listed] == [True, True] and listed[0] == mistake
+    assert [one["table"] for one in mistake["tables"] if one["replaced"]] == ["public.customers", "public.orders"]
+    report = undo(shop, mistake)
+    for text in ("orders was dropped", "customers was truncated", "altered is not undone", "views"):
+        assert text in " ".join(report["notes"])
+    assert report["tables"][0]["rows"][0]["before"] == {"a": "1", "b": "2"}
+    shop.sql(report["sql"])
+    assert shop.sql("select (select count(*) from orders), count(*) from customers") == [(100, 20001)]
+
+
+def test_two_branches_that_have_both_gone_on(shop):
+    with shop.connect() as open_at_the_fork:
+        open_at_the_fork.execute("begin; update customers set credit = 0 where id = 9000")
+        shop.sql("insert into orders values (101, 1)")
+        child = shop.make_branch("agent")
+        open_at_the_fork.execute("commit")
+    shop.sql("create table ours as select 1 as a", "delete from orders where id = 1")
+    shop.sql("create table theirs as select 1 as a", "alter table orders add paid bool default false", branch=child)
+    shop.sql("delete from customers where id = 500", "alter table customers rename credit to debit", branch=child)
+    report = ask(shop, "diff", child)
+    expected = {"customers": (0, 1, 1), "orders": (1, 100, 0), "ours": (0, 0, 1), "theirs": (1, 0, 0)}
+    assert counts(report) == {f"public.{name}": found for name, found in expected.items()}
+    assert report["tables"][0]["pages_read"] <= 8
+    assert counts(ask(shop, "diff", base_branch_id=child, tables=["customers"])) == {"public.customers": (1, 1, 0)}
+    assert ask(shop, "diff", shop.make_branch("untouched"))["tables"] == []
+
+
+def test_it_shows_only_what_the_role_and_the_caller_may_read(shop):
+    shop.sql("""create role clerk login; grant select on customers to clerk;
+        alter table customers enable row level security; create policy own on customers using (id = 1)""")
+    mistake = {"transaction_id": commit(shop, "delete from customers where id < 4")["id"]}
+    key = shop.api("POST", "/api_keys", {"key_name": "rows", "project_id": shop.id, "role": "developer"})["key"]
+    report = ask(shop, "undo", key=key, role_name="clerk", **mistake)
+    assert counts(report) == {"public.customers": (0, 0, 1)} and report["sql"] == ""
+    assert "permission denied for table orders" in " ".join(report["notes"])
+    path, child = f"{shop.of()}/history", shop.make_branch("open")
+    assert shop.refused("POST", f"{path}/transaction", mistake | {"role_name": "root"}, key)[0] == 403
+    shop.sql("alter role root nosuperuser", role="root")
+    assert "was a superuser then" in ask(shop, "transaction", key=key, role_name="root", **mistake)
+    assert shop.refused("GET", f"{path}/jobs/{shop.api('POST', f'{path}/transaction', mistake)['id']}", key=key)[0] == 404
+    shop.api("PATCH", shop.of(), {"branch": {"protected": True}})
+    assert shop.refused("POST", f"{path}/transactions", {}, key)[0] == 403
+    assert shop.refused("POST", f"{shop.of(child)}/history/diff", {}, key)[0] == 403
+    shop.api("PATCH", shop.of(), {"branch": {"protected": False}})
+
+
+def test_mistaken_requests_name_the_fix(shop):
+    lsn, mistake, path = position(shop), commit(shop, "delete from orders"), f"{shop.of()}/history"
+    assert "from the list" in shop.refused("POST", f"{path}/undo", {"transaction_id": "17"})[1]
+    assert "from the list" in ask(shop, "transaction", transaction_id=f"1{mistake['id']}")
+    assert "no table order " in ask(shop, "transactions", tables=["order"])
+    assert "has no parent" in shop.refused("POST", f"{path}/diff", {})[1]
+    shop.api("POST", f"{shop.of()}/restore", {"source_branch_id": shop.main, "source_lsn": lsn, "preserve_under_name": "old"})
+    assert "already removed" in shop.refused("POST", f"{path}/undo", {"transaction_id": mistake["id"]})[1]
+    assert ask(shop, "transactions")["transactions"] == []
+
+
+def test_the_commands_of_the_manual(whole, shop, tmp_path):
+    admin = f"{sys.executable} -m neon_services.admin.main --control-plane {whole.control.url}"
+    admin += f" --signing-key {whole.base}/tokens/signing.pem"
+    names = {"shop": shop.id, "ID": commit(shop, "delete from orders")["id"], "dev": shop.make_branch("dev")}
+
+    def run(command):
+        words = (names.get(word, word) for word in command.replace("sudo neon-admin", admin).split())
+        return subprocess.check_output(f"DATABASE_URL='{shop.uri()}'; {' '.join(words)}", shell=True, cwd=tmp_path, text=True)
+
+    assert names["ID"] in run(documented("sudo neon-admin transactions shop"))
+    assert "public.orders: 100 deleted" in run(documented("sudo neon-admin transaction shop"))
+    run(documented("sudo neon-admin undo shop"))
+    run(documented('psql "$DATABASE_URL" -v ON_ERROR_STOP=1 -f undo.sql'))
+    assert "Showing 20 of 100 changed rows" in run(documented("sudo neon-admin diff-data shop"))

@@ -1,0 +1,106 @@
+"""A team's staging: approvals, refreshes, and the logins around them."""
+
+import time
+
+import psycopg
+import pytest
+
+from neon_services.local.services import http
+from tests.waiting import wait_until
+
+_EMAIL = {"database_name": "neondb", "schema_name": "public", "table_name": "t", "column_name": "email"}
+_RULES = [_EMAIL | {"masking_function": "NULL"}, dict.fromkeys(_EMAIL, "*") | {"keep": True}]
+_COUNTS = "select count(*), count(email) from t"
+
+
+@pytest.fixture
+def team(new_project):
+    (project := new_project()).sql("create table t (i int, email text) partition by list (i)")
+    project.sql("create table t_1 partition of t for values in (1)", "insert into t values (1, 'a')")
+    project.api("PATCH", project.of(), {"branch": {"protected": True}})
+    yield project
+    for branch in project.api("GET", f"{project.path}/branches")["branches"]:
+        project.api("PATCH", project.of(branch["id"]), {"branch": {"protected": False}})
+
+
+def key_of(project, **scope):
+    return project.api("POST", "/api_keys", {"key_name": str(time.time()), "project_id": project.id, **scope})["key"]
+
+
+def call(project, key, method, path, body=None):
+    """Returns when the operations have ended."""
+    url = f"{project.whole.control.url}/api/v2"
+    answer = http(method, url + path, body, token=key)
+    for one in answer.get("operations", ()):
+        asked = f"{url}{project.path}/operations/{one['id']}"
+        wait_until(lambda: http("GET", asked, token=key)["operation"]["status"] == "finished", "the operation", 120)  # noqa: B023
+    return answer
+
+
+def staging_of(project, key, **body):
+    body["branch_create"] = {"endpoints": [{"type": "read_write"}]}
+    return call(project, key, "POST", f"{project.path}/branch_anonymized", body)["branch"]["id"]
+
+
+def make_due(project, branch_id):
+    project.whole.decide(lambda state: setattr(state.project(project.id).branch(branch_id), "refresh_at", 1))
+
+
+def test_staging_is_refreshed_in_place_and_only_with_approved_columns(team):
+    team.api("PUT", f"{team.of()}/approved_masking_rules", {"masking_rules": _RULES})
+    staging = staging_of(team, developer := key_of(team, role="developer"))
+    uri, child, ci = team.uri(staging), team.make_branch("child", parent_id=staging), key_of(team, branch_id=staging)
+    assert team.query(_COUNTS, uri=uri) == [(1, 0)]
+    team.sql("create table t_2 partition of t default", "insert into t values (2, 'b')")
+    call(team, ci, "POST", f"{team.of(staging)}/anonymize")
+    assert (team.query(_COUNTS, uri=uri), team.query(_COUNTS, child)) == ([(2, 0)], [(1, 0)])
+    assert "reset it" in team.refused("POST", f"{team.of(child)}/anonymize")[1]
+    call(team, ci, "POST", f"{team.of(child)}/restore", {"source_branch_id": staging})
+    assert team.query(_COUNTS, child) == [(2, 0)]
+    assert team.refused("POST", f"{team.of(staging)}/anonymize", {"masking_rules": _RULES[1:]}, developer)[0] == 403
+
+    team.sql("alter table t add passport text default 'real'", "insert into t values (3, 'c')")
+    call(team, developer, "PUT", f"{team.of(staging)}/refresh_schedule", {"interval_seconds": 86400})
+    make_due(team, staging)
+    assert "passport" in wait_until(
+        lambda: team.api("GET", team.of(staging))["branch"].get("refresh_error"), "the failure", 120
+    )
+    assert team.query(_COUNTS, uri=uri) == [(2, 0)] and team.api("GET", f"{team.path}/branches/count") == {"count": 3}
+    rules = [*_RULES, _EMAIL | {"column_name": "passport", "masking_value": "masked"}]
+    team.api("PUT", f"{team.of()}/approved_masking_rules", {"masking_rules": rules})
+    make_due(team, staging)
+    wait_until(lambda: team.query("select count(*), max(passport) from t", uri=uri) == [(3, "masked")], "the refresh", 120)
+    assert "refresh_error" not in team.api("GET", team.of(staging))["branch"]
+
+
+def test_what_a_developer_may_do_depends_on_the_approval(team):
+    staging, developer = staging_of(team, team.whole.control.key, masking_rules=_RULES), key_of(team, role="developer")
+    schema_only = f"{team.path}/branches", {"branch": {"init_source": "schema-only"}}
+    assert team.refused("POST", f"{team.of(staging)}/anonymize", key=developer)[0] == 403
+    assert team.refused("POST", *schema_only, developer)[0] == 403
+    assert "approve them" in team.refused("PUT", f"{team.of(staging)}/refresh_schedule", {"interval_seconds": 3600})[1]
+    team.api("PUT", f"{team.of()}/approved_masking_rules", {"masking_rules": _RULES})
+    assert call(team, developer, "POST", *schema_only)["branch"]["refreshes_from"] == team.main
+
+
+@pytest.mark.parametrize("how", ["protected", "owners_only"])
+def test_a_branch_that_is_created_closed_has_its_own_passwords(team, how):
+    opened = team.make_branch("open", owners_only=False)
+    closed = team.make_branch("demo", parent_id=opened, **{how: True})
+    known = call(team, key_of(team, role="developer"), "GET", f"{team.of(opened)}/roles/neondb_owner/reveal_password")[
+        "password"
+    ]
+    with pytest.raises(psycopg.OperationalError, match="authentication failed"):
+        team.connect(branch=closed, password=known)
+
+
+def test_the_log_names_a_personal_login_and_a_reset_says_to_get_a_new_one(team):
+    branch = team.make_branch("mine")
+    login = team.api("POST", f"{team.of(branch)}/personal_login", {})["login"]
+    with pytest.raises(psycopg.errors.UndefinedTable):
+        team.query("drop table none_such", uri=(uri := f"{login['uri']}&hostaddr=127.0.0.1"))
+    logs = f"{team.path}/endpoints/{team.endpoint(branch)['id']}/logs"
+    wait_until(lambda: f"Personal login {login['name']}." in str(team.api("GET", logs)), "the log")
+    team.api("POST", f"{team.of(branch)}/restore", {"source_branch_id": team.main})
+    with pytest.raises(psycopg.OperationalError, match="Get a new one"):
+        team.query("select 1", uri=uri)
