@@ -1,16 +1,23 @@
 """The public API, with the environment variables of Neon's CLI."""
 
+import contextlib
 import json
 import os
 import ssl
+import threading
 import time
 import urllib.error
 import urllib.request
+from collections.abc import Callable, Iterator
 from typing import Any
 
-from neon_services.ground.errors import NeonError
+try:
+    from ..ground.errors import NeonError
+except ImportError:  # the plugin is installed alone
+    from builtins import Exception as NeonError  # type: ignore[assignment]
 
 _TIMEOUT_S, _PAUSE_S = 120.0, 0.2
+_QUIET_S = 5.0
 _BUSY = (423, 429, 503)
 
 
@@ -21,8 +28,9 @@ class ApiFailure(NeonError):
 
 
 class Api:
-    def __init__(self) -> None:
+    def __init__(self, on_wait: Callable[[str], None] = lambda _: None) -> None:
         """Raises ApiFailure."""
+        self._on_wait = on_wait
         self._host, self._key = os.environ.get("NEON_API_HOST", "").rstrip("/"), os.environ.get("NEON_API_KEY", "").strip()
         if not self._host.startswith(("http://", "https://")) or not self._host.endswith("/api/v2") or not self._key:
             raise ApiFailure("set NEON_API_HOST to the URL of /api/v2, and NEON_API_KEY; neon-local prints both")
@@ -33,27 +41,47 @@ class Api:
             except OSError as error:
                 raise ApiFailure(f"cannot read {authority}, which NODE_EXTRA_CA_CERTS names: {error}") from None
 
+    @contextlib.contextmanager
+    def waiting(self, what: Callable[[], str]) -> Iterator[None]:
+        """Says what the block waits for, once that takes long."""
+        timer = threading.Timer(_QUIET_S, lambda: self._on_wait(what()))
+        timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
+
     def __call__(self, method: str, path: str, body: Any = None) -> Any:
         """Repeats the request while the project is busy. Raises ApiFailure."""
-        deadline = time.monotonic() + _TIMEOUT_S
-        while True:
-            try:
-                return self._request(method, path, body)
-            except ApiFailure as failure:
-                if failure.status not in _BUSY or time.monotonic() > deadline:
-                    raise
-            time.sleep(_PAUSE_S)
+        deadline, cause = time.monotonic() + _TIMEOUT_S, f"{method} {path}: no answer yet"
+        with self.waiting(lambda: cause):
+            while True:
+                try:
+                    return self._request(method, path, body)
+                except ApiFailure as failure:
+                    if failure.status not in _BUSY:
+                        raise
+                    if time.monotonic() > deadline:
+                        raise ApiFailure(f"gave up after {_TIMEOUT_S:g} s: {failure}", failure.status) from None
+                    cause = str(failure)
+                time.sleep(_PAUSE_S)
 
     def change(self, method: str, path: str, body: Any = None) -> Any:
         """Also waits for the operations of the answer. Raises ApiFailure."""
         answer, deadline = self(method, path, body), time.monotonic() + _TIMEOUT_S
         for operation in answer["operations"]:
+            self._wait_for(operation, deadline)
+        return answer
+
+    def _wait_for(self, operation: Any, deadline: float) -> None:
+        what = f"the operation {operation['action']} of branch {operation.get('branch_id')}"
+        with self.waiting(lambda: what):
             while operation["status"] in ("scheduling", "running") and time.monotonic() < deadline:
                 time.sleep(_PAUSE_S)
                 operation = self("GET", f"/projects/{operation['project_id']}/operations/{operation['id']}")["operation"]
-            if operation["status"] not in ("finished", "skipped"):
-                raise ApiFailure(f"{method} {path}: {operation.get('error') or 'the operation has not finished in time'}")
-        return answer
+        if operation["status"] not in ("finished", "skipped"):
+            late = f"gave up after {_TIMEOUT_S:g} s: an operator's `neon-admin status` names the service that it waits for"
+            raise ApiFailure(f"{what}: {operation.get('error') or late}")
 
     def _request(self, method: str, path: str, body: Any) -> Any:
         content = None if body is None else json.dumps(body).encode()

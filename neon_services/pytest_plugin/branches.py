@@ -11,16 +11,14 @@ import os
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
-import msgspec
 import psycopg
 
-from neon_services.local.control_plane import ZONE, for_drivers
-from neon_services.protocols.api_errors import Cause
-from neon_services.pytest_plugin.api import Api, ApiFailure
+from .api import Api, ApiFailure
 
 LIFETIME = timedelta(minutes=15)
 _READ_CATALOGS = "SELECT count(*) FROM pg_class c JOIN pg_attribute ON attrelid = c.oid JOIN pg_type t ON t.oid = atttypid"
@@ -28,7 +26,8 @@ _READ_CATALOGS = "SELECT count(*) FROM pg_class c JOIN pg_attribute ON attrelid 
 Branch = dict[str, str]  #: the fields of ``plugin.Branch``
 
 
-class Settings(msgspec.Struct):
+@dataclass
+class Settings:
     project: str
     parent: str
     database: str
@@ -39,6 +38,14 @@ class Settings(msgspec.Struct):
 
 def _expiry() -> dict[str, str]:
     return {"expires_at": f"{datetime.now(UTC) + LIFETIME:%Y-%m-%dT%H:%M:%SZ}"}
+
+
+def _without_dns(uri: str) -> str:
+    """For neon-local, as it prints its own: drivers agree on no way to resolve a private name or to trust a private CA."""
+    parts = urlsplit(uri)
+    endpoint, _, zone = (parts.hostname or "").partition(".")
+    local = f"{parts.netloc.rpartition('@')[0]}@127.0.0.1:{parts.port or 5432}{parts.path}"
+    return f"postgresql://{local}?sslmode=disable&options=endpoint%3D{endpoint}" if zone == "db.localhost" else uri
 
 
 def _only(found: list[Any], kind: str, wanted: str, option: str) -> str:
@@ -120,13 +127,10 @@ class Branches:
         return next((one["id"] for one in self._search(self._template_name) if one["name"] == self._template_name), "")
 
     def _find_parent(self, wanted: str) -> str:
-        """A key for one branch sees no default branch, but one root."""
-        seen = {one["id"]: one for one in self._search(wanted)}
-        if wanted:
-            found = [one for one in seen.values() if wanted in (one["id"], one["name"])]
-        else:
-            roots = [one for one in seen.values() if one.get("parent_id") not in seen]
-            found = [one for one in seen.values() if one["default"]] or roots
+        """Without a name the API takes the key's branch, or the default one."""
+        if not wanted:
+            return ""
+        found = [one for one in self._search(wanted) if wanted in (one["id"], one["name"])]
         return _only(found, "branches", wanted, "neon_parent")
 
     def _make_template(self, migrate: Callable[[Branch], None]) -> str:
@@ -140,7 +144,10 @@ class Branches:
     def _prepare(self) -> Branch:
         branch = self._start(str(next(self._numbers)), self._template)[0]
         try:  # the first session of a compute fetches the catalogs' pages, which the test should not wait for
-            with psycopg.connect(branch["connection_string"], connect_timeout=60) as session:
+            with (
+                self._api.waiting(lambda: f"a connection to branch {branch['id']}"),
+                psycopg.connect(branch["connection_string"], connect_timeout=60) as session,
+            ):
                 session.execute(_READ_CATALOGS)
         except psycopg.Error as error:
             raise ApiFailure(f"cannot connect to branch {branch['id']}: {error}") from None
@@ -151,7 +158,7 @@ class Branches:
         try:
             return self._api.change("POST", self._path, {"branch": branch, "endpoints": endpoints})
         except ApiFailure as failure:
-            if Cause.BRANCHES_LIMIT_EXCEEDED in str(failure):
+            if "BRANCHES_LIMIT_EXCEEDED" in str(failure):
                 raise ApiFailure(
                     f"the project has no room for more branches: lower neon_ahead ({failure})", failure.status
                 ) from None
@@ -168,8 +175,7 @@ class Branches:
             )
         endpoint = f"/projects/{self._project}/endpoints/{made['endpoints'][0]['id']}"
         self._api.change("POST", f"{endpoint}/start")
-        uri = uris[0]["connection_uri"]
-        uri = for_drivers(uri) if (urlsplit(uri).hostname or "").endswith(f".{ZONE}") else uri
+        uri = _without_dns(uris[0]["connection_uri"])
         return {"id": made["branch"]["id"], "project_id": self._project, "connection_string": uri}, endpoint
 
     def _delete(self, branch_id: str) -> None:

@@ -10,10 +10,8 @@ import threading
 import time
 from typing import Any
 
-import msgspec
-
-from neon_services.pytest_plugin.api import Api, ApiFailure
-from neon_services.pytest_plugin.branches import LIFETIME, Branch, Branches, Settings
+from .api import Api, ApiFailure
+from .branches import LIFETIME, Branch, Branches, Settings
 
 _END = {"do": "end"}
 _WATCH_S = 0.5
@@ -81,8 +79,8 @@ def _serve(branches: Branches, requests: _Requests) -> None:
 def main() -> None:
     requests, branches = _Requests(), None
     try:
-        settings = msgspec.convert(requests.next(), Settings)
-        branches = Branches(Api(), settings)
+        settings = Settings(**requests.next())
+        branches = Branches(Api(lambda what: _say({"waiting": what})), settings)
         _serve(branches, requests)
     except ApiFailure as failure:
         _say({"error": str(failure)})

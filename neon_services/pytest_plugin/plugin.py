@@ -1,5 +1,6 @@
 """The options and fixtures. pytest imports this in every project, so it starts nothing until a test asks for a branch."""
 
+import contextlib
 import json
 import os
 import subprocess
@@ -10,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from neon_services.pytest_plugin import hooks
+from . import hooks
 
 _OPTIONS = {
     "project": ("", "name or ID of the project (default: NEON_PROJECT_ID, or the only project)"),
@@ -33,8 +34,9 @@ class Branch:
 class Keeper:
     """The process that creates and deletes this worker's branches. It outlives a killed run, and no test's mocks reach it."""
 
-    def __init__(self) -> None:
-        command = [sys.executable, "-P", "-m", "neon_services.pytest_plugin.keeper"]
+    def __init__(self, tell: Callable[[str], None] = print) -> None:
+        self._tell = tell
+        command = [sys.executable, "-P", "-m", f"{__package__}.keeper"]
         pipe = subprocess.PIPE
         self._process = subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, start_new_session=True)
 
@@ -58,7 +60,10 @@ class Keeper:
     def _ask(self, request: dict[str, Any]) -> dict[str, Any]:
         assert self._process.stdin is not None and self._process.stdout is not None
         print(json.dumps(request), file=self._process.stdin, flush=True)
-        return _checked(self._process.stdout.readline() or '{"error": "the process that keeps the branches has ended"}')
+        ended = '{"error": "the process that keeps the branches has ended"}'
+        while "waiting" in (answer := _checked(self._process.stdout.readline() or ended)):
+            self._tell(f"neon: waiting for {answer['waiting']}")
+        return answer
 
 
 def _checked(line: str) -> dict[str, Any]:
@@ -92,7 +97,13 @@ def _neon_keeper(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
         "run": worker["testrunuid"][:12] if worker else os.urandom(6).hex(),
         "lock": str(directory.parent if worker else directory),  # the same for all workers of pytest-xdist
     }
-    keeper = Keeper()
+
+    def tell(text: str) -> None:
+        capture = config.pluginmanager.getplugin("capturemanager")
+        with capture.global_and_fixture_disabled() if capture else contextlib.nullcontext():
+            print(f"\n{text}", file=sys.stderr)
+
+    keeper = Keeper(tell)
     try:
         keeper.begin(settings, lambda url: config.hook.pytest_neon_migrate(connection_string=url))
         yield keeper

@@ -6,10 +6,11 @@ import subprocess
 import sys
 import time
 from datetime import datetime
+from pathlib import Path
 
 import pytest
 
-from neon_services.pytest_plugin.api import Api
+from neon_services.pytest_plugin.api import Api, ApiFailure
 from neon_services.pytest_plugin.branches import LIFETIME, Branches, Settings
 from tests.manual import documented, example_files
 from tests.manual.shell import Shell
@@ -51,6 +52,30 @@ def shell(whole, project, tmp_path):
 
 def test_the_guide(shell):
     assert "3 passed" in shell.run(documented("pytest --neon-project"))
+
+
+def test_it_installs_alone(shell, tmp_path):
+    command = documented('pip install "git+GIT_URL', {"GIT_URL": Path(__file__).parents[3].as_uri()})
+    shell.run(f"{sys.executable} -m venv .alone && .alone/bin/{command}")
+    assert not list(tmp_path.glob(".alone/lib/*/site-packages/neon_services"))
+    assert "3 passed" in shell.run("env -u PYTHONPATH .alone/bin/pytest --neon-project shop")
+
+
+def test_it_says_what_it_waits_for_and_gives_up_with_the_cause(monkeypatch):
+    for name, value in (("NEON_API_HOST", "http://127.0.0.1/api/v2"), ("NEON_API_KEY", "key")):
+        monkeypatch.setenv(name, value)
+    for name in ("_QUIET_S", "_TIMEOUT_S"):
+        monkeypatch.setattr(f"neon_services.pytest_plugin.api.{name}", 0)
+    said = []
+
+    def busy(*_):
+        wait_until(lambda: said, "the message")
+        raise ApiFailure("no host has room", 503)
+
+    monkeypatch.setattr(Api, "_request", busy)
+    with pytest.raises(ApiFailure, match="gave up after 0 s: no host has room"):
+        Api(said.append)("POST", "/start")
+    assert said == ["POST /start: no answer yet"]
 
 
 def test_a_key_for_one_branch_is_enough(shell, project):
