@@ -228,6 +228,14 @@ def test_schema_only_and_masked_branches(tab, site):
     expect(tab.row("tokens.id")).to_contain_text("anon.hash")
     ((number, email, name, pin),) = project.sql("TABLE people", project.branches()["shared"]["id"])
     assert (number, pin) == (1, None) and "@" in email and "marker" not in email + name
+    expect(tab.main).to_contain_text("Copied unmasked")
+    project.sql("INSERT INTO people (id) VALUES (2)")
+    tab.click("Refresh")
+    tab.submit("Refresh branch")
+    assert project.sql("SELECT count(*) FROM people", project.branches()["shared"]["id"]) == [(2,)]
+    tab.click("Schedule refreshes")
+    tab.submit("Save schedule", {"Interval": "1 day"})
+    assert project.branches()["shared"]["refresh_interval_seconds"] == 86400
 
 
 def test_the_only_pageserver_cannot_be_drained(tab):

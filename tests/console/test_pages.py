@@ -105,7 +105,7 @@ def test_names_cells_and_log_lines_stay_text(tab, site):
         assert name in ("cluster", "people", "monitoring", "settings") or MARKUP in tab.main.text_content(), name
     tab.open(f"{project.path}/tables")
     tab.click(MARKUP)
-    expect(tab.page.get_by_role("columnheader").last).to_have_text(f"{MARKUP} ↑")
+    expect(tab.page.get_by_role("columnheader").last).to_have_text(f"{MARKUP} ↑text")
     expect(tab.cells).to_have_text([MARKUP])
 
 

@@ -17,6 +17,8 @@ export const PAGES = new Map([
   ["sql", { group: "Branch", title: "SQL editor", data: true, endpoint: true }],
   ["tables", { group: "Branch", title: "Tables", data: true, endpoint: true }],
   ["diff", { group: "Branch", title: "Schema diff", offered: ({ project }) => project.caller_role !== "viewer" }],
+  ["changes", { group: "Branch", title: "Data diff", data: true }],
+  ["transactions", { group: "Branch", title: "Transactions", data: true }],
   ["restore", { group: "Branch", title: "Restore", data: true }],
   ["snapshots", { group: "Branch", title: "Snapshots" }],
   ["roles", { group: "Branch", title: "Roles & databases" }],

@@ -17,7 +17,7 @@ const CAUSES = "another session has changed or deleted it since this page read i
 const ON_DELETE = { c: "are deleted too", n: "get NULL as their reference", d: "get their default as their reference" };
 
 /** How many rows it has changed. @param {Table} table @param {string} statement */
-async function write({ connection }, statement) {
+export async function write({ connection }, statement) {
   // Leaving the page does not cancel it, because the user could not tell whether it had committed.
   const { results, error } = await connection.use((uri) => runScript(uri, statement, new AbortController().signal));
   if (error) throw error;
@@ -25,7 +25,7 @@ async function write({ connection }, statement) {
 }
 
 /** @param {Table} table @param {HTMLElement} statement @param {boolean} hasRows whether it names existing ones */
-function preview({ connection }, statement, hasRows) {
+export function preview({ connection }, statement, hasRows) {
   const { name, protected: isProtected } = connection.context.branch;
   const guard = hasRows ? " The xmin condition skips a row that has changed since this page read it." : "";
   const where = `Runs in ${connection.database.value} on ${name}, as ${connection.role.value}.${guard}`;

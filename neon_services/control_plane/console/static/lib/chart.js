@@ -11,9 +11,10 @@ import { card } from "./ui.js";
  */
 export function chart({ title, format, least }, points, { from, to, gap }) {
   const highest = points.length ? Math.max(...points.map((point) => point.value)) : null;
-  const limits = points.filter((point) => point.limit);
-  const ceiling = Math.max(0, ...limits.map((point) => point.limit));
-  const top = ceiling && highest <= ceiling ? ceiling : least * 2 ** Math.max(0, Math.ceil(Math.log2(highest / least)));
+  const ceiling = Math.max(0, ...points.map((point) => point.limit ?? 0));
+  const isNearLimit = highest > ceiling / 4 && highest <= ceiling; // a limit far above would flatten the line
+  const top = isNearLimit ? ceiling : least * 2 ** Math.max(0, Math.ceil(Math.log2(highest / least)));
+  const limits = ceiling <= top ? points.filter((point) => point.limit) : [];
   const y = (value) => 100 - (value / top) * 100;
   const x = (time) => ((time - from) / (to - from)) * 100;
   const runs = [];

@@ -78,6 +78,10 @@ export class Connection {
     this.fields = [endpoints.field, field("Database", this.database), field("Role", this.role)];
   }
 
+  get login() {
+    return { database_name: this.database.value, role_name: this.role.value };
+  }
+
   /** Asks the API each time, so that a revoked key stops working in an open page too. */
   async #knownPassword() {
     try {

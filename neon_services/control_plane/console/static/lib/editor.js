@@ -50,8 +50,15 @@ export function editor(text, { run, changed, rows, catalog }) {
     run();
   }
   function set(value) {
-    area.focus();
     area.select();
+    insert(value);
+  }
+  function load(value) {
+    area.value = value;
+    oninput();
+  }
+  function insert(value) {
+    area.focus();
     document.execCommand("insertText", false, value); // unlike an assignment, it can be undone
   }
   const area = h("textarea", {
@@ -66,7 +73,6 @@ export function editor(text, { run, changed, rows, catalog }) {
   });
   const gutter = h(".gutter", { "aria-hidden": "true" }, numbers);
   const element = h(".editor", gutter, h(".text", copy, area), catalog && suggestions(area, positionOf, catalog));
-  area.value = text;
-  oninput();
-  return { element, area, set };
+  load(text);
+  return { element, area, set, insert, load };
 }

@@ -10,11 +10,11 @@ const SPARE_ROWS = 8;
 const CELL_CHARACTERS = 200;
 let grids = 0;
 
-function columnWidths({ fields, rows }) {
+function columnWidths({ fields, rows }, notes) {
   const sample = [...rows.slice(0, 100), ...rows.slice(-20)];
   const widest = fields.length === 1 ? CELL_CHARACTERS : 48;
   return fields.map(({ name }, column) =>
-    Math.min(widest, Math.max(name.length + 2, ...sample.map((row) => row[column]?.length ?? 4))),
+    Math.min(widest, Math.max(name.length + 2 + (notes?.[column].length ?? 0), ...sample.map((row) => row[column]?.length ?? 4))),
   );
 }
 
@@ -22,13 +22,14 @@ function columnWidths({ fields, rows }) {
  * @typedef {object} Options
  * @property {number} [first] the number of the first row
  * @property {(name: string) => Node} [title]
+ * @property {string[]} [notes] what each header shows beside its title
  * @property {(row: number, column: number) => Node | null} [mark] what a cell shows beside its value
  * @property {(row: number, column: number) => void} [open] instead of showing the whole value
  * @property {{rows: Set<number>, changed: () => void}} [selection] gives each row a checkbox
  */
 
 /** @param {import("./sql.js").Result} result @param {Options} options */
-export function grid(result, { first = 1, title = (name) => name, mark, open: openCell, selection } = {}) {
+export function grid(result, { first = 1, title = (name) => name, notes, mark, open: openCell, selection } = {}) {
   const { fields, rows } = result;
   const activeId = `grid-${++grids}`;
   let [activeRow, activeColumn] = [0, 0];
@@ -100,13 +101,15 @@ export function grid(result, { first = 1, title = (name) => name, mark, open: op
     body.querySelector("[id]").scrollIntoView({ block: "nearest", inline: "nearest" });
   }
 
-  const widths = [String(first + rows.length).length + (selection ? 3 : 0), ...columnWidths(result)];
+  const widths = [String(first + rows.length).length + (selection ? 3 : 0), ...columnWidths(result, notes)];
   const style = {
     "--columns": widths.map((width) => `calc(${width}ch + 28px)`).join(" "),
     "--row": `${ROW_PX}px`,
     "max-height": `${(VISIBLE_ROWS + 1) * ROW_PX}px`,
   };
-  const titles = fields.map(({ name }, column) => h(`.${aligned[column]}`, { role: "columnheader" }, title(name)));
+  const titles = fields.map(({ name }, column) =>
+    h(`.${aligned[column]}`, { role: "columnheader" }, title(name), notes && h("span.type", { title: notes[column] }, notes[column])),
+  );
   const aria = { role: "grid", "aria-label": "Rows", "aria-rowcount": rows.length + 1, "aria-activedescendant": activeId };
   const head = h(".row.head", { role: "row" }, h(".numeric.muted", { role: "columnheader" }, "#"), titles);
   const element = h(".grid", { ...aria, tabindex: 0, style, onkeydown, onscroll: draw }, head, body);

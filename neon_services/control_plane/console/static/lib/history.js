@@ -36,4 +36,14 @@ export class History {
   set draft(text) {
     sessionStorage.setItem(this.draftName, isStorable(text) ? text : "");
   }
+
+  /** Of an editor with tabs. @returns {{texts: string[], active: number}} */
+  get drafts() {
+    return JSON.parse(sessionStorage.getItem(`${this.draftName} tabs`)) ?? { texts: ["SELECT version();"], active: 0 };
+  }
+
+  set drafts({ texts, active }) {
+    const storable = texts.map((text) => (isStorable(text) ? text : ""));
+    sessionStorage.setItem(`${this.draftName} tabs`, JSON.stringify({ texts: storable, active }));
+  }
 }

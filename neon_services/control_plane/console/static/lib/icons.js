@@ -9,6 +9,8 @@ const PATHS = {
   audit: "M5 2.5h10v15H5zM7.5 8l1.7 1.7 3.3-3.4M8 13.5h4",
   branch: "M3 3h14v14H3zM3 8h14M9 8v9",
   branches: `M2 6h12M5 6v4a4 4 0 0 0 4 4h5${ring(16, 6, 2)}${ring(16, 14, 2)}`,
+  changes: "M3 3h14v14H3zM3 10h14M6 6.5h4M6 13.5h4M8 11.5v4",
+  transactions: "M7 3.5L3 7.5l4 4M3 7.5h9.5a4.5 4.5 0 0 1 0 9H7",
   close: "M6 6l8 8M14 6l-8 8",
   cluster: "M3 3h14v6H3zM3 11h14v6H3zM6 6h.1M6 14h.1",
   diff: "M10 3v8M6 7h8M6 16h8",

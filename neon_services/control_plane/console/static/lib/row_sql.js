@@ -19,7 +19,7 @@ export function literal(value) {
 }
 
 /** @param {Relation} relation */
-const target = ({ schema, name }) => `${identifier(schema)}.${identifier(name)}`;
+export const target = ({ schema, name }) => `${identifier(schema)}.${identifier(name)}`;
 
 /** @param {Relation} relation */
 const keyOf = ({ columns }) => columns.filter((column) => column.key).sort((a, b) => Number(a.key) - Number(b.key));

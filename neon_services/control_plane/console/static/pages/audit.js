@@ -1,10 +1,12 @@
 import { get, getAll, search, session } from "../lib/api.js";
 import { fill, h } from "../lib/dom.js";
 import { dateTime } from "../lib/format.js";
-import { field, select } from "../lib/forms.js";
+import { field, input, select } from "../lib/forms.js";
 import { isOwner } from "../lib/rights.js";
-import { button, empty, heading, status, table } from "../lib/ui.js";
+import { button, empty, heading, status, table, toast } from "../lib/ui.js";
 
+const SEARCHED_PAGES = 20;
+const ENOUGH_MATCHES = 20;
 const VERBS = { POST: "Create", PATCH: "Change", PUT: "Change", DELETE: "Delete" };
 const NOUNS = new Map(
   Object.entries({
@@ -20,6 +22,7 @@ const NOUNS = new Map(
     members: "user",
     approved_masking_rules: "approved masking rules",
     personal_login: "personal login",
+    refresh_schedule: "refresh schedule",
     backup_schedule: "snapshot schedule",
     branch_anonymized: "masked branch",
   }),
@@ -28,6 +31,7 @@ const NOUNS = new Map(
 function action({ method, path }) {
   if (method === "RUN") return path;
   if (path === "/session") return method === "POST" ? "Log in" : "Log out";
+  if (/\/branches\/[^/]+\/history\//.test(path)) return `Read history (${path.split("/").at(-1)})`;
   // Kinds and IDs alternate in a path, and an action follows the last ID.
   const word = path.split("/").findLast((part, index) => index % 2 && part) ?? method;
   if (word === "connection_uri") return "Read connection string";
@@ -65,22 +69,37 @@ export default async function auditPage(context) {
   const project = context.query.get("project") ?? (session.is_admin ? null : (projects[0]?.id ?? session.project_id));
   if (!project && !session.is_admin)
     throw Object.assign(new Error("Only the owners of a project see its audit log."), { status: 403 });
-  const older = h(".toolbar", button("Load older", load, "small"));
+  const [person, deed] = ["person", "action"].map((name) => input(name, { type: "search", oninput: draw, onchange: searchOlder }));
+  const reach = h("span.muted");
+  const older = h(".toolbar", button("Load older", () => load().then(searchOlder), "small"), reach);
+  const has = (text, { value }) => text.toLowerCase().includes(value.trim().toLowerCase());
+  const matching = () => events.filter((one) => has(`${one.user_name ?? ""}\n${one.key_name}`, person) && has(action(one), deed));
+  function draw() {
+    const why = events.length ? "None matches the filters." : "Changes and reads of passwords appear here.";
+    fill(place, matching().length ? table(matching(), COLUMNS) : empty("audit", "No events", why));
+    fill(reach, `Searched back to ${dateTime(events.at(-1)?.time)}`);
+  }
   async function load() {
-    const page = await get("/audit", { project_id: project, cursor: events.at(-1)?.id });
+    const cursor = events.at(-1)?.id;
+    const page = await get("/audit", { project_id: project, cursor });
+    if (cursor !== events.at(-1)?.id) return; // a concurrent call has added this page
     events.push(...page.events);
     older.hidden = !page.pagination;
-    fill(
-      place,
-      events.length ? table(events, COLUMNS) : empty("audit", "No events", "Changes and reads of passwords appear here."),
-    );
+    draw();
+  }
+  async function searchOlder() {
+    try {
+      for (let pages = 0; pages < SEARCHED_PAGES && !older.hidden && matching().length < ENOUGH_MATCHES; pages++) await load();
+    } catch (error) {
+      toast(error);
+    }
   }
   await load();
   const onchange = (event) => location.assign(`#/audit?${search({ project: event.target.value })}`);
   const choices = [...(session.is_admin ? [["", "All"]] : []), ...projects.map(({ id, name }) => [id, name])];
   const filter = choices.length > 1 && field("Project", select("", choices, project, { onchange }));
   return [
-    heading("Audit log", "Who did what in the last 90 days. SQL is not recorded.", filter),
+    heading("Audit log", "Who did what in the last 90 days. SQL is not recorded.", filter, field("Person or key", person), field("Action", deed)),
     h(".card", place, older),
   ];
 }

@@ -4,10 +4,11 @@ import * as endpoints from "../dialogs/endpoint.js";
 import { sourceCard } from "../dialogs/follow.js";
 import { newBranch } from "../dialogs/new_branch.js";
 import { quotaWarning } from "../dialogs/quota.js";
+import { refresh, scheduleRefresh } from "../dialogs/refresh.js";
 import { change, get, session } from "../lib/api.js";
 import { endpointState } from "../lib/context.js";
 import { h } from "../lib/dom.js";
-import { bytes, count, dateTime } from "../lib/format.js";
+import { bytes, count, dateTime, duration } from "../lib/format.js";
 import { isOwner, isRestricted } from "../lib/rights.js";
 import { branchBadges } from "../lib/tree.js";
 import { actions, button, card, deferred, empty, facts, heading, status, table, warning, writeButton } from "../lib/ui.js";
@@ -59,16 +60,18 @@ async function approvedRules(context) {
   const rules = (await get(path)).masking_rules;
   if (!rules) return h("p.padded.muted", "None. An owner approves rules while creating a masked branch of this one.");
   const withdraw = () => change("PUT", path, { masking_rules: null }).then(() => context.done("Withdrew the approval"));
-  return [maskedColumns(rules), !session.locked && h(".toolbar", button("Withdraw approval", withdraw, "small.bad"))];
+  const scope = h("small.footnote.muted", "A * stands for the columns that existed at the approval. Later ones need a new approval.");
+  return [maskedColumns(rules), scope, !session.locked && h(".toolbar", button("Withdraw approval", withdraw, "small.bad"))];
 }
 
 function maskedColumns(all) {
-  const rules = all.filter((rule) => !rule.keep);
+  const rules = all.toSorted((a, b) => Boolean(a.keep) - Boolean(b.keep));
   const columns = {
     Column: (rule) => [rule.database_name, rule.schema_name, rule.table_name, rule.column_name].join("."),
-    "Replaced by": (rule) => h("code", rule.masking_function ?? rule.masking_value),
+    "Replaced by": (rule) =>
+      rule.keep ? status("Copied unmasked", "warn") : h("code", rule.masking_function ?? rule.masking_value),
   };
-  return rules.length ? table(rules, columns) : h("p.padded.muted", "The rules kept every column unmasked.");
+  return table(rules, columns);
 }
 
 function manageCard(context) {
@@ -126,6 +129,10 @@ function manageCard(context) {
       (branch.owners_only
         ? task("Open to developers", "It has the data of a protected branch, so only owners can use it.", branches.open)
         : task("Owners only", "Keep developers out. Reset the passwords that they know, too.", close, noOwner)),
+    branch.refreshes_from && [
+      task("Refresh", "Copy its source again, under the same rules.", refresh, null, "bad"),
+      task("Schedule refreshes", "Refresh it automatically.", scheduleRefresh),
+    ],
     task("Upgrade", "Move to a newer Postgres major version.", branches.upgrade, noUpgrade),
     task("Reset", "Replace its data with another branch's.", branches.reset, noReset, "bad"),
     task("Delete branch", "Delete its data, history and endpoints.", branches.remove, noDeletion, "bad"),
@@ -145,6 +152,7 @@ export default function branchPage(context) {
     Children: String(context.branches.filter((other) => other.parent_id === branch.id).length),
     "Has the data of": branch.parent_timestamp && dateTime(branch.parent_timestamp),
     "Last reset or restore": branch.last_reset_at && dateTime(branch.last_reset_at),
+    "Refresh interval": branch.refresh_interval_seconds && duration(branch.refresh_interval_seconds),
     Expires: branch.expires_at && dateTime(branch.expires_at),
   };
   const buttons = [
@@ -162,6 +170,7 @@ export default function branchPage(context) {
         "p.muted",
         `Its parent, ${parent.name}, is the state that a restore or reset replaced. A reset from the parent copies that old data.`,
       ),
+    branch.refresh_error && warning(`The last refresh failed, so the data is older: ${branch.refresh_error}`),
     quotaWarning(context.project),
     branch.logical_size >= (context.project.branch_logical_size_limit_bytes || Infinity) &&
       warning("This branch has reached its size quota. You can read and shrink it, and statements that need space fail."),

@@ -80,7 +80,7 @@ export default async function keysPage(context) {
       key.id === session.key_id && badge("this session", "good"),
       key.user_id && h("small.muted", `personal key of ${key.created_by.name}`),
     ],
-    Scope: (key) => [projects.get(key.project_id) ?? key.project_id ?? "All projects", h("small.muted", key.branch_id)],
+    Scope: (key) => [projects.get(key.project_id) ?? key.project_id ?? "All projects", h("small.muted", key.branch_name ?? key.branch_id)],
     Role: roleOf,
     Expires: ({ expires_at: time }) => (!time ? "Never" : Date.parse(time) > now() ? dateTime(time) : badge("expired", "warn")),
     "Last used": (key) => (key.last_used_at ? dateTime(key.last_used_at) : "Not recorded"),

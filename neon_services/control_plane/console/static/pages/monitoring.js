@@ -7,16 +7,19 @@ import { field, select } from "../lib/forms.js";
 import { empty, heading, poll, show, warning } from "../lib/ui.js";
 
 const FIGURES = {
-  cpu_cores: { title: "CPU cores", format: number, least: 0.5, limit: "cpu_limit_cores" },
+  cpu_cores: { title: "CPU cores", format: number, least: 0.02, limit: "cpu_limit_cores" },
   memory_bytes: { title: "Memory", format: bytes, least: 2 ** 26, limit: "memory_limit_bytes" },
-  connections: { title: "Connections", format: number, least: 10, limit: "connections_limit" },
+  connections: { title: "Connections", format: number, least: 2, limit: "connections_limit" },
   cache_hit_ratio: { title: "Shared buffer hit rate", format: percent, least: 1 },
-  lag_bytes: { title: "WAL lag", format: bytes, least: 2 ** 20 },
+  lag_bytes: { title: "WAL lag", format: bytes, least: 2 ** 14 },
 };
 // The week's history does not have these.
 const RECENT_FIGURES = {
   local_cache_hit_ratio: { title: "Local cache hit rate", format: percent, least: 1 },
-  working_set_bytes: { title: "Working set", format: bytes, least: 2 ** 26 },
+  working_set_bytes: { title: "Working set", format: bytes, least: 2 ** 20 },
+  rows_per_second: { title: "Rows written per second", format: number, least: 1 },
+  deadlocks: { title: "Deadlocks", format: number, least: 2 },
+  size_bytes: { title: "Size of the databases", format: bytes, least: 2 ** 20 },
 };
 const RANGES = [
   ["1", "Last hour"],
@@ -81,6 +84,6 @@ export default function monitoringPage(context) {
   show(place, charts);
   poll(10, context.signal, () => range.value === "1" && show(place, charts, null));
   poll(60, context.signal, () => range.value !== "1" && show(place, charts, null));
-  const subtitle = "Dashed lines are limits. Lines break while the endpoint is suspended.";
+  const subtitle = "A dashed line is a limit that is near. Lines break while the endpoint is suspended.";
   return [heading("Monitoring", subtitle, endpoints.field, field("Range", range)), place];
 }

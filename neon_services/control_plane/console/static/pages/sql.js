@@ -1,16 +1,19 @@
 import { savedQueries } from "../dialogs/saved_queries.js";
+import { get } from "../lib/api.js";
 import { CATALOG } from "../lib/completion.js";
 import { Connection } from "../lib/connection.js";
 import { fill, h } from "../lib/dom.js";
 import { editor } from "../lib/editor.js";
+import { EditorTabs } from "../lib/editor_tabs.js";
 import { dateTime } from "../lib/format.js";
 import { confirmLoss } from "../lib/forms.js";
 import { History } from "../lib/history.js";
 import { commitsAnalyzedWrite } from "../lib/lexer.js";
 import { planView } from "../lib/plan.js";
 import { outcomeView } from "../lib/results.js";
+import { schemaList } from "../lib/schema_list.js";
 import { lookUp, runScript } from "../lib/sql.js";
-import { actions, button, card, empty, failure, heading, loading, toast, warning } from "../lib/ui.js";
+import { actions, button, card, failure, heading, loading, show, toast, warning } from "../lib/ui.js";
 
 async function script(uri, text, signal, firstLine) {
   const began = performance.now();
@@ -42,18 +45,28 @@ async function readCatalog(connection, signal) {
 export default async function sqlPage(context) {
   const [connection, history] = [await Connection.open(context), new History(context.project.id, context.branch.id)];
   let catalog;
-  connection.onchange = () => (catalog = null);
-  const sql = editor(history.draft ?? "SELECT version();", {
+  const schema = h("div");
+  const names = () => (catalog ??= readCatalog(connection, context.signal).catch((error) => `No names: ${error.message}`));
+  function reloadNames() {
+    catalog = null;
+    show(schema, async () => schemaList(await names(), sql.insert), null);
+  }
+  connection.onchange = reloadNames;
+  function openTab(text) {
+    sql.load(text);
+    sql.area.focus();
+  }
+  function remember(text) {
+    history.add(text, context.branch.name);
+    drawHistory();
+  }
+  const tabs = new EditorTabs(history, openTab, remember);
+  const sql = editor(tabs.current.text, {
     rows: 10,
-    catalog: () => (catalog ??= readCatalog(connection, context.signal).catch((error) => `No names: ${error.message}`)),
+    catalog: names,
     run: () => starters[0].click(),
-    changed: (text) => (history.draft = text),
+    changed: (text) => tabs.changed(text),
   });
-  const output = h(
-    "section.card",
-    { "aria-label": "Result" },
-    empty("sql", "No result yet", "Run the script, or a selected part of it. That starts the endpoint if it is suspended."),
-  );
   const list = h(".list");
   let running;
 
@@ -85,20 +98,23 @@ export default async function sqlPage(context) {
   async function run(work) {
     const [text, firstLine] = chosenText();
     if (running) return;
+    const { output } = tabs.current;
     running = new AbortController();
     const signal = AbortSignal.any([running.signal, context.signal]);
     cancel.hidden = false;
     fill(output, loading("Running…"));
     try {
+      if ((await get(`${context.projectPath}/endpoints/${connection.endpoint.value}`)).endpoint.current_state !== "active")
+        fill(output, loading("Waking the endpoint, then running…"));
       fill(output, await connection.use((uri) => work(uri, text, signal, firstLine)));
     } catch (error) {
       if (context.signal.aborted && error.status !== 401) toast(new Error("Leaving the SQL editor cancelled its query."));
       fill(output, signal.aborted ? warning("Cancelled. Postgres rolls back what it had not committed yet.") : failure(error));
     }
-    [running, cancel.hidden, catalog] = [null, true, null];
+    [running, cancel.hidden] = [null, true];
     if (context.signal.aborted) return;
-    history.add(text, context.branch.name);
-    drawHistory();
+    remember(text);
+    reloadNames();
     context.refreshStates();
   }
 
@@ -115,9 +131,11 @@ export default async function sqlPage(context) {
   ];
   addEventListener("beforeunload", (event) => running && event.preventDefault(), { signal: context.signal });
   drawHistory();
+  reloadNames();
   const saved = savedQueries(context, sql);
   const input = h(
     ".card",
+    tabs.bar,
     sql.element,
     h(
       ".toolbar",
@@ -130,8 +148,8 @@ export default async function sqlPage(context) {
     heading("SQL editor", `Runs on ${context.branch.name}.`, connection.fields),
     h(
       ".aside-right",
-      h(".stack", input, output),
-      h(".stack", saved.element, card("History", button("Clear", clearHistory, "small"), list)),
+      h(".stack", input, tabs.result),
+      h(".stack", card("Schema", null, schema), saved.element, card("History", button("Clear", clearHistory, "small"), list)),
     ),
   ];
 }

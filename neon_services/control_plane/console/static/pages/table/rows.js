@@ -1,5 +1,6 @@
 // The rows of a table. Its filters, order and page are in the address.
 
+import { importCsv } from "../../dialogs/import_csv.js";
 import { editRow, removeRows } from "../../dialogs/rows.js";
 import { fill, h } from "../../lib/dom.js";
 import { number } from "../../lib/format.js";
@@ -88,6 +89,10 @@ export function rowsTab({ connection, relation, signal, link }) {
     ? "This connection is read-only."
     : !relation.has_versions && `Rows of this ${KINDS[relation.kind]} cannot be edited here.`;
   const table = { connection, relation, reload: () => !signal.aborted && show(body, page, null) };
+  const notes = relation.columns.map(({ name, type, key }) => {
+    const isForeign = relation.references.some(({ from }) => from.columns.includes(name));
+    return [type, key && "PK", isForeign && "FK"].filter(Boolean).join(" · ");
+  });
   let reading = new AbortController();
 
   /** @param {Partial<typeof view>} changes */
@@ -143,9 +148,10 @@ export function rowsTab({ connection, relation, signal, link }) {
     const turn = (label, by, disabled) =>
       button(label, () => change({ offset: Math.max(0, offset + by) }), "small", { disabled });
     const [first, last] = [offset + 1, offset + rows.length];
+    const adders = [button("Insert row", () => editRow(table), "small"), button("Import CSV", () => importCsv(table), "small")];
     const tools = h(
       ".toolbar",
-      obstacle ? h("span.muted", obstacle) : [button("Insert row", () => editRow(table), "small"), edit, remove],
+      obstacle ? h("span.muted", obstacle) : [adders, edit, remove],
       actions(
         rows.length > 0 && [
           h("span.muted", `Rows ${number(first)} to ${number(last)}`),
@@ -167,7 +173,7 @@ export function rowsTab({ connection, relation, signal, link }) {
       ];
     }
     /** @type {import("../../lib/grid.js").Options} */
-    const options = { first, title, mark: (row, column) => reference(rows[row], column) };
+    const options = { first, title, notes, mark: (row, column) => reference(rows[row], column) };
     if (!obstacle) {
       options.selection = { rows: selected, changed: selectionChanged };
       options.open = (row, column) => editRow(table, rows[row], column);
