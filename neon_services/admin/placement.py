@@ -75,9 +75,9 @@ def switch_over(cluster: Cluster, endpoint_id: str, host: str | None) -> Result:
     moved = cluster.control(
         "POST", f"/control/v1/endpoint/{quote(endpoint_id, safe='')}/switchover", {"compute_host": host}, 300
     )
-    if moved["from"] == moved["to"]:
-        return Result(message=f"Endpoint {endpoint_id} stays on {moved['to']}, where it has restarted if it was running.")
-    return Result(message=f"Switched endpoint {endpoint_id} over from {moved['from']} to {moved['to']}.")
+    where = f"stays on {moved['to']}" if moved["from"] == moved["to"] else f"has moved from {moved['from']} to {moved['to']}"
+    how = "has a new compute" if moved["keep_sessions"] else "has restarted, which ended its sessions: keep_sessions is off"
+    return Result(message=f"Endpoint {endpoint_id} {where}. It {how if moved['was_running'] else 'was not running'}.")
 
 
 def _require_active(cluster: Cluster, kind: str, ids: list[int]) -> None:

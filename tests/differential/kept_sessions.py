@@ -83,6 +83,8 @@ CASES = {
         ["set standard_conforming_strings = off", r"prepare old as select 'a\tb'", "reset standard_conforming_strings"],
         ["execute old"],
     ),
+    "strings_in_one_query": ([r"set standard_conforming_strings = off; prepare early as select 'a\nb'"], ["execute early"]),
+    "hidden_setting": ([parse("h", "show data_directory") + SYNC, "set role tenant"], [_WHO, describe("h") + SYNC]),
     "obstacles_are_gone": (
         [
             "begin; create temp table t (a int) on commit drop; select pg_advisory_xact_lock(1); commit",

@@ -28,7 +28,7 @@ class Handover:
     def __init__(self, control_log: ControlLog, nodes: NodeClient, computes: Computes) -> None:
         self._log, self._nodes, self._computes = control_log, nodes, computes
 
-    async def switch_over(self, endpoint_id: str, host: str | None) -> dict[str, str]:
+    async def switch_over(self, endpoint_id: str, host: str | None) -> dict[str, str | bool]:
         """To this host, or the best other one, or else in place. Raises Missing, Refused, NodeError."""
         state = await self._log.read()
         project_id, project = state.project_of_endpoint(endpoint_id)
@@ -39,17 +39,19 @@ class Handover:
             raise Refused(423, f"project {project.name} is being upgraded: try again afterwards")
         check_can_start(project, endpoint_id)
         await self._ask(state, endpoint.compute_host, "GET", "status")  # without a clean stop it would be a failover
+        runs = await self._runs(state, endpoint.compute_host, endpoint_id)
         if targets := await self.targets(state, project, endpoint, host):
             await self.move(state, project_id, endpoint_id, targets, "it leaves on request", lambda _: True)
         elif host not in (None, endpoint.compute_host):
             raise Refused(
                 422, f"compute host {host} cannot take endpoint {endpoint_id}: it is draining, down, full or lacks its major"
             )
-        elif await self._runs(state, endpoint.compute_host, endpoint_id):
+        elif runs:
             await self._computes.suspend(state, endpoint_id, endpoint)
             await self._computes.wake(project_id, endpoint_id, overcommit=True)
         now = self._log.state.project(project_id).endpoint(endpoint_id)
-        return {"endpoint_id": endpoint_id, "from": endpoint.compute_host, "to": now.compute_host}
+        hosts = {"from": endpoint.compute_host, "to": now.compute_host}
+        return {"endpoint_id": endpoint_id, **hosts, "was_running": runs, "keep_sessions": endpoint.keep_sessions}
 
     async def renew(self, host: str) -> list[str]:
         """Restart the endpoints of a host that run another release than its agent, if they keep their sessions; which ones."""

@@ -51,6 +51,7 @@ _OBSTACLES = (
     ("random_seed", "it has set the seed of random()"),
     ("replication", "it has a temporary replication slot, a replication origin or a backup in progress"),
     ("asynchronous_commit", "its last commit was asynchronous, and may be lost"),
+    ("time_literal", "it has prepared a date or time literal under another TimeZone, DateStyle or IntervalStyle"),
 )
 #: Those of postgres_ext/neon/sessions. A tenant must not be able to invent labels.
 _REFUSALS = ("other_version", "other_data", "other_defaults", "unlogged_tables", "idle_timeout")

@@ -183,6 +183,11 @@ put_message(char type, const char *message, size_t length)
 	if (is_idle && (type == 'E' || type == 'N') && !was_terminated && (server_stops || !PostmasterIsAlive()))
 		return 0;
 	is_quiet = false;
+	/* The proxy then names and counts the work that a planned stop has cut off. */
+	if (type == 'E' && phase == SERVES && server_stops && !was_terminated && memmem(message, length, "\0C57P01", 8) != NULL)
+		return 0;
+	if (type == 'Z')
+		neon_note_ready();
 	if (type == '1')
 		neon_note_parse();
 	if (type == '1' && phase == AWAITS_SNAPSHOT)

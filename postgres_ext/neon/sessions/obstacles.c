@@ -270,6 +270,8 @@ neon_find_obstacle(bool leaves)
 		return OBSTACLE_REPLICATION;
 	if (asynchronous_commit != InvalidXLogRecPtr && !neon_is_committed(asynchronous_commit))
 		return OBSTACLE_ASYNCHRONOUS_COMMIT;
+	if (neon_has_stale_literal())
+		return OBSTACLE_TIME_LITERAL;
 	return find_created_obstacle();
 }
 

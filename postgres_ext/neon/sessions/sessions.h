@@ -66,6 +66,8 @@ extern void neon_begin_statements(void);
 extern void neon_note_parse(void);
 extern void neon_note_bind(void);
 extern void neon_note_prepare(const char *name);
+extern void neon_note_ready(void);
+extern bool neon_has_stale_literal(void);
 extern bool neon_statements_fit(void);
 extern bool neon_put_statements(StringInfo out, bool all);
 extern void neon_restore_statement(StringInfo in);

@@ -11,6 +11,8 @@
 #include "access/xact.h"
 #include "catalog/pg_type.h"
 #include "commands/prepare.h"
+#include "miscadmin.h"
+#include "nodes/nodeFuncs.h"
 #include "parser/analyze.h"
 #include "parser/parser.h"
 #include "tcop/tcopprot.h"
@@ -21,6 +23,16 @@
 #define ALL_MAX_BYTES		(SNAPSHOT_MAX_BYTES / 2)
 #define REUSABLE_MAX_BYTES	(64 * 1024) /* a longer unnamed statement is data, and not worth sending back after its use */
 
+/* The settings by which the analysis reads a date or time literal. */
+typedef struct TimeInput
+{
+	pg_tz	   *zone;
+	int			date_order;
+	int			interval_style;
+} TimeInput;
+
+#define TIME_INPUT ((TimeInput) {session_timezone, DateOrder, IntervalStyle})
+
 /* It lives in the memory context of its plan, whose end tells of DEALLOCATE, Close and the next unnamed statement alike. */
 typedef struct Statement
 {
@@ -30,6 +42,7 @@ typedef struct Statement
 	PreparedStatement entry;	/* a copy; zeros for the unnamed one */
 	size_t		size;			/* of its record, at most */
 	bool		conforms;		/* standard_conforming_strings, when it was parsed */
+	TimeInput	time_input;		/* likewise */
 	bool		is_sent;
 } Statement;
 
@@ -41,6 +54,14 @@ static char deallocated[64][NAMEDATALEN];	/* since the last mark */
 static size_t deallocations = 0;
 static dlist_node *saved_plans; /* the head of the server's private list */
 static StringInfoData unnamed_record;	/* during a restore */
+static TimeInput checked_input; /* under which all statements mean the same; zeros if there is none */
+static bool query_conforms;		/* standard_conforming_strings, when the present query was parsed */
+
+static bool
+is_current(const TimeInput *input)
+{
+	return memcmp(input, &TIME_INPUT, sizeof(TimeInput)) == 0;
+}
 
 static CachedPlanSource *
 empty_plan(void)
@@ -87,6 +108,9 @@ track(CachedPlanSource *plan, const PreparedStatement *entry)
 	if (entry != NULL)
 		statement->entry = *entry;
 	statement->conforms = standard_conforming_strings;
+	statement->time_input = TIME_INPUT;
+	if (!is_current(&checked_input))
+		checked_input.zone = NULL;
 	statement->size = 2 * NAMEDATALEN + strlen(plan->query_string) + plan->num_params * sizeof(Oid);
 	for (int i = 0; plan->resultDesc != NULL && i < plan->resultDesc->natts; i++)
 		statement->size += strlen(NameStr(TupleDescAttr(plan->resultDesc, i)->attname)) + 1 + 3 * sizeof(Oid);
@@ -139,8 +163,59 @@ void
 neon_note_prepare(const char *name)
 {
 	const PreparedStatement *entry = FetchPreparedStatement(name, true);
+	const CachedPlanSource *plan = entry->plansource;
+	Statement  *statement = track(entry->plansource, entry);
 
-	(void) track(entry->plansource, entry);
+	/* The server has parsed the whole query before a SET in it ran. */
+	if (plan->raw_parse_tree->stmt_location > 0 && debug_query_string != NULL && strcmp(plan->query_string, debug_query_string) == 0)
+		statement->conforms = query_conforms;
+}
+
+void
+neon_note_ready(void)
+{
+	query_conforms = standard_conforming_strings;
+}
+
+static bool
+has_time_literal(Node *node, void *input)
+{
+	static const Oid types[] = {
+		DATEOID, TIMETZOID, TIMESTAMPOID, TIMESTAMPTZOID, INTERVALOID, DATERANGEOID, TSRANGEOID, TSTZRANGEOID,
+		DATEARRAYOID, TIMETZARRAYOID, TIMESTAMPARRAYOID, TIMESTAMPTZARRAYOID, INTERVALARRAYOID,
+		DATEMULTIRANGEOID, TSMULTIRANGEOID, TSTZMULTIRANGEOID
+	};
+	const Const *literal = (const Const *) node;
+
+	if (node == NULL)
+		return false;
+	if (IsA(node, Query))
+		return query_tree_walker((Query *) node, has_time_literal, input, 0);
+	/* Those of views and defaults have no location. */
+	for (size_t i = 0; IsA(node, Const) && literal->location >= 0 && !literal->constisnull && i < lengthof(types); i++)
+		if (literal->consttype == types[i])
+			return literal->consttype != INTERVALOID || ((TimeInput *) input)->interval_style != IntervalStyle;
+	return expression_tree_walker(node, has_time_literal, input);
+}
+
+/* Whether the next backend could read a statement's literal as another value. */
+bool
+neon_has_stale_literal(void)
+{
+	dlist_iter	each;
+
+	if (is_current(&checked_input))
+		return false;
+	dlist_foreach(each, &statements)
+	{
+		Statement  *statement = dlist_container(Statement, node, each.cur);
+
+		if (!is_current(&statement->time_input) && statement->plan->is_valid &&
+			has_time_literal((Node *) statement->plan->query_list, &statement->time_input))
+			return true;
+	}
+	checked_input = TIME_INPUT;
+	return false;
 }
 
 bool
@@ -250,6 +325,22 @@ read_columns(StringInfo in)
 	return columns;
 }
 
+/* The server never analyzes such a statement again, so it would not check the columns that the client claims. */
+static TupleDesc
+utility_columns(Node *statement, TupleDesc claimed)
+{
+	TupleDesc	columns;
+
+	/* Describing a SHOW needs the right to read its setting, which only its execution must need. */
+	if (IsA(statement, VariableShowStmt) && pg_strcasecmp(((VariableShowStmt *) statement)->name, "all") != 0 &&
+		claimed != NULL && claimed->natts == 1 && TupleDescAttr(claimed, 0)->atttypid == TEXTOID)
+		return claimed;
+	columns = claimed != NULL && UtilityReturnsTuples(statement) ? UtilityTupleDescriptor(statement) : NULL;
+	if (claimed != NULL && columns == NULL)
+		elog(ERROR, "it has a prepared FETCH or EXECUTE whose cursor or statement is gone");
+	return columns;
+}
+
 /* Turn an empty plan into that of the record, from the field "conforms" on; that field. */
 static bool
 fill(CachedPlanSource *plan, StringInfo in, bool from_sql)
@@ -271,10 +362,10 @@ fill(CachedPlanSource *plan, StringInfo in, bool from_sql)
 		plan->resultDesc = read_columns(in);
 		plan->is_valid = false;
 	}
-	else if (tree != NULL)		/* the server never analyzes it again, so it would not check the client's columns */
+	else if (tree != NULL)
 	{
 		plan->query_list = pg_analyze_and_rewrite_fixedparams(copyObjectImpl(tree), text, plan->param_types, plan->num_params, NULL);
-		plan->resultDesc = UtilityReturnsTuples(tree->stmt) ? UtilityTupleDescriptor(tree->stmt) : NULL;
+		plan->resultDesc = utility_columns(tree->stmt, read_columns(in));
 	}
 	MemoryContextSwitchTo(outer);
 	return conforms;

@@ -140,6 +140,8 @@ neon_restore_settings(StringInfo in)
 		if (!set(name, value, DEBUG1) && value != NULL)
 			refused = lappend(lappend(refused, (void *) name), (void *) value);
 	}
+	if (GetUserNameFromId(session_user, true) == NULL || (OidIsValid(role) && GetUserNameFromId(role, true) == NULL))
+		elog(ERROR, "its role was dropped");
 	if (session_user != GetSessionUserId())
 		(void) set("session_authorization", GetUserNameFromId(session_user, false), ERROR);
 	if (role != GetCurrentRoleId())

@@ -25,6 +25,7 @@ OBSTACLES = {
     "library": ("create extension if not exists dblink; select dblink_get_connections()", "dblink"),
     "random_seed": ("select setseed(0.5)", "random()"),
     "replication": ("select pg_create_physical_replication_slot('mine', false, true)", "replication slot"),
+    "time_literal": ("prepare noon as select timestamptz '2020-01-01 12:00'; set timezone = 'Asia/Tokyo'", "TimeZone"),
     "too_large": (f"prepare large as select '{'x' * (5 << 20)}'", "too large"),
 }
 

@@ -47,10 +47,9 @@ def test_64_busy_clients_lose_and_double_nothing(project, event):
 
 
 def test_a_transaction_that_stays_open_fails_alone(project):
-    with project.connect() as idle, project.connect() as stubborn:
+    with project.connect() as idle, project.ending("in_flight", "in progress") as stubborn:
         stubborn.value("begin; create table unfinished ()")
         project.switch_over()
-        assert stubborn.answer()[0] == ("E", "57P01")
         assert idle.value("select to_regclass('unfinished')") is None
 
 
@@ -59,7 +58,7 @@ def test_the_command_names_its_target_or_the_mistake(project):
     cluster = Cluster(Client(whole.base / "tokens/signing.pem", {}), parse_endpoint(whole.control.url, what="test"))
     with project.connect() as session:
         backend = session.value("select pg_backend_pid()")
-        assert f"stays on {first}" in switch_over(cluster, project.endpoint_id, first).message
+        assert f"stays on {first}. It has a new compute" in switch_over(cluster, project.endpoint_id, first).message
         assert session.value("select pg_backend_pid()") != backend
         assert f"from {first} to" in switch_over(cluster, project.endpoint_id, None).message
     for endpoint_id, host, text in (("ep-none", None, "ep-none"), (project.endpoint_id, "host9", "choose one of host1")):

@@ -9,6 +9,7 @@ from tests import seeds
 from tests.differential.kept_sessions import CASES, PLANNED_CASES, at_random, compare
 from tests.integration.sessions import checks
 from tests.support.kept_sessions import Keeping
+from tests.support.wire import SYNC, parse
 from tests.waiting import wait_until
 
 
@@ -53,7 +54,7 @@ def test_that(project, check):
         ("alter role app password 'other'", "login", "password authentication failed"),
         ("alter role app nologin", "login", "not permitted to log in"),
         ("revoke narrow from app", "state", "permission denied to set role"),
-        ("drop role narrow; create role narrow role app", "state", "invalid role"),
+        ("drop role narrow; create role narrow role app", "state", "role was dropped"),
         ("alter role app set app.tenant = 'b'", "other_defaults", "ALTER ROLE"),
     ],
 )
@@ -62,6 +63,13 @@ def test_a_resume_has_the_rights_of_its_moment(project, change, reason, text):
     with project.ending(reason, text, project.login("app", "secret")) as session:
         session.value("set role narrow")
         project.sql(change)
+        project.suspend()
+
+
+def test_a_prepared_fetch_without_its_cursor_ends_its_session(project):
+    with project.ending("state", "prepared FETCH") as session:
+        for step in ("begin; declare c cursor for select 1", parse("f", "fetch c") + SYNC, "commit"):
+            session.ask(step)
         project.suspend()
 
 
