@@ -132,7 +132,8 @@ class Pageserver(Node):
 
     def _info(self, attachment: Attachment, timeline: str) -> dict[str, Any]:
         lsn = _LSN if self.world.clock.now >= attachment.caught_up_s else _BEHIND_LSN
-        return {"timeline_id": timeline, "last_record_lsn": lsn, "ancestor_lsn": None}
+        start = dict.fromkeys(("initdb_lsn", "min_readable_lsn"), "0/0")
+        return {"timeline_id": timeline, "last_record_lsn": lsn, "ancestor_lsn": None, **start}
 
     def _create(self, attachment: Attachment, stored: Stored, body: Any) -> dict[str, Any]:
         timeline, ancestor = body["new_timeline_id"], body.get("ancestor_timeline_id", "")

@@ -107,7 +107,8 @@ class Safekeeper(Node):
                 return None
             case "GET", []:
                 acceptor, lsn = {"term": copy.term, "epoch": 1}, _lsn(copy.commits)
-                return {"mconf": copy.mconf, "acceptor_state": acceptor, "flush_lsn": lsn, "commit_lsn": lsn}
+                positions = {"flush_lsn": lsn, "commit_lsn": lsn, "timeline_start_lsn": _lsn(0)}
+                return {"mconf": copy.mconf, "acceptor_state": acceptor, **positions}
         raise Refusal(404, "not found")
 
     def _follow(self, name: Name, copy: Copy, mconf: Any) -> None:

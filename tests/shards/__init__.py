@@ -163,7 +163,7 @@ SHARDS = {
         " admin/findings.py protocols/judgement.py protocols/node_status.py ground/disk_watch.py ground/disk_gate.py"
         " control_plane/proxy_api.py protocols/links.py pageserver/walreceiver/ tests/partitions/",
         [
-            *_split("endpoints", (6, 32), "compute_agent endpoint_restart pooler"),
+            *_split("endpoints", (6, 32), "compute_agent pooler"),
             *_split("sessions", (4, 12), "state protocol"),
             _folder("proxy", 2),
             _slow_units("proxy", 1, "proxy"),

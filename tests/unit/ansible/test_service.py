@@ -55,6 +55,12 @@ def test_only_a_service_that_does_not_run_forgets(service: ModuleType, tmp_path:
         assert ran.pop() == ("systemctl", step, "x.service") and remembered.exists() is left
 
 
+def test_a_proxy_is_replaced_only_if_its_process_can_start_that_successor(service: ModuleType) -> None:
+    unit = f"{UNIT}\nEnvironment={service.RELOADS}=a\n"
+    for running, step in ((f"{service.RELOADS}=a", "replace"), (f"{service.RELOADS}=b", "restart"), (None, "restart")):
+        assert service.plan(service.Seen(unit, True, "active", "old", reloads_with=running), unit, "new") == [step]
+
+
 def test_a_process_of_before_the_digest_is_restarted(service: ModuleType) -> None:
     unit, digest = service.complete(UNIT, {}, [])
     assert service.plan(service.Seen(unit, True, "active", None), unit, digest) == ["restart"]

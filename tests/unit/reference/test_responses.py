@@ -11,6 +11,7 @@ import yaml
 
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.users import Identity, note_sign_in
+from neon_services.protocols import row_history
 from neon_services.protocols.collations import CollationReport, Mismatch
 from neon_services.protocols.follow import Comparison, Facts, Report
 from neon_services.protocols.usage import Sample, Samples
@@ -180,6 +181,23 @@ async def use_masking(call, project):
     await call(f"PUT {project}/branches/{made['branch']['id']}/approved_masking_rules", {"masking_rules": [keep]})
     for rest in ("anonymized_status", "masking_rules", "approved_masking_rules"):
         await call(f"GET {project}/branches/{made['branch']['id']}/{rest}")
+    await call(f"POST {project}/branches/{made['branch']['id']}/anonymize")
+    await call(f"PUT {project}/branches/{made['branch']['id']}/refresh_schedule", {"interval_seconds": 86400})
+
+
+async def use_history(call, project):
+    history = f"{project}/branches/{(await call(f'POST {project}/branches'))['branch']['id']}/history"
+    job = await call(f"POST {history}/transactions", {"tables": ["t"]})
+    for kind in ("transaction", "undo"):
+        await call(f"POST {history}/{kind}", {"transaction_id": job["result"]["transactions"][0]["id"]})
+    await call(f"POST {history}/diff")
+    await call(f"GET {history}/jobs/{job['id']}")
+
+
+def finished_job(path, body):
+    commit = row_history.Moment(**body["config"]["spec"]["history"]["after"]) if body else row_history.Moment("0", 0)
+    listed = row_history.Transaction(row_history.transaction_id(7, commit), 7, datetime.now(UTC), 0, [], False, False)
+    return msgspec.to_builtins(row_history.Status(path[-2], "finished", result=row_history.Report([listed], columns="")))
 
 
 async def use_following(call):
@@ -244,6 +262,7 @@ async def use_everything(call, monkeypatch):
     await use_branches(call, project, main_id)
     await use_snapshots(call, project, f"{project}/branches/{main_id}")
     await use_masking(call, project)
+    await use_history(call, project)
     await use_upgrade(call, project)
     await use_following(call)
     assert all(node["reachable"] for node in (await call("GET /cluster"))["nodes"]), "although the models report no usage"
@@ -275,11 +294,13 @@ def complete_the_models(monkeypatch):
     answers["metrics"] = msgspec.to_builtins(Samples(10, [Sample(1, 0.5, 1 << 20, 2, None, 0)]))
     answers["follow"] = msgspec.to_builtins(Report("ended", facts=Facts(15, "a", [], {}), comparison=Comparison()))
     databases = [{"oid": 16384, "name": "neondb", "owner": "neondb_owner"}]
-    monkeypatch.setattr(
-        ComputeHost, "handle", lambda host, method, path, body: answers.get(path[-1]) or modelled(host, method, path, body)
-    )
-    answering = ComputeHost.handle
-    monkeypatch.setattr(ComputeHost, "handle", lambda host, *call: None if call[1][-1] == "copy" else answering(host, *call))
+
+    def handle(host, method, path, body):
+        if path[-1] == "history":
+            return finished_job(path, body)
+        return None if path[-1] == "copy" else answers.get(path[-1]) or modelled(host, method, path, body)
+
+    monkeypatch.setattr(ComputeHost, "handle", handle)
     monkeypatch.setattr(Roles, "stored", lambda roles: stored(roles) | {"databases": databases})
 
 

@@ -28,7 +28,7 @@ KEEP = dict.fromkeys(("database_name", "schema_name", "table_name", "column_name
 POLICY = {
     r"POST /projects(/follow)?$|\S+ /cluster|PATCH .*/follow$|.*/(cutover|verify|upgrade)$|(PATCH|DELETE) .*/members/": "admin",
     r"(PATCH|DELETE) /projects/{project}$|POST /projects/{project}/recover|.*/(grants|set_as_\w+)$|PUT .*/approved_": "owner",
-    r"GET .*/(reveal_password|connection_uri|logs|values|schema|compare_schema|collations)$": "developer",
+    r"GET .*/(reveal_password|connection_uri|logs|values|schema|compare_schema|collations|history/.*)$": "developer",
     r"GET /projects/{project}": "viewer",
     r"\S+ /projects/{project}": "developer",
     r"\S+ /(api_keys|session|organizations)|GET /(projects|auth|regions|users|audit|consumption_history)": "member",

@@ -181,9 +181,9 @@ async def test_uploads_go_on_while_nothing_can_be_deleted(world: World, store: S
 RELEASED_UPLOAD = """
 import asyncio, sys
 from pathlib import Path
+from neon_services.ground.ids import TenantId, TenantTimelineId, TimelineId
 from neon_services.ground.remote_storage import LocalFsStorage
 from neon_services.safekeeper.timelines import Timelines
-from tests.unit.safekeeper.test_timelines import TTID  # where the releases have it
 
 if Path("neon_services/safekeeper/partial_backup.py").exists():
     from neon_services.safekeeper import partial_backup
@@ -195,7 +195,7 @@ async def upload(base):
     timelines = Timelines(base / "data", 1, sync=False)
     timelines.storage = LocalFsStorage(base / "bucket")
     timelines.load()
-    await partial_backup.back_up_partial(timelines.get(TTID))
+    await partial_backup.back_up_partial(timelines.get(TenantTimelineId(TenantId(b"t" * 16), TimelineId(b"l" * 16))))
 
 asyncio.run(upload(Path(sys.argv[1])))
 """
