@@ -107,6 +107,23 @@ def test_ddl_is_named_and_the_rows_of_dropped_and_truncated_tables_return(shop):
     assert shop.sql("select (select count(*) from orders), count(*) from customers") == [(100, 20001)]
 
 
+def test_values_in_newer_columns_and_exchanged_unique_values_are_conflicts(shop):
+    shop.sql("create table seats (id int primary key, place int unique); insert into seats values (1, 1), (2, 2)")
+    mistake = commit(
+        shop, "update seats set place = -place; update seats set place = 3 + place; insert into seats values (3, 3)"
+    )
+    early = undo(shop, mistake, skip_conflicts=True)
+    assert ["DEFERRABLE" in one["reason"] for one in early["conflicts"]] == [True, True]
+    shop.sql("alter table seats drop constraint seats_place_key, add unique (place) deferrable, add note text")
+    shop.sql("update seats set note = 'later'")
+    with pytest.raises(psycopg.Error, match="have changed since"):
+        shop.sql(early["sql"])
+    late = undo(shop, mistake, skip_conflicts=True)
+    assert [one["reason"] for one in late["conflicts"]] == ["it has a value in a column that was added since"]
+    shop.sql(late["sql"])
+    assert shop.sql("table seats order by id") == [(n, n, "later") for n in (1, 2, 3)]
+
+
 def test_two_branches_that_have_both_gone_on(shop):
     with shop.connect() as open_at_the_fork:
         open_at_the_fork.execute("begin; update customers set credit = 0 where id = 9000")

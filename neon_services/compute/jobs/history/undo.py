@@ -25,6 +25,10 @@ SELECT DISTINCT conrelid::bigint, conrelid::regclass::text, {_NAMES.format("conk
   confrelid::bigint, confrelid::regclass::text, {_NAMES.format("confkey", "confrelid")}
 FROM pg_constraint WHERE contype = 'f' AND %s IN (conrelid, confrelid)
 """
+_UNIQUE = f"""
+SELECT indexrelid::regclass::text, {_NAMES.format("indkey[:indnkeyatts - 1]", "indrelid")} FROM pg_index
+WHERE indrelid = %s AND indisunique AND indimmediate AND indexprs IS NULL AND indpred IS NULL
+"""
 
 Place = tuple[int, int]  #: of a target, and of a row in it
 
@@ -74,6 +78,8 @@ class _Conflicts:
         there = [(at, target) for at, target in enumerate(self._targets) if not target.is_dropped]
         for at, target in there:
             await self._locate(at, target)
+            await self._find_newer_values(at, target)
+            await self._find_exchanges(at, target)
         for at, target in there:
             for child, child_label, own, parent, parent_label, theirs in await (
                 await self._present.admin.execute(_FOREIGN_KEYS, [target.table.oid])
@@ -108,6 +114,24 @@ class _Conflicts:
             query = f"SELECT u.n, t.ctid FROM {deleted} JOIN ONLY {target.table.label} t ON {target.has_key('before')}"
             for number, tid in await self._ask(target, query):
                 self._needs.append(((at, int(number or 0)), own.get(tid or ""), "another row has its key now"))
+
+    async def _find_newer_values(self, at: int, target: Target) -> None:
+        inserted = {tid: n for (own, n), tid in self._tids.items() if own == at and target.rows[n].before is None}
+        query = (
+            f"SELECT ctid FROM ONLY {target.table.label} t WHERE ctid = ANY ($1::tid[]) AND NOT ({target.has_nothing_newer})"
+        )
+        for (tid,) in await self._present.read(query, array([*inserted])):
+            self.reasons[at, inserted[tid or ""]] = "it has a value in a column that was added since"
+
+    async def _find_exchanges(self, at: int, target: Target) -> None:
+        """Postgres checks uniqueness row by row, so one UPDATE cannot pass values from one row to another."""
+        updates = {n: (row.before, row.after) for n, row in enumerate(target.rows) if row.before and row.after}
+        for index, columns in await (await self._present.admin.execute(_UNIQUE, [target.table.oid])).fetchall():
+            names = [name for name, one in target.columns.items() if one.name in columns]
+            holders = {tuple(after[name] for name in names): n for n, (_, after) in updates.items()}
+            for n, (before, _) in updates.items() if len(names) == len(columns) else ():
+                if None not in (values := tuple(before[name] for name in names)) and holders.get(values, n) != n:
+                    self.reasons.setdefault((at, n), f"another of these rows has its old value: make {index} DEFERRABLE first")
 
     def _changing(self, at: int, columns: list[str]) -> dict[int, tuple[str | None, ...] | None]:
         """The rows whose undo changes these columns, with the values that they get."""
@@ -175,7 +199,7 @@ async def add_undo(report: Report, differences: list[Difference], present: Past,
         if not target.key and difference.result.deleted and not target.is_dropped:
             notes.append(f"{target.table.label} has no key, so a second run would insert its rows again")
         if len(target.table.columns) > len(target.columns):
-            notes.append(f"{target.table.label} has newer columns, which are neither checked nor restored")
+            notes.append(f"{target.table.label} has newer columns, in which a row that returns gets the default")
         targets.append(target)
     conflicts = _Conflicts(present, targets)
     await conflicts.find()

@@ -86,6 +86,16 @@ class Target:
     def is_unchanged(self) -> str:
         return f"{self.text()} = {self.text('after')}"
 
+    @property
+    def has_nothing_newer(self) -> str:
+        """Deleting a row would also lose its values in columns that were added since."""
+        newer = [
+            f"t.{quoted(one.name)}" for one in self.table.columns if one not in self.columns.values() and not one.is_generated
+        ]
+        own = f"attrelid = {literal(self.table.label)}::regclass AND attnum > 0 AND NOT attisdropped"
+        same_columns = f"(SELECT count(*) FROM pg_attribute WHERE {own}) = {len(self.table.columns)}"
+        return same_columns + f" AND num_nonnulls({', '.join(newer)}) = 0" * bool(newer)
+
     def steps(self, rows: str) -> Iterator[tuple[int, str]]:
         """How many rows each must change, and its SQL up to a last condition. This order frees unique values first."""
         label, stored = self.table.label, {name: quoted(one.name) for name, one in self.columns.items() if not one.is_generated}
@@ -95,8 +105,8 @@ class Target:
         if self.key:
             delete = f"DELETE FROM ONLY {label} t USING (SELECT * FROM {rows} WHERE before IS NULL OFFSET 0) u{matches}"
         else:
-            delete = f"DELETE FROM ONLY {label} WHERE ctid = ANY (ARRAY(SELECT tid FROM ({self.located(rows)}) located))"
-        yield sum(row.before is None for row in self.rows), delete
+            delete = f"DELETE FROM ONLY {label} t WHERE ctid = ANY (ARRAY(SELECT tid FROM ({self.located(rows)}) located))"
+        yield sum(row.before is None for row in self.rows), f"{delete}\n    AND {self.has_nothing_newer}"
         sets = ", ".join(f"{stored[name]} = {self.value('before', name)}" for name in changed)
         source = f"(SELECT * FROM {rows} WHERE before IS NOT NULL AND after IS NOT NULL OFFSET 0) u"
         yield len(updates) * bool(changed), f"UPDATE ONLY {label} t SET {sets}\n    FROM {source}{matches}"
