@@ -186,6 +186,8 @@ def test_completion_offers_the_names_that_fit(editor, project):
 
 def test_typing_starts_no_endpoint(editor, project):
     project.api("POST", f"{project.endpoint}/suspend")
+    editor.open(f"{project.path}/sql")  # the sidebar has read the names already
+    editor.page.get_by_label("SQL").clear()
     editor.page.get_by_label("SQL").press_sequentially("sel")
     expect(editor.page.locator(".suggestions")).to_contain_text("The endpoint is suspended")
     assert project.api("GET", project.endpoint)["endpoint"]["current_state"] == "idle"

@@ -30,6 +30,7 @@
 #include "utils/acl.h"
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
+#include "utils/fmgrtab.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/regproc.h"
@@ -157,13 +158,15 @@ is_harmless(Oid function)
 	return false;
 }
 
+static PGFunction previous_set_config;	/* kept sessions have replaced the server's */
+
 /* Scripts call set_config() to get a safe search path. */
 static Datum
 set_search_path_only(PG_FUNCTION_ARGS)
 {
 	if (in_script() && !PG_ARGISNULL(0) && strcmp(TextDatumGetCString(PG_GETARG_DATUM(0)), "search_path") != 0)
 		refuse_function(F_SET_CONFIG, "This function may change nothing but the search path there.");
-	return set_config_by_name(fcinfo);
+	return previous_set_config(fcinfo);
 }
 
 /* PostGIS edits definitions as text and executes them; names in them can make them say anything. */
@@ -233,7 +236,8 @@ neon_guard_scripts(void)
 		return;
 	hooked = true;
 	neon_replace_function(pg_get_functiondef, get_superusers_definition, "pg_get_functiondef");
-	neon_replace_function(set_config_by_name, set_search_path_only, "set_config");
+	previous_set_config = fmgr_builtins[fmgr_builtin_oid_index[F_SET_CONFIG]].func;
+	neon_replace_function(previous_set_config, set_search_path_only, "set_config");
 	previous_object_access = object_access_hook;
 	object_access_hook = check_object_access;
 	previous_needs_fmgr = needs_fmgr_hook;
