@@ -184,12 +184,12 @@ def test_completion_offers_the_names_that_fit(editor, project):
     expect(text).to_have_value("table fresh li\n")
 
 
-def test_typing_starts_no_endpoint(editor, project):
+def test_typing_starts_no_endpoint(tab, project):
     project.api("POST", f"{project.endpoint}/suspend")
-    editor.open(f"{project.path}/sql")  # the sidebar has read the names already
-    editor.page.get_by_label("SQL").clear()
-    editor.page.get_by_label("SQL").press_sequentially("sel")
-    expect(editor.page.locator(".suggestions")).to_contain_text("The endpoint is suspended")
+    tab.open(f"{project.path}/sql")
+    tab.page.get_by_label("SQL").clear()
+    tab.page.get_by_label("SQL").press_sequentially("sel")
+    expect(tab.page.locator(".suggestions")).to_contain_text("The endpoint is suspended")
     assert project.api("GET", project.endpoint)["endpoint"]["current_state"] == "idle"
 
 

@@ -129,7 +129,7 @@ def test_init_writes_a_production_inventory(shell, tmp_path, options, answers):
     debug = (
         f"ansible db-1.example.org -i {tmp_path}/inventory --vault-password-file $PASSWORD -m debug -a 'msg={{{{ {asked} }}}}'"
     )
-    endpoint, key = {"standby": True, "suspend_after_s": -1}, KEYS["AWS_SECRET_ACCESS_KEY"]
+    endpoint, key = {"keep_sessions": True, "standby": True, "suspend_after_s": -1}, KEYS["AWS_SECRET_ACCESS_KEY"]
     assert json.loads(shell(debug, ROOT).partition("=>")[2])["msg"] == [[], 3, endpoint, "192.0.2.10", "s3://copies/neon", key]
 
 
