@@ -12,14 +12,11 @@ Q20's correlated subquery is not batched, so it suffers most from a network.
 """
 
 import argparse
-import contextlib
-import os
 import re
 import statistics
 import subprocess
 import time
 from functools import partial
-from pathlib import Path
 from unittest.mock import patch
 
 import psycopg
@@ -30,6 +27,7 @@ from tests.benchmarks import pgbench, tpch
 from tests.benchmarks.pageserver_work import checkpoint, drop_from_page_cache
 from tests.benchmarks.relay import delayed
 from tests.support.cluster import temporary_cluster
+from tests.support.memory_cgroup import MEMORY_CONTROLLER, limited
 from tests.support.stock_server import with_standby
 
 _CLIENTS, _ROUND_TRIP_S = 8, 0.0005
@@ -74,22 +72,11 @@ def load(major, servers, options):
             sysbench(options.size, server, "--threads=2", "prepare")
 
 
-@contextlib.contextmanager
 def bounded(stock, megabytes):
-    """Restarts the server in a memory cgroup below this process's own, which needs cgroup v1."""
-    own = Path("/sys/fs/cgroup/memory", re.search(r":memory:/(.*)", Path("/proc/self/cgroup").read_text())[1])
-    (group := own / f"neon-bench-{os.getpid()}").mkdir()
-    try:
-        (group / "memory.limit_in_bytes").write_text(f"{megabytes}M")
-        stock.stop()
-        drop_from_page_cache(stock.pgdata)
-        stock.start()
-        for pid in (stock.postmaster_pid, *descendants(stock.postmaster_pid)):
-            (group / "cgroup.procs").write_text(str(pid))
-        yield
-    finally:
-        stock.stop()
-        group.rmdir()
+    stock.stop()
+    drop_from_page_cache(stock.pgdata)
+    stock.start()
+    return limited([stock.postmaster_pid, *descendants(stock.postmaster_pid)], megabytes)
 
 
 def compare(title, compute, stock, chosen, pairs, is_cached=False):
@@ -152,7 +139,7 @@ def main():
         against("all cached", compute, is_cached=True)
         against("small cache", small_compute(cluster, "near", options.size))
         against("small cache and 0.5 ms", small_compute(cluster, "far", options.size, _ROUND_TRIP_S))
-        if not Path("/sys/fs/cgroup/memory").is_dir():
+        if not MEMORY_CONTROLLER.is_dir():
             print("no run against bounded stock: this kernel has no memory controller of cgroup v1")
             return
         with bounded(stock, round(128 * options.size) + 64):

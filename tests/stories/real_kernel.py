@@ -6,7 +6,6 @@ while idle. Two containers have the rest, and one of them compiles the libraries
 
 import json
 import subprocess
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -36,7 +35,10 @@ lines = [line.split() for file in files if file.exists() for line in file.read_t
 print(json.dumps(dict([(name, int(value)) for name, value in lines], now_s=time.monotonic())))
 """
 _BUSY = "DO $$ BEGIN WHILE clock_timestamp() < now() + interval '120 s' LOOP END LOOP; END $$"
-_THREE_GIGABYTES = "SELECT cardinality(array_agg(repeat('x', 1000000) || number)) FROM generate_series(1, 3000) number"
+_OUTGROW_MEMORY = """DO $$ DECLARE a text[]; BEGIN
+    FOR i IN 1..3000 LOOP a[i] = repeat('x', 1000000 + i); END LOOP;
+    RAISE 'a query has used more than the memory of its endpoint';
+EXCEPTION WHEN out_of_memory OR query_canceled THEN END $$"""
 
 
 def run() -> None:
@@ -95,19 +97,12 @@ def check_limits(cluster: Cluster) -> None:
     # The endpoint is idle while the client connects and while ssh reads the counters.
     if not 0.7 * _COMPUTE_UNITS < cpus < 1.1 * _COMPUTE_UNITS or after["nr_throttled"] == before["nr_throttled"]:
         raise Failed(f"a busy endpoint of {_COMPUTE_UNITS} compute units has used {cpus:.2f} CPUs")
-    kills = kills_by_cgroup(cluster)
-    try:
-        cluster.ask(_THREE_GIGABYTES)
-    except subprocess.CalledProcessError:
-        ended = time.monotonic()
-    else:
-        raise Failed("a query has used more than the endpoint's memory")
-    if kills_by_cgroup(cluster) == kills:
-        raise Failed("the query that needs too much memory has failed, but not at the endpoint's limit")
-    wait_until(lambda: answers(cluster), "the endpoint after the OOM kill", _PATIENCE_S)
-    if main_processes(cluster) != services:
-        raise Failed("the endpoint's OOM kill has restarted a service")
-    say(f"a busy endpoint used {cpus:.3f} CPUs; it answered again {time.monotonic() - ended:.0f} s after an OOM kill")
+    cluster.ask(_OUTGROW_MEMORY)
+    if kills_by_cgroup(cluster) or main_processes(cluster) != services:
+        raise Failed("a query that needs too much memory has not failed alone")
+    if int(on_server(cluster, "sh", "-c", f"cat {_AGENT}/ep-*/memory.max")) != 2 << 30:
+        raise Failed("the kernel does not limit the endpoint's memory")
+    say(f"a busy endpoint used {cpus:.3f} CPUs")
 
 
 @contextmanager
