@@ -9,6 +9,7 @@ ROWS = [(1, 'Zoë "Z",\nx', "1234.5", "2026-02-13"), (2, None, "0.25", "2026-03-
 QUOTED = '"Zoë ""Z"",\nx"'
 FILES = {
     "plain": f"full_name,price,day\n{QUOTED},1234.5,2026-02-13\n,0.25,2026-03-01".encode(),
+    "typed": f"price, full_name, day\n1234.5, {QUOTED}, 2026-02-13\n0.25, , 2026-03-01".encode(),
     "US": f'\ufeffFull Name,Price,Day,ID,\r\n{QUOTED},"1,234.5",2/13/2026,,\r\n,.25,3/1/2026,,\r\n,,,,\r\n'.encode(),
     "German": f"sep=;\rPreise;;\r\rday;full_name;price\r13.02.2026;{QUOTED};1.234,5\r01.03.2026;;0,25\r".encode("cp1252"),
     "Unicode text": f"full_name\tprice\tday\r\n{QUOTED}\t1\u202f234,5\t13/02/2026\r\n\t0,25\t01/03/2026\r\n".encode("utf-16"),
@@ -21,6 +22,9 @@ REFUSED = {
     'full_name\n"open\nb': "Line 2: a quoted value does not end",
     "id,full_name\n1,a,b": "Line 2: b is under no header",
     "id,colour\n1,red": "no column colour",
+    "day\n46066.125": "Line 2: 46066.125 is a number",
+    "full_name,price\na,1\nb,2\nTotal,3": "Line 4 is the total",
+    "full_name\na\0": "Line 2 has a NUL",
     "1,2": "No line names a column",
     "day\n01/02/2026": "can be 2026-02-01 or 2026-01-02",
 }

@@ -8,6 +8,8 @@ const HEADER_WITHIN = 20;
 const IS_TEXT = /^(text|citext|character( varying)?(\(\d+\))?)$/;
 const IS_NUMBER = /^(smallint|integer|bigint|real|double precision|money|numeric(\(.*\))?)$/;
 const IS_DATE = /^(date$|timestamp.*zone$)/;
+const SERIAL_DATE = /^\d{5}([.,]\d+)?$/;
+const TOTAL = /^\s*((grand )?totals?|sum(me)?|gesamt)\W*$/i;
 const LOCAL_DATE = /^(\d\d?)[./-] ?(\d\d?)[./-] ?(\d{4}|\d\d)(?!\d)(.*)$/;
 
 /** @param {string} group @param {string} mark @returns {(text: string) => string | undefined} */
@@ -44,8 +46,8 @@ export function decode(bytes) {
   }
 }
 
-/** Those that are not empty. @param {string} text @param {string} separator @param {number} most @returns {Line[]} */
-function lines(text, separator, most = Infinity) {
+/** Those that are not empty. @param {string} text @param {string} separator @returns {Line[]} */
+function lines(text, separator, most = Infinity, isPadded = false) {
   const cell = new RegExp(`(?: *"([^"]*(?:""[^"]*)*)" *|([^${separator}\\r\\n]*))([${separator}]|\\r*\\n|\\r|$)`, "y");
   const found = [];
   for (let next = 1; cell.lastIndex < text.length && found.length < most; next++) {
@@ -55,7 +57,7 @@ function lines(text, separator, most = Infinity) {
       const [, quoted, plain, after] = cell.exec(text) ?? [];
       if (most === Infinity && plain?.startsWith('"'))
         throw new Error(`Line ${next}: a quoted value does not end. Close it, and double the quotes inside it.`);
-      row.cells.push(quoted?.replaceAll('""', '"') ?? (plain || null));
+      row.cells.push(quoted?.replaceAll('""', '"') ?? ((isPadded ? plain.trim() : plain) || null));
       next += quoted?.match(/\n/g)?.length ?? 0;
       end = after;
     }
@@ -77,7 +79,8 @@ function columnOf(columns, title) {
 function findHeader(text, columns) {
   const candidates = SEPARATORS.flatMap((separator) =>
     lines(text, separator, HEADER_WITHIN).map(({ cells }, at) => {
-      return { separator, at, named: cells.filter((title) => columnOf(columns, title)).length };
+      const isPadded = cells.length > 1 && cells.slice(1).every((title) => title?.startsWith(" "));
+      return { separator, at, isPadded, named: cells.filter((title) => columnOf(columns, title)).length };
     }),
   );
   const [best] = candidates.sort((a, b) => b.named - a.named || a.at - b.at);
@@ -107,10 +110,23 @@ function normalize(rows, places, formats, chosen, noun) {
   }
 }
 
+/** Postgres would accept both. @param {Line[]} rows @param {number[]} numbers @param {number[]} dates their places */
+function refuseSerialsAndTotal(rows, numbers, dates) {
+  for (const { line, cells } of rows) {
+    const serial = dates.map((at) => cells[at] ?? "").find((text) => SERIAL_DATE.test(text));
+    if (serial) throw new Error(`Line ${line}: ${serial} is a number. Format its column as a date, and save the file again.`);
+  }
+  const [above, last] = [rows.slice(0, -1), rows[rows.length - 1]];
+  const sum = (/** @type {number} */ at) => above.reduce((total, { cells }) => total + Number(cells[at]), 0);
+  const hasSum = numbers.some((at) => sum(at) && Math.abs(sum(at) - Number(last.cells[at])) < 0.01);
+  if (hasSum && last.cells.some((cell) => TOTAL.test(cell ?? "")))
+    throw new Error(`Line ${last.line} is the total of the lines above. Remove it, or move it up if it is a row.`);
+}
+
 /** @param {string} text @param {Column[]} all @param {{numbers: string, dates: string}} formats empty: detect it */
 export function readTable(text, all, { numbers, dates }) {
-  const { separator, at: skipped } = findHeader(text, all);
-  const [header, ...rows] = lines(text, separator).slice(skipped);
+  const { separator, at: skipped, isPadded } = findHeader(text, all);
+  const [header, ...rows] = lines(text, separator, Infinity, isPadded).slice(skipped);
   const places = header.cells.flatMap((title, at) => (title?.trim() ? at : []));
   const columns = places.map((at) => {
     const column = columnOf(all, header.cells[at]);
@@ -121,12 +137,14 @@ export function readTable(text, all, { numbers, dates }) {
   const isText = columns.map(({ type }) => IS_TEXT.test(type));
   for (const row of rows) {
     const stray = row.cells.find((cell, at) => cell?.trim() && !places.includes(at));
+    if (row.cells.some((cell) => cell?.includes("\0"))) throw new Error(`Line ${row.line} has a NUL character. Remove it.`);
     if (stray) throw new Error(`Line ${row.line}: ${stray} is under no header. Quote a value that contains the separator.`);
     row.cells = places.map((at, column) => (isText[column] ? (row.cells[at] ?? null) : row.cells[at]?.trim() || null));
   }
   const ofType = (/** @type {RegExp} */ pattern) => columns.flatMap(({ type }, at) => (pattern.test(type) ? at : []));
   normalize(rows, ofType(IS_NUMBER), NUMBERS, numbers, "number");
   normalize(rows, ofType(IS_DATE), DATES, dates, "date");
+  refuseSerialsAndTotal(rows, ofType(IS_NUMBER), ofType(IS_DATE));
   for (const at of ofType(/^(smallint|integer|bigint)$/))
     for (const { cells } of rows) cells[at] = cells[at]?.replace(/\.0+$/, "") ?? null;
   return { columns, rows, skipped };
