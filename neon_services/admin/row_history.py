@@ -20,8 +20,10 @@ def _ask(cluster: Cluster, arguments: Namespace, kind: str, **body: Any) -> Any:
     body |= {"database_name": arguments.database, "tables": arguments.table, "limit": arguments.limit}
     body |= {"role_name": arguments.role} if "role" in arguments else {}
     job, progress = cluster.control("POST", f"{path}/{kind}", body), Progress()
+    shown = ""
     while job["state"] == "running":
-        progress.step(printable(job.get("progress", "")))
+        if job.get("progress", shown) != shown:
+            progress.step(printable(shown := job["progress"]))
         job = cluster.control("GET", f"{path}/jobs/{job['id']}")
     if job["state"] == "failed":
         raise NeonError(job["error"])

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import urllib.error
 
 import psycopg
 import pytest
@@ -122,6 +123,44 @@ def test_values_in_newer_columns_and_exchanged_unique_values_are_conflicts(shop)
     assert [one["reason"] for one in late["conflicts"]] == ["it has a value in a column that was added since"]
     shop.sql(late["sql"])
     assert shop.sql("table seats order by id") == [(n, n, "later") for n in (1, 2, 3)]
+
+
+@pytest.mark.parametrize(
+    ("first", "options", "deleted"), [("select", "", 0), ("truncate orders", "(freeze)", 100)], ids=["plain", "frozen"]
+)
+def test_a_copy_is_undone(shop, first, options, deleted):
+    before, since = shop.sql("table orders order by 1"), position(shop)
+    with shop.connect() as session, session.transaction():
+        cursor = session.execute(first)
+        with cursor.copy(f"copy orders from stdin {options}") as copy:
+            copy.write("".join(f"{n}\t{n}\n" for n in range(1000, 4000)))
+    load = ask(shop, "transactions", since=since, tables=["orders"])["transactions"][0]
+    report = undo(shop, load)
+    assert load["rows"] == 3000 and counts(report) == {"public.orders": (3000, 0, deleted)}
+    shop.sql(report["sql"])
+    assert shop.sql("table orders order by 1") == before
+
+
+def test_an_audit_table_keeps_its_rows_and_records_the_undo(shop):
+    shop.sql(
+        "create table audit (what text);"
+        "create function note() returns trigger language plpgsql as 'begin insert into audit values (tg_op); return null; end';"
+        "create trigger note after insert or delete on orders for each row execute function note()"
+    )
+    shop.sql(undo(shop, commit(shop, "delete from orders where id = 1"), fire_triggers=True, tables=["orders"])["sql"])
+    assert shop.sql("table audit order by 1") == [("DELETE",), ("INSERT",)]
+
+
+def test_after_a_restore_only_what_it_has_kept_can_be_undone(shop):
+    kept, moment = commit(shop, "delete from orders where id = 1"), position(shop)
+    discarded = commit(shop, "delete from orders where id = 2")
+    body = {"source_branch_id": shop.main, "source_lsn": moment, "preserve_under_name": "before"}
+    shop.api("POST", f"{shop.of(None)}/restore", body)
+    commit(shop, "delete from orders where id = 3")
+    shop.sql(undo(shop, kept)["sql"])
+    assert shop.sql("select id from orders where id < 4 order by 1") == [(1,), (2,)]
+    with pytest.raises(urllib.error.HTTPError, match="a restore has already removed"):
+        undo(shop, discarded)
 
 
 def test_two_branches_that_have_both_gone_on(shop):

@@ -210,7 +210,7 @@ async def add_undo(report: Report, differences: list[Difference], present: Past,
         return
     for at, target in enumerate(targets):
         target.rows = [row for n, row in enumerate(target.rows) if (at, n) not in conflicts.reasons]
-    skipped = [f"{len(conflicts.reasons)} rows with conflicts are left out."] * bool(conflicts.reasons)
+    skipped = [f"Rows that are left out for conflicts: {len(conflicts.reasons)}."] * bool(conflicts.reasons)
     title = f"Undoes the rows of transaction {order.xid} in database {order.database}, and no DDL."
     report.sql = script(
         title, notes + skipped, [target for target in targets if target.rows], fire_triggers=order.fire_triggers
