@@ -166,6 +166,17 @@ channel_handshake(Channel *channel)
 	return result == SSL_ERROR_WANT_READ ? HANDSHAKE_READS : result == SSL_ERROR_WANT_WRITE ? HANDSHAKE_WRITES : HANDSHAKE_FAILED;
 }
 
+/* Goes on in the clear.  False if there is no TLS, or if bytes in its buffers would be lost. */
+bool
+channel_end_tls(Channel *channel)
+{
+	if (channel->tls == NULL || channel->unsent.data != NULL || SSL_has_pending(channel->tls))
+		return false;
+	SSL_free(channel->tls);
+	channel->tls = NULL;
+	return true;
+}
+
 /* Whether the server has shown this certificate (DER). */
 bool
 channel_peer_has(const Channel *channel, const char *certificate, size_t length)

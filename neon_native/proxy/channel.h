@@ -35,6 +35,7 @@ extern void tls_free_context(struct ssl_ctx_st *context);
 extern Channel *channel_new(int fd);
 extern bool channel_start_tls(Channel *channel, struct ssl_ctx_st *context);
 extern int	channel_handshake(Channel *channel);
+extern bool channel_end_tls(Channel *channel);
 extern bool channel_peer_has(const Channel *channel, const char *certificate, size_t length);
 extern int64_t channel_read(Channel *channel, char *buffer, size_t size);
 extern size_t channel_read_batch(Channel *channel, char *buffer);

@@ -10,6 +10,7 @@
 #define NEON_MARKS_H
 
 #define SECRET_TAG '^'			/* during a login: what Postgres has checked the password with */
+#define CLEAR_TAG '_'			/* during a login: the last message in TLS; the proxy answers with this one byte, in the clear */
 #define MARK_TAG '~'
 #define MARK_HEAD_BYTES 15
 

@@ -18,6 +18,7 @@ from tests.benchmarks.bench_pooler import peak_mb
 from tests.benchmarks.table import row
 from tests.support.failover_support import running_redundant
 from tests.support.kept_sessions import Keeping
+from tests.waiting import wait_until
 
 _WINDOW_S = 5
 
@@ -47,7 +48,8 @@ def pause(project, event):
     with tempfile.TemporaryDirectory() as scratch:
         command = [project.whole.binary("pgbench"), "-nNl", "-Mprepared", "-c64", "-T300", project.address]
         with subprocess.Popen(command, cwd=scratch, stderr=subprocess.PIPE, stdout=subprocess.DEVNULL) as clients:
-            time.sleep(_WINDOW_S + 2)
+            wait_until(lambda: any(log.stat().st_size for log in Path(scratch).iterdir()), "the first transactions", 120)
+            time.sleep(2 * _WINDOW_S)  # the first half warms the buffers
             began = time.time()
             event()
             time.sleep(_WINDOW_S + 1.5)

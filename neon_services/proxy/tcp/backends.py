@@ -22,7 +22,7 @@ from neon_services.proxy.tcp.native_relay import take_from_loop
 log = logging.getLogger(__name__)
 
 LOGIN_TIMEOUT_S = 15.0
-_SECRET_TAG = ord("^")
+_SECRET_TAG, _CLEAR_TAG = ord("^"), b"_"  # neon_native/proxy/marks.h
 _LOGIN_MAX_BYTES = 1 << 20
 _OK, _SASL_FINAL = 0, 12  # the client answers all other requests for authentication
 _SERVER_STOPS = ("57P01", "57P02", "57P03")
@@ -86,11 +86,15 @@ class Backend:
                 raise Refusal(str(error), "user", error.sqlstate, code=code.decode("latin-1"))
         return message
 
-    async def pass_login(self, client: Channel, client_timeout_s: float) -> Credential | None:
+    async def pass_login(self, client: Channel, client_timeout_s: float, *, may_end_tls: bool) -> Credential | None:
         """Let the client log in by itself. What logs it in again, if Postgres has accepted it for a kept session."""
         unsent, tag, exchange = b"", b"", list[bytes]()
         while tag not in (b"K", b"E"):
             tag, body = await self.next_message()
+            if tag == _CLEAR_TAG and may_end_tls:
+                self.channel.end_tls()
+                self.channel.write(_CLEAR_TAG)
+                continue
             unsent += pgwire.message(tag, body)
             if tag == b"R" and int.from_bytes(body[:4], "big") not in (_OK, _SASL_FINAL):
                 client.write(unsent)
@@ -115,9 +119,10 @@ class Backend:
         return pgwire.AUTHENTICATION_OK + b"".join(self.statuses.values()) + pgwire.message(b"K", self.key)
 
 
-def _is_loopback(host: str) -> bool:
+def is_private(compute: Compute, *, network_is_encrypted: bool) -> bool:
+    """Whether TLS adds nothing on the way to it."""
     try:
-        return ipaddress.ip_address(host).is_loopback
+        return network_is_encrypted or ipaddress.ip_address(compute.host).is_loopback
     except ValueError:  # a name
         return False
 
@@ -127,12 +132,12 @@ async def log_in(compute: Compute, packet: bytes, credential: Credential, *, net
 
     Without TLS where that adds nothing: its handshakes would be a third of the work when many sessions resume.
     """
-    is_private = network_is_encrypted or _is_loopback(compute.host)
+    in_clear = is_private(compute, network_is_encrypted=network_is_encrypted)
     authentication = Authentication(credential, f"{compute.host}:{compute.port}")
     try:
         with ExitStack() as on_failure:
             async with asyncio.timeout(LOGIN_TIMEOUT_S):
-                link = Link(compute, await connect_in_clear(compute), tls=False) if is_private else None
+                link = Link(compute, await connect_in_clear(compute), tls=False) if in_clear else None
                 backend = await Backend.connect(compute, packet, link)
                 on_failure.callback(backend.channel.close)
                 while (message := await backend.read_until(b"R", b"K"))[0] == b"R":

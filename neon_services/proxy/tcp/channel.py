@@ -27,6 +27,7 @@ _library = bind_native(
     channel_new=(c_void_p, c_int),
     channel_start_tls=(c_bool, c_void_p, c_void_p),
     channel_handshake=(c_int, c_void_p),
+    channel_end_tls=(c_bool, c_void_p),
     channel_peer_has=(c_bool, c_void_p, c_char_p, c_size_t),
     channel_read=(c_int64, c_void_p, c_void_p, c_size_t),
     channel_write=(c_bool, c_void_p, c_char_p, c_size_t),
@@ -71,6 +72,11 @@ class Channel:
             if step == _FAILED:
                 raise ConnectionResetError("the TLS handshake has failed")
             await until_ready(self.socket, to_write=step == _WRITES)
+
+    def end_tls(self) -> None:
+        """Go on in the clear. Raises ProtocolViolation."""
+        if not self._library.channel_end_tls(self.pointer):
+            raise ProtocolViolation("the compute ends TLS at the wrong moment")
 
     def peer_has(self, certificate: bytes) -> bool:
         return bool(self._library.channel_peer_has(self.pointer, certificate, len(certificate)))

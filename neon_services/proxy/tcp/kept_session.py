@@ -4,12 +4,13 @@ Invariants: a new backend gets the client's bytes only after it has restored the
 has executed. Each resume is a login, which passes the IP allow list and Postgres's own checks.
 """
 
+import asyncio
 import ctypes
 import logging
 import struct
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import ExitStack, closing
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import ExitStack, asynccontextmanager, closing
 from ctypes import c_bool, c_char_p, c_int, c_size_t, c_void_p
 from dataclasses import dataclass
 
@@ -56,6 +57,8 @@ _OBSTACLES = (
 #: Those of postgres_ext/neon/sessions. A tenant must not be able to invent labels.
 _REFUSALS = ("other_version", "other_data", "other_defaults", "unlogged_tables", "idle_timeout")
 
+_LEADER_PATIENCE_S = 2.0
+
 Relay = Callable[[Backend, int], Awaitable[None]]
 
 
@@ -63,13 +66,37 @@ def may_keep(compute: Compute, startup: Startup) -> bool:
     return compute.keeps_sessions and b"replication" not in startup.parameters
 
 
-def first_packet(compute: Compute, startup: Startup) -> bytes:
-    """The startup packet, which asks for a kept session where that is possible."""
-    return startup.packet_with(_PARAMETER, b"new") if may_keep(compute, startup) else startup.packet
+def first_packet(compute: Compute, startup: Startup, *, ends_tls: bool = False) -> bytes:
+    """The startup packet, which asks for a kept session where that is possible, and for TLS to end after its login."""
+    return (
+        startup.packet_with(_PARAMETER, b"new-clear" if ends_tls else b"new") if may_keep(compute, startup) else startup.packet
+    )
 
 
 def resume_packet(startup: Startup) -> bytes:
     return startup.packet_with(_PARAMETER, b"resume")
+
+
+class ResumeOrder:
+    """Of the sessions that resume at once, one goes first.
+
+    Otherwise each would try the old address, and each backend would build the relation cache that the first one saves.
+    """
+
+    def __init__(self) -> None:
+        self._leaders: dict[str, asyncio.Future[None]] = {}
+
+    @asynccontextmanager
+    async def turn(self, endpoint: str) -> AsyncIterator[None]:
+        if (leader := self._leaders.get(endpoint)) is not None:
+            await asyncio.wait([leader], timeout=_LEADER_PATIENCE_S)
+            yield
+            return
+        self._leaders[endpoint] = asyncio.get_running_loop().create_future()
+        try:
+            yield
+        finally:
+            self._leaders.pop(endpoint).set_result(None)
 
 
 @dataclass(slots=True)
@@ -81,6 +108,7 @@ class KeptSession:
     key: bytes  #: the cancel key that the client knows
     computes: Computes
     cancelling: Cancelling
+    order: ResumeOrder
 
     async def run(self, backend: Backend, relay: Relay) -> None:
         """Until the session ends."""
@@ -157,7 +185,8 @@ class KeptSession:
             return backend
 
         try:
-            return await self.computes.reach_again(self.target, self.address, connect)
+            async with self.order.turn(self.target.endpoint):
+                return await self.computes.reach_again(self.target, self.address, connect)
         except Refusal as error:
             if error.kind not in (*_REFUSALS, "state"):
                 error.kind = "login" if error.kind in ("user", "address_not_allowed") else "unavailable"

@@ -46,13 +46,13 @@ from neon_services.proxy.naming import (
 )
 from neon_services.proxy.refusals import Refusal
 from neon_services.proxy.relay import LINGER_S
-from neon_services.proxy.tcp.backends import Backend, log_in
+from neon_services.proxy.tcp.backends import Backend, is_private, log_in
 from neon_services.proxy.tcp.cancel import Cancelling
 from neon_services.proxy.tcp.channel import GOODBYE_TIMEOUT_S as GOODBYE_TIMEOUT_S
 from neon_services.proxy.tcp.channel import Channel
 from neon_services.proxy.tcp.client_hello import read_hello, server_name
 from neon_services.proxy.tcp.dead_peers import LostHosts, Session
-from neon_services.proxy.tcp.kept_session import KeptSession, first_packet, may_keep, resume_packet
+from neon_services.proxy.tcp.kept_session import KeptSession, ResumeOrder, first_packet, may_keep, resume_packet
 from neon_services.proxy.tcp.native_relay import Copying, take_from_loop
 from neon_services.proxy.tcp.peeking import peek, watched
 from neon_services.proxy.tcp.scram_login import authenticate, channel_binding
@@ -88,12 +88,14 @@ class PostgresFront:
     ) -> None:
         """``most``: so many connections may be open at once."""
         self._allow_cleartext = allow_cleartext
+        self._is_private = partial(is_private, network_is_encrypted=network_is_encrypted)
         self._log_in = partial(log_in, network_is_encrypted=network_is_encrypted)
         self._zone = zone
         self._tls = tls
         self._computes = computes
         self._cancelling = cancelling
         self._copying = Copying(LINGER_S)
+        self._resume_order = ResumeOrder()
         self._lost_hosts = LostHosts()
         self._looking = supervise("looking for lost hosts", self._lost_hosts.run)
         self._timeout_s = handshake_timeout_s
@@ -242,7 +244,8 @@ class PostgresFront:
         async def connect(compute: Compute) -> Backend:
             """The link has waited for the client's handshake, and its compute may have stopped meanwhile."""
             ready = opened.pop((compute.host, compute.port), None)
-            return await Backend.connect(compute, first_packet(compute, startup), ready, client.certificate)
+            packet = first_packet(compute, startup, ends_tls=self._is_private(compute))
+            return await Backend.connect(compute, packet, ready, client.certificate)
 
         backend = await self._computes.reach_again(target, client.address, connect)
         client.held.callback(backend.channel.close)
@@ -250,7 +253,9 @@ class PostgresFront:
         credential = None
         if may_keep(backend.compute, startup):
             async with self._computes.moves.unless_stale(backend.compute):
-                credential = await backend.pass_login(client.channel, self._timeout_s)
+                credential = await backend.pass_login(
+                    client.channel, self._timeout_s, may_end_tls=self._is_private(backend.compute)
+                )
         else:
             client.channel.write(pgwire.message(*await backend.next_message()))
         await self._serve_session(client, backend, target, startup, credential)
@@ -293,7 +298,14 @@ class PostgresFront:
             return
         log_in_again = partial(self._log_in, packet=resume_packet(startup), credential=credential)
         session = KeptSession(
-            client.channel, client.address, target, log_in_again, backend.key, self._computes, self._cancelling
+            client.channel,
+            client.address,
+            target,
+            log_in_again,
+            backend.key,
+            self._computes,
+            self._cancelling,
+            self._resume_order,
         )
         await session.run(backend, lambda backend, kept: self._relay(client, backend.channel, backend.compute, kept))
 

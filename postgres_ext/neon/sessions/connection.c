@@ -28,7 +28,7 @@
 #define pq_buffer_has_data() (pq_buffer_remaining_data() > 0)
 #endif
 
-#define PARAMETER	"neon_proxy.session"	/* "new" or "resume"; to a library of an earlier release it is a custom setting */
+#define PARAMETER	"neon_proxy.session"	/* "new", "new-clear" or "resume"; to an earlier library it is a custom setting */
 #define DRAIN		"neon.drain"
 #define HEAD_BYTES	5
 
@@ -302,6 +302,22 @@ note_sender(int number, siginfo_t *sender, void *context)
 	(number == SIGTERM ? on_terminate : on_quit).sa_handler(number);
 }
 
+/*
+ * On a private network TLS served only the client's channel binding.  The proxy
+ * reads ahead in TLS, so nothing may follow until it has answered.
+ */
+static void
+end_tls(Port *port)
+{
+	char		answer;
+
+	if (pq_putmessage(CLEAR_TAG, "", 0) != 0 || pq_flush() != 0)
+		proc_exit(0);
+	port->ssl_in_use = false;
+	if (secure_read(port, &answer, 1) != 1 || answer != CLEAR_TAG)
+		proc_exit(0);
+}
+
 static void
 begin_session(Port *port, int status)
 {
@@ -312,6 +328,8 @@ begin_session(Port *port, int status)
 		previous_client_authentication(port, status);
 	if (status != STATUS_OK || requested == NULL || secret == NULL)
 		return;
+	if (port->ssl_in_use && strcmp(requested, "new-clear") == 0)
+		end_tls(port);
 	phase = strcmp(requested, "resume") == 0 ? AWAITS_SNAPSHOT : BEGINS;
 	neon_session_is_kept = true;
 	neon_begin_statements();

@@ -93,6 +93,8 @@ def test_each_way_of_logging_in_is_kept(project):
         {"sslsni": 0, "password": f"endpoint={name};{password}", "channel_binding": "disable"},
     ]
     sessions = [psycopg.connect(project.address, autocommit=True, **way) for way in ways]
+    for session in sessions:  # TLS ends in the proxy, because the compute is on loopback
+        assert session.execute("select ssl from pg_stat_ssl where pid = pg_backend_pid()").fetchone() == (False,)
     project.suspend()
     for session, tenant in zip(sessions, [None, None, "a", None], strict=True):
         with session:
