@@ -164,7 +164,8 @@ class RowHistoryHandlers:
             (i for i in (branch.timeline, *former_timelines(project, branch)) if parts and i.startswith(parts[2])), ""
         )
         if parts is None or not timeline or int(parts[1]) >> 32:
-            raise Refused(422, f"{body.transaction_id!r} is no transaction of branch {branch.name}: take its ID from the list")
+            fix = "take its ID from the list, and name the branch on which it ran"
+            raise Refused(422, f"{body.transaction_id!r} is no transaction of branch {branch.name}: {fix}")
         commit, end = Moment(timeline, int(parts[3], 16)), await jobs.end_of(timeline)
         await self._services.timelines.point(jobs.state, project, timeline, format_lsn(Lsn(commit.lsn)), None)
         order = Order("transaction", {}, commit, end, [Stretch(timeline, commit.lsn, end.lsn)], xid=int(parts[1]))

@@ -125,6 +125,64 @@ def test_values_in_newer_columns_and_exchanged_unique_values_are_conflicts(shop)
     assert shop.sql("table seats order by id") == [(n, n, "later") for n in (1, 2, 3)]
 
 
+_KEYED = "create table t (id int primary key, v text); create table archive (like t)"
+_PARTITIONED = """create table t (id int primary key, v text) partition by list (id); create table archive (like t);
+    create table one partition of t for values in (1); create table rest partition of t default"""
+_NEW_KEY, _ARCHIVE = "update t set id = 9 where id = 1", "insert into archive table t; delete from t"
+#: The tables, the mistake, what happens later, and the values that must be left in both tables together.
+_MOVES = {
+    "new key": (_KEYED, _NEW_KEY, "insert into t values (1, 'c')", "abc"),
+    "shifted keys": (_KEYED, "update t set id = id - 1", "update t set v = 'c' where id = 1", "ac"),
+    "no key": (_KEYED.replace(" primary key", ""), "update t set v = 'x'", "update t set v = 'c'", "cc"),
+    "other partition": (_PARTITIONED, _NEW_KEY, "update t set v = 'c' where id = 9", "bc"),
+    "dropped partition": (_PARTITIONED, _NEW_KEY, "drop table one", "ab"),
+    "key taken": (_KEYED, _ARCHIVE, "insert into t values (1, 'c')", "abc"),
+    "retyped": (_KEYED, _ARCHIVE, "alter table t alter id type bigint", "ab"),
+    "altered": (_KEYED, f"{_ARCHIVE}; alter table t add n int", "select", "ab"),
+    "hidden": (_KEYED, f"{_ARCHIVE}; revoke select on t from clerk", "select", "ab"),
+}
+
+
+@pytest.mark.parametrize("case", _MOVES)
+def test_half_of_a_move_is_never_undone(new_project, case):
+    (tables, statements, later, left), project = _MOVES[case], new_project()
+    project.sql(tables, "insert into t values (1, 'a'), (2, 'b')")
+    project.sql("create role clerk login; grant select on all tables in schema public to clerk")
+    mistake = commit(project, statements)
+    project.sql(later)
+    report = undo(project, mistake, skip_conflicts=True, role_name="clerk")
+    project.sql(report["sql"] or "select")
+    assert "".join(v for (v,) in project.sql("select v from t union all select v from archive order by 1")) == left
+    assert report["conflicts"]
+
+
+def test_partial_and_expression_indexes(shop):
+    shop.sql(
+        "create table t (id int primary key, n text, k0 bool); create unique index taken on t (lower(n)) where k0;"
+        "insert into t values (1, 'a', true), (2, 'a', false), (3, 'b', true), (4, 'c', true)"
+    )
+    mistake = commit(shop, "update t set k0 = false; update t set k0 = true where id = 2; delete from t where id > 2")
+    shop.sql("insert into t values (5, 'B', true), (6, 'c', false)")
+    report = undo(shop, mistake, skip_conflicts=True)
+    assert [one["reason"] for one in report["conflicts"]] == ["another row has its value of public.taken now"]
+    shop.sql(report["sql"])
+    assert shop.sql("select id from t where k0 order by id") == [(1,), (4,), (5,)]
+
+
+def test_the_rows_of_a_dropped_schema_return(shop):
+    shop.sql(f'create schema "A"; set local search_path = "A"; {_PARTITIONED}; insert into t values (1)')
+    report = undo(shop, commit(shop, 'drop schema "A" cascade'))
+    shop.sql(report["sql"])
+    assert shop.sql('select id from "A".one') == [(1,)] and 'attach it to "A".t' in " ".join(report["notes"])
+
+
+def test_columns_that_two_branches_have_added_are_not_one(shop):
+    child = shop.make_branch("other")
+    shop.sql("alter table orders add ours int default 1")
+    shop.sql("alter table orders add theirs int default 1", branch=child)
+    assert counts(ask(shop, "diff", child)) == {"public.orders": (0, 100, 0)}
+
+
 @pytest.mark.parametrize(
     ("first", "options", "deleted"), [("select", "", 0), ("truncate orders", "(freeze)", 100)], ids=["plain", "frozen"]
 )

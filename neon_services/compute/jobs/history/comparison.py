@@ -1,11 +1,12 @@
 """Which tables differ between two moments, and what else has changed."""
 
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 
 import numpy as np
 import psycopg
 
-from neon_services.compute.jobs.history.commits import PARTIAL
+from neon_services.compute.jobs.history.commits import PARTIAL, summed
 from neon_services.compute.jobs.history.difference import Difference, Side, TooLarge
 from neon_services.compute.jobs.history.listing import STATISTICS
 from neon_services.compute.jobs.history.past import Objection, Past, Table
@@ -32,11 +33,15 @@ class Pages:
 
     def __init__(self) -> None:
         self.are_known = True
+        self.updated, self.deleted = Counter[int](), Counter[int]()  #: rows, by file
         self._found = [np.zeros(0, np.uint64)]
 
     async def add(self, commits: AsyncIterator[np.ndarray]) -> None:
         async for writes in commits:
             self.are_known &= not (writes["block"] == PARTIAL).any()
+            for file, updated, deleted in summed(writes, "file")[["file", "updated", "deleted"]].tolist():
+                self.updated[file] += updated
+                self.deleted[file] += deleted
             self._found.append(np.unique(writes["file"].astype(np.uint64) << np.uint64(32) | writes["block"]))
         self._found = [np.unique(np.concatenate(self._found))]
 
@@ -73,7 +78,7 @@ def _ddl(old: Table | None, new: Table | None, is_same: bool) -> Iterator[str]:
 async def compare(
     before: Past, after: Past, fork: Past | None, pages: Pages, names: Sequence[str], progress: Callable[[str], None]
 ) -> tuple[list[Difference], list[str]]:
-    """The tables that differ, and notes. After a ``fork``, two branches give the same numbers to different tables and files."""
+    """The tables that may differ, and notes. After a ``fork``, branches give the same numbers to different objects."""
     for name in names:
         if not any(table.is_among([name]) for table in (*before.tables, *after.tables)):
             raise Objection(f"there was no table {name} then: check the name and the database")
@@ -82,22 +87,25 @@ async def compare(
     for old, new, is_same in _pairs(before, after, set(shared)):
         if not any(table and table.is_among(names) for table in (old, new)):
             continue
-        difference = Difference(Side(before, old), Side(after, new), is_same_table=is_same)
+        difference = Difference(Side(before, old), Side(after, new), dict(shared[old.oid][1]) if old and is_same else ())
         table = difference.table
         notes += (f"DDL: {table.label} {text}" for text in _ddl(old, new, is_same))
         is_alike = old and new and is_same and (old.file, old.shape) == (new.file, new.shape) == shared[old.oid]
         blocks = pages.of(table) if is_alike and pages.are_known else None
+        if blocks is not None:
+            difference.most_updated, difference.most_deleted = pages.updated[table.file], pages.deleted[table.file]
         if any(table and not table.is_logged for table in (old, new)):
             unlogged.append(table.label)
         elif blocks is None or len(blocks):
             try:
                 await difference.compare(blocks, progress)
                 if await _has_row_security(difference):
-                    difference.is_filtered = True
+                    difference.gap = "row security may hide half of a change: name a role that it does not apply to"
                     notes.append(f"{table.label} has row security, so rows may be missing, or only seem new or deleted")
             except (TooLarge, psycopg.ProgrammingError, psycopg.DataError, psycopg.InternalError) as error:
+                difference.gap = "it was not compared"
                 notes.append(f"{table.label} was not compared: {str(error).partition(chr(10))[0]}")
-            found += [difference] if difference.count else []
+            found += [difference] if difference.count or difference.gap else []
     if catalogs := {t.name for t in after.tables if t.is_system and t.name not in STATISTICS and len(pages.of(t))}:
         kinds = sorted({_OBJECTS[name] for name in catalogs & _OBJECTS.keys()} or catalogs)
         notes.append(f"DDL: system catalogs have changed ({', '.join(kinds)}): see the schema diff")

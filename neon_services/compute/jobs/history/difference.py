@@ -5,7 +5,8 @@ Postgres sends a digest for each row, and then only the rows that differ.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator
+import math
+from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -84,10 +85,12 @@ def _without(these: np.ndarray, others: np.ndarray) -> np.ndarray:
 class Difference:
     """Either table is None if it did not exist."""
 
-    def __init__(self, before: Side, after: Side, *, is_same_table: bool) -> None:
+    def __init__(self, before: Side, after: Side, common: Container[int]) -> None:
+        """``common``: the numbers that mean the same column on both sides."""
         self.before, self.after = before, after
-        self.is_filtered = False  #: by row security
-        renamed = {one.number: one.name for one in after.table.columns} if after.table and is_same_table else {}
+        self.gap = ""  #: why changed rows may be missing
+        self.most_updated = self.most_deleted = math.inf  #: by the WAL
+        renamed = {one.number: one.name for one in after.table.columns if one.number in common} if after.table else {}
         keys = []
         for side in (before, after):
             if side.table is not None:

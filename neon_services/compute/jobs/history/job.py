@@ -98,6 +98,8 @@ class _Job:
         moments = order.before, Moment(commit.timeline, commit.end), *[order.after] * (order.kind == "undo")
         before, after, *present = await self._open(*moments)
         differences, report = await self._compare(before, after, None, [commit], order.xid)
+        if not differences and not report.notes:
+            report.notes = [f"only database {order.database} was read: if the transaction ran in another, name that"]
         if present:
             self._progress("looking for conflicts")
             await add_undo(report, differences, present[0], order)
@@ -134,7 +136,7 @@ class _Job:
         for at, difference in enumerate(differences):
             difference.result.rows, size = await difference.rows(self._order.limit, room // (len(differences) - at))
             room -= size
-        return differences, Report(tables=[difference.result for difference in differences], notes=notes)
+        return differences, Report(tables=[one.result for one in differences if one.count], notes=notes)
 
 
 async def run_history(options: ComputeOptions, spec: ComputeSpec, order: Order) -> int:

@@ -51,6 +51,9 @@ class Target:
     key: list[str]
     rows: list[RowChange]
     is_dropped: bool = False
+    lacks_schema: bool = False
+    has_unpaired_updates: bool = False  #: some may show as a deleted and an inserted row
+    late: int = 0  #: so many rows at the end are updated in a second step
     switches: list[tuple[str, str, str]] = field(default_factory=list)  #: its triggers and rules: kind, name, state
 
     def values(self, row: Row | None) -> list[str | None] | None:
@@ -108,8 +111,10 @@ class Target:
             delete = f"DELETE FROM ONLY {label} t WHERE ctid = ANY (ARRAY(SELECT tid FROM ({self.located(rows)}) located))"
         yield sum(row.before is None for row in self.rows), f"{delete}\n    AND {self.has_nothing_newer}"
         sets = ", ".join(f"{stored[name]} = {self.value('before', name)}" for name in changed)
-        source = f"(SELECT * FROM {rows} WHERE before IS NOT NULL AND after IS NOT NULL OFFSET 0) u"
-        yield len(updates) * bool(changed), f"UPDATE ONLY {label} t SET {sets}\n    FROM {source}{matches}"
+        for count, side in ((len(updates) - self.late, "<="), (self.late, ">")):
+            part = f" AND n {side} {len(self.rows) - self.late}" * bool(self.late)
+            source = f"(SELECT * FROM {rows} WHERE before IS NOT NULL AND after IS NOT NULL{part} OFFSET 0) u"
+            yield count * bool(changed), f"UPDATE ONLY {label} t SET {sets}\n    FROM {source}{matches}"
         names, values = (
             f" ({', '.join(stored.values())})" * bool(stored),
             ", ".join(self.value("before", name) for name in stored),
@@ -126,6 +131,8 @@ def _data(target: Target, name: str) -> Iterator[str]:
     yield "\n" + comment(f"{target.table.label} ({', '.join(one.name for one in target.columns.values())})")
     if target.is_dropped:
         columns = ", ".join(f"{quoted(one.name)} {one.type}" for one in target.columns.values())
+        if target.lacks_schema:
+            yield f"CREATE SCHEMA IF NOT EXISTS {quoted(target.table.schema)};"
         yield f"CREATE TABLE {target.table.label} ({columns});"
     yield f"CREATE TEMP TABLE {name} (n int, before text[], after text[]) ON COMMIT DROP;"
     lines = [f"  ({n}, {image(row.before)}, {image(row.after)})" for n, row in enumerate(target.rows, 1)]
