@@ -238,6 +238,19 @@ def test_schema_only_and_masked_branches(tab, site):
     assert project.branches()["shared"]["refresh_interval_seconds"] == 86400
 
 
+def test_an_owner_extends_an_approval_to_a_new_column(tab, project):
+    rule = dict.fromkeys(("database_name", "schema_name", "table_name", "column_name"), "*") | {"keep": True}
+    project.api("PATCH", f"/branches/{project.main}", {"branch": {"protected": True}})
+    project.api("PUT", f"/branches/{project.main}/approved_masking_rules", {"masking_rules": [rule]})
+    project.sql("CREATE TABLE later AS SELECT 1 AS n")
+    tab.open(f"{project.path}/branch")
+    tab.click("Approve again")
+    tab.submit("Approve rules")
+    copy = project.api("POST", "/branch_anonymized", {"branch_create": {"branch": {"name": "staging"}}})["branch"]["id"]
+    wait_until(lambda: project.api("GET", f"/branches/{copy}")["branch"]["current_state"] == "ready", "the copy", 120)
+    project.api("PATCH", f"/branches/{project.main}", {"branch": {"protected": False}})
+
+
 def test_the_only_pageserver_cannot_be_drained(tab):
     tab.open("/cluster")
     tab.click("Drain", tab.page.get_by_role("region", name="Pageservers"))

@@ -140,8 +140,13 @@ class ApprovalHandlers:
         columns = await self._columns(request) if any(ANY in rule.path for rule in body.masking_rules or ()) else ""
 
         def approve(state: State) -> None:
-            branch = state.project(request.match_info["project"]).branch(branch_id)
+            project = state.project(request.match_info["project"])
+            branch = project.branch(branch_id)
             branch.approved_rules, branch.approved_columns = body.masking_rules or None, columns
+            # A copy on which these rules were tried follows later approvals too.
+            for root in (project.copied_root(copy.timeline) for copy in project.branches.values() if copy.source == branch_id):
+                if root is not None and body.masking_rules and root.masking_rules == body.masking_rules:
+                    root.is_approved = True
 
         await self._services.log.decide(f"approved masking rules of {branch_id}", approve)
         return Approval(body.masking_rules or None)

@@ -3,7 +3,7 @@
 The new copy is made as a branch of its own. The decision that completes it gives its timeline to the old branch, so a failure
 changes nothing. Children go on from the old timeline.
 
-Invariant: without an owner's request, a protected branch gives no column that an owner has not approved or named.
+Invariant: a protected branch gives no column that an owner has not approved or named, unless the request has the wildcard.
 """
 
 import asyncio
@@ -70,10 +70,11 @@ def _masking(project: Project, branch_id: str, rules: list[Rule], *, is_unattend
         and (own == source.approved_rules or (root.is_approved and not rules))
     ):
         return Masking(source.approved_rules, source.approved_columns)
-    if is_unattended and is_restricted(project, branch.source):
-        if root.is_approved or any(ANY in rule.path for rule in own or ()):
-            raise Refused(422, f"the rules of {branch.name} could copy new columns of {source.name} unseen: approve them first")
-        if not branch.refresh_was_allowed:
+    if not rules and is_restricted(project, branch.source):
+        if any(ANY in rule.path for rule in own or ()) or (is_unattended and root.is_approved):
+            fix = "an owner must approve them first, or refresh it with masking_rules"
+            raise Refused(422, f"the rules of {branch.name} could copy new columns of its protected source unseen: {fix}")
+        if is_unattended and not branch.refresh_was_allowed:
             raise Refused(403, f"{source.name} is protected: ask an owner to set the schedule")
     return Masking(own)
 

@@ -67,7 +67,7 @@ class HistoryJobs:
                 line.append(Stretch(ancestor, 0, line[-1].start))
             lines.append({stretch.timeline: stretch for stretch in line})
         if (common := next((i for i in lines[0] if i in lines[1]), None)) is None:
-            raise Refused(422, "the branches share no history, as a masked branch and its source: compare two related ones")
+            raise Refused(422, "the branches share no history, as after masking or a refresh: compare two related ones")
         fork = Moment(common, min(line[common].end for line in lines))
         sides = [[*list(line.values())[: list(line).index(common)], replace(line[common], start=fork.lsn)] for line in lines]
         sides = [[stretch for stretch in side if stretch.start < stretch.end] for side in sides]

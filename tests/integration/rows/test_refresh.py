@@ -76,11 +76,24 @@ def test_staging_is_refreshed_in_place_and_only_with_approved_columns(team):
 def test_what_a_developer_may_do_depends_on_the_approval(team):
     staging, developer = staging_of(team, team.whole.control.key, masking_rules=_RULES), key_of(team, role="developer")
     schema_only = f"{team.path}/branches", {"branch": {"init_source": "schema-only"}}
-    assert team.refused("POST", f"{team.of(staging)}/anonymize", key=developer)[0] == 403
+    assert team.refused("POST", f"{team.of(staging)}/anonymize", {"masking_rules": _RULES}, developer)[0] == 403
+    assert "an owner must approve" in team.refused("POST", f"{team.of(staging)}/anonymize", key=developer)[1]
     assert team.refused("POST", *schema_only, developer)[0] == 403
     assert "approve them" in team.refused("PUT", f"{team.of(staging)}/refresh_schedule", {"interval_seconds": 3600})[1]
     team.api("PUT", f"{team.of()}/approved_masking_rules", {"masking_rules": _RULES})
     assert call(team, developer, "POST", *schema_only)["branch"]["refreshes_from"] == team.main
+
+
+def test_a_changed_or_withdrawn_approval_never_widens_a_wildcard(team):
+    owner, approval = team.whole.control.key, f"{team.of()}/approved_masking_rules"
+    refresh = f"{team.of(staging := staging_of(team, owner, masking_rules=_RULES))}/anonymize"
+    team.api("PUT", approval, {"masking_rules": _RULES})
+    team.sql("alter table t add pin text default 'real'")
+    team.api("PUT", approval, {"masking_rules": [*_RULES, _EMAIL | {"column_name": "pin", "masking_value": "masked"}]})
+    call(team, owner, "POST", refresh)
+    assert team.query("select pin from t", staging) == [("masked",)]
+    team.api("PUT", approval, {"masking_rules": None})
+    assert "could copy new columns" in team.refused("POST", refresh)[1]
 
 
 @pytest.mark.parametrize("how", ["protected", "owners_only"])

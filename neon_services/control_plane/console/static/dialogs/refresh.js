@@ -1,4 +1,4 @@
-// Refreshes a masked or schema-only branch, now or on a schedule.
+// Refreshes a masked or schema-only branch, now or on a schedule, and renews the approval that this needs.
 
 import { change } from "../lib/api.js";
 import { duration } from "../lib/format.js";
@@ -10,12 +10,24 @@ import { ask, confirmLoss, field, select } from "../lib/forms.js";
 export function refresh(context) {
   const { name } = context.branch;
   const losses = [
-    `What was written to ${name} is lost, and its sessions end once the new copy is complete.`,
-    "Its children keep their old data until you reset them. Connection strings and keys stay valid.",
+    `What was written to ${name} is lost, also roles that only it has. Its sessions end once the new copy is complete.`,
+    "Its children keep their old data until you reset them. Its endpoints, passwords and keys stay.",
   ];
   confirmLoss({ title: `Refresh ${name}`, losses, label: "Refresh branch" }, async () => {
     await change("POST", `${context.branchPath}/anonymize`, {});
     await context.done(`Refreshed ${name}`);
+  });
+}
+
+/** @param {Context} context @param {object[]} rules */
+export function approveAgain(context, rules) {
+  const losses = [
+    `Developers can then read every column that ${context.branch.name} has now and that no rule masks, also new ones.`,
+    "To mask a new column, create a masked branch instead, and approve its rules.",
+  ];
+  confirmLoss({ title: "Approve the rules again", losses, label: "Approve rules" }, async () => {
+    await change("PUT", `${context.branchPath}/approved_masking_rules`, { masking_rules: rules });
+    await context.done("Approved the rules");
   });
 }
 

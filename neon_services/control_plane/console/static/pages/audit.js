@@ -34,6 +34,7 @@ function action({ method, path }) {
   if (/\/branches\/[^/]+\/history\//.test(path)) return `Read history (${path.split("/").at(-1)})`;
   // Kinds and IDs alternate in a path, and an action follows the last ID.
   const word = path.split("/").findLast((part, index) => index % 2 && part) ?? method;
+  if (word === "anonymize") return "Refresh";
   if (word === "connection_uri") return "Read connection string";
   return NOUNS.has(word)
     ? `${VERBS[method] ?? method} ${NOUNS.get(word)}`

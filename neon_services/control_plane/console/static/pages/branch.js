@@ -4,7 +4,7 @@ import * as endpoints from "../dialogs/endpoint.js";
 import { sourceCard } from "../dialogs/follow.js";
 import { newBranch } from "../dialogs/new_branch.js";
 import { quotaWarning } from "../dialogs/quota.js";
-import { refresh, scheduleRefresh } from "../dialogs/refresh.js";
+import { approveAgain, refresh, scheduleRefresh } from "../dialogs/refresh.js";
 import { change, get, session } from "../lib/api.js";
 import { endpointState } from "../lib/context.js";
 import { h } from "../lib/dom.js";
@@ -61,7 +61,10 @@ async function approvedRules(context) {
   if (!rules) return h("p.padded.muted", "None. An owner approves rules while creating a masked branch of this one.");
   const withdraw = () => change("PUT", path, { masking_rules: null }).then(() => context.done("Withdrew the approval"));
   const scope = h("small.footnote.muted", "A * stands for the columns that existed at the approval. Later ones need a new approval.");
-  return [maskedColumns(rules), scope, !session.locked && h(".toolbar", button("Withdraw approval", withdraw, "small.bad"))];
+  const hasWildcard = rules.some((rule) => rule.keep && Object.values(rule).includes("*"));
+  const again = hasWildcard && button("Approve again", () => approveAgain(context, rules), "small");
+  const buttons = h(".toolbar", again, button("Withdraw approval", withdraw, "small.bad"));
+  return [maskedColumns(rules), hasWildcard && scope, !session.locked && buttons];
 }
 
 function maskedColumns(all) {
