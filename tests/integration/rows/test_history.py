@@ -171,9 +171,10 @@ def test_partial_and_expression_indexes(shop):
 
 def test_the_rows_of_a_dropped_schema_return(shop):
     shop.sql(f'create schema "A"; set local search_path = "A"; {_PARTITIONED}; insert into t values (1)')
+    shop.sql("""create type "A".mood as enum ('sad'); alter table "A".t add mood "A".mood default 'sad'""")
     report = undo(shop, commit(shop, 'drop schema "A" cascade'))
     shop.sql(report["sql"])
-    assert shop.sql('select id from "A".one') == [(1,)] and 'attach it to "A".t' in " ".join(report["notes"])
+    assert shop.sql('select mood from "A".one') == [("sad",)] and 'attach it to "A".t' in " ".join(report["notes"])
 
 
 def test_columns_that_two_branches_have_added_are_not_one(shop):

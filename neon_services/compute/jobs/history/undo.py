@@ -49,6 +49,19 @@ def _target(difference: Difference, present: Past) -> Target | str:
     return Target(now, columns, key, []) if set(key) <= columns.keys() else "its key has been dropped since"
 
 
+async def _prepare_bare_table(target: Target, present: Past) -> list[str]:
+    """Its schema and types may have been dropped with it. Returns notes."""
+    label = target.table.label
+    notes = [f"{label} returns with its rows only: no keys, defaults, indexes, policies or grants"]
+    notes += (f"{label} was a partition: attach it to {parent}" for parent in target.table.ancestors[:1])
+    target.lacks_schema = not await exists(present.admin, "FROM pg_namespace WHERE nspname = %s", target.table.schema)
+    for name, one in target.columns.items():
+        if await exists(present.admin, "WHERE to_regtype(%s) IS NULL", one.type):
+            target.columns[name] = replace(one, type="text")
+            notes.append(f"column {name} of {label} returns as text, because type {one.type} is gone")
+    return notes
+
+
 async def add_undo(report: Report, differences: list[Difference], present: Past, order: Order) -> None:
     """Raises Objection."""
     targets, notes, rows, size = [], report.notes or [], 0, 0
@@ -68,9 +81,7 @@ async def add_undo(report: Report, differences: list[Difference], present: Past,
                 f"an undo has at most {ROWS_MAX:,} rows and {BYTES_MAX >> 20} MB: name fewer tables, or restore the branch"
             )
         if target.is_dropped:
-            notes.append(f"{target.table.label} returns with its rows only: no keys, defaults, indexes, policies or grants")
-            notes += (f"{target.table.label} was a partition: attach it to {parent}" for parent in target.table.ancestors[:1])
-            target.lacks_schema = not await exists(present.admin, "FROM pg_namespace WHERE nspname = %s", target.table.schema)
+            notes += await _prepare_bare_table(target, present)
         else:
             target.switches = await (await present.admin.execute(_SWITCHES, {"oid": target.table.oid})).fetchall()
         if not target.key and difference.result.deleted and not target.is_dropped:
