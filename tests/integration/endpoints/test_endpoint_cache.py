@@ -112,6 +112,7 @@ def test_a_cold_start_prewarms_what_was_cached(endpoint):
     endpoint.call("POST", "/restart")
     log = endpoint.whole.base / "compute_agent" / f"{endpoint.id}.log"
     wait_until(lambda: "prewarmed the local cache" in log.read_text().rpartition(START)[2], "prewarming")
+    endpoint.query("explain select count(*) from t")  # the first miss in a catalog fetches all small catalogs
     assert endpoint.fetched_by("select count(*) from t", [(20_000,)]) < 100
 
 
