@@ -316,7 +316,7 @@ class BranchHandlers:
         is_root = wish.init_source == "schema-only" or masking is not None
         is_closed = bool(wish.protected or wish.owners_only) and not is_root
         copy = await plan_copy(self._services, project_id, parent_id, point, is_closed=is_closed)
-        root = RootCopy(self._services, project_id, branch_id, masking or Masking(None)) if is_root else None
+        root = RootCopy(self._services, project_id, branch_id, masking) if is_root else None
         catalog = await root.choose_passwords(copy.catalog) if root else copy.catalog
         endpoint_ids = [new_id("ep-") for _ in body.endpoints]
         operations: list[str] = []

@@ -45,8 +45,9 @@ class RootCopy:
     _source: Branch
     _like: Endpoint
 
-    def __init__(self, services: Services, project_id: str, branch_id: str, masking: Masking) -> None:
-        self._services, self._project_id, self._branch_id, self._masking = services, project_id, branch_id, masking
+    def __init__(self, services: Services, project_id: str, branch_id: str, rules: Masking | list[Rule] | None) -> None:
+        self._services, self._project_id, self._branch_id = services, project_id, branch_id
+        self._masking = rules if isinstance(rules, Masking) else Masking(rules)
 
     async def choose_passwords(self, copied: Catalog) -> Catalog:
         """The catalog of the copy, which shares no password with the parent."""
