@@ -1,6 +1,8 @@
 """A project with ``keep_sessions``, and what can happen to its compute."""
 
 import contextlib
+import os
+import signal
 from pathlib import Path
 
 from neon_services.local.processes import descendants, kill
@@ -67,6 +69,8 @@ class Keeping(Served):
             postmaster = int(Path(f"/proc/{backend}/stat").read_text().rpartition(")")[2].split()[1])
             assert postmaster in descendants(self.host.process.popen.pid)
             processes = [*descendants(postmaster), postmaster]
+            if victims == "all":  # or it may see the first one end, and have the others warn their clients
+                os.kill(postmaster, signal.SIGSTOP)
             kill({"backend": [backend], "postmaster": [postmaster], "all": processes}[victims])
         wait_until(lambda: not any(map(is_running, processes)), "the end of Postgres")
         self._wait_until_detached()
@@ -95,6 +99,7 @@ class Keeping(Served):
         before = self.metric("ended_sessions", reason)
         with self.connect(uri) as session:
             yield session
-            assert session.ask("select 1") == [("E", "08006" if reason == "in_flight" else "57P01"), ("", b"")]
+            said = session.ask("select 1")
+            assert said == [("E", "08006" if reason == "in_flight" else "57P01"), ("", b"")], said
             assert text in session.error
         wait_until(lambda: self.metric("ended_sessions", reason) > before, f"the count of {reason}")

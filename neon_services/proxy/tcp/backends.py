@@ -127,12 +127,8 @@ def is_private(compute: Compute, *, network_is_encrypted: bool) -> bool:
         return False
 
 
-async def log_in(compute: Compute, packet: bytes, credential: Credential, *, network_is_encrypted: bool) -> Backend:
-    """Raises Refusal, or OSError if another attempt may succeed.
-
-    Without TLS where that adds nothing: its handshakes would be a third of the work when many sessions resume.
-    """
-    in_clear = is_private(compute, network_is_encrypted=network_is_encrypted)
+async def log_in(compute: Compute, packet: bytes, credential: Credential, *, in_clear: bool = False) -> Backend:
+    """Raises Refusal, or OSError if another attempt may succeed."""
     authentication = Authentication(credential, f"{compute.host}:{compute.port}")
     try:
         with ExitStack() as on_failure:

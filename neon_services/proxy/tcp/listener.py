@@ -89,7 +89,6 @@ class PostgresFront:
         """``most``: so many connections may be open at once."""
         self._allow_cleartext = allow_cleartext
         self._is_private = partial(is_private, network_is_encrypted=network_is_encrypted)
-        self._log_in = partial(log_in, network_is_encrypted=network_is_encrypted)
         self._zone = zone
         self._tls = tls
         self._computes = computes
@@ -275,6 +274,10 @@ class PostgresFront:
             await self._relay(client, backend.channel, backend.compute)
         return True
 
+    async def _log_in(self, compute: Compute, packet: bytes, credential: Credential) -> Backend:
+        """Without TLS where that adds nothing: its handshakes would be a third of the work when many sessions resume."""
+        return await log_in(compute, packet, credential, in_clear=self._is_private(compute))
+
     async def _serve_by_password(self, client: _Client, startup: Startup) -> None:
         """The last way of naming an endpoint is in front of the password, so it must be shown to us."""
         client.channel.write(pgwire.AUTHENTICATION_CLEARTEXT)
@@ -282,7 +285,7 @@ class PostgresFront:
             endpoint, password = split_password(await read_password(client.channel.read))
         target = Target(endpoint, startup.options.for_control_plane)
         backend, leave = await self._computes.reach(
-            target, client.address, lambda compute: self._log_in(compute, first_packet(compute, startup), password)
+            target, client.address, lambda compute: log_in(compute, first_packet(compute, startup), password)
         )
         client.held.callback(leave)
         client.held.callback(backend.channel.close)

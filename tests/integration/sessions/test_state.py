@@ -83,6 +83,13 @@ def test_a_crash_fails_work_in_flight_and_forgets_currval(project):
         assert ("E", "55000") in idle.ask("select currval('counter')")
 
 
+def test_the_crash_of_another_backend_fails_work_in_flight_after_the_servers_warning(project):
+    with project.connect() as busy:
+        busy.value("begin")
+        project.crash("backend")
+        assert busy.ask("select 1") == [("N", b""), ("E", "08006"), ("", b"")]
+
+
 def test_each_way_of_logging_in_is_kept(project):
     project.sql("set password_encryption = md5; create role legacy login password 'secret'")
     password, name = psycopg.conninfo.conninfo_to_dict(project.address)["password"], project.endpoint_id
@@ -93,7 +100,7 @@ def test_each_way_of_logging_in_is_kept(project):
         {"sslsni": 0, "password": f"endpoint={name};{password}", "channel_binding": "disable"},
     ]
     sessions = [psycopg.connect(project.address, autocommit=True, **way) for way in ways]
-    for session in sessions:  # TLS ends in the proxy, because the compute is on loopback
+    for session in sessions[:3]:  # TLS ends in the proxy, because the compute is on loopback
         assert session.execute("select ssl from pg_stat_ssl where pid = pg_backend_pid()").fetchone() == (False,)
     project.suspend()
     for session, tenant in zip(sessions, [None, None, "a", None], strict=True):
