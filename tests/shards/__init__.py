@@ -77,8 +77,7 @@ def _on_conda(major: int, *more: Part) -> Shard:
     parts = [
         Part(f"quick-{major}", 3, f"{run} {_SHORT_DIFFERENTIAL}"),
         Part(f"suites-{major}", 6, f"{run} tests.suites"),
-        Part(f"prefetch-{major}", 4, f"{run} {_PREFETCH}"),
-        Part(f"sessions-rows-{major}", 7, f"{run} {_SESSIONS_AND_ROWS}"),
+        Part(f"internals-{major}", 11, f"{run} {_PREFETCH} {_SESSIONS_AND_ROWS}"),
         Part(f"history-{major}", 14, f"{run} tests.history"),
         Part(f"differential-{major}", 12, f"{run} tests.differential --shrink 0"),
         Part(f"follow-{major}", 14, f"{run} {_FOLLOWING}"),
@@ -102,7 +101,7 @@ _FOLLOWING = "pytest -q " + " ".join(
     f"tests/integration/follow/test_{name}.py" for name in ("regression", "logical_regression", "equality")
 )
 _PREFETCH = "pytest -q tests/integration/compute/test_prefetch.py tests/integration/compute/test_round_trips.py"
-_SESSIONS_AND_ROWS = "pytest -q " + " ".join(
+_SESSIONS_AND_ROWS = " ".join(
     f"tests/integration/{name}.py" for name in ("sessions/test_state", "sessions/test_protocol", "rows/test_history")
 )
 _LOGICAL = "logical logical_regression providers"
@@ -256,8 +255,7 @@ SHARDS = {
             Part("suites-other-major", 12, "python -m tests.suites --other-release"),
             Part("history-other-major", 16, "python -m tests.history --other-release"),
             Part("processes-other-major", 26, f"{_MAKE} test-other-major"),
-            Part("prefetch-17", 4, f"python -m tests.majors 17 {_PREFETCH}"),
-            Part("sessions-rows-17", 7, f"python -m tests.majors 17 {_SESSIONS_AND_ROWS}"),
+            Part("internals-17", 11, f"python -m tests.majors 17 {_PREFETCH} {_SESSIONS_AND_ROWS}"),
             Part("follow-17", 14, f"python -m tests.majors 17 {_FOLLOWING}"),
             Part("applications-17", 8, "python -m tests.majors 17 tests.applications pytest -q tests/applications"),
             Part("pgvector", 5, "python -m tests.majors 17 pytest -q tests/pgvector"),
