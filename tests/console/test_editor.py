@@ -151,6 +151,7 @@ def test_completion_offers_the_names_that_fit(editor, project):
         """CREATE TABLE invoices (id int, amount numeric, "Due Date" date); CREATE SCHEMA crm;
         CREATE TABLE crm."Leads" (id int, amber text); INSERT INTO invoices VALUES (1, 2, '2030-01-02')"""
     )
+    editor.run("SELECT 1")  # the editor reads the names when it opens and after each run
     text, options = editor.page.get_by_label("SQL"), editor.page.get_by_role("listbox").locator("code")
     for script, offered in (
         ("SELECT * FROM inv|", ["invoices"]),

@@ -1,6 +1,6 @@
 """The rows of a transaction that cannot go back, judged by the present.
 
-Invariant: leaving them out loses and doubles no row. A row that has moved shows as deleted and inserted, and both halves stay.
+A row that has moved shows as deleted and inserted. Undoing one half would lose or double it, so its conflict spreads to both.
 """
 
 import json
@@ -37,6 +37,7 @@ class Conflicts:
     def __init__(self, present: Past, targets: list[Target]) -> None:
         self._present, self._targets = present, targets
         self.reasons: dict[Place, str] = {}
+        self.notes: list[str] = []
         self.late: set[Place] = set()  #: updates that need a unique value which another update frees
         self._tids: dict[Place, str] = {}
         self._handed: list[tuple[Place, Place, str]] = []  # a late row, the row that has its value, and the index
@@ -49,8 +50,10 @@ class Conflicts:
             await self._locate(at, target)
             await self._find_newer_values(at, target)
             for unique in await (await self._present.admin.execute(_UNIQUE, [target.table.oid])).fetchall():
-                with suppress(psycopg.ProgrammingError):  # as for an index of a newer column; the script's own checks remain
+                try:
                     await self._find_holders(at, target, *unique)
+                except psycopg.ProgrammingError as error:  # as for an index of a newer column
+                    self.notes.append(f"{unique[0]} is checked only when the SQL runs: {error.diag.message_primary}")
         for at, target in there:
             for child, child_label, own, parent, parent_label, theirs in await (
                 await self._present.admin.execute(_FOREIGN_KEYS, [target.table.oid])

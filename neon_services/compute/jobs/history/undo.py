@@ -91,6 +91,7 @@ async def add_undo(report: Report, differences: list[Difference], present: Past,
         targets.append(target)
     conflicts = Conflicts(present, targets)
     await conflicts.find(lost_from)
+    notes += conflicts.notes
     listed = sorted(conflicts.reasons.items())[: order.limit]
     report.conflicts = [Conflict(targets[at].table.label, why, targets[at].rows[n]) for (at, n), why in listed]
     report.conflict_count, report.notes = len(conflicts.reasons), notes
