@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from neon_services.ground.ids import TimelineId
+from neon_services.ground.lsn import parse_lsn
 from tests.support.cluster import Cluster, Compute, http, running_cluster, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -57,6 +58,14 @@ def branch(cluster: Cluster, name: str, ancestor: TimelineId, lsn: str | None = 
 def end(compute: Compute) -> None:
     compute.kill_everything()
     compute.wipe()
+
+
+def collect_garbage(cluster: Cluster, compute: Compute) -> int:
+    """The number of layers removed. It is 0 for one lease length after the timeline was loaded."""
+    flushed = parse_lsn(compute.query("select pg_current_wal_flush_lsn()")[0][0])
+    wait_until(lambda: parse_lsn(cluster.timeline_detail(compute.timeline)["last_record_lsn"]) >= flushed, "the WAL", 60)
+    call(cluster, compute.timeline, "PUT", "checkpoint?compact=true")
+    return call(cluster, compute.timeline, "PUT", "do_gc", {})["layers_removed"]
 
 
 def test_a_branch_as_of_a_moment(cluster: Cluster) -> None:
@@ -107,16 +116,7 @@ def test_history_is_folded_and_forgotten(cluster: Cluster) -> None:
     wait_until(folded, "housekeeping to merge what was written", 120)
     before = cluster.timeline_detail(main.timeline)["last_record_lsn"]
     main.query("drop table dropped")
-    call(cluster, main.timeline, "PUT", "checkpoint?compact=true")
-    size_before = sum(layers(cluster, main.timeline).values())
-
-    def forgotten() -> bool:  # not before leases of the time before could have been asked for again
-        return call(cluster, main.timeline, "PUT", "do_gc", {})["layers_removed"] > 0
-
-    wait_until(forgotten, "history to be forgotten", 30)
-    call(cluster, main.timeline, "PUT", "checkpoint?compact=true")
-    call(cluster, main.timeline, "PUT", "do_gc", {})
-    assert sum(layers(cluster, main.timeline).values()) < size_before - 5_000_000, "the dropped table stays in the bucket"
+    wait_until(lambda: collect_garbage(cluster, main) > 0, "history to be forgotten", 30)
 
     with pytest.raises(urllib.error.HTTPError, match="less than latest GC cutoff"):
         cluster.create_timeline(TimelineId.generate(), ancestor=main.timeline, lsn=before)
@@ -141,6 +141,23 @@ def test_history_is_folded_and_forgotten(cluster: Cluster) -> None:
         return {path.name[:-9] for path in bucket.iterdir() if not path.name.startswith("index_part")}
 
     wait_until(lambda: objects() == set(layers(cluster, main.timeline)), "the bucket to hold just the layers", 30)
+
+
+@pytest.mark.long
+def test_a_dropped_table_leaves_the_layers(cluster: Cluster) -> None:
+    """No branch keeps the table, and its bytes cannot be compressed: small layers prove that it is gone."""
+    main, rows, row_bytes = branch(cluster, "shrinking", cluster.timeline), 40_000, 1024
+    noise = f"select string_agg(sha512((g || ':' || n)::bytea), '') from generate_series(1, {row_bytes // 64}) n"
+    main.query(f"create table dropped as select ({noise}) from generate_series(1, {rows}) g")
+
+    def size_after_collection() -> int:
+        collect_garbage(cluster, main)
+        return sum(layers(cluster, main.timeline).values())
+
+    assert size_after_collection() > rows * row_bytes
+    main.query("drop table dropped")
+    wait_until(lambda: size_after_collection() < rows * row_bytes // 2, "the dropped table to leave the layers", 60)
+    end(main)
 
 
 def test_wal_leaves_the_bucket_when_neither_history_nor_slots_need_it(cluster: Cluster) -> None:
