@@ -98,10 +98,13 @@ def is_cut_from_safekeepers(seen: Observations, name: str, members: Sequence[int
 
 
 def _is_cut_from_pageserver(seen: Observations, name: str, node_id: int) -> bool:
-    """One that is silent on the host's own machine is slow or lost, which its safekeepers judge."""
+    """A silent pageserver on the host's own machine is more likely slow than blocked, so its safekeepers judge it first."""
     host, pageserver = address_of(seen.state.compute_hosts[name]), address_of(seen.state.pageservers[node_id])
-    is_remote = machine_of(host) != machine_of(pageserver)
-    return is_remote and seen.hosts[name].answers and is_broken(seen.link(host, pageserver), seen.patience.standby_s)
+    is_local = machine_of(host) == machine_of(pageserver)
+    if is_local and node_id in seen.pageservers and may_hang(seen.pageservers[node_id]):
+        return False
+    for_s = 2 * seen.patience.long_s if is_local else seen.patience.standby_s
+    return seen.hosts[name].answers and is_broken(seen.link(host, pageserver), for_s)
 
 
 def _reaches_pageserver(seen: Observations, name: str, node_id: int) -> bool:

@@ -204,10 +204,18 @@ def test_a_tenant_does_not_move_out_of_reach_of_a_reader_that_this_control_plane
     assert [of_tenant(observed(at, "ab"), "ab") for at in "bc"] == [{3}, {3}]
 
 
-def test_a_slow_pageserver_is_not_cut_off_from_its_own_machine():
+@pytest.mark.parametrize(("silent_s", "api_silent_s"), [(14, 0), (20, 4)])
+def test_a_slow_pageserver_is_not_cut_off_from_its_own_machine(silent_s, api_silent_s):
+    seen = observed("b")
+    seen.hosts["a"].links["a:64"], seen.pageservers[1].agent_down_s = Link(silent_s), api_silent_s
+    assert (of_tenant(seen, "a"), [*broken_links(seen, "b")]) == (None, [])
+
+
+def test_a_tenant_leaves_a_pageserver_that_answers_all_but_its_own_machine():
+    """A local firewall rule can cause this, and no other verdict would end the outage."""
     seen = observed("b")
     seen.hosts["a"].links["a:64"] = Link(20)
-    assert (of_tenant(seen, "a"), [*broken_links(seen, "b")]) == (None, [])
+    assert of_tenant(seen, "a") == {2, 3}
 
 
 def test_recent_failovers_are_not_blamed_while_the_witnesses_still_count():
