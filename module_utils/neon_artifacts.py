@@ -32,7 +32,7 @@ RECIPE = "3"
 PREFIX = "/opt/neon"
 # What compiling for a Postgres server takes, besides its headers: their package asks for a whole LLVM, for JIT only.
 COMPILER = ("gcc", "libc6-dev", "libkrb5-dev", "libpq-dev", "libssl-dev", "make")
-NATIVE_COMPILER = ("gcc", "libc6-dev", "make")
+NATIVE_COMPILER = ("gcc", "libc6-dev", "libssl-dev", "make")
 # The services' own library is made of the first folder; the libraries of a server build need both.
 C_FOLDERS = ("neon_native", "postgres_ext")
 _GLIBC_MINORS = range(36, 16, -1)  # Debian 12 has glibc 2.36
@@ -198,9 +198,13 @@ def installed_version(package: str) -> str | None:
 def can_compile(target: Target, major: int | None = None, version: str | None = None) -> bool:
     """Whether this machine is of the target's platform and has a compiler, and the headers of exactly that server build."""
     here = os.uname()
+    if major:
+        has_headers = installed_version(f"postgresql-server-dev-{major}") == version
+    else:
+        has_headers = all(map(installed_version, NATIVE_COMPILER))
     return (
         (here.sysname, here.machine) == ("Linux", target.machine)
-        and (installed_version(f"postgresql-server-dev-{major}") == version if major else bool(installed_version("libc6-dev")))
+        and has_headers
         and platform.freedesktop_os_release().get("VERSION_CODENAME") == target.suite
         and bool(shutil.which("make") and shutil.which("gcc"))
     )

@@ -1,5 +1,7 @@
 """Artifacts: the right requirements for a target, one artifact per platform, unpacked whole or not at all."""
 
+import re
+import subprocess
 import tarfile
 from collections.abc import Callable
 from pathlib import Path
@@ -190,6 +192,23 @@ def test_libraries_are_compiled_here_only_with_the_headers_of_that_build(
     assert not packing.can_compile(packing.Target("bookworm", here, "3.11"), 15, "15.21-0")
     assert not packing.can_compile(packing.Target("bookworm", "other", "3.11"), 15, "15.20-0")
     assert not packing.can_compile(packing.Target("trixie", here, "3.13"), 15, "15.20-0")
+
+
+def test_the_build_packages_provide_every_header_of_the_services_library(load):
+    """This machine has more headers than a new host, so a build here does not show a missing package."""
+    sources = (Path(__file__).parents[3] / "neon_native").rglob("*.[ch]")
+    headers = {Path("/usr/include", name) for path in sources for name in re.findall("#include <(.+)>", path.read_text())}
+    owners = subprocess.check_output(["dpkg-query", "--search", *filter(Path.exists, headers)], text=True)
+    packages = {line.partition(":")[0] for line in owners.splitlines()} - {"linux-libc-dev"}  # libc6-dev depends on it
+    assert {"libc6-dev"} <= packages <= set(load("module_utils/neon_artifacts.py").NATIVE_COMPILER)
+
+
+@pytest.mark.parametrize("missing", [None, "libc6-dev", "libssl-dev"])
+def test_a_control_node_without_a_header_package_leaves_the_build_to_a_host(load, monkeypatch, missing):
+    packing = load("module_utils/neon_artifacts.py")
+    monkeypatch.setattr(packing, "installed_version", lambda package: None if package == missing else "1")
+    monkeypatch.setattr(packing.platform, "freedesktop_os_release", lambda: {"VERSION_CODENAME": "bookworm"})
+    assert packing.can_compile(packing.Target("bookworm", packing.os.uname().machine, "3.11")) == (missing is None)
 
 
 def test_debian_releases_do_not_share_the_libraries_of_a_build(load: Callable[[str], ModuleType], tmp_path: Path) -> None:
