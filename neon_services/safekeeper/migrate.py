@@ -13,6 +13,7 @@ import logging
 import sys
 import time
 from collections.abc import Generator
+from http import HTTPStatus
 from typing import Any
 
 import aiohttp
@@ -46,6 +47,7 @@ log = logging.getLogger(__name__)
 
 RETRY_INTERVAL_S = 1.0
 MEMBERS_AWAY = 3
+_PULL_ATTEMPTS = 4
 _HINT = (
     "continue the change with the same command without --to, or roll it back with --abort; a lagging log is caught up by "
     "a running compute, or by walproposer --sync-safekeepers when there is none"
@@ -99,16 +101,22 @@ class MigrationDriver:
 
     async def complete(self, mconf: MembershipConfiguration) -> list[int]:
         """Give the timeline to members that lack it, for a quorum was enough until now; those that do not have it yet."""
-        missing = []
-        for member in mconf.members:
-            others = tuple(other for other in mconf.members if other != member)
+        return [member.node_id for member in mconf.members if not await self._ensure_copy(member, mconf)]
+
+    async def _ensure_copy(self, member: SafekeeperId, mconf: MembershipConfiguration) -> bool:
+        """Each new generation makes the compute hold an election, which aborts a copy. So an aborted copy is retried."""
+        others = tuple(other for other in mconf.members if other != member)
+        if not others:
+            return True
+        for _ in range(_PULL_ATTEMPTS):
             try:
-                if others:
-                    await self._perform(PullTimeline(member, others, mconf))
+                await self._perform(PullTimeline(member, others, mconf))
+                return True
             except (PeerError, ProtocolViolation) as error:
                 print(f"  not yet: {error}", flush=True)
-                missing.append(member.node_id)
-        return missing
+                if not isinstance(error, PeerError) or error.status != HTTPStatus.PRECONDITION_FAILED:
+                    break
+        return False
 
     async def _perform(self, effect: Effect) -> Any:
         if isinstance(effect, CompareAndSet):

@@ -31,7 +31,7 @@ SEGMENT = 1 << 20
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
-    with running_fleet(tmp_path_factory.mktemp("migrate"), 5, "--no-sync") as fleet:
+    with running_fleet(tmp_path_factory.mktemp("migrate"), 5, "--no-sync", environment={"FAILPOINTS": ""}) as fleet:
         yield fleet
 
 
@@ -61,10 +61,10 @@ class Timeline:
             )
         )
 
-    async def fill(self) -> None:
-        create(self.ttid, self.mconf, self.fleet.nodes[:3])
+    async def fill(self, copies: int = 3) -> None:
+        create(self.ttid, self.mconf, self.fleet.nodes[:copies])
         leader = proposer(self.ttid, self.wal, self.mconf)
-        await leader.elect(self.fleet.nodes[:3])
+        await leader.elect(self.fleet.nodes[:copies])
         await leader.stream(self.wal.end)
         leader.leave()
 
@@ -230,6 +230,22 @@ async def test_nonsense_is_refused_and_changes_nothing(fleet: Fleet, timeline: T
     code, output = timeline.run("--to", "1,4,5")
     assert code == 2 and "409" in output
     assert http("GET", fleet.nodes[1].timeline_url(timeline.ttid))["mconf"]["generation"] == 3
+
+
+@pytest.mark.parametrize(("interruptions", "exit_code"), [("1*panic", 0), ("panic", 3)])
+async def test_an_interrupted_copy_is_retried_a_few_times(fleet, timeline, interruptions, exit_code):
+    def configure_donors(actions):
+        for node in fleet.nodes[:2]:
+            http("PUT", node.url("/v1/failpoints"), [{"name": "sk-snapshot-after-list-pausable", "actions": actions}])
+
+    await timeline.fill(copies=2)
+    configure_donors(interruptions)
+    try:
+        code, output = timeline.run()
+    finally:
+        configure_donors("off")
+    assert (code, "is incomplete" in output) == (exit_code, True), output
+    assert present(fleet.nodes[2], timeline.ttid) == (exit_code == 0)
 
 
 class Writer:
