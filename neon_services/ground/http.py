@@ -65,6 +65,18 @@ def is_change_by_web_page(request: web.Request) -> bool:
     return request.method not in ("GET", "HEAD") and request.headers.get("Sec-Fetch-Site", "none") not in trusted
 
 
+async def _handle_or_abort(
+    request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
+) -> web.StreamResponse:
+    """Once a response has begun, only a closed connection tells the client of a failure. An error body would corrupt it."""
+    try:
+        return await handler(request)
+    except Exception:
+        if request.writer.output_size and request.transport is not None:
+            request.transport.abort()
+        raise
+
+
 @web.middleware
 async def error_middleware(
     request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -76,7 +88,7 @@ async def error_middleware(
     try:
         if is_change_by_web_page(request):
             raise ApiError(403, "requests from web pages may not make changes")
-        return await handler(request)
+        return await _handle_or_abort(request, handler)
     except ApiError as error:
         body = ErrorBody(msg=str(error), code=error.code) if error.code else ErrorBody(msg=str(error))
         return json_response(body, error.status)

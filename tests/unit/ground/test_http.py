@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
-from aiohttp import web
+from aiohttp import ClientPayloadError, web
 from aiohttp.test_utils import TestClient, TestServer
 
 from neon_services.ground.errors import ConfigError, NeonError
@@ -110,3 +110,21 @@ async def test_what_cannot_be_parsed_is_not_logged(client: TestClient, caplog: p
     writer.close()
     assert "a malformed request from 127.0.0.1: BadHttpMessage" in caplog.text
     assert "secret" not in caplog.text
+
+
+@pytest.mark.parametrize("kind", ERRORS)
+async def test_an_error_in_a_streamed_response_ends_the_connection(kind):
+    async def stream(request):
+        response = web.StreamResponse()
+        response.content_length = 20  # an error response would supply the rest
+        await response.prepare(request)
+        await response.write(b"the start")
+        await has_headers.wait()
+        raise ERRORS[kind]
+
+    application, has_headers = make_application(), asyncio.Event()
+    application.router.add_get("/stream", stream)
+    async with TestClient(TestServer(application)) as client, client.get("/stream") as answer:
+        has_headers.set()
+        with pytest.raises(ClientPayloadError):
+            await asyncio.wait_for(answer.read(), 10)
