@@ -1,6 +1,7 @@
 """One schedule of the page store: pageservers, a bucket, a control plane, WAL; what breaks, and the judge of what is read."""
 
 import gc
+import itertools
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -11,9 +12,10 @@ from neon_services.ground import supervision
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.compaction import plan
-from neon_services.pageserver.layers import rows
+from neon_services.pageserver.layers import reader, rows
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.maintenance import scheduler
+from neon_services.pageserver.read import thread_reads
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.pageserver.timeline.verifier import Verifier
 from simulation.bucket import BucketFaults
@@ -106,6 +108,9 @@ class World(Schedule):
             mock.patch.object(Verifier, "_fail", lambda _, error: self.fail("results pass verification", "%s", error)),
             mock.patch.object(rows, "RECORDS_PER_IMAGE", self.profile.records_per_image),
             mock.patch.object(plan, "_JOINED_MIN", 3),
+            # These numbers choose a cache shard, so earlier schedules would decide what this one evicts.
+            mock.patch.object(reader, "_file_numbers", itertools.count()),
+            mock.patch.object(thread_reads, "_numbers", itertools.count()),
         ):
             gc.disable()
             try:

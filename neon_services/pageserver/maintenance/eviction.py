@@ -22,6 +22,12 @@ _EVICTED = Counter(
 )
 
 
+def _note_thread_reads(environment: LayerEnvironment) -> None:
+    """Not inline: a loop variable of the sleeping caller would keep a replaced layer from being deleted."""
+    for layer in list(environment.shared):
+        layer.note_thread_reads()
+
+
 async def evict_when_due(
     timelines: Callable[[], Collection[Timeline]],
     environment: LayerEnvironment,
@@ -34,8 +40,7 @@ async def evict_when_due(
     while True:
         periods = [policy[1] for policy in {x.conf.eviction_policy for x in timelines()} if policy is not None]
         await asyncio.sleep(min([limits.period_s, *periods]))
-        for layer in list(environment.shared):
-            layer.note_thread_reads()
+        _note_thread_reads(environment)
         if (now := asyncio.get_running_loop().time()) >= idle_at + min(periods, default=math.inf):  # it looks at all layers
             idle_at = now
             evict_idle(timelines(), time.time())
