@@ -2,6 +2,8 @@
 
 import contextlib
 import os
+import shutil
+import tempfile
 from collections.abc import Generator, Iterator
 from pathlib import Path
 from unittest.mock import patch
@@ -12,6 +14,7 @@ from hypothesis import HealthCheck, settings
 from tests import seeds
 
 _KEPT_SEEDS = seeds.kept()
+_OWN_BASETEMP = pytest.StashKey[str]()
 
 # No deadline: on a busy machine an example may take seconds, which says nothing about what is tested.
 # No database: it would make a run depend on the runs before it.
@@ -31,9 +34,19 @@ os.environ.update(seeds.postgres_environment())
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Give a requested seed to Hypothesis, before its plugin reads the option."""
+    """Set options before their plugins read them."""
     if seeds.requested() is not None:
         config.option.hypothesis_seed = str(seeds.current())
+    if not config.option.basetemp:
+        # Every start of pytest makes its shared directory private, which locks the user postgres out of a concurrent run.
+        config.option.basetemp = config.stash[_OWN_BASETEMP] = tempfile.mkdtemp(prefix="pytest-")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """The files of a failed run stay, because its report refers to them."""
+    if _OWN_BASETEMP in session.config.stash and not session.testsfailed:
+        shutil.rmtree(session.config.stash[_OWN_BASETEMP], ignore_errors=True)  # tests may leave read-only directories
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -4,7 +4,6 @@ import random
 import shutil
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,6 +12,7 @@ from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import parse_lsn
 from tests import seeds
 from tests.support.cluster import Cluster, http, running_cluster, wait_until
+from tests.support.real_postgres import give_to_postgres
 from tests.support.workload import AcknowledgedWriter, Load, check_pgbench_invariants, dump
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
@@ -21,11 +21,7 @@ pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.postgres]
 @pytest.fixture
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     base = tmp_path_factory.mktemp("cluster")
-    for parent in (base, *base.parents):
-        if parent == Path("/tmp"):
-            break
-        parent.chmod(0o755)
-    shutil.chown(base, "postgres", "postgres")
+    give_to_postgres(base)
     with running_cluster(base / "c") as running:
         yield running
     shutil.rmtree(base, ignore_errors=True)
