@@ -21,6 +21,7 @@ from neon_services.ground.lsn import Lsn
 from neon_services.protocols.safekeeper_messages import MembershipConfiguration
 from neon_services.safekeeper.migration_row import RowFile
 from tests.support.cluster import LIBRARIES, http
+from tests.support.failpoints import failpoint
 from tests.support.membership_support import START, create, members, present, proposer, refusal
 from tests.support.safekeeper_support import Fleet, Node, ScriptedProposer, new_ttid, running_fleet, until
 from tests.unit.safekeeper.walmaker import WalMaker
@@ -234,16 +235,10 @@ async def test_nonsense_is_refused_and_changes_nothing(fleet: Fleet, timeline: T
 
 @pytest.mark.parametrize(("interruptions", "exit_code"), [("1*panic", 0), ("panic", 3)])
 async def test_an_interrupted_copy_is_retried_a_few_times(fleet, timeline, interruptions, exit_code):
-    def configure_donors(actions):
-        for node in fleet.nodes[:2]:
-            http("PUT", node.url("/v1/failpoints"), [{"name": "sk-snapshot-after-list-pausable", "actions": actions}])
-
     await timeline.fill(copies=2)
-    configure_donors(interruptions)
-    try:
+    actions = {"sk_snapshot_after_list_pausable": interruptions}
+    with failpoint(fleet.nodes[0], **actions), failpoint(fleet.nodes[1], **actions):
         code, output = timeline.run()
-    finally:
-        configure_donors("off")
     assert (code, "is incomplete" in output) == (exit_code, True), output
     assert present(fleet.nodes[2], timeline.ttid) == (exit_code == 0)
 

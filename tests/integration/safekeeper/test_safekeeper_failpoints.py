@@ -14,6 +14,7 @@ from neon_services.ground.ids import TenantTimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.protocols.replication_stream import Keepalive, XLogData, parse_sender_message
 from tests.support.cluster import http
+from tests.support.failpoints import configure, failpoint
 from tests.support.membership_support import present, pull, refusal
 from tests.support.offload_support import (
     local_segments,
@@ -44,23 +45,6 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
 
 def bucket(fleet: Fleet) -> Path:
     return fleet.base / "bucket"
-
-
-def configure(node: Node, **actions: str) -> None:
-    """Set failpoints; their names with underscores."""
-    body = [{"name": name.replace("_", "-"), "actions": text} for name, text in actions.items()]
-    assert http("PUT", node.url("/v1/failpoints"), body) is None
-
-
-@contextlib.contextmanager
-def failpoint(node: Node, **actions: str) -> Iterator[None]:
-    """Set for a while."""
-    configure(node, **actions)
-    try:
-        yield
-    finally:
-        if node.popen is not None and node.popen.poll() is None:
-            configure(node, **dict.fromkeys(actions, "off"))
 
 
 async def reached(node: Node, name: str, skip: int = 0) -> None:
