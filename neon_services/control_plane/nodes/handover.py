@@ -129,7 +129,9 @@ class Handover:
         try:
             return bool((await self._ask(state, host, "GET", f"endpoint/{endpoint_id}"))["state"] == "active")
         except NodeError as error:
-            if error.status not in (None, 404) and error.code != ErrorCode.DISK_HUNG:  # a lost host can be drained, too
+            probes = self._computes.probes
+            is_lost = error.status is None and not (probes and probes.expects_agent(host))  # such a host can be drained, too
+            if not is_lost and error.status != 404 and error.code != ErrorCode.DISK_HUNG:
                 raise
             return False
 

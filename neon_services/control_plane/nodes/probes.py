@@ -39,6 +39,7 @@ _ENDPOINTS_ASKED = 3  # of a host whose agent does not answer
 _AGENT_AWAY_S = 60.0  # then a new client moves its endpoint: without an agent it takes no new configuration
 _ALONE_EVERY = 4  # periods
 _ALONE_AWAY_S = 1800.0  # well within the hour after which an agent gives a port to another endpoint
+_GREETING = pgwire.GSSENC_REQUEST_PACKET  # after an SSLRequest, Postgres would log each probe as a failed handshake
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +146,11 @@ class Probes:
 
         return {i for i, failed in zip(node_ids, await asyncio.gather(*map(fails, node_ids)), strict=True) if failed}
 
+    def expects_agent(self, name: str) -> bool:
+        """Whether an agent that does not answer may only be slow or restarting, while its endpoints run."""
+        host = self.hosts.get(name)
+        return host is not None and host.down_s < self.patience.long_s and host.agent_down_s <= _AGENT_AWAY_S
+
     async def find_without_agent(self, state: State, name: str, endpoint_id: str) -> Survivor | None:
         """Where an endpoint serves although its agent has not answered, as during a restart of that."""
         if host := self._alone.get(name):
@@ -154,9 +160,7 @@ class Probes:
         if host is None or endpoint_id not in host.ports or is_too_long:
             return None
         address, port = urlsplit(state.compute_hosts[name].url).hostname or "", host.ports[endpoint_id]
-        serves, pools = await asyncio.gather(
-            *(self._knock(address, port + n, pgwire.SSL_REQUEST_PACKET) for n in (0, POOLER_OFFSET))
-        )
+        serves, pools = await asyncio.gather(*(self._knock(address, port + n, _GREETING) for n in (0, POOLER_OFFSET)))
         return Survivor(address, port, port + POOLER_OFFSET if pools else None) if serves else None
 
     async def close(self) -> None:
@@ -192,7 +196,7 @@ class Probes:
         refusals: list[bool] = []
 
         async def ask_endpoint(port: int) -> bool:
-            outcome = await self._knock(address, port, pgwire.SSL_REQUEST_PACKET)
+            outcome = await self._knock(address, port, _GREETING)
             # endpoints outlive a restart of their agent; if its host is up, a silent port is a firewall's doing
             _note(node, works=outcome is True or (outcome is None and any(refusals)), reacts=outcome is not None)
             return outcome is False

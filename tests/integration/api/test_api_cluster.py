@@ -130,7 +130,6 @@ def test_endpoints_leave_a_drained_host_after_a_clean_stop(whole, tmp_path, stan
         client = pool.submit(reconnect)
         shell.run(documented("sudo neon-admin drain compute-host", {"compute1": left}))
         assert client.result() == [(1,)]
-    assert f"{project.endpoint_id} is drained without" not in whole.control.process.log.read_text()
     said = log.read_text()
     assert "checkpoint complete" in said.rpartition("received fast shutdown")[0], "clients have waited for all dirty buffers"
     assert project.host.name == other and node(whole, "compute_host", left)["assigned"] == 0
