@@ -228,6 +228,7 @@ def balance(cluster: Cluster) -> None:
     install = 'apt-get -qqy install haproxy >/dev/null; echo "$0" > /etc/haproxy/haproxy.cfg; systemctl restart haproxy'
     cluster.lab("exec", "store", "--", "sh", "-ec", install, config)
     with connected(cluster, balancer) as clients:
+        lose_fallback_proxy(cluster, clients)
         for host in SERVERS:
             wait_until_whole(cluster)
             used = host == proxy_in_use(cluster)
@@ -241,6 +242,23 @@ def balance(cluster: Cluster) -> None:
         survive(cluster, clients, "the proxy in use is isolated", lambda: isolate(cluster, host), waiting=False)
         cluster.lab("heal", host)
         wait_until_whole(cluster)
+
+
+def lose_fallback_proxy(cluster: Cluster, clients: Drivers) -> None:
+    """Sessions that began while no proxy was ready stay on HAProxy's fallback backend."""
+
+    def outages() -> int:
+        return cluster.lab("exec", "store", "--", "journalctl", "--unit", "haproxy").count("'postgres' has no server")
+
+    wait_until_whole(cluster)
+    before = outages()
+    with without_control_planes(cluster):
+        wait_until(lambda: outages() > before, "HAProxy to use its fallback", 60)
+        clients.send()
+        clients.finish()
+    host = proxy_in_use(cluster)
+    survive(cluster, clients, "the fallback's proxy loses power", lambda: cluster.lab("off", host), waiting=True)
+    cluster.lab("on", host)
 
 
 def proxy_in_use(cluster: Cluster) -> str:
