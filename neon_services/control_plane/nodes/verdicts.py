@@ -126,9 +126,12 @@ def _proxies_reaching(seen: Observations, name: str) -> int:
 def _ranked(seen: Observations, names: Iterable[str], members: Sequence[int], standby_host: str = "") -> list[frozenset[str]]:
     """A host at the far end of a broken link comes last, so that one move is enough."""
     groups: dict[tuple[int, bool, int], set[str]] = defaultdict(set)
-    for name in names:
-        address = address_of(seen.state.compute_hosts[name])
-        proxies = sum(is_broken(seen.link(address, proxy)) for proxy in seen.proxies)
+    addresses = {name: address_of(seen.state.compute_hosts[name]) for name in names}
+    by_proxy = [{name: seen.link(address, proxy) for name, address in addresses.items()} for proxy in seen.proxies]
+    # Agents forget a lost proxy at different moments. It must not count against those that still watch it.
+    reached = [links for links in by_proxy if any(link is not None and not is_broken(link) for link in links.values())]
+    for name in addresses:
+        proxies = sum(is_broken(links[name]) for links in reached)
         safekeepers = sum(map(is_broken, seen.safekeeper_links(seen.state.compute_hosts[name], members)))
         groups[proxies, name != standby_host, safekeepers].add(name)
     return [frozenset(groups[rank]) for rank in sorted(groups)]

@@ -248,3 +248,11 @@ def test_a_tenant_that_overloads_each_pageserver_stays_on_one_that_takes_connect
     seen = observed("b", "ab ac", failovers=failovers)
     seen.pageservers[1].down_s = down_s
     assert of_tenant(seen) == verdict
+
+
+@pytest.mark.parametrize("first", ["b", "c"])
+def test_the_standby_is_chosen_whichever_agent_forgets_the_lost_proxy_first(first):
+    seen = observed("b", "ab ac", 6)
+    seen.hosts["c"].standbys, seen.state.projects["p"].pageserver = frozenset("e"), 2
+    del seen.hosts[first].links["tcp://a:70"]
+    assert of_endpoint(seen) == {"c"}
