@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from tests.suites.servers import Server
 from tests.suites.sources import fetch_tests
 from tests.support.follow_support import Refusal
+from tests.support.regression_source import run_regression
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -28,8 +28,7 @@ end$$"""
 
 def test_it_equals_a_restored_dump_after_the_cutover(sources, follow):
     source = sources.primary(wal_level="logical", jit="off", max_locks_per_transaction=256)
-    server = Server(source.major, source.sockets, source.port, "postgres")
-    server.run_suite("regress", fetch_tests(source.major), sources.directory / "results", "--max-connections=3")
+    run_regression(source, fetch_tests(source.major), sources.directory / "results")
     source.sql("alter role mover superuser", PREPARE, database="regression")
     for _ in range(10):
         try:

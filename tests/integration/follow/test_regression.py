@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
-from tests.suites.servers import Server
 from tests.suites.sources import fetch_tests
 from tests.support.follow_support import AMCHECK, assert_same, plain_dump
+from tests.support.regression_source import run_regression
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
@@ -18,8 +18,6 @@ MOMENTS = 20
 #: After recovery, some minor releases of stock Postgres have no row in an unlogged sequence.
 DUMP = ("--no-subscriptions", "--no-unlogged-table-data")
 HAS_TABLES = "select 1 from pg_class where relname = 'tenk1' and relpages > 0"
-#: Tests that are borrowed from a later minor release can crash a stock server. The next ones wait for its recovery.
-AFTER_A_CRASH = 'for _ in $(seq 600); do pg_isready -q && exec "$@"; sleep 0.1; done; exit 1'
 
 
 def restore_point(source):
@@ -30,14 +28,10 @@ def restore_point(source):
 
 def run_suite_and_follow(source, follow, results):
     """The project, and restore points with their LSNs from the end of its first copy on."""
-    server, points, project = Server(source.major, source.sockets, source.port, "postgres"), [], None
-    tests, launcher = fetch_tests(source.major), results.with_name("launcher")
-    launcher.write_text(AFTER_A_CRASH)
+    tests, points, project = fetch_tests(source.major), [], None
     with ThreadPoolExecutor(1) as threads:
         while len(points) < MOMENTS:
-            suite = threads.submit(
-                server.run_suite, "regress", tests, results, f"--launcher=sh {launcher}", "--max-connections=3"
-            )
+            suite = threads.submit(run_regression, source, tests, results)
             if project is None:
                 wait_until(lambda: source.sql(HAS_TABLES, database="regression"), "the suite's tables", 300)
                 project = follow(source, waits=False).wait_for(timeout=300)
