@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 #: What the manual asks for, and what it says is not copied.
 PREPARE = """
 do $$declare name text; begin
-    for name in select oid::regclass from pg_class c where oid >= 16384 and relkind = 'r' loop
+    for name in select oid::regclass from pg_class c where oid >= 16384 and relkind = 'r' and relpersistence <> 't' loop
         continue when not exists (select from pg_class where oid = to_regclass(name));
         execute format('alter table %s replica identity full', name);
         begin
