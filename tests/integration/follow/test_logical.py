@@ -162,6 +162,18 @@ def test_what_would_break_the_source_is_refused(sources, source, follow):
             "drop function a cascade",
             "by_a on table public.orders calls a function that depends on the search_path",
         ),
+        (
+            "create function w() returns bool language plpgsql as 'begin delete from public.orders; return true; end';"
+            " alter table orders add constraint by_w check (w()) not valid",
+            "drop function w cascade",
+            "by_w on table public.orders fails a read-only check: .* exclude the table .*cannot execute DELETE",
+        ),
+        (
+            "create function r() returns bool language plpgsql as 'begin raise ''too old''; end';"
+            " alter table orders add constraint by_r check (r()) not valid",
+            "drop function r cascade",
+            "by_r on table public.orders fails a read-only check: .*too old",
+        ),
     ]:
         source.sql(change)
         with pytest.raises(Refusal, match=message):

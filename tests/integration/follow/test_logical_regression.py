@@ -36,7 +36,7 @@ def test_it_equals_a_restored_dump_after_the_cutover(sources, follow):
             break
         except Refusal as refusal:
             print(message := refusal.args[1])
-            named = re.search(r"(table|index) (\S+) calls a function", message)
+            named = re.search(r"(table|index) (\S+) (calls a function|fails a read-only check)", message)
             assert named, message
             source.sql(f"drop {named[1]} {named[2]} cascade", database="regression")
     wait_until(lambda: (status := project.status())["message"] or "copied_at" in status, "the first copy", 900, interval=1)

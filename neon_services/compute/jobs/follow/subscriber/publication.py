@@ -151,6 +151,8 @@ async def _cannot_be_applied(session: Session) -> str:
                     await session.execute(f"SET TRANSACTION READ ONLY; {query}".encode())
             except (psycopg.errors.UndefinedFunction, psycopg.errors.UndefinedTable, psycopg.errors.UndefinedObject) as error:
                 return f"{name} {text} ({error.diag.message_primary})"
+            except (psycopg.DataError, psycopg.IntegrityError, psycopg.InternalError, psycopg.ProgrammingError) as error:
+                return f"{name} fails a read-only check: correct the cause, or exclude the table ({error.diag.message_primary})"
     return ""
 
 
