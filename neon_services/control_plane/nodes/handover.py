@@ -86,7 +86,7 @@ class Handover:
             return is_due
 
         # an endpoint that another control plane is stopping no longer runs, but only the log says why
-        if runs := await self._runs(state, endpoint.compute_host, endpoint_id):
+        if runs := await self._runs(state, endpoint.compute_host, endpoint_id, may_be_lost=True):
             successor = endpoint.standby_host
             if endpoint.keep_sessions and not endpoint.read_only:
                 successor = await self._start_successor(project_id, endpoint_id, endpoint.moves, targets)
@@ -125,13 +125,14 @@ class Handover:
             log.warning("endpoint %s moves without a warm successor: %s", endpoint_id, error)
         return host
 
-    async def _runs(self, state: State, host: str, endpoint_id: str) -> bool:
+    async def _runs(self, state: State, host: str, endpoint_id: str, *, may_be_lost: bool = False) -> bool:
+        """``may_be_lost``: a lost host or a hung disk is no error, because such a host can be drained, too."""
         try:
             return bool((await self._ask(state, host, "GET", f"endpoint/{endpoint_id}"))["state"] == "active")
         except NodeError as error:
             probes = self._computes.probes
-            is_lost = error.status is None and not (probes and probes.expects_agent(host))  # such a host can be drained, too
-            if not is_lost and error.status != 404 and error.code != ErrorCode.DISK_HUNG:
+            is_lost = error.status is None and not (probes and probes.expects_agent(host))
+            if error.status != 404 and not (may_be_lost and (is_lost or error.code == ErrorCode.DISK_HUNG)):
                 raise
             return False
 
