@@ -57,6 +57,15 @@ def run() -> None:
             cluster.play_once("playbooks/verify.yml")
             log.goes_on()
         log.judge(cluster)
+        check_stop_order(cluster)
+
+
+def check_stop_order(cluster: Cluster) -> None:
+    """The last uploads need the object store, and no service may listen without the firewall."""
+    journal = cluster.lab("exec", "one", "--", "journalctl", "--merge", "--output=cat", "_PID=1")
+    for first, second in ("safekeeper@1", "object_store"), ("control_plane", "object_store"), ("object_store", "neon-firewall"):
+        if not 0 <= journal.rfind(f"Stopped {first}.service") < journal.rfind(f"Stopping {second}.service"):
+            raise Failed(f"at the reboot, systemd did not wait for {first} before it stopped {second}")
 
 
 def make_hosts(cluster: Cluster, *names: str) -> None:
