@@ -22,6 +22,7 @@ import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 
 import msgspec
 import tomli_w
@@ -31,9 +32,10 @@ from neon_services.ground.durable import replace_durably
 from neon_services.ground.errors import NeonError
 from neon_services.ground.net import parse_host_port
 from neon_services.ground.process import configure_logging, run_service
-from neon_services.local.processes import SCRIPTS, Process
+from neon_services.local.processes import SCRIPTS, Process, make_directory
 from neon_services.local.services import HOST, http, wait_ready
 from neon_services.protocols import pgclient
+from neon_services.protocols.health import Cause
 from neon_services.protocols.usage import DrillResult
 
 log = logging.getLogger(__name__)
@@ -52,6 +54,23 @@ class Pageserver:
     def ask(self, method: str, path: str, body: Any = None) -> Any:
         """One request of the management API."""
         return http(method, f"http://{self.http[0]}:{self.http[1]}/v1/{path}", body, _PREPARE_TIMEOUT_S, token=self.token)
+
+    def timelines(self, tenant: str) -> dict[str, Any]:
+        """The readable ones, by ID. Waits while the tenant loads, unless the bucket fails."""
+        deadline = time.monotonic() + _PREPARE_TIMEOUT_S
+        while True:
+            has_bucket = all(problem["cause"] != Cause.BUCKET for problem in self.ask("GET", "status").get("problems", ()))
+            try:
+                listed = self.ask("GET", f"tenant/{tenant}/timeline")
+                return {info["timeline_id"]: info for info in listed if info["state"] == "Active" and not info["is_archived"]}
+            except HTTPError as error:
+                if error.code != 503 or not has_bucket or time.monotonic() > deadline:
+                    raise
+            time.sleep(1)
+
+
+class _NoBranch(NeonError):
+    """A tenant has nothing to compare."""
 
 
 class TarDigests:
@@ -126,7 +145,7 @@ def start_second(settings: dict[str, Any], directory: Path, token: str | None) -
         "scrub_period": "0s",  # it would mend the bucket
     }
     shared = {key: value for key, value in settings.items() if not key.startswith("control_plane_api")}
-    directory.mkdir(parents=True)
+    make_directory(directory)
     (directory / "identity.toml").write_text("id = 0\n")
     (directory / "pageserver.toml").write_text(tomli_w.dumps(shared | alone))
     keys = {name: value for name, value in os.environ.items() if name.startswith(("AWS_", "NEON_CLUSTER_"))}
@@ -137,10 +156,13 @@ def start_second(settings: dict[str, Any], directory: Path, token: str | None) -
 
 async def drill(living: Pageserver, settings: dict[str, Any], directory: Path) -> str | None:
     """Compare one branch; a summary, or None without a branch. Raises NeonError when it is not the same."""
-    while tenants := attached(living):
+    empty: set[str] = set()
+    while tenants := [location for location in attached(living) if location[0] not in empty]:
         tenant, generation = random.choice(tenants)
         try:
             return await compare(living, settings, directory, tenant, generation)
+        except _NoBranch:
+            empty.add(tenant)
         except (NeonError, OSError) as error:
             if (tenant, generation) in attached(living):
                 raise
@@ -157,6 +179,20 @@ def attached(living: Pageserver) -> list[tuple[str, int]]:
 
 async def compare(living: Pageserver, settings: dict[str, Any], directory: Path, tenant: str, generation: int) -> str:
     """One branch of a tenant; a summary. Raises NeonError when it is not the same."""
+    while timelines := living.timelines(tenant):
+        timeline = random.choice(list(timelines))
+        try:
+            return await _compare_timeline(living, settings, directory, tenant, generation, timeline)
+        except (NeonError, OSError) as error:
+            if timeline in living.timelines(tenant):
+                raise
+            log.info("timeline %s was deleted or archived during the recovery drill: %s", timeline, error)
+    raise _NoBranch(f"tenant {tenant} has no timeline that can be read")
+
+
+async def _compare_timeline(
+    living: Pageserver, settings: dict[str, Any], directory: Path, tenant: str, generation: int, timeline: str
+) -> str:
     work = directory / "second"
     shutil.rmtree(work, ignore_errors=True)  # of a drill that was cut off
     process, second = start_second(settings, work / "pageserver", living.token)
@@ -164,8 +200,12 @@ async def compare(living: Pageserver, settings: dict[str, Any], directory: Path,
         wait_ready(process, f"http://{HOST}:{second.http[1]}/v1/status", _PREPARE_TIMEOUT_S)  # it has the lowest priority
         conf = {"mode": "AttachedStale", "generation": generation, "tenant_conf": {}}
         second.ask("PUT", f"tenant/{tenant}/location_config", conf)
-        found = random.choice(second.ask("GET", f"tenant/{tenant}/timeline"))
-        timeline, lsn, prev_lsn = found["timeline_id"], found["last_record_lsn"], found["prev_record_lsn"]
+        if (found := second.timelines(tenant).get(timeline)) is None:
+            raise NeonError(
+                f"timeline {timeline} of tenant {tenant} is missing or corrupt in the bucket: run neon-admin check-bucket"
+            )
+        # a branch of the past knows no previous record until it is written to
+        lsn, prev_lsn = found["last_record_lsn"], found["prev_record_lsn"] or "0/0"
         living.ask("POST", f"tenant/{tenant}/timeline/{timeline}/lsn_lease", {"lsn": lsn})
         here, there = [await digests(server, tenant, timeline, lsn, prev_lsn) for server in (living, second)]
     finally:

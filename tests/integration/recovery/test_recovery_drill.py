@@ -1,16 +1,21 @@
 """The drill that proves day by day that a branch can be had from the bucket, and notices when it cannot."""
 
+import asyncio
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 
 import pytest
 
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import parse_lsn
+from neon_services.ground.net import parse_host_port
 from neon_services.local import recovery_drill
 from neon_services.local.processes import AS_USER, LIBRARIES
+from tests.s3_store import ENVIRONMENT, running_store
 from tests.support.cluster import Cluster, http, temporary_cluster, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
@@ -92,3 +97,89 @@ def test_a_branch_is_the_same_from_the_bucket_alone_until_that_is_damaged() -> N
         assert done.returncode == 0, f"a pageserver without a branch has nothing to prove: {done.stdout}"
         assert metrics["recovery_drill_success"] == "1.0"
         assert float(metrics["recovery_drill_last_success_timestamp_seconds"]) > float(succeeded_at)
+
+
+@pytest.fixture
+def idle():
+    """A cluster, its pageserver, and a drill of it in this process."""
+    with temporary_cluster("neon-drill-") as cluster:
+        settings = tomllib.loads((cluster.base / "pageserver/pageserver.toml").read_text())
+        addresses = (parse_host_port(settings[name], what=name) for name in ("listen_pg_addr", "listen_http_addr"))
+        living = recovery_drill.Pageserver(*addresses, None)
+        yield (
+            cluster,
+            living,
+            lambda **other: asyncio.run(recovery_drill.drill(living, settings | other, cluster.base / "drill")),
+        )
+
+
+@pytest.mark.long
+def test_a_slow_bucket_is_no_failure_but_one_that_refuses_is(idle, monkeypatch):
+    cluster, _, run = idle
+
+    def stall_until_refused(method, *arguments, **options):
+        if method == "PUT":  # the attachment
+            store.stalled = {"GetObject"}
+        try:
+            return http(method, *arguments, **options)
+        except HTTPError:
+            store.resume()
+            raise
+
+    monkeypatch.setattr(recovery_drill, "http", stall_until_refused)
+    for name, value in ENVIRONMENT.items():
+        monkeypatch.setenv(name, value)
+    with running_store() as store:
+        bucket = {"bucket_name": "bucket", "bucket_region": "here", "endpoint": store.url}
+        remote = Path(tomllib.loads((cluster.base / "pageserver/pageserver.toml").read_text())["remote_storage"]["local_path"])
+        store.objects = {
+            f"/bucket/{path.relative_to(remote)}": path.read_bytes() for path in remote.rglob("*") if path.is_file()
+        }
+        assert "is intact" in run(remote_storage=bucket)
+        assert store.resumed.is_set()
+
+        store.denied = {"ListObjects"}
+        with pytest.raises(HTTPError, match="AccessDenied"):
+            run(remote_storage=bucket)
+
+        store.denied = set()
+        store.objects |= {key: b"{" for key in store.objects if "index_part" in key}
+        with pytest.raises(NeonError, match=f"timeline {cluster.timeline} .* is missing"):
+            run(remote_storage=bucket)
+
+
+@pytest.mark.long
+def test_an_archived_or_deleted_branch_is_no_failure(idle, monkeypatch):
+    cluster, living, run = idle
+    timelines = f"tenant/{cluster.tenant}/timeline"
+    living.ask("PUT", f"{timelines}/{cluster.timeline}/archival_config", {"state": "Archived"})
+    assert run() is None
+    living.ask("PUT", f"{timelines}/{cluster.timeline}/archival_config", {"state": "Unarchived"})
+    digests = recovery_drill.digests
+
+    def delete_first(*arguments):
+        living.ask("DELETE", f"{timelines}/{cluster.timeline}")
+        return digests(*arguments)
+
+    monkeypatch.setattr(recovery_drill, "digests", delete_first)
+    assert run() is None
+    wait_until(lambda: not living.ask("GET", timelines), "the deletion")
+    assert run() is None
+
+
+@pytest.mark.long
+def test_a_branch_of_the_past_without_writes_is_intact(idle, monkeypatch):
+    cluster, living, run = idle
+    timelines, child = f"tenant/{cluster.tenant}/timeline", "f" * 32
+    compute = cluster.make_compute()
+    compute.start()
+    compute.query("create table inherited as select 1 as one")
+    ((lsn,),) = compute.query("select pg_current_wal_flush_lsn()::text")
+    compute.query("create table later as select 1 as one")
+    wait_until(lambda: parse_lsn(cluster.timeline_detail()["last_record_lsn"]) > parse_lsn(lsn), "the pageserver", 60)
+    living.ask(
+        "POST", timelines, {"new_timeline_id": child, "ancestor_timeline_id": str(cluster.timeline), "ancestor_start_lsn": lsn}
+    )
+    monkeypatch.setattr(recovery_drill.random, "choice", lambda candidates: candidates[-1])
+    living.ask("PUT", f"{timelines}/{cluster.timeline}/checkpoint?wait_until_uploaded=true")
+    assert f"timeline {child} " in run()
