@@ -15,6 +15,7 @@ from neon_services.ground.lsn import parse_lsn
 from neon_services.ground.net import parse_host_port
 from neon_services.local import recovery_drill
 from neon_services.local.processes import AS_USER, LIBRARIES
+from neon_services.pageserver.tenants.manager import ACTIVE_TIMEOUT_S
 from tests.s3_store import ENVIRONMENT, running_store
 from tests.support.cluster import Cluster, http, temporary_cluster, wait_until
 
@@ -116,17 +117,19 @@ def idle():
 @pytest.mark.long
 def test_a_slow_bucket_is_no_failure_but_one_that_refuses_is(idle, monkeypatch):
     cluster, _, run = idle
+    refusals = []
 
-    def stall_until_refused(method, *arguments, **options):
+    def delay_until_refused(method, *arguments, **options):
         if method == "PUT":  # the attachment
-            store.stalled = {"GetObject"}
+            store.latency_s = 0 if refusals else ACTIVE_TIMEOUT_S / 2
         try:
             return http(method, *arguments, **options)
-        except HTTPError:
-            store.resume()
+        except HTTPError as error:
+            refusals.append(error.code)
+            store.latency_s = 0
             raise
 
-    monkeypatch.setattr(recovery_drill, "http", stall_until_refused)
+    monkeypatch.setattr(recovery_drill, "http", delay_until_refused)
     for name, value in ENVIRONMENT.items():
         monkeypatch.setenv(name, value)
     with running_store() as store:
@@ -136,7 +139,7 @@ def test_a_slow_bucket_is_no_failure_but_one_that_refuses_is(idle, monkeypatch):
             f"/bucket/{path.relative_to(remote)}": path.read_bytes() for path in remote.rglob("*") if path.is_file()
         }
         assert "is intact" in run(remote_storage=bucket)
-        assert store.resumed.is_set()
+        assert set(refusals) == {503}
 
         store.denied = {"ListObjects"}
         with pytest.raises(HTTPError, match="AccessDenied"):
