@@ -14,7 +14,11 @@ pytestmark = [pytest.mark.cluster, pytest.mark.postgres, pytest.mark.long]
 #: What the manual asks for, and what it says is not copied.
 PREPARE = """
 do $$declare name text; begin
-    for name in select oid::regclass from pg_class c where oid >= 16384 and relkind = 'r' and relpersistence <> 't' loop
+    -- A crash leaves temporary tables, and functions that depend on them, which no dump can restore.
+    for name in select nspname from pg_namespace where nspname ~ '^pg_temp_' loop
+        execute format('drop schema %I cascade', name);
+    end loop;
+    for name in select oid::regclass from pg_class c where oid >= 16384 and relkind = 'r' loop
         continue when not exists (select from pg_class where oid = to_regclass(name));
         execute format('alter table %s replica identity full', name);
         begin
