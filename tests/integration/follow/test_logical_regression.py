@@ -18,6 +18,8 @@ do $$declare name text; begin
     for name in select nspname from pg_namespace where nspname ~ '^pg_temp_' loop
         execute format('drop schema %I cascade', name);
     end loop;
+    -- Nor can it restore this rule, which the suite expects a later minor release to refuse.
+    drop rule if exists "_RETURN" on rtest_t4;
     for name in select oid::regclass from pg_class c where oid >= 16384 and relkind = 'r' loop
         continue when not exists (select from pg_class where oid = to_regclass(name));
         execute format('alter table %s replica identity full', name);
