@@ -5,7 +5,6 @@ left the disk before), the rest as the Uploaded partial segment, compared byte b
 The partial segment is then one object, not a chain of pieces: that is what earlier releases and upstream Neon bring back.
 """
 
-import asyncio
 import logging
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
@@ -13,8 +12,14 @@ from dataclasses import dataclass
 from neon_services.ground.errors import CorruptionError
 from neon_services.ground.remote_storage import ObjectNotFound
 from neon_services.safekeeper import metrics
-from neon_services.safekeeper.log.segment_check import read_segment
-from neon_services.safekeeper.offload.partial_backup import condemn, describe, is_covered, is_uploaded, send_partial
+from neon_services.safekeeper.offload.partial_backup import (
+    condemn,
+    describe,
+    is_covered,
+    is_uploaded,
+    read_partial,
+    send_partial,
+)
 from neon_services.safekeeper.timeline import Timeline
 
 log = logging.getLogger(__name__)
@@ -91,8 +96,8 @@ async def evict(timeline: Timeline, *, min_resident_s: float, delete_file: bool,
     if not is_uploaded(timeline.control.partial_backup, wanted):
         return False
     segment, count = wanted.flush_lsn // size, wanted.flush_lsn % size
-    start = timeline.acceptor.state.timeline_start_lsn
-    local = await asyncio.to_thread(read_segment, timeline.directory, segment, size, start, wanted.flush_lsn)
+    if (local := await read_partial(timeline, wanted)) is None:
+        return False
     key = remote.key(wanted.name)
     try:
         same = await remote.read(key, 0, count) == local

@@ -19,7 +19,7 @@ import itertools
 import logging
 from dataclasses import replace
 
-from neon_services.ground.errors import NeonError
+from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import Lsn, segment_file_name
 from neon_services.safekeeper import metrics
 from neon_services.safekeeper.log.control_file import DELETING, IN_PROGRESS, UPLOADED, PartialSegment
@@ -194,12 +194,9 @@ async def _as_piece(timeline: Timeline, wanted: PartialSegment, verify: bool) ->
 async def _upload(timeline: Timeline, wanted: PartialSegment, kept: Segments) -> None:
     remote, size = timeline.remote, timeline.segment_size
     assert remote is not None
-    start = timeline.acceptor.state.timeline_start_lsn
     try:
-        segment = wanted.flush_lsn // size
-        skipped = kept[-1].commit_lsn % size if kept else 0
-        content = await asyncio.to_thread(read_segment, timeline.directory, segment, size, start, wanted.flush_lsn, skipped)
-        if not still_true(timeline, wanted):
+        content = await read_partial(timeline, wanted, kept[-1].commit_lsn % size if kept else 0)
+        if content is None:
             metrics.PARTIAL_BACKUP_UPLOADS.labels("outdated").inc()
             return
         timeline.save_partial_backup(begin(timeline.control.partial_backup, wanted))
@@ -215,6 +212,18 @@ async def _upload(timeline: Timeline, wanted: PartialSegment, kept: Segments) ->
     timeline.save_partial_backup(finish(timeline.control.partial_backup, wanted.name, kept))
     metrics.PARTIAL_BACKUP_UPLOADS.labels("ok").inc()
     metrics.PARTIAL_BACKUP_UPLOADED_BYTES.inc(len(content))
+
+
+async def read_partial(timeline: Timeline, part: PartialSegment, offset: int = 0) -> bytes | None:
+    """Its bytes on the disk; None if a new leader has changed the log meanwhile. Raises CorruptionError, OSError."""
+    size, start, end = timeline.segment_size, timeline.acceptor.state.timeline_start_lsn, part.flush_lsn
+    try:
+        content = await asyncio.to_thread(read_segment, timeline.directory, end // size, size, start, end, offset)
+    except (CorruptionError, FileNotFoundError):
+        if still_true(timeline, part):
+            raise
+        return None
+    return content if still_true(timeline, part) else None
 
 
 def still_true(timeline: Timeline, part: PartialSegment) -> bool:

@@ -102,13 +102,13 @@ class World:
         self.timeline = self.timelines.get(TTID)
         return self.timeline
 
-    def lead(self, term: int) -> None:
-        """A proposer is elected and streams from the end of the log."""
+    def lead(self, term: int, start: int = 0) -> None:
+        """A proposer is elected and streams from ``start``, or from the end of the log."""
         self.leader = Leader(self.timeline, term)
         self.leader.connection.greeted = True
         self.leader.say(VoteRequest(0, term))
         acceptor = self.timeline.acceptor
-        start = acceptor.flush_lsn
+        start = start or acceptor.flush_lsn
         self.leader.say(ProposerElected(0, term, start, (*acceptor.state.term_history, TermLsn(term, start))))
 
     def append(self, upto: int) -> None:

@@ -1,12 +1,13 @@
 """The last segment in the bucket: every crash leaves what the next run finishes, and the current object is never deleted."""
 
+import asyncio
 import itertools
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from neon_services.ground.errors import NeonError
+from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import Lsn
 from neon_services.ground.remote_storage import RemoteStorageError
 from neon_services.safekeeper.log.control_file import ControlFile, PartialSegment
@@ -30,7 +31,7 @@ from neon_services.safekeeper.offload.partial_backup import (
     reset_partial_backup,
     uploaded,
 )
-from tests.unit.safekeeper.offload.support import SEGMENT, World, failing
+from tests.unit.safekeeper.offload.support import SEGMENT, World, evicted, failing
 
 
 def entry(name: str, status: int = IN_PROGRESS) -> PartialSegment:
@@ -217,6 +218,37 @@ async def test_a_log_that_was_cut_meanwhile_is_not_current(tmp_path: Path) -> No
     assert uploaded(world.timeline.control.partial_backup) == before
     await back_up_partial(world.timeline)
     check_finished(world)
+
+
+@pytest.mark.parametrize("evicts", [False, True])
+async def test_a_truncation_during_the_read_is_no_corruption(tmp_path, monkeypatch, evicts):
+    world = World(tmp_path, segments=1)
+    committed, to_thread = world.timeline.acceptor.commit_lsn, asyncio.to_thread
+    world.wal.records(3)
+    world.leader.append(world.wal, world.wal.end, committed)
+    if evicts:
+        await back_up_partial(world.timeline)
+
+    def elect_first(function, *arguments):
+        if function is partial_backup.read_segment:
+            world.lead(9, committed)
+        return to_thread(function, *arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "to_thread", elect_first)
+        assert not await (evicted(world) if evicts else back_up_partial(world.timeline))
+    assert world.timeline.acceptor.flush_lsn == committed
+    await back_up_partial(world.timeline)
+    check_finished(world)
+
+
+async def test_a_corrupt_segment_is_reported_and_not_uploaded(tmp_path):
+    world = World(tmp_path, segments=1)
+    (path,) = world.timeline.directory.glob("*.partial")
+    path.write_bytes(bytes(SEGMENT))
+    with pytest.raises(CorruptionError, match="not WAL"):
+        await back_up_partial(world.timeline)
+    assert not world.bucket.objects()
 
 
 async def test_reset_deletes_everything_that_is_listed(tmp_path: Path) -> None:
