@@ -29,6 +29,17 @@ do $$declare name text; begin
             execute format('drop table %s cascade', name);
         end;
     end loop;
+    -- From Postgres 18 on, a replica identity must not include a generated column.
+    for name in select distinct attrelid::regclass from pg_attribute where attgenerated <> '' and not attisdropped
+            and current_setting('server_version_num')::int >= 180000 loop
+        continue when not exists (select from pg_class where oid = to_regclass(name) and relkind = 'r');
+        if (select bool_and(attgenerated = '') from pg_index join pg_attribute on attrelid = indrelid and attnum = any(indkey)
+                where indrelid = name::regclass and indisprimary and indimmediate) then
+            execute format('alter table %s replica identity default', name);
+        else
+            execute format('drop table %s cascade', name);
+        end if;
+    end loop;
 end$$"""
 
 
