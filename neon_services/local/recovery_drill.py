@@ -55,11 +55,14 @@ class Pageserver:
         """One request of the management API."""
         return http(method, f"http://{self.http[0]}:{self.http[1]}/v1/{path}", body, _PREPARE_TIMEOUT_S, token=self.token)
 
+    def problems(self, cause: Cause) -> list[str]:
+        return [problem["message"] for problem in self.ask("GET", "status").get("problems", ()) if problem["cause"] == cause]
+
     def timelines(self, tenant: str) -> dict[str, Any]:
         """The readable ones, by ID. Waits while the tenant loads, unless the bucket fails."""
         deadline = time.monotonic() + _PREPARE_TIMEOUT_S
         while True:
-            has_bucket = all(problem["cause"] != Cause.BUCKET for problem in self.ask("GET", "status").get("problems", ()))
+            has_bucket = not self.problems(Cause.BUCKET)
             try:
                 listed = self.ask("GET", f"tenant/{tenant}/timeline")
                 return {info["timeline_id"]: info for info in listed if info["state"] == "Active" and not info["is_archived"]}
@@ -187,6 +190,8 @@ async def compare(living: Pageserver, settings: dict[str, Any], directory: Path,
             if timeline in living.timelines(tenant):
                 raise
             log.info("timeline %s was deleted or archived during the recovery drill: %s", timeline, error)
+    if lost := living.problems(Cause.LOST_OBJECTS):  # such timelines are not listed
+        raise NeonError(lost[0])
     raise _NoBranch(f"tenant {tenant} has no timeline that can be read")
 
 

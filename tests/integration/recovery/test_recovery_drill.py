@@ -186,3 +186,16 @@ def test_a_branch_of_the_past_without_writes_is_intact(idle, monkeypatch):
     monkeypatch.setattr(recovery_drill.random, "choice", lambda candidates: candidates[-1])
     living.ask("PUT", f"{timelines}/{cluster.timeline}/checkpoint?wait_until_uploaded=true")
     assert f"timeline {child} " in run()
+
+
+@pytest.mark.long
+def test_a_tenant_whose_branches_are_all_lost_does_not_count_as_empty(idle):
+    cluster, living, run = idle
+    ((tenant, generation),) = recovery_drill.attached(living)
+    location = f"tenant/{tenant}/location_config"
+    living.ask("PUT", location, {"mode": "Detached", "tenant_conf": {}})
+    for index in (cluster.base / "remote").rglob("index_part*"):
+        index.write_text("{")
+    living.ask("PUT", location, {"mode": "AttachedSingle", "generation": generation + 1, "tenant_conf": {}})
+    with pytest.raises(NeonError, match="timelines cannot be used"):
+        run()
