@@ -30,6 +30,7 @@ import tomli_w
 from neon_services import __version__
 from neon_services.ground.durable import replace_durably
 from neon_services.ground.errors import NeonError
+from neon_services.ground.lsn import parse_lsn
 from neon_services.ground.net import parse_host_port
 from neon_services.ground.process import configure_logging, run_service
 from neon_services.local.processes import SCRIPTS, Process, make_directory
@@ -180,10 +181,20 @@ def attached(living: Pageserver) -> list[tuple[str, int]]:
     return [(shard, conf["generation"]) for shard, conf in locations if conf["mode"] == "AttachedSingle"]
 
 
+def _has_uploaded_ancestors(timelines: dict[str, Any], timeline: str) -> bool:
+    """False for a new branch that inherits data which only the safekeepers and the running pageserver have so far."""
+    info = timelines[timeline]
+    while ancestor := timelines.get(info["ancestor_timeline_id"]):
+        if parse_lsn(ancestor["remote_consistent_lsn"]) < parse_lsn(info["ancestor_lsn"]):
+            return False
+        info = ancestor
+    return True
+
+
 async def compare(living: Pageserver, settings: dict[str, Any], directory: Path, tenant: str, generation: int) -> str:
     """One branch of a tenant; a summary. Raises NeonError when it is not the same."""
     while timelines := living.timelines(tenant):
-        timeline = random.choice(list(timelines))
+        timeline = random.choice([name for name in timelines if _has_uploaded_ancestors(timelines, name)])
         try:
             return await _compare_timeline(living, settings, directory, tenant, generation, timeline)
         except (NeonError, OSError) as error:

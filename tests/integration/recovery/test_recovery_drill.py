@@ -171,7 +171,7 @@ def test_an_archived_or_deleted_branch_is_no_failure(idle, monkeypatch):
 
 
 @pytest.mark.long
-def test_a_branch_of_the_past_without_writes_is_intact(idle, monkeypatch):
+def test_an_unwritten_branch_of_the_past_is_compared_once_its_parent_is_uploaded(idle, monkeypatch):
     cluster, living, run = idle
     timelines, child = f"tenant/{cluster.tenant}/timeline", "f" * 32
     compute = cluster.make_compute()
@@ -180,10 +180,14 @@ def test_a_branch_of_the_past_without_writes_is_intact(idle, monkeypatch):
     ((lsn,),) = compute.query("select pg_current_wal_flush_lsn()::text")
     compute.query("create table later as select 1 as one")
     wait_until(lambda: parse_lsn(cluster.timeline_detail()["last_record_lsn"]) > parse_lsn(lsn), "the pageserver", 60)
+    (parent,) = {path.parent for path in in_bucket(cluster)}
+    parent.chmod(0o555)  # holds back the upload that branching starts
     living.ask(
         "POST", timelines, {"new_timeline_id": child, "ancestor_timeline_id": str(cluster.timeline), "ancestor_start_lsn": lsn}
     )
     monkeypatch.setattr(recovery_drill.random, "choice", lambda candidates: candidates[-1])
+    assert f"timeline {cluster.timeline} " in run()
+    parent.chmod(0o755)
     living.ask("PUT", f"{timelines}/{cluster.timeline}/checkpoint?wait_until_uploaded=true")
     assert f"timeline {child} " in run()
 
