@@ -33,13 +33,15 @@ from lab.processes import (
 
 # Everything below runs in a mount namespace of the host's own, which holds its overlay and a pure cgroup v2 tree whatever the
 # machine uses; both vanish with the host. One cgroup per host is a must: systemd kills by cgroup. The lock is that
-# of remove_cgroup(), which takes empty parents away.
+# of remove_cgroup(), which takes empty parents away. With the default CPU weight, all hosts together would get as much as one
+# Ansible worker, which the kernel schedules as a group of its own, and their services would time out on a busy machine.
 _LAUNCH = """
     for controller in memory cpu; do
         if [ -e /sys/fs/cgroup/$controller/cgroup.procs ]; then
             flock /sys/fs/cgroup mkdir -p /sys/fs/cgroup/$controller/$CGROUP
             echo $$ > /sys/fs/cgroup/$controller/$CGROUP/cgroup.procs
             [ $controller != memory ] || [ -z "$MEMORY" ] || echo $MEMORY > /sys/fs/cgroup/memory/$CGROUP/memory.limit_in_bytes
+            [ $controller != cpu ] || echo 4096 > /sys/fs/cgroup/cpu/${CGROUP%%/*}/cpu.shares
         fi
     done
     [ -e /sys/fs/cgroup/cgroup.controllers ] || mount -t cgroup2 cgroup2 /sys/fs/cgroup
