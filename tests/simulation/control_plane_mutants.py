@@ -33,7 +33,7 @@ _write = ControlLog._write
 
 
 @_replaces((ControlLog, "_write"), within=50)
-async def takes_its_own_write_for_lost(self: ControlLog, number: int, entry: dict[str, Any]) -> bool:
+async def takes_its_own_write_for_lost(self: ControlLog, number: int, entry: dict[str, Any], **_: bool) -> bool:
     """Finds an entry where its own was to be, and does not look whose it is: a try without an answer may have worked."""
     while True:
         try:
@@ -46,7 +46,7 @@ async def takes_its_own_write_for_lost(self: ControlLog, number: int, entry: dic
 
 
 @_replaces((ControlLog, "_write"), within=50)
-async def writes_without_the_condition(self: ControlLog, number: int, entry: dict[str, Any]) -> bool:
+async def writes_without_the_condition(self: ControlLog, number: int, entry: dict[str, Any], **_: bool) -> bool:
     """Writes its entry whether or not there is one."""
     await self.storage.put(entry_key(number), encode_object(entry))
     self._append(number, entry)
@@ -54,7 +54,7 @@ async def writes_without_the_condition(self: ControlLog, number: int, entry: dic
 
 
 @_replaces((ControlLog, "_write"), within=50)
-async def answers_before_it_knows(self: ControlLog, number: int, entry: dict[str, Any]) -> bool:
+async def answers_before_it_knows(self: ControlLog, number: int, entry: dict[str, Any], **_: bool) -> bool:
     """Says that something is decided while its entry is on the way."""
     self.late = asyncio.get_running_loop().create_task(_write(self, number, entry))  # type: ignore[attr-defined]
     return True
@@ -170,7 +170,7 @@ _carry_out = Reconciler._carry_out
 
 
 @_replaces((Reconciler, "reconcile"), within=50)
-async def marks_before_doing(self: Reconciler, project_id: str) -> None:
+async def marks_before_doing(self: Reconciler, project_id: str, **_: bool) -> None:
     """Marks steps as done, and does them then."""
     state = await self._log.read()
     project = state.projects.get(project_id)
