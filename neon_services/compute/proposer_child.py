@@ -243,7 +243,7 @@ class ProposerChild:
             async with asyncio.timeout(timeout_s + KILL_AFTER_S):
                 return await asyncio.shield(self._stopped)
         except (ProposerFailed, TimeoutError, ConnectionError) as error:
-            log.warning("no final LSN from walproposer: %s", error or type(error).__name__)
+            log.warning("no final LSN from walproposer: %s", str(error) or type(error).__name__)
             return None
         finally:
             await self.kill()

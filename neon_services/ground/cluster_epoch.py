@@ -92,7 +92,7 @@ async def check_at_start(check: Check) -> None:
     except ClusterTakenOver:
         raise
     except (NeonError, TimeoutError) as error:
-        log.warning("starting without knowing whether this cluster was recovered elsewhere: %s", error or "no answer")
+        log.warning("starting without knowing whether this cluster was recovered elsewhere: %s", str(error) or "no answer")
 
 
 async def wait_for_end(check: Check, *reasons: Coroutine[Any, Any, NoReturn]) -> signal.Signals:

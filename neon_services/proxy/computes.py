@@ -157,7 +157,10 @@ class Computes:
                         connection = await connect(compute)
                 except OSError as error:
                     self._control_plane.unreachable(target, compute)
-                    reason, refusal = f"{compute.host}:{compute.port}: {error or type(error).__name__}", refusals.no_compute()
+                    reason, refusal = (
+                        f"{compute.host}:{compute.port}: {str(error) or type(error).__name__}",
+                        refusals.no_compute(),
+                    )
                 else:
                     return connection
             except (NotNow, Unanswered) as error:

@@ -163,7 +163,7 @@ class MigrationDriver:
                     return True
                 print(f"  not yet: {self._compute_hook} answers {answer.status}", flush=True)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            print(f"  not yet: {self._compute_hook}: {error or type(error).__name__}", flush=True)
+            print(f"  not yet: {self._compute_hook}: {str(error) or type(error).__name__}", flush=True)
         return False
 
     async def _wait(self, text: str) -> None:

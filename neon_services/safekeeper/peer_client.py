@@ -136,7 +136,7 @@ class PeerClient:
                     raise PeerError(f"{method} {self.url}{path}: {answer.status} {_message(text)}", answer.status)
                 return json.loads(text)
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError, RecursionError) as error:
-            raise PeerError(f"{method} {self.url}{path}: {error or type(error).__name__}") from error
+            raise PeerError(f"{method} {self.url}{path}: {str(error) or type(error).__name__}") from error
 
     async def status(self, ttid: TenantTimelineId) -> PeerStatus:
         """The timeline there. Raises PeerError."""
@@ -156,7 +156,7 @@ class PeerClient:
                 async for piece in answer.content.iter_chunked(1024 * 1024):
                     yield piece
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise PeerError(f"GET {url}: {error or type(error).__name__}") from error
+            raise PeerError(f"GET {url}: {str(error) or type(error).__name__}") from error
 
 
 def timeline_path(ttid: TenantTimelineId) -> str:

@@ -165,7 +165,7 @@ class RedoHelper:
         except (RedoHelperError, TimeoutError) as error:
             complaint = await helper.kill()
             raise ConfigError(
-                f"{binary} does not work as a WAL redo helper: {complaint or error or 'no answer'}; "
+                f"{binary} does not work as a WAL redo helper: {complaint or str(error) or 'no answer'}; "
                 "build the libraries for exactly this server (`make ext`)"
             ) from None
         except asyncio.CancelledError:

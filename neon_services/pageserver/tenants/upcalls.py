@@ -90,7 +90,7 @@ class ControlPlane:
                     raise UpcallError(f"control plane {url}: status {answer.status}: {(await answer.text())[:200]}")
                 return await answer.json(content_type=None)
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:
-            raise UpcallError(f"control plane {url}: {error or 'timeout'}") from error
+            raise UpcallError(f"control plane {url}: {str(error) or 'timeout'}") from error
 
 
 def _list(answer: Any, name: str) -> list[dict[str, Any]]:

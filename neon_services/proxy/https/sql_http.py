@@ -177,7 +177,7 @@ class SqlOverHttp:
         except AnswerTooLarge as error:
             kind, status, fields = "client", 507, {"M": str(error)}
         except (NeonError, OSError) as error:
-            log.warning("SQL over HTTP for %s: %s", request.remote, error or type(error).__name__)
+            log.warning("SQL over HTTP for %s: %s", request.remote, str(error) or type(error).__name__)
             kind, status, fields = (
                 "compute",
                 500,

@@ -158,7 +158,9 @@ class SqlPool:
             async with asyncio.timeout(RESET_TIMEOUT_S):
                 await pooled.session.command("DISCARD ALL")
         except (StatementFailed, OSError) as error:
-            log.info("a session of endpoint %s is not used again: %s", login.target.endpoint, error or type(error).__name__)
+            log.info(
+                "a session of endpoint %s is not used again: %s", login.target.endpoint, str(error) or type(error).__name__
+            )
             self._forget_idle(login, pooled)
             self._end(pooled)
 

@@ -83,7 +83,7 @@ class PostgresOverWebSocket:
                 await socket.send_bytes(pgwire.error_response(str(error), error.sqlstate))
             except (NeonError, OSError) as error:
                 FAILURES.labels("client").inc()
-                log.info("WebSocket client %s: %s", request.remote, error or type(error).__name__)
+                log.info("WebSocket client %s: %s", request.remote, str(error) or type(error).__name__)
             finally:
                 early.end()
             await socket.close()

@@ -170,7 +170,7 @@ class PeerRecovery:
             if await self._recover(timeline, peer):
                 self._passed_over.pop(key, None)
         except (NeonError, OSError) as error:
-            reason = error or "no WAL was received"
+            reason = str(error) or "no WAL was received"
             log.warning("timeline %s does not catch up from safekeeper %d: %s", timeline.ttid, peer.sk_id, reason)
         except Exception:
             log.exception("timeline %s does not catch up from safekeeper %d", timeline.ttid, peer.sk_id)

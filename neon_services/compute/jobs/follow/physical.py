@@ -199,9 +199,9 @@ class PhysicalFollower(Follower):
                 else:
                     await hosts.renew_slot(session, self.order.slot)
         except (SourceError, TimeoutError) as error:
-            log.warning("the slot on %s: %s", status.host, error or "no answer")
+            log.warning("the slot on %s: %s", status.host, str(error) or "no answer")
             if self._report.state == "following":
-                self.say("following", f"cannot keep the slot on {status.host}: {error or 'no answer'}")
+                self.say("following", f"cannot keep the slot on {status.host}: {str(error) or 'no answer'}")
 
     # -- the stream
 
