@@ -230,6 +230,11 @@ has_user:
   description: Whether O(user) exists.
   returned: always
   type: bool
+packages:
+  description: The packages of the firewall and the mesh that are installed.
+  returned: always
+  type: list
+  elements: str
 floating:
   description: Whether a floating address is C(installed), and for O(floating) the C(interface), C(source) and C(peers) of VRRP.
   returned: always
@@ -540,6 +545,15 @@ def has_user(name: str) -> bool:
         return False
 
 
+def installed(*packages: str) -> list[str]:
+    """Lets a run skip the apt module. A package whose installation was interrupted does not count."""
+    if not shutil.which("dpkg-query"):  # release() reports the distribution
+        return []
+    argv = ["dpkg-query", "--show", "--showformat=${Package} ${db:Status-Status}\n", *packages]
+    listed = subprocess.run(argv, capture_output=True, text=True, check=False).stdout.splitlines()  # fails for unknown names
+    return [name for name in packages if f"{name} installed" in listed]
+
+
 def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
     p = module.params
@@ -577,6 +591,7 @@ def main() -> None:
     found = {"faults": faults, "stores": stores, "busy": busy, "token_keys": keys, "chains": chains}
     found |= {"runs": any(map(OURS.fullmatch, units)), "resolved": resolve(p["peers"]), "architecture": os.uname().machine}
     found["floating"] = floating | {"installed": Path(p["config_dir"], "floating-address").exists()}
+    found["packages"] = installed("nftables", "wireguard-tools", "wireguard-go")
     found["empty_store"] = not found["runs"] and not unreachable and empty_store(p["store"], p["objects"])
     # A default that the operator has not chosen would be reported again, as a major that every other host lacks.
     found |= {"pg_versions": [], "pg_removed": []} if left_out else majors(p["pg_versions"], codename)

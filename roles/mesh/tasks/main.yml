@@ -6,7 +6,9 @@
     update_cache: true
     cache_valid_time: 3600
     lock_timeout: 300
-  when: __mesh_here | length > 0 and not ansible_check_mode
+  when:
+    - __mesh_here | length > 0 and not ansible_check_mode
+    - __cluster_seen.packages | default([]) is not superset(['wireguard-tools', 'wireguard-go'])
   tags: [always]
 
 - name: Join the mesh

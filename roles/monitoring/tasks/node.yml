@@ -3,6 +3,8 @@
     name: prometheus-node-exporter
     install_recommends: false
     policy_rc_d: 101
+    update_cache: true
+    cache_valid_time: 3600
     lock_timeout: 300
   when: not ansible_check_mode
   tags: [monitoring, monitoring_node]
