@@ -54,6 +54,8 @@ class Safekeeper(Node):
         self.timelines: dict[Name, Copy] = {}
         self.lost: set[Name] = set()  # with a disk
         self._deleted: set[Name] = set()
+        #: The generation last confirmed, also if the disk was lost since: the control plane cannot know that in time.
+        self.confirmed: dict[Name, int] = {}
         self._excluded: dict[Name, int] = {}  # in which generation
 
     def ended(self) -> None:
@@ -119,6 +121,7 @@ class Safekeeper(Node):
         if self.number not in set().union(*sets_of(mconf)):
             raise Refusal(403, f"{self} is not a member")
         copy.mconf = mconf
+        self.confirmed[name] = mconf["generation"]
 
     def _add(self, name: Name, copy: Copy) -> None:
         if name in self.timelines:
@@ -147,17 +150,13 @@ class Safekeeper(Node):
         if copy is not None:
             if copy.generation > mconf["generation"]:
                 raise Refusal(409, f"{self} follows generation {copy.generation}")
-            there = {x.number for x in self.world.safekeepers if name in x.timelines}
-            follow = {number for number in there if self._copy_of(number, name).generation >= mconf["generation"]}
+            follow = {x.number for x in self.world.safekeepers if x.confirmed.get(name, -1) >= mconf["generation"]}
             if not is_quorum(follow, mconf) and not self.world.lost:
                 text = "%s forgets timeline %s, and of the members of generation %d only %s follow it"
                 self.world.fail("former members stay until the new ones work", text, self, name[1], mconf["generation"], follow)
             self.world.stats.exclusions += 1
         self._excluded[name] = max(self._excluded.get(name, 0), mconf["generation"])
         return {"dir_existed": self.timelines.pop(name, None) is not None}
-
-    def _copy_of(self, number: int, name: Name) -> Copy:
-        return self.world.safekeepers[number - 1].timelines[name]
 
     def _restore(self, name: Name, body: Any) -> Any:
         kept = self.world.offloaded.get(name, 0)
