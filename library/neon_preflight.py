@@ -19,6 +19,7 @@ from typing import Any
 
 from ansible.module_utils.basic import AnsibleModule
 
+from ..module_utils.neon_artifacts import installed_version
 from ..module_utils.neon_disks import absent, repair, unencrypted
 from ..module_utils.neon_floating_address import place
 from ..module_utils.neon_formats import is_ipv4
@@ -545,15 +546,6 @@ def has_user(name: str) -> bool:
         return False
 
 
-def installed(*packages: str) -> list[str]:
-    """Lets a run skip the apt module. A package whose installation was interrupted does not count."""
-    if not shutil.which("dpkg-query"):  # release() reports the distribution
-        return []
-    argv = ["dpkg-query", "--show", "--showformat=${Package} ${db:Status-Status}\n", *packages]
-    listed = subprocess.run(argv, capture_output=True, text=True, check=False).stdout.splitlines()  # fails for unknown names
-    return [name for name in packages if f"{name} installed" in listed]
-
-
 def main() -> None:
     module = AnsibleModule(argument_spec=ARGUMENTS, supports_check_mode=True)
     p = module.params
@@ -591,7 +583,7 @@ def main() -> None:
     found = {"faults": faults, "stores": stores, "busy": busy, "token_keys": keys, "chains": chains}
     found |= {"runs": any(map(OURS.fullmatch, units)), "resolved": resolve(p["peers"]), "architecture": os.uname().machine}
     found["floating"] = floating | {"installed": Path(p["config_dir"], "floating-address").exists()}
-    found["packages"] = installed("nftables", "wireguard-tools", "wireguard-go")
+    found["packages"] = [name for name in ("nftables", "wireguard-tools", "wireguard-go") if installed_version(name)]
     found["empty_store"] = not found["runs"] and not unreachable and empty_store(p["store"], p["objects"])
     # A default that the operator has not chosen would be reported again, as a major that every other host lacks.
     found |= {"pg_versions": [], "pg_removed": []} if left_out else majors(p["pg_versions"], codename)
