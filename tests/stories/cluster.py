@@ -21,6 +21,7 @@ from tests.suites.other_release import RELEASES
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 LAB = ["/usr/bin/python3", str(REPOSITORY / "lab")]
+OUTAGE_S = 120  #: no failover takes this long, even on a slow machine
 _CLIENT = [sys.executable, str(Path(__file__).with_name("client.py"))]
 _UNITS = ("storage_broker", "object_store", "control_plane", "proxy", "compute_agent", "safekeeper@*", "pageserver@*")
 #: How many tasks a playbook shows at least, for those whose runs are killed.
@@ -221,7 +222,7 @@ class Log:
     def acknowledged(self) -> set[int]:
         return {line["commit"] for line in self.read() if "commit" in line}
 
-    def goes_on(self, commits: int = 100, patience_s: float = 120) -> None:
+    def goes_on(self, commits: int = 100, patience_s: float = OUTAGE_S) -> None:
         """Wait for so many more commits."""
         before, deadline = len(self.acknowledged()), time.monotonic() + patience_s
         while (more := len(self.acknowledged()) - before) < commits:

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.manual import example_files
-from tests.stories.cluster import Cluster, Failed, say
+from tests.stories.cluster import OUTAGE_S, Cluster, Failed, say
 from tests.stories.debian import GROUPS
 from tests.stories.deployed import start_deployed
 from tests.stories.drivers import Drivers, drivers
@@ -206,6 +206,8 @@ def reboot(cluster: Cluster) -> None:
         log.goes_on()
         say(f"during reboot.yml, clients paused for at most {log.longest_pause_s():.1f} s (load {os.getloadavg()[0]:.1f})")
     log.judge(cluster)
+    if log.longest_pause_s() > OUTAGE_S:
+        raise Failed("reboot.yml has caused an outage")
     if "draining" in (nodes := cluster.lab("exec", "one", "--", "neon-admin", "nodes")):
         raise Failed(f"a node is still drained:\n{nodes}")
 
