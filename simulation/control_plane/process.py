@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 API_KEY = "napi_simulated"
 SEAL = PasswordSeal(bytes(32))
-_NO_SOCKET = cast(Any, SimpleNamespace(ssl_context=None, peername=None, sockname=None, transport=None))
+_NO_SOCKET = cast(Any, SimpleNamespace(ssl_context=None, peername=None, sockname=None, transport=None, output_size=0))
 
 
 class Process:
@@ -95,6 +95,8 @@ class Process:
         except Exception as error:
             self.world.unforeseen(error, f"{self.host}: {method} {path}")
             raise
+        if answer[0] == 500 and "internal error" in str(answer[1]):  # outside the public API, a bucket outage is a 500 too
+            self.world.fail("nothing unforeseen happens", "%s: %s %s: %s", self.host, method, path, answer[1])
         self.world.judge.check_process(self)
         reply(answer)
 
