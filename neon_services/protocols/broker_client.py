@@ -10,7 +10,7 @@ Messages are those of broker_messages.py.
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -122,8 +122,8 @@ class BrokerClient:
             self._channel = None
         await asyncio.gather(*self._closing)
 
-    @contextlib.asynccontextmanager
-    async def _errors(self, what: str) -> AsyncIterator[None]:
+    @contextlib.contextmanager
+    def _errors(self, what: str) -> Iterator[None]:
         try:
             yield
         except grpc.aio.AioRpcError as error:
@@ -139,7 +139,7 @@ class BrokerClient:
 
     async def publish_infos(self, infos: AsyncIterator[Any]) -> None:
         """Publish SafekeeperTimelineInfo messages until the iterator ends. Raises BrokerError when the stream breaks."""
-        async with self._errors("publishing"):
+        with self._errors("publishing"):
             call = self._method("stream_unary", "PublishSafekeeperInfo")()
             try:
                 async for info in infos:
@@ -169,7 +169,7 @@ class BrokerClient:
     async def _subscribe(self, name: str, request: Any) -> AsyncIterator[bytes]:
         call = None
         try:
-            async with self._errors("subscription"):
+            with self._errors("subscription"):
                 call = self._method("unary_stream", name)(request.SerializeToString())
                 async for data in call:
                     yield data
@@ -181,5 +181,5 @@ class BrokerClient:
 
     async def publish_one(self, payload: Any) -> None:
         """Publish one info, discovery request or discovery response. Raises BrokerError."""
-        async with self._errors("publishing"):
+        with self._errors("publishing"):
             await self._method("unary_unary", "PublishOne")(bm.typed(payload).SerializeToString(), timeout=PUBLISH_TIMEOUT_S)

@@ -49,6 +49,7 @@ class BrokerService:
         self._next_lag_warning = 0.0
         self.stopped = False
         self._ready: set[asyncio.Event] = set()
+        self._publishers: set[asyncio.Timeout] = set()
 
     def handler(self) -> grpc.GenericRpcHandler:
         """The service's methods. Requests and responses are bytes: this class decodes what it needs."""
@@ -63,10 +64,12 @@ class BrokerService:
         )
 
     def stop(self) -> None:
-        """End all subscriptions."""
+        """End all streams. grpc would cancel those that remain, and log a traceback for each."""
         self.stopped = True
         for ready in self._ready:
             ready.set()
+        while self._publishers:
+            self._publishers.pop().reschedule(0)
 
     async def _admit(self, context: grpc.aio.ServicerContext) -> None:
         """End the call of a stranger. Services show their tokens to whom the broker's messages name."""
@@ -82,21 +85,33 @@ class BrokerService:
 
     # -- publishers
 
+    @contextlib.asynccontextmanager
+    async def _until_stopped(self) -> AsyncIterator[None]:
+        """Interrupts the block with TimeoutError when the broker stops."""
+        async with asyncio.timeout(None) as timeout:
+            self._publishers.add(timeout)
+            try:
+                yield
+            finally:
+                self._publishers.discard(timeout)
+
     async def publish_safekeeper_info(self, requests: AsyncIterator[bytes], context: grpc.aio.ServicerContext) -> bytes:
         """Publish every info of the stream; one without proper ids ends the stream with InvalidArgument."""
         await self._admit(context)
         metrics.ACTIVE_PUBLISHERS.inc()
         try:
-            async for data in requests:
-                metrics.PROCESSED.inc()
-                try:
+            async with self._until_stopped():
+                async for data in requests:
+                    metrics.PROCESSED.inc()
                     info = bm.parse(bm.SafekeeperTimelineInfo, data)
                     ttid = bm.ttid_of(info)
-                except ProtocolViolation as error:
-                    await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-                self.latest.record(ttid, info.safekeeper_id, data)
-                members = tuple(set(info.member_ids))
-                metrics.BROADCASTED.inc(self._hub.publish(Published(bm.SAFEKEEPER_TIMELINE_INFO, ttid, data, members)))
+                    self.latest.record(ttid, info.safekeeper_id, data)
+                    members = tuple(set(info.member_ids))
+                    metrics.BROADCASTED.inc(self._hub.publish(Published(bm.SAFEKEEPER_TIMELINE_INFO, ttid, data, members)))
+        except ProtocolViolation as error:
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+        except TimeoutError:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "the broker is stopping")
         finally:
             metrics.ACTIVE_PUBLISHERS.dec()
         return b""

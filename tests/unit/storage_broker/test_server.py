@@ -159,6 +159,36 @@ async def test_a_subscription_ends_with_an_error_when_the_broker_stops() -> None
     await client.close()
 
 
+async def test_a_stopping_broker_tells_its_publishers_and_logs_no_error(caplog):
+    server = BrokerServer(BrokerConfig("127.0.0.1", 0))
+    await server.start()
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as channel:
+        call = channel.stream_unary(f"/{bm.SERVICE}/PublishSafekeeperInfo")()
+        await call.write(info(TTID, 1).SerializeToString())
+        await wait_for_metric(server, "active_publishers", 1)
+        await server.stop()
+        assert (await call.code(), await call.details()) == (grpc.StatusCode.UNAVAILABLE, "the broker is stopping")
+    assert "ERROR" not in caplog.text
+
+
+def test_a_process_that_ends_between_two_messages_logs_no_error(caplog):
+    async def leave_subscriptions_open():
+        server = BrokerServer(BrokerConfig("127.0.0.1", 0))
+        await server.start()
+        client = BrokerClient(f"http://127.0.0.1:{server.port}")
+        streams = [client.subscribe_all() for _ in range(20)]  # asyncio closes generators in no fixed order
+        first = asyncio.gather(*map(anext, streams))
+        await wait_for_metric(server, "all_keys_active_subscribers", len(streams))
+        await client.publish_one(info(TTID, 1))
+        await first
+        await server.stop()
+        await client.close()
+        return streams
+
+    asyncio.run(leave_subscriptions_open())
+    assert "ERROR" not in caplog.text
+
+
 async def test_the_client_survives_a_restart_of_the_broker() -> None:
     server = BrokerServer(BrokerConfig("127.0.0.1", 0))
     await server.start()
