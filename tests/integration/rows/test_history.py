@@ -211,6 +211,44 @@ def test_an_audit_table_keeps_its_rows_and_records_the_undo(shop):
     assert shop.sql("table audit order by 1") == [("DELETE",), ("INSERT",)]
 
 
+@pytest.mark.parametrize("action", ["cascade", "set null"])
+def test_late_referrers_survive_an_undo_that_fires_triggers(shop, action):
+    shop.sql(
+        f"create table notes (id int, customer int references customers on delete {action}) partition by list (id);"
+        "create table all_notes partition of notes default"
+    )
+    mistake = commit(shop, "insert into customers (name) values ('new'); insert into orders values (200, 20001)")
+    sql = undo(shop, mistake, fire_triggers=True)["sql"]
+    shop.sql("insert into notes values (1, 20001)")
+    with pytest.raises(psycopg.Error, match="would have changed other rows"):
+        shop.sql(sql)
+    assert shop.sql("delete from notes returning *") == [(1, 20001)]
+    shop.sql(sql)
+    assert shop.sql("select max(id), (select max(id) from orders) from customers") == [(20000, 100)]
+
+
+def test_late_retyping_stops_the_sql(shop):
+    shop.sql("create table prices (id int primary key, price numeric); insert into prices values (1, 1.25)")
+    sql = undo(shop, commit(shop, "delete from prices"))["sql"]
+    shop.sql("alter table prices alter price type bigint using price * 100")
+    with pytest.raises(psycopg.Error, match="nothing was undone"):
+        shop.sql(sql)
+
+
+def test_the_sql_refuses_to_run_without_track_counts(whole, shop):
+    sql = undo(shop, commit(shop, "delete from orders where id = 1"))["sql"]
+    stock = StockServer(whole.base / "uncounted", whole.major)
+    stock.initialise()
+    stock.start()
+    try:
+        with psycopg.connect(stock.uri, autocommit=True, options="-c track_counts=off") as session:
+            session.execute(f"{_SHOP}; delete from orders where id = 1")
+            with pytest.raises(psycopg.Error, match="track_counts is off"):
+                session.execute(sql)
+    finally:
+        stock.destroy()
+
+
 def test_after_a_restore_only_what_it_has_kept_can_be_undone(shop):
     kept, moment = commit(shop, "delete from orders where id = 1"), position(shop)
     discarded = commit(shop, "delete from orders where id = 2")

@@ -11,21 +11,34 @@ from neon_services.compute.jobs.history.past import Column, Table, quoted
 from neon_services.protocols.row_history import Row, RowChange
 
 _ENABLE = {"O": "ENABLE", "A": "ENABLE ALWAYS"}
-_WRITTEN = (
-    "(SELECT coalesce(sum(n_tup_ins + n_tup_upd + n_tup_del), 0) FROM pg_stat_xact_user_tables WHERE schemaname !~ '^pg_temp')"
+_COUNTS = (
+    "SELECT relid, n_tup_ins AS added, n_tup_upd + n_tup_del AS changed"
+    " FROM pg_stat_xact_user_tables WHERE schemaname !~ '^pg_temp'"
 )
 _CHECK = """DO $$ DECLARE step record; BEGIN
   FOR step IN SELECT * FROM undo_steps WHERE done <> due LOOP
     RAISE 'nothing was undone: % rows of % have changed since', step.due - step.done, step.name
       USING HINT = 'Ask for the undo again, which lists them.';
-  END LOOP;{}
-END $$;"""
-_NO_CASCADE = f"""
-  IF {_WRITTEN}
-      > (TABLE undo_start) + (SELECT sum(done) FROM undo_steps) THEN
+  END LOOP;
+  IF NOT current_setting('track_counts')::bool THEN
+    RAISE 'nothing was undone: track_counts is off, so changes to other rows would go unnoticed'
+      USING HINT = 'Have a superuser turn it on for this role.';
+  END IF;
+  IF {} THEN
     RAISE 'nothing was undone: a foreign key or trigger would have changed other rows too'
-      USING HINT = 'Ask for the undo again, which lists the conflicts.';
-  END IF;"""
+      USING HINT = 'Ask for the undo again, which lists the conflicts that row security does not hide.';
+  END IF;
+END $$;"""
+_ANY_OTHER_ROW = f"""(SELECT sum(added + changed) FROM ({_COUNTS}) present)
+      > (SELECT sum(added + changed) FROM undo_start) + (SELECT sum(done) FROM undo_steps)"""
+#: Triggers may write anywhere, so this watches only the tables that a foreign key's action can change.
+_ANY_REFERRING_ROW = f"""EXISTS (SELECT FROM ({_COUNTS}) present
+      LEFT JOIN undo_start USING (relid)
+      WHERE present.changed - coalesce(undo_start.changed, 0)
+          > (SELECT coalesce(sum(done), 0) FROM undo_steps WHERE name::regclass = relid AND verb <> 'INSERT')
+        AND EXISTS (SELECT FROM pg_constraint JOIN undo_steps ON confrelid = name::regclass
+          WHERE CASE verb WHEN 'DELETE' THEN confdeltype WHEN 'UPDATE' THEN confupdtype END IN ('c', 'n', 'd')
+            AND (conrelid = relid OR conrelid IN (SELECT pg_partition_ancestors(relid)))))"""
 
 
 def literal(text: str | None) -> str:
@@ -99,6 +112,13 @@ class Target:
         same_columns = f"(SELECT count(*) FROM pg_attribute WHERE {own}) = {len(self.table.columns)}"
         return same_columns + f" AND num_nonnulls({', '.join(newer)}) = 0" * bool(newer)
 
+    @property
+    def has_same_types(self) -> str:
+        """An assignment cast would silently round or truncate the values of a column that was retyped since."""
+        present = ", ".join(f"pg_typeof((NULL::{self.table.label}).{quoted(one.name)})" for one in self.columns.values())
+        expected = ", ".join(literal(one.type) for one in self.columns.values())
+        return f"ARRAY[{present}]::regtype[] = ARRAY[{expected}]::regtype[]"
+
     def steps(self, rows: str) -> Iterator[tuple[int, str]]:
         """How many rows each must change, and its SQL up to a last condition. This order frees unique values first."""
         label, stored = self.table.label, {name: quoted(one.name) for name, one in self.columns.items() if not one.is_generated}
@@ -143,7 +163,12 @@ def _data(target: Target, name: str) -> Iterator[str]:
 
 def script(title: str, notes: list[str], targets: list[Target], *, fire_triggers: bool) -> str:
     named = {f"undo_{number}": target for number, target in enumerate(targets, 1)}
-    steps = [(target.table.label, due, sql) for name, target in named.items() for due, sql in target.steps(name) if due]
+    steps = [
+        (target.table.label, due, f"{sql}\n    AND {target.has_same_types}")
+        for name, target in named.items()
+        for due, sql in target.steps(name)
+        if due
+    ]
     if not steps:
         return ""
     lines = [comment(text) for text in (title, *notes)]
@@ -153,14 +178,18 @@ def script(title: str, notes: list[str], targets: list[Target], *, fire_triggers
     switches = [(t.table.label, *one) for t in targets for one in t.switches if one[0] == "RULE" or not fire_triggers]
     lines += ["\n-- The rows above include what these have done." if switches else ""]
     lines += (f"ALTER TABLE {label} DISABLE {kind} {quoted(name)};" for label, kind, name, _ in switches)
-    lines += [f"CREATE TEMP TABLE undo_start ON COMMIT DROP AS SELECT {_WRITTEN};"]
-    lines += ["CREATE TEMP TABLE undo_steps (name text, due bigint, done bigint) ON COMMIT DROP;", "WITH step_0 AS (SELECT),"]
+    lines += [f"CREATE TEMP TABLE undo_start ON COMMIT DROP AS {_COUNTS};"]
+    lines += ["CREATE TEMP TABLE undo_steps (name text, verb text, due bigint, done bigint) ON COMMIT DROP;"]
+    lines += ["WITH step_0 AS (SELECT),"]
     chain = (
         f"  step_{n + 1} AS ({step[2]}\n    AND (SELECT count(*) FROM step_{n}) >= 0 RETURNING 1)"
         for n, step in enumerate(steps)
     )
-    counts = (f"  ({literal(label)}, {due}, (SELECT count(*) FROM step_{n}))" for n, (label, due, _) in enumerate(steps, 1))
+    counts = (
+        f"  ({literal(label)}, '{sql.split()[0]}', {due}, (SELECT count(*) FROM step_{n}))"
+        for n, (label, due, sql) in enumerate(steps, 1)
+    )
     lines += [",\n".join(chain), "INSERT INTO undo_steps VALUES", ",\n".join(counts) + ";", "SET CONSTRAINTS ALL IMMEDIATE;"]
-    lines += [_CHECK.format("" if fire_triggers else _NO_CASCADE)]
+    lines += [_CHECK.format(_ANY_REFERRING_ROW if fire_triggers else _ANY_OTHER_ROW)]
     lines += (f"ALTER TABLE {label} {_ENABLE[state]} {kind} {quoted(name)};" for label, kind, name, state in switches)
     return "\n".join([*lines, "COMMIT;", ""])
