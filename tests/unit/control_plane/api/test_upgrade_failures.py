@@ -5,6 +5,7 @@ import pytest
 from neon_services.control_plane.api import upgrade
 from neon_services.control_plane.nodes.upgrades import UpgradeWork
 from simulation.control_plane.nodes import ComputeHost, Refusal
+from simulation.control_plane.world import World
 from tests.unit.control_plane.api.support import play
 
 
@@ -58,5 +59,6 @@ def test_a_bug_while_writes_are_paused_is_reported_and_ends_the_pause(monkeypatc
     reported = []
     monkeypatch.setattr(upgrade, "report_failure", lambda what, error: reported.append(type(error)))
     monkeypatch.setattr(upgrade, "replace_timeline", lambda *_: 1 / 0)
+    monkeypatch.setattr(World, "fail", lambda world, invariant, *_: reported.append(invariant))
     fails(monkeypatch, 500, "internal error: ZeroDivisionError")
-    assert reported == [ZeroDivisionError]
+    assert reported == [ZeroDivisionError, "nothing unforeseen happens"]  # the simulation notices the planted bug, too
