@@ -227,6 +227,9 @@ class SimulatedDisk(Disk):
     def create(self, path: Path) -> BinaryIO:
         return cast(BinaryIO, io.BufferedWriter(_NewFile(self, path), 1 << 20))
 
+    def spool(self, directory: Path) -> BinaryIO:
+        return io.BytesIO()
+
     def size_of(self, path: Path) -> int | None:
         entry = self.file_system.find(path)
         return entry.size if isinstance(entry, SimulatedFile) else None

@@ -8,10 +8,11 @@ import ctypes
 import errno
 import os
 import shutil
+import tempfile
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import BinaryIO
+from typing import IO, BinaryIO
 
 # makes the next WAL segments of all timelines: one thread, because the disk is the limit
 _background = ThreadPoolExecutor(max_workers=1, thread_name_prefix="disk-background")
@@ -86,6 +87,10 @@ class Disk:
     def create(self, path: Path) -> BinaryIO:
         """A new file, empty if there was one, to be written from its beginning to its end; writes are buffered."""
         return path.open("wb", buffering=1 << 20)
+
+    def spool(self, directory: Path) -> IO[bytes]:
+        """A buffer that moves to a nameless file in the directory when it grows large."""
+        return tempfile.SpooledTemporaryFile(1 << 20, dir=str(directory))
 
     def usage(self, directory: Path) -> tuple[int, int]:
         """Bytes used on the file system of this directory, and bytes still available."""

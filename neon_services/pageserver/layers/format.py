@@ -19,6 +19,7 @@ Invariant: the file appears under its name only when whole and synced.
 """
 
 import contextlib
+import shutil
 import struct
 from collections.abc import Callable
 from functools import cached_property
@@ -192,7 +193,7 @@ class LayerWriter:
         self._block_rows = min(INDEX_BLOCK_ROWS, _WRITTEN_BLOCK_ROWS)
         self._blocks = [np.empty((0, 3), np.uint32)]  # stored, raw, crc
         self._block_count = 0
-        self._index_blocks = bytearray()  # they come after the data; compressed, a row has some 10 bytes
+        self._index_blocks = disk.spool(directory)  # they come after the data; compressed, a row has some 10 bytes
         self._index: list[tuple[int, int, int, int]] = []  # stored, raw, crc, rows
         self._fences: list[tuple[int, int, int, int]] = []  # first key and last key, in halves
         self._columns: dict[str, list[Any]] = {column: [] for column, _ in COLUMNS}  # of the rows not in an index block
@@ -280,7 +281,7 @@ class LayerWriter:
             self._index.append((len(stored), len(raw), crc32c(stored, len(self._index)), end - begin))
             hi, lo = columns["key_hi"], columns["key_lo"]
             self._fences.append((int(hi[begin]), int(lo[begin]), int(hi[end - 1]), int(lo[end - 1])))
-            self._index_blocks += stored
+            self._index_blocks.write(stored)
         self._columns = {c: [values[rows:].copy()] for c, values in columns.items()}
         self._waiting -= rows
 
@@ -288,7 +289,9 @@ class LayerWriter:
         """Write index, directory and footer; sync; rename. Returns the size of the file."""
         if self._waiting:
             self._write_index_blocks(self._waiting)
-        self._file.write(self._index_blocks)
+        with self._index_blocks:
+            self._index_blocks.seek(0)
+            shutil.copyfileobj(self._index_blocks, self._file)
         raw = np.concatenate(self._blocks).T.tobytes() + np.array(self._index, np.uint32).T.tobytes()
         raw += np.array(self._fences, np.uint64).T.tobytes()
         offset = self._file.tell()
@@ -310,6 +313,7 @@ class LayerWriter:
 
     def abandon(self) -> None:
         """Drop the unfinished file."""
-        with contextlib.suppress(OSError):  # closing writes what is buffered; on a full disk that fails again
-            self._file.close()
+        for file in (self._index_blocks, self._file):
+            with contextlib.suppress(OSError):  # closing writes what is buffered; on a full disk that fails again
+                file.close()
         self._disk.unlink(self._temp)

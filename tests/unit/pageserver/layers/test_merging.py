@@ -173,4 +173,4 @@ def test_the_memory_of_a_merge_does_not_grow_with_the_history_of_a_page(tmp_path
         merge.carry_out(work, batch_of([(HOT_PAGE, last, IMAGE, bytes(8192))]))
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
-    assert peaks[1] < peaks[0] + (4 << 20)
+    assert peaks[1] < peaks[0] + (2 << 20)
