@@ -125,6 +125,41 @@ def test_values_in_newer_columns_and_exchanged_unique_values_are_conflicts(shop)
     assert shop.sql("table seats order by id") == [(n, n, "later") for n in (1, 2, 3)]
 
 
+@pytest.mark.parametrize(
+    ("column", "value", "change"),
+    [
+        ("state", "done", "alter type state rename value 'done' to 'paid'; alter type state add value 'done'"),
+        ("pair[]", '{"(1,done)"}', "alter type state rename value 'new' to 'open'"),
+        ("pair", "(1,done)", "alter type pair drop attribute s, add attribute other text"),
+    ],
+)
+def test_no_value_returns_with_another_meaning(new_project, column, value, change):
+    (project := new_project()).sql(f"""
+        create type state as enum ('new', 'done'); create domain sure as state; create type pair as (n int, s sure);
+        create table t (id int primary key, v {column}); insert into t values (1, '{value}')""")
+    mistake = commit(project, "delete from t")
+    project.sql("alter type state add value 'harmless' before 'new'", "alter table t alter id type int using id + 1")
+    early = undo(project, mistake)
+    assert "rewritten or truncated since" in " ".join(early["notes"])
+    project.sql(early["sql"].replace("\nCOMMIT;", "\nROLLBACK;"), change)
+    with pytest.raises(psycopg.Error, match="have changed since"):
+        project.sql(early["sql"])
+    late = undo(project, mistake)
+    assert late["sql"] == "" and "of type public." in " ".join(late["notes"])
+
+
+@pytest.mark.parametrize("constraint", ["exclude using gist (during with &&)", "unique (during) deferrable"])
+def test_exclusion_and_deferrable_constraints_give_conflicts(new_project, constraint):
+    (project := new_project()).sql(f"""create table t (id int primary key, during int4range, {constraint});
+        insert into t values (1, '[1,3)'), (2, '[5,7)')""")
+    mistake = commit(project, "delete from t where id = 1; update t set during = '[6,8)'")
+    project.sql(f"insert into t values (3, '[1,{4 if '&&' in constraint else 3})')")
+    report = undo(project, mistake, skip_conflicts=True)
+    assert ["t_during_" in one["reason"] for one in report["conflicts"]] == [True]
+    project.sql(report["sql"])
+    assert project.sql("select id, lower(during) from t order by id") == [(2, 5), (3, 1)]
+
+
 _KEYED = "create table t (id int primary key, v text); create table archive (like t)"
 _PARTITIONED = """create table t (id int primary key, v text) partition by list (id); create table archive (like t);
     create table one partition of t for values in (1); create table rest partition of t default"""

@@ -24,8 +24,11 @@ FROM pg_constraint WHERE contype = 'f' AND %s IN (conrelid, confrelid)
 """
 _UNIQUE = """
 SELECT indexrelid::regclass::text, array(SELECT pg_get_indexdef(indexrelid, n, false) FROM generate_series(1, indnkeyatts) n),
-  coalesce(pg_get_expr(indpred, indrelid), 'true')
-FROM pg_index WHERE indrelid = %s AND indisunique AND indimmediate AND NOT indisprimary
+  coalesce(pg_get_expr(indpred, indrelid), 'true'), indimmediate,
+  array(SELECT format('OPERATOR(%%s.%%s)', oprnamespace::regnamespace, oprname)
+    FROM pg_constraint, unnest(conexclop) WITH ORDINALITY k(oid, i) JOIN pg_operator USING (oid)
+    WHERE conindid = indexrelid AND conrelid = indrelid ORDER BY i)
+FROM pg_index WHERE indrelid = %s AND (indisunique AND NOT indisprimary OR indisexclusion)
 """
 
 Place = tuple[int, int]  #: of a target, and of a row in it
@@ -132,20 +135,27 @@ class Conflicts:
         for (tid,) in await self._present.read(query, array([*inserted])):
             self.reasons[at, inserted[tid or ""]] = "it has a value in a column that was added since"
 
-    async def _find_holders(self, at: int, target: Target, index: str, parts: list[str], condition: str) -> None:
-        """Postgres checks uniqueness row by row, so the row that has an old value now must give it up in an earlier step."""
+    async def _find_holders(
+        self, at: int, target: Target, index: str, parts: list[str], condition: str, is_immediate: bool, excluded: list[str]
+    ) -> None:
+        """Postgres checks uniqueness row by row, so the row that has an old value now must give it up in an earlier step.
+
+        ``excluded``: the operators of an exclusion constraint.
+        """
+        operators = enumerate(excluded or ["="] * len(parts))
+        clash = " AND ".join(f"present.k{number} {operator} wanted.k{number}" for number, operator in operators)
         old = ", ".join(f"{target.value('before', name)} AS {quoted(one.name)}" for name, one in target.columns.items())
         keys = ", ".join(f"{part} AS k{number}" for number, part in enumerate(parts))
         query = (
             f"SELECT u.n, present.tid FROM (SELECT * FROM {_ROWS} u WHERE before IS NOT NULL OFFSET 0) u,"
             f" LATERAL (SELECT {keys} FROM (SELECT {old}) t WHERE {condition}) wanted"
-            f" NATURAL JOIN (SELECT ctid AS tid, {keys} FROM ONLY {target.table.label} WHERE {condition}) present"
+            f" JOIN (SELECT ctid AS tid, {keys} FROM ONLY {target.table.label} WHERE {condition}) present ON {clash}"
         )
         own = {tid: place for place, tid in self._tids.items() if place[0] == at}
         for number, tid in await self._ask(target, query):
             if (row := (at, int(number or 0))) != (holder := own.get(tid or "")):
-                self._needs.append((row, holder, f"another row has its value of {index} now"))
-                if holder and target.rows[row[1]].after and target.rows[holder[1]].before:
+                self._needs.append((row, holder, f"another row has {'a clashing' if excluded else 'its'} value of {index} now"))
+                if is_immediate and holder and target.rows[row[1]].after and target.rows[holder[1]].before:
                     self.late.add(row)
                     self._handed.append((row, holder, index))
 

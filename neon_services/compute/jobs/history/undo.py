@@ -6,6 +6,7 @@ from neon_services.compute.jobs.history.conflicts import Conflicts
 from neon_services.compute.jobs.history.difference import Difference
 from neon_services.compute.jobs.history.past import Objection, Past
 from neon_services.compute.jobs.history.undo_sql import Target, script
+from neon_services.compute.jobs.history.user_types import altered, user_types
 from neon_services.compute.sessions import exists
 from neon_services.protocols.row_history import Conflict, Order, Report
 
@@ -49,6 +50,16 @@ def _target(difference: Difference, present: Past) -> Target | str:
     return Target(now, columns, key, []) if set(key) <= columns.keys() else "its key has been dropped since"
 
 
+async def _with_types(target: Target | str, difference: Difference, present: Past) -> Target | str:
+    if isinstance(target, str):
+        return target
+    target.types = await user_types(present, target.table)
+    for side in (difference.before, difference.after):
+        if why := altered(await user_types(side.past, side.table), target.types):
+            return why
+    return target
+
+
 async def _prepare_bare_table(target: Target, present: Past) -> list[str]:
     """Its schema and types may have been dropped with it. Returns notes."""
     label = target.table.label
@@ -67,7 +78,7 @@ async def add_undo(report: Report, differences: list[Difference], present: Past,
     targets, notes, rows, size = [], report.notes or [], 0, 0
     lost_from = ""
     for difference in differences:
-        if isinstance(target := _target(difference, present), str):
+        if isinstance(target := await _with_types(_target(difference, present), difference, present), str):
             notes.append(f"{difference.table.label} is not undone, because {target}")
             if difference.result.deleted or (difference.gap and difference.most_deleted):
                 lost_from = difference.table.label
@@ -88,6 +99,9 @@ async def add_undo(report: Report, differences: list[Difference], present: Past,
             notes.append(f"{target.table.label} has no key, so a second run would insert its rows again")
         if len(target.table.columns) > len(target.columns):
             notes.append(f"{target.table.label} has newer columns, in which a row that returns gets the default")
+        if difference.after.table is not None and difference.after.table.file != target.table.file:
+            warning = "the undo does not repeat a conversion by ALTER COLUMN ... USING"
+            notes.append(f"{target.table.label} has been rewritten or truncated since: {warning}")
         targets.append(target)
     conflicts = Conflicts(present, targets)
     await conflicts.find(lost_from)

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from neon_services.compute.jobs.history.past import Column, Table, quoted
+from neon_services.compute.jobs.history.user_types import NAMES, UserType
 from neon_services.protocols.row_history import Row, RowChange
 
 _ENABLE = {"O": "ENABLE", "A": "ENABLE ALWAYS"}
@@ -68,6 +69,7 @@ class Target:
     has_unpaired_updates: bool = False  #: some may show as a deleted and an inserted row
     late: int = 0  #: so many rows at the end are updated in a second step
     switches: list[tuple[str, str, str]] = field(default_factory=list)  #: its triggers and rules: kind, name, state
+    types: dict[int, UserType] = field(default_factory=dict)
 
     def values(self, row: Row | None) -> list[str | None] | None:
         return None if row is None else [row[name] for name in self.columns]
@@ -114,10 +116,14 @@ class Target:
 
     @property
     def has_same_types(self) -> str:
-        """An assignment cast would silently round or truncate the values of a column that was retyped since."""
+        """After a change of a type, casts would silently round, truncate or mislabel values."""
         present = ", ".join(f"pg_typeof((NULL::{self.table.label}).{quoted(one.name)})" for one in self.columns.values())
         expected = ", ".join(literal(one.type) for one in self.columns.values())
-        return f"ARRAY[{present}]::regtype[] = ARRAY[{expected}]::regtype[]"
+        conditions = [f"ARRAY[{present}]::regtype[] = ARRAY[{expected}]::regtype[]"]
+        for one in self.types.values():
+            names = NAMES.format(f"{literal(one.label)}::regtype")
+            conditions.append(f"{names} = ARRAY[{', '.join(map(literal, one.names))}]::text[]")
+        return "\n    AND ".join(conditions)
 
     def steps(self, rows: str) -> Iterator[tuple[int, str]]:
         """How many rows each must change, and its SQL up to a last condition. This order frees unique values first."""
