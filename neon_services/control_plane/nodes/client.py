@@ -27,6 +27,7 @@ from neon_services.ground.net import Endpoint, keep_alive
 _TOKEN_LIFE_S = 3600.0
 _CONNECT_TIMEOUT_S = 5.0
 _SILENCE_MAX_MS = 180_000
+_NODES: dict[Scope | None, str] = {Scope.PAGESERVER_API: "the pageserver", Scope.SAFEKEEPER_DATA: "the safekeeper"}
 
 
 class NodeError(NeonError):
@@ -111,8 +112,9 @@ class NodeClient:
         headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=_CONNECT_TIMEOUT_S)
         is_agent, address, deadline = scope is Scope.COMPUTE_AGENT, urlsplit(url).netloc, asyncio.timeout(None)
+        node = f"compute host {compute_host}" if compute_host else _NODES.get(scope, "the node")
         if address in self._unreachable:
-            raise NodeError(f"{method} {url}: the node is unreachable")
+            raise NodeError(f"{method} {url}: {node} is unreachable")
         try:
             async with deadline:
                 self._calls[deadline] = address
@@ -129,7 +131,8 @@ class NodeClient:
                 agent_schema.check(method, url, found)
             return found
         except (aiohttp.ClientError, TimeoutError, ValueError, RecursionError) as error:
-            raise NodeError(f"{method} {url}: {str(error) or 'no answer in time'}") from error
+            problem = f"no usable answer: {error}" if str(error) else "no answer in time"
+            raise NodeError(f"{method} {url}: {node} gave {problem}") from error
         finally:
             self._calls.pop(deadline, None)
 

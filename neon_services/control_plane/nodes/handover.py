@@ -14,7 +14,7 @@ from neon_services.control_plane.nodes.computes import Computes, check_can_start
 from neon_services.control_plane.nodes.verdicts import targets_of
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Endpoint, Project, Refused, State
-from neon_services.control_plane.state.placement import choose_compute_host
+from neon_services.control_plane.state.placement import choose_compute_host, usable_compute_hosts
 from neon_services.ground.error_codes import ErrorCode
 
 log = logging.getLogger(__name__)
@@ -29,7 +29,7 @@ class Handover:
         self._log, self._nodes, self._computes = control_log, nodes, computes
 
     async def switch_over(self, endpoint_id: str, host: str | None) -> dict[str, str | bool]:
-        """To this host, or the best other one, or else in place. Raises Missing, Refused, NodeError."""
+        """To this host, or the best other one, or in place if there is no other. Raises Missing, Refused, NodeError."""
         state = await self._log.read()
         project_id, project = state.project_of_endpoint(endpoint_id)
         endpoint = project.endpoint(endpoint_id)
@@ -38,13 +38,20 @@ class Handover:
         if project.upgrade is not None:
             raise Refused(423, f"project {project.name} is being upgraded: try again afterwards")
         check_can_start(project, endpoint_id)
-        await self._ask(state, endpoint.compute_host, "GET", "status")  # without a clean stop it would be a failover
-        runs = await self._runs(state, endpoint.compute_host, endpoint_id)
+        try:
+            await self._ask(state, endpoint.compute_host, "GET", "status")  # without a clean stop it would be a failover
+            runs = await self._runs(state, endpoint.compute_host, endpoint_id)
+        except NodeError as error:
+            advice = f"try again when the agent of compute host {endpoint.compute_host} answers"
+            raise NodeError(f"endpoint {endpoint_id} is unchanged: {advice} ({error})", 503) from error
+        candidates = usable_compute_hosts(state, project.major_of(endpoint.branch)) if host is None else [host]
         if targets := await self.targets(state, project, endpoint, host):
             await self.move(state, project_id, endpoint_id, targets, "it leaves on request", lambda _: True)
-        elif host not in (None, endpoint.compute_host):
+        elif others := " or ".join(name for name in candidates if name != endpoint.compute_host):
             raise Refused(
-                422, f"compute host {host} cannot take endpoint {endpoint_id}: it is draining, down, full or lacks its major"
+                422,
+                f"endpoint {endpoint_id} cannot move to {others} (down, full, draining or without its major): "
+                f"try again later, or name compute host {endpoint.compute_host} to restart it in place",
             )
         elif runs:
             await self._computes.suspend(state, endpoint_id, endpoint)

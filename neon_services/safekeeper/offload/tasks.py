@@ -204,7 +204,9 @@ class Offload:
             )
         work.reelected = chosen != usual
         if chosen != work.chosen:
-            log.info("timeline %s: safekeeper %s uploads its WAL", timeline.ttid, chosen)
+            log.info(
+                "timeline %s: %s uploads its WAL", timeline.ttid, "no safekeeper" if chosen is None else f"safekeeper {chosen}"
+            )
             work.chosen = chosen
         return chosen
 
