@@ -3440,7 +3440,7 @@ components:
       type: object
       properties:
         project: {$ref: '#/components/schemas/Project'}
-        warning: {description: 'What is left on the outside Postgres that it followed, and how to remove it.', type: string}
+        warning: {description: 'Endpoints that may still run, and what to remove on a followed Postgres.', type: string}
       required: [project]
     RecoveredProject:
       type: object

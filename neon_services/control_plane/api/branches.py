@@ -426,15 +426,18 @@ class BranchHandlers:
             project = state.project(project_id)
             if branch_id in project.branches:
                 body = self._services.branch(project_id, project, branch_id)
+                endpoints = project.public_endpoints(branch_id)
                 delete_recoverably(project, branch_id, time.time())
             elif is_final and branch_id in project.deleted_branches:
                 body = responses.deleted_branch(project_id, branch_id, project)
+                endpoints = list(project.deleted_branches[branch_id].endpoints)
             else:
                 body = None
                 return
             if is_final:
                 project.deleted_branches.pop(branch_id, None)
             operation = add_operation(project, "delete_timeline", branch=branch_id)
+            project.operations[operation].stops = endpoints
 
         await self._services.change(project_id, f"delete branch {branch_id}", delete)
         if body is None:
@@ -466,7 +469,7 @@ def _timeline_at(project: Project, branch: Branch, moment: float) -> str:
     later = [project.timelines[i].created_at for i in (*former_timelines(project, branch), branch.timeline)]
     begun = format_time(min(at for at in later if at > moment) + 1)  # rounded up, so that it is accepted
     if moment < branch.created_at:
-        raise Refused(422, f"the branch begins at {begun}: choose a later time, or its parent")
+        raise Refused(422, f"the branch begins at {begun}: choose a later time{', or its parent' * bool(branch.parent)}")
     raise Refused(
         422,
         f"the branch's history at that time was replaced by a restore and is not retained: choose a time from {begun} on",

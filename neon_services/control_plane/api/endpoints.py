@@ -238,6 +238,7 @@ class EndpointHandlers:
             keep_settings(project, branch_id)
             delete_endpoint(state, project, endpoint_id, time.time())
             operation = add_operation(project, "suspend_compute", endpoint=endpoint_id)
+            project.operations[operation].stops = [endpoint_id]
 
         await self._services.change(project_id, f"delete endpoint {endpoint_id}", delete)
         return {"endpoint": endpoint, "operations": self._services.operations(project_id, [operation])}

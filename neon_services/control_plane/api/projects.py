@@ -25,6 +25,7 @@ from neon_services.control_plane.api.settings import (
 from neon_services.control_plane.reconcile.quotas import after_quota_change
 from neon_services.control_plane.reconcile.removal import delete_project, recover_project
 from neon_services.control_plane.state.configuration import DEFAULT_LIBRARIES
+from neon_services.control_plane.state.endpoints import not_yet_stopped
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.limits import HISTORY_MAX_S, check_network
 from neon_services.control_plane.state.model import Branch, Endpoint, Operation, Project, Quota, Refused, State, Timeline
@@ -84,7 +85,7 @@ class OneProject(TypedDict):
 
 
 class DeletedProject(OneProject):
-    warning: NotRequired[Annotated[str, about("What is left on the outside Postgres that it followed, and how to remove it.")]]
+    warning: NotRequired[Annotated[str, about("Endpoints that may still run, and what to remove on a followed Postgres.")]]
 
 
 class ProjectResult(OneProject, resources.Operations):
@@ -358,6 +359,9 @@ class ProjectHandlers:
 
         deleted = await self._services.change(project_id, f"delete project {project_id}", delete)
         left = await self._services.following.release(project_id)
+        project = self._services.log.state.stored_project(project_id)
+        if running := ", ".join(not_yet_stopped(project, project.deleted_endpoints)):
+            left = f"Open sessions of {running} may continue until the compute host answers again. {left or ''}".strip()
         return {"project": deleted, "warning": left} if left else {"project": deleted}
 
     @route(role="owner", errors=[409, 422])

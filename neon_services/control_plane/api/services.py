@@ -20,6 +20,7 @@ from neon_services.control_plane.reconcile.plans import plan, unfinished
 from neon_services.control_plane.reconcile.reconciler import Reconciler
 from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
 from neon_services.control_plane.state.catalogs import Catalog, catalog_of
+from neon_services.control_plane.state.endpoints import not_yet_stopped
 from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.model import Action, Operation, Project, State
 from neon_services.control_plane.state.secrets import PasswordSeal
@@ -71,22 +72,26 @@ class Services:
     async def change(self, project_id: str, what: str, change: Callable[[State], T]) -> T:
         """Decide, and do what that needs. Work that takes long, or fails for now, goes on in the background."""
 
-        def within_limits(draft: State) -> T:
+        def within_limits(draft: State) -> tuple[T, list[str]]:
+            before = self.log.state.projects.get(project_id)
             result = change(draft)
             self.limits.check(self.log.state, draft, project_id)
-            return result
+            return result, before.public_endpoints() if before else []
 
-        result = await self.log.decide(what, within_limits)
+        async def carry_out(deleted: dict[str, str]) -> None:
+            try:
+                if deleted:
+                    await self.reconciler.stop_deleted(project_id, deleted)
+                await self.reconciler.reconcile(project_id, has_just_decided=not deleted)
+            except NeonError as error:
+                log.warning("%s continues in the background: %s", what, error)
+
+        result, endpoints = await self.log.decide(what, within_limits)
         project = self.log.state.projects.get(project_id)
-        if project is None or not (plan(project) or unfinished(project)):
-            self.reconciler.hurry()
-            return result
-        work = asyncio.ensure_future(self.reconciler.reconcile(project_id, has_just_decided=True))
-        done, _ = await asyncio.wait({work}, timeout=SETTLE_S)
-        if done and (error := work.exception()) is not None:
-            if not isinstance(error, NeonError):
-                raise error
-            log.warning("%s continues in the background: %s", what, error)
+        if project is not None and ((deleted := not_yet_stopped(project, endpoints)) or plan(project) or unfinished(project)):
+            work = asyncio.ensure_future(carry_out(deleted))
+            if (await asyncio.wait({work}, timeout=SETTLE_S))[0]:
+                work.result()
         self.reconciler.hurry()
         return result
 

@@ -16,6 +16,7 @@ from typing import Any
 
 from neon_services.control_plane.nodes.attachments import pageserver_connstring
 from neon_services.control_plane.nodes.heartbeats import Seen
+from neon_services.control_plane.state.endpoints import not_yet_stopped
 from neon_services.control_plane.state.model import PAST_PREFIX, Project, State, Timeline
 from neon_services.protocols.row_history import JOB_PREFIX
 
@@ -337,13 +338,15 @@ def mark(state: State, project_id: str, done: list[Step], missing: dict[str, lis
 
 
 def unfinished(project: Project, impossible: Set[str] = frozenset()) -> list[str]:
-    """Operations that end when the plan is done: not those of impossible timelines, nor those that a compute ends."""
+    """Operations that end when the plan is done: not those of impossible timelines, nor those that wait for a compute."""
     waiting = {branch_id for branch_id, branch in project.branches.items() if branch.timeline in impossible or branch.filling}
     waiting |= {snapshot.parent for snapshot in project.snapshots.values() if snapshot.timeline in impossible}
     running = [
         i
         for i, operation in project.operations.items()
-        if not operation.finished_at and waiting.isdisjoint((operation.branch, operation.copy))
+        if not operation.finished_at
+        and waiting.isdisjoint((operation.branch, operation.copy))
+        and not not_yet_stopped(project, operation.stops)
     ]
     awaited = {i for branch in project.branches.values() for i in branch.awaited()} if running else set()
     return [i for i in running if i not in awaited and not (project.upgrade and i == project.upgrade.operation)]

@@ -272,6 +272,12 @@ class Reconciler:
             if failure is not None:
                 raise failure
 
+    async def stop_deleted(self, project_id: str, hosts: dict[str, str]) -> None:
+        """``hosts``: by deleted endpoint. This takes no lock, so a silent host delays no other change. Rounds retry."""
+        steps: list[Step] = [RemoveEndpoint(endpoint_id, host) for endpoint_id, host in hosts.items()]
+        for failure in await self._do_side_by_side(self._log.state, project_id, steps):
+            log.warning("project %s: a deleted endpoint may still run: %s", project_id, failure)
+
     async def _do_later(self, project_id: str, planned: Project, steps: list[Step]) -> list[str]:
         """Do all that can be done now of what can wait, while others do what cannot; what failed.
 
@@ -280,6 +286,9 @@ class Reconciler:
         state = await self._log.read()
         if not steps or state.projects.get(project_id) is not planned:
             return []
+        return await self._do_side_by_side(state, project_id, steps)
+
+    async def _do_side_by_side(self, state: State, project_id: str, steps: list[Step]) -> list[str]:
         removals: set[Step] = {step for step in steps if isinstance(step, RemoveEndpoint)}
         all_removed = asyncio.Event()
 
@@ -288,7 +297,7 @@ class Reconciler:
                 # A compute needs its safekeepers to shut down. An agent that refuses the connection may be stopping it too.
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(all_removed.wait(), _COMPUTE_STOP_S)
-            await self._carry_out(step, state, project_id, planned, {})
+            await self._carry_out(step, state, project_id, state.projects[project_id], {})
             removals.discard(step)
             if not removals:
                 all_removed.set()

@@ -1,6 +1,6 @@
 """Endpoints that come, go or move without a client's request. Pure."""
 
-from collections.abc import Set
+from collections.abc import Iterable, Set
 
 from neon_services.control_plane.state.ids import new_id
 from neon_services.control_plane.state.model import Endpoint, Project, State
@@ -10,6 +10,11 @@ from neon_services.control_plane.state.placement import NoRoom, choose_compute_h
 def remove_endpoint(project: Project, endpoint_id: str) -> None:
     """Remove an endpoint from a draft; its host is told in the background."""
     project.departed[endpoint_id] = project.endpoints.pop(endpoint_id).compute_host
+
+
+def not_yet_stopped(project: Project, endpoint_ids: Iterable[str]) -> dict[str, str]:
+    """Those of these endpoints that are deleted and may still take commits, with their hosts."""
+    return {i: project.departed[i] for i in endpoint_ids if i in project.departed and i not in project.endpoints}
 
 
 def ensure_endpoint(state: State, project: Project, branch_id: str, now: float, life_s: float = 0, fallback: str = "") -> str:

@@ -319,6 +319,7 @@ class Operation(_Part):
     error_status: int = 0
     warning: str = ""
     copy: str = ""  # the branch whose filling it waits for, to refresh ``branch``
+    stops: list[str] = []  # the deleted endpoints whose computes it waits for
 
 
 class Upgrade(_Part):
