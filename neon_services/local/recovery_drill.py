@@ -5,7 +5,7 @@ branch at the same LSN, as whole data directories (``fullbackup``), and those mu
 
 Invariants: the second one is attached in mode AttachedStale, so it writes nothing to the bucket; no broker tells it of
 safekeepers, so what it has is from the bucket. Nothing of it is left afterwards.
-The running pageserver keeps the result, for the API's /cluster.
+The running pageserver keeps the result, for its status and the API's /cluster.
 """
 
 import argparse
@@ -193,7 +193,12 @@ def _has_uploaded_ancestors(timelines: dict[str, Any], timeline: str) -> bool:
 
 async def compare(living: Pageserver, settings: dict[str, Any], directory: Path, tenant: str, generation: int) -> str:
     """One branch of a tenant; a summary. Raises NeonError when it is not the same."""
-    while timelines := living.timelines(tenant):
+    while True:
+        timelines = living.timelines(tenant)
+        if lost := living.problems(Cause.LOST_OBJECTS):  # such timelines are not listed, so no drill would choose them
+            raise NeonError(lost[0])
+        if not timelines:
+            raise _NoBranch(f"tenant {tenant} has no timeline that can be read")
         timeline = random.choice([name for name in timelines if _has_uploaded_ancestors(timelines, name)])
         try:
             return await _compare_timeline(living, settings, directory, tenant, generation, timeline)
@@ -201,9 +206,6 @@ async def compare(living: Pageserver, settings: dict[str, Any], directory: Path,
             if timeline in living.timelines(tenant):
                 raise
             log.info("timeline %s was deleted or archived during the recovery drill: %s", timeline, error)
-    if lost := living.problems(Cause.LOST_OBJECTS):  # such timelines are not listed
-        raise NeonError(lost[0])
-    raise _NoBranch(f"tenant {tenant} has no timeline that can be read")
 
 
 async def _compare_timeline(

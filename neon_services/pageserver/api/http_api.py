@@ -83,6 +83,7 @@ class ManagementApi:
         self._default_pg_version = default_pg_version
         self._keys = keys
         self._problems = problems
+        self._usage = UsageApi(tenants)
         self._locations = Journal[TenantShardId]()
         self.scrub_days: Callable[[], int] = int
         self.why_no_bucket: Callable[[float], Awaitable[str]] | None = None  #: takes a timeout
@@ -129,7 +130,7 @@ class ManagementApi:
         ]
         for method, path, needed, handler in routes:
             self.application.router.add_route(method, path, scoped(needed, handler))
-        self.application.add_routes(UsageApi(self._tenants).routes())
+        self.application.add_routes(self._usage.routes())
         HistoryApi(self._tenant, self._timeline).add_routes(self.application.router, timeline)
 
     # -- the request's subject
@@ -152,11 +153,12 @@ class ManagementApi:
         if time.monotonic() >= self._count_at:  # control planes ask every 2 s, and these look at all timelines
             self._counts = {"lost_objects": self._tenants.lost_objects(), "scrub_days": self.scrub_days()}
             self._count_at = time.monotonic() + len(self._tenants.tenants) // _TENANTS_COUNTED_PER_S
+        found = self._problems() + problems_of(self._tenants.tenants.values()) + self._usage.drill_problems()
         problems = {
             "unavailable": self._tenants.why_unavailable(),
             "is_full": self._tenants.disk_is_full(),
             **self._counts,
-            "problems": msgspec.to_builtins(self._problems() + problems_of(self._tenants.tenants.values())),
+            "problems": msgspec.to_builtins(found),
         }
         return json_response({"id": self._node_id} | {name: value for name, value in problems.items() if value})
 

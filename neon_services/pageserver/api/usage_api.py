@@ -25,12 +25,14 @@ from neon_services.pageserver.tenants.manager import TenantManager
 from neon_services.pageserver.timeline.relations import Relations
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.protocols.differences import Journal
+from neon_services.protocols.health import MESSAGE_CHARACTERS, Cause, Problem
 from neon_services.protocols.usage import Disk, DrillResult, PageserverUsage, TimelineUsage
 
 log = logging.getLogger(__name__)
 
 _MEASURING_S = 1.0  # per request, which bounds its share of the CPU
 _RETRY_S = 300.0
+_DRILL_CURRENT_S = 3 * 86400  # a failure must expire on a pageserver whose drills are turned off, or that has no branch left
 
 
 class UsageApi:
@@ -42,6 +44,7 @@ class UsageApi:
         self._retry_at: WeakKeyDictionary[Timeline, float] = WeakKeyDictionary()
         self._journal = Journal[str]()
         self._measuring: asyncio.Task[None] | None = None
+        self._drill = self._read_drill()  # the status must not wait for the disk
 
     def routes(self) -> list[web.RouteDef]:
         """Both."""
@@ -65,7 +68,7 @@ class UsageApi:
             tenants.setdefault(str(timeline.tenant_shard_id), {})[str(timeline.timeline_id)] = self._describe(timeline)
         disk = shutil.disk_usage(self._drill_file.parent)
         listed, position = self._journal.since(request.query.get("since", ""), tenants)
-        report = PageserverUsage({i: tenants[i] for i in listed}, Disk(disk.free, disk.total), self._last_drill(), **position)
+        report = PageserverUsage({i: tenants[i] for i in listed}, Disk(disk.free, disk.total), self._drill, **position)
         return json_response(msgspec.to_builtins(report))
 
     def _describe(self, timeline: Timeline) -> TimelineUsage:
@@ -109,12 +112,19 @@ class UsageApi:
         except msgspec.ValidationError as error:
             raise ApiError(400, str(error)) from None
         await asyncio.to_thread(replace_durably, self._drill_file, msgspec.json.encode(result))
+        self._drill = result
         return json_response(None)
 
-    def _last_drill(self) -> DrillResult | None:
+    def drill_problems(self) -> list[Problem]:
+        if self._drill is None or self._drill.passed or time.time() > self._drill.finished_at + _DRILL_CURRENT_S:
+            return []
+        message = f"the last recovery drill failed (see RecoveryDrillFails in docs/operate/alerts.md): {self._drill.summary}"
+        return [Problem(Cause.BACKUP, message[:MESSAGE_CHARACTERS], blocks_clients=False)]
+
+    def _read_drill(self) -> DrillResult | None:
         try:
             return msgspec.json.decode(self._drill_file.read_bytes(), type=DrillResult)
         except FileNotFoundError:
             return None
-        except ValueError as error:
-            return DrillResult(self._drill_file.stat().st_mtime, False, f"the result is corrupt ({error}): run the drill again")
+        except (OSError, ValueError) as error:
+            return DrillResult(time.time(), False, f"the result is corrupt ({error}): run the drill again")

@@ -72,7 +72,9 @@ def test_the_nodes_show_their_backlog_and_the_last_drill(whole, new_project):
         options += ["--token-file", whole.tokens.file(Scope.PAGESERVER_API)]
         argv = [sys.executable, "-m", "neon_services.local.recovery_drill", *options]
         done = subprocess.run(argv, timeout=300, check=False, env={"NEON_LIB_DIR": str(LIBRARIES)}, cwd=whole.base, **AS_USER)
-        return done.returncode, project.api("GET", "/cluster")["recovery_drill"]
+        cluster = project.api("GET", "/cluster")
+        assert sum("recovery drill failed" in one["message"] for one in cluster["problems"]) == done.returncode
+        return done.returncode, cluster["recovery_drill"]
 
     status, result = drill()
     assert (status, result["passed"]) == (0, True) and timeline in result["summary"]

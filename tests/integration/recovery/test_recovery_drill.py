@@ -193,12 +193,15 @@ def test_an_unwritten_branch_of_the_past_is_compared_once_its_parent_is_uploaded
 
 
 @pytest.mark.long
-def test_a_tenant_whose_branches_are_all_lost_does_not_count_as_empty(idle):
+@pytest.mark.parametrize("lost", ["*", "f" * 32], ids=["all", "one"])
+def test_branches_that_the_pageserver_cannot_load_fail_the_drill(idle, lost):
     cluster, living, run = idle
+    child = {"new_timeline_id": "f" * 32, "ancestor_timeline_id": str(cluster.timeline)}
+    living.ask("POST", f"tenant/{cluster.tenant}/timeline", child)
     ((tenant, generation),) = recovery_drill.attached(living)
     location = f"tenant/{tenant}/location_config"
     living.ask("PUT", location, {"mode": "Detached", "tenant_conf": {}})
-    for index in (cluster.base / "remote").rglob("index_part*"):
+    for index in (cluster.base / "remote").rglob(f"{lost}/index_part*"):
         index.write_text("{")
     living.ask("PUT", location, {"mode": "AttachedSingle", "generation": generation + 1, "tenant_conf": {}})
     with pytest.raises(NeonError, match="timelines cannot be used"):
