@@ -8,7 +8,7 @@ import asyncio
 import logging
 import shutil
 import time
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
@@ -44,7 +44,6 @@ class UsageApi:
         self._retry_at: WeakKeyDictionary[Timeline, float] = WeakKeyDictionary()
         self._journal = Journal[str]()
         self._measuring: asyncio.Task[None] | None = None
-        self._drill = self._read_drill()  # the status must not wait for the disk
 
     def routes(self) -> list[web.RouteDef]:
         """Both."""
@@ -121,7 +120,9 @@ class UsageApi:
         message = f"the last recovery drill failed (see RecoveryDrillFails in docs/operate/alerts.md): {self._drill.summary}"
         return [Problem(Cause.BACKUP, message[:MESSAGE_CHARACTERS], blocks_clients=False)]
 
-    def _read_drill(self) -> DrillResult | None:
+    @cached_property
+    def _drill(self) -> DrillResult | None:
+        """Read once, so that the status does not wait for a disk that hangs later."""
         try:
             return msgspec.json.decode(self._drill_file.read_bytes(), type=DrillResult)
         except FileNotFoundError:
