@@ -14,6 +14,7 @@ from neon_services.pageserver.ingest.wal_ingest import WalIngest
 from neon_services.pageserver.keys import RelTag
 from neon_services.pageserver.timeline.relations import Relations
 from tests.unit.pageserver.ingest.wal_builder import START, Wal, empty_timeline, ingest_all, page
+from tests.waiting import eventually
 
 REL = RelTag(1663, 5, 20000, 0)
 VM = REL._replace(fork=2)
@@ -140,8 +141,8 @@ async def test_what_is_cached_of_a_timeline_does_not_keep_it_alive() -> None:
     assert timeline.relations is timeline.relations
     watched = weakref.ref(timeline)
     del timeline
-    gc.collect()
-    assert watched() is None
+    # The thread of the last read wakes this task first, and only then drops its call, which refers to the timeline.
+    await eventually(lambda: gc.collect() >= 0 and watched() is None, "the timeline to be freed")
 
 
 async def test_dropped_relations_take_no_memory() -> None:
