@@ -122,7 +122,7 @@ def _upgrade(cluster: Cluster, branch: Path, log: Log) -> str:
     log.goes_on()
     if (after := [cluster.ask(_DIGEST, connection)[0] for connection in (cluster.connection, branch)]) != before:
         raise Failed(f"main and its branch had {before}, and have {after}")
-    say(f"main and its branch are unchanged; the longest pause of the upgrade was {log.longest_pause_s():.1f} s")
+    say("main and its branch are unchanged")
     if re.search(r"changed=[1-9]", cluster.play("site.yml")):
         raise Failed("a second run has changed something")
     return said
@@ -167,4 +167,5 @@ PARTS = {
     "from-0.2.0": from_0_2_0,
     "from-0.3.0": partial(from_release, "0.3.0"),
     "from-0.4.0": partial(from_release, "0.4.0"),
+    "from-0.5.0": partial(from_release, "0.5.0"),
 }

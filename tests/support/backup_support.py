@@ -23,12 +23,12 @@ class RestoreFailed(Exception):
     pass
 
 
-def admin_shell(whole, directory, **environment):
+def admin_shell(whole, directory, programs=SCRIPTS, **environment):
     """Has the neon-admin of a control plane's host."""
     make_directory(directory)
     shell = Shell(directory, **environment)
     options = ("--signing-key", whole.tokens.signing_key, "--control-plane", whole.control.url)
-    shell.install("neon-admin", SCRIPTS / "neon-admin", *options)
+    shell.install("neon-admin", programs / "neon-admin", *options)
     return shell
 
 

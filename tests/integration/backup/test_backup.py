@@ -18,6 +18,7 @@ from neon_services.ground.errors import ProtocolViolation
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, parse_lsn, segment_file_name
 from neon_services.local.services import http
 from tests.manual import documented
+from tests.releases import RELEASES, released_python
 from tests.s3_store import ENVIRONMENT, running_store
 from tests.support.api_support import ApiProject
 from tests.support.backup_support import Backups, RestoreFailed, admin_shell, clock, wait_known_committed
@@ -55,6 +56,18 @@ def rows(backups, *arguments, **options):
 def after_newest_base(backups):
     """The time of a base is rounded up to a second."""
     wait_until(lambda: time.time() > backups.catalog()["chains"][-1]["bases"][-1]["time_s"], "the base's time", 5)
+
+
+def test_the_backup_of_the_last_release_is_continued(whole, shell, shop):
+    backups = Backups(admin_shell(whole, whole.base / "released", released_python(RELEASES["0.5.0"]).parent), shop)
+    early = insert(shop)
+    backups.run()
+    backups.shell = shell
+    backups.verify()
+    assert rows(backups) == early
+    late = insert(shop)
+    backups.run()
+    assert len(backups.catalog()["chains"]) == 1 and rows(backups) == late
 
 
 def test_any_time_is_restored_across_open_transactions_suspension_and_a_crash(whole, shell, shop):

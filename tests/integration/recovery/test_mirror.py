@@ -126,10 +126,11 @@ def test_a_destroyed_bucket_is_restored_to_a_time_before(disaster):
         assert digest(shop) == expected
 
 
-def test_the_mirror_of_the_last_release_is_continued():
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+def test_the_mirror_of_a_release_is_continued(version):
     with running_whole("mirror-old", kind=Mirrored) as whole:
         shop, program = Project(whole, "shop"), whole.mirror.argv[0]
-        whole.mirror.argv[0] = str(released_python(RELEASES["0.4.0"]).with_name("neon-mirror"))
+        whole.mirror.argv[0] = str(released_python(RELEASES[version]).with_name("neon-mirror"))
         start_mirror(whole)
         shop.query("create table t as select i, md5(i::text) as text from generate_series(1, 1000) i")
         early = f"--time={datetime.fromtimestamp(mirrored(whole, shop, shop.main) + 0.001, UTC).isoformat()}"
