@@ -3,6 +3,8 @@
 import os
 from dataclasses import dataclass
 
+from neon_services.ground.cores import usable_cores
+
 UNIT_MEMORY_BYTES = 4 << 30  # what one compute unit has, beside one processor
 #: An endpoint without a minimum competes for CPU time as if it had this one, and --max-running assumes its memory.
 UNRESERVED_UNITS = 1 / 16
@@ -23,7 +25,7 @@ class Machine:
     @classmethod
     def this(cls) -> "Machine":
         """The one that the agent runs on."""
-        return cls(len(os.sched_getaffinity(0)), os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
+        return cls(usable_cores(), os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
 
     @property
     def units(self) -> float:

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from neon_services.ground import cores
 from neon_services.ground.durable import sync_directory
 from neon_services.ground.errors import NeonError
 
@@ -53,6 +54,7 @@ class Process:
             "PATH": f"{SCRIPTS}:/usr/bin:/bin",
             "NEON_LIB_DIR": str(LIBRARIES),
             "LANG": "C.UTF-8",
+            cores.VARIABLE: os.environ.get(cores.VARIABLE, ""),
             _MARK: str(directory.parent),
             **(environment or {}),
         }

@@ -29,7 +29,7 @@ from neon_services.ground.remote_storage import open_remote_storage
 from neon_services.ground.supervision import supervise
 from neon_services.pageserver import keys
 from neon_services.pageserver.api.http_api import ManagementApi
-from neon_services.pageserver.compaction.compact_and_gc import STEPS_OF_A_TIMELINE
+from neon_services.pageserver.compaction.compact_and_gc import steps_of_a_timeline
 from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
@@ -111,7 +111,7 @@ class PageserverNode:
             ThreadPoolExecutor(
                 _WRITER_THREADS, thread_name_prefix="layer-writers", initializer=os.nice, initargs=(_WRITER_NICENESS,)
             ),
-            ThreadPoolExecutor(STEPS_AT_ONCE * STEPS_OF_A_TIMELINE, thread_name_prefix="layer-rewriter"),
+            ThreadPoolExecutor(STEPS_AT_ONCE * steps_of_a_timeline(), thread_name_prefix="layer-rewriter"),
             self.remote,
             not settings.no_sync,
             memory=LayerMemory(settings.layer_memory_bytes),

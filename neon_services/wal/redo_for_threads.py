@@ -14,6 +14,7 @@ import weakref
 from collections.abc import Awaitable, Callable
 from ctypes import c_int, c_void_p
 
+from neon_services.ground.cores import usable_cores
 from neon_services.ground.errors import Cancelled, ConfigError
 from neon_services.ground.ids import TenantId
 from neon_services.ground.libraries import bind_native, load_waldec
@@ -127,7 +128,7 @@ class ThreadRedoPools:
         self.inline = inline
         self.start_helper = start_helper
         self.timeout_s = timeout_s
-        self.most_helpers = min(len(os.sched_getaffinity(0)), _HELPERS_MAX // 2)  #: of one pool
+        self.most_helpers = min(usable_cores(), _HELPERS_MAX // 2)  #: of one pool
         self.running: set[ThreadRedo] = set()  #: pools that may have processes
         self.closed = False
         self._idle_s = idle_s

@@ -11,13 +11,14 @@ from unittest import mock
 from neon_services.ground import supervision
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import Lsn
-from neon_services.pageserver.compaction import plan
+from neon_services.pageserver.compaction import compact_and_gc, plan
 from neon_services.pageserver.layers import reader, rows
 from neon_services.pageserver.layers.shard import TenantShardId
 from neon_services.pageserver.maintenance import scheduler
 from neon_services.pageserver.read import thread_reads
 from neon_services.pageserver.timeline.timeline import Timeline
 from neon_services.pageserver.timeline.verifier import Verifier
+from simulation import PRODUCTION_CORES
 from simulation.bucket import BucketFaults
 from simulation.page_store.bucket import PageStoreBucket
 from simulation.page_store.control_plane import SimulatedControlPlane
@@ -103,6 +104,8 @@ class World(Schedule):
                 self.unforeseen(error, f"{task} {details.get('subject')}")
 
         with (
+            # A quarter of the servers are small, and so compact one step at a time.
+            mock.patch.object(compact_and_gc, "usable_cores", lambda: 2 if self.seed % 4 == 2 else PRODUCTION_CORES),
             mock.patch.object(supervision, "report_failure", report),
             mock.patch.object(scheduler, "report_failure", report),
             mock.patch.object(Verifier, "_fail", lambda _, error: self.fail("results pass verification", "%s", error)),

@@ -26,6 +26,7 @@ from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.lsn import Lsn
 from neon_services.ground.supervision import supervise
 from neon_services.pageserver import keys
+from neon_services.pageserver.compaction import compact_and_gc
 from neon_services.pageserver.layers import native_records
 from neon_services.pageserver.layers.layer import LayerEnvironment
 from neon_services.pageserver.layers.lru_cache import LruCache
@@ -42,6 +43,7 @@ from neon_services.pageserver.settings import DiskLimits
 from neon_services.pageserver.tenants.manager import TenantManager
 from neon_services.pageserver.tenants.timelines import NodeResources, TimelineFactory
 from neon_services.pageserver.timeline.timeline import Timeline
+from simulation import PRODUCTION_CORES
 from simulation.bucket import BucketClient, BucketFaults
 from simulation.disk import SimulatedDisk
 from simulation.file_system import DiskFaults, SimulatedFileSystem
@@ -144,6 +146,7 @@ class Soak(Schedule):
             self.unforeseen(error, f"{task} {details.get('subject')}")
 
         with (
+            mock.patch.object(compact_and_gc, "usable_cores", lambda: PRODUCTION_CORES),
             mock.patch.object(supervision, "report_failure", report),
             mock.patch.object(scheduler, "report_failure", report),
         ):

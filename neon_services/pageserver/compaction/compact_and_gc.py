@@ -7,13 +7,13 @@ or above the cutoff, at a lease, at a branch point or under way looks into it: t
 import asyncio
 import contextlib
 import logging
-import os
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
+from neon_services.ground.cores import usable_cores
 from neon_services.ground.errors import CorruptionError, NeonError
 from neon_services.ground.lsn import Lsn
 from neon_services.pageserver.catalogs.timestamps import commit_times_us
@@ -32,11 +32,15 @@ from neon_services.pageserver.timeline.timeline import Timeline
 log = logging.getLogger(__name__)
 
 _OWN_PROCESS_BYTES = 8 << 20  # starting a process costs more than merging less
-STEPS_OF_A_TIMELINE = max(1, min(4, len(os.sched_getaffinity(0)) // 4))  #: at once; each merge needs memory
 #: Each restore adds an ancestor that reads pass through. At every so many, images of all that is inherited end the search.
 DEPTH_MAX = 32
 _REMOVED_AT_ONCE = 20  # layers, for which the event loop stands still
 _spare_worker = SpareWorker()
+
+
+def steps_of_a_timeline() -> int:
+    """Return how many steps of one timeline run at once. Each merge needs memory."""
+    return max(1, min(4, usable_cores() // 4))
 
 
 async def maintain(timeline: Timeline, without_images: set[int] | None = None) -> bool:
@@ -116,7 +120,7 @@ async def _next_step(without_images: set[int], timeline: Timeline) -> bool:
     timeline.planned_steps = deque()  # after a failure, a new plan is due
     if not steps:
         return False
-    now = [steps.popleft() for _ in range(min(len(steps), STEPS_OF_A_TIMELINE))]
+    now = [steps.popleft() for _ in range(min(len(steps), steps_of_a_timeline()))]
     for outcome in await asyncio.gather(*(_carry_out(timeline, x, without_images) for x in now), return_exceptions=True):
         if outcome is not None:
             raise outcome

@@ -7,6 +7,7 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 from ctypes import c_uint64, c_void_p
 
+from neon_services.ground.cores import usable_cores
 from neon_services.ground.libraries import bind_native
 from neon_services.pageserver.layers.published import fields
 from neon_services.pageserver.layers.shared_file import SharedFile
@@ -43,7 +44,7 @@ class ThreadResources:
         #: A verification passes over all index blocks of a layer once, which must not push out those of queries.
         self.scratch, self.no_values = self._new_cache(_SCRATCH_BYTES), self._new_cache(0)
         #: One timeline gets so many of ``threads`` at a time, so that it cannot take all of them.
-        self.threads_per_timeline = max(2, len(os.sched_getaffinity(0)))
+        self.threads_per_timeline = max(2, usable_cores())
         #: For batches of reads. Most connections have a thread of their own (page_service/threads.py).
         self.threads = ThreadPoolExecutor(4 * self.threads_per_timeline, thread_name_prefix="page-batches")
         self.compaction_threads = ThreadPoolExecutor(

@@ -7,11 +7,11 @@ Invariants:
 
 import asyncio
 import logging
-import os
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
 
+from neon_services.ground.cores import usable_cores
 from neon_services.ground.errors import NeonError
 from neon_services.ground.lsn import Lsn
 from neon_services.ground.supervision import supervise
@@ -26,7 +26,7 @@ from neon_services.pageserver.timeline.metrics import STORAGE_OPERATIONS
 
 log = logging.getLogger(__name__)
 
-LAYERS_AT_A_TIME = min(4, len(os.sched_getaffinity(0)))  #: of one timeline, if they are large
+LAYERS_AT_A_TIME = min(4, usable_cores())  #: of one timeline, if they are large
 _LARGE_BYTES = 32 << 20
 
 
