@@ -27,7 +27,7 @@ from tests.benchmarks import pgbench, tpch
 from tests.benchmarks.pageserver_work import checkpoint, drop_from_page_cache
 from tests.benchmarks.relay import delayed
 from tests.support.cluster import temporary_cluster
-from tests.support.memory_cgroup import MEMORY_CONTROLLER, limited
+from tests.support.memory_cgroup import limited
 from tests.support.stock_server import with_standby
 
 _CLIENTS, _ROUND_TRIP_S = 8, 0.0005
@@ -139,9 +139,6 @@ def main():
         against("all cached", compute, is_cached=True)
         against("small cache", small_compute(cluster, "near", options.size))
         against("small cache and 0.5 ms", small_compute(cluster, "far", options.size, _ROUND_TRIP_S))
-        if not MEMORY_CONTROLLER.is_dir():
-            print("no run against bounded stock: this kernel has no memory controller of cgroup v1")
-            return
         with bounded(stock, round(128 * options.size) + 64):
             against("small cache, against bounded stock", small_compute(cluster, "again", options.size))
 

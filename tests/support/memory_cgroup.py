@@ -1,11 +1,11 @@
-"""A memory limit that the kernel enforces. The group is below this process's own, which needs cgroup v1."""
+"""A memory limit that the kernel enforces, under cgroup v1 or v2."""
 
 import contextlib
 import os
 import re
 from pathlib import Path
 
-MEMORY_CONTROLLER = Path("/sys/fs/cgroup/memory")
+_CGROUPS = Path("/sys/fs/cgroup")
 
 
 def _move(pids, group):
@@ -14,16 +14,30 @@ def _move(pids, group):
             (group / "cgroup.procs").write_text(str(pid))
 
 
+def _layout(megabytes):
+    """Return this process's group, the parent of the new one, the new one's settings, and its file that counts kills."""
+    membership = Path("/proc/self/cgroup").read_text()
+    if legacy := re.search(r":memory:/(.*)", membership):
+        own = _CGROUPS / "memory" / legacy[1]
+        return own, own, {"memory.limit_in_bytes": f"{megabytes}M", "memory.swappiness": "0"}, "memory.oom_control"
+    # Under v2 only the root can both have processes and limit its children.
+    enabled = _CGROUPS / "cgroup.subtree_control"
+    assert "memory" in enabled.read_text().split(), f"this test needs the memory controller: echo +memory > {enabled}"
+    own = _CGROUPS / re.search(r"(?m)^0::/(.*)", membership)[1]
+    return own, _CGROUPS, {"memory.max": f"{megabytes}M", "memory.swap.max": "0"}, "memory.events"
+
+
 @contextlib.contextmanager
 def limited(pids, megabytes):
     """Limits what these processes and their children allocate from now on. Gives a function that counts the kernel's kills."""
-    own = MEMORY_CONTROLLER / re.search(r":memory:/(.*)", Path("/proc/self/cgroup").read_text())[1]
-    (group := own / f"neon-test-{os.getpid()}").mkdir()
+    own, parent, settings, events = _layout(megabytes)
+    (group := parent / f"neon-test-{os.getpid()}").mkdir()
     try:
-        (group / "memory.limit_in_bytes").write_text(f"{megabytes}M")
-        (group / "memory.swappiness").write_text("0")
+        for name, value in settings.items():
+            if name != "memory.swap.max" or (group / name).exists():  # a kernel without swap has no such file
+                (group / name).write_text(value)
         _move(pids, group)
-        yield lambda: int(re.search(r"oom_kill (\d+)", (group / "memory.oom_control").read_text())[1])
+        yield lambda: int(re.search(r"oom_kill (\d+)", (group / events).read_text())[1])
     finally:
         while left := (group / "cgroup.procs").read_text().split():
             _move(left, own)

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from neon_services.local.processes import descendants
-from tests.support.memory_cgroup import MEMORY_CONTROLLER, limited
+from tests.support.memory_cgroup import limited
 from tests.waiting import wait_until
 
 _OUT_OF_MEMORY = ("E", "53200")
@@ -50,8 +50,6 @@ def test_the_largest_query_gives_way_to_a_smaller_one(project):
 @pytest.fixture
 def kills(project):
     """The kernel has the same limit for all processes of the compute."""
-    if not MEMORY_CONTROLLER.is_dir():
-        pytest.skip("needs the memory controller of cgroup v1; the story real-kernel has v2")
     with limited(descendants(project.host.process.popen.pid), _LIMIT_MB) as count:
         project.restart()
         yield count
