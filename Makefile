@@ -20,6 +20,10 @@ TYPED_PLUGINS := $(addprefix action_plugins/neon_,admin.py lock.py question.py s
   $(addprefix module_utils/neon_,authority.py floating_address.py formats.py hostvars.py lock_keeper.py majors.py vault.py) \
   roles/proxy/files/floating_address.py
 PYTHON_PLACES := neon_services simulation tests lab debian_images library module_utils tools $(TYPED_PLUGINS)
+# A fifth of the libraries' source, for which nothing needs bytecode.
+NEVER_IMPORTED := /site-packages/(mypyc?|ansible_test|.*/tests)/
+ONLY_LIST := $(filter-out no,$(LIST))
+UNLESS_LISTING := $(if $(ONLY_LIST),venv,lab-check packages venv ext)
 export PATH := $(CURDIR)/$(VENV)/bin:$(PATH)
 export NEON_LIB_DIR := $(CURDIR)/build/lib
 export PYTHONDONTWRITEBYTECODE := 1
@@ -40,7 +44,8 @@ $(VENV)/.ready: requirements.lock pyproject.toml
 	@tools/install-packages venv
 	@echo "making the virtual environment $(VENV) from requirements.lock"
 	@$(PYTHON) -m venv $(VENV)
-	@$(VENV)/bin/pip install --quiet --disable-pip-version-check --require-hashes -r requirements.lock
+	@$(VENV)/bin/pip install --quiet --disable-pip-version-check --require-hashes --no-compile -r requirements.lock
+	@$(VENV)/bin/python -m compileall -q -j0 -x '$(NEVER_IMPORTED)' $(VENV)/lib
 	@$(VENV)/bin/pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e .
 	@touch $@
 
@@ -49,7 +54,7 @@ venv: $(VENV)/.ready ## Make the virtual environment in this clone
 	@$(VENV)/bin/python -m compileall -q neon_services
 
 packages:
-	@tools/install-packages venv build test lab
+	@tools/install-packages venv build test shards lab
 
 lint-python:
 	ruff check $(PYTHON_PLACES)
@@ -67,9 +72,7 @@ lint: venv lint-python lint-javascript lint-playbooks ## Check style, types and 
 
 # Two unit tests need root. Only this target lets another user skip them.
 check: venv ext ## Style, types, unit tests and a short simulation (4 minutes): run it all the time
-	@rm -f build/costs
-	@[ "$$(id -u)" = 0 ] || export NEON_ALLOW_SKIPS=yes; $(MAKE) --no-print-directory check-parts UNIT_WORKERS=3
-	@tools/part --table
+	@[ "$$(id -u)" = 0 ] || export NEON_ALLOW_SKIPS=yes; tools/part --run $(MAKE) --no-print-directory check-parts UNIT_WORKERS=3
 
 # The unit tests use both cores; the other parts use one each. Many unit tests wait, so alone they need a third worker for that.
 check-parts:
@@ -84,21 +87,31 @@ check-simulation:
 check-style:
 	@tools/part "style and types; the fuzzers compile" $(MAKE) --no-print-directory lint-python lint-javascript fuzzers
 
-test: packages ## All that a change should pass: the above, real processes, and a cluster of hosts
-	@setpriv --reuid nobody --regid nogroup --clear-groups test -r $(CURDIR)/Makefile || { \
+test: lab-check ## All that a change should pass: the above, real processes, and a cluster of hosts
+	@setpriv --reuid nobody --regid nogroup --clear-groups test -r "$(CURDIR)/Makefile" || { \
 	  echo "error: $(CURDIR) is in a directory that other users may not enter, and tests run Postgres as the user postgres:" \
 	    "clone the repository elsewhere, for example below /srv" >&2; exit 2; }
-	@rm -f build/costs
-	@tools/part "virtual environment, compiled libraries" $(MAKE) --no-print-directory venv ext
+	@tools/part --run $(MAKE) --no-print-directory test-parts
+
+# apt and pip use one core each, so they run beside each other.
+test-parts:
+	@tools/install-packages venv
+	@tools/beside "$(MAKE) --no-print-directory "{test-packages,test-venv}
 	@tools/beside "$(MAKE) --no-print-directory "{check-parts,test-hosts,test-processes,test-playbooks}
-	@tools/part --table
+
+test-packages:
+	@tools/part "Debian packages" tools/install-packages build test lab
+	@tools/part "compiled libraries" $(MAKE) --no-print-directory ext
+
+test-venv:
+	@tools/part "virtual environment" $(MAKE) --no-print-directory venv
 
 test-hosts:
 	@CLUSTER_SEQUENCE="[destroy, create, converge, idempotence, destroy]" \
 	  $(MAKE) --no-print-directory molecule MOLECULE_SCENARIOS=cluster
 
 test-processes:
-	@tools/part "real processes on loopback" pytest -q -m smoke --durations=5 tests/integration
+	@tools/part "real processes on loopback" pytest -q -m smoke --durations=5 $$(grep -rl mark.smoke --include="*.py" tests/integration)
 
 test-playbooks:
 	@tools/part "playbooks" $(MAKE) --no-print-directory lint-playbooks
@@ -115,28 +128,35 @@ test-differential:
 	@tools/part "differential" $(MAKE) --no-print-directory differential SEED=$(NEON_SEED) SHRINK=0
 
 shard: lab-check packages venv ext ## Shards of the remaining tests, or parts of them: SHARD="name ...", or what CI runs for this commit
-	@python -m tests.shards $(SHARD) $(if $(BESIDE),--beside "$(BESIDE)")
+	@tools/part --run python -m tests.shards $(SHARD) $(if $(BESIDE),--beside "$(BESIDE)")
 
 shards: venv ## List the shards, and what CI runs for this commit
 	@python -m tests.shards --list
 
-affected: $(if $(filter-out no,$(LIST)),venv,lab-check packages venv ext) ## List and run the quick parts that the working tree's changes call for (BASE=commit, LIST=yes)
-	@python -m tests.shards --affected $(if $(BASE),--base "$(BASE)") $(if $(filter-out no,$(LIST)),--list)
+affected: $(UNLESS_LISTING) ## List and run the quick parts that the working tree's changes call for (BASE=commit, LIST=yes)
+	@$(if $(ONLY_LIST),,tools/part --run) python -m tests.shards --affected $(if $(BASE),--base "$(BASE)") $(if $(ONLY_LIST),--list)
 
-test-all: test ## Everything: make test and every shard (hours)
-	@python -m tests.shards --all; status=$$?; tools/part --table; exit $$status
+flaky: packages venv ext ## Look for tests that depend on luck: 5 shuffled ROUNDS on busy cores, and 50 REPEATS of tests with threads or deadlines
+	@tools/part --run python -m tests.flaky $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(REPEATS),--repeats $(REPEATS))
+
+release-gate: $(UNLESS_LISTING) ## What a release must pass on one clean commit; it resumes (PARTS="name ..." runs only these, LIST=yes nothing)
+	@python -m tests.shards.gate $(PARTS) $(if $(ONLY_LIST),--list)
+
+rotation: $(UNLESS_LISTING) ## The parts outside the gate, the oldest result first (MINUTES=300 of one core, LIST=yes)
+	@python -m tests.shards.gate --rotate $(if $(MINUTES),--minutes $(MINUTES)) $(if $(ONLY_LIST),--list)
+
+test-all: test packages ## Everything: make test and every shard, without recording results (hours)
+	@tools/part --run python -m tests.shards --all
 
 suites: lab-check packages venv ext ## Postgres's own regression and isolation tests on a compute: none may fail that stock Postgres passes
-	@tools/part "Postgres's own tests, here" python -m tests.suites
-	@tools/part "Postgres's own tests, under eviction" python -m tests.suites --evicting
-	@tools/part "Postgres's own tests, other major" python -m tests.suites --other-release
+	@tools/part --run python -m tests.shards suites suites-evicting suites-15
 
 history: lab-check packages venv ext ## At 50 LSNs of two loads every page must be as a stock Postgres recovers it, for Postgres 15 and 17
 	@tools/part "history against a stock Postgres, here" python -m tests.history
 	@tools/part "history against a stock Postgres, other major" python -m tests.history --other-release
 
 .PHONY: differential
-differential: venv ext ## The same SQL on an endpoint and on stock Postgres (SEED= STEPS= SECONDS= SCRIPT= OTHER_RELEASE=yes, see docs/internals/differential.md)
+differential: venv ext ## The same SQL on an endpoint and on stock Postgres (SEED= STEPS= SECONDS= SCRIPT= NEON_RELEASE=bookworm, see docs/internals/differential.md)
 	@python -m $(if $(OTHER_RELEASE),tests.suites.other_release) tests.differential $(SCRIPT) \
 	  $(if $(SEED),--seed $(SEED)) $(if $(STEPS),--steps $(STEPS)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SHRINK),--shrink $(SHRINK))
 
@@ -166,5 +186,5 @@ reference: venv ## Regenerate the tables and the OpenAPI document in docs/refere
 
 include libraries.mk lab.mk
 .PHONY: help venv packages lint lint-python lint-javascript lint-playbooks check check-parts check-unit check-simulation check-style
-.PHONY: test test-hosts test-playbooks test-processes
+.PHONY: flaky release-gate rotation test test-parts test-packages test-venv test-hosts test-playbooks test-processes
 .PHONY: test-major test-other-major test-differential shard shards affected test-all suites history stories bench simulate soak mutations reference

@@ -34,7 +34,7 @@ def _answers(*argv: str) -> bool:
 def root() -> str | None:
     if os.geteuid() == 0:
         return None
-    return "you are not root: hosts need mounts and network namespaces. Run the same command as root (sudo make cluster)."
+    return "you are not root: hosts need mounts and network namespaces. Run the same command with sudo."
 
 
 def programs() -> str | None:
@@ -119,5 +119,8 @@ def require(state: Path, *, need_programs: bool = True) -> None:
         if shutil.which("nft") and not namespaces():
             found += complaints([firewall])
     if found:
-        found.append("or do without hosts: `make local` runs the whole system as plain processes, also in a container.")
+        found.append(
+            "or do without hosts: `make check` runs the tests that need neither root nor namespaces, and `make local` runs the "
+            "whole system as plain processes, also in a container."
+        )
         raise UserError("this machine cannot run a lab yet:\n" + "\n".join(f"  - {complaint}" for complaint in found))

@@ -17,7 +17,7 @@ from urllib.error import HTTPError
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.ground.ids import TimelineId
 from neon_services.ground.lsn import parse_lsn
-from tests import seeds
+from tests import profile, seeds
 from tests.aging import paths
 from tests.aging.tables import Tables
 from tests.support.cluster import REPOSITORY, http, temporary_cluster, wait_until
@@ -25,7 +25,8 @@ from tests.support.cluster import REPOSITORY, http, temporary_cluster, wait_unti
 _STORE = {"checkpoint_distance": 256 << 10, "compaction_target_size": 256 << 10, "compaction_fanout": 2}
 _STORE |= {"compaction_threshold": 2, "compaction_period": "1s", "gc_period": "2s", "gc_horizon": 0, "pitr_interval": "3s"}
 _STORE |= {"lsn_lease_length": "25s", "eviction_policy": {"kind": "LayerAccessThreshold", "period": "1s", "threshold": "2s"}}
-_COMPUTE = {"neon.cache_limit": "12MB", "shared_buffers": "2MB", "neon.verify_interval": "5ms", "autovacuum": "off"}
+#: A compute lives for seconds here, so autovacuum has to wake more often than once a minute.
+_COMPUTE = {"neon.cache_limit": "12MB", "shared_buffers": "2MB", "neon.verify_interval": "5ms", "autovacuum_naptime": "5s"}
 _CHANGES = ("grow", "grow", "update", "update", "update", "hammer", "shrink", "rewrite", "recreate")
 _BRANCHES_KEPT = 2
 _EXTRA_ROUNDS = 6  # which paths a round reaches depends on the timing of compaction
@@ -189,6 +190,7 @@ def main():
     parser.add_argument("--rounds", type=int, default=2, help="at least so many")
     parser.add_argument("--minutes", type=float, default=0, help="at least so long")
     arguments, logs = parser.parse_args(), REPOSITORY / "build/aging"
+    profile.enter("tests.aging", sys.argv[1:])
     print(f"NEON_SEED={seeds.current()}; the logs will be in {logs}", flush=True)
     with temporary_cluster("neon-aging-", safekeepers=1) as cluster:
         cluster.patience_s = 900

@@ -111,7 +111,7 @@ def main() -> None:
     parser.add_argument("--only-sysbench", action="store_true")
     options = parser.parse_args()
     if shutil.which(_PGBOUNCER) is None:
-        sys.exit("PgBouncer is missing: run tools/install-packages test")
+        sys.exit("PgBouncer is missing: run tools/install-packages shards")
     if not options.only_sysbench:
         latencies()
     with running_whole("path") as whole, stock_behind_pgbouncer(whole) as stock:

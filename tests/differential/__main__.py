@@ -2,6 +2,8 @@
 
 import argparse
 import itertools
+import os
+import platform
 import random
 import sys
 import time
@@ -11,6 +13,7 @@ from pathlib import Path
 
 from debian_images.shell import say
 from neon_services.local.services import installed_majors
+from tests import profile
 from tests.differential import logical
 from tests.differential.bench import Bench, running_bench
 from tests.differential.generator import generate, with_follower, with_readers, with_upgrades
@@ -33,7 +36,11 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--steps", type=int, help=f"steps for each seed (default {_STEPS})")
     parser.add_argument("--seconds", type=float, help="begin further seeds until this time has passed")
     parser.add_argument("--shrink", type=int, default=100, metavar="RUNS", help="runs to spend on shrinking (default 100)")
-    parser.add_argument("--standbys", action="store_true", help="give each endpoint a standby, which `kill compute` promotes")
+    parser.add_argument(
+        "--standbys",
+        action=argparse.BooleanOptionalAction,
+        help="give each endpoint a standby, which `kill compute` promotes (the default, except with --upgrades)",
+    )
     parser.add_argument("--follow", type=int, metavar="STEPS", help="add a step `follow` before every so many")
     parser.add_argument("--readers", type=int, metavar="STEPS", help="add a step `readers` after every so many")
     parser.add_argument("--upgrades", action="store_true", help="begin on the oldest major, and upgrade to each newer one")
@@ -41,6 +48,10 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     options = parser.parse_args(arguments)
     if options.upgrades and (options.standbys or len(installed_majors()) < 2):
         parser.error("--upgrades takes no --standbys, and needs several majors: run it with tests.majors")
+    if options.standbys is None:
+        options.standbys = profile.ENDPOINT["standby"] and not options.upgrades
+    if outside := [str(path) for path in options.scripts if path.is_absolute() or ".." in path.parts or not path.is_file()]:
+        parser.error(f"{', '.join(outside)}: give the relative path of a file in the clone, because the test sees no others")
     if options.scripts and (options.seed, options.steps, options.seconds) != (None, None, None):
         parser.error("saved scripts take no --seed, --steps or --seconds")
     return options
@@ -86,9 +97,10 @@ def report(bench: Bench, name: str, script: Script, failure: Failure, attempts: 
     shrinker.shrink()
     save()
     saved, majors = path.relative_to(_FAILURES.parents[1]), sorted(installed_majors())
-    command = f"make differential SCRIPT={saved}"
-    if bench.major != majors[-1]:
-        command = f"python -m tests.majors --conda {','.join(map(str, majors))} tests.differential {saved}"
+    module = f"tests.differential {'' if bench.has_standbys else '--no-standbys '}{saved}"
+    command = f"NEON_RELEASE={platform.freedesktop_os_release()['VERSION_CODENAME']} python -m {module}"
+    if os.environ.get("NEON_PG_DISTRIB_DIR"):
+        command = f"python -m tests.majors {'--conda ' if len(majors) > 1 else ''}{','.join(map(str, majors))} {module}"
     say(f"{path.read_text()}\nto run it again: {command}")
 
 
@@ -102,13 +114,14 @@ def check_that_it_did_something(tally: Counter[str]) -> None:
 def main(arguments: list[str]) -> int:
     """The exit status."""
     options = parse_arguments(arguments)
+    profile.enter("tests.differential", arguments)
     if options.logical:
         say(f"no difference: {dict(logical.run(options.seed or 0, options.steps or _STEPS))}")
         return 0
     oldest, *newer = sorted(installed_majors())
     for batch in batches(options):
         upgrades = options.upgrades or any(step.action in UPGRADES for script in batch.values() for step in script.steps)
-        with running_bench(standbys=options.standbys, major=oldest if upgrades else None) as bench:
+        with running_bench(standbys=options.standbys and not upgrades, major=oldest if upgrades else None) as bench:
             for name, plain in batch.items():
                 script = with_readers(plain, options.readers) if options.readers else plain
                 script = with_follower(script, options.follow) if options.follow else script

@@ -16,7 +16,7 @@ from tests.differential.script import Script
 from tests.differential.shrink import Failure
 from tests.differential.stock import StockServers
 from tests.support.control_plane_support import Whole, running_whole
-from tests.support.failover_support import running_redundant
+from tests.support.failover_support import Redundant, running_redundant
 
 _LOG_LINES = 8
 CACHE_LIMIT_MB = 20  # little more than what cannot be evicted: first pages and maps take up to 3 MB in each of six databases
@@ -27,6 +27,7 @@ class Bench:
 
     def __init__(self, whole: Whole) -> None:
         self._whole, self.major = whole, whole.major
+        self.has_standbys = isinstance(whole, Redundant)
         self._clusters = InitialClusters(whole.base / "initial", whole.major)
         self.tally: Counter[str] = Counter()
 

@@ -8,6 +8,7 @@ from neon_services.control_plane.state.endpoints import move_endpoint
 from neon_services.control_plane.state.model import State
 from neon_services.local import services
 from neon_services.local.processes import Process, descendants, kill
+from tests import profile
 from tests.differential.difference import Difference
 from tests.differential.server import REPLICA_SETTINGS, TEST_SETTINGS, Server
 from tests.differential.sessions import DEADLINE_S, ROLE
@@ -118,8 +119,7 @@ class Endpoint(Server):
             found = self._project.call("GET", f"/branches/{self.branch_id}/endpoints")["endpoints"]
             wish = {"endpoint": {"branch_id": self.branch_id, "type": "read_write"}}
             self._described = found[0] if found else self._project.call("POST", "/endpoints", wish)["endpoint"]
-            if isinstance(self._project.whole, Redundant):
-                self._call("PATCH", body={"endpoint": {"standby": True}})
+            self._call("PATCH", body={"endpoint": profile.API_ENDPOINT | {"standby": self.fails_over}})
         return self._described
 
     def _call(self, method: str, path: str = "", body: Any = None) -> Any:

@@ -99,7 +99,7 @@ class Sessions:
             )
             # the tables are small: without this, scripts would never read through an index
             setting = "enable_seqscan = off" if session else f"statement_timeout = '{DEADLINE_S}s'"
-            link.execute(f"set jit = off; set {setting}")
+            link.execute(f"set {setting}")
             ((pid,),) = link.execute("select pg_backend_pid()").fetchall()
             self._open[session, database] = _Connection(link, pid)
         return self._open[session, database]

@@ -21,7 +21,7 @@ RUN_AS = {
     "NEON_SEED=... python -m tests.stories PART": "python -m tests.stories",
     "python -m tests.differential --logical": "python -m tests.differential --logical",
     "pytest tests/differential": "pytest -q tests/differential",
-    "tools/part --table": "tools/part --table",
+    "tools/part --table": "tools/part --run",
 }
 #: Text that looks like a command and tells nobody to run it, with what it is.
 MENTIONED = {
@@ -34,6 +34,10 @@ NOT_RUN = {
     "export OBJC_DISABLE_INITIALIZE_FORK_SAFETY=YES": "it has an effect on macOS only",
     "make mutations": "it rewrites tests/simulation/mutations.md; the shard `simulation` finds the same planted bugs",
     "make stories STORIES=real-kernel": "it takes longer than CI may",
+    "make release-gate": "it takes longer than CI may; test_gate.py runs its code on a small repository",
+    "make release-gate PARTS=aging": "as make release-gate",
+    "make release-gate LIST=yes": "as make release-gate",
+    "make rotation": "as make release-gate",
     "make bench": "it runs benchmarks",
     "make scale": "it runs benchmarks",
     "make soak": "the shard `simulation` runs six days of its four weeks",

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
+from tests.shards import results
+
 REPOSITORY = Path(__file__).resolve().parents[2]
 
 
@@ -18,8 +20,17 @@ class Part:
     """A shell command, for the top directory."""
 
     name: str
-    cost: int  #: the minutes that it takes beside another part on two cores, once servers and images are installed
     command: str
+    minutes: int = 0  #: only for a part that is put together for one run, and so has no result
+
+    @property
+    def cost(self) -> int:
+        """The minutes that it takes beside another part on two cores."""
+        return self.minutes or results.minutes(self.name)
+
+    @property
+    def argv(self) -> list[str]:
+        return ["tools/part", self.name, "bash", "-ec", self.command]
 
 
 @dataclass(frozen=True)
@@ -45,43 +56,43 @@ _MAKE = "make --no-print-directory"
 _PYTEST = "pytest -q --durations=5 -n 2 --dist loadfile --no-loadscope-reorder"
 
 
-def _folder(name: str, cost: int) -> Part:
-    return Part(name, cost, f"{_PYTEST} -m 'not smoke' tests/integration/{name}")
+def _folder(name: str) -> Part:
+    return Part(name, f"{_PYTEST} -m 'not smoke' tests/integration/{name}")
 
 
-def _split(name: str, costs: tuple[int, int], files: str, folder: str = "", pytest: str = _PYTEST) -> list[Part]:
+def _split(name: str, files: str, folder: str = "", pytest: str = _PYTEST) -> list[Part]:
     """A folder of tests as two parts: these files, and all others."""
     folder, pytest = folder or f"tests/integration/{name}", f"{pytest} -m 'not smoke'"
     quick = [f"{folder}/test_{file}.py" for file in files.split()]
     return [
-        Part(f"{name}-quick", costs[0], " ".join([pytest, *quick])),
-        Part(name, costs[1], " --ignore=".join([f"{pytest} {folder}", *quick])),
+        Part(f"{name}-quick", " ".join([pytest, *quick])),
+        Part(name, " --ignore=".join([f"{pytest} {folder}", *quick])),
     ]
 
 
-def _slow_units(name: str, cost: int, folders: str) -> Part:
-    return Part(f"{name}-units", cost, f"{_PYTEST} -m long " + " ".join(f"tests/unit/{folder}" for folder in folders.split()))
+def _slow_units(name: str, folders: str) -> Part:
+    return Part(f"{name}-units", f"{_PYTEST} -m long " + " ".join(f"tests/unit/{folder}" for folder in folders.split()))
 
 
-def _molecule(name: str, cost: int, scenarios: str) -> Part:
-    return Part(name, cost, f"{_MAKE} molecule MOLECULE_SCENARIOS='{scenarios}'")
+def _molecule(name: str, scenarios: str) -> Part:
+    return Part(name, f"{_MAKE} molecule MOLECULE_SCENARIOS='{scenarios}'")
 
 
-def _stories(paths: str, files: str, costs: dict[str, int]) -> Shard:
-    parts = [Part(f"story-{name}", cost, f"python -m tests.stories {name}") for name, cost in costs.items()]
+def _stories(paths: str, files: str, names: str) -> Shard:
+    parts = [Part(f"story-{name}", f"python -m tests.stories {name}") for name in names.split()]
     return Shard(" ".join([paths, *(f"tests/stories/{file}" for file in files.split())]), parts, kind="story")
 
 
 def _on_conda(major: int, *more: Part) -> Shard:
     run = f"python -m tests.majors {major}"
     parts = [
-        Part(f"quick-{major}", 3, f"{run} {_SHORT_DIFFERENTIAL}"),
-        Part(f"suites-{major}", 6, f"{run} tests.suites"),
-        Part(f"internals-{major}", 11, f"{run} {_PREFETCH} {_SESSIONS_AND_ROWS}"),
-        Part(f"history-{major}", 14, f"{run} tests.history"),
-        Part(f"differential-{major}", 12, f"{run} tests.differential --shrink 0"),
-        Part(f"follow-{major}", 14, f"{run} {_FOLLOWING}"),
-        Part(f"processes-{major}", 24, f"{_MAKE} test-major MAJOR={major}"),
+        Part(f"quick-{major}", f"{run} {_SHORT_DIFFERENTIAL}"),
+        Part(f"suites-{major}", f"{run} tests.suites"),
+        Part(f"internals-{major}", f"{run} {_PREFETCH} {_SESSIONS_AND_ROWS}"),
+        Part(f"history-{major}", f"{run} tests.history"),
+        Part(f"differential-{major}", f"{run} tests.differential --shrink 0"),
+        Part(f"follow-{major}", f"{run} {_FOLLOWING}"),
+        Part(f"processes-{major}", f"{_MAKE} test-major MAJOR={major}"),
     ]
     return Shard(f"{_DIFFERS_BY_MAJOR} tests/majors.py tests/postgres_", [*parts, *more])
 
@@ -93,6 +104,7 @@ _COMMON = "tests/conftest.py tests/integration/conftest.py requirements.lock"
 _DEPLOYMENT = "site.yml roles/ library/ module_utils/ *_plugins/ plugins/ playbooks/ inventory/ ansible.cfg"
 _GUARDS = "CLUSTER_SEQUENCE='[destroy, create, prepare, converge, idempotence, verify, destroy]'"
 _GROWTH = "CLUSTER_SEQUENCE='[destroy, create, check, converge, side_effect, destroy]'"
+_ON_DEBIAN_12 = "NEON_RELEASE=bookworm"
 _WITH_ASSERTIONS = "python -m tests.majors cassert"
 _WITH_LTO = "python -m tests.majors lto"
 _WITH_MAJORS = "python -m tests.majors --conda 15,17,18"
@@ -115,24 +127,24 @@ SHARDS = {
         f"{_PAGES} pageserver/timeline/ pageserver/maintenance/eviction.py pageserver/page_service/ compute/datadir/"
         " libraries.mk tests/suites/ tests/history/",
         [
-            Part("suites-evicting", 9, "python -m tests.suites --evicting"),
-            Part("suites", 7, "python -m tests.suites"),
-            Part("history", 12, "python -m tests.history"),
+            Part("suites-evicting", "python -m tests.suites --evicting"),
+            Part("suites", "python -m tests.suites"),
+            Part("history", "python -m tests.history"),
         ],
         kind="oracle",
     ),
     "console": Shard(
         "control_plane/console/ proxy/https/ tests/console/ tests/support/console_support.py tools/javascript/",
-        _split("browser", (4, 7), "main_story pages login", "tests/console", "pytest -q"),
+        _split("browser", "main_story pages login", "tests/console", "pytest -q"),
         kind="browser",
     ),
     "safekeepers": Shard(
         "safekeeper/ walproposer/ consensus/ lanes/ storage_broker/ protocols/ ground/ neon_native/lane/ neon_native/wal/"
         f" {_COMMON} wal/ tests/*/safekeeper/ tests/integration/membership/ tests/unit/wal tests/unit/protocols/",
         [
-            *_split("safekeeper", (4, 13), "safekeeper_crashes safekeeper_offload_postgres walproposer"),
-            _folder("membership", 14),
-            _slow_units("safekeeper", 2, "safekeeper wal walproposer protocols"),
+            *_split("safekeeper", "safekeeper_crashes safekeeper_offload_postgres walproposer"),
+            _folder("membership"),
+            _slow_units("safekeeper", "safekeeper wal walproposer protocols"),
         ],
     ),
     "storage": Shard(
@@ -141,21 +153,21 @@ SHARDS = {
         " control_plane/state/ local/state.py tests/fuzz/inline_redo tests/s3_store.py"
         " tests/aging/ tests/stores/ mirror/",
         [
-            Part("aging", 4, "python -m tests.aging"),
-            _folder("pageserver", 6),
-            _folder("recovery", 22),
-            _slow_units("pageserver", 6, "pageserver ground"),
-            Part("stores", 5, "python -m tests.stores pytest -q tests/stores"),
-            Part("history-short", 3, "pytest -q tests/history"),
+            Part("aging", "python -m tests.aging"),
+            _folder("pageserver"),
+            _folder("recovery"),
+            _slow_units("pageserver", "pageserver ground"),
+            Part("stores", "python -m tests.stores pytest -q tests/stores"),
+            Part("history-short", "pytest -q tests/history"),
         ],
     ),
     "computes": Shard(
         f"{_COMMON} compute/ compute_host/ walproposer/ postgres_ext/neon/ pageserver/page_service/"
         " tests/integration/compute/ tests/fuzz/page_mask",
         [
-            _split("compute", (5, 0), "compute_eviction restarts")[0],
-            _split("compute", (0, 16), "compute_eviction restarts prefetch round_trips")[1],
-            Part("prefetch", 4, _PREFETCH),
+            _split("compute", "compute_eviction restarts")[0],
+            _split("compute", "compute_eviction restarts prefetch round_trips")[1],
+            Part("prefetch", _PREFETCH),
         ],
     ),
     "connections": Shard(
@@ -166,48 +178,48 @@ SHARDS = {
         " admin/findings.py protocols/judgement.py protocols/node_status.py ground/disk_watch.py ground/disk_gate.py"
         " control_plane/proxy_api.py protocols/links.py pageserver/walreceiver/ tests/partitions/",
         [
-            *_split("endpoints", (6, 32), "compute_agent pooler"),
-            *_split("sessions", (4, 12), "state protocol"),
-            _folder("proxy", 2),
-            _slow_units("proxy", 1, "proxy"),
-            Part("health", 12, "pytest -q --durations=5 -n 3 tests/health"),
-            Part("failover", 10, "python -m tests.differential --standbys --shrink 0"),
-            Part("partitions", 16, "python -m tests.partitions"),
+            *_split("endpoints", "compute_agent pooler"),
+            *_split("sessions", "state protocol"),
+            _folder("proxy"),
+            _slow_units("proxy", "proxy"),
+            Part("health", "pytest -q --durations=5 -n 3 tests/health"),
+            Part("partitions", "python -m tests.partitions"),
         ],
     ),
     "control-plane": Shard(
         "control_plane/ compute/catalog/ compute/jobs/ postgres_ext/neon/privileges/ tests/integration/api/ pytest_plugin/"
         f" {_COMMON} tests/unit/control_plane/ tests/unit/reference/ tests/integration/rows/",
         [
-            *_split("api", (5, 27), "api_restore owner"),
-            _folder("rows", 6),
-            _slow_units("control-plane", 1, "control_plane reference"),
+            *_split("api", "api_restore owner"),
+            _folder("rows"),
+            _slow_units("control-plane", "control_plane reference"),
         ],
     ),
     "clients": Shard(
         "control_plane/api/ control_plane/console/ proxy/https/ docs/guides/ tests/clients/",
-        _split("published-clients", (4, 10), "neon_clients", "tests/clients", "python -m tests.clients pytest -q"),
+        _split("published-clients", "neon_clients", "tests/clients", "python -m tests.clients pytest -q"),
     ),
     "manual": Shard(
         "admin/ local/ compat/ __init__.py docs/ README.md pyproject.toml requirements.lock Makefile *.mk lab/ debian_images/"
-        " tools/ tests/integration/operator/ tests/manual/ tests/benchmarks/ tests/public_surface.txt tests/unit/test_",
-        [*_split("operator", (4, 20), "admin lab"), _slow_units("release", 2, "test_*.py")],
+        " tools/ tests/integration/operator/ tests/manual/ tests/benchmarks/ tests/public_surface.txt tests/unit/test_"
+        " tests/flaky/",
+        [*_split("operator", "admin lab"), _slow_units("release", "test_*.py"), Part("flaky", f"{_MAKE} flaky")],
     ),
     "backups": Shard(
         "admin/ wal/ pageserver/page_service/ pageserver/api/history_api.py safekeeper/api/http_api.py"
         " compute/datadir/clean_stop.py ground/storage/ tests/integration/backup/ docs/operate/backups.md",
-        [_folder("backup", 4)],
+        [_folder("backup")],
     ),
     "following": Shard(
         "source/ compute*follow* control_plane/*follow* admin/follow.py protocols/follow.py */subscriber.c"
         " pageserver/ingest/ tests/*/follow/ tests/applications/ docs/use/follow.md",
         [
-            _split("follow", (6, 0), "cutover equality")[0],
-            _split("follow", (0, 20), f"cutover equality {_LOGICAL}")[1],
-            Part("follow-logical", 10, _split("follow", (0, 0), _LOGICAL)[0].command),
-            Part("differential-follow", 8, "python -m tests.differential --follow 25 --shrink 0"),
-            Part("differential-logical", 4, "python -m tests.differential --logical"),
-            Part("applications", 8, "python -m tests.applications pytest -q tests/applications"),
+            _split("follow", "cutover equality")[0],
+            _split("follow", f"cutover equality {_LOGICAL}")[1],
+            Part("follow-logical", _split("follow", _LOGICAL)[0].command),
+            Part("differential-follow", "python -m tests.differential --follow 25 --shrink 0"),
+            Part("differential-logical", "python -m tests.differential --logical"),
+            Part("applications", "python -m tests.applications pytest -q tests/applications"),
         ],
     ),
     "simulation": Shard(
@@ -215,101 +227,109 @@ SHARDS = {
         " mirror/ ground/storage/ simulation/ tests/simulation/ tests/kept_seeds.toml control_plane/nodes/ protocols/links.py"
         " control_plane/proxy_api.py proxy/control_plane.py",
         [
-            Part("schedules-quick", 4, _FEW_SCHEDULES),
-            Part("planted-bugs", 17, f"{_PYTEST} -m long tests/simulation"),
-            Part("schedules", 18, _MORE_SCHEDULES),
-            Part("link-states", 26, "python -m simulation.failover --schedules 512"),
-            Part("link-schedules", 14, "python -m simulation.failover --first 512 --schedules 120"),
+            Part("schedules-quick", _FEW_SCHEDULES),
+            Part("planted-bugs", f"{_PYTEST} -m long tests/simulation"),
+            Part("schedules", _MORE_SCHEDULES),
+            Part("link-states", "python -m simulation.failover --schedules 512"),
+            Part("link-schedules", "python -m simulation.failover --first 512 --schedules 120"),
         ],
     ),
     "differential": Shard(
         "compute/ compute_agent/ pageserver/ingest/ pageserver/page_service/ control_plane/api/ postgres_ext/neon/"
-        " tests/differential/",
+        " control_plane/reconcile/standbys.py tests/differential/ tests/profile.py",
         [
-            Part("differential-quick", 3, f"python -m {_SHORT_DIFFERENTIAL}"),
-            Part("differential-seeds", 8, f"{_MAKE} test-differential"),
-            Part("differential-readers", 10, "python -m tests.differential --readers 12 --shrink 0"),
-            Part("differential-regressions", 7, "pytest -q tests/differential"),
+            Part("differential-quick", f"python -m {_SHORT_DIFFERENTIAL}"),
+            Part("differential-seeds", f"{_MAKE} test-differential"),
+            Part("differential-15", f"{_ON_DEBIAN_12} python -m tests.differential --no-standbys --shrink 0"),
+            Part("differential-readers", "python -m tests.differential --readers 12 --shrink 0"),
+            Part("differential-regressions", "pytest -q tests/differential"),
         ],
     ),
     "assertions": Shard(
         "postgres_ext/ compute/datadir/ compute/node/ wal/first_checkpoint.py wal/standby_start.py tests/support/server_",
         [
-            Part("cassert-quick", 4, f"{_WITH_ASSERTIONS} {_SHORT_DIFFERENTIAL}"),
-            Part("suites-cassert", 18, f"{_WITH_ASSERTIONS} tests.suites --evicting"),
-            Part("replicas-cassert", 12, f"{_WITH_ASSERTIONS} pytest -q tests/integration/compute/test_read_only.py"),
-            Part("differential-cassert", 20, f"{_WITH_ASSERTIONS} tests.differential --readers 12 --shrink 0"),
-            Part("suites-lto", 26, f"{_WITH_LTO} tests.suites --evicting"),
-            Part("guard-lto", 20, f"{_WITH_LTO} pytest -q tests/integration/compute/test_library_guard.py"),
+            Part("cassert-quick", f"{_WITH_ASSERTIONS} {_SHORT_DIFFERENTIAL}"),
+            Part("suites-cassert", f"{_WITH_ASSERTIONS} tests.suites --evicting"),
+            Part("replicas-cassert", f"{_WITH_ASSERTIONS} pytest -q tests/integration/compute/test_read_only.py"),
+            Part("differential-cassert", f"{_WITH_ASSERTIONS} tests.differential --readers 12 --shrink 0"),
+            Part("suites-lto", f"{_WITH_LTO} tests.suites --evicting"),
+            Part("guard-lto", f"{_WITH_LTO} pytest -q tests/integration/compute/test_library_guard.py"),
         ],
     ),
     "sanitizers": Shard(
         "neon_native/ postgres_ext/waldec/ pageserver/read/ pageserver/layers/ pageserver/timeline/ tests/fuzz/ tests/races/",
-        [Part("fuzzers", 6, "pytest -q tests/fuzz tests/races")],
+        [Part("fuzzers", "pytest -q tests/fuzz tests/races")],
     ),
     "postgres-16": _on_conda(16),
     "other-major": Shard(
         f"{_DIFFERS_BY_MAJOR} compute/node/pooler tests/suites/ tests/pgvector/",
         [
-            Part("quick-17", 3, f"python -m tests.majors 17 {_SHORT_DIFFERENTIAL}"),
-            Part("suites-other-major", 12, "python -m tests.suites --other-release"),
-            Part("history-other-major", 16, "python -m tests.history --other-release"),
-            Part("processes-other-major", 26, f"{_MAKE} test-other-major"),
-            Part("internals-17", 11, f"python -m tests.majors 17 {_PREFETCH} {_SESSIONS_AND_ROWS}"),
-            Part("follow-17", 14, f"python -m tests.majors 17 {_FOLLOWING}"),
-            Part("applications-17", 8, "python -m tests.majors 17 tests.applications pytest -q tests/applications"),
-            Part("pgvector", 5, "python -m tests.majors 17 pytest -q tests/pgvector"),
+            Part("quick-17", f"python -m tests.majors 17 {_SHORT_DIFFERENTIAL}"),
+            Part("suites-15", f"{_ON_DEBIAN_12} python -m tests.suites"),
+            Part("history-other-major", "python -m tests.history --other-release"),
+            Part("processes-other-major", f"{_MAKE} test-other-major"),
+            Part("internals-17", f"python -m tests.majors 17 {_PREFETCH} {_SESSIONS_AND_ROWS}"),
+            Part("follow-17", f"python -m tests.majors 17 {_FOLLOWING}"),
+            Part("applications-17", "python -m tests.majors 17 tests.applications pytest -q tests/applications"),
+            Part("pgvector", "python -m tests.majors 17 pytest -q tests/pgvector"),
         ],
     ),
-    "postgres-18": _on_conda(18, Part("features-18", 4, "python -m tests.majors 18 pytest -q tests/postgres_18")),
+    "postgres-18": _on_conda(18, Part("features-18", "python -m tests.majors 18 pytest -q tests/postgres_18")),
     "major-upgrades": Shard(
         "neon_services/*upgrade* tests/major_upgrade/ pageserver/read/eras.py ground/postgres_majors.py",
         [
-            *_split("major-upgrade", (6, 13), "upgrade", "tests/major_upgrade", f"{_WITH_MAJORS} pytest -q"),
-            Part("differential-upgrade", 14, f"{_WITH_MAJORS} tests.differential --upgrades --shrink 0"),
+            *_split("major-upgrade", "upgrade", "tests/major_upgrade", f"{_WITH_MAJORS} pytest -q"),
+            Part("differential-upgrade", f"{_WITH_MAJORS} tests.differential --upgrades --shrink 0"),
         ],
     ),
     "molecule": Shard(
         f"{_DEPLOYMENT} galaxy.yml meta/ lab/ debian_images/ molecule/ .config/ tests/unit/ansible/"
         " tests/control_node.py tests/darwin.py",
         [
-            _slow_units("ansible", 2, "ansible"),
-            Part("control-node", 3, "python -m tests.control_node"),
-            _molecule("roles", 20, "object_store postgres storage_broker safekeeper firewall"),
-            _molecule("single-host", 14, "single_node compute_agent"),
-            _molecule("operations", 16, "operations"),
-            Part("cluster-guards", 15, f"{_GUARDS} make hosts-cluster"),
-            Part("cluster", 24, f"{_GROWTH} make hosts-cluster"),
+            _slow_units("ansible", "ansible"),
+            Part("control-node", "python -m tests.control_node"),
+            _molecule("roles", "object_store postgres storage_broker safekeeper firewall"),
+            _molecule("single-host", "single_node compute_agent"),
+            _molecule("operations", "operations"),
+            Part("cluster-guards", f"{_GUARDS} make hosts-cluster"),
+            Part("cluster", f"{_GROWTH} make hosts-cluster"),
         ],
     ),
     "deployment": _stories(
         f"{_DEPLOYMENT} docs/start/three-servers.md docs/operate/one-address.md",
         "typed three_servers one_address drivers/ deploy.py interruptions host_state real_kernel client __",
-        {"typed": 11, "three-servers": 18, "two-operators": 24, "runbooks-first-cluster": 14}
-        | {"floating-address": 20, "reboots": 11, "load-balancer": 16}
-        | {"interrupted-deploy": 40, "interrupted-removal": 40, "interrupted-restarts": 40},
+        "typed three-servers two-operators runbooks-first-cluster floating-address reboots load-balancer"
+        " interrupted-deploy interrupted-removal interrupted-restarts",
     ),
     "upgrades": _stories(
         "roles/neon_services/ roles/postgres/ playbooks/update_postgres.yml */neon_artifact */neon_libraries */neon_install"
         " */neon_service */neon_sources compat/ tests/releases.py docs/operate/upgrade",
         "released upgrade postgres sessions majors debian",
-        {"from-0.4.0": 12, "from-0.1.0": 32, "from-0.2.0": 30, "from-0.3.0": 30}
-        | {"upgrade": 18, "postgres": 18, "sessions": 24, "majors": 22, "debian": 26},
+        "from-0.5.0 from-0.1.0 from-0.2.0 from-0.3.0 from-0.4.0 upgrade postgres sessions majors debian",
     ),
     "disasters": _stories(
         "roles/safekeeper/ roles/pageserver/ roles/nodes/ roles/compute_agent/ playbooks/recover.yml playbooks/remove_"
         " control_plane/reconcile/ safekeeper/copies/ ground/disk_ safekeeper/disk_"
         " mirror/ roles/bucket_mirror/ playbooks/encrypt.yml playbooks/rotate_",
         "disks recover mirror safekeepers failover servers",
-        {"disks": 14, "recover": 18, "mirror-site": 26, "mirror-wipe": 12, "safekeepers": 18, "failover": 26, "servers": 24},
+        "disks recover mirror-site mirror-wipe safekeepers failover servers",
     ),
-    "scheduled-backups": _stories("roles/backup/ admin/backup/", "backups", {"backups": 12}),
+    "scheduled-backups": _stories("roles/backup/ admin/backup/", "backups", "backups"),
     "runbooks": _stories(
         "roles/monitoring/ roles/tokens/ roles/endpoint_certificate/ roles/remote_storage/ playbooks/*port.yml admin/"
         " docs/operate/ *metrics.py ground/auth.py ground/reload.py",
         "alerts runbooks secrets",
-        {"runbooks-transfer": 6, "alerts-storage": 20, "alerts-endpoints": 18, "runbooks-hosts": 20}
-        | {"secrets-s3": 12, "secrets-tokens": 16, "secrets-certificate": 12},
+        "runbooks-transfer alerts-storage alerts-endpoints runbooks-hosts secrets-s3 secrets-tokens secrets-certificate",
     ),
 }
 PARTS = {part.name: part for shard in SHARDS.values() for part in shard.parts}
+MAKE_TEST = Part("make-test", f"{_MAKE} test")
+#: What a release must pass on its own commit: the oracles, a sample of each subject, and the stories of the usual operations.
+_IN_GATE = (
+    "suites-evicting history aging differential-seeds differential-logical fuzzers schedules-quick"
+    " browser-quick safekeeper-quick compute-quick endpoints-quick sessions-quick api-quick published-clients-quick"
+    " operator-quick follow-quick major-upgrade-quick prefetch rows backup pageserver"
+    " safekeeper-units pageserver-units proxy-units control-plane-units release-units ansible-units recovery partitions"
+    " suites-15 quick-16 quick-18 cassert-quick story-three-servers story-from-0.5.0 story-recover story-sessions"
+)
+GATE = [MAKE_TEST, *(PARTS[name] for name in _IN_GATE.split())]

@@ -13,7 +13,7 @@ from tests.shards import PARTS, REPOSITORY, SHARDS, Part, choice
 def run(parts: Sequence[Part], beside: Sequence[str] = ()) -> int:
     """Two at a time, the longest first, because hardly any part keeps two cores busy. The exit status."""
     longest_first = sorted(parts, key=lambda part: -part.cost)
-    commands = [shlex.join(["tools/part", f"shard {part.name}", "bash", "-ec", part.command]) for part in longest_first]
+    commands = [shlex.join(part.argv) for part in longest_first]
     return subprocess.run(["tools/beside", *beside, *commands], cwd=REPOSITORY, check=False).returncode
 
 

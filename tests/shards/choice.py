@@ -96,7 +96,7 @@ def own_parts(paths: Sequence[str]) -> list[Part]:
 def _changed_tests(paths: Sequence[str], repository: Path, beside: list[Part]) -> list[Part]:
     tests = [path for path in sorted(set(paths)) if _PLAIN_TEST.fullmatch(path) and (repository / path).exists()]
     tests = [path for path in tests if not any(path in part.command.split() for part in beside)]
-    return [Part("changed-tests", 2 * len(tests), shlex.join(["pytest", "-q", *tests]))] if tests else []
+    return [Part("changed-tests", shlex.join(["pytest", "-q", *tests]), 2 * len(tests))] if tests else []
 
 
 def for_change(paths: Sequence[str], repository: Path) -> list[Part]:

@@ -184,15 +184,15 @@ def lose_the_bucket(night: Night, log: Log) -> None:
 def lose_services(night: Night, log: Log) -> None:
     sleeper = night.cluster.home / "sleeper"  # only a control plane could say where it is
     sleeper.write_text(night.cluster.connection.read_text().replace("@ep-", "@ep-other-"))
-    with night.causing("ClientsTurnedAway"):
+    with log.outage(), night.causing("ClientsTurnedAway"):
         night.on("one", "systemctl stop control_plane")
         night.cluster.lab("run", "--", "sh", "-c", _KNOCK, str(sleeper))
     night.on("one", "systemctl start control_plane")
-    with night.causing("PageserverBehind", "ServiceDown"):
+    with log.outage(), night.causing("PageserverBehind", "ServiceDown"):
         night.on("two three", "systemctl stop pageserver@*")
     night.on("two three", "systemctl start --all pageserver@*")
     log.goes_on()
-    with night.causing("CommitsWait", "ClientsFail"):
+    with log.outage(), night.causing("CommitsWait", "ClientsFail"):
         night.on("two three", "systemctl stop safekeeper@*")
     night.on("two three", "systemctl start --all safekeeper@*")
     log.goes_on()
@@ -202,7 +202,7 @@ def spoil_disks(night: Night, log: Log) -> None:
     with night.causing("TaskKeepsFailing"):
         night.on("two three", f"find {_DISK}/pageserver-* -path '*/timelines/*' -type d -exec chmod u-w {{}} +")
     night.on("two three", f"chmod -R u+w {_DISK}/pageserver-*")
-    with night.causing("DataDamaged", "ProjectsNotAsDecided"):  # no copy can replace it while another member is away
+    with log.outage(), night.causing("DataDamaged", "ProjectsNotAsDecided"):  # no copy replaces it while a member is away
         night.on("one three", "systemctl stop safekeeper@*")
         night.on("three", f"truncate -s 30 {_DISK}/safekeeper-3/*/*/safekeeper.control && systemctl start safekeeper@3")
     night.on("one", "systemctl start safekeeper@1")

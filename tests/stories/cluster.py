@@ -11,12 +11,14 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import pairwise
 from pathlib import Path
 from types import TracebackType
 from typing import IO, Any, Self
 
-from tests import seeds
-from tests.stories.client import PLAYING
+from neon_services.ground import cores
+from tests import profile, seeds
+from tests.stories.client import PLAYING, SESSIONS
 from tests.suites.other_release import RELEASES
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -33,6 +35,13 @@ _TASKS = {
     "playbooks/update_postgres.yml": 70,
     "playbooks/uninstall.yml": 3,
 }
+FLOATING_ADDRESS = "{{ ansible_host.rpartition('.')[0] }}.250"
+#: Gives every service of a host a variable, also after a reboot.
+_SET_VARIABLE = """
+    mkdir -p /etc/systemd/system.conf.d
+    printf '[Manager]\\nDefaultEnvironment=%s\\n' "$0" > /etc/systemd/system.conf.d/profile.conf
+    systemctl set-environment "$0"
+"""
 Groups = dict[str, dict[str, dict[str, Any]]]
 
 
@@ -61,11 +70,13 @@ class Cluster:
         self.home = REPOSITORY / "build/stories" / name
         self.clone = REPOSITORY  # whose playbooks the operator runs
         self.groups = groups
+        self._without = profile.left_out_of(f"story:{name}")
+        self.suite = "bookworm" if profile.DEBIAN_13 in self._without else profile.RELEASE
         self.variables: dict[str, Any] = {
             "remote_storage_access_key": "NEONTESTACCESS",
             "remote_storage_secret_key": "not-a-secret-but-a-test-value",
             "neon_zone": "db.test",
-            "mesh_network": "10.213.0.0/16",
+            "mesh_network": profile.MESH_NETWORK,
             "control_plane_password_key": "0" * 64,
             "projects_hostaddr": "{{ hostvars[groups.proxies[0]].ansible_host }}",
             "projects_uri_file": str(self.home / "connection"),
@@ -74,6 +85,10 @@ class Cluster:
             "object_store_cache": str(REPOSITORY / ".cache/artifacts"),
             "neon_projects": [{"name": "shop", "branches": [{"name": "dev"}]}],
         }
+        if profile.STANDBY not in self._without:
+            self.variables["neon_projects"][0]["branches"].insert(0, {"name": "main", "endpoint": dict(profile.ENDPOINT)})
+        if profile.FLOATING_ADDRESS not in self._without:
+            self.variables |= dict.fromkeys(("proxy_floating_address", "projects_hostaddr"), FLOATING_ADDRESS)
         self._environment = os.environ | {"LAB_NAME": f"stories-{name}"}
 
     def __enter__(self) -> Self:
@@ -114,15 +129,21 @@ class Cluster:
     def address(self, host: str) -> str:
         return json.loads(self.lab("inventory"))["_meta"]["hostvars"][host]["ansible_host"]
 
-    def make_hosts(self, *names: str, suite: str = "bookworm", also: str = "", virtual: bool = False) -> None:
+    def make_hosts(self, *names: str, suite: str = "", also: str = "", virtual: bool = False) -> None:
         self.lab("up", "--virtual" if virtual else "--suppress-sync", *names, *self.image_options(suite, also))
+        if profile.MANY_CORES not in self._without:
+            for name in names:
+                self.lab("exec", name, "--", "sh", "-ec", _SET_VARIABLE, f"{cores.VARIABLE}={profile.CORES}")
 
-    @staticmethod
-    def image_options(suite: str, also: str = "") -> list[str]:
+    def image_options(self, suite: str = "", also: str = "") -> list[str]:
         """The hosts' apt offers what every cluster needs, and ``also`` these packages."""
-        pooler = "" if suite == "bookworm" else "pgbouncer,"
-        packages = f"postgresql-{RELEASES[suite][0]},{pooler}wireguard-tools,wireguard-go,{also}".rstrip(",")
-        return ["--suite", suite, "--mirror", packages]
+        suite = suite or self.suite
+        packages = [f"postgresql-{RELEASES[suite][0]}", "wireguard-tools", "wireguard-go", *also.split(",")]
+        if suite != "bookworm":
+            packages.append("pgbouncer")
+        if profile.FLOATING_ADDRESS not in self._without:
+            packages.append("keepalived")
+        return ["--suite", suite, "--mirror", ",".join(dict.fromkeys(filter(None, packages)))]
 
     def play(self, playbook: str, *options: str, fails_with: str = "") -> str:
         """Run a playbook, or see it refuse with that text; what it said."""
@@ -198,14 +219,19 @@ class Cluster:
         return json.loads(self.lab("run", "--", *client, patience_s=patience_s))
 
     @contextmanager
-    def clients(self, pause_s: float = 0.1) -> Iterator["Log"]:
-        """Clients commit until the block ends. They pause between commits: the hosts share this machine with the operator."""
+    def clients(self, pause_s: float = 0.1, outage_s: float = OUTAGE_S) -> Iterator["Log"]:
+        """Clients commit until the block ends, and the story fails if one of them waits for longer than ``outage_s``.
+
+        They pause between commits: the hosts share this machine with the operator.
+        """
         path = self.home / "commits.log"
         path.touch()
         argv = [*LAB, "run", "--", *_CLIENT, "write", str(self.connection), str(path), str(pause_s)]
+        log = Log(path)
         with subprocess.Popen(argv, env=self._environment) as running:
             try:
-                yield Log(path)
+                yield log
+                log.judge_pauses(outage_s)
             finally:
                 running.kill()
 
@@ -215,6 +241,8 @@ class Log:
 
     def __init__(self, path: Path) -> None:
         self._path = path
+        self._began = time.monotonic()  # the file may have the lines of earlier clients
+        self._outages: list[tuple[float, float]] = []
 
     def read(self) -> list[dict[str, Any]]:
         return [json.loads(line) for line in self._path.read_text().splitlines(keepends=True) if line.endswith("\n")]
@@ -239,18 +267,37 @@ class Log:
         missing = acknowledged - {number for (number,) in cluster.ask("SELECT number FROM commits")}
         errors = self.errors()
         say(
-            f"{len(acknowledged)} commits were acknowledged and {len(missing)} are missing; the longest pause of a client was "
-            f"{self.longest_pause_s():.1f} s, and it saw {len(errors)} errors: {sorted({error[:120] for error in errors})}"
+            f"{len(acknowledged)} commits were acknowledged and {len(missing)} are missing; "
+            f"clients saw {len(errors)} errors: {sorted({error[:120] for error in errors})}"
         )
         if missing:
             raise Failed(f"missing: {sorted(missing)[:20]}")
 
+    @contextmanager
+    def outage(self) -> Iterator[None]:
+        """The block breaks more than the cluster promises to survive, so its time counts in no pause."""
+        began = time.monotonic()
+        yield
+        self._outages.append((began, time.monotonic()))
+
     def longest_pause_s(self, first_line: int = 0) -> float:
-        """The longest that a session waited for a commit, connecting and trying again included."""
-        last: dict[int, float] = {}
-        longest = 0.0
-        for line in self.read()[first_line:]:
-            if "commit" in line and "lsn" not in line:
-                longest = max(longest, line["at"] - last.get(line["session"], line["at"]))
-                last[line["session"]] = line["at"]
-        return longest
+        """The longest that a session has waited for a commit, connecting and trying again included, or is still waiting."""
+        lines = self.read()
+        began = max(self._began, lines[first_line]["at"]) if 0 < first_line < len(lines) else self._began
+        times = {session: [began] for session in range(SESSIONS)}
+        for line in lines:
+            if "commit" in line and "lsn" not in line and line["at"] >= began:
+                times[line["session"]].append(line["at"])
+        now = time.monotonic()
+        return max(
+            end - start - sum(max(0, min(end, last) - max(start, first)) for first, last in self._outages)
+            for commits in times.values()
+            for start, end in pairwise([*commits, now])
+        )
+
+    def judge_pauses(self, limit_s: float) -> None:
+        longest_s = self.longest_pause_s()
+        said = f"the longest pause of a client was {longest_s:.1f} s, at a load of {os.getloadavg()[0]:.1f}"
+        if longest_s > limit_s:
+            raise Failed(f"{said}, and the limit is {limit_s:.0f} s: see {self._path}")
+        say(said)

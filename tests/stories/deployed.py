@@ -38,9 +38,11 @@ def content(clone: Path) -> str:
     return digest(*(f"{top.name} {tree_digest(top) if top.is_dir() else top.read_bytes()!r}" for top in tops))
 
 
-def start_deployed(cluster: Cluster, suite: str = "bookworm", also: str = "") -> None:
+def start_deployed(cluster: Cluster, suite: str = "", also: str = "") -> None:
     """In place of ``make_hosts`` and a first run of site.yml, with the cluster's groups, variables and clone."""
-    inventory = json.dumps([cluster.groups, cluster.variables, suite, str(cluster.clone)]).replace(str(cluster.home), "")
+    inventory = json.dumps([cluster.groups, cluster.variables, suite or cluster.suite, str(cluster.clone)]).replace(
+        str(cluster.home), ""
+    )
     copies = default_state() / "deployed" / digest(inventory)
     image = cluster.lab("image", *cluster.image_options(suite, also))
     copy = copies / digest(image, content(cluster.clone), tree_digest(REPOSITORY / "lab"))

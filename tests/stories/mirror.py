@@ -58,7 +58,8 @@ def lose_the_site() -> None:
             log.judge(cluster)
             wait_until(lambda: mirror_follows(cluster, old[0]), "the mirror to follow", 120)
             say("the site and its bucket vanish")
-            cluster.lab("destroy", *old)
+            with log.outage():
+                cluster.lab("destroy", *old)
         if found := cluster.lab("exec", "far", "--", "sh", "-c", f"grep -rl {_MARKER} /var/lib/mirror; test $? = 1"):
             raise Failed(f"the mirror has plain text: {found}")
         say(cluster.lab("exec", "far", "--", *documented("sudo neon-admin mirror verify").split()[1:]).strip())  # as root
@@ -123,13 +124,16 @@ def destroy_the_objects() -> None:
         def newest_point() -> float:
             return datetime.fromisoformat(cluster.lab("exec", "far", "--", "neon-mirror", "points").split()[-1]).timestamp()
 
-        with cluster.clients(pause_s=0.5):
+        with cluster.clients(pause_s=0.5) as log:
             wait_until(lambda: newest_point() > committed_at + _LAG_MAX_S, "a point that must have the table", 120)
             good_at = datetime.now(UTC).isoformat()
             wait_until(lambda: mirror_follows(cluster, "one"), "a healthy cluster", 120)
-            cluster.lab("run", "--", sys.executable, "-c", _DESTROY, url, *(variables[f"remote_storage_{key}"] for key in keys))
-            wait_until(lambda: "Not healthy" in status(cluster, "one"), "the status to show the damage", 360)
-            say(status(cluster, "one"))
+            with log.outage():
+                cluster.lab(
+                    "run", "--", sys.executable, "-c", _DESTROY, url, *(variables[f"remote_storage_{key}"] for key in keys)
+                )
+                wait_until(lambda: "Not healthy" in status(cluster, "one"), "the status to show the damage", 360)
+                say(status(cluster, "one"))
         cluster.lab("destroy", "one")
 
         deploy_on(cluster, "oak")

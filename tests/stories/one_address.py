@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.manual import example_files
-from tests.stories.cluster import OUTAGE_S, Cluster, Failed, say
+from tests.stories.cluster import FLOATING_ADDRESS, Cluster, Failed, say
 from tests.stories.debian import GROUPS
 from tests.stories.deployed import start_deployed
 from tests.stories.drivers import Drivers, drivers
@@ -186,8 +186,7 @@ def keep_floating_address(cluster: Cluster, clients: Drivers) -> None:
 
 def planned_reboots() -> None:
     with three_servers("reboots") as cluster:
-        address = "{{ ansible_host.rpartition('.')[0] }}.250"
-        cluster.variables |= {"proxy_floating_address": address, "projects_hostaddr": address}
+        cluster.variables |= dict.fromkeys(("proxy_floating_address", "projects_hostaddr"), FLOATING_ADDRESS)
         start_deployed(cluster, also=_PACKAGES)
         reboot(cluster)
         cluster.save_journals()  # they explain a long pause
@@ -204,10 +203,7 @@ def reboot(cluster: Cluster) -> None:
         ):
             raise Failed("reboot.yml warns")
         log.goes_on()
-        say(f"during reboot.yml, clients paused for at most {log.longest_pause_s():.1f} s (load {os.getloadavg()[0]:.1f})")
     log.judge(cluster)
-    if log.longest_pause_s() > OUTAGE_S:
-        raise Failed("reboot.yml has caused an outage")
     if "draining" in (nodes := cluster.lab("exec", "one", "--", "neon-admin", "nodes")):
         raise Failed(f"a node is still drained:\n{nodes}")
 

@@ -47,7 +47,7 @@ def run() -> None:
         check_wireguard(cluster)
         check_limits(cluster)
         check_restart_of_agent(cluster)
-        with cluster.clients(pause_s=1) as log:
+        with cluster.clients(pause_s=1, outage_s=_PATIENCE_S) as log:
             cut_power(cluster, log)
             check_boot(cluster, log)
         wait_until(lambda: answers(cluster), "the endpoint", _PATIENCE_S)

@@ -72,9 +72,10 @@ def run() -> None:
                 cluster.lab("exec", host, "--", "ip", "route", "delete", "prohibit", store)
             cluster.lab("exec", old[0], "--", "systemctl", "start", "safekeeper@1")
             write_segments(log, 1)
-            cluster.lab("cut", *old)
-            cluster.lab("exec", "store", "--", "systemctl", "start", "object_store")
-            wait_until(lambda: store_answers(cluster), "the object store to answer")
+            with log.outage():
+                cluster.lab("cut", *old)
+                cluster.lab("exec", "store", "--", "systemctl", "start", "object_store")
+                wait_until(lambda: store_answers(cluster), "the object store to answer")
         cluster.play("playbooks/recover.yml", "-e", "remote_storage_prefix=elsewhere", fails_with="data are not there")
         cluster.play(
             "playbooks/recover.yml", "-e", f"control_plane_password_key={'1' * 64}", fails_with="encrypted with another"

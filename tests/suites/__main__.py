@@ -1,11 +1,13 @@
 """Postgres's own suites on a stock server and on a compute, and where they differ.
 
-``python -m tests.suites`` does it with the Postgres of this machine, ``--other-release`` with that of another Debian release.
-With ``--evicting`` the compute's cache is small.
-Afterwards the compute is killed and its disk is lost, and the regression database must come back as it was.
+``python -m tests.suites`` runs them through the proxy, on an endpoint of the production profile. With ``--evicting`` the
+compute's cache is small. Afterwards the endpoint's host is lost, and the regression database must be as it was: on the promoted
+standby, and again on a compute that starts with an empty disk.
 """
 
+import argparse
 import re
+import shutil
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -14,38 +16,50 @@ from pathlib import Path
 from debian_images.shell import UserError, say
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from neon_services.local.processes import make_directory
-from tests.suites.other_release import run_in_other_release
+from tests import profile
 from tests.suites.outcomes import Outcome, allowed, differences
-from tests.suites.servers import DATABASES, Server, of_compute, stock_server
+from tests.suites.servers import DATABASES, Server, stock_server, through_proxy
 from tests.suites.sources import STORE, fetch_tests
-from tests.support.cluster import Compute, installed_major, temporary_cluster
+from tests.support.cluster import installed_major
+from tests.support.failover_support import running_redundant
+from tests.support.kept_sessions import Keeping
+from tests.waiting import wait_until
 
 #: Computes refuse tablespaces, whose files the storage does not keep. The tests of much else make one and drop it.
 #: Far more pages than by default are compared with the pageserver's, and none may differ.
 SETTINGS = {"neon.regress_test_mode": "on", "neon.verify_interval": "1ms"}
 #: Far less than the regression database. The stock server gets the same buffers, so that the plans are the same.
-EVICTING = {"neon.cache_limit": "24MB", "shared_buffers": "2MB"}
+_EVICTING_CACHE_MB, _EVICTING_BUFFERS = 24, "2MB"
+#: The machine is saturated, and a failover in the middle of a suite would say nothing about the suite.
+_OFFLINE_S = 30
 
 
-def run_here(*, evicting: bool = False) -> list[str]:
+def run(*, evicting: bool = False) -> list[str]:
     """Run everything for the Postgres that is installed; what differs and should not."""
-    tests = fetch_tests(installed_major())
-    with temporary_cluster("neon-suites-") as cluster:
-        results = STORE / f"results-{cluster.major}"
-        make_directory(results)
-        compute = cluster.make_compute(**SETTINGS | (EVICTING if evicting else {}))
-        compute.start()
-        faults = []
-        with stock_server(cluster.base / "stock", compute) as stock:
+    major = installed_major()
+    tests, results = fetch_tests(major), STORE / f"results-{major}{'-evicting' if evicting else ''}"
+    make_directory(results)
+    options = ["--no-warm-wake", *(["--cache-limit-mb", str(_EVICTING_CACHE_MB)] if evicting else [])]
+    with running_redundant("suites", agent_options=options, offline_s=_OFFLINE_S) as whole:
+        settings = {"pg_settings": {"shared_buffers": _EVICTING_BUFFERS} if evicting else {}}
+        project = Keeping(whole, "suites", **profile.API_ENDPOINT, settings=settings)
+        for name, value in SETTINGS.items():
+            project.sql(f"alter system set {name} = '{value}'")
+        project.restart()
+        project.wait_until_watched()
+        endpoint, faults = through_proxy(major, project.root), []
+        with stock_server(whole.base / "stock", major, project.root) as stock:
             for suite in DATABASES:
-                faults += compare(suite, tests, results, stock, of_compute(compute))
-        cache = read_cache_state(compute.pgdata / MAP_FILE)
+                faults += compare(suite, tests, results, stock, endpoint)
+        cache = read_cache_state(Path(project.sql("show data_directory")) / MAP_FILE)
         say(f"the compute has evicted {cache.evicted_pages:,} pages, and verified {cache.verified_pages:,}")
         faults += ["nothing was evicted"] if evicting and not cache.evicted_pages else []
         faults += [] if cache.verified_pages else ["no page was verified"]
-        faults += re.findall(r".* differs on the pageserver .*\n.*", compute.process.log.read_text(errors="replace"))
-        faults += re.findall(r".* failed verification.*", cluster.pageserver.log.read_text())
-        return faults + lose_the_disk(compute, results)
+        faults += lose_the_disk(project, endpoint, results)
+        for log in whole.base.glob("**/compute_agent/ep-*.log"):
+            shutil.copy(log, results / f"{log.parents[1].name}.log")
+            faults += re.findall(r".*(?: differs on the pageserver |PANIC: |TRAP: ).*\n.*", log.read_text(errors="replace"))
+        return faults + re.findall(r".* failed verification.*", whole.pageserver.log.read_text())
 
 
 def compare(suite: str, tests: Path, results: Path, stock: Server, compute: Server) -> list[str]:
@@ -69,34 +83,40 @@ def compare(suite: str, tests: Path, results: Path, stock: Server, compute: Serv
     ]
 
 
-def lose_the_disk(compute: Compute, results: Path) -> list[str]:
-    """Kill the compute and start it on a fresh disk; what of the regression database is not as it was."""
-    before = dump_of_a_crash(compute)
-    compute.kill_everything()
-    compute.wipe()
-    compute.start()
-    after = dump_of_a_crash(compute)
-    if after == before:
-        say(f"the regression database is the same on a fresh disk: {len(after)} characters of pg_dump")
-        return []
+def lose_the_disk(project: Keeping, endpoint: Server, results: Path) -> list[str]:
+    """Lose the endpoint's host, and then start it on a fresh disk; what of the regression database is not as it was."""
+
+    def fail_over() -> None:
+        project.wait_until_watched()
+        (lost := project.host).kill()
+        wait_until(lambda: project.host is not lost, "the failover", 4 * _OFFLINE_S)
+
+    before, faults = dump_of_a_crash(endpoint), []
     (results / "before.sql").write_text(before)
-    (results / "after.sql").write_text(after)
-    return [f"the regression database is not the same on a fresh disk: diff {results}/before.sql {results}/after.sql"]
+    for place, event in (("the promoted standby", fail_over), ("a fresh disk", project.suspend)):
+        event()
+        if (after := dump_of_a_crash(endpoint)) == before:
+            say(f"the regression database is the same on {place}: {len(after)} characters of pg_dump")
+        else:
+            (changed := results / f"{place.split()[-1]}.sql").write_text(after)
+            faults.append(f"the regression database is not the same on {place}: diff {results}/before.sql {changed}")
+    return faults
 
 
-def dump_of_a_crash(compute: Compute) -> str:
+def dump_of_a_crash(endpoint: Server) -> str:
     """What a stock server keeps when it is killed: no data of unlogged tables, and sequences skip up to 32 values."""
-    dump = of_compute(compute).dump(DATABASES["regress"], "--no-unlogged-table-data")
+    dump = endpoint.dump(DATABASES["regress"], "--no-unlogged-table-data")
     return re.sub(r"(?m)^(SELECT pg_catalog\.setval\(.*), -?\d+, (true|false)\);$", r"\1)", dump)
 
 
 def main(arguments: list[str]) -> int:
     """The exit status."""
+    parser = argparse.ArgumentParser(prog="python -m tests.suites", description=__doc__)
+    parser.add_argument("--evicting", action="store_true", help="with a cache that is far smaller than the database")
+    options = parser.parse_args(arguments)
+    profile.enter("tests.suites", arguments)
     try:
-        if arguments == ["--other-release"]:
-            say(run_in_other_release("tests.suites"))
-            return 0
-        faults = run_here(evicting=arguments == ["--evicting"])
+        faults = run(evicting=options.evicting)
     except UserError as error:
         faults = [str(error)]
     for fault in faults:

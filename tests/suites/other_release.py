@@ -27,6 +27,8 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 ARTIFACTS = REPOSITORY / ".cache/artifacts"
 #: The Postgres major and the Python of each release.
 RELEASES = {"bookworm": (15, "3.11"), "trixie": (17, "3.13")}
+#: Chooses the release for tests of the production profile. In an image it names that image, so they stay in it.
+RELEASE_VARIABLE = "NEON_RELEASE"
 #: The extensions that tests load, as each release packages them: Debian 12 has no pgvector.
 _EXTENSIONS = {
     "bookworm": ("cron", "postgis-3", "postgis-3-scripts"),
@@ -72,6 +74,7 @@ def _prepared(arguments: list[str]) -> Iterator[tuple[list[Path], Path, str, dic
             prefix.unpack(name)
         variables = {name: value for name, value in os.environ.items() if name == "CI" or name.startswith(_PASSED_VARIABLES)}
         variables |= {
+            RELEASE_VARIABLE: release,
             "NEON_LIB_DIR": prefix.compile_libraries(major),
             "PATH": f"{PREFIX}/{names['release']}/bin:/usr/sbin:/usr/bin:/sbin:/bin",
             "PYTHONPATH": f"{PREFIX}/{names['tools']}/site-packages",

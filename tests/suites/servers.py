@@ -5,29 +5,33 @@ import contextlib
 import shutil
 import subprocess
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+import psycopg
+
 from neon_services.compute.postgres_conf import quote
-from neon_services.local.processes import AS_USER, give_to_services, make_directory
+from neon_services.local.processes import AS_USER, make_directory
 from neon_services.local.services import POSTGRES, SUPERUSER
 from neon_services.pageserver.tenants.bootstrap import run_initdb
 from tests.suites.outcomes import Outcome, read_results, read_schedule
 from tests.support.cluster import Compute, free_port
 
 # Where the server is, what makes a compute one, and what durability costs: everything else is the same on both.
-_OWN_SETTINGS = """name not like 'neon.%' and name not like '%\\_file' and name not in (
-    'data_directory', 'port', 'unix_socket_directories', 'shared_preload_libraries', 'synchronous_standby_names')"""
+_OWN_SETTINGS = """name not like 'neon.%' and name not like 'ssl%' and name not like '%\\_file' and name not in (
+    'data_directory', 'listen_addresses', 'port', 'unix_socket_directories',
+    'shared_preload_libraries', 'synchronous_standby_names')"""
 
 
 @dataclass(frozen=True)
 class Server:
-    """A running server, reached by its socket as the system user that owns it."""
+    """A running server, reached by its socket as the system user that owns it, or by a host name with ``login``."""
 
     major: int
-    sockets: Path
+    sockets: Path | str
     port: int
     user: str = SUPERUSER
+    login: dict[str, str] = field(default_factory=dict)  #: more of libpq's environment variables
 
     def run(self, program: Path | str, *arguments: object, timeout: float = 1800) -> subprocess.CompletedProcess[str]:
         """Run a client program of Postgres; both outputs as one text."""
@@ -46,6 +50,7 @@ class Server:
                 "PGHOST": str(self.sockets),
                 "PGPORT": str(self.port),
                 "PGUSER": self.user,
+                **self.login,
             },
             **AS_USER,
         )
@@ -86,26 +91,34 @@ def of_compute(compute: Compute) -> Server:
     return Server(compute.cluster.major, compute.process.directory, compute.port)
 
 
+def through_proxy(major: int, uri: str) -> Server:
+    """Return the endpoint of a connection string."""
+    parts = {name: str(value) for name, value in psycopg.conninfo.conninfo_to_dict(uri).items()}
+    login = {f"PG{name.upper()}": parts[name] for name in ("hostaddr", "password", "sslmode")}
+    return Server(major, parts["host"], int(parts["port"]), parts["user"], login)
+
+
 @contextlib.contextmanager
-def stock_server(base: Path, compute: Compute) -> Iterator[Server]:
-    """A server without anything of ours, made by the same initdb, with the settings and the access rules of the compute."""
-    major = compute.cluster.major
+def stock_server(base: Path, major: int, uri: str) -> Iterator[Server]:
+    """A server without anything of ours, made by the same initdb, with the settings and the superuser of that endpoint."""
     make_directory(base)
     data = base / "pgdata"
     asyncio.run(run_initdb(POSTGRES / str(major) / "bin", data, major))
     server = Server(major, base, free_port())
-    settings = compute.query(
-        f"select name, current_setting(name) from pg_settings where source = 'configuration file' and {_OWN_SETTINGS}"
-    )
-    settings += [("port", str(server.port)), ("unix_socket_directories", str(base))]
+    with psycopg.connect(uri) as session:
+        user = session.info.user
+        settings = session.execute(
+            f"select name, current_setting(name) from pg_settings where source = 'configuration file' and {_OWN_SETTINGS}"
+        ).fetchall()
+    settings += [("port", str(server.port)), ("unix_socket_directories", str(base)), ("listen_addresses", "")]
     with (data / "postgresql.conf").open("a") as conf:
         conf.writelines(f"{name} = {quote(value)}\n" for name, value in settings)
-    for name in ("pg_hba.conf", "pg_ident.conf"):
-        shutil.copy2(compute.pgdata / name, data / name)
-        give_to_services(data / name)
+    (data / "pg_hba.conf").write_text("local all all trust\n")
     started = server.run("pg_ctl", "-D", data, "-l", base / "log", "-w", "start")
     assert started.returncode == 0, f"the stock server does not start:\n{(base / 'log').read_text()}"
     try:
-        yield server
+        created = server.run("createuser", "--superuser", user)
+        assert created.returncode == 0, created.stdout
+        yield replace(server, user=user)
     finally:
         server.run("pg_ctl", "-D", data, "-m", "immediate", "-w", "stop")

@@ -134,7 +134,7 @@ def running_site():
 @contextmanager
 def running_browser():
     program = shutil.which("chromium")
-    assert program, "the console's tests need Chromium: tools/install-packages test"
+    assert program, "the console's tests need Chromium: tools/install-packages shards"
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=program, args=["--disable-gpu", *_ONLY_LOOPBACK])
 

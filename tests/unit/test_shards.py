@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.shards import PARTS, REPOSITORY, SHARDS, Part, Shard, choice
+from tests.shards import MAKE_TEST, PARTS, REPOSITORY, SHARDS, Part, Shard, choice, results
 from tests.shards import __main__ as command
 from tests.shards.subjects import SUBJECTS
 from tests.stories import __main__ as stories
@@ -20,6 +20,13 @@ COMMANDS = "\n".join(part.command for part in PARTS.values())
 FILES = subprocess.check_output(["git", "ls-files"], cwd=REPOSITORY, text=True).splitlines()
 PATTERNS = {pattern for shard in SHARDS.values() for pattern in shard.paths.split()}
 TURNS = range(28)
+
+
+@pytest.fixture(autouse=True)
+def _nominal_times(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The recorded times are those of one machine, and must not decide whether these tests pass."""
+    quick = {shard.quick.name: 8 if shard.kind else 3 for shard in SHARDS.values()}
+    monkeypatch.setattr(results, "minutes", lambda name: quick.get(name, 12))
 
 
 def example_of(pattern: str) -> str | None:
@@ -41,6 +48,10 @@ def test_every_test_that_make_check_leaves_out_is_in_a_shard() -> None:
     ]
     assert len(left_out) > 100
     assert [path for path in left_out if not places & {path, *path.parents}] == []
+
+
+def test_the_file_of_results_has_only_parts_that_exist() -> None:
+    assert results.read(results.PATH).keys() - PARTS.keys() == {MAKE_TEST.name}
 
 
 def test_every_scenario_is_in_one_shard() -> None:
@@ -214,5 +225,5 @@ def test_a_failing_command_fails_the_run_and_ends_only_its_part(tmp_path: Path, 
     for tool in ("tools/part", "tools/beside"):
         (tmp_path / tool).symlink_to(REPOSITORY / tool)
     monkeypatch.setattr(command, "REPOSITORY", tmp_path)
-    assert command.run([Part("broken", 2, "echo ran >> log\nfalse\necho went on >> log"), Part("other", 1, "touch other")])
+    assert command.run([Part("broken", "echo ran >> log\nfalse\necho went on >> log"), Part("other", "touch other")])
     assert (tmp_path / "log").read_text() == "ran\n" and (tmp_path / "other").exists()

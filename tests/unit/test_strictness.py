@@ -6,11 +6,15 @@ import re
 import shutil
 import subprocess
 import sys
+from collections import Counter
+from itertools import groupby
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from tests import seeds
+from tests.flaky import plugin
 from tests.shards import REPOSITORY
 
 _SOURCES = {
@@ -30,6 +34,19 @@ def test_seed():
 @given(strategies.integers())
 def test_examples(number):
     print("<example", number, end=">")
+"""
+_DEPEND_ON_TIMING = """
+import asyncio, gc, itertools, threading
+runs = itertools.count(1)
+
+@pytest.fixture(autouse=True)
+def count(request): print(f"<{request.node.name[5:]}>")
+
+def test_plain(): pass
+def test_thread(): threading.Thread().start()
+def test_luck(): assert gc.collect() >= 0 and next(runs) != 4
+def test_collector(): gc.collect()
+def test_deadline(): asyncio.run(asyncio.wait_for(asyncio.sleep(0), 60))
 """
 _CLOCK = re.compile(r"time\.|urandom|getpid|secrets\.")
 
@@ -120,11 +137,44 @@ def _unseeded_lines(source: str) -> list[int]:
     return sorted(found)
 
 
-@pytest.mark.parametrize("statuses", [(0, 0, 0, 0), (3, 0, 0, 0), (0, 4, 0, 0), (0, 0, 0, 5)])
+@pytest.mark.parametrize("statuses", [(0, 0, 0, 0), (3, 0, 0, 0), (0, 255, 0, 0), (0, 0, 0, 5)])
 def test_commands_that_run_beside_each_other_must_all_pass(statuses: tuple[int, ...]) -> None:
     commands = [f"echo {number}; exit {status}" for number, status in enumerate(statuses)]
     done = subprocess.run([REPOSITORY / "tools/beside", *commands], text=True, capture_output=True, timeout=60, check=False)
-    assert (done.returncode, done.stdout) == (max(statuses), "0\n1\n2\n3\n")
+    assert (bool(done.returncode), sorted(done.stdout.split())) == (any(statuses), ["0", "1", "2", "3"])
+
+
+def test_a_run_prints_a_line_for_each_part_and_ends_with_the_failures(tmp_path: Path) -> None:
+    shutil.copytree(REPOSITORY / "tools", tmp_path / "tools", ignore=shutil.ignore_patterns("javascript"))
+    script = """
+        tools/part "a/b: fails" sh -c 'seq 500; echo "fatal: [one]: the cause"; seq 1000 1500; exit 3'
+        tools/part --run tools/part passes sh -c 'seq 2000; echo "7 passed, 1 deselected in 0.12s"'
+    """
+    command, environment = ["tools/part", "--run", "sh", "-c", script], {"PATH": os.environ["PATH"]}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, text=True, capture_output=True, timeout=60, check=False)
+    progress, _, failures = done.stdout.partition("parts: 1 passed, 1 failed\n")
+    assert done.returncode == 1 and len(progress.splitlines()) == 7, done.stdout
+    assert re.search(r"(?m)^passed   passes, in \d+ s: 7 passed, 1 deselected$", progress)
+    assert "FAILED: a/b: fails" in failures and "the cause" in failures and failures.endswith("1500\n")
+    assert len(failures.splitlines()) < 40 < 1000 < len((tmp_path / "build/logs/a-b-fails.log").read_text().splitlines())
+
+
+def test_make_flaky_repeats_only_tests_that_depend_on_timing_and_fails_for_one_bad_run(tmp_path: Path) -> None:
+    shutil.copytree(REPOSITORY / "tests/flaky", tmp_path / "tests/flaky")
+    options = "-p tests.flaky.plugin --repeat-timed=9"
+    done = run_pytest(tmp_path, _DEPEND_ON_TIMING, PYTEST_ADDOPTS=options)
+    assert Counter(re.findall(r"<(\w+)>", done.stdout)) == {"plain": 1, "thread": 9, "collector": 9, "deadline": 9, "luck": 4}
+    assert done.returncode == 1 and "1 failed, 31 passed" in done.stdout
+
+
+def test_make_flaky_shuffles_by_its_seed() -> None:
+    def order(seed: int) -> list[int]:
+        items = [SimpleNamespace(path=number // 10, nodeid="tests/unit/a", number=number) for number in range(40)]
+        plugin.pytest_collection_modifyitems(SimpleNamespace(getoption=lambda _: seed), items)
+        return [item.number for item in items]
+
+    assert order(1) == order(1) != order(2) and sorted(order(1)) == [*range(40)]
+    assert len([*groupby(order(1), lambda number: number // 10)]) == 4, "the tests of a file stay together"
 
 
 def test_nothing_imports_from_a_file_of_tests() -> None:

@@ -87,3 +87,20 @@ def test_nothing_changes_but_the_round_trips(make):
         if ours != expected or (saves and trips > 60):
             differences[statement] = trips, str(ours)[-200:], str(expected)[-200:]
     assert differences == {}
+
+
+def test_nothing_changes_with_the_defaults_of_postgres(make):
+    """The disabled plans make the estimated costs so high that Postgres compiles the statements."""
+    plans = {f"enable_{kind}": "off" for kind in ("hashjoin", "mergejoin", "bitmapscan", "material", "seqscan")}
+    compute = make(autovacuum="on", **plans)
+    compute.query(SETUP)
+    compute.query("vacuum analyze")
+    assert "JIT:" in str(compute.query(f"explain select name from {JOIN}"))
+    differences = {}
+    for statement in STATEMENTS:
+        compute.kill_everything()
+        compute.start()
+        (ours, _), (expected, _) = (outcome(compute, statement, prefetch) for prefetch in ("on", "off"))
+        if ours != expected:
+            differences[statement] = str(ours)[-200:], str(expected)[-200:]
+    assert differences == {}

@@ -20,7 +20,7 @@ def test_every_complaint_names_its_repair(monkeypatch: pytest.MonkeyPatch, tmp_p
     with pytest.raises(UserError) as raised:
         preflight.require(tmp_path / "not" / "yet")
     text = str(raised.value)
-    for repair in ("sudo make cluster", "point LAB_STATE", "add memory", "apt-get install no-such-package", "make local"):
+    for repair in ("with sudo", "point LAB_STATE", "add memory", "apt-get install no-such-package", "make local", "make check"):
         assert repair in text
     assert not (tmp_path / "not").exists()
 

@@ -1,0 +1,1 @@
+"""Look for tests of ``make test`` that depend on luck: ``python -m tests.flaky``, or ``make flaky``."""

@@ -1,0 +1,61 @@
+"""Run the unit tests and the smoke tests beside busy processes, in other orders and with other numbers of cores.
+
+Then repeat each unit test that uses threads, the collector or a deadline. Nothing is rerun to make it pass: one failure fails.
+"""
+
+import argparse
+import contextlib
+import itertools
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+
+from neon_services.ground import cores
+from tests import profile, seeds
+from tests.shards import REPOSITORY
+
+_PYTEST = ["pytest", "-q", "-p", "tests.flaky.plugin", "-o", "tmp_path_retention_policy=failed"]
+_UNIT = ["-m", "not long", "--no-loadscope-reorder", "--dist", "loadfile", "tests/unit"]
+_SMOKE = ["-m", "smoke", "tests/integration"]
+#: It ends with this process, however that ends.
+_BUSY = ["setpriv", "--pdeathsig", "KILL", "sh", "-c", "while :; do :; done"]
+#: Most of these tests wait, so this many workers are each other's load on two cores.
+_REPEATING_WORKERS = 8
+
+
+@contextlib.contextmanager
+def busy_processes() -> Iterator[None]:
+    """Keep every core busy."""
+    with contextlib.ExitStack() as stack:
+        for _ in os.sched_getaffinity(0):
+            stack.callback(stack.enter_context(subprocess.Popen(_BUSY)).kill)
+        yield
+
+
+def passes(name: str, arguments: list[str], reported_cores: int) -> bool:
+    variable = f"{cores.VARIABLE}={reported_cores}"
+    return subprocess.run(["tools/part", name, "env", variable, *_PYTEST, *arguments], cwd=REPOSITORY).returncode == 0
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.flaky", description=__doc__)
+    parser.add_argument("--rounds", type=int, default=5, help="of all unit and smoke tests (%(default)s)")
+    parser.add_argument("--repeats", type=int, default=50, help="of each unit test that depends on timing (%(default)s)")
+    arguments = parser.parse_args()
+    if min(arguments.rounds, arguments.repeats) < 0 or not (arguments.rounds or arguments.repeats):
+        parser.error("--rounds and --repeats take numbers from 0, and one of them must be above 0")
+    outcomes = []
+    with busy_processes():
+        for number, count in zip(range(arguments.rounds), itertools.cycle((profile.CORES, 1, 2))):
+            order = f"--shuffle={seeds.current() + number}"
+            for kind, tests in (("unit", ["-n", "3", *_UNIT]), ("smoke", _SMOKE)):
+                outcomes.append(passes(f"{kind} tests, {order}, {cores.VARIABLE}={count}", [order, *tests], count))
+    if arguments.repeats:
+        repeating = [f"--repeat-timed={arguments.repeats}", "-n", str(_REPEATING_WORKERS), *_UNIT]
+        outcomes.append(passes(f"unit tests that depend on timing, {arguments.repeats} times", repeating, profile.CORES))
+    return not all(outcomes)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

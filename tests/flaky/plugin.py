@@ -1,0 +1,83 @@
+"""A plugin for pytest that shuffles tests, and repeats those whose result can depend on timing.
+
+Such a test is recognized by what it does while it runs, because most reach their threads and timers through the product.
+"""
+
+import asyncio
+import contextlib
+import gc
+import random
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import groupby
+from typing import Any
+
+import pytest
+from _pytest.runner import runtestprotocol
+
+#: Threads, the collector, and deadlines. The simulated loops and clocks have other methods, and do not count.
+_WATCHED: tuple[tuple[Any, str], ...] = (
+    (threading.Thread, "start"),
+    (ThreadPoolExecutor, "submit"),
+    (gc, "collect"),
+    (time, "sleep"),
+    (asyncio.BaseEventLoop, "call_at"),
+    (asyncio.Timeout, "reschedule"),
+    (subprocess.Popen, "_remaining_time"),
+)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--shuffle", type=int, metavar="SEED", help="run the files, and the unit tests of each, in another order")
+    parser.addoption("--repeat-timed", type=int, metavar="TIMES", help="of each test with threads, the collector or a deadline")
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """The integration tests of one file keep their order, because they may build on each other."""
+    if (seed := config.getoption("shuffle")) is None:
+        return
+    chance = random.Random(seed)
+    files = [list(tests) for _, tests in groupby(items, lambda item: item.path)]
+    chance.shuffle(files)
+    for tests in files:
+        if "integration" not in tests[0].nodeid.split("/"):
+            chance.shuffle(tests)
+    items[:] = [test for tests in files for test in tests]
+
+
+@contextlib.contextmanager
+def _watching() -> Iterator[set[str]]:
+    used: set[str] = set()
+
+    def noting(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*arguments: Any, **keywords: Any) -> Any:
+            used.add(name)
+            return original(*arguments, **keywords)
+
+        return call
+
+    with pytest.MonkeyPatch.context() as patch:
+        for owner, name in _WATCHED:
+            patch.setattr(owner, name, noting(name, getattr(owner, name)))
+        yield used
+
+
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
+    """Every run is reported, so one failure fails the test, and ends its repetition."""
+    if (times := item.config.getoption("repeat_timed")) is None:
+        return None
+    item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
+    with _watching() as used:
+        reports = runtestprotocol(item, nextitem=nextitem)
+    for left in reversed(range(times - 1 if used else 0)):
+        if any(report.failed for report in reports):
+            break
+        # With the file as the next item, pytest tears down only the test's own fixtures.
+        reports = runtestprotocol(item, nextitem=item.parent if left else nextitem)  # type: ignore[arg-type]
+    item.session._setupstate.teardown_exact(nextitem)  # a failure has skipped the last run, which does that
+    item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
+    return True

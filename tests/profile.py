@@ -1,0 +1,164 @@
+"""The production profile: what ``init.yml`` gives a production user on a large server, and where tests deviate from it.
+
+Postgres's suites, the differential test, the aging test, the simulations and the stories take their configuration from here.
+The profile also means Postgres's own defaults, so JIT, parallel workers and autovacuum are on.
+
+Invariant: ``DEVIATIONS`` lists every file of tests that turns one of those three off, and every story that leaves out a part of
+the profile. tests/unit/test_profile.py checks that, and compares the profile with the inventory that ``init.yml`` writes.
+"""
+
+import os
+import platform
+import sys
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+
+from debian_images.shell import UserError
+from neon_services.ground import cores
+from simulation import PRODUCTION_CORES
+from tests.suites.other_release import RELEASE_VARIABLE, RELEASES, stream_in_other_release
+
+RELEASE = "trixie"
+CORES = PRODUCTION_CORES
+MESH_NETWORK = "10.213.0.0/16"
+#: In the words of the inventory, and of the public API.
+ENDPOINT = {"standby": True, "keep_sessions": True, "suspend_after_s": -1}
+API_ENDPOINT = {name.replace("suspend_after_s", "suspend_timeout_seconds"): value for name, value in ENDPOINT.items()}
+
+# The parts of the profile. The first three are also the names of Postgres's settings.
+JIT, PARALLEL, AUTOVACUUM = "jit", "max_parallel_workers_per_gather", "autovacuum"
+DEBIAN_13, FLOATING_ADDRESS, MESH, MANY_CORES = "Debian 13", "floating address", "mesh", "32 cores"
+STANDBY, KEPT_SESSIONS = "standby", "keep_sessions"
+_NETWORK = (FLOATING_ADDRESS, MESH)
+_ENDPOINT = (STANDBY, KEPT_SESSIONS)
+_ALL_BUT_MESH = (DEBIAN_13, FLOATING_ADDRESS, MANY_CORES, *_ENDPOINT)
+
+
+@dataclass(frozen=True)
+class Deviation:
+    where: str  #: files or folders below tests/, simulations, or stories as ``story:NAME``, separated by spaces
+    without: tuple[str, ...]
+    reason: str
+    twin: str  #: the parts in tests/shards, or the tests, that run the same code with those parts of the profile
+
+
+DEVIATIONS = [
+    Deviation(
+        "suites differential aging",
+        _NETWORK,
+        "Their services are processes on loopback, without hosts.",
+        twin="story-from-0.5.0",
+    ),
+    Deviation(
+        "aging",
+        _ENDPOINT,
+        "It drives the pageserver's own API, for tiny layers and seconds of history, so it has no control plane or proxy.",
+        twin="suites-evicting",
+    ),
+    Deviation(
+        "differential/server.py",
+        (AUTOVACUUM,),
+        "Autovacuum would take xids and locks at other moments on each side, and the test compares both after every statement.",
+        twin="suites-evicting aging",
+    ),
+    Deviation(
+        "differential/test_regressions.py",
+        (DEBIAN_13, STANDBY),
+        "A saved script runs as it did when it found its fault.",
+        twin="differential-seeds",
+    ),
+    Deviation(
+        "simulation",
+        (DEBIAN_13, *_NETWORK, KEPT_SESSIONS),
+        "The simulations have no Postgres, relay or keepalived. Only that of failover has standbys.",
+        twin="story-from-0.5.0",
+    ),
+    Deviation(
+        "integration/compute/test_round_trips.py integration/compute/test_compute_read_ahead.py",
+        (JIT, PARALLEL, AUTOVACUUM),
+        "They count the requests of one statement, but the counters belong to the whole server.",
+        twin="integration/compute/test_prefetch.py::test_nothing_changes_with_the_defaults_of_postgres",
+    ),
+    Deviation(
+        "integration/compute/test_prefetch.py",
+        (JIT, PARALLEL),
+        "It counts round trips, and compares the order of notices and errors, which parallel workers do not keep.",
+        twin="integration/compute/test_prefetch.py::test_nothing_changes_with_the_defaults_of_postgres",
+    ),
+    Deviation(
+        "integration/compute/support.py integration/compute/test_compute_eviction.py integration/compute/test_lag.py"
+        " integration/compute/test_page_verification.py integration/compute/test_compute_disk_full.py"
+        " integration/endpoints/test_compute_writeback.py health/world.py",
+        (AUTOVACUUM, PARALLEL),
+        "They arrange which pages are cached, dirty or written, and another process would change that.",
+        twin="suites-evicting aging",
+    ),
+    Deviation(
+        "integration/compute/test_restarts.py integration/compute/test_compute_lazy_xact.py integration/backup/test_backup.py",
+        (AUTOVACUUM,),
+        "They compare pages, counters or old xids, which autovacuum would change at a moment of its own.",
+        twin="suites history",
+    ),
+    Deviation(
+        "integration/follow/test_regression.py integration/follow/test_logical_regression.py"
+        " integration/api/test_api_masking_regression.py",
+        (JIT, AUTOVACUUM),
+        "Only the stock servers that supply or check the data run without them. The computes have the defaults.",
+        twin="suites",
+    ),
+    Deviation(
+        "story:from-0-1-0 story:from-0-2-0 story:from-0-3-0 story:from-0-4-0",
+        _ALL_BUT_MESH,
+        "The inventory is one that the release accepted, and it had no kept sessions.",
+        twin="story-from-0.5.0",
+    ),
+    Deviation(
+        "story:debian story:postgres story:sessions story:majors",
+        _ALL_BUT_MESH,
+        "They begin on Debian 12: to upgrade it, or because they need other builds of Postgres, which are made for Debian 12.",
+        twin="story-from-0.5.0",
+    ),
+    Deviation(
+        "story:backups story:transfer story:mirror-wipe",
+        (*_ALL_BUT_MESH, MESH),
+        "They run every service on one host, which has no place for a standby or for the address to move to.",
+        twin="story-from-0.5.0",
+    ),
+    Deviation(
+        "story:three-servers story:two-operators story:failover story:floating-address story:reboots story:load-balancer"
+        " story:alerts-storage story:alerts-endpoints story:upgrade story:typed story:disks story:recover story:mirror-site"
+        " story:safekeepers story:servers story:runbooks story:secrets-* story:deploy story:removal story:restarts"
+        " story:real-kernel",
+        _ALL_BUT_MESH,
+        "They have not been ported to the profile, and turn on only the parts that are their subject.",
+        twin="story-from-0.5.0",
+    ),
+]
+
+
+def left_out_of(where: str) -> set[str]:
+    """Return the parts of the profile that a file, simulation or story does without."""
+    listed = (one for one in DEVIATIONS if any(fnmatchcase(where, pattern) for pattern in one.where.split()))
+    return {part for deviation in listed for part in deviation.without}
+
+
+def enter(module: str, arguments: list[str]) -> None:
+    """Make this process a server of the profile. On another Debian release, run the module in an image instead, and exit.
+
+    ``NEON_RELEASE`` and ``NEON_CORES`` choose other values, and ``tests.majors`` brings its own servers.
+    """
+    os.environ[cores.VARIABLE] = os.environ.get(cores.VARIABLE) or str(CORES)
+    release = os.environ.get(RELEASE_VARIABLE) or RELEASE
+    here = platform.freedesktop_os_release()["VERSION_CODENAME"]
+    if release not in RELEASES:
+        sys.exit(f"error: {RELEASE_VARIABLE} is {release!r}: choose {' or '.join(RELEASES)}")
+    if release == here or os.environ.get("NEON_PG_DISTRIB_DIR"):
+        return
+    if os.geteuid():
+        sys.exit(
+            f"error: this test runs in an image of {release}, which needs root: use sudo, or set {RELEASE_VARIABLE}={here}"
+        )
+    try:
+        sys.exit(stream_in_other_release([module, *arguments]))
+    except UserError as error:
+        sys.exit(f"error: {error}")

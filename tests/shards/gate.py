@@ -1,0 +1,236 @@
+"""The release gate: run its parts on one clean commit, and judge them together with the latest results of all other parts.
+
+Invariant: a part runs at most once on a commit, unless that run was interrupted. A commit that changes only the file of
+results counts as its parent, so results can be committed and carried to another machine.
+"""
+
+import argparse
+import contextlib
+import fcntl
+import os
+import select
+import signal
+import subprocess
+import sys
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+from neon_services.local.processes import descendants
+from tests.releases import RELEASES
+from tests.shards import GATE, MAKE_TEST, PARTS, REPOSITORY, Part, results
+from tests.shards.results import FAILED, PASSED, Result
+
+ROTATION_MINUTES = 300
+_CORES = 2
+_GRACE_S = 2
+#: These variables change what tests do, and a result must depend on the commit alone.
+_VARIABLES = ("NEON_", "PYTEST_", "MOLECULE_", "CLUSTER_SEQUENCE", "MAKEFLAGS", "PYTHONHASHSEED")
+_OPTIONS = {"KEEP", "KILLS", "OTHER_RELEASE", "REPEATS", "ROUNDS", "SCRIPT", "SECONDS", "SEED", "SHARD", "STEPS"}
+
+
+class Refusal(Exception):
+    """The gate cannot run. The text names the cause and the fix."""
+
+
+def _cores(part: Part) -> int:
+    return _CORES if part == MAKE_TEST else 1
+
+
+def core_minutes(parts: Sequence[Part], known: Mapping[str, Result]) -> int:
+    return sum(_cores(part) * known.get(part.name, Result()).minutes for part in parts)
+
+
+class Gate:
+    """The results of one clone. ``fixed`` parts must pass on its commit, and ``rotating`` ones since ``release``."""
+
+    def __init__(self, repository: Path, fixed: Sequence[Part], rotating: Sequence[Part], release: str) -> None:
+        self._repository, self.fixed, self.rotating, self._release = repository, fixed, rotating, release
+        self._file = results.PATH.relative_to(REPOSITORY)
+        self.commit = self._current_commit()
+        recorded = results.read(repository / self._file)
+        self.results = {part.name: recorded.get(part.name, Result()) for part in (*fixed, *rotating)}
+
+    def _git(self, *arguments: str) -> str:
+        done = subprocess.run(["git", *arguments], cwd=self._repository, text=True, capture_output=True, check=False)
+        if done.returncode:
+            raise Refusal(f"the gate needs a clone with its whole history (git fetch --unshallow): {done.stderr.strip()}")
+        return done.stdout.rstrip()
+
+    def _current_commit(self) -> str:
+        return self._git("log", "-1", "--format=%H", "--", ".", f":!{self._file}")[:12]
+
+    def require_clean_tree(self) -> None:
+        if changed := self._git("status", "--porcelain", "--untracked-files=all", "--", ".", f":!{self._file}"):
+            raise Refusal(f"a result belongs to a commit, and these files differ from it. Commit or remove them:\n{changed}")
+        if self._current_commit() != self.commit:
+            raise Refusal(f"the clone has left the commit {self.commit} during the run: use a clone that nobody works in")
+
+    def due(self, parts: Sequence[Part]) -> list[Part]:
+        """Return the parts that have no result on this commit."""
+        return [part for part in parts if self.results[part.name].commit != self.commit]
+
+    def rotation(self, minutes: int) -> list[Part]:
+        """Return the next rotating parts that fit the time, but at least one: earlier failures, then the oldest results."""
+        recent = self._commits_since_release()
+
+        def age(part: Part) -> tuple[bool, bool, str]:
+            result = self.results[part.name]
+            return result.outcome != FAILED, result.commit in recent, result.ended
+
+        chosen: list[Part] = []
+        for part in sorted(self.due(self.rotating), key=age):
+            if chosen and core_minutes([*chosen, part], self.results) > minutes:
+                break
+            chosen.append(part)
+        return chosen
+
+    def _commits_since_release(self) -> set[str]:
+        since = self._git("rev-list", "--ancestry-path", f"{self._release}..HEAD").split()
+        return {commit[:12] for commit in (*since, self._git("rev-parse", self._release))}
+
+    def objections(self) -> dict[str, list[str]]:
+        """Return the names of the parts that keep this commit from being released, by reason."""
+        recent = self._commits_since_release()
+        found: dict[str, list[str]] = {}
+        for part in (*self.fixed, *self.rotating):
+            result = self.results[part.name]
+            if part in self.fixed and result.commit != self.commit:
+                reason = "have not run on this commit (make release-gate)"
+            elif result.outcome == FAILED:
+                reason = "have failed (commit a fix)"
+            elif result.outcome != PASSED or result.commit not in recent:
+                reason = "have not run since the last release (make rotation)"
+            else:
+                continue
+            found.setdefault(reason, []).append(part.name)
+        return found
+
+    def run(self, parts: Sequence[Part]) -> None:
+        """Run the parts in this order on two cores, and record each result as it comes."""
+        environment = {
+            name: text for name, text in os.environ.items() if not name.startswith(_VARIABLES) and name not in _OPTIONS
+        }
+        waiting = deque(parts)
+        running: dict[int, tuple[Part, subprocess.Popen[bytes], float]] = {}
+        try:
+            while waiting or running:
+                while waiting and _cores(waiting[0]) + sum(_cores(part) for part, _, _ in running.values()) <= _CORES:
+                    part = waiting.popleft()
+                    process = subprocess.Popen(part.argv, cwd=self._repository, env=environment, stdin=subprocess.DEVNULL)
+                    running[process.pid] = part, process, time.monotonic()
+                ended = _wait_for_one([process for _, process, _ in running.values()])
+                part, _, began = running.pop(ended.pid)
+                self.require_clean_tree()
+                self._record(part, ended.returncode == 0, round(time.monotonic() - began))
+        finally:
+            for _, process, _ in running.values():
+                _interrupt(process)
+
+    def _record(self, part: Part, passed: bool, seconds: int) -> None:
+        ended = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S}"
+        result = replace(self.results[part.name], outcome=PASSED if passed else FAILED, commit=self.commit, ended=ended)
+        self.results[part.name] = replace(result, seconds=seconds, is_measured=True) if passed else result
+        results.write(self._repository / self._file, self.results)
+
+
+def _wait_for_one(processes: Sequence[subprocess.Popen[bytes]]) -> subprocess.Popen[bytes]:
+    handles = {os.pidfd_open(process.pid): process for process in processes}
+    try:
+        ended = handles[select.select(list(handles), [], [])[0][0]]
+    finally:
+        for handle in handles:
+            os.close(handle)
+    ended.wait()
+    return ended
+
+
+def _interrupt(process: subprocess.Popen[bytes]) -> None:
+    """Signal the part as Ctrl-C would, so that it removes its servers. After a real Ctrl-C it is doing that already."""
+    try:
+        process.wait(_GRACE_S)
+    except subprocess.TimeoutExpired:
+        for pid in (process.pid, *descendants(process.pid)):
+            with contextlib.suppress(ProcessLookupError):
+                if os.getpgid(pid) == os.getpgrp():
+                    os.kill(pid, signal.SIGINT)
+        process.wait()
+
+
+def report(gate: Gate) -> bool:
+    """Print the table and the verdict. Return whether the commit may be released."""
+    for heading, parts in (("the gate", gate.fixed), ("the rotation", gate.rotating)):
+        print(f"== {heading}: {len(parts)} parts, {core_minutes(parts, gate.results)} core-minutes")
+        print(*(results.line(part.name, gate.results[part.name]) for part in parts), sep="\n")
+    objections = gate.objections()
+    print(f"== {gate.commit} {'may not be released' if objections else 'may be released'}")
+    for reason, names in objections.items():
+        print(f"These parts {reason}: {' '.join(names)}")
+    return not objections
+
+
+def _arguments(known: Mapping[str, Part], words: Sequence[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.shards.gate", description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="PART", help="run and record only these parts")
+    parser.add_argument("--rotate", action="store_true", help="run the parts outside the gate, the oldest result first")
+    parser.add_argument("--minutes", type=int, default=ROTATION_MINUTES, help="the core-minutes of --rotate (%(default)s)")
+    parser.add_argument("--list", action="store_true", help="run nothing: print the results and what would run")
+    arguments = parser.parse_args(words)
+    if unknown := [name for name in arguments.names if name not in known]:
+        parser.error(f"there is no part {', '.join(unknown)}: `make release-gate LIST=yes` lists them")
+    if arguments.minutes < 1:
+        parser.error("--minutes takes a number above 0")
+    return arguments
+
+
+def carry_out(gate: Gate, words: Sequence[str]) -> bool:
+    """Do what the command line asks for. A rotation or a choice of parts answers only for those parts."""
+    known = {part.name: part for part in (*gate.fixed, *gate.rotating)}
+    arguments = _arguments(known, words)
+    if arguments.names:
+        judged = [known[name] for name in dict.fromkeys(arguments.names)]
+        due = gate.due(judged)
+    elif arguments.rotate:
+        judged, due = list(gate.rotating), gate.rotation(arguments.minutes)
+    else:
+        judged, due = [], sorted(gate.due(gate.fixed), key=lambda part: (-_cores(part), -gate.results[part.name].seconds))
+    if arguments.list:
+        report(gate)
+    else:
+        gate.require_clean_tree()
+    print(
+        f"to run on {gate.commit}, about {core_minutes(due, gate.results)} core-minutes:",
+        *(part.name for part in due),
+        flush=True,
+    )
+    if arguments.list:
+        return True
+    gate.run(due)
+    may_be_released = report(gate)
+    return all(gate.results[part.name].outcome != FAILED for part in judged) if judged else may_be_released
+
+
+def main() -> int:
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    (REPOSITORY / "build").mkdir(exist_ok=True)
+    with (REPOSITORY / "build/gate.lock").open("w") as lock:
+        try:
+            if "--list" not in sys.argv:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            sys.exit("error: another gate or rotation runs in this clone: wait for it, or use another clone")
+        try:
+            rotating = [part for part in PARTS.values() if part not in GATE]
+            return not carry_out(Gate(REPOSITORY, GATE, rotating, [*RELEASES.values()][-1]), sys.argv[1:])
+        except Refusal as refusal:
+            sys.exit(f"error: {refusal}")
+        except KeyboardInterrupt:
+            sys.exit("interrupted: the same command goes on with the parts that have not ended")
+
+
+if __name__ == "__main__":
+    sys.exit(main())
