@@ -15,7 +15,7 @@ from neon_services.ground import cores
 from tests import profile, seeds
 from tests.shards import REPOSITORY
 
-_PYTEST = ["pytest", "-q", "-p", "tests.flaky.plugin", "-o", "tmp_path_retention_policy=failed"]
+_PYTEST = [sys.executable, "-m", "pytest", "-q", "-p", "tests.flaky.plugin", "-o", "tmp_path_retention_policy=failed"]
 _UNIT = ["-m", "not long", "--no-loadscope-reorder", "--dist", "loadfile", "tests/unit"]
 _SMOKE = ["-m", "smoke", "tests/integration"]
 #: It ends with this process, however that ends.
