@@ -7,6 +7,7 @@ results counts as its parent, so results can be committed and carried to another
 import argparse
 import contextlib
 import fcntl
+import itertools
 import os
 import select
 import signal
@@ -150,14 +151,14 @@ def _wait_for_one(processes: Sequence[subprocess.Popen[bytes]]) -> subprocess.Po
 
 def _interrupt(process: subprocess.Popen[bytes]) -> None:
     """Signal the part as Ctrl-C would, so that it removes its servers. After a real Ctrl-C it is doing that already."""
-    try:
-        process.wait(_GRACE_S)
-    except subprocess.TimeoutExpired:
+    for attempt in itertools.count():
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(_GRACE_S * 4**attempt)  # a further signal would cut its clean-up short
+            return
         for pid in (process.pid, *descendants(process.pid)):
             with contextlib.suppress(ProcessLookupError):
                 if os.getpgid(pid) == os.getpgrp():
                     os.kill(pid, signal.SIGINT)
-        process.wait()
 
 
 def report(gate: Gate) -> bool:
