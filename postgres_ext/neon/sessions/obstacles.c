@@ -239,6 +239,21 @@ has_locks(void)
 	return false;
 }
 
+/*
+ * The server's function leaves its scan of the portals open when it finds one,
+ * and the next commit would warn of that.  Between transactions no other scan
+ * is open, so all can be forgotten.
+ */
+static bool
+has_held_cursor(void)
+{
+	Assert(!IsTransactionState());
+	if (ThereAreNoReadyPortals())
+		return false;
+	AtEOXact_HashTables(false);
+	return true;
+}
+
 static bool
 has_replication_state(void)
 {
@@ -264,7 +279,7 @@ neon_find_obstacle(bool leaves)
 		return OBSTACLE_RANDOM_SEED;
 	if (has_locks())
 		return OBSTACLE_ADVISORY_LOCK;
-	if (!ThereAreNoReadyPortals())
+	if (has_held_cursor())
 		return OBSTACLE_HELD_CURSOR;
 	if (has_replication_state())
 		return OBSTACLE_REPLICATION;

@@ -25,6 +25,11 @@ def test_crashes_change_no_answer_of_idle_sessions(project, stock, victims):
     compare(project, stock, CASES.values(), partial(project.crash, victims))
 
 
+def test_a_held_cursor_changes_no_answer_while_it_is_open(project, stock):
+    steps = ["declare c cursor with hold for select generate_series(1, 3)", "fetch c", *[SYNC] * 200, "fetch c", "close c"]
+    compare(project, stock, [(steps, ["select 1"])], project.suspend)
+
+
 def test_random_steps_between_interruptions(project, stock):
     at_random(project, stock, PLANNED_CASES.values(), [project.suspend, project.restart], seeds.current(), 8)
     at_random(project, stock, CASES.values(), [project.suspend, project.crash], seeds.current(), 8)
