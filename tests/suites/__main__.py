@@ -27,7 +27,8 @@ from tests.waiting import wait_until
 
 #: Computes refuse tablespaces, whose files the storage does not keep. The tests of much else make one and drop it.
 #: Far more pages than by default are compared with the pageserver's, and none may differ.
-SETTINGS = {"neon.regress_test_mode": "on", "neon.verify_interval": "1ms"}
+#: An endpoint preloads pg_stat_statements, and "regress" is Postgres's way to keep its query IDs out of the expected plans.
+SETTINGS = {"neon.regress_test_mode": "on", "neon.verify_interval": "1ms", "compute_query_id": "regress"}
 #: Far less than the regression database. The stock server gets the same buffers, so that the plans are the same.
 _EVICTING_CACHE_MB, _EVICTING_BUFFERS = 24, "2MB"
 #: The machine is saturated, and a failover in the middle of a suite would say nothing about the suite.
@@ -48,7 +49,7 @@ def run(*, evicting: bool = False) -> list[str]:
         project.restart()
         project.wait_until_watched()
         endpoint, faults = through_proxy(major, project.root), []
-        with stock_server(whole.base / "stock", major, project.root) as stock:
+        with stock_server(whole.base / "stock", major, project.root, whole.base / "tls") as stock:
             for suite in DATABASES:
                 faults += compare(suite, tests, results, stock, endpoint)
         cache = read_cache_state(Path(project.sql("show data_directory")) / MAP_FILE)

@@ -12,7 +12,7 @@ import psycopg
 
 from neon_services.compute.postgres_conf import quote
 from neon_services.local.processes import AS_USER, make_directory
-from neon_services.local.services import POSTGRES, SUPERUSER
+from neon_services.local.services import HOST, POSTGRES, SUPERUSER
 from neon_services.pageserver.tenants.bootstrap import run_initdb
 from tests.suites.outcomes import Outcome, read_results, read_schedule
 from tests.support.cluster import Compute, free_port
@@ -99,8 +99,11 @@ def through_proxy(major: int, uri: str) -> Server:
 
 
 @contextlib.contextmanager
-def stock_server(base: Path, major: int, uri: str) -> Iterator[Server]:
-    """A server without anything of ours, made by the same initdb, with the settings and the superuser of that endpoint."""
+def stock_server(base: Path, major: int, uri: str, tls: Path) -> Iterator[Server]:
+    """A server without anything of ours, made by the same initdb, with the settings and the superuser of that endpoint.
+
+    Its clients use TLS too, because libpq then has other words for a connection that ends.
+    """
     make_directory(base)
     data = base / "pgdata"
     asyncio.run(run_initdb(POSTGRES / str(major) / "bin", data, major))
@@ -110,15 +113,16 @@ def stock_server(base: Path, major: int, uri: str) -> Iterator[Server]:
         settings = session.execute(
             f"select name, current_setting(name) from pg_settings where source = 'configuration file' and {_OWN_SETTINGS}"
         ).fetchall()
-    settings += [("port", str(server.port)), ("unix_socket_directories", str(base)), ("listen_addresses", "")]
+    settings += [("port", str(server.port)), ("unix_socket_directories", str(base)), ("listen_addresses", HOST)]
+    settings += [("ssl", "on"), ("ssl_cert_file", str(tls / "server.crt")), ("ssl_key_file", str(tls / "server.key"))]
     with (data / "postgresql.conf").open("a") as conf:
         conf.writelines(f"{name} = {quote(value)}\n" for name, value in settings)
-    (data / "pg_hba.conf").write_text("local all all trust\n")
+    (data / "pg_hba.conf").write_text(f"local all all trust\nhostssl all all {HOST}/32 trust\n")
     started = server.run("pg_ctl", "-D", data, "-l", base / "log", "-w", "start")
     assert started.returncode == 0, f"the stock server does not start:\n{(base / 'log').read_text()}"
     try:
         created = server.run("createuser", "--superuser", user)
         assert created.returncode == 0, created.stdout
-        yield replace(server, user=user)
+        yield replace(server, sockets=HOST, user=user)
     finally:
         server.run("pg_ctl", "-D", data, "-m", "immediate", "-w", "stop")
