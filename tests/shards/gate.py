@@ -84,9 +84,8 @@ class Gate:
 
         chosen: list[Part] = []
         for part in sorted(self.due(self.rotating), key=age):
-            if chosen and core_minutes([*chosen, part], self.results) > minutes:
-                break
-            chosen.append(part)
+            if not chosen or core_minutes([*chosen, part], self.results) <= minutes:
+                chosen.append(part)
         return chosen
 
     def _commits_since_release(self) -> set[str]:
