@@ -11,11 +11,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, Lsn, parse_segment_file_name
+from tests.unit.wal.wal_builder import MAJOR
 
 PORT = 23001  # only names the socket file: nothing listens on TCP
 
 
-def bin_dir(major: int = 15) -> Path:
+def bin_dir(major: int = MAJOR) -> Path:
     """Where the distribution keeps the server's programs."""
     return Path(f"/usr/lib/postgresql/{major}/bin")
 

@@ -28,7 +28,7 @@ from neon_services.wal.record_kinds import STANDBY, XACT
 from neon_services.wal.scanner import WalScanner, find_end_of_wal
 from tests import seeds
 from tests.unit.wal.stock_postgres import RealWal
-from tests.unit.wal.wal_builder import SMALL_SEGMENT, WalBuilder, random_chunks, random_wal
+from tests.unit.wal.wal_builder import MAJOR, SMALL_SEGMENT, WalBuilder, random_chunks, random_wal
 
 REF_IN_DUMP = re.compile(r"rel (\d+)/(\d+)/(\d+)(?: fork (\w+))? blk (\d+)")
 RECORD_IN_DUMP = re.compile(
@@ -71,7 +71,7 @@ def test_row_layout_is_the_one_documented() -> None:
 
 
 def test_crc_table_agrees_with_the_instruction() -> None:
-    library = load_waldec(15)
+    library = load_waldec(MAJOR)
     library.crc32c_init()
     for size in (0, 1, 7, 8, 9, 1000):
         data = random.Random(size).randbytes(size)
@@ -87,7 +87,7 @@ def test_pieces_decode_like_one_chunk_and_stop_at_damage() -> None:
     wal = random_wal(rng, 50)
 
     def decode(*pieces: bytes) -> tuple:
-        batch = WalDecoder(wal.start, 15, segment_size=SMALL_SEGMENT).feed(*pieces)
+        batch = WalDecoder(wal.start, MAJOR, segment_size=SMALL_SEGMENT).feed(*pieces)
         return batch.blob, batch.records["end_lsn"].tolist(), batch.next_lsn
 
     first, *others = (bytes(chunk) for chunk in random_chunks(rng, wal.data))
@@ -99,7 +99,7 @@ def test_pieces_decode_like_one_chunk_and_stop_at_damage() -> None:
 def test_blank_headers_lose_nothing_else_and_the_wal_is_still_validated() -> None:
     wal = random_wal(random.Random(2), 200)
     whole, blank = (
-        WalDecoder(wal.start, 15, segment_size=SMALL_SEGMENT, blank_headers=x).feed(wal.data) for x in (False, True)
+        WalDecoder(wal.start, MAJOR, segment_size=SMALL_SEGMENT, blank_headers=x).feed(wal.data) for x in (False, True)
     )
     expected = bytearray(whole.blob)
     for at in (whole.records["blob_off"] + 8).tolist():
@@ -111,7 +111,7 @@ def test_blank_headers_lose_nothing_else_and_the_wal_is_still_validated() -> Non
         spoilt = bytearray(wal.data)
         spoilt[next(int(lsn) for lsn in whole.records["start_lsn"][1:] if lsn % 8192 < 8000) - wal.start + field] ^= 1
         with pytest.raises(WalDecodeError):
-            WalDecoder(wal.start, 15, segment_size=SMALL_SEGMENT, blank_headers=True).feed(spoilt)
+            WalDecoder(wal.start, MAJOR, segment_size=SMALL_SEGMENT, blank_headers=True).feed(spoilt)
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -119,8 +119,8 @@ def test_synthetic_wal_at_any_chunking(seed: int) -> None:
     print("seed", seed)
     rng = random.Random(seed)
     wal = random_wal(rng, 50)
-    decoder = WalDecoder(wal.start, 15, segment_size=SMALL_SEGMENT)
-    oracle = OracleDecoder(wal.start, 15, segment_size=SMALL_SEGMENT)
+    decoder = WalDecoder(wal.start, MAJOR, segment_size=SMALL_SEGMENT)
+    oracle = OracleDecoder(wal.start, MAJOR, segment_size=SMALL_SEGMENT)
     batches = []
     for chunk in random_chunks(rng, wal.data):
         batch = decoder.feed(rng.choice((bytes, memoryview, bytearray))(chunk))
@@ -171,8 +171,8 @@ def test_what_nobody_reads_of_a_long_record_is_not_kept() -> None:
     wal.append(of_ours)
     wal.append(b"behind them")
     decoder, oracle = (
-        WalDecoder(wal.start, 15, segment_size=SMALL_SEGMENT),
-        OracleDecoder(wal.start, 15, segment_size=SMALL_SEGMENT),
+        WalDecoder(wal.start, MAJOR, segment_size=SMALL_SEGMENT),
+        OracleDecoder(wal.start, MAJOR, segment_size=SMALL_SEGMENT),
     )
     batches = []
     for chunk in random_chunks(random.Random(1), wal.data):
@@ -181,7 +181,7 @@ def test_what_nobody_reads_of_a_long_record_is_not_kept() -> None:
     batch = join(batches)
     assert batch.records["end_lsn"].tolist() == wal.ends
     assert len(batch.blob) < 80_000
-    records = [Record.of(batch, row, 15) for row in range(len(batch.records))]
+    records = [Record.of(batch, row, MAJOR) for row in range(len(batch.records))]
     assert records[0].main == struct.pack("<IIQQ", 5, 0, 0, 0) and records[-2].main == of_ours
     assert meaning_of(records[4]) == meaning_of(records[4]._replace(main=commit))
     assert all(parse_record_header(record.raw).tot_len == len(record.raw) for record in records)
@@ -195,21 +195,21 @@ def test_error_names_the_lsn_and_where_decoding_was() -> None:
     data = bytearray(wal.data)
     data[good - wal.start + 27] ^= 1
     for make in (WalDecoder, OracleDecoder):
-        decoder = make(wal.start, 15, segment_size=SMALL_SEGMENT)
+        decoder = make(wal.start, MAJOR, segment_size=SMALL_SEGMENT)
         decoder.feed(data[: good - wal.start])
         with pytest.raises(WalDecodeError, match=f"CRC of the record at {format_lsn(good)}"):
             decoder.feed(bytes(data[good - wal.start :]))
         assert decoder.next_lsn == good
-        unchecked = make(wal.start, 15, segment_size=SMALL_SEGMENT, verify_crc=False)
+        unchecked = make(wal.start, MAJOR, segment_size=SMALL_SEGMENT, verify_crc=False)
         assert len(unchecked.feed(data).records) == 3
 
 
 def test_wal_of_another_major_is_refused() -> None:
-    wal = WalBuilder(pg_major=17)
+    wal = WalBuilder(pg_major=15 if MAJOR == 17 else 17)
     wal.append(b"x")
     for make in (WalDecoder, OracleDecoder):
         with pytest.raises(WalDecodeError, match="another Postgres major"):
-            make(wal.start, 15, segment_size=SMALL_SEGMENT).feed(wal.data)
+            make(wal.start, MAJOR, segment_size=SMALL_SEGMENT).feed(wal.data)
 
 
 def record_body(*parts: bytes) -> bytes:
@@ -243,7 +243,7 @@ def test_malformed_record_with_a_right_crc(problem: str) -> None:
     data = wal.data + record + bytes(8)
     for make in (WalDecoder, OracleDecoder):
         with pytest.raises(WalDecodeError, match=f"{problem} at {format_lsn(lsn)}"):
-            make(wal.start, 15, segment_size=SMALL_SEGMENT).feed(data)
+            make(wal.start, MAJOR, segment_size=SMALL_SEGMENT).feed(data)
 
 
 @pytest.mark.long
@@ -254,9 +254,9 @@ def test_real_wal_equals_the_oracle_at_any_chunking(real_wal: RealWal) -> None:
     rng = random.Random(seed)
     end = wal_end(real_wal)
     used = real_wal.data[: end - real_wal.start_lsn]
-    one = WalDecoder(real_wal.start_lsn, 15).feed(used)
-    assert_same(one, OracleDecoder(real_wal.start_lsn, 15).feed(used))
-    decoder, scanner, at = WalDecoder(real_wal.start_lsn, 15), WalScanner(real_wal.start_lsn), 0
+    one = WalDecoder(real_wal.start_lsn, MAJOR).feed(used)
+    assert_same(one, OracleDecoder(real_wal.start_lsn, MAJOR).feed(used))
+    decoder, scanner, at = WalDecoder(real_wal.start_lsn, MAJOR), WalScanner(real_wal.start_lsn), 0
     batches, ends = [], one.records["end_lsn"].copy()
     chunks = itertools.chain.from_iterable(random_chunks(rng, used[i : i + (1 << 20)]) for i in range(0, len(used), 1 << 20))
     for chunk in chunks:
@@ -285,7 +285,7 @@ def wal_end(wal: RealWal) -> Lsn:
 @pytest.mark.postgres
 def test_pg_waldump_agrees(real_wal: RealWal) -> None:
     end = wal_end(real_wal)
-    batch = WalDecoder(real_wal.start_lsn, 15).feed(real_wal.data[: end - real_wal.start_lsn])
+    batch = WalDecoder(real_wal.start_lsn, MAJOR).feed(real_wal.data[: end - real_wal.start_lsn])
     server = real_wal.server
     dump = server.run(
         "pg_waldump", "-p", server.data / "pg_wal", "-s", format_lsn(int(batch.records["start_lsn"][0])), check=False
@@ -315,7 +315,7 @@ def test_end_of_wal_is_the_end_of_the_shutdown_checkpoint(real_wal: RealWal) -> 
 
     control = ControlFile.parse((real_wal.server.data / "global" / "pg_control").read_bytes())
     end = wal_end(real_wal)
-    batch = WalDecoder(control.checkpoint_lsn, 15).feed(
+    batch = WalDecoder(control.checkpoint_lsn, MAJOR).feed(
         real_wal.data[control.checkpoint_lsn - real_wal.start_lsn : end - real_wal.start_lsn]
     )
     assert len(batch.records) == 1 and batch.next_lsn == end

@@ -13,6 +13,7 @@ from neon_services.wal.decoder import WalDecoder
 from neon_services.wal.framing import PageHeader, build_page_header, parse_page_header
 from tests.unit.wal.control_file import CHECKPOINT, CONTROL
 from tests.unit.wal.stock_postgres import RealWal
+from tests.unit.wal.wal_builder import MAJOR
 
 
 def test_page_header_round_trip() -> None:
@@ -36,10 +37,10 @@ def test_page_header_round_trip() -> None:
 def test_placed_record_is_decoded_again(start: int, size: int) -> None:
     base = 64 << 20
     record = framing.build_record(0, 0x20, random.Random(size).randbytes(size), prev_lsn=base - 64, xid=3)
-    writes = framing.place_record(Lsn(base + start), record, pg_major=15, system_identifier=5)
+    writes = framing.place_record(Lsn(base + start), record, pg_major=MAJOR, system_identifier=5)
     end = framing.record_end(base + start, len(record))
     assert writes[-1][0] + len(writes[-1][1]) == end
-    decoder = WalDecoder(writes[0][0], 15)
+    decoder = WalDecoder(writes[0][0], MAJOR)
     at = writes[0][0]
     batches = []
     for lsn, data in writes:
@@ -118,7 +119,7 @@ def test_shutdown_checkpoint_record_equals_the_servers(real_wal: RealWal) -> Non
     at = control.checkpoint_lsn - real_wal.start_lsn
     prev = framing.parse_record_header(real_wal.data[at : at + 24]).prev
     record = framing.build_shutdown_checkpoint_record(control.checkpoint.to_bytes(), prev_lsn=prev)
-    writes = framing.place_record(control.checkpoint_lsn, record, pg_major=15, system_identifier=control.system_identifier)
+    writes = framing.place_record(control.checkpoint_lsn, record, pg_major=MAJOR, system_identifier=control.system_identifier)
     for lsn, data in writes:
         theirs = real_wal.data[lsn - real_wal.start_lsn : lsn - real_wal.start_lsn + len(data)]
         if len(writes) == 1:

@@ -23,7 +23,7 @@ from neon_services.wal.oracle import OracleDecoder
 from neon_services.wal.record_kinds import HEAP, HEAP2, NEON, TABLESPACE, are_database_copies
 from neon_services.wal.records import RECORD_DTYPE
 from tests import seeds
-from tests.unit.wal.wal_builder import WalBuilder
+from tests.unit.wal.wal_builder import MAJOR, WalBuilder
 
 SHARDS = [ShardIdentity(0, 0, 0), ShardIdentity(0, 1, 1), *(ShardIdentity(number, 3, 2) for number in range(3))]
 
@@ -160,8 +160,8 @@ def test_all_records_of_decoded_wal_have_their_end() -> None:
             wal.switch()
         else:
             wal.append(rng.randbytes(rng.choice((1, 30, 300, 20_000))), rmid=TABLESPACE)
-    batch = OracleDecoder(wal.start, 15, segment_size=wal.segment_size).feed(wal.data)
-    interpreted = interpret(batch, wal.start, 15)
+    batch = OracleDecoder(wal.start, MAJOR, segment_size=wal.segment_size).feed(wal.data)
+    interpreted = interpret(batch, wal.start, MAJOR)
     assert interpreted.end_lsn.tolist() == wal.ends
     records = decode(bytes(encode_batch(interpreted, SHARDS[0], BINCODE, None)), BINCODE, compressed=False)
     assert [record.next_record_lsn for record in records.records] == wal.ends

@@ -23,7 +23,7 @@ from neon_services.wal.records import (
     WalDecodeError,
 )
 from neon_services.wal.scanner import WalScanner, _CompiledScanner, find_end_of_wal
-from tests.unit.wal.wal_builder import SMALL_SEGMENT, WalBuilder, random_chunks, random_wal
+from tests.unit.wal.wal_builder import MAJOR, SMALL_SEGMENT, WalBuilder, random_chunks, random_wal
 
 Make = Callable[[int], "WalScanner | OracleScanner"]
 
@@ -147,11 +147,11 @@ def test_overwritten_record_is_forgotten(make: Make) -> None:
     wal.append(b"kept")
     kept = wal.end
     lost = build_record(21, 0, bytes(20000), prev_lsn=wal.starts[-1])
-    for lsn, part in place_record(kept, lost, pg_major=15, system_identifier=42, segment_size=SMALL_SEGMENT)[:2]:
+    for lsn, part in place_record(kept, lost, pg_major=MAJOR, system_identifier=42, segment_size=SMALL_SEGMENT)[:2]:
         wal.put(lsn, part)
     page = wal.start + 2 * 8192  # the writer died here and began anew on this page
     header = build_page_header(
-        page, pg_major=15, system_identifier=42, segment_size=SMALL_SEGMENT, info=XLP_FIRST_IS_OVERWRITE_CONTRECORD
+        page, pg_major=MAJOR, system_identifier=42, segment_size=SMALL_SEGMENT, info=XLP_FIRST_IS_OVERWRITE_CONTRECORD
     )
     again = build_record(0, 0xD0, struct.pack("<Qq", kept, 0), prev_lsn=wal.starts[-1])
     wal.put(page, header + again)

@@ -15,6 +15,7 @@ from neon_services.wal.decoder import WalDecoder
 from neon_services.wal.records import WalBatch
 from neon_services.wal.writer import WalWriter
 from tests.unit.wal.control_file import CONTROL
+from tests.unit.wal.wal_builder import MAJOR
 
 SEGMENT = 16 << 20
 TAG = RelTag(1663, 5, 16400, 1)
@@ -41,7 +42,7 @@ def entries(batch: WalBatch) -> Iterator[tuple[int, bytes]]:
 @pytest.mark.parametrize("checkpoint_at", [40, 8192 - 8, 8192 * 3 - 120, SEGMENT - 8192 * 3, SEGMENT - 120, SEGMENT - 8])
 def test_what_is_written_is_read(checkpoint_at: int) -> None:
     """In pieces that continue each other, over the borders of pages and segments."""
-    wal = WalWriter(dataclasses.replace(CONTROL, checkpoint_lsn=Lsn(SEGMENT + checkpoint_at)), 15)
+    wal = WalWriter(dataclasses.replace(CONTROL, checkpoint_lsn=Lsn(SEGMENT + checkpoint_at)), MAJOR)
     pieces = []
     for block, content in enumerate(PAGES):
         wal.put_page(TAG, block, content)
@@ -53,7 +54,7 @@ def test_what_is_written_is_read(checkpoint_at: int) -> None:
     assert wal.end_lsn == expected_end
     pieces.append(wal.take())
 
-    decoder = WalDecoder(pieces[0][0], 15)
+    decoder = WalDecoder(pieces[0][0], MAJOR)
     seen = []
     for start_lsn, content in pieces:
         assert start_lsn == decoder.next_lsn

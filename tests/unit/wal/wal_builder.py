@@ -3,8 +3,11 @@
 import random
 
 from neon_services.ground.lsn import Lsn
+from neon_services.local.services import installed_majors
 from neon_services.wal.framing import RM_XLOG, XLOG_SWITCH, build_record, place_record, record_end, record_start
 
+#: The decoder is a library that is compiled for one major, and this machine has only its own.
+MAJOR = max(installed_majors())
 SMALL_SEGMENT = 64 * 1024
 NOOP = 0x20
 RM_LOGICALMSG = 21
@@ -13,7 +16,7 @@ RM_LOGICALMSG = 21
 class WalBuilder:
     """A growing piece of WAL that starts at a segment start."""
 
-    def __init__(self, *, pg_major: int = 15, segment_size: int = SMALL_SEGMENT, segment: int = 3) -> None:
+    def __init__(self, *, pg_major: int = MAJOR, segment_size: int = SMALL_SEGMENT, segment: int = 3) -> None:
         self.pg_major = pg_major
         self.segment_size = segment_size
         self.start = Lsn(segment * segment_size)

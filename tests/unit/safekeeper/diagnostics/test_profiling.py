@@ -139,6 +139,7 @@ for allocations in range(20, 60):
     profiler._look(None)
     gc.set_threshold(100000)
 assert gc.isenabled()
+gc.collect()  # at the exit, Python 3.13 stops the last thread first, and the finalizer would wait for it for ever
 """
 
 

@@ -13,10 +13,10 @@ from neon_services.safekeeper.log import interpreted_chunks
 from neon_services.safekeeper.log.interpreted_chunks import CHUNK_BYTES, Chunk, ChunkFeed, InterpretedReaders
 from neon_services.wal.framing import RM_XLOG, XLOG_SWITCH, build_record, place_record, record_end, record_start
 from tests import seeds
+from tests.unit.wal.wal_builder import MAJOR
 
 SEGMENT = 1 << 24
 START = Lsn(3 * SEGMENT)
-PG_MAJOR = 15
 RM_TABLESPACE = 5  # its records say nothing to anybody, whatever is in them
 
 
@@ -43,7 +43,7 @@ class Wal:
         end = Lsn(START + len(self.data))
         record = build_record(RM_TABLESPACE, 0, self._random.randbytes(size), prev_lsn=self._previous, xid=7)
         start = record_start(end, SEGMENT)
-        for _, written in place_record(start, record, pg_major=PG_MAJOR, system_identifier=1, segment_size=SEGMENT):
+        for _, written in place_record(start, record, pg_major=MAJOR, system_identifier=1, segment_size=SEGMENT):
             self.data += written
         self._previous = start
         self.ends.append(record_end(start, len(record), SEGMENT))
@@ -54,7 +54,7 @@ class Wal:
         end = Lsn(START + len(self.data))
         start = record_start(end, SEGMENT)
         record = build_record(RM_XLOG, XLOG_SWITCH, b"", prev_lsn=self._previous)
-        for _, written in place_record(start, record, pg_major=PG_MAJOR, system_identifier=1, segment_size=SEGMENT):
+        for _, written in place_record(start, record, pg_major=MAJOR, system_identifier=1, segment_size=SEGMENT):
             self.data += written
         self._previous = start
         self.data += bytes(-len(self.data) % SEGMENT)
@@ -96,7 +96,7 @@ def readers(wal: Wal) -> InterpretedReaders:
 
 
 def feed(of: InterpretedReaders, *, fanout: bool = True, max_delta: int | None = None) -> ChunkFeed:
-    return of.open(PG_MAJOR, SEGMENT, fanout=fanout, max_delta=max_delta)
+    return of.open(MAJOR, SEGMENT, fanout=fanout, max_delta=max_delta)
 
 
 def readers_with(of: InterpretedReaders, open_reader: Callable[[], Wal.Reader]) -> ChunkFeed:
@@ -186,7 +186,7 @@ async def test_a_record_larger_than_chunks_is_read_once(seed: int) -> None:
 async def test_a_source_goes_where_it_is_asked_to(seed: int) -> None:
     wal, rng = Wal(seed).grow(400), random.Random(seed)
     of = readers(wal)
-    source = of.open_source(PG_MAJOR, SEGMENT)
+    source = of.open_source(MAJOR, SEGMENT)
     for start in (START, wal.ends[-2], START, *rng.sample(wal.ends[:-1], 20)):
         chunk = await source.next(Lsn(start), wal.end)
         assert chunk is not None and chunk.batch.start_lsn == start
