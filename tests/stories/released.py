@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.releases import RELEASES, released_tree
+from tests.stories import debian
 from tests.stories.cluster import REPOSITORY, Cluster, Failed, Groups, Log, say
 from tests.stories.deployed import start_deployed
 from tests.stories.secrets import certificate
@@ -80,9 +81,9 @@ def from_0_2_0() -> None:
             raise Failed("the upgrade has not taken over the private CA")
 
 
-def from_release(version: str) -> None:
+def from_release(version: str, groups: Groups = GROUPS) -> None:
     """0.3.0 or later."""
-    with Cluster(f"from-{version.replace('.', '-')}", GROUPS) as cluster:
+    with Cluster(f"from-{version.replace('.', '-')}", groups) as cluster:
         cluster.clone = released_tree(RELEASES[version])
         start_deployed(cluster)
         _upgrade_projects(cluster)
@@ -167,5 +168,5 @@ PARTS = {
     "from-0.2.0": from_0_2_0,
     "from-0.3.0": partial(from_release, "0.3.0"),
     "from-0.4.0": partial(from_release, "0.4.0"),
-    "from-0.5.0": partial(from_release, "0.5.0"),
+    "from-0.5.0": partial(from_release, "0.5.0", debian.GROUPS),  # three servers that run every service, as init.yml has them
 }
