@@ -164,13 +164,16 @@ async def test_a_quiet_stream_says_that_it_lives_and_a_busy_one_does_not(
     begun = loop.time()
     task = asyncio.create_task(sender.run(START))
     await made.streaming.wait()
-    await eventually(lambda: len(keepalives) == 2, "two keepalives")
+    await eventually(lambda: len(keepalives) >= 2, "two keepalives")
     assert keepalives[0] - begun >= 0.05 and keepalives[1] - keepalives[0] >= 0.05
     # new WAL begins the time anew: the timer is not moved, but finds out when it fires
-    commit(leader, wal, wal.record_ends[0])
-    await made.next()
+    with monkeypatch.context() as meanwhile:
+        meanwhile.setattr(walsender, "KEEPALIVE_INTERVAL_S", 3600)  # or a stall here would make a real keepalive due
+        commit(leader, wal, wal.record_ends[0])
+        await made.next()
     sender._waiting_since = loop.time() + 3600
     before = len(keepalives)
+    sender._keepalive_timer.cancel()  # the next line stands for it, and two timers would replace each other
     sender._on_keepalive_timer()
     assert len(keepalives) == before and not sender._keepalive_due
     task.cancel()
