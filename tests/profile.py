@@ -74,6 +74,12 @@ DEVIATIONS = [
         twin="story-from-0.5.0",
     ),
     Deviation(
+        "simulation/planted.py",
+        (MANY_CORES,),
+        "The recorded seeds and limits of the planted bugs are those of schedules that compact one step at a time.",
+        twin="schedules",
+    ),
+    Deviation(
         "integration/compute/test_round_trips.py integration/compute/test_compute_read_ahead.py",
         (JIT, PARALLEL, AUTOVACUUM),
         "They count the requests of one statement, but the counters belong to the whole server.",

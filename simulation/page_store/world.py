@@ -30,6 +30,9 @@ from simulation.page_store.process import Node, Process
 from simulation.page_store.profile import Profile, Stats
 from simulation.schedule import Schedule
 
+#: A server this small compacts one step at a time.
+FEW_CORES = 2
+
 
 class World(Schedule):
     """The world of one seed."""
@@ -39,6 +42,7 @@ class World(Schedule):
     ) -> None:
         super().__init__(seed, log)
         self.profile = profile = draw(self.random)
+        self.cores = FEW_CORES if seed % 4 == 2 else PRODUCTION_CORES
         self.stats = Stats()
         faults = BucketFaults(profile.bucket_failure, profile.bucket_hang, profile.bucket_delay_s)
         self.bucket = PageStoreBucket(self.clock, self.random, faults, self.fail)
@@ -104,8 +108,7 @@ class World(Schedule):
                 self.unforeseen(error, f"{task} {details.get('subject')}")
 
         with (
-            # A quarter of the servers are small, and so compact one step at a time.
-            mock.patch.object(compact_and_gc, "usable_cores", lambda: 2 if self.seed % 4 == 2 else PRODUCTION_CORES),
+            mock.patch.object(compact_and_gc, "usable_cores", lambda: self.cores),
             mock.patch.object(supervision, "report_failure", report),
             mock.patch.object(scheduler, "report_failure", report),
             mock.patch.object(Verifier, "_fail", lambda _, error: self.fail("results pass verification", "%s", error)),

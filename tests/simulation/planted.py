@@ -19,6 +19,7 @@ from simulation.consensus.world import Kinds, World
 from simulation.control_plane.profile import Profile as ControlPlaneProfile
 from simulation.control_plane.world import World as ControlPlaneWorld
 from simulation.page_store.profile import Profile as PageStoreProfile
+from simulation.page_store.world import FEW_CORES
 from simulation.page_store.world import World as PageStoreWorld
 from tests.simulation import c_mutants, control_plane_mutants, mutants, page_store_mutants, storage_mutants
 from tests.simulation.replacements import Mutant
@@ -199,10 +200,14 @@ def run_planted(name: str, seed: int, log: Callable[[str], None] | None = None) 
     if isinstance(kinds, Kinds):
         with _without_assertions():
             World(seed, kinds=kinds, draw=draw, log=log).run()
-    else:
-        world = PageStoreWorld if planted.profile == "page_store" else ControlPlaneWorld
+    elif planted.profile == "page_store":
         with kinds.planted():
-            world(seed, draw=draw, log=log).run()
+            world = PageStoreWorld(seed, draw=draw, log=log)
+            world.cores = FEW_CORES  # see tests/profile.py
+            world.run()
+    else:
+        with kinds.planted():
+            ControlPlaneWorld(seed, draw=draw, log=log).run()
 
 
 def search(name: str, known: int | None = None) -> Found:
