@@ -80,6 +80,8 @@ class ServerConnection(FrameConnection):
                 self.close()
             elif startup == pgwire.SSL_REQUEST and self._tls is not None and not self._secured and self._securing is None:
                 self._begin_tls(self._tls)
+            elif self._securing is not None:  # it came with the end of the handshake, before there is a transport to answer on
+                self._securing.add_done_callback(lambda _: self.write(b"N"))
             else:
                 self.write(b"N")  # neither (another layer of) TLS nor GSS encryption
             return

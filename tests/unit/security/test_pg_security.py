@@ -329,6 +329,31 @@ async def test_a_second_request_inside_tls(tls: ServerTls) -> None:
         assert await asyncio.to_thread(run, server.server.port) == b"NR"
 
 
+async def test_a_second_request_that_comes_with_the_end_of_the_handshake(tls: ServerTls) -> None:
+    context, incoming, outgoing = ssl.create_default_context(), ssl.MemoryBIO(), ssl.MemoryBIO()
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    secure = context.wrap_bio(incoming, outgoing)
+
+    async def complete(step):
+        while True:
+            try:
+                return step()
+            except ssl.SSLWantReadError:
+                writer.write(outgoing.read())
+                received = await reader.read(1 << 16)
+                assert received, "the server has closed the connection"
+                incoming.write(received)
+
+    async with serving(tls) as server, asyncio.timeout(30):
+        reader, writer = await asyncio.open_connection("127.0.0.1", server.server.port)
+        with contextlib.closing(writer):
+            writer.write(SSL_REQUEST)
+            assert await reader.readexactly(1) == b"S"
+            await complete(secure.do_handshake)
+            secure.write(SSL_REQUEST)  # in TLS 1.3 the client's last message has not been sent yet
+            assert await complete(lambda: secure.read(1)) == b"N"
+
+
 async def test_a_connection_that_is_dropped_before_its_change_to_tls_has_begun(tls: ServerTls) -> None:
     """A task that is cancelled before its first step runs nothing, not even its error handling."""
     async with serving(tls) as server:
