@@ -119,7 +119,13 @@ DEVIATIONS = [
         twin="story-from-0.5.0",
     ),
     Deviation(
-        "story:debian story:postgres story:sessions story:majors",
+        "story:sessions",
+        (DEBIAN_13, FLOATING_ADDRESS),
+        "Only Debian 12's mirror has two builds of Postgres. A proxy on a compute host would end its sessions at the reboot.",
+        twin="story-from-0.5.0 story-one-address",
+    ),
+    Deviation(
+        "story:debian story:majors",
         _ALL_BUT_MESH,
         "They begin on Debian 12: to upgrade it, or because they need other builds of Postgres, which are made for Debian 12.",
         twin="story-from-0.5.0",
@@ -131,10 +137,8 @@ DEVIATIONS = [
         twin="story-from-0.5.0",
     ),
     Deviation(
-        "story:three-servers story:two-operators story:failover story:floating-address story:reboots story:load-balancer"
-        " story:alerts-storage story:alerts-endpoints story:upgrade story:typed story:disks story:recover story:mirror-site"
-        " story:safekeepers story:servers story:runbooks story:secrets-* story:deploy story:removal story:restarts"
-        " story:real-kernel",
+        "story:two-operators story:typed story:disks story:recover story:mirror-site story:safekeepers story:servers"
+        " story:runbooks story:secrets-* story:deploy story:removal story:restarts story:real-kernel",
         _ALL_BUT_MESH,
         "They have not been ported to the profile, and turn on only the parts that are their subject.",
         twin="story-from-0.5.0",

@@ -297,29 +297,30 @@ SHARDS = {
     ),
     "deployment": _stories(
         f"{_DEPLOYMENT} docs/start/three-servers.md docs/operate/one-address.md",
-        "typed three_servers one_address drivers/ deploy.py interruptions host_state real_kernel client __",
-        "typed three-servers two-operators runbooks-first-cluster floating-address reboots load-balancer"
+        "typed three_servers failover one_address drivers/ deploy.py interruptions host_state real_kernel client __ steps"
+        " layouts endpoint",
+        "typed three-servers two-operators runbooks-first-cluster one-address"
         " interrupted-deploy interrupted-removal interrupted-restarts",
     ),
     "upgrades": _stories(
         "roles/neon_services/ roles/postgres/ playbooks/update_postgres.yml */neon_artifact */neon_libraries */neon_install"
         " */neon_service */neon_sources compat/ tests/releases.py docs/operate/upgrade",
-        "released upgrade postgres sessions majors debian",
-        "from-0.5.0 from-0.1.0 from-0.2.0 from-0.3.0 from-0.4.0 upgrade postgres sessions majors debian",
+        "released upgrade postgres pgbench sessions majors debian",
+        "from-0.5.0 from-0.1.0 from-0.2.0 from-0.3.0 from-0.4.0 sessions majors debian",
     ),
     "disasters": _stories(
         "roles/safekeeper/ roles/pageserver/ roles/nodes/ roles/compute_agent/ playbooks/recover.yml playbooks/remove_"
         " control_plane/reconcile/ safekeeper/copies/ ground/disk_ safekeeper/disk_"
         " mirror/ roles/bucket_mirror/ playbooks/encrypt.yml playbooks/rotate_",
-        "disks recover mirror safekeepers failover servers",
-        "disks recover mirror-site mirror-wipe safekeepers failover servers",
+        "disks recover mirror safekeepers servers",
+        "disks recover mirror-site mirror-wipe safekeepers servers",
     ),
     "scheduled-backups": _stories("roles/backup/ admin/backup/", "backups", "backups"),
     "runbooks": _stories(
         "roles/monitoring/ roles/tokens/ roles/endpoint_certificate/ roles/remote_storage/ playbooks/*port.yml admin/"
         " docs/operate/ *metrics.py ground/auth.py ground/reload.py",
         "alerts runbooks secrets",
-        "runbooks-transfer alerts-storage alerts-endpoints runbooks-hosts secrets-s3 secrets-tokens secrets-certificate",
+        "runbooks-transfer alerts runbooks-hosts secrets-s3 secrets-tokens secrets-certificate",
     ),
 }
 PARTS = {part.name: part for shard in SHARDS.values() for part in shard.parts}

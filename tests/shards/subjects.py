@@ -20,10 +20,10 @@ SUBJECTS = {
     "published-clients-quick": "README.md",
     "cluster": "molecule/cluster/",
     "story-recover": "playbooks/recover.yml",
-    "story-reboots": "playbooks/reboot.yml",
     "story-mirror-wipe": "roles/bucket_mirror/",
-    "story-postgres": "playbooks/update_postgres.yml",
-    "story-floating-address": "roles/proxy/*floating tests/stories/one_address.py tests/stories/drivers/",
+    "story-sessions": "playbooks/update_postgres.yml tests/stories/upgrade tests/stories/postgres tests/stories/pgbench",
+    "story-one-address": "playbooks/reboot.yml roles/proxy/*floating tests/stories/drivers/",
+    "story-three-servers": "tests/stories/failover.py",
     "story-runbooks-hosts": "playbooks/remove_host.yml",
     "story-interrupted-restarts": "tests/stories/interruptions.py",
 }

@@ -1,7 +1,7 @@
-"""Run the named stories or parts, or those of the shards: ``python -m tests.stories recover``. KEEP=1 keeps failed hosts."""
+"""Run the named stories, parts or steps, or all parts: ``python -m tests.stories recover``. KEEP=1 keeps failed hosts."""
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from tests.stories import (
     alerts,
@@ -9,12 +9,10 @@ from tests.stories import (
     debian,
     deploy,
     disks,
-    failover,
     interruptions,
     majors,
     mirror,
     one_address,
-    postgres,
     real_kernel,
     recover,
     released,
@@ -25,22 +23,20 @@ from tests.stories import (
     sessions,
     three_servers,
     typed,
-    upgrade,
 )
 from tests.stories.cluster import say
+from tests.stories.steps import Steps
 
 #: The parts of each story. A part makes its own cluster, so it can run alone.
-STORIES: dict[str, dict[str, Callable[[], None]]] = {
+STORIES: dict[str, dict[str, Callable[..., None]]] = {
     story.__name__.rpartition(".")[2]: getattr(story, "PARTS", None) or {story.NAME: story.run}
     for story in (
         recover,
         mirror,
         safekeepers,
-        upgrade,
         released,
         typed,
         three_servers,
-        postgres,
         sessions,
         majors,
         debian,
@@ -50,7 +46,6 @@ STORIES: dict[str, dict[str, Callable[[], None]]] = {
         backups,
         runbooks,
         servers,
-        failover,
         one_address,
         deploy,
         interruptions,
@@ -58,18 +53,27 @@ STORIES: dict[str, dict[str, Callable[[], None]]] = {
     )
 }
 PARTS = {name: run for parts in STORIES.values() for name, run in parts.items()}
+#: The part that each step belongs to.
+STEPS = {step: name for name, run in PARTS.items() if isinstance(run, Steps) for step in run.by_name}
 #: In no shard: they take longer than CI may.
 BY_HAND = {real_kernel.NAME}
 
 
+def choose(names: Sequence[str]) -> dict[str, list[str]]:
+    """Return the parts to run, each with the steps to which it is limited. The steps of one part share its deployment."""
+    if unknown := [name for name in names if name not in STORIES | PARTS | STEPS]:
+        sys.exit(f"there is no story {', '.join(unknown)}; there are {', '.join(STORIES | PARTS | STEPS)}")
+    chosen: dict[str, list[str]] = {}
+    for name in names:
+        if name in STEPS:
+            chosen.setdefault(STEPS[name], []).append(name)
+    return chosen | {part: [] for name in names if name not in STEPS for part in STORIES.get(name, [name])}
+
+
 def main() -> None:
-    unknown = [name for name in sys.argv[1:] if name not in STORIES | PARTS]
-    if unknown:
-        sys.exit(f"there is no story {', '.join(unknown)}; there are {', '.join(STORIES | PARTS)}")
-    for name in sys.argv[1:] or [part for part in PARTS if part not in BY_HAND]:
-        for part in STORIES.get(name, [name]):
-            say(f"== {part}")
-            PARTS[part]()
+    for name, steps in choose(sys.argv[1:] or [part for part in PARTS if part not in BY_HAND]).items():
+        say(f"== {name}")
+        PARTS[name](steps) if steps else PARTS[name]()
 
 
 if __name__ == "__main__":

@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterator
 
 from tests.credentials import Authority
 from tests.stories.cluster import REPOSITORY, Cluster, Failed, Log, say
-from tests.stories.failover import primary
-from tests.stories.upgrade import GROUPS
+from tests.stories.endpoint import pooled, primary
+from tests.stories.layouts import MORE_PACKAGES, SERVERS, TWO_PROXIES
+from tests.stories.steps import Steps
 from tests.support.dashboards import blank_panels
 from tests.waiting import wait_until
 
@@ -29,7 +30,8 @@ _OF_ENDPOINTS = {
 }
 #: See backups.py for the first two. The others have only their unit tests.
 _OF_BACKUPS = {"BackupStale", "BackupDrillFails", "MirrorLags", "SourceNotFollowed", "SourceHoldsWal"}
-_ONE_FAILOVER = "sed -i '/failovers_total/s/> 5/> 0/' /etc/prometheus/neon/alerts.yml"
+#: The window is short, so that the failovers of an earlier step leave it.
+_ONE_FAILOVER = "sed -i '/failovers_total/s/1h.*> 5/4m])) > 0/' /etc/prometheus/neon/alerts.yml; systemctl reload prometheus"
 _BROKEN_POOLER = r"printf '#!/bin/sh\necho 1.24\n[ $1 = --version ]\n' | install /dev/stdin /usr/sbin/pgbouncer"
 _OLD_INDEX = """CREATE COLLATION old (provider = icu, locale = 'de', version = '1');
 CREATE TABLE names (name text COLLATE old PRIMARY KEY)"""
@@ -55,6 +57,10 @@ class Night:
     def expect_dashboards(self) -> None:
         if blank := blank_panels(self.get, may_be_empty=True):
             raise Failed(f"these panels of the Grafana dashboards have no data: {blank}")
+
+    def expect_seen(self, alerts: set[str]) -> None:
+        if missing := alerts - self.seen:
+            raise Failed(f"nothing in this story makes {sorted(missing)} fire")
 
     def firing(self) -> dict[str, list[str]]:
         """The summaries, by alert."""
@@ -82,60 +88,51 @@ class Night:
         self.seen |= {*alerts}
 
 
-def break_storage() -> None:
-    with Cluster("alerts-storage", GROUPS | {"monitoring": {"watch": {}}}) as cluster:
+@contextlib.contextmanager
+def deployed() -> Iterator[Night]:
+    groups = TWO_PROXIES | {"monitoring": {"watch": {}}}
+    groups["computes"] = {host: {"compute_agent_availability_zone": host} for host in groups["computes"]}
+    with Cluster("alerts", groups) as cluster:
         night = Night(cluster)
-        cluster.variables["monitoring_scrape_interval_s"] = _SCRAPE_S
-        cluster.variables["pageserver_settings"] = {"tenant_config": {"checkpoint_timeout": "10s"}}
-        cluster.make_hosts("watch", "one", "two", "three", also="prometheus,prometheus-node-exporter")
+        del cluster.variables["neon_projects"][0]["branches"][1:]
+        cluster.variables |= {
+            "monitoring_scrape_interval_s": _SCRAPE_S,
+            "pageserver_settings": {"tenant_config": {"checkpoint_timeout": "10s"}},
+            "compute_agent_compute_units": 0.5,
+            # One failover fires an alert here, and on an overloaded machine a host can miss its probes for a few seconds.
+            "control_plane_max_offline_interval_s": 30,
+        }
+        cluster.make_hosts("watch", *SERVERS, also=MORE_PACKAGES)
         night.on("three", f"mount --mkdir -t tmpfs -o size=1500M,mode=755 tmpfs {_DISK}")
         cluster.play_once("site.yml")
         night.on("two three", "sed -i /^Nice=/d /etc/systemd/system/recovery_drill.service && systemctl daemon-reload")
         night.on("watch", HURRY)
         cluster.play_once("playbooks/reboot.yml", "--limit", "watch")  # which reads them
-        with cluster.clients() as log:
-            night.on("two three", "systemctl start recovery_drill")
-            log.goes_on(1000, patience_s=400)
-            expect_silence(night)
-            night.expect_dashboards()
-            neglect(night)
-            lose_the_bucket(night, log)
-            lose_services(night, log)
-            spoil_disks(night, log)
-            expect_silence(night)
-        log.judge(cluster)
-        set_a_safekeeper_back(night)
-    if missing := _ALERTS - _OF_ENDPOINTS - _OF_BACKUPS - night.seen:
-        raise Failed(f"nothing in this story makes {sorted(missing)} fire")
+        yield night
 
 
-def break_endpoints() -> None:
-    groups = GROUPS | {"monitoring": {"watch": {}}}
-    groups["computes"] = {host: {"compute_agent_availability_zone": host} for host in GROUPS["computes"]}
-    with Cluster("alerts-endpoints", groups) as cluster:
-        night, endpoint = Night(cluster), {"standby": True, "suspend_after_s": -1}
-        cluster.variables["neon_projects"] = [{"name": "shop", "branches": [{"name": "main", "endpoint": endpoint}]}]
-        cluster.variables |= {"monitoring_scrape_interval_s": _SCRAPE_S, "compute_agent_compute_units": 0.5}
-        # One failover fires the alert here, and on an overloaded machine a host can miss its probes for a few seconds.
-        cluster.variables["control_plane_max_offline_interval_s"] = 30
-        cluster.make_hosts("watch", "one", "two", "three", also="prometheus,prometheus-node-exporter")
-        night.on("two three", _BROKEN_POOLER)
-        cluster.play_once("site.yml")
-        night.on("watch", f"{HURRY}; {_ONE_FAILOVER}")
-        cluster.play_once("playbooks/reboot.yml", "--limit", "watch")
-        disturb_endpoint(night, endpoint)
-    if missing := _OF_ENDPOINTS - night.seen:
-        raise Failed(f"nothing in this story makes {sorted(missing)} fire")
+def break_storage(night: Night) -> None:
+    with night.cluster.clients() as log:
+        night.on("two three", "systemctl start recovery_drill")
+        log.goes_on(1000, patience_s=400)
+        expect_silence(night)
+        night.expect_dashboards()
+        neglect(night)
+        lose_the_bucket(night, log)
+        lose_services(night, log)
+        spoil_disks(night, log)
+        expect_silence(night)
+    log.judge(night.cluster)
+    night.expect_seen(_ALERTS - _OF_ENDPOINTS - _OF_BACKUPS - {"SafekeepersDiverged"})
 
 
-PARTS = {"alerts-storage": break_storage, "alerts-endpoints": break_endpoints}
-
-
-def disturb_endpoint(night: Night, endpoint: dict) -> None:
+def break_endpoints(night: Night) -> None:
     cluster = night.cluster
+    night.on("watch", _ONE_FAILOVER)
+    night.on("two three", _BROKEN_POOLER)
     with night.causing("PoolerFailed"):
-        (pooled := cluster.home / "pooled").write_text(re.sub(r"(@[^.]+)", r"\1-pooler", cluster.connection.read_text()))
-        cluster.ask("SELECT 1", pooled)
+        (connection := cluster.home / "pooled").write_text(pooled(cluster.connection.read_text()))
+        cluster.ask("SELECT 1", connection)
     first = primary(cluster)
     (second,) = set(cluster.groups["computes"]) - {first}
     with night.causing("ReplicaBehind"):
@@ -148,9 +145,14 @@ def disturb_endpoint(night: Night, endpoint: dict) -> None:
     if "REINDEX of public.names_pkey in " not in str(night.firing()):
         raise Failed("the alert does not name the index")
     cluster.lab("heal", first)
+    endpoint = cluster.variables["neon_projects"][0]["branches"][0]["endpoint"]
     with night.causing("EndpointBelowMinimum"):
         endpoint["min_compute_units"] = 1
         cluster.play_once("site.yml", "--tags", "projects")
+    endpoint["min_compute_units"] = 0.25
+    cluster.play_once("site.yml", "--tags", "projects")
+    night.wait(lambda firing: not firing & {"EndpointBelowMinimum", "StandbyMissing"}, "a whole endpoint")
+    night.expect_seen(_OF_ENDPOINTS)
 
 
 def expect_silence(night: Night) -> None:
@@ -218,7 +220,8 @@ def spoil_disks(night: Night, log: Log) -> None:
 def set_a_safekeeper_back(night: Night) -> None:
     """What the documents forbid. A commit is on safekeepers 1 and 3 only; 1 forgets it, and goes on with 2."""
     cluster, data = night.cluster, f"{_DISK}/safekeeper-1"
-    insert = "INSERT INTO commits VALUES (-1) RETURNING number"
+    cluster.ask("CREATE TABLE forgotten (number int)")
+    insert = "INSERT INTO forgotten VALUES (1) RETURNING number"
     with night.causing("SafekeepersDiverged"):
         cluster.ask(insert)
         night.on("two three", "systemctl stop pageserver@*")
@@ -234,3 +237,7 @@ def set_a_safekeeper_back(night: Night) -> None:
         night.on("two three", "systemctl start --all pageserver@*")
         wait_until(lambda: cluster.ask(insert), "a commit of the next compute", 120)
         night.on("three", "systemctl start safekeeper@3")
+
+
+_STEPS = {"alerts-storage": break_storage, "alerts-endpoints": break_endpoints, "alerts-diverged": set_a_safekeeper_back}
+PARTS = {"alerts": Steps(deployed, _STEPS)}

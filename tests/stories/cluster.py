@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import shlex
 import shutil
 import signal
@@ -89,7 +90,7 @@ class Cluster:
             self.variables["neon_projects"][0]["branches"].insert(0, {"name": "main", "endpoint": dict(profile.ENDPOINT)})
         if profile.FLOATING_ADDRESS not in self._without:
             self.variables |= dict.fromkeys(("proxy_floating_address", "projects_hostaddr"), FLOATING_ADDRESS)
-        self._environment = os.environ | {"LAB_NAME": f"stories-{name}"}
+        self.environment = os.environ | {"LAB_NAME": f"stories-{name}"}
 
     def __enter__(self) -> Self:
         shutil.rmtree(self.home, ignore_errors=True)
@@ -108,7 +109,7 @@ class Cluster:
         for host in self.hosts:
             with (self.home / f"{host}.journal").open("w") as journal:
                 argv = ["timeout", "--verbose", "60", *LAB, "exec", host, "--", "journalctl", "--output=short-precise"]
-                subprocess.run(argv, env=self._environment, stdout=journal, stderr=subprocess.STDOUT, check=False)
+                subprocess.run(argv, env=self.environment, stdout=journal, stderr=subprocess.STDOUT, check=False)
         say(f"the hosts' journals are in {self.home}")
 
     @property
@@ -123,7 +124,7 @@ class Cluster:
     def lab(self, *arguments: str, patience_s: float | None = None, stdin: IO[bytes] | None = None) -> str:
         argv = [*LAB, *arguments]
         return subprocess.run(
-            argv, env=self._environment, text=True, check=True, stdin=stdin, stdout=subprocess.PIPE, timeout=patience_s
+            argv, env=self.environment, text=True, check=True, stdin=stdin, stdout=subprocess.PIPE, timeout=patience_s
         ).stdout
 
     def address(self, host: str) -> str:
@@ -159,7 +160,8 @@ class Cluster:
         playbook, *options = words[:at] + words[at + 2 :]
         if program != "ansible-playbook":
             raise Failed(f"{command} runs no playbook")
-        return self.play(playbook, *options, fails_with=fails_with)
+        from_clone = re.sub(r"^neon_services\.cluster\.(\w+)$", r"playbooks/\1.yml", playbook)
+        return self.play(from_clone, *options, fails_with=fails_with)
 
     def play_once(
         self, playbook: str, *options: str, kill_at: str = "", line: int = 1, late_s: float = 0, fails_with: str = ""
@@ -175,7 +177,7 @@ class Cluster:
             subprocess.Popen(
                 [*argv, *options],
                 cwd=self.clone,
-                env=self._environment,
+                env=self.environment,
                 text=True,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
@@ -228,7 +230,7 @@ class Cluster:
         path.touch()
         argv = [*LAB, "run", "--", *_CLIENT, "write", str(self.connection), str(path), str(pause_s)]
         log = Log(path)
-        with subprocess.Popen(argv, env=self._environment) as running:
+        with subprocess.Popen(argv, env=self.environment) as running:
             try:
                 yield log
                 log.judge_pauses(outage_s)

@@ -9,17 +9,12 @@ import time
 
 from debian_images.images import Images, default_state
 from tests.manual import documented
-from tests.stories.cluster import Cluster, Failed, Groups, Log, say
+from tests.stories.cluster import Cluster, Failed, Log, say
+from tests.stories.layouts import EVERY_SERVICE
 from tests.waiting import wait_until
 
 NAME = "debian"
 _SERVERS = {"one": 1, "two": 2, "three": 3}
-GROUPS: Groups = {
-    **{group: {host: {} for host in _SERVERS} for group in ("storage_broker", "control_plane", "proxies", "computes")},
-    "safekeepers": {host: {"safekeeper_node_id": number} for host, number in _SERVERS.items()},
-    "pageservers": {host: {"pageserver_node_id": number} for host, number in _SERVERS.items()},
-    "object_store": {"three": {}},
-}
 # The source names its suite, as a real one does. The settings stand for the operator's answers.
 _APT = """
     mkdir -p /srv/debian/trixie
@@ -37,7 +32,7 @@ _STATE = """
 
 
 def run() -> None:
-    with Cluster(NAME, GROUPS) as cluster:
+    with Cluster(NAME, EVERY_SERVICE) as cluster:
         cluster.variables |= {
             "neon_projects": [{"name": "shop"}],
             "postgres_locales": ["en_US.UTF-8"],

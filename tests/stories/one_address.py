@@ -1,9 +1,8 @@
 """docs/operate/one-address.md on three servers, with four drivers at their default settings.
 
-The endpoint has a standby. Times are printed: the deadlines only tell a failover from a client that hangs.
+Times are printed: the deadlines only tell a failover from a client that hangs.
 """
 
-import copy
 import os
 import re
 from collections.abc import Callable, Iterator
@@ -11,36 +10,39 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.manual import example_files
-from tests.stories.cluster import FLOATING_ADDRESS, Cluster, Failed, say
-from tests.stories.debian import GROUPS
-from tests.stories.deployed import start_deployed
+from tests.stories.cluster import Cluster, Failed, say
 from tests.stories.drivers import Drivers, drivers
+from tests.stories.endpoint import modes
+from tests.stories.layouts import EVERY_SERVICE, MORE_PACKAGES, SERVERS
+from tests.stories.steps import Steps
 from tests.waiting import wait_until
 
-SERVERS = ("one", "two", "three")
-_PACKAGES = "keepalived,haproxy,prometheus,prometheus-node-exporter"
 _SLEEP = "SELECT pg_sleep(3600)"
 _SLEEPING = f"FROM pg_stat_activity WHERE query LIKE '{_SLEEP}%' AND state = 'active'"
 _READY = "import sys, urllib.request; urllib.request.urlopen(f'http://{sys.argv[1]}/ready', timeout=5)"
 
 
 @contextmanager
-def three_servers(name: str) -> Iterator[Cluster]:
-    with Cluster(name, copy.deepcopy(GROUPS) | {"object_store": {"store": {}}}) as cluster:
-        main = {"name": "main", "endpoint": {"standby": True, "suspend_after_s": -1}}
-        cluster.variables |= {"neon_projects": [{"name": "shop", "branches": [main]}], "firewall_other_ports": "closed"}
+def deployed() -> Iterator[Cluster]:
+    with Cluster("one-address", EVERY_SERVICE | {"object_store": {"store": {}}}) as cluster:
+        cluster.variables |= {
+            "firewall_other_ports": "closed",
+            "projects_hostaddr": "",
+            "projects_uri_file": str(cluster.home / "uri"),
+        }
+        cluster.make_hosts("store", *SERVERS, also=MORE_PACKAGES)
+        connect_to(cluster, deploy_floating_address(cluster))
         yield cluster
 
 
-def make_hosts(cluster: Cluster) -> None:
-    cluster.variables |= {"projects_hostaddr": "", "projects_uri_file": str(cluster.home / "uri")}
-    cluster.make_hosts("store", *SERVERS, also=_PACKAGES)
+def connect_to(cluster: Cluster, address: str) -> None:
+    """The story's own clients take the string with timeouts, and the drivers the plain one."""
+    cluster.connection.write_text(f"{(cluster.home / 'uri.libpq').read_text().strip()}&hostaddr={address}")
 
 
 @contextmanager
 def connected(cluster: Cluster, address: str) -> Iterator[Drivers]:
-    """The story's own clients take the string with timeouts, and the drivers the plain one."""
-    cluster.connection.write_text(f"{(cluster.home / 'uri.libpq').read_text().strip()}&hostaddr={address}")
+    connect_to(cluster, address)
     cluster.ask("CREATE TABLE IF NOT EXISTS drivers (number int)")
     authority = Path(cluster.variables["endpoint_certificate_dir"], "ca-private.pem")
     with drivers(cluster, (cluster.home / "uri").read_text().strip(), address, authority) as running:
@@ -63,18 +65,13 @@ def ready(cluster: Cluster) -> list[str]:
     return [host for host in SERVERS if cluster.lab("exec", host, "--", "sh", "-c", ask, _READY) == "ready\n"]
 
 
-def has_standby(cluster: Cluster) -> bool:
-    """Whether two hosts run a Postgres that accepts connections: the cluster has only one endpoint."""
-    states = "tail -qn1 /var/lib/neon-endpoints/ep-*/pgdata/postmaster.pid 2>/dev/null || true"
-    return sum("ready" in cluster.lab("exec", host, "--", "sh", "-c", states) for host in SERVERS) == 2
-
-
 def wait_until_whole(cluster: Cluster) -> None:
     """Every proxy is ready, and the endpoint has its standby again."""
 
     def is_whole() -> bool:
         status = cluster.lab("exec", "one", "--", "sh", "-c", "neon-admin status 2>&1 || true")
-        return has_standby(cluster) and "Healthy" in status and len(ready(cluster)) == len(SERVERS)
+        has_standby = sorted(modes(cluster).values()) == ["", "Primary", "Replica"]
+        return has_standby and "Healthy" in status and len(ready(cluster)) == len(SERVERS)
 
     wait_until(is_whole, "the cluster to be whole", 300, interval=1)
 
@@ -115,19 +112,18 @@ def without_control_planes(cluster: Cluster) -> Iterator[None]:
     wait_until_whole(cluster)
 
 
-def floating_address() -> None:
-    with three_servers("floating-address") as cluster:
-        make_hosts(cluster)
-        address = deploy_floating_address(cluster)
-        with connected(cluster, address) as clients:
-            move_floating_address(cluster, clients)
-            keep_floating_address(cluster, clients)
-        cluster.variables["proxy_floating_address"] = ""
-        cluster.play_once("site.yml", "--tags", "proxy")
-        cluster.variables["proxy_floating_address"] = address
-        if holders(cluster):
-            raise Failed("a host still has the address")
-        on_all(cluster, "sh", "-c", "! pgrep keepalived && ! ls /etc/neon /etc/systemd/system | grep floating")
+def floating_address(cluster: Cluster) -> None:
+    with connected(cluster, cluster.variables["proxy_floating_address"]) as clients:
+        move_floating_address(cluster, clients)
+        keep_floating_address(cluster, clients)
+
+
+def remove_floating_address(cluster: Cluster) -> None:
+    cluster.play_once("site.yml", "--tags", "proxy", "-e", "proxy_floating_address=")
+    if holders(cluster):
+        raise Failed("a host still has the address")
+    on_all(cluster, "sh", "-c", "! pgrep keepalived && ! ls /etc/neon /etc/systemd/system | grep floating")
+    cluster.variables["proxy_floating_address"] = ""
 
 
 def deploy_floating_address(cluster: Cluster) -> str:
@@ -184,14 +180,6 @@ def keep_floating_address(cluster: Cluster, clients: Drivers) -> None:
     wait_until_whole(cluster)
 
 
-def planned_reboots() -> None:
-    with three_servers("reboots") as cluster:
-        cluster.variables |= dict.fromkeys(("proxy_floating_address", "projects_hostaddr"), FLOATING_ADDRESS)
-        start_deployed(cluster, also=_PACKAGES)
-        reboot(cluster)
-        cluster.save_journals()  # they explain a long pause
-
-
 def reboot(cluster: Cluster) -> None:
     """An interrupted run has left a host drained."""
     cluster.play_once("playbooks/reboot.yml", "--limit", "one", kill_at="TASK [Reboot the host]")
@@ -208,14 +196,9 @@ def reboot(cluster: Cluster) -> None:
         raise Failed(f"a node is still drained:\n{nodes}")
 
 
-def load_balancer() -> None:
-    with three_servers("load-balancer") as cluster:
-        make_hosts(cluster)
-        balance(cluster)
-
-
-def balance(cluster: Cluster) -> None:
+def load_balancer(cluster: Cluster) -> None:
     """HAProxy runs on the bucket's host, and only the clients' own address is allowed."""
+    remove_floating_address(cluster)
     balancer = cluster.address("store")
     cluster.variables["proxy_load_balancers"] = [balancer]
     cluster.variables["firewall_other_ports"] = "open"
@@ -265,4 +248,5 @@ def proxy_in_use(cluster: Cluster) -> str:
     return host
 
 
-PARTS = {"floating-address": floating_address, "reboots": planned_reboots, "load-balancer": load_balancer}
+_STEPS = {"floating-address": floating_address, "reboots": reboot, "load-balancer": load_balancer}
+PARTS = {"one-address": Steps(deployed, _STEPS)}

@@ -1,4 +1,4 @@
-"""Another build of Postgres comes under load: behind our back, then by the playbook, on which at first no endpoint starts.
+"""A step of the story sessions: another build of Postgres comes by hand, and then by the playbook, which rolls back once.
 
 This machine's apt must offer two builds of Debian 12's Postgres, as between a security update and the next point release.
 """
@@ -6,12 +6,11 @@ This machine's apt must offer two builds of Debian 12's Postgres, as between a s
 import subprocess
 
 from tests.manual import documented
-from tests.stories.cluster import Cluster, Failed, say
-from tests.stories.deployed import start_deployed
-from tests.stories.upgrade import GROUPS
+from tests.stories.cluster import Cluster, Failed
+from tests.stories.layouts import ONE_PROXY
+from tests.stories.pgbench import no_errors
 
-NAME = "postgres"
-_HOSTS = list(GROUPS["computes"])
+_HOSTS = list(ONE_PROXY["computes"])
 _PACKAGES = "/var/cache/neon/postgres"
 
 
@@ -24,36 +23,28 @@ def two_builds() -> list[str]:
     return builds[:2]
 
 
-def run() -> None:
+def change_build(cluster: Cluster) -> None:
     new, old = two_builds()
-    with Cluster(NAME, GROUPS) as cluster:
-        start_deployed(cluster)
-        with cluster.clients(pause_s=0.5) as log:
-            log.goes_on()
-            say(f"an operator installs {old} by hand")
-            install(cluster, old)
-            log.goes_on()
-            cluster.play_once("site.yml")
-            cluster.play("playbooks/update_postgres.yml", "-e", f"postgres_update_to={old}")  # endpoints start anew
-            expect(cluster, old)
-            if f"{old} would become {new}" not in cluster.play_once("playbooks/update_postgres.yml", "--check"):
-                raise Failed("a dry run does not name the builds")
+    with no_errors(cluster, f"an operator installs {old} by hand"):
+        install(cluster, old)
+        cluster.play_once("site.yml")
+        cluster.play("playbooks/update_postgres.yml", "-e", f"postgres_update_to={old}")  # endpoints start anew
+        expect(cluster, old)
+    if f"{old} would become {new}" not in cluster.play_once("playbooks/update_postgres.yml", "--check"):
+        raise Failed("a dry run does not name the builds")
 
-            say(f"no endpoint starts on {new}")
-            library = f"/opt/neon/release-*/postgres/pg15-{new}/neon.so"
-            on_hosts(cluster, f"mount --bind /dev/null {library}")
-            cluster.play("playbooks/update_postgres.yml", fails_with=f"The host was rolled back to {old},")
-            log.goes_on()
-            expect(cluster, old)
+    library = f"/opt/neon/release-*/postgres/pg15-{new}/neon.so"
+    with no_errors(cluster, f"no endpoint starts on {new}"):
+        on_hosts(cluster, f"for library in {library}; do mount --bind /dev/null $library; done")
+        update = documented("ansible-playbook playbooks/update_postgres.yml")
+        cluster.operate(update, fails_with=f"The host was rolled back to {old},")
+        expect(cluster, old)
+    on_hosts(cluster, f"umount {library}")
 
-            on_hosts(cluster, f"umount {library}")
-            cluster.play_once(
-                "playbooks/update_postgres.yml", kill_at="Install this build", line=2, late_s=2
-            )  # while dpkg works
-            cluster.operate(documented("ansible-playbook playbooks/update_postgres.yml"))
-            log.goes_on()
-            expect(cluster, new)
-        log.judge(cluster)
+    with no_errors(cluster, f"an update to {new} is killed while dpkg works, and repeated"):
+        cluster.play_once("playbooks/update_postgres.yml", kill_at="Install this build", line=2, late_s=2)
+        cluster.operate(documented("ansible-playbook neon_services.cluster.update_postgres"))
+        expect(cluster, new)
 
 
 def on_hosts(cluster: Cluster, script: str) -> None:

@@ -8,16 +8,15 @@ from functools import partial
 from pathlib import Path
 
 from tests.releases import RELEASES, released_tree
-from tests.stories import debian
 from tests.stories.cluster import REPOSITORY, Cluster, Failed, Groups, Log, say
 from tests.stories.deployed import start_deployed
+from tests.stories.layouts import EVERY_SERVICE, ONE_PROXY
 from tests.stories.secrets import certificate
-from tests.stories.upgrade import GROUPS
 
 _TENANT, _MAIN, _BRANCH = "a1" * 16, "b2" * 16, "c3" * 16
 _PASSWORD = "not-a-secret"
 _FIRST_GROUPS: Groups = {
-    **{group: GROUPS[group] for group in ("storage_broker", "object_store", "safekeepers")},
+    **{group: ONE_PROXY[group] for group in ("storage_broker", "object_store", "safekeepers")},
     "pageservers": {"two": {"pageserver_node_id": 1}},
     "computes": {"three": {"compute_tenant_id": _TENANT, "compute_timeline_id": _MAIN}},
 }
@@ -68,7 +67,7 @@ def from_0_1_0() -> None:
 
 def from_0_2_0() -> None:
     """With a control plane, a proxy, a mesh and tokens."""
-    with Cluster("from-0-2-0", GROUPS) as cluster:
+    with Cluster("from-0-2-0", ONE_PROXY) as cluster:
         # As if the inventory were in the old clone, whose .cache gets the private CA.
         secrets = released_tree(RELEASES["0.2.0"]) / "inventory/mine/.neon-secrets"
         shutil.rmtree(secrets, ignore_errors=True)
@@ -81,7 +80,7 @@ def from_0_2_0() -> None:
             raise Failed("the upgrade has not taken over the private CA")
 
 
-def from_release(version: str, groups: Groups = GROUPS) -> None:
+def from_release(version: str, groups: Groups = ONE_PROXY) -> None:
     """0.3.0 or later."""
     with Cluster(f"from-{version.replace('.', '-')}", groups) as cluster:
         cluster.clone = released_tree(RELEASES[version])
@@ -168,5 +167,5 @@ PARTS = {
     "from-0.2.0": from_0_2_0,
     "from-0.3.0": partial(from_release, "0.3.0"),
     "from-0.4.0": partial(from_release, "0.4.0"),
-    "from-0.5.0": partial(from_release, "0.5.0", debian.GROUPS),  # three servers that run every service, as init.yml has them
+    "from-0.5.0": partial(from_release, "0.5.0", EVERY_SERVICE),
 }

@@ -8,13 +8,13 @@ from functools import partial
 
 from tests.stories.cluster import Cluster, Failed, Log, say
 from tests.stories.deployed import start_deployed
-from tests.stories.upgrade import GROUPS
+from tests.stories.layouts import ONE_PROXY
 
 _HOSTS = ("one", "two", "three")
 
 
 def rotate(name: str, *steps: Callable[[Cluster, Log], None]) -> None:
-    with Cluster(f"secrets-{name}", GROUPS) as cluster:
+    with Cluster(f"secrets-{name}", ONE_PROXY) as cluster:
         start_deployed(cluster)
         with cluster.clients() as log:
             log.goes_on()

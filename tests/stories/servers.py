@@ -10,8 +10,8 @@ import json
 from tests.credentials import Authority
 from tests.manual import documented
 from tests.stories.cluster import Cluster, Failed, say
+from tests.stories.layouts import ONE_PROXY
 from tests.stories.secrets import certificate
-from tests.stories.upgrade import GROUPS
 
 NAME = "servers"
 _PASSWORD = "what-sudo-asks-for"
@@ -25,7 +25,7 @@ systemctl restart ssh
 
 
 def run() -> None:
-    with Cluster(NAME, copy.deepcopy(GROUPS)) as cluster:
+    with Cluster(NAME, copy.deepcopy(ONE_PROXY)) as cluster:
         Authority(cluster.home, days=90).install(cluster.home, "*.db.test")
         chain, key = cluster.home / "server.crt", cluster.home / "server.key"
         cluster.variables |= {

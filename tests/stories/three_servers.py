@@ -16,11 +16,14 @@ from pathlib import Path
 from tests.manual import documented
 from tests.stories.client import SESSIONS
 from tests.stories.cluster import LAB, REPOSITORY, Cluster, Failed, say
-from tests.stories.one_address import has_standby
+from tests.stories.endpoint import primary
+from tests.stories.failover import fail_over
+from tests.stories.layouts import MORE_PACKAGES, SERVERS
+from tests.stories.steps import Steps
 from tests.support.terminal import converse
 from tests.waiting import wait_until
 
-_SERVERS, _NEW_SERVERS = ("one", "two", "three"), ("oak", "ash", "elm")
+_NEW_SERVERS = ("oak", "ash", "elm")
 _VAULT_PASSWORD = "what the operators share"
 _CA = "inventory/.neon-secrets/certificates/db.example.org/ca-private.pem"
 _GIT = "git -c user.name=operator -c user.email=operator@example.org"
@@ -77,7 +80,7 @@ class Operator:
 @contextmanager
 def deployed(name, more_answers):
     with Cluster(name, {"object_store": {"store": {}}}) as cluster, tempfile.TemporaryDirectory() as sockets:
-        cluster.make_hosts("store", *_SERVERS, also="keepalived,prometheus,prometheus-node-exporter")
+        cluster.make_hosts("store", *SERVERS, also=MORE_PACKAGES)
         cluster.variables |= {"mesh_network": "", "object_store_listen_address": "0.0.0.0"}
         cluster.play_once("molecule/object_store/converge.yml")  # stands for a provider's S3
         first, second = (Operator(cluster, operator, sockets) for operator in ("first", "second"))
@@ -85,17 +88,34 @@ def deployed(name, more_answers):
         yield cluster, first, second
 
 
-def lose_each_server():
-    def production(cluster):
-        return {"for production": "yes", "IPv4 address": re.sub(r"\d+$", "250", cluster.address("one")), "backups go": ""}
+def floating_address(cluster):
+    return re.sub(r"\d+$", "250", cluster.address("one"))
 
-    with deployed("three-servers", production) as (cluster, first, _):
+
+@contextmanager
+def in_production():
+    def answers(cluster):
+        return {"for production": "yes", "IPv4 address": floating_address(cluster), "backups go": ""}
+
+    with deployed("three-servers", answers) as (cluster, first, _):
         expect_production(cluster)
-        with cluster.clients(pause_s=0.3) as log:
-            log.goes_on(20)
-            for server in _SERVERS:
-                lose_power(cluster, first, server, log)
-        log.judge(cluster)
+        yield cluster, first
+
+
+def lose_each_server(deployment):
+    """The clients know every server's address, as those of a cluster without a floating address do."""
+    cluster, operator = deployment
+    with cluster.clients(pause_s=0.3) as log:
+        log.goes_on(20)
+        for server in SERVERS:
+            lose_power(cluster, operator, server, log)
+    log.judge(cluster)
+
+
+def lose_the_primary(deployment):
+    cluster, operator = deployment
+    resolve(cluster, operator.connection.read_text(), operator, [floating_address(cluster)])
+    fail_over(cluster)
 
 
 def share_the_inventory():
@@ -106,7 +126,10 @@ def share_the_inventory():
         recover(cluster, second, first)
 
 
-PARTS = {"three-servers": lose_each_server, "two-operators": share_the_inventory}
+PARTS = {
+    "three-servers": Steps(in_production, {"power": lose_each_server, "failover": lose_the_primary}),
+    "two-operators": share_the_inventory,
+}
 
 
 def deploy(cluster, operator, more_answers):
@@ -114,7 +137,7 @@ def deploy(cluster, operator, more_answers):
     operator.run(documented("ansible-galaxy collection install neon_services-cluster") + "; rm *.tar.gz")
     answers = {
         "Vault password": _VAULT_PASSWORD,
-        "DNS names or IP addresses": ", ".join(map(cluster.address, _SERVERS)),
+        "DNS names or IP addresses": ", ".join(map(cluster.address, SERVERS)),
         "ssh user": "",
         "DNS domain": "",
         "S3 service": f"http://{cluster.address('store')}:8333",
@@ -136,26 +159,25 @@ def deploy(cluster, operator, more_answers):
     psql = documented('psql "$(cat ~/.local/state/neon')
     if "42" not in operator.run(f"{' '.join(LAB)} run -- env PGHOSTADDR={cluster.address('two')} {psql}", typed="SELECT 6 * 7"):
         raise Failed("psql has not answered")
-    resolve(cluster, operator.connection.read_text(), operator, _SERVERS)
+    resolve(cluster, operator.connection.read_text(), operator, [*map(cluster.address, SERVERS)])
 
 
 def expect_production(cluster):
     def on_first(command):
-        return cluster.lab("exec", _SERVERS[0], "--", "sh", "-c", f"{command} 2>&1 || true")
+        return cluster.lab("exec", SERVERS[0], "--", "sh", "-c", f"{command} 2>&1 || true")
 
     wait_until(lambda: "The backup of first/main is" in on_first("neon-admin status"), "the first backup", 300)
-    wait_until(lambda: has_standby(cluster), "the standby", 180)
-    for server in _SERVERS:
+    primary(cluster)
+    for server in SERVERS:
         cluster.lab("exec", server, "--", "systemctl", "is-active", "prometheus")
         cluster.lab("exec", server, "--", "systemctl", "is-active", "floating_address")
 
 
-def resolve(cluster, uri, operator, servers):
-    """Give the clients what DNS would: every server's address for the endpoint's name. They verify the certificate."""
-    hosts = re.sub(r"(?<=@)[^/]+", lambda host: ",".join([host[0]] * len(servers)), uri.strip())
-    addresses = ",".join(map(cluster.address, servers))
+def resolve(cluster, uri, operator, addresses):
+    """Give the clients what DNS would: these addresses for the endpoint's name. They verify the certificate."""
+    hosts = re.sub(r"(?<=@)[^/]+", lambda host: ",".join([host[0]] * len(addresses)), uri.strip())
     verified = hosts.replace("sslmode=require", f"sslmode=verify-full&sslrootcert={operator.directory / _CA}")
-    cluster.connection.write_text(f"{verified}&hostaddr={addresses}")
+    cluster.connection.write_text(f"{verified}&hostaddr={','.join(addresses)}")
 
 
 def join(operator, first):
@@ -179,7 +201,7 @@ def run_together(cluster, first, second):
 
 def lose_power(cluster, operator, server, log):
     """While every session waits for an answer: only keepalives tell those that their proxy is gone."""
-    other = next(name for name in _SERVERS if name != server)
+    other = next(name for name in SERVERS if name != server)
     uri = cluster.connection.read_text().replace(cluster.address(server), cluster.address(other))
     with operator.start(f"exec {' '.join(LAB)} run -- psql -qAt '{uri}'") as locker:
         locker.stdin.write("BEGIN; LOCK commits;\n")
@@ -206,11 +228,11 @@ def recover(cluster, operator, first):
     cluster.make_hosts(*_NEW_SERVERS)
     hosts = operator.directory / "inventory/hosts.yml"
     text = hosts.read_text().replace("  vars:\n", "  vars:\n    cluster_epoch: 2\n")
-    for old, new in zip(_SERVERS, _NEW_SERVERS, strict=True):
+    for old, new in zip(SERVERS, _NEW_SERVERS, strict=True):
         text = text.replace(f'"{cluster.address(old)}"', f'"{cluster.address(new)}"')
     hosts.write_text(text)
-    cluster.lab("off", *_SERVERS)
+    cluster.lab("off", *SERVERS)
     operator.run("ansible-playbook neon_services.cluster.recover -i inventory --ask-vault-pass")
-    resolve(cluster, first.connection.read_text(), first, _NEW_SERVERS)
+    resolve(cluster, first.connection.read_text(), first, [*map(cluster.address, _NEW_SERVERS)])
     if cluster.ask("SELECT number FROM kept") != [[42]]:
         raise Failed("the recovered cluster lacks the row")

@@ -5,7 +5,7 @@ import json
 import re
 
 from tests.stories.cluster import Cluster, Failed
-from tests.stories.upgrade import GROUPS
+from tests.stories.layouts import ONE_PROXY
 
 NAME = "typed"
 _HOSTS = ("one", "two", "three")
@@ -45,7 +45,7 @@ def check_host(cluster: Cluster, host: str, safekeeper: int) -> None:
 
 
 def run() -> None:
-    groups = copy.deepcopy(GROUPS)
+    groups = copy.deepcopy(ONE_PROXY)
     for members in groups.values():
         for host, variables in members.items():
             members[host] = {name: str(value) for name, value in variables.items()}

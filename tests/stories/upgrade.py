@@ -1,53 +1,43 @@
-"""Another release comes under load. The first try does not start: one safekeeper tries it, and goes back by itself."""
+"""A step of the story sessions: another release is installed and removed. Its first try does not start, and is rolled back."""
 
 import shutil
+from pathlib import Path
 
-from tests.stories.cluster import REPOSITORY, Cluster, Failed, Groups, say
-from tests.stories.deployed import start_deployed
+from tests.stories.cluster import REPOSITORY, Cluster, Failed, say
+from tests.stories.pgbench import no_errors
 
-NAME = "upgrade"
-GROUPS: Groups = {
-    "storage_broker": {"one": {}},
-    "control_plane": {"one": {}},
-    "proxies": {"one": {}},
-    "object_store": {"one": {}},
-    "safekeepers": {host: {"safekeeper_node_id": number} for number, host in enumerate(("one", "two", "three"), 1)},
-    "pageservers": {"two": {"pageserver_node_id": 1}, "three": {"pageserver_node_id": 2}},
-    "computes": {"two": {}, "three": {}},
-}
 _START = "    await server.start()\n"
+_STARTED = "SELECT pg_postmaster_start_time()::text"
+_CHANGED = ("safekeeper", "proxy", "compute", "compute_agent")
 
 
-def run() -> None:
-    with Cluster(NAME, GROUPS) as cluster:
-        start_deployed(cluster)
-        clone = cluster.home / "clone"
-        unneeded = shutil.ignore_patterns(".git", ".venv", ".cache", "build", "__pycache__")
-        shutil.copytree(REPOSITORY, clone, ignore=unneeded, symlinks=True)
-        program = clone / "neon_services/safekeeper/main.py"
-        works = program.read_text().replace(_START, f"{_START}    log.info('this is the next release')\n")
-        with cluster.clients() as log:
-            log.goes_on()
-            before = cluster.processes()
-            program.write_text(works.replace(_START, "    raise RuntimeError('this release does not start')\n"))
-            cluster.clone = clone
-            cluster.play("site.yml", fails_with="the previous version is running again")
-            expect(before, cluster.processes(), ["one safekeeper@1.service"])
-            log.goes_on()
+def change_release(cluster: Cluster) -> None:
+    unneeded = shutil.ignore_patterns(".git", ".venv", ".cache", ".*_cache", "build", "__pycache__")
+    cluster.clone = clone = shutil.copytree(REPOSITORY, cluster.home / "clone", ignore=unneeded, symlinks=True)
+    program = clone / "neon_services/safekeeper/main.py"
+    works = program.read_text()
+    program.write_text(works.replace(_START, "    raise RuntimeError('this release does not start')\n"))
+    with no_errors(cluster, "a release that does not start"):
+        before = cluster.processes()
+        cluster.play("site.yml", fails_with="the previous version is running again")
+        expect(before, cluster.processes(), ["one safekeeper@1.service"])
 
-            program.write_text(works)
-            before = cluster.processes()
-            cluster.play("site.yml")
-            safekeepers = [unit for unit in before if "safekeeper@" in unit]
-            expect(before, cluster.processes(), safekeepers)
-            log.goes_on()
+    program.write_text(works)
+    for service in _CHANGED:
+        with (clone / "neon_services" / service / "main.py").open("a") as changed:
+            changed.write("NEXT_RELEASE = True\n")
+    install(cluster, clone, "a new release")
+    install(cluster, REPOSITORY, "the previous release")
 
-            cluster.clone = REPOSITORY
-            before = cluster.processes()
-            cluster.play("site.yml")
-            expect(before, cluster.processes(), safekeepers)
-            log.goes_on()
-        log.judge(cluster)
+
+def install(cluster: Cluster, clone: Path, what: str) -> None:
+    cluster.clone = clone
+    with no_errors(cluster, what):
+        before, started = cluster.processes(), cluster.ask(_STARTED)
+        cluster.play("site.yml")
+        expect(before, cluster.processes(), [unit for unit in before if unit.split()[1].startswith(_CHANGED)])
+        if cluster.ask(_STARTED) == started:
+            raise Failed("the compute still runs the other release")
 
 
 def expect(before: dict[str, str], after: dict[str, str], restarted: list[str]) -> None:

@@ -2,13 +2,16 @@
 
 import json
 import re
+from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from tests.stories import __main__ as stories
 from tests.stories import cluster
 from tests.stories.client import SESSIONS
+from tests.stories.steps import Steps
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 _SOURCES = (
@@ -63,3 +66,30 @@ def test_only_the_time_of_an_intended_outage_is_left_out_of_a_pause(tmp_path, mo
     with log.outage():
         pass
     assert log.longest_pause_s() == 12
+
+
+@pytest.mark.parametrize(
+    ("names", "chosen"),
+    [
+        ("postgres failover upgrade", {"sessions": ["postgres", "upgrade"], "three-servers": ["failover"]}),
+        ("reboots one-address", {"one-address": []}),
+        ("three_servers", {"three-servers": [], "two-operators": []}),
+    ],
+)
+def test_steps_are_chosen_by_name_and_share_their_part(names, chosen):
+    assert stories.choose(names.split()) == chosen
+    assert not stories.STEPS.keys() & (stories.PARTS | stories.STORIES)
+
+
+@pytest.mark.parametrize(("chosen", "expected"), [((), "(abc)"), (("c", "a"), "(ac)")])
+def test_chosen_steps_run_in_the_order_of_their_story_on_one_deployment(chosen, expected):
+    events = []
+
+    @contextmanager
+    def deployed():
+        events.append("(")
+        yield events
+        events.append(")")
+
+    Steps(deployed, {name: lambda seen, name=name: seen.append(name) for name in "abc"})(chosen)
+    assert "".join(events) == expected

@@ -62,8 +62,7 @@ def drivers(cluster: Cluster, uri: str, address: str, authority: Path) -> Iterat
         subprocess.run([sys.executable, "-m", "pip", "install", "-q", "--target", place, "asyncpg==0.30.0"], check=True)
         subprocess.run(["npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", place, "pg@8.16.3"], check=True)
     (place / "hosts").write_text(f"{address} {parts.hostname}\n")
-    environment = os.environ | {
-        "LAB_NAME": f"stories-{cluster.home.name}",
+    environment = cluster.environment | {
         "URI": uri,
         "COMMIT": COMMIT,
         "PYTHONPATH": str(place),
