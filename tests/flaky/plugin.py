@@ -6,17 +6,19 @@ Such a test is recognized by what it does while it runs, because most reach thei
 import asyncio
 import contextlib
 import gc
+import itertools
 import random
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from itertools import groupby
 from typing import Any
 
 import pytest
 from _pytest.runner import runtestprotocol
+
+from tests import seeds
 
 #: Threads, the collector, and deadlines. The simulated loops and clocks have other methods, and do not count.
 _WATCHED: tuple[tuple[Any, str], ...] = (
@@ -28,6 +30,8 @@ _WATCHED: tuple[tuple[Any, str], ...] = (
     (asyncio.Timeout, "reschedule"),
     (subprocess.Popen, "_remaining_time"),
 )
+#: A busy machine stops a process for this long only rarely, so each repetition does it on purpose, before a few callbacks.
+_STALL_S, _STALLS = 0.1, 2
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -41,7 +45,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if (seed := config.getoption("shuffle")) is None:
         return
     chance = random.Random(seed)
-    files = [list(tests) for _, tests in groupby(items, lambda item: item.path)]
+    files = [list(tests) for _, tests in itertools.groupby(items, lambda item: item.path)]
     chance.shuffle(files)
     for tests in files:
         if "integration" not in tests[0].nodeid.split("/"):
@@ -66,18 +70,35 @@ def _watching() -> Iterator[set[str]]:
         yield used
 
 
+@contextlib.contextmanager
+def _stalling(before: Collection[int]) -> Iterator[Iterator[int]]:
+    """Number the callbacks of all event loops, and block before those with these numbers. Yields the numbers that are left."""
+    numbers, run = itertools.count(), asyncio.Handle._run
+
+    def stalled(handle: asyncio.Handle) -> None:
+        if next(numbers) in before:
+            time.sleep(_STALL_S)
+        run(handle)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(asyncio.Handle, "_run", stalled)
+        yield numbers
+
+
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
     """Every run is reported, so one failure fails the test, and ends its repetition."""
     if (times := item.config.getoption("repeat_timed")) is None:
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-    with _watching() as used:
+    with _watching() as used, _stalling(()) as numbers:
         reports = runtestprotocol(item, nextitem=nextitem)
+    callbacks, chance = next(numbers), random.Random(f"{seeds.current()} {item.nodeid}")
     for left in reversed(range(times - 1 if used else 0)):
         if any(report.failed for report in reports):
             break
         # With the file as the next item, pytest tears down only the test's own fixtures.
-        reports = runtestprotocol(item, nextitem=item.parent if left else nextitem)  # type: ignore[arg-type]
+        with _stalling(chance.sample(range(callbacks), min(callbacks, _STALLS))):
+            reports = runtestprotocol(item, nextitem=item.parent if left else nextitem)  # type: ignore[arg-type]
     item.session._setupstate.teardown_exact(nextitem)  # a failure has skipped the last run, which does that
     item.ihook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
     return True

@@ -48,6 +48,14 @@ def test_luck(): assert gc.collect() >= 0 and next(runs) != 4
 def test_collector(): gc.collect()
 def test_deadline(): asyncio.run(asyncio.wait_for(asyncio.sleep(0), 60))
 """
+_NOTES_STALLS = """
+import asyncio, time
+
+def test_stalls(monkeypatch):
+    monkeypatch.setattr(time, "sleep", (stalls := []).append)
+    asyncio.run(asyncio.wait_for(asyncio.sleep(0), 60))
+    print(f"<{len(stalls)} stalls>")
+"""
 _CLOCK = re.compile(r"time\.|urandom|getpid|secrets\.")
 
 
@@ -165,6 +173,12 @@ def test_make_flaky_repeats_only_tests_that_depend_on_timing_and_fails_for_one_b
     done = run_pytest(tmp_path, _DEPEND_ON_TIMING, PYTEST_ADDOPTS=options)
     assert Counter(re.findall(r"<(\w+)>", done.stdout)) == {"plain": 1, "thread": 9, "collector": 9, "deadline": 9, "luck": 4}
     assert done.returncode == 1 and "1 failed, 31 passed" in done.stdout
+
+
+def test_make_flaky_stalls_the_event_loop_in_a_repetition(tmp_path: Path) -> None:
+    shutil.copytree(REPOSITORY / "tests/flaky", tmp_path / "tests/flaky")
+    done = run_pytest(tmp_path, _NOTES_STALLS, PYTEST_ADDOPTS="-p tests.flaky.plugin --repeat-timed=3")
+    assert re.findall(r"<(\d) stalls>", done.stdout) == ["0", "2", "2"]
 
 
 def test_make_flaky_shuffles_by_its_seed() -> None:
