@@ -10,6 +10,7 @@ from unittest.mock import patch
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from tests import seeds
 
@@ -40,6 +41,13 @@ def pytest_configure(config: pytest.Config) -> None:
     if not config.option.basetemp:
         # Every start of pytest makes its shared directory private, which locks the user postgres out of a concurrent run.
         config.option.basetemp = config.stash[_OWN_BASETEMP] = tempfile.mkdtemp(prefix="pytest-")
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Hypothesis also draws the constants of all our imported modules, so a late import would change the examples of others."""
+    if any(item.get_closest_marker("hypothesis") for item in session.items):
+        constants = providers._get_local_constants()
+        providers._get_local_constants = lambda: constants
 
 
 @pytest.hookimpl(trylast=True)

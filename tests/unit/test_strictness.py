@@ -35,6 +35,16 @@ def test_seed():
 def test_examples(number):
     print("<example", number, end=">")
 """
+_IMPORTS_LATE = """
+from hypothesis import given, settings, strategies
+
+def test_imports(): import late
+
+@settings(max_examples=300)
+@given(strategies.integers())
+def test_examples(number):
+    print("<example", number, end=">")
+"""
 _DEPEND_ON_TIMING = """
 import asyncio, gc, itertools, threading
 runs = itertools.count(1)
@@ -165,6 +175,13 @@ def test_a_run_prints_a_line_for_each_part_and_ends_with_the_failures(tmp_path: 
     assert re.search(r"(?m)^passed   passes, in \d+ s: 7 passed, 1 deselected$", progress)
     assert "FAILED: a/b: fails" in failures and "the cause" in failures and failures.endswith("1500\n")
     assert len(failures.splitlines()) < 40 < 1000 < len((tmp_path / "build/logs/a-b-fails.log").read_text().splitlines())
+
+
+def test_examples_do_not_depend_on_what_an_earlier_test_has_imported(tmp_path: Path) -> None:
+    (tmp_path / "late.py").write_text(f"NUMBERS = {[*range(7001, 7050)]}")
+    after, alone = (run_pytest(tmp_path, _IMPORTS_LATE, PYTEST_ADDOPTS=options).stdout for options in ("", "-k test_examples"))
+    assert "2 passed" in after
+    assert re.findall(r"<example \S+>", after) == re.findall(r"<example \S+>", alone) != []
 
 
 def test_make_flaky_repeats_only_tests_that_depend_on_timing_and_fails_for_one_bad_run(tmp_path: Path) -> None:
