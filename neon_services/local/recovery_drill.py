@@ -42,6 +42,7 @@ from neon_services.protocols.usage import DrillResult
 log = logging.getLogger(__name__)
 
 _PREPARE_TIMEOUT_S = 600.0
+_ATTEMPTS = 5
 
 
 @dataclass(frozen=True)
@@ -201,11 +202,30 @@ async def compare(living: Pageserver, settings: dict[str, Any], directory: Path,
             raise _NoBranch(f"tenant {tenant} has no timeline that can be read")
         timeline = random.choice([name for name in timelines if _has_uploaded_ancestors(timelines, name)])
         try:
-            return await _compare_timeline(living, settings, directory, tenant, generation, timeline)
+            return await _compare_with_newest_index(living, settings, directory, tenant, generation, timeline)
         except (NeonError, OSError) as error:
             if timeline in living.timelines(tenant):
                 raise
             log.info("timeline %s was deleted or archived during the recovery drill: %s", timeline, error)
+
+
+async def _compare_with_newest_index(
+    living: Pageserver, settings: dict[str, Any], directory: Path, tenant: str, generation: int, timeline: str
+) -> str:
+    """Compaction may delete a layer after the second pageserver has read the index. Only a lost one is missing again."""
+    missing: list[str] = []
+    while len(missing) < _ATTEMPTS:
+        try:
+            return await _compare_timeline(living, settings, directory, tenant, generation, timeline)
+        except NeonError as error:
+            if "does not exist in remote storage" not in str(error) or str(error) in missing:
+                raise
+            missing.append(str(error))
+            log.info("reading the index again, because compaction may have replaced a layer: %s", error)
+    raise NeonError(
+        f"another layer of timeline {timeline} was missing in each of {_ATTEMPTS} attempts, as when compaction replaces them "
+        "faster than they are read: run the drill while clients write less, and neon-admin check-bucket to find lost layers"
+    )
 
 
 async def _compare_timeline(

@@ -171,6 +171,39 @@ def test_an_archived_or_deleted_branch_is_no_failure(idle, monkeypatch):
 
 
 @pytest.mark.long
+def test_a_layer_that_compaction_replaces_meanwhile_is_no_failure_but_a_lost_one_is(idle, monkeypatch):
+    cluster, living, run = idle
+    timeline, digests = f"tenant/{cluster.tenant}/timeline/{cluster.timeline}", recovery_drill.digests
+    compute = cluster.make_compute()
+    compute.start()
+    for number in range(3):
+        compute.query(f"create table busy{number} as select n, md5(n::text) from generate_series(1, 20000) n")
+        ((end,),) = compute.query("select pg_current_wal_flush_lsn()::text")
+        wait_until(lambda end=end: parse_lsn(cluster.timeline_detail()["last_record_lsn"]) >= parse_lsn(end), "ingest", 60)
+        living.ask("PUT", f"{timeline}/checkpoint?wait_until_uploaded=true")
+    before = set(in_bucket(cluster))
+
+    def compact_first(*arguments):
+        monkeypatch.setattr(recovery_drill, "digests", digests)
+        living.ask("PATCH", "tenant/config", {"tenant_id": str(cluster.tenant), "compaction_threshold": 2})
+        living.ask("PUT", f"{timeline}/compact?wait_until_uploaded=true")
+        wait_until(lambda: before - set(in_bucket(cluster)), "the deletion of the merged layers")
+        return digests(*arguments)
+
+    monkeypatch.setattr(recovery_drill, "digests", compact_first)
+    assert "is intact" in run()
+
+    def lose_first(*arguments):
+        max(set(in_bucket(cluster)) - before, key=lambda path: path.stat().st_size).unlink()
+        monkeypatch.setattr(recovery_drill, "digests", digests)
+        return digests(*arguments)
+
+    monkeypatch.setattr(recovery_drill, "digests", lose_first)
+    with pytest.raises((NeonError, HTTPError), match="does not exist|is missing"):
+        run()
+
+
+@pytest.mark.long
 def test_an_unwritten_branch_of_the_past_is_compared_once_its_parent_is_uploaded(idle, monkeypatch):
     cluster, living, run = idle
     timelines, child = f"tenant/{cluster.tenant}/timeline", "f" * 32
