@@ -23,6 +23,8 @@ from neon_services.safekeeper.diagnostics.pprof import Profile, ProfileBuilder
 from neon_services.safekeeper.diagnostics.profiling import CpuProfiler, HeapProfilingOff, heap_profile
 from tests.waiting import eventually
 
+_WORK_NS = 300_000_000
+
 
 def opened(content: bytes) -> Any:
     """Read the file and check all that pprof checks before it shows anything."""
@@ -80,7 +82,7 @@ def burn(until: threading.Event) -> None:
 
 @pytest.mark.parametrize("frequency_hz", [200, 1])
 async def test_processor_time_is_given_to_who_used_it(frequency_hz) -> None:
-    """One thread works, one waits: the working one has (nearly) all the time, the waiting one none.
+    """One thread works, one waits: the working one has the time that it has used, the waiting one none.
 
     At 1 Hz no signal comes. On a busy host, the kernel also sends none for long stretches.
     """
@@ -88,11 +90,18 @@ async def test_processor_time_is_given_to_who_used_it(frequency_hz) -> None:
     threads = [threading.Thread(target=burn, args=(over,), name="busy"), threading.Thread(target=over.wait, name="idle")]
     for thread in threads:
         thread.start()
-    before = time.process_time_ns()
+    profiler, clock = CpuProfiler(600, frequency_hz), time.pthread_getcpuclockid(threads[0].ident)
+    started, before, busy_before = time.monotonic_ns(), time.process_time_ns(), time.clock_gettime_ns(clock)
     try:
-        profile = opened(await CpuProfiler(0.7, frequency_hz).run())
+        running = asyncio.create_task(profiler.run())
+        await asyncio.sleep(0)  # it has read the clocks
+        began = time.clock_gettime_ns(clock)
+        # The scheduler decides how much a thread gets within a time, so the thread's own clock ends the profile.
+        await eventually(lambda: time.clock_gettime_ns(clock) - began > _WORK_NS, "the thread's work", 120)
+        profiler.stop()
+        profile = opened(await running)
     finally:
-        used = time.process_time_ns() - before
+        used, busy = time.process_time_ns() - before, time.clock_gettime_ns(clock) - busy_before
         over.set()
         for thread in threads:
             thread.join()
@@ -105,9 +114,13 @@ async def test_processor_time_is_given_to_who_used_it(frequency_hz) -> None:
             assert stack[-1] == "Thread._bootstrap", "stacks go from the innermost frame to the outermost"
             burning += nanoseconds
     assert by_thread["idle"] < 20_000_000
-    assert burning > 0.5 * used
+    assert 0.9 * _WORK_NS < burning <= busy
     assert sum(by_thread.values()) < 1.2 * used
-    assert 0.6e9 < profile.duration_nanos < 3e9
+    assert _WORK_NS < profile.duration_nanos < time.monotonic_ns() - started
+
+
+async def test_a_profile_ends_by_itself_after_its_time() -> None:
+    assert opened(await asyncio.wait_for(CpuProfiler(0.2, 100).run(), 60)).duration_nanos >= 0.2e9
 
 
 _FINALIZER_ENDS_A_THREAD = """
