@@ -31,7 +31,7 @@ _OF_ENDPOINTS = {
 #: See backups.py for the first two. The others have only their unit tests.
 _OF_BACKUPS = {"BackupStale", "BackupDrillFails", "MirrorLags", "SourceNotFollowed", "SourceHoldsWal"}
 #: The window is short, so that the failovers of an earlier step leave it.
-_ONE_FAILOVER = "sed -i '/failovers_total/s/1h.*> 5/4m])) > 0/' /etc/prometheus/neon/alerts.yml; systemctl reload prometheus"
+_ONE_FAILOVER = "sed -i '/failovers_total/s/1h.*> 5/4m])) > 0/' /etc/prometheus/neon/alerts.yml; pkill -HUP -x prometheus"
 _BROKEN_POOLER = r"printf '#!/bin/sh\necho 1.24\n[ $1 = --version ]\n' | install /dev/stdin /usr/sbin/pgbouncer"
 _OLD_INDEX = """CREATE COLLATION old (provider = icu, locale = 'de', version = '1');
 CREATE TABLE names (name text COLLATE old PRIMARY KEY)"""
