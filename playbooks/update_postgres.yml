@@ -99,6 +99,12 @@
             __nodes_endpoints: "{{ compute_agent_endpoints.json.endpoints }}"
             nodes_woken: "{{ (__nodes_endpoints | selectattr('state', 'eq', 'active') | list or __nodes_endpoints[:1]) | map(attribute='endpoint_id') }}"
 
+        - name: Check that this host's standbys start, too
+          ansible.builtin.include_role:
+            name: compute_agent
+            tasks_from: check_starts
+          when: compute_agent_endpoints.json is defined
+
         - name: Verify that a client can commit and read
           ansible.builtin.include_role:
             name: compute

@@ -141,7 +141,7 @@ DEVIATIONS = [
         " story:runbooks story:secrets-* story:deploy story:removal story:restarts story:real-kernel",
         _ALL_BUT_MESH,
         "They have not been ported to the profile, and turn on only the parts that are their subject.",
-        twin="story-from-0.5.0",
+        twin="story-three-servers story-one-address story-alerts story-from-0.5.0",
     ),
 ]
 

@@ -39,6 +39,7 @@ def change_build(cluster: Cluster) -> None:
         update = documented("ansible-playbook playbooks/update_postgres.yml")
         cluster.operate(update, fails_with=f"The host was rolled back to {old},")
         expect(cluster, old)
+    on_hosts(cluster, f"dpkg-query --show postgresql-15 | grep -qF {old}")
     on_hosts(cluster, f"umount {library}")
 
     with no_errors(cluster, f"an update to {new} is killed while dpkg works, and repeated"):
