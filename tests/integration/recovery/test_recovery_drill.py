@@ -199,7 +199,7 @@ def test_a_layer_that_compaction_replaces_meanwhile_is_no_failure_but_a_lost_one
         return digests(*arguments)
 
     monkeypatch.setattr(recovery_drill, "digests", lose_first)
-    with pytest.raises((NeonError, HTTPError), match="does not exist|is missing"):
+    with pytest.raises((NeonError, HTTPError), match=r"does not exist|is missing"):
         run()
 
 
