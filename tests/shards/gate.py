@@ -14,7 +14,6 @@ import signal
 import subprocess
 import sys
 import time
-from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -39,6 +38,15 @@ class Refusal(Exception):
 
 def _cores(part: Part) -> int:
     return _CORES if part == MAKE_TEST else 1
+
+
+def next_to_start(waiting: Sequence[Part], running: Sequence[Part]) -> Part | None:
+    """Return the first part that fits. Two stories never run at once, because their hosts would starve each other."""
+    for part in waiting:
+        together = [part, *running]
+        if sum(map(_cores, together)) <= _CORES and sum(one.name.startswith("story-") for one in together) <= 1:
+            return part
+    return None
 
 
 def core_minutes(parts: Sequence[Part], known: Mapping[str, Result]) -> int:
@@ -114,12 +122,12 @@ class Gate:
         environment = {
             name: text for name, text in os.environ.items() if not name.startswith(_VARIABLES) and name not in _OPTIONS
         }
-        waiting = deque(parts)
+        waiting = list(parts)
         running: dict[int, tuple[Part, subprocess.Popen[bytes], float]] = {}
         try:
             while waiting or running:
-                while waiting and _cores(waiting[0]) + sum(_cores(part) for part, _, _ in running.values()) <= _CORES:
-                    part = waiting.popleft()
+                while part := next_to_start(waiting, [part for part, _, _ in running.values()]):
+                    waiting.remove(part)
                     process = subprocess.Popen(part.argv, cwd=self._repository, env=environment, stdin=subprocess.DEVNULL)
                     running[process.pid] = part, process, time.monotonic()
                 ended = _wait_for_one([process for _, process, _ in running.values()])

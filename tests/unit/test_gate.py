@@ -6,8 +6,8 @@ import subprocess
 
 import pytest
 
-from tests.shards import REPOSITORY, Part, gate, results
-from tests.shards.gate import Gate, Refusal
+from tests.shards import MAKE_TEST, REPOSITORY, Part, gate, results
+from tests.shards.gate import Gate, Refusal, next_to_start
 from tests.shards.results import Result
 
 RESULTS = results.PATH.relative_to(REPOSITORY)
@@ -155,3 +155,10 @@ def test_a_damaged_file_of_results_is_refused(clone, text):
     (clone.path / RESULTS).write_text(text)
     with pytest.raises(SystemExit, match=r"line \d, is not a result"):
         clone.run()
+
+
+def test_a_story_runs_beside_a_part_that_is_no_story():
+    first, second, other = (Part(name, "true") for name in ("story-first", "story-second", "other"))
+    assert next_to_start([second, other], [first]) == other
+    assert next_to_start([second], [other]) == second
+    assert next_to_start([second], [first]) is next_to_start([other], [MAKE_TEST]) is None
