@@ -24,6 +24,9 @@ MESH_NETWORK = "10.213.0.0/16"
 #: In the words of the inventory, and of the public API.
 ENDPOINT = {"standby": True, "keep_sessions": True, "suspend_after_s": -1}
 API_ENDPOINT = {name.replace("suspend_after_s", "suspend_timeout_seconds"): value for name, value in ENDPOINT.items()}
+#: Postgres's defaults compile only costly statements, which few tests have. These settings compile every statement.
+EVERYTHING_COMPILED = {"jit_above_cost": "0"}
+EVERYTHING_INLINED = EVERYTHING_COMPILED | {"jit_inline_above_cost": "0"}
 
 # The parts of the profile. The first three are also the names of Postgres's settings.
 JIT, PARALLEL, AUTOVACUUM = "jit", "max_parallel_workers_per_gather", "autovacuum"
@@ -132,16 +135,39 @@ DEVIATIONS = [
     ),
     Deviation(
         "story:backups story:transfer story:mirror-wipe",
-        (*_ALL_BUT_MESH, MESH),
+        (*_NETWORK, STANDBY),
         "They run every service on one host, which has no place for a standby or for the address to move to.",
-        twin="story-from-0.5.0",
+        twin="story-three-servers story-mirror-site",
     ),
     Deviation(
-        "story:two-operators story:typed story:disks story:recover story:mirror-site story:safekeepers story:servers"
-        " story:runbooks story:secrets-* story:deploy story:removal story:restarts story:real-kernel",
+        "story:transfer",
+        (DEBIAN_13, KEPT_SESSIONS),
+        "Its projects come from import.yml, with the default endpoint, and the manual's commands name Postgres 15.",
+        twin="story-runbooks-hosts",
+    ),
+    Deviation(
+        "story:runbooks",
+        (STANDBY,),
+        "All computes must be on the last host, where an uninstall that went host by host would leave them without a quorum.",
+        twin="story-interrupted-restarts",
+    ),
+    Deviation(
+        "story:two-operators",
+        (FLOATING_ADDRESS, *_ENDPOINT),
+        "It is the test of the inventory that init.yml writes for a cluster that is not for production.",
+        twin="story-three-servers story-recover",
+    ),
+    Deviation(
+        "story:first-cluster",
         _ALL_BUT_MESH,
-        "They have not been ported to the profile, and turn on only the parts that are their subject.",
-        twin="story-three-servers story-one-address story-alerts story-from-0.5.0",
+        "It runs `make cluster` with the lab's own inventory, as a new user does.",
+        twin="story-three-servers",
+    ),
+    Deviation(
+        "story:real-kernel",
+        (FLOATING_ADDRESS, MANY_CORES, *_ENDPOINT),
+        "Its one emulated server has no CPU time for more, and it measures an endpoint that must stay there.",
+        twin="story-three-servers",
     ),
 ]
 

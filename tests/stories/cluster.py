@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import datetime, timedelta
 from itertools import pairwise
 from pathlib import Path
 from types import TracebackType
@@ -36,7 +37,7 @@ _TASKS = {
     "playbooks/update_postgres.yml": 70,
     "playbooks/uninstall.yml": 3,
 }
-FLOATING_ADDRESS = "{{ ansible_host.rpartition('.')[0] }}.250"
+_FLOATING_OCTET = 250
 #: Gives every service of a host a variable, also after a reboot.
 _SET_VARIABLE = """
     mkdir -p /etc/systemd/system.conf.d
@@ -86,10 +87,11 @@ class Cluster:
             "object_store_cache": str(REPOSITORY / ".cache/artifacts"),
             "neon_projects": [{"name": "shop", "branches": [{"name": "dev"}]}],
         }
-        if profile.STANDBY not in self._without:
-            self.variables["neon_projects"][0]["branches"].insert(0, {"name": "main", "endpoint": dict(profile.ENDPOINT)})
+        if profile.KEPT_SESSIONS not in self._without:
+            endpoint = {name: value for name, value in profile.ENDPOINT.items() if name not in self._without}
+            self.variables["neon_projects"][0]["branches"].insert(0, {"name": "main", "endpoint": endpoint})
         if profile.FLOATING_ADDRESS not in self._without:
-            self.variables |= dict.fromkeys(("proxy_floating_address", "projects_hostaddr"), FLOATING_ADDRESS)
+            self.use_floating_address(_FLOATING_OCTET)
         self.environment = os.environ | {"LAB_NAME": f"stories-{name}"}
 
     def __enter__(self) -> Self:
@@ -99,8 +101,7 @@ class Cluster:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        if kind is not None:
-            self.save_journals()
+        self.save_journals()  # also after a pass, or a long pause within the limit could not be traced
         if kind is None or not os.environ.get("KEEP"):
             self.lab("destroy")
 
@@ -130,21 +131,29 @@ class Cluster:
     def address(self, host: str) -> str:
         return json.loads(self.lab("inventory"))["_meta"]["hostvars"][host]["ansible_host"]
 
-    def make_hosts(self, *names: str, suite: str = "", also: str = "", virtual: bool = False) -> None:
-        self.lab("up", "--virtual" if virtual else "--suppress-sync", *names, *self.image_options(suite, also))
+    def use_floating_address(self, last_octet: int) -> None:
+        """Ansible works the address out, because the lab has no subnet before its first host."""
+        address = "{{ ansible_host.rpartition('.')[0] }}." + str(last_octet)
+        self.variables |= dict.fromkeys(("proxy_floating_address", "projects_hostaddr"), address)
+
+    def floating_address(self) -> str:
+        """Return the floating address that a cluster has by default."""
+        return f"{self.address(self.hosts[0]).rpartition('.')[0]}.{_FLOATING_OCTET}"
+
+    def make_hosts(self, *names: str, also: str = "", virtual: bool = False) -> None:
+        self.lab("up", "--virtual" if virtual else "--suppress-sync", *names, *self.image_options(also))
         if profile.MANY_CORES not in self._without:
             for name in names:
                 self.lab("exec", name, "--", "sh", "-ec", _SET_VARIABLE, f"{cores.VARIABLE}={profile.CORES}")
 
-    def image_options(self, suite: str = "", also: str = "") -> list[str]:
+    def image_options(self, also: str = "") -> list[str]:
         """The hosts' apt offers what every cluster needs, and ``also`` these packages."""
-        suite = suite or self.suite
-        packages = [f"postgresql-{RELEASES[suite][0]}", "wireguard-tools", "wireguard-go", *also.split(",")]
-        if suite != "bookworm":
+        packages = [f"postgresql-{RELEASES[self.suite][0]}", "wireguard-tools", "wireguard-go", *also.split(",")]
+        if self.suite != "bookworm":
             packages.append("pgbouncer")
         if profile.FLOATING_ADDRESS not in self._without:
             packages.append("keepalived")
-        return ["--suite", suite, "--mirror", ",".join(dict.fromkeys(filter(None, packages)))]
+        return ["--suite", self.suite, "--mirror", ",".join(dict.fromkeys(filter(None, packages)))]
 
     def play(self, playbook: str, *options: str, fails_with: str = "") -> str:
         """Run a playbook, or see it refuse with that text; what it said."""
@@ -284,6 +293,10 @@ class Log:
 
     def longest_pause_s(self, first_line: int = 0) -> float:
         """The longest that a session has waited for a commit, connecting and trying again included, or is still waiting."""
+        return self._longest_pause(first_line)[0]
+
+    def _longest_pause(self, first_line: int = 0) -> tuple[float, float]:
+        """Return its length and its start."""
         lines = self.read()
         began = max(self._began, lines[first_line]["at"]) if 0 < first_line < len(lines) else self._began
         times = {session: [began] for session in range(SESSIONS)}
@@ -292,14 +305,17 @@ class Log:
                 times[line["session"]].append(line["at"])
         now = time.monotonic()
         return max(
-            end - start - sum(max(0, min(end, last) - max(start, first)) for first, last in self._outages)
+            (end - start - sum(max(0, min(end, last) - max(start, first)) for first, last in self._outages), start)
             for commits in times.values()
             for start, end in pairwise([*commits, now])
         )
 
     def judge_pauses(self, limit_s: float) -> None:
-        longest_s = self.longest_pause_s()
-        said = f"the longest pause of a client was {longest_s:.1f} s, at a load of {os.getloadavg()[0]:.1f}"
+        longest_s, start = self._longest_pause()
+        began = datetime.now() - timedelta(seconds=time.monotonic() - start)
+        said = (
+            f"the longest pause of a client was {longest_s:.1f} s, from {began:%H:%M:%S}, at a load of {os.getloadavg()[0]:.1f}"
+        )
         if longest_s > limit_s:
             raise Failed(f"{said}, and the limit is {limit_s:.0f} s: see {self._path}")
         say(said)

@@ -38,13 +38,13 @@ def content(clone: Path) -> str:
     return digest(*(f"{top.name} {tree_digest(top) if top.is_dir() else top.read_bytes()!r}" for top in tops))
 
 
-def start_deployed(cluster: Cluster, suite: str = "", also: str = "") -> None:
+def start_deployed(cluster: Cluster, also: str = "") -> None:
     """In place of ``make_hosts`` and a first run of site.yml, with the cluster's groups, variables and clone."""
-    inventory = json.dumps([cluster.groups, cluster.variables, suite or cluster.suite, str(cluster.clone)]).replace(
+    inventory = json.dumps([cluster.groups, cluster.variables, cluster.suite, str(cluster.clone)]).replace(
         str(cluster.home), ""
     )
     copies = default_state() / "deployed" / digest(inventory)
-    image = cluster.lab("image", *cluster.image_options(suite, also))
+    image = cluster.lab("image", *cluster.image_options(also))
     copy = copies / digest(image, content(cluster.clone), tree_digest(REPOSITORY / "lab"))
     with locked(copies.with_suffix(".lock")):
         if copy.exists():
@@ -54,7 +54,7 @@ def start_deployed(cluster: Cluster, suite: str = "", also: str = "") -> None:
         else:
             shutil.rmtree(copies, ignore_errors=True)  # of other code, with about a gigabyte each
             with built_once(copy) as scratch:
-                cluster.make_hosts(*cluster.hosts, suite=suite, also=also)
+                cluster.make_hosts(*cluster.hosts, also=also)
                 cluster.play_once("site.yml")
                 shutil.copytree(cluster.home, scratch / "operator")
                 cluster.lab("save", str(scratch / "lab"))

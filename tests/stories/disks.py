@@ -5,7 +5,7 @@ Clients go on elsewhere, and verify.yml is red until there is room. Then the sam
 
 from tests.stories.cluster import Cluster, say
 from tests.stories.deployed import move_to_small_disk, start_deployed
-from tests.stories.layouts import ONE_PROXY
+from tests.stories.layouts import TWO_PROXIES
 
 NAME = "disks"
 _DISK = "/var/lib/neon"
@@ -13,12 +13,12 @@ _FILL = f"while :; do cat /dev/zero >> {_DISK}/filler; sleep 0.2; done 2>/dev/nu
 
 
 def run() -> None:
-    with Cluster(NAME, ONE_PROXY) as cluster:
+    with Cluster(NAME, TWO_PROXIES) as cluster:
         start_deployed(cluster)
-        for host in ONE_PROXY["computes"]:
+        for host in TWO_PROXIES["computes"]:
             move_to_small_disk(cluster, host)
         with cluster.clients() as log:
-            for host in ONE_PROXY["computes"]:
+            for host in TWO_PROXIES["computes"]:
                 log.goes_on()
                 say(f"the disk of {host} is full")
                 cluster.lab("exec", host, "--", "sh", "-c", f"! cat /dev/zero > {_DISK}/filler 2>/dev/null")

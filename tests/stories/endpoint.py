@@ -20,14 +20,15 @@ def modes(cluster: Cluster) -> dict[str, str]:
     return {host: cluster.lab("exec", host, "--", "python3", "-c", _MODE, endpoint) for host in SERVERS}
 
 
+def primary_with_standby(cluster: Cluster) -> str | None:
+    """Return the host of the primary, if the endpoint has exactly one primary and one standby."""
+    hosts = {mode: host for host, mode in modes(cluster).items()}
+    return hosts["Primary"] if hosts.keys() == {"", "Primary", "Replica"} else None
+
+
 def primary(cluster: Cluster) -> str:
     """Wait until the endpoint has its standby, and return the host of its primary."""
-
-    def found() -> str | None:
-        hosts = {mode: host for host, mode in modes(cluster).items()}
-        return hosts["Primary"] if hosts.keys() == {"", "Primary", "Replica"} else None
-
-    return wait_until(found, "a primary and its standby", 300, interval=1)
+    return wait_until(lambda: primary_with_standby(cluster), "a primary and its standby", 300, interval=1)
 
 
 def pooled(uri: str) -> str:

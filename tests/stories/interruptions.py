@@ -18,11 +18,11 @@ from tests.stories.deployed import start_deployed
 GROUPS: Groups = {
     "storage_broker": {"one": {}},
     "control_plane": {"one": {}},
-    "proxies": {"one": {}},
+    "proxies": {"one": {}, "three": {}},
     "object_store": {"one": {}},
     "safekeepers": {host: {"safekeeper_node_id": number} for number, host in enumerate(("one", "two", "three", "four"), 1)},
     "pageservers": {"two": {"pageserver_node_id": 1}, "four": {"pageserver_node_id": 2}},
-    "computes": {"two": {}, "four": {}},
+    "computes": {"two": {}, "three": {}, "four": {}},
 }
 _HOSTS = list(GROUPS["safekeepers"])
 _OTHER_SETTINGS = {  # they rewrite files, replace the firewall, and restart safekeepers and pageservers

@@ -13,12 +13,19 @@ EVERY_SERVICE: Groups = {
     "pageservers": {host: {"pageserver_node_id": number} for number, host in enumerate(SERVERS, 1)},
     "object_store": {"three": {}},
 }
-#: The first host has the proxy and the bucket, and the other two have the computes and the pageservers.
-ONE_PROXY: Groups = {
-    **{group: {"one": {}} for group in ("storage_broker", "control_plane", "proxies", "object_store")},
-    "safekeepers": {host: {"safekeeper_node_id": number} for number, host in enumerate(SERVERS, 1)},
-    "pageservers": {"two": {"pageserver_node_id": 1}, "three": {"pageserver_node_id": 2}},
-    "computes": {"two": {}, "three": {}},
-}
-#: The smallest cluster with a standby and a floating address.
-TWO_PROXIES: Groups = ONE_PROXY | {"proxies": {"one": {}, "two": {}}}
+
+
+def two_proxies(first: str, second: str, third: str) -> Groups:
+    """Return the smallest cluster with a standby and a floating address. The first host has the bucket, and no computes."""
+    return {
+        **{group: {first: {}} for group in ("storage_broker", "control_plane", "object_store")},
+        "proxies": {first: {}, second: {}},
+        "safekeepers": {host: {"safekeeper_node_id": number} for number, host in enumerate((first, second, third), 1)},
+        "pageservers": {second: {"pageserver_node_id": 1}, third: {"pageserver_node_id": 2}},
+        "computes": {second: {}, third: {}},
+    }
+
+
+TWO_PROXIES = two_proxies(*SERVERS)
+#: The proxy shares no host with a compute.
+ONE_PROXY: Groups = TWO_PROXIES | {"proxies": {"one": {}}}

@@ -7,8 +7,9 @@ import time
 from datetime import UTC, datetime
 
 from tests.manual import documented
-from tests.stories.cluster import Cluster, Failed, Groups, say
+from tests.stories.cluster import Cluster, Failed, say
 from tests.stories.deployed import start_deployed
+from tests.stories.layouts import two_proxies
 from tests.waiting import wait_until
 
 _MARKER = "marker-7f3a9c"
@@ -23,19 +24,10 @@ for number, stored in enumerate(list(s3.Bucket("neon").objects.all())):
 """
 
 
-def groups(first: str, second: str, third: str) -> Groups:
-    return {
-        **{group: {first: {}} for group in ("storage_broker", "control_plane", "proxies", "object_store")},
-        "safekeepers": {host: {"safekeeper_node_id": number} for number, host in enumerate((first, second, third), 1)},
-        "pageservers": {second: {"pageserver_node_id": 1}},
-        "computes": {third: {}},
-    }
-
-
 def lose_the_site() -> None:
     """A running cluster gets encryption, a mirror and another root key under load. Then it vanishes, with its bucket."""
     old, new, far = ("one", "two", "three"), ("oak", "ash", "elm"), {"bucket_mirror": {"far": {}}}
-    with Cluster("mirror-site", groups(*old)) as cluster:
+    with Cluster("mirror-site", two_proxies(*old)) as cluster:
         cluster.variables["remote_storage_prefix"] = "plain"
         start_deployed(cluster)
         cluster.ask(f"CREATE TABLE secrets AS SELECT '{_MARKER}' AS text")
@@ -64,7 +56,7 @@ def lose_the_site() -> None:
             raise Failed(f"the mirror has plain text: {found}")
         say(cluster.lab("exec", "far", "--", *documented("sudo neon-admin mirror verify").split()[1:]).strip())  # as root
 
-        cluster.groups = groups(*new) | far
+        cluster.groups = two_proxies(*new) | far
         cluster.make_hosts(*new)
         cluster.variables["cluster_epoch"] = 2
         check_report(cluster.operate(documented("ansible-playbook playbooks/recover.yml -e")))

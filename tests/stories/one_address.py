@@ -12,7 +12,7 @@ from pathlib import Path
 from tests.manual import example_files
 from tests.stories.cluster import Cluster, Failed, say
 from tests.stories.drivers import Drivers, drivers
-from tests.stories.endpoint import modes
+from tests.stories.endpoint import primary_with_standby
 from tests.stories.layouts import EVERY_SERVICE, MORE_PACKAGES, SERVERS
 from tests.stories.steps import Steps
 from tests.waiting import wait_until
@@ -70,8 +70,7 @@ def wait_until_whole(cluster: Cluster) -> None:
 
     def is_whole() -> bool:
         status = cluster.lab("exec", "one", "--", "sh", "-c", "neon-admin status 2>&1 || true")
-        has_standby = sorted(modes(cluster).values()) == ["", "Primary", "Replica"]
-        return has_standby and "Healthy" in status and len(ready(cluster)) == len(SERVERS)
+        return bool(primary_with_standby(cluster)) and "Healthy" in status and len(ready(cluster)) == len(SERVERS)
 
     wait_until(is_whole, "the cluster to be whole", 300, interval=1)
 
@@ -129,7 +128,7 @@ def remove_floating_address(cluster: Cluster) -> None:
 def deploy_floating_address(cluster: Cluster) -> str:
     cluster.variables["proxy_floating_address"] = "192.0.2.10"
     cluster.play_once("site.yml", fails_with="proxy_floating_address is 192.0.2.10, which is in none of its Ethernet subnets")
-    address = cluster.variables["proxy_floating_address"] = re.sub(r"\d+$", "250", cluster.address("one"))
+    address = cluster.variables["proxy_floating_address"] = cluster.floating_address()
     cluster.play_once("site.yml", "--check", "--tags", "proxy")
     cluster.play("site.yml")
     before = holders(cluster)

@@ -58,8 +58,8 @@ def deploy(cluster: Cluster) -> None:
     main = {"name": "main", "endpoint": {"compute_units": _COMPUTE_UNITS, "suspend_after_s": -1}}
     cluster.variables |= {"neon_projects": [{"name": "shop", "branches": [main]}], "ansible_timeout": 120}
     cluster.variables["projects_verify_timeout_s"] = _PATIENCE_S
-    cluster.make_hosts("box", "spare", suite="trixie")
-    cluster.make_hosts("server", suite="trixie", virtual=True)
+    cluster.make_hosts("box", "spare")
+    cluster.make_hosts("server", virtual=True)
     cluster.play("site.yml")
 
 

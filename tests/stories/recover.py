@@ -13,6 +13,7 @@ from pathlib import Path
 from neon_services.ground.lsn import WAL_SEGMENT_SIZE, parse_lsn
 from tests.manual import documented
 from tests.stories.cluster import Cluster, Failed, Groups, Log, say
+from tests.stories.layouts import two_proxies
 from tests.waiting import wait_until
 
 NAME = "recover"
@@ -29,17 +30,10 @@ except RemoteStorageError as error:
 """
 
 
-def groups(first: str, second: str, third: str) -> Groups:
+def groups(*hosts: str) -> Groups:
     """The same cluster, whatever its hosts are called."""
-    return {
-        "storage_broker": {first: {}},
-        "control_plane": {first: {}},
-        "proxies": {first: {}},
-        "object_store": {"store": {"object_store_listen_address": "0.0.0.0", "firewall_enabled": False}},
-        "safekeepers": {host: {"safekeeper_node_id": number} for number, host in enumerate((first, second, third), 1)},
-        "pageservers": {second: {"pageserver_node_id": 1}, third: {"pageserver_node_id": 2}},
-        "computes": {second: {}, third: {}},
-    }
+    store = {"object_store_listen_address": "0.0.0.0", "firewall_enabled": False}
+    return two_proxies(*hosts) | {"object_store": {"store": store}}
 
 
 def run() -> None:
@@ -56,6 +50,7 @@ def run() -> None:
         with cluster.clients() as log:
             log.goes_on()
             cluster.groups = groups(*new)
+            cluster.use_floating_address(251)  # as the manual says, because the old hosts will return with theirs
             cluster.make_hosts(*new)
             cluster.play("playbooks/recover.yml", fails_with="still respond")
             write_segments(log, 2)

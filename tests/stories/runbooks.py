@@ -19,7 +19,8 @@ _DISK = "/var/lib/neon"
 _HOSTS = "one,two,three"
 #: The computes are on the last host, so an uninstall that goes host by host would take their quorum away first.
 GROUPS: Groups = {
-    **{group: {"one": {}} for group in ("storage_broker", "control_plane", "proxies", "object_store", "monitoring")},
+    **{group: {"one": {}} for group in ("storage_broker", "control_plane", "object_store", "monitoring")},
+    "proxies": {"one": {}, "two": {}},
     "safekeepers": {host: {"safekeeper_node_id": number} for number, host in enumerate(_HOSTS.split(","), 1)},
     "pageservers": {"two": {"pageserver_node_id": 1}},
     "computes": {"three": {"compute_tenant_id": _TENANT, "compute_timeline_id": _TIMELINE}},
@@ -184,11 +185,11 @@ def move_out_and_in(operator: Operator) -> None:
     operator.on("two", "useradd -m mover && chmod 700 /home/mover && echo 'mover ALL=NOPASSWD: ALL' > /etc/sudoers.d/mover")
     as_user(documented("sudo neon-admin export TIMELINE >", {"TIMELINE": _TIMELINE}))
     as_user(documented("mkdir -m 700 pgdata"))
-    as_user(documented("/usr/lib/postgresql/15/bin/pg_ctl", {"/srv/shop": "pgdata", "5433": 5432}))
+    as_user(documented("/usr/lib/postgresql/15/bin/pg_ctl", {"15": 17, "/srv/shop": "pgdata", "5433": 5432}))
     said = as_user(documented("pg_basebackup -h", {"old-server": "/tmp", "postgres": "cloud_admin", "TENANT": _TENANT}))
-    as_user("/usr/lib/postgresql/15/bin/pg_ctl -D pgdata stop")
+    as_user("/usr/lib/postgresql/17/bin/pg_ctl -D pgdata stop")
     imported = next(line.split()[1] for line in said.splitlines() if line.startswith(_TENANT))
-    operator.cluster.variables["neon_tenants"][0]["timelines"].append({"id": imported, "pg_version": 15})
+    operator.cluster.variables["neon_tenants"][0]["timelines"].append({"id": imported, "pg_version": 17})
     operator.cluster.play("site.yml", "--tags", "tenants")
     expect(operator.on("one", f"neon-admin timeline {imported}"), "present")
 
@@ -223,7 +224,7 @@ def uninstall_and_come_back(operator: Operator) -> None:
 def on_hosts() -> None:
     with Cluster("runbooks", GROUPS) as cluster:
         cluster.variables |= {
-            "neon_tenants": [{"id": _TENANT, "pageserver": "two", "timelines": [{"id": _TIMELINE, "pg_version": 15}]}],
+            "neon_tenants": [{"id": _TENANT, "pageserver": "two", "timelines": [{"id": _TIMELINE, "pg_version": 17}]}],
             "compute_roles": [{"name": "app", "password": _PASSWORD}],
             "compute_databases": [{"name": "app", "owner": "app"}],
         }
@@ -321,7 +322,7 @@ def transfer() -> None:
 
 def first_cluster() -> None:
     """The README's cluster, in a copy of the tree and a lab of its own: ``make destroy`` must not take a developer's away."""
-    clone = REPOSITORY / "build/stories/first-cluster"
+    clone = REPOSITORY / "build/stories" / "first-cluster"
     shutil.rmtree(clone, ignore_errors=True)
     shutil.copytree(REPOSITORY, clone, ignore=shutil.ignore_patterns(".*cache", ".git", ".venv", "build"), symlinks=True)
     (clone / ".cache/lab").mkdir(parents=True)

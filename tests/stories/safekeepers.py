@@ -15,10 +15,10 @@ def groups(*numbers: int) -> Groups:
     return {
         "storage_broker": {"one": {}},
         "control_plane": {"one": {}},
-        "proxies": {"one": {}},
+        "proxies": {"one": {}, "sk3": {}},
         "object_store": {"one": {}},
         "pageservers": {"one": {"pageserver_node_id": 1}},
-        "computes": {"one": {}},
+        "computes": {"one": {}, "sk3": {}},
         "safekeepers": {f"sk{number}": {"safekeeper_node_id": number} for number in numbers},
     }
 

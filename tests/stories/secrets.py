@@ -8,20 +8,19 @@ from functools import partial
 
 from tests.stories.cluster import Cluster, Failed, Log, say
 from tests.stories.deployed import start_deployed
-from tests.stories.layouts import ONE_PROXY
+from tests.stories.layouts import TWO_PROXIES
 
 _HOSTS = ("one", "two", "three")
 
 
 def rotate(name: str, *steps: Callable[[Cluster, Log], None]) -> None:
-    with Cluster(f"secrets-{name}", ONE_PROXY) as cluster:
+    with Cluster(f"secrets-{name}", TWO_PROXIES) as cluster:
         start_deployed(cluster)
         with cluster.clients() as log:
             log.goes_on()
             for step in steps:
                 step(cluster, log)
                 log.goes_on()
-                say(f"the longest pause until now: {log.longest_pause_s():.1f} s")
         log.judge(cluster)
 
 

@@ -9,8 +9,8 @@ import json
 
 from tests.credentials import Authority
 from tests.manual import documented
-from tests.stories.cluster import Cluster, Failed, say
-from tests.stories.layouts import ONE_PROXY
+from tests.stories.cluster import Cluster, Failed
+from tests.stories.layouts import TWO_PROXIES
 from tests.stories.secrets import certificate
 
 NAME = "servers"
@@ -25,7 +25,7 @@ systemctl restart ssh
 
 
 def run() -> None:
-    with Cluster(NAME, copy.deepcopy(ONE_PROXY)) as cluster:
+    with Cluster(NAME, copy.deepcopy(TWO_PROXIES)) as cluster:
         Authority(cluster.home, days=90).install(cluster.home, "*.db.test")
         chain, key = cluster.home / "server.crt", cluster.home / "server.key"
         cluster.variables |= {
@@ -52,7 +52,6 @@ def run() -> None:
             replace_lost_host(cluster)
             remove_processes(cluster)
             log.goes_on()
-            say(f"the longest pause until now: {log.longest_pause_s():.1f} s")
             cluster.operate(documented("ansible-playbook playbooks/reboot.yml -i inventory/mine"))
             cluster.play_once("playbooks/verify.yml")
             log.goes_on()
@@ -69,7 +68,7 @@ def check_stop_order(cluster: Cluster) -> None:
 
 
 def make_hosts(cluster: Cluster, *names: str) -> None:
-    cluster.make_hosts(*names, suite="trixie")
+    cluster.make_hosts(*names)
     for name in names:
         cluster.lab("exec", name, "--", "sh", "-ec", _HARDEN)
 
@@ -84,12 +83,13 @@ def change_only_safekeepers(cluster: Cluster) -> None:
 
 
 def replace_lost_host(cluster: Cluster) -> None:
-    """Host two is a safekeeper, a pageserver and a compute host."""
+    """Host two is a safekeeper, a pageserver, a proxy and a compute host."""
     cluster.lab("off", "two")
     make_hosts(cluster, "four")
     cluster.groups["safekeepers"]["four"] = {"safekeeper_node_id": 4}
     cluster.groups["pageservers"]["four"] = {"pageserver_node_id": 3}
     cluster.groups["computes"]["four"] = {}
+    cluster.groups["proxies"]["four"] = {}
     cluster.play("site.yml", fails_with="unreachable or failed hosts: two. The rest of the cluster matches the inventory")
     cluster.play("playbooks/remove_host.yml", "-e", "remove_host=two")
     for hosts in cluster.groups.values():

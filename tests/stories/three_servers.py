@@ -88,14 +88,10 @@ def deployed(name, more_answers):
         yield cluster, first, second
 
 
-def floating_address(cluster):
-    return re.sub(r"\d+$", "250", cluster.address("one"))
-
-
 @contextmanager
 def in_production():
     def answers(cluster):
-        return {"for production": "yes", "IPv4 address": floating_address(cluster), "backups go": ""}
+        return {"for production": "yes", "IPv4 address": cluster.floating_address(), "backups go": ""}
 
     with deployed("three-servers", answers) as (cluster, first, _):
         expect_production(cluster)
@@ -114,7 +110,7 @@ def lose_each_server(deployment):
 
 def lose_the_primary(deployment):
     cluster, operator = deployment
-    resolve(cluster, operator.connection.read_text(), operator, [floating_address(cluster)])
+    resolve(cluster, operator.connection.read_text(), operator, [cluster.floating_address()])
     fail_over(cluster)
 
 

@@ -5,7 +5,7 @@ import json
 import re
 
 from tests.stories.cluster import Cluster, Failed
-from tests.stories.layouts import ONE_PROXY
+from tests.stories.layouts import TWO_PROXIES
 
 NAME = "typed"
 _HOSTS = ("one", "two", "three")
@@ -45,7 +45,7 @@ def check_host(cluster: Cluster, host: str, safekeeper: int) -> None:
 
 
 def run() -> None:
-    groups = copy.deepcopy(ONE_PROXY)
+    groups = copy.deepcopy(TWO_PROXIES)
     for members in groups.values():
         for host, variables in members.items():
             members[host] = {name: str(value) for name, value in variables.items()}
