@@ -13,6 +13,7 @@
 #define HEADER_BYTES	5		/* type and length */
 #define BATCH_BYTES		(64 * 1024)
 #define READY_FOR_QUERY	'Z'
+#define ERROR_RESPONSE	'E'
 
 static ClientAuthentication_hook_type previous_client_authentication = NULL;
 static const PQcommMethods *inner_methods;
@@ -22,6 +23,8 @@ static uint64 uncounted = 0;
 static int
 put_message(char type, const char *message, size_t length)
 {
+	if (type == ERROR_RESPONSE)
+		neon_explain_unlogged_error(&message, &length);
 	uncounted += HEADER_BYTES + length;
 	if (type == READY_FOR_QUERY || uncounted >= BATCH_BYTES)
 	{

@@ -5,7 +5,7 @@
  * Otherwise the kernel kills one process, and Postgres then ends all others.  A
  * timer would be too late for one large allocation, so a process checks before
  * it grows.  The cache worker also checks in each round, for the memory of
- * libraries with their own allocators, and for that which parallel queries share.
+ * libraries with their own allocators.
  */
 #include "cache/cache.h"
 
@@ -13,23 +13,28 @@
 #include <fcntl.h>
 #include <malloc.h>
 #include <signal.h>
+#include <sys/socket.h>
 #include <sys/stat.h>
 #include <time.h>
 #include <unistd.h>
 
+#include "access/xact.h"
+#include "libpq/libpq-be.h"
 #include "miscadmin.h"
 #include "storage/dsm_impl.h"
 #include "storage/proc.h"
 #include "utils/guc.h"
 #include "utils/memutils.h"
+#include "utils/timestamp.h"
 #include "utils/wait_event.h"
 
 #define MB				(INT64CONST(1) << 20)
 #define STEP_BYTES		(4 * MB)	/* that a process allocates between two checks */
-#define VICTIM_MIN		(32 * MB)	/* cancelling a smaller query would not help */
+#define SMALL_BYTES		(16 * MB)	/* a smaller process neither waits nor is cancelled */
 #define OTHERS_BYTES	(96 * MB)	/* compute_ctl, the walproposer, PgBouncer and the auxiliary processes */
 #define CLAIM_MS		1000		/* by then, memory that was allocated shows as resident if it is used */
 #define WAIT_MS			2000
+#define GRACE_MS		500			/* for a victim's client to read on, so that the cancel request can act */
 #define PAUSE_MS		10
 
 /* Several processes write these without a lock: a stale value only makes one check less exact. */
@@ -40,10 +45,13 @@ typedef struct Usage
 	int64		claim;			/* the same with an allocation that is not touched yet */
 	int64		claimed_ms;
 	int64		cancelled_ms;
+	TimestampTz signalled_at;	/* these two concern only the statement that ran then */
+	TimestampTz expelled_at;
 } Usage;
 
 static volatile Usage *usages;	/* one for each PGPROC of a backend */
 static int64 fixed_bytes;
+static TimestampTz refused_at = 0;	/* when an allocation of this process last failed */
 static emit_log_hook_type previous_emit_log = NULL;
 
 static int64
@@ -122,12 +130,21 @@ runs_query(const PGPROC *process)
 	return process->pid != 0 && OidIsValid(process->databaseId) && process->wait_event_info != WAIT_EVENT_CLIENT_READ;
 }
 
+/* A parallel query is cancelled at its leader, which has the client. */
+static int
+leader_of(const volatile PGPROC *process)
+{
+	const PGPROC *leader = process->lockGroupLeader;
+
+	return (leader != NULL ? leader : process) - ProcGlobal->allProcs;
+}
+
 /* -1 if there is enough memory, or no query that is worth cancelling. */
 static int
-choose_victim(void)
+choose_victim(int64 own_shared)
 {
 	int64		dynamic_bytes = dynamic_shared_bytes(),
-				most = VICTIM_MIN,
+				most = SMALL_BYTES,
 				now = now_ms();
 	int			victim = -1;
 
@@ -136,15 +153,15 @@ choose_victim(void)
 	for (int i = 0; i < MaxBackends; i++)
 	{
 		const PGPROC *process = &ProcGlobal->allProcs[i];
-		bool		is_parallel_worker = process->lockGroupLeader != NULL && process->lockGroupLeader != process;
+		int			leader = leader_of(process);
 		int64		bytes;
 
 		measure(i);
-		bytes = bytes_of(i, now) + (is_parallel_worker ? dynamic_bytes : 0);
+		bytes = bytes_of(i, now) + (leader != i ? dynamic_bytes : process == MyProc ? Min(own_shared, dynamic_bytes) : 0);
 		if (bytes > most && (process == MyProc || runs_query(process)) && usages[i].resident > 0)
 		{
 			most = bytes;
-			victim = i;
+			victim = leader;
 		}
 	}
 	return is_short(dynamic_bytes) ? victim : -1;
@@ -153,39 +170,69 @@ choose_victim(void)
 static void
 cancel(int victim)
 {
+	PGPROC	   *process = &ProcGlobal->allProcs[victim];
 	pid_t		pid = usages[victim].pid;
+	int64		passed_ms = now_ms() - usages[victim].cancelled_ms;
 
-	if (pid == 0 || now_ms() < usages[victim].cancelled_ms + WAIT_MS)	/* it is freeing its memory */
+	if (pid == 0)
 		return;
-	usages[victim].cancelled_ms = now_ms();
-	(void) kill(pid, SIGINT);	/* it may have ended meanwhile */
+	if (passed_ms >= WAIT_MS)	/* until then it is freeing its memory */
+	{
+		usages[victim].cancelled_ms = now_ms();
+		usages[victim].signalled_at = GetCurrentTimestamp();
+		(void) kill(pid, SIGINT);	/* it may have ended meanwhile */
+	}
+	else if (passed_ms >= GRACE_MS && process->wait_event_info == WAIT_EVENT_CLIENT_WRITE)
+	{
+		usages[victim].expelled_at = GetCurrentTimestamp();
+		SetLatch(&process->procLatch);
+	}
 }
 
 static bool
-may_grow(size_t size)
+is_in_this_statement(TimestampTz moment)
+{
+	return moment != 0 && moment >= GetCurrentStatementStartTimestamp();
+}
+
+static bool
+was_cancelled(void)
+{
+	int			own = MyProc == NULL ? MaxBackends : MyProc - ProcGlobal->allProcs;
+
+	return own < MaxBackends && usages[own].pid == MyProcPid && is_in_this_statement(usages[own].signalled_at);
+}
+
+/* Check before the process grows by this much.  It has also made "shared" bytes that are not part of its own memory. */
+static bool
+may_grow(size_t size, int64 shared)
 {
 	static size_t unchecked = 0;
 	int			own,
 				victim;
 
+	/* the server adds shared memory under a lock, and expects that this can fail */
 	if (likely((unchecked += size) < STEP_BYTES) || neon_memory_limit == 0 || MyProc == NULL || !OidIsValid(MyDatabaseId) ||
-		CritSectionCount > 0 || InterruptHoldoffCount > 0 || CurrentMemoryContext == ErrorContext)
+		CritSectionCount > 0 || (InterruptHoldoffCount > 0 && shared == 0) || CurrentMemoryContext == ErrorContext)
 		return true;
 	unchecked = 0;
 	own = MyProc - ProcGlobal->allProcs;
 	measure(own);
 	usages[own].claim = usages[own].resident + size;
 	usages[own].claimed_ms = now_ms();
-	for (int waited = 0; (victim = choose_victim()) >= 0 && victim != own && waited < WAIT_MS; waited += PAUSE_MS)
+	for (int waited = 0; (victim = choose_victim(shared)) >= 0 && victim != leader_of(MyProc) && waited < WAIT_MS; waited += PAUSE_MS)
 	{
 		cancel(victim);
+		if (usages[own].claim + shared < SMALL_BYTES)
+			return true;
 		pg_usleep(PAUSE_MS * 1000);
 		usages[own].claimed_ms = now_ms();
 	}
-	if (victim < 0 || usages[own].claim < VICTIM_MIN)
+	if (victim < 0)
 		return true;
 	usages[own].claim = 0;
 	usages[own].cancelled_ms = now_ms();
+	refused_at = GetCurrentTimestamp();
 	errno = ENOMEM;
 	return false;
 }
@@ -193,7 +240,7 @@ may_grow(size_t size)
 static void *
 neon_malloc(size_t size)
 {
-	return may_grow(size) ? malloc(size) : NULL;
+	return may_grow(size, 0) ? malloc(size) : NULL;
 }
 
 static void *
@@ -201,19 +248,62 @@ neon_realloc(void *block, size_t size)
 {
 	size_t		before = malloc_usable_size(block);
 
-	return size <= before || may_grow(size - before) ? realloc(block, size) : NULL;
+	return size <= before || may_grow(size - before, 0) ? realloc(block, size) : NULL;
+}
+
+/* The server makes the shared memory of a parallel query by writing zeros to a file in memory. */
+static ssize_t
+neon_write(int file, const void *data, size_t size)
+{
+	static TimestampTz statement = 0;
+	static int64 shared = 0;
+
+	if (likely(*my_wait_event_info != WAIT_EVENT_DSM_FILL_ZERO_WRITE) || !IsInParallelMode())
+		return write(file, data, size);
+	if (statement != GetCurrentStatementStartTimestamp())
+		shared = 0;
+	statement = GetCurrentStatementStartTimestamp();
+	shared += size;
+	return may_grow(size, shared) ? write(file, data, size) : -1;
+}
+
+/* No cancel request interrupts a message, and not even SIGTERM interrupts an error's.  A failed send ends the session. */
+static ssize_t
+neon_send(int socket, const void *data, size_t size, int flags)
+{
+	ssize_t		sent = send(socket, data, size, flags);
+
+	if (sent < 0 && errno == EAGAIN && MyProcPort != NULL && socket == MyProcPort->sock && was_cancelled() &&
+		is_in_this_statement(usages[MyProc - ProcGlobal->allProcs].expelled_at))
+		errno = ENOMEM;
+	return sent;
+}
+
+/* Correct an error message for the client that explain_error() has not seen, because the server does not log it. */
+void
+neon_explain_unlogged_error(const char **message, size_t *length)
+{
+	static const char cancelled[] = "\0C57014";
+	static const char out_of_memory[] = "SERROR\0VERROR\0C53200\0Mout of memory\0";
+
+	if (was_cancelled() && memmem(*message, *length, cancelled, sizeof(cancelled)) != NULL)
+	{
+		usages[MyProc - ProcGlobal->allProcs].claim = 0;
+		*message = out_of_memory;
+		*length = sizeof(out_of_memory);
+	}
 }
 
 /* The server would blame the user's cancel request, or give no cause. */
 static void
 explain_error(ErrorData *error)
 {
-	int			own = MyProc == NULL ? MaxBackends : MyProc - ProcGlobal->allProcs;
+	bool		is_ours = error->sqlerrcode == ERRCODE_OUT_OF_MEMORY ? is_in_this_statement(refused_at) :
+		error->sqlerrcode == ERRCODE_QUERY_CANCELED && was_cancelled();
 
-	if (own < MaxBackends && error->elevel >= ERROR && usages[own].pid == MyProcPid && now_ms() < usages[own].cancelled_ms + WAIT_MS &&
-		(error->sqlerrcode == ERRCODE_QUERY_CANCELED || error->sqlerrcode == ERRCODE_OUT_OF_MEMORY))
+	if (is_ours && error->elevel >= ERROR && MyProc != NULL)
 	{
-		usages[own].claim = 0;
+		usages[MyProc - ProcGlobal->allProcs].claim = 0;
 		error->sqlerrcode = ERRCODE_OUT_OF_MEMORY;
 		error->message = pstrdup("out of memory");
 		error->detail = psprintf("The endpoint was near its limit of %d MB, and this was its largest query.", neon_memory_limit);
@@ -236,7 +326,7 @@ neon_check_memory(void)
 	for (int i = 0; i < MaxBackends; i++)
 		if (usages[i].pid != ProcGlobal->allProcs[i].pid || (usages[i].resident > 0 && runs_query(&ProcGlobal->allProcs[i])))
 			measure(i);
-	if ((victim = choose_victim()) >= 0)
+	if ((victim = choose_victim(0)) >= 0)
 		cancel(victim);
 }
 
@@ -252,4 +342,6 @@ neon_guard_memory(void)
 	emit_log_hook = explain_error;
 	neon_replace_import(malloc, neon_malloc, "malloc");
 	neon_replace_import(realloc, neon_realloc, "realloc");
+	neon_replace_import(write, neon_write, "write");
+	neon_replace_import(send, neon_send, "send");
 }

@@ -1,12 +1,16 @@
 """Near the memory limit, the largest query fails alone."""
 
+import os
+import signal
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 
 from neon_services.local.processes import descendants
+from tests.support.cluster import titled
 from tests.support.memory_cgroup import limited
-from tests.waiting import wait_until
+from tests.waiting import is_running, wait_until
 
 _OUT_OF_MEMORY = ("E", "53200")
 _LIMIT_MB = 600
@@ -38,13 +42,66 @@ def test_a_query_that_outgrows_the_limit_fails_and_its_session_goes_on(project, 
             session.value(_holding(150))
 
 
-def test_the_largest_query_gives_way_to_a_smaller_one(project):
+@pytest.mark.parametrize("logged", ["warning", "fatal"])
+def test_the_largest_query_gives_way_to_a_smaller_one(project, logged):
     with project.connect() as large, project.connect() as small:
+        large.value(f"set log_min_messages = {logged}")
         large.send(_holding(200, "perform pg_sleep(60);"))
         wait_until(lambda: project.sql("select 1 from pg_stat_activity where wait_event = 'PgSleep'"), "the large query")
         small.value(_holding(150))
         assert _OUT_OF_MEMORY in large.answer()
         assert large.value("select 1") == "1"
+        _expect_own_codes(large)
+
+
+def _expect_own_codes(session):
+    for query in ("set local statement_timeout = 1", "select pg_cancel_backend(pg_backend_pid())"):
+        assert ("E", "57014") in session.ask(f"{query}; select pg_sleep(60)")
+
+
+def test_later_errors_keep_their_codes(project):
+    with project.connect() as session:
+        assert _OUT_OF_MEMORY in session.ask(_TOO_LARGE[0])
+        _expect_own_codes(session)
+
+
+@contextmanager
+def _frozen(pid):
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def _blocked(project, session, query, event):
+    """Start the query, and return its backend once that waits for the event."""
+    pid = int(session.value("select pg_backend_pid()"))
+    session.send(query)
+    wait_until(lambda: project.sql(f"select 1 from pg_stat_activity where pid = {pid} and wait_event = '{event}'"), event)
+    return pid
+
+
+def test_a_victim_whose_client_does_not_read_loses_its_connection(project):
+    """Its one message is larger than all socket buffers, so it cannot get to an interrupt check."""
+    with project.connect() as large, project.connect() as small:
+        large.value("set log_min_messages = fatal")
+        pid = _blocked(project, large, _holding(120, "raise notice '%', repeat('x', 20000000);"), "ClientWrite")
+        small.value(_holding(140))
+        wait_until(lambda: not is_running(pid), "the victim to end")
+
+
+def test_a_small_query_does_not_wait_for_a_victim(project):
+    """The victim is frozen. The query allocates often, and would need many minutes if it waited at each check."""
+    with project.connect() as large, project.connect() as small:
+        pid = _blocked(project, large, _holding(200, "perform pg_sleep(600);"), "PgSleep")
+        with _frozen(pid):
+            small.value("alter system set neon.memory_limit = '400MB'")
+            small.value("select pg_reload_conf()")
+            wait_until(lambda: small.value("show neon.memory_limit") == "400MB", "the lower limit")
+            small.value("set statement_timeout = '20s'")
+            small.value("select sum(length(repeat('x', 100000 + n))) from generate_series(1, 5000) n")
+        assert _OUT_OF_MEMORY in large.answer()
 
 
 @pytest.fixture
@@ -67,7 +124,9 @@ def test_the_kernel_kills_only_without_the_guard(project, kills):
         "select max(a.t || b.t || c.t || d.t || e.t || f.t) from wide a" + "".join(f" join wide {x} using (n)" for x in "bcdef")
     )
     sort = "set work_mem = '4GB'; select count(distinct t || i) from wide, generate_series(1, 8) i"
-    with project.connect() as neighbour, ThreadPoolExecutor(16) as threads:
+    # On a busy host the cache worker's periodic check comes too late, so the queries must do without it.
+    (worker,) = titled(descendants(project.host.process.popen.pid), b"neon cache")
+    with project.connect() as neighbour, ThreadPoolExecutor(16) as threads, _frozen(worker):
         neighbour.value("begin; create table survivor ()")
         for query, times in [*((query, 1) for query in (*_TOO_LARGE, sort, parallel_hash)), (_holding(900), 16)]:
             answers = list(threads.map(ask, [query] * times))
