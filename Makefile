@@ -6,7 +6,7 @@ VENV := .venv
 PARALLEL := -n 2 --dist loadfile --no-loadscope-reorder
 # What runs on the other Debian release's Postgres: the tests of what differs most between majors.
 OTHER_MAJOR_TESTS := $(addprefix tests/integration/,api/test_owner.py api/test_owner_extensions.py api/test_api_catalog.py \
-  api/test_team.py api/test_quotas.py \
+  api/test_team.py api/test_quotas.py api/test_replaced_functions.py \
   api/test_owner_event_triggers.py proxy/test_proxy_idle_sessions.py \
   $(addprefix compute/test_,restarts.py compute_eviction.py read_only.py) \
   $(addprefix endpoints/test_,pooler.py failover.py endpoint_restart.py collations.py))

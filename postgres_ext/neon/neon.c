@@ -116,7 +116,7 @@ neon_dlsym(void *library, const char *name)
 	if (function == NULL)
 		return NULL;
 	neon_note_symbol(name, function);
-	return neon_wrap_cron(name, neon_wrap_output_plugin(name, function));
+	return neon_wrap_cron(name, neon_wrap_output_plugin(name, neon_wrap_jit_provider(name, function)));
 }
 
 void

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -10,6 +11,7 @@ import psycopg
 import pytest
 
 from neon_services.local.services import SUPERUSER, password_hash
+from tests.profile import EVERYTHING_COMPILED
 from tests.support.cluster import PASSWORD, Cluster, Compute
 
 SETTINGS = {
@@ -17,6 +19,7 @@ SETTINGS = {
     "shared_preload_libraries": "pg_stat_statements,pg_cron",
     "cron.database_name": "app",
     "cron.use_background_workers": "on",
+    **(EVERYTHING_COMPILED if os.environ.get("NEON_FORCE_JIT") else {}),
 }
 
 

@@ -21,6 +21,10 @@ typedef struct NeonOverride
 extern void neon_install_overrides(const NeonOverride *overrides, int count);
 extern void neon_replace_import(void *original, void *replacement, const char *name);
 extern void neon_replace_function(PGFunction original, PGFunction replacement, const char *name);
+extern bool neon_is_replaced(const char *symbol);
+
+/* ---- jit.c */
+extern void *neon_wrap_jit_provider(const char *name, void *function);
 
 /* ---- direct_calls.c */
 extern void neon_refuse_direct_calls(const NeonOverride *overrides, int count);

@@ -18,6 +18,9 @@
 #include "storage/md.h"
 #include "utils/elog.h"
 #include "utils/fmgrtab.h"
+#include "utils/memutils.h"
+
+static List *replaced_symbols = NIL;	/* of builtin SQL functions */
 
 /* The order of f_smgr's members; NULL must be NULL. */
 static void *const smgr_table[] = {
@@ -129,19 +132,35 @@ neon_replace_import(void *original, void *replacement, const char *name)
 	replace_pointer(find_pointers(&original, sizeof(original), psprintf("the server's reference to %s()", name)), replacement);
 }
 
-/* Let all calls by SQL of one of the server's own functions go to another one. */
+/* Let all calls by SQL of one of the server's own functions go to another one.  It can have several entries. */
 void
 neon_replace_function(PGFunction original, PGFunction replacement, const char *name)
 {
-	int			at = 0;
+	MemoryContext before = MemoryContextSwitchTo(TopMemoryContext);
+	int			known = list_length(replaced_symbols);
 
-	while (at < fmgr_nbuiltins && fmgr_builtins[at].func != original)
-		at++;
-	if (at == fmgr_nbuiltins)
+	for (int at = 0; at < fmgr_nbuiltins; at++)
+		if (fmgr_builtins[at].func == original)
+		{
+			replaced_symbols = lappend(replaced_symbols, (void *) fmgr_builtins[at].funcName);
+			replace_pointer((void **) &fmgr_builtins[at].func, (void *) replacement);
+		}
+	MemoryContextSwitchTo(before);
+	if (list_length(replaced_symbols) == known)
 		ereport(FATAL,
 				(errcode(ERRCODE_FEATURE_NOT_SUPPORTED),
 				 errmsg("%s() is not in the server's table of functions", name)));
-	replace_pointer((void **) &fmgr_builtins[at].func, (void *) replacement);
+}
+
+bool
+neon_is_replaced(const char *symbol)
+{
+	ListCell   *cell;
+
+	foreach(cell, replaced_symbols)
+		if (strcmp(lfirst(cell), symbol) == 0)
+			return true;
+	return false;
 }
 
 static void

@@ -31,6 +31,7 @@
 #include "utils/builtins.h"
 #include "utils/fmgroids.h"
 #include "utils/fmgrtab.h"
+#include "utils/guc.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/regproc.h"
@@ -121,6 +122,8 @@ in_script(void)
 		extensions = lappend_oid(extensions, CurrentExtensionObject);
 		MemoryContextSwitchTo(before);
 		check_hiding_types();
+		/* A parallel worker would have none of these guards.  The server restores the setting after the script. */
+		set_config_option("max_parallel_workers", "0", PGC_USERSET, PGC_S_SESSION, GUC_ACTION_SAVE, true, 0, false);
 	}
 	return true;
 }

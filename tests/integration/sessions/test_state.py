@@ -71,6 +71,14 @@ def test_a_resume_has_the_rights_of_its_moment(project, change, reason, text):
         project.suspend()
 
 
+def test_a_setting_from_a_compiled_statement_survives_a_crash(project):
+    with project.connect() as session:
+        session.value("set jit_above_cost = 0; set app.tenant = 'former'")
+        session.value("select set_config('app.tenant', name, false) from unnest('{present}'::text[]) name")
+        project.crash()
+        assert session.value("show app.tenant") == "present"
+
+
 def test_a_prepared_fetch_without_its_cursor_ends_its_session(project):
     with project.ending("state", "prepared FETCH") as session:
         for step in ("begin; declare c cursor for select 1", parse("f", "fetch c") + SYNC, "commit"):
