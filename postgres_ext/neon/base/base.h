@@ -55,6 +55,7 @@ extern int	neon_pageserver_response_log_timeout;	/* ms */
 extern int	neon_pageserver_response_disconnect_timeout;	/* ms */
 extern int	neon_readahead_buffer_size; /* blocks */
 extern bool neon_look_ahead;
+extern bool neon_always_miss;
 extern int	neon_hot_pages_interval;	/* s; 0: never */
 extern int	neon_fill_delay;	/* ms, -1 = never */
 extern int	neon_max_write_lag; /* MB; 0 or less: no limit */

@@ -31,6 +31,7 @@ int			neon_pageserver_response_disconnect_timeout = 150000;
 int			neon_readahead_buffer_size = 256;
 int			neon_memory_limit = 0;
 bool		neon_look_ahead = true;
+bool		neon_always_miss = false;
 int			neon_hot_pages_interval = 300;
 int			neon_fill_delay = 1000;
 int			neon_max_write_lag = 256;
@@ -246,6 +247,9 @@ neon_define_settings(void)
 							 NULL, &neon_forbid_nested_ddl, false, PGC_BACKEND, 0, NULL, NULL, NULL);
 	DefineCustomBoolVariable("neon.event_triggers", "With off, the event triggers of owners do not fire in an owner's session.",
 							 NULL, &neon_event_triggers, true, PGC_USERSET, 0, NULL, NULL, NULL);
+	DefineCustomBoolVariable("neon.debug_always_miss",
+							 "For tests: prefetches as if every index lookup had missed the cache.", NULL,
+							 &neon_always_miss, false, PGC_SUSET, 0, NULL, NULL, NULL);
 	DefineCustomBoolVariable("neon.regress_test_mode",
 							 "Allow tablespaces, which the regression tests need and the storage does not keep.", NULL,
 							 &neon_regress_test_mode, false, PGC_SUSET, 0, NULL, NULL, NULL);

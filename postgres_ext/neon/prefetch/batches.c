@@ -2,22 +2,22 @@
  * batches.c
  *		Hold some rows of a nested loop's outer side, or of an insert's source, and probe their keys together.
  *
- * An error in a row's data is held with the rows, and raised when that row's turn has come.  That
- * needs no subtransaction: the source is not called again, and the statement is certain to fail.
+ * Nothing that runs early can fail (purity.c), so no error is caught.  The copies of a batch's rows
+ * stay within ROWS_BYTES, and its keys are passed by value or point into those rows.
  */
 #include "prefetch/prefetch.h"
 
+#include "access/htup_details.h"
 #include "access/parallel.h"
-#include "access/xact.h"
 #include "executor/executor.h"
 #include "miscadmin.h"
-#include "utils/datum.h"
 #include "utils/lsyscache.h"
 #include "utils/memutils.h"
 #include "utils/rel.h"
 #include "nodes/nodeFuncs.h"
 
 #define ROWS_FIRST		32
+#define ROWS_BYTES		(1 << 20)
 #define REQUESTS_WANTED	128
 #define SEMI_MATCHES	4		/* the first one may fail a filter */
 #define PAUSE_ROWS_MAX	8192
@@ -29,7 +29,6 @@ typedef struct Column
 	AttrNumber	attribute;		/* an insert's, or */
 	ScanKey		constant;
 	int16		length;			/* of the expression's type */
-	bool		by_value;
 } Column;
 
 typedef struct Lookup
@@ -50,8 +49,8 @@ struct NeonBatch
 	int			count,
 				next,
 				size;
+	bool		awaits_indexes; /* an insert opens them at its first row */
 	bool		has_ended;		/* after the rows */
-	ErrorData  *error;			/* likewise */
 	int			pause,			/* rows that pass directly, after a batch that was of little use */
 				last_pause;
 };
@@ -75,7 +74,7 @@ lookups_of_scan(Relation index, Relation heap, ScanKey keys, int key_count, Inde
 			break;
 		if (column.expression != NULL)
 		{
-			get_typlenbyval(exprType((Node *) column.expression->expr), &column.length, &column.by_value);
+			column.length = get_typlen(exprType((Node *) column.expression->expr));
 			varies = true;
 		}
 		lookup->columns[at] = column;
@@ -113,13 +112,17 @@ lookups_of_inner(PlanState *node, Relation heap)
 	}
 }
 
-/* The source's rows have the columns of the table.  Only ON CONFLICT reads the rows that it finds. */
+/*
+ * The source's rows have the columns of the table.  Only ON CONFLICT reads the rows that it finds.
+ * Call this only while the insert asks for a row: at other moments it may be opening its indexes.
+ */
 static List *
 lookups_of_insert(ModifyTableState *node)
 {
 	ResultRelInfo *table = node->resultRelInfo;
 	bool		reads_rows = ((ModifyTable *) node->ps.plan)->onConflictAction != ONCONFLICT_NONE;
 	List	   *lookups = NIL;
+	MemoryContext before = MemoryContextSwitchTo(node->ps.state->es_query_cxt);
 
 	for (int i = 0; i < table->ri_NumIndices; i++)
 	{
@@ -133,6 +136,7 @@ lookups_of_insert(ModifyTableState *node)
 		if (lookup->probe->search.keysz > 0)
 			lookups = lappend(lookups, lookup);
 	}
+	MemoryContextSwitchTo(before);
 	return lookups;
 }
 
@@ -150,14 +154,15 @@ neon_make_batch(PlanState *consumer)
 		return NULL;
 	if ((IsA(source, ResultState) && outerPlanState(source) == NULL) || !neon_is_pure_plan(source->plan))
 		return NULL;
-	lookups = is_join ? lookups_of_inner(innerPlanState(consumer), NULL) : lookups_of_insert((ModifyTableState *) consumer);
-	if (lookups == NIL)
+	lookups = is_join ? lookups_of_inner(innerPlanState(consumer), NULL) : NIL;
+	if (is_join && lookups == NIL)
 		return NULL;
 	if (is_join && (((JoinState *) consumer)->jointype == JOIN_SEMI || ((JoinState *) consumer)->jointype == JOIN_ANTI))
 		((Lookup *) linitial(lookups))->probe->matches_max = SEMI_MATCHES;
 	batch = palloc(sizeof(NeonBatch));
 	*batch = (NeonBatch) {consumer, source, source->ExecProcNode, lookups, CreateExprContext(consumer->state),.size = ROWS_FIRST};
-	batch->memory = AllocSetContextCreate(CurrentMemoryContext, "neon batch", ALLOCSET_DEFAULT_SIZES);
+	batch->awaits_indexes = !is_join;
+	batch->memory = AllocSetContextCreate(CurrentMemoryContext, "neon batch", ALLOCSET_SMALL_SIZES);
 	return batch;
 }
 
@@ -190,12 +195,19 @@ read_rows(NeonBatch *batch)
 
 		if ((batch->has_ended = TupIsNull(row)))
 			return;
+		slot_getallattrs(row);
+		if (MemoryContextMemAllocated(batch->memory, false) +
+			heap_compute_data_size(row->tts_tupleDescriptor, row->tts_values, row->tts_isnull) > ROWS_BYTES)
+		{
+			batch->rows[batch->count++] = row;	/* the last row needs no copy */
+			return;
+		}
 		before = MemoryContextSwitchTo(batch->memory);
 		columns = columns != NULL ? columns : CreateTupleDescCopyConstr(row->tts_tupleDescriptor);
 		ExecMaterializeSlot(ExecCopySlot(copy = MakeSingleTupleTableSlot(columns, row->tts_ops), row));
 		MemoryContextSwitchTo(before);
 		batch->rows[batch->count++] = copy;
-	} while (batch->count < batch->size && MemoryContextMemAllocated(batch->memory, false) < (Size) work_mem * 1024);
+	} while (batch->count < batch->size);
 }
 
 static void
@@ -211,10 +223,10 @@ add_key(Lookup *lookup, TupleTableSlot *row, ExprContext *scratch)
 			column->constant != NULL ? column->constant->sk_argument : slot_getattr(row, column->attribute, &is_null);
 		int16		length = column->attribute > 0 ? TupleDescAttr(row->tts_tupleDescriptor, column->attribute - 1)->attlen : column->length;
 
-		/* a comparison must not read a TOAST table while it holds the lock of an index page */
-		if (is_null || (length == -1 && VARATT_IS_EXTERNAL(DatumGetPointer(value))))
+		/* a comparison must not unpack a large value, or read a TOAST table while it holds the lock of an index page */
+		if (is_null || (length == -1 && (VARATT_IS_EXTERNAL(DatumGetPointer(value)) || VARATT_IS_COMPRESSED(DatumGetPointer(value)))))
 			return;
-		probe->keys[probe->count][at] = column->expression != NULL ? datumCopy(value, column->by_value, length) : value;
+		probe->keys[probe->count][at] = value;
 	}
 	probe->count++;
 }
@@ -237,45 +249,8 @@ compute_keys(NeonBatch *batch)
 		}
 		foreach(cell, batch->lookups)
 			add_key(lfirst(cell), batch->rows[i], batch->scratch);
+		ResetExprContext(batch->scratch);
 	}
-}
-
-/* What a builtin function raises for its arguments.  The two exceptions are also codes of file errors, which can leave I/O unfinished. */
-static bool
-is_about_data(int code)
-{
-	int			category = ERRCODE_TO_CATEGORY(code);
-
-	return category == ERRCODE_DATA_EXCEPTION || category == ERRCODE_FEATURE_NOT_SUPPORTED || category == ERRCODE_PROGRAM_LIMIT_EXCEEDED ||
-		(category == ERRCODE_SYNTAX_ERROR_OR_ACCESS_RULE_VIOLATION && code != ERRCODE_INSUFFICIENT_PRIVILEGE && code != ERRCODE_WRONG_OBJECT_TYPE);
-}
-
-/* The error in the data that has ended the work, or NULL. */
-static ErrorData *
-attempt(void (*work) (NeonBatch *), NeonBatch *batch)
-{
-	MemoryContext before = CurrentMemoryContext;
-	Oid			user = GetUserId();
-	ErrorData  *volatile error = NULL;
-
-	Assert(INTERRUPTS_CAN_BE_PROCESSED());
-	PG_TRY();
-	{
-		work(batch);
-	}
-	PG_CATCH();
-	{
-		/* a worker's error can arrive in the middle of a buffer's I/O, and has no order anyway */
-		if (!is_about_data(geterrcode()) || IsInParallelMode() || GetUserId() != user)
-			PG_RE_THROW();
-		LWLockReleaseAll();
-		MemoryContextSwitchTo(batch->memory);
-		error = CopyErrorData();
-		FlushErrorState();
-		MemoryContextSwitchTo(before);
-	}
-	PG_END_TRY();
-	return error;
 }
 
 static void
@@ -287,33 +262,37 @@ fill(NeonBatch *batch)
 
 	MemoryContextReset(batch->memory);
 	batch->count = batch->next = 0;
-	batch->error = attempt(read_rows, batch);
+	read_rows(batch);
 	if (batch->count > 1)
 	{
 		before = MemoryContextSwitchTo(batch->scratch->ecxt_per_tuple_memory);
-		(void) attempt(compute_keys, batch);	/* the index scan computes that key too, and raises the error then */
+		compute_keys(batch);
 		foreach(cell, batch->lookups)
 			requests += neon_run_probe(((Lookup *) lfirst(cell))->probe);
 		MemoryContextSwitchTo(before);
 		ResetExprContext(batch->scratch);
 	}
 	batch->size = Min(Max(batch->size * REQUESTS_WANTED / (requests + 1), 4), NEON_PROBE_KEYS);
-	batch->pause = batch->last_pause = requests * 32 > batch->count ? 0 : Min(2 * batch->last_pause + ROWS_FIRST, PAUSE_ROWS_MAX);
+	batch->pause = batch->last_pause = requests * 32 > batch->count || neon_always_miss ? 0 :
+		Min(2 * batch->last_pause + ROWS_FIRST, PAUSE_ROWS_MAX);
 }
 
 TupleTableSlot *
 neon_next_of_batch(NeonBatch *batch)
 {
-	if (batch->next == batch->count && !batch->has_ended && batch->error == NULL)
+	if (batch->next == batch->count && !batch->has_ended)
 	{
-		if (batch->pause-- > 0 || !INTERRUPTS_CAN_BE_PROCESSED())
+		if (batch->awaits_indexes && ((ModifyTableState *) batch->consumer)->resultRelInfo->ri_NumIndices > 0)
+		{
+			batch->lookups = lookups_of_insert((ModifyTableState *) batch->consumer);
+			batch->awaits_indexes = false;
+		}
+		if (batch->lookups == NIL || batch->pause-- > 0 || !INTERRUPTS_CAN_BE_PROCESSED())
 			return read_source(batch);
 		fill(batch);
 	}
 	if (batch->next < batch->count)
 		return batch->rows[batch->next++];
-	if (batch->error != NULL)
-		ReThrowError(batch->error);
 	batch->has_ended = false;
 	return NULL;
 }
@@ -322,8 +301,10 @@ void
 neon_end_batch(NeonBatch *batch)
 {
 	/* only the leader of a parallel query can stop its workers early, and those run ahead of it anyway */
-	if (batch->error != NULL || (batch->next < batch->count && !IsParallelWorker()))
+	if (batch->next < batch->count && !IsParallelWorker())
 		elog(ERROR, "a plan has not read the rows that were prefetched for it; set neon.prefetch = off");
+	if (neon_always_miss && batch->rows[1] != NULL)
+		ereport(LOG_SERVER_ONLY, (errmsg_internal("rows were read early"), errhidestmt(true), errhidecontext(true)));
 	batch->source->ExecProcNode = batch->read_source;
 	FreeExprContext(batch->scratch, true);
 }

@@ -8,6 +8,7 @@
 #include "prefetch/prefetch.h"
 
 #include "access/heapam.h"
+#include "access/xact.h"
 #include "executor/executor.h"
 #include "executor/hashjoin.h"
 #include "nodes/nodeFuncs.h"
@@ -115,6 +116,8 @@ neon_examine_plan(void)
 	/* each FETCH of a cursor is a run, and batches live as long as their query */
 	if (current == NULL || current->is_resumed || neon_misses < current->due_misses)
 		return;
+	if (IsolationIsSerializable())	/* there a read can fail */
+		return;
 	current->due_misses = neon_misses + (neon_misses - current->first_misses) / 4 + MISSES_MIN;
 	before = MemoryContextSwitchTo(current->query->estate->es_query_cxt);
 	neon_begin_purity(current->query->planstate);
@@ -190,7 +193,7 @@ run_query(QueryDesc *query, ScanDirection direction, uint64 count, bool execute_
 	run.reads_all = count == 0 && ScanDirectionIsForward(direction);
 	run.is_resumed = query->already_executed;
 	run.first_misses = neon_misses;
-	run.due_misses = neon_misses + MISSES_MIN;
+	run.due_misses = neon_misses + (neon_always_miss ? 0 : MISSES_MIN);
 	run.count = 0;
 	run.scan_count = -1;
 	current = &run;

@@ -48,6 +48,7 @@ extern NeonBatch *neon_make_batch(PlanState *consumer);
 extern TupleTableSlot *neon_next_of_batch(NeonBatch *batch);
 extern void neon_end_batch(NeonBatch *batch);
 extern void neon_begin_purity(PlanState *top);
+extern bool neon_is_leakproof_builtin(Oid function);
 extern bool neon_is_pure_expression(void *expression);
 extern bool neon_is_pure_plan(Plan *plan);
 

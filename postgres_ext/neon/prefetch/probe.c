@@ -110,7 +110,7 @@ search_page(Relation index, BTScanInsert key, Page page)
 static bool
 is_harmless(Oid comparison)
 {
-	return comparison == F_NUMERIC_CMP || (OidIsValid(comparison) && get_func_leakproof(comparison));
+	return comparison == F_NUMERIC_CMP || neon_is_leakproof_builtin(comparison);
 }
 
 /* Without columns and keys. */
@@ -186,7 +186,7 @@ neon_run_probe(NeonProbe *probe)
 	BlockNumber places[NEON_PROBE_KEYS],
 				found[MATCHES_MAX];
 	uint32		top = 0;
-	BlockNumber root = entry != NULL || heap != NULL ? find_root(probe->index, entry, &top) : P_NONE;
+	BlockNumber root = entry != NULL || heap != NULL || neon_always_miss ? find_root(probe->index, entry, &top) : P_NONE;
 	int			most = 0;
 
 	Assert(probe->search.keysz > 0 && probe->count <= NEON_PROBE_KEYS && probe->matches_max <= MATCHES_MAX);
@@ -245,7 +245,7 @@ void
 neon_request_leaves(Relation index, BlockNumber leaf, int step, int count)
 {
 	NeonMapEntry *entry = neon_entry_of(index);
-	BTScanInsert key = entry != NULL ? key_of_leaf(index, entry, leaf) : NULL;
+	BTScanInsert key = entry != NULL || neon_always_miss ? key_of_leaf(index, entry, leaf) : NULL;
 	uint32		level = 0;
 	BlockNumber block = key != NULL ? find_root(index, entry, &level) : P_NONE;
 	PGAlignedBlock page;

@@ -1,19 +1,17 @@
 /*
  * purity.c
- *		Whether nobody can tell that a part of a plan has run early, except by an error.
+ *		Decide whether a part of a plan may run early: it must not be able to fail, act or grow.
+ *
+ * That leaves columns, constants, parameters, and the builtin comparisons and casts that Postgres
+ * marks as leakproof, which means that no argument makes them raise an error.
  */
 #include "prefetch/prefetch.h"
 
 #include "access/sysattr.h"
-#include "catalog/pg_aggregate.h"
-#include "catalog/pg_proc.h"
 #include "nodes/nodeFuncs.h"
-#include "utils/fmgroids.h"
-#include "utils/fmgrtab.h"
 #include "utils/lsyscache.h"
-#include "utils/syscache.h"
 
-/* The parameters whose next use may run a subquery, which must neither run early nor go on after an error. */
+/* The parameters whose next use may run a subquery, which must not run early. */
 static Bitmapset *lazy_parameters;
 
 static bool
@@ -41,47 +39,48 @@ neon_begin_purity(PlanState *top)
 	(void) add_lazy_parameters(top, NULL);
 }
 
-/*
- * A user's function can do anything, whatever it declares.  So can stable builtins: they run the checks of domains and the
- * casts of users, or read a setting that a trigger changes between two rows.
- */
-static bool
-is_impure_function(Oid function, void *context)
+bool
+neon_is_leakproof_builtin(Oid function)
 {
-	HeapTuple	tuple;
-	bool		is_impure;
+	return OidIsValid(function) && function < FirstGenbkiObjectId && get_func_leakproof(function);
+}
 
-	if (function == F_GEN_RANDOM_UUID || function == F_NOW)
-		return false;
-	if (function >= FirstGenbkiObjectId || func_volatile(function) != PROVOLATILE_IMMUTABLE)
-		return true;
-	if (!HeapTupleIsValid(tuple = SearchSysCache1(AGGFNOID, ObjectIdGetDatum(function))))
-		return function > fmgr_last_builtin_oid || fmgr_builtin_oid_index[function] == InvalidOidBuiltinMapping;
-	is_impure = is_impure_function(((Form_pg_aggregate) GETSTRUCT(tuple))->aggtransfn, NULL);
-	ReleaseSysCache(tuple);
-	return is_impure;
+/* A result that is passed by value needs no memory.  A comparison of texts fails if their collations conflict. */
+static bool
+is_pure_call(Oid function, List *arguments, Oid collation)
+{
+	return neon_is_leakproof_builtin(function) && get_typbyval(get_func_rettype(function)) && arguments != NIL &&
+		(OidIsValid(collation) || !type_is_collatable(exprType(linitial(arguments)))) && neon_is_pure_expression(arguments);
 }
 
 static bool
 is_impure(Node *node, void *context)
 {
-	static const NodeTag plain[] = {
-		T_List, T_TargetEntry, T_RangeTblFunction, T_SortGroupClause, T_Const, T_Aggref, T_FuncExpr, T_OpExpr,
-		T_DistinctExpr, T_NullIfExpr, T_ScalarArrayOpExpr, T_BoolExpr, T_FieldSelect, T_RelabelType, T_CoerceViaIO,
-		T_ArrayCoerceExpr, T_CaseExpr, T_CaseTestExpr, T_ArrayExpr, T_RowExpr, T_RowCompareExpr, T_CoalesceExpr, T_MinMaxExpr,
-		T_NullTest, T_BooleanTest
-	};
-
 	if (node == NULL)
 		return false;
-	if (IsA(node, Param))
-		return ((Param *) node)->paramkind == PARAM_EXEC && bms_is_member(((Param *) node)->paramid, lazy_parameters);
-	if (IsA(node, Var))			/* cmin, xmax and cmax change when the statement itself locks or updates the row */
-		return ((Var *) node)->varattno <= MinCommandIdAttributeNumber && ((Var *) node)->varattno >= MaxCommandIdAttributeNumber;
-	for (size_t i = 0; i < lengthof(plain); i++)
-		if (nodeTag(node) == plain[i])
-			return check_functions_in_node(node, is_impure_function, NULL) || expression_tree_walker(node, is_impure, NULL);
-	return true;
+	switch (nodeTag(node))
+	{
+		case T_Param:
+			return ((Param *) node)->paramkind == PARAM_EXEC && bms_is_member(((Param *) node)->paramid, lazy_parameters);
+		case T_Var:				/* a whole row is detoasted, and cmin, xmax and cmax change when the statement locks the row */
+			return ((Var *) node)->varattno <= 0 && ((Var *) node)->varattno != SelfItemPointerAttributeNumber;
+		case T_OpExpr:
+			return !is_pure_call(((OpExpr *) node)->opfuncid, ((OpExpr *) node)->args, exprInputCollation(node));
+		case T_ScalarArrayOpExpr:
+			return !is_pure_call(((ScalarArrayOpExpr *) node)->opfuncid, ((ScalarArrayOpExpr *) node)->args, exprInputCollation(node));
+		case T_FuncExpr:
+			return !is_pure_call(((FuncExpr *) node)->funcid, ((FuncExpr *) node)->args, exprInputCollation(node));
+		case T_List:
+		case T_TargetEntry:
+		case T_Const:
+		case T_BoolExpr:
+		case T_RelabelType:
+		case T_NullTest:
+		case T_BooleanTest:
+			return expression_tree_walker(node, is_impure, NULL);
+		default:
+			return true;
+	}
 }
 
 bool
@@ -91,14 +90,20 @@ neon_is_pure_expression(void *expression)
 }
 
 static bool
-is_pure_join(Join *join, List *clauses)
+are_pure_operators(const Oid *operators, int count)
 {
-	return neon_is_pure_expression(clauses) && neon_is_pure_expression(join->joinqual) &&
-		neon_is_pure_plan(outerPlan(join)) && neon_is_pure_plan(innerPlan(join));
+	for (int i = 0; i < count; i++)
+		if (!neon_is_leakproof_builtin(get_opcode(operators[i])))
+			return false;
+	return true;
 }
 
-bool
-neon_is_pure_plan(Plan *plan)
+/*
+ * The first row of a batch is not early, because its consumer has asked for it.  A node that "leads" starts
+ * before the source's first row.  If it does all its work at its start, as a sort does, that work may be of any kind.
+ */
+static bool
+is_pure_plan(Plan *plan, bool leads)
 {
 	if (plan == NULL)
 		return true;
@@ -109,7 +114,8 @@ neon_is_pure_plan(Plan *plan)
 		case T_SeqScan:
 			return true;
 		case T_FunctionScan:
-			return neon_is_pure_expression(((FunctionScan *) plan)->functions);
+		case T_Sort:
+			return leads;
 		case T_ValuesScan:
 			return neon_is_pure_expression(((ValuesScan *) plan)->values_lists);
 		case T_IndexScan:
@@ -119,30 +125,31 @@ neon_is_pure_plan(Plan *plan)
 		case T_BitmapHeapScan:
 			return neon_is_pure_expression(((BitmapHeapScan *) plan)->bitmapqualorig);
 		case T_SubqueryScan:
-			return neon_is_pure_plan(((SubqueryScan *) plan)->subplan);
+			return is_pure_plan(((SubqueryScan *) plan)->subplan, leads);
 		case T_NestLoop:
-			return is_pure_join((Join *) plan, NIL);
-		case T_HashJoin:
-			return is_pure_join((Join *) plan, ((HashJoin *) plan)->hashclauses);
-		case T_MergeJoin:
-			return is_pure_join((Join *) plan, ((MergeJoin *) plan)->mergeclauses);
-		case T_Gather:
-		case T_GatherMerge:
-		case T_Sort:
-		case T_Hash:
-		case T_Agg:
-		case T_Unique:
-		case T_Material:
-		case T_ProjectSet:
-			return neon_is_pure_plan(outerPlan(plan));
+			return neon_is_pure_expression(((Join *) plan)->joinqual) && is_pure_plan(outerPlan(plan), leads) &&
+				is_pure_plan(innerPlan(plan), false);
+		case T_HashJoin:		/* it reads all of its inner side at its start */
+			return leads && neon_is_pure_expression(((Join *) plan)->joinqual) &&
+				neon_is_pure_expression(((HashJoin *) plan)->hashclauses) && is_pure_plan(outerPlan(plan), leads);
+		case T_Agg:				/* without aggregates, which the target list would show: it removes duplicates */
+			return leads && ((Agg *) plan)->aggstrategy == AGG_HASHED && ((Agg *) plan)->groupingSets == NIL &&
+				are_pure_operators(((Agg *) plan)->grpOperators, ((Agg *) plan)->numCols);
 		case T_Memoize:
-			return neon_is_pure_expression(((Memoize *) plan)->param_exprs) && neon_is_pure_plan(outerPlan(plan));
-		case T_Limit:
-			return neon_is_pure_expression(((Limit *) plan)->limitCount) && neon_is_pure_expression(((Limit *) plan)->limitOffset) &&
-				neon_is_pure_plan(outerPlan(plan));
+			return neon_is_pure_expression(((Memoize *) plan)->param_exprs) && is_pure_plan(outerPlan(plan), false) &&
+				are_pure_operators(((Memoize *) plan)->hashOperators, ((Memoize *) plan)->numKeys);
+		case T_Gather:			/* the leader may start its own share after a worker's first row */
+			return is_pure_plan(outerPlan(plan), false);
+		case T_Limit:			/* both evaluate their own expressions at their start */
 		case T_Result:
-			return neon_is_pure_expression(((Result *) plan)->resconstantqual) && neon_is_pure_plan(outerPlan(plan));
+			return leads && is_pure_plan(outerPlan(plan), leads);
 		default:
 			return false;
 	}
+}
+
+bool
+neon_is_pure_plan(Plan *plan)
+{
+	return is_pure_plan(plan, true);
 }

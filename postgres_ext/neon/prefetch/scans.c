@@ -42,6 +42,8 @@ is_alert(void)
 	static uint64 seen_misses = 0;
 	static int	calls = 0;
 
+	if (unlikely(neon_always_miss))
+		neon_misses++;
 	if (unlikely(seen_misses != neon_misses))
 	{
 		seen_misses = neon_misses;

@@ -25,7 +25,8 @@ SCAN, FIRST = "select count(pad) from t", "select count(pad) from (select pad fr
 
 
 def keys(count, of=ROWS):
-    return f"(select 1 + abs(hashint4(g)) % {of} i from generate_series(1, {count}) g)"
+    """An array, as applications pass one. Keys that are computed row by row are not read early."""
+    return f"(select i from unnest(array(select 1 + abs(hashint4(g)) % {of} from generate_series(1, {count}) g)) i)"
 
 
 def new_rows(first, last):
@@ -48,7 +49,7 @@ CASES = {
     "list of keys": (INDEX, LIST, 15, 450),
     "list of keys in a bitmap": (BITMAP, LIST, 15, 450),
     "nested loop": (INDEX, f"{SCAN} join {keys(200)} x on id = i", 30, 450),
-    "insert": ("", f"insert into t {new_rows(ROWS + 1, ROWS + 200)}", 30, 500),
+    "insert": ("", f"insert into t {new_rows(ROWS + 1, ROWS + 200)} order by g", 30, 500),
     "TOAST": (INDEX, f"select sum(length(body || '')) from {keys(100, 3000)} x join docs on id = i", 130, 1500),
     "vacuum": ("", "vacuum (index_cleanup on) dirty", 60, 12_000),
 }
