@@ -129,6 +129,7 @@ SHARDS = {
         [
             Part("suites-evicting", "python -m tests.suites --evicting"),
             Part("suites", "python -m tests.suites"),
+            Part("suites-compiled", "python -m tests.suites --force jit"),
             Part("history", "python -m tests.history"),
         ],
         kind="oracle",
@@ -192,6 +193,7 @@ SHARDS = {
         [
             *_split("api", "api_restore owner"),
             _folder("rows"),
+            Part("owner-compiled", f"NEON_FORCE_JIT=yes {_PYTEST} tests/integration/api/test_owner*.py"),
             _slow_units("control-plane", "control_plane reference"),
         ],
     ),
@@ -250,6 +252,8 @@ SHARDS = {
         [
             Part("cassert-quick", f"{_WITH_ASSERTIONS} {_SHORT_DIFFERENTIAL}"),
             Part("suites-cassert", f"{_WITH_ASSERTIONS} tests.suites --evicting"),
+            Part("misses-cassert", f"{_WITH_ASSERTIONS} tests.suites --force misses"),
+            Part("prefetch-cassert", f"{_WITH_ASSERTIONS} {_PREFETCH}"),
             Part("replicas-cassert", f"{_WITH_ASSERTIONS} pytest -q tests/integration/compute/test_read_only.py"),
             Part("differential-cassert", f"{_WITH_ASSERTIONS} tests.differential --readers 12 --shrink 0"),
             Part("suites-lto", f"{_WITH_LTO} tests.suites --evicting"),

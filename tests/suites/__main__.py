@@ -33,25 +33,30 @@ SETTINGS = {"neon.regress_test_mode": "on", "neon.verify_interval": "1ms", "comp
 _EVICTING_CACHE_MB, _EVICTING_BUFFERS = 24, "2MB"
 #: The machine is saturated, and a failover in the middle of a suite would say nothing about the suite.
 _OFFLINE_S = 30
+#: Modes that make a rare event constant. Only the compute has them, so the stock server still shows the usual answers.
+FORCED = {"jit": profile.EVERYTHING_COMPILED, "misses": {"neon.debug_always_miss": "on"}}
+_FORCED_MIN = 100
 
 
-def run(*, evicting: bool = False) -> list[str]:
+def run(*, evicting: bool = False, forced: str = "") -> list[str]:
     """Run everything for the Postgres that is installed; what differs and should not."""
     major = installed_major()
-    tests, results = fetch_tests(major), STORE / f"results-{major}{'-evicting' if evicting else ''}"
+    tests, results = fetch_tests(major), STORE / f"results-{major}{'-evicting' if evicting else ''}{forced and '-'}{forced}"
     make_directory(results)
     options = ["--no-warm-wake", *(["--cache-limit-mb", str(_EVICTING_CACHE_MB)] if evicting else [])]
     with running_redundant("suites", agent_options=options, offline_s=_OFFLINE_S) as whole:
         settings = {"pg_settings": {"shared_buffers": _EVICTING_BUFFERS} if evicting else {}}
         project = Keeping(whole, "suites", **profile.API_ENDPOINT, settings=settings)
-        for name, value in SETTINGS.items():
-            project.sql(f"alter system set {name} = '{value}'")
-        project.restart()
-        project.wait_until_watched()
+        configure(project, SETTINGS)
         endpoint, faults = through_proxy(major, project.root), []
         with stock_server(whole.base / "stock", major, project.root, whole.base / "tls") as stock:
+            if forced:
+                configure(project, FORCED[forced])
             for suite in DATABASES:
                 faults += compare(suite, tests, results, stock, endpoint)
+        if forced:
+            say(f"forcing {forced} has acted {(times := times_forced(project, forced)):,} times")
+            faults += [f"forcing {forced} has hardly acted"] if times < _FORCED_MIN else []
         cache = read_cache_state(Path(project.sql("show data_directory")) / MAP_FILE)
         say(f"the compute has evicted {cache.evicted_pages:,} pages, and verified {cache.verified_pages:,}")
         faults += ["nothing was evicted"] if evicting and not cache.evicted_pages else []
@@ -61,6 +66,22 @@ def run(*, evicting: bool = False) -> list[str]:
             shutil.copy(log, results / f"{log.parents[1].name}.log")
             faults += re.findall(r".*(?: differs on the pageserver |PANIC: |TRAP: ).*\n.*", log.read_text(errors="replace"))
         return faults + re.findall(r".* failed verification.*", whole.pageserver.log.read_text())
+
+
+def configure(project: Keeping, settings: dict[str, str]) -> None:
+    for name, value in settings.items():
+        project.sql(f"alter system set {name} = '{value}'")
+    project.restart()
+    project.wait_until_watched()
+
+
+def times_forced(project: Keeping, forced: str) -> int:
+    """Count the statements that were compiled, or the plan nodes whose rows were read early."""
+    if forced == "jit":
+        project.sql("create extension if not exists pg_stat_statements")
+        return int(project.sql("select coalesce(sum(jit_emission_count), 0) from pg_stat_statements"))
+    logs = project.whole.base.glob("**/compute_agent/ep-*.log*")
+    return sum(log.read_bytes().count(b"rows were read early") for log in logs)
 
 
 def compare(suite: str, tests: Path, results: Path, stock: Server, compute: Server) -> list[str]:
@@ -114,10 +135,11 @@ def main(arguments: list[str]) -> int:
     """The exit status."""
     parser = argparse.ArgumentParser(prog="python -m tests.suites", description=__doc__)
     parser.add_argument("--evicting", action="store_true", help="with a cache that is far smaller than the database")
+    parser.add_argument("--force", choices=FORCED, default="", help="compile every statement, or prefetch at every lookup")
     options = parser.parse_args(arguments)
     profile.enter("tests.suites", arguments)
     try:
-        faults = run(evicting=options.evicting)
+        faults = run(evicting=options.evicting, forced=options.force)
     except UserError as error:
         faults = [str(error)]
     for fault in faults:
