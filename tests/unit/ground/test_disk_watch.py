@@ -6,6 +6,7 @@ import json
 import os
 import queue
 import socket
+import threading
 import urllib.error
 import urllib.request
 from collections.abc import AsyncIterator, Iterator
@@ -30,14 +31,19 @@ class Disk:
         self.outcomes = queue.Queue[OSError | None]()
         self.syncs, self.ticks, self.now_s, self.step_s = 0, 0, 0.0, 0.0
         self.is_well = False
+        # A watch does not wait for its threads, so those of an earlier test can still call this disk.
+        self._strangers = set(threading.enumerate())
 
     def fdatasync(self, _: int) -> None:
+        if threading.current_thread() in self._strangers:
+            return
         self.syncs += 1
         if not self.is_well and (error := self.outcomes.get()):
             raise error
 
     def monotonic(self) -> float:
-        self.ticks, self.now_s = self.ticks + 1, self.now_s + self.step_s
+        if threading.current_thread() not in self._strangers:
+            self.ticks, self.now_s = self.ticks + 1, self.now_s + self.step_s
         return self.now_s
 
     def let_pass(self, ticks: int) -> None:
