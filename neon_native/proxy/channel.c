@@ -25,6 +25,8 @@ new_context(const SSL_METHOD *method)
 	/* A peer that sends only records without data must not keep the thread in one call. */
 	SSL_CTX_clear_mode(context, SSL_MODE_AUTO_RETRY);
 	SSL_CTX_set_read_ahead(context, 1); /* one system call for a record, not two */
+	/* As Postgres.  libpq leaves the rest of a larger record in OpenSSL, while its caller waits for the socket. */
+	SSL_CTX_set_max_send_fragment(context, 8192);
 	/* Without resumption, every client sees a renewed certificate. */
 	SSL_CTX_set_options(context, SSL_OP_NO_TICKET);
 	SSL_CTX_set_num_tickets(context, 0);
@@ -205,12 +207,19 @@ read_once(Channel *channel, char *buffer, size_t size, bool *has_more)
 		channel->at_end = got == 0 || (got < 0 && errno != EAGAIN && errno != EINTR);
 		return got > 0 ? (size_t) got : 0;
 	}
+	/* OpenSSL answers a client's KeyUpdate within the read, and fails if a record is half written.  Postgres does not read then either. */
+	if ((channel->read_waits = channel->unsent.data != NULL && SSL_is_server(channel->tls)))
+		return 0;
 	forget_errors();
 	errno = 0;
 	if ((got = SSL_read(channel->tls, buffer, size > INT_MAX ? INT_MAX : (int) size)) <= 0)
 	{
+		int			error;
+
 		would_block = errno == EAGAIN;
-		channel->at_end = tls_error(channel, (int) got) != SSL_ERROR_WANT_READ;
+		error = tls_error(channel, (int) got);
+		channel->read_waits = error == SSL_ERROR_WANT_WRITE;
+		channel->at_end = error != SSL_ERROR_WANT_READ && !channel->read_waits;
 	}
 	*has_more = !channel->at_end && !would_block && SSL_has_pending(channel->tls);
 	return got > 0 ? (size_t) got : 0;
@@ -235,16 +244,16 @@ read_records(Channel *channel, char *buffer, size_t size, size_t enough)
 	return got;
 }
 
-/* 0: wait until the socket is readable.  -1: the connection has ended. */
+/* 0: wait until the socket is readable.  -2: wait until it is writable.  -1: the connection has ended. */
 int64_t
 channel_read(Channel *channel, char *buffer, size_t size)
 {
 	size_t		got = read_records(channel, buffer, size, 1);
 
-	return got == 0 && channel->at_end ? -1 : (int64_t) got;
+	return got > 0 ? (int64_t) got : channel->at_end ? -1 : channel->read_waits ? -2 : 0;
 }
 
-/* Into CHANNEL_BUFFER_BYTES.  It leaves nothing in OpenSSL's buffers, where epoll would not see it.  Look at at_end afterwards. */
+/* Into CHANNEL_BUFFER_BYTES.  Unless read_waits, it leaves nothing in OpenSSL, where epoll would not see it.  Look at at_end too. */
 size_t
 channel_read_batch(Channel *channel, char *buffer)
 {

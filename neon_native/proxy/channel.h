@@ -25,6 +25,7 @@ typedef struct Channel
 	Bytes		unsent;
 	uint64_t	sent;			/* bytes that the peer may have received */
 	bool		at_end;			/* nothing more will be read */
+	bool		read_waits;		/* call a read again when the socket is writable, not when it is readable */
 	bool		is_broken;		/* nothing more can be written */
 } Channel;
 

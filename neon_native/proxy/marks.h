@@ -4,7 +4,8 @@
  * A mark follows each ReadyForQuery outside a transaction.  After the tag and the length it has a byte of flags, a byte with the
  * obstacle, the number of the client's bytes that the backend has executed (64 bits), and changes of the snapshot.
  *
- * Proxies and computes of different releases work together: change nothing here without another name for the startup parameter.
+ * Proxies and computes of different releases work together: change nothing here without another name for the startup parameter,
+ * except to append an obstacle.
  */
 #ifndef NEON_MARKS_H
 #define NEON_MARKS_H
@@ -34,7 +35,10 @@ enum
 	OBSTACLE_RANDOM_SEED,
 	OBSTACLE_REPLICATION,
 	OBSTACLE_ASYNCHRONOUS_COMMIT,
-	OBSTACLE_TIME_LITERAL
+	OBSTACLE_TIME_LITERAL,
+	OBSTACLE_UNLOGGED_TABLES,
+	OBSTACLE_LOGIN,
+	OBSTACLE_OTHER_DEFAULTS
 };
 
 #endif

@@ -30,6 +30,7 @@ typedef struct Side
 	Session    *session;
 	Channel    *channel;
 	uint32_t	events;			/* what is waited for */
+	bool		reads;
 } Side;
 
 struct Session
@@ -187,6 +188,12 @@ wait_for(Copier *copier, Side *side, uint32_t events)
 	return true;
 }
 
+static uint32_t
+event_to_read(const Side *side)
+{
+	return side->channel->read_waits ? EPOLLOUT : EPOLLIN;
+}
+
 /* Wait for what the session's state allows next, which may be nothing any more. */
 static void
 go_on(Copier *copier, Session *session)
@@ -196,19 +203,17 @@ go_on(Copier *copier, Session *session)
 	uint32_t	to_client = client->channel->unsent.data ? EPOLLOUT : 0,
 				to_compute = compute->channel->unsent.data ? EPOLLOUT : 0;
 	bool		is_over = session->ending && !to_client && !to_compute;
-	uint32_t	of_client = (!session->ending && !to_compute ? EPOLLIN : 0) | to_client,
-				of_compute = (!session->ending && !to_client ? EPOLLIN : 0) | to_compute;
 
+	client->reads = !session->ending && !to_compute;
+	compute->reads = !session->ending && !to_client;
 	if (session->kept != NULL && !session->ending)
 	{
 		is_over = kept_has_left(session->kept, compute->channel);
 		if (kept_is_leaving(session->kept)) /* its compute waits to stop, so the echo must not wait for a slow client */
-		{
-			of_client = to_client;
-			of_compute = EPOLLIN;
-		}
+			client->reads = false, compute->reads = true, to_compute = 0;
 	}
-	if (is_over || !wait_for(copier, client, of_client) || !wait_for(copier, compute, of_compute))
+	if (is_over || !wait_for(copier, client, to_client | (client->reads ? event_to_read(client) : 0)) ||
+		!wait_for(copier, compute, to_compute | (compute->reads ? event_to_read(compute) : 0)))
 		finish(copier, session);
 }
 
@@ -251,7 +256,7 @@ handle(Copier *copier, Side *side, uint32_t events)
 		return;
 	if ((side->events & EPOLLOUT) && (events & (EPOLLOUT | EPOLLERR | EPOLLHUP)))
 		(void) channel_flush(side->channel);
-	if ((side->events & EPOLLIN) && !session->ending && (events & (EPOLLIN | EPOLLERR | EPOLLHUP)))
+	if (side->reads && !session->ending && (events & (event_to_read(side) | EPOLLERR | EPOLLHUP)))
 		receive(copier, side, other);
 	go_on(copier, session);
 }

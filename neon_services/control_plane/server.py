@@ -41,6 +41,7 @@ from neon_services.control_plane.api.sessions import SessionHandlers
 from neon_services.control_plane.api.snapshots import SnapshotHandlers
 from neon_services.control_plane.api.upgrade import UpgradeHandlers
 from neon_services.control_plane.console.files import console_routes
+from neon_services.control_plane.idle_sessions import IdleSessions
 from neon_services.control_plane.import_api import ImportApi
 from neon_services.control_plane.node_api import NodeApi
 from neon_services.control_plane.proxy_api import ProxyApi
@@ -131,6 +132,7 @@ def make_server(
     application.add_routes(RowHistoryHandlers(services, branches).operator_routes())
     proxies, past = web.Application(), Past(services, branches)
     proxies.add_routes(ProxyApi(services.computes, services.front, past, services.diagnosis).routes())
+    proxies.add_routes(IdleSessions(services.computes, services.nodes).routes())
     application.add_subapp("/proxy/api/v1", proxies)
     application.add_routes(
         NodeApi(

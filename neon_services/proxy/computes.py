@@ -63,6 +63,7 @@ class Computes:
         self._sessions = Places(limits.sessions_per_endpoint)
         self._pooled_sessions = Places(limits.pooled_sessions_per_endpoint)
         self.moves = Moves()
+        self.fates = control_plane.fates
         self._clients = Places(limits.connections_per_client)
 
     @property

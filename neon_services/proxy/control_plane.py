@@ -12,6 +12,7 @@ import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import aiohttp
@@ -71,6 +72,21 @@ class _News(msgspec.Struct):
     again_in_s: float
     rank: int = 0  #: the lowest is the best to ask
     objection: str = ""  #: why this proxy cannot serve
+
+
+class _Fate(msgspec.Struct):
+    """Of idle sessions. Without ``ended`` or ``host``, their endpoint is suspended."""
+
+    ended: str = ""
+    reason: str = ""
+    host: str = ""
+    port: int = 0
+    moves: int | None = None
+
+    def of(self, endpoint: str) -> Compute | refusals.Refusal | None:
+        if self.ended:
+            return refusals.Refusal(self.reason, "other_data" if self.ended == "other_data" else "unavailable")
+        return Compute(self.host, self.port, "warm", endpoint, self.moves, keeps_sessions=True) if self.host else None
 
 
 class Upstreams:
@@ -137,6 +153,18 @@ class ControlPlane:
             return True
 
         return await self._verifiers.get((endpoint, role), is_good_enough)
+
+    async def fates(self, origins: Sequence[tuple[str, str]]) -> list[Compute | refusals.Refusal | None]:
+        """For sessions of each endpoint and timeline: where they can resume now, why they never can, or None.
+
+        This wakes nothing. Raises Refusal, NotNow or Unanswered.
+        """
+        answer = await self._ask("idle_sessions", {}, {"origins": origins})
+        try:
+            fates = msgspec.convert(answer.get("fates"), list[_Fate])
+            return [fate.of(endpoint) for fate, (endpoint, _) in zip(fates, origins, strict=True)]
+        except ValueError as error:
+            raise NotNow(f"the control plane's answer is invalid: {error}") from error
 
     async def follow(self, url: str, hear: Callable[[str, Mapping[str, int]], None]) -> None:
         """Until cancelled, pass on which endpoints one control plane knows to have moved.
@@ -255,17 +283,18 @@ class ControlPlane:
             raise Unanswered("the control plane's answer is invalid: allowed_ips is not a list")
         return tuple(str(pattern) for pattern in patterns)
 
-    async def _ask(self, request: str, query: dict[str, str]) -> dict[str, Any]:
+    async def _ask(self, request: str, query: dict[str, str], body: object = None) -> dict[str, Any]:
         """One question, to the first who answers. Raises Refusal, NotNow or Unanswered."""
         headers = self._headers()
         timeout = aiohttp.ClientTimeout(total=ANSWER_TIMEOUT_S, sock_connect=CONNECT_TIMEOUT_S)
+        send = self._session.get if body is None else partial(self._session.post, json=body)
         refused, codes = "", set()
         for url in self._upstreams.in_order():
             began, deadline = time.monotonic(), asyncio.timeout(None)
             try:
                 async with deadline:
                     self._questions[deadline] = url
-                    async with self._session.get(
+                    async with send(
                         f"{url}/{request}", params=query, headers=headers, timeout=timeout, allow_redirects=False
                     ) as answer:
                         status, text = answer.status, await answer.text()
@@ -276,7 +305,7 @@ class ControlPlane:
                 self._questions.pop(deadline, None)
             CONTROL_PLANE_SECONDS.labels(request).observe(time.monotonic() - began)
             if status < 500 or status == 501:
-                return _judge(request, query["endpointish"], status, text)
+                return _judge(request, query.get("endpointish", "several endpoints"), status, text)
             refused = f"status {status}: {text[:200]}"  # another one may be in better health
             codes.add(ErrorCode.HOST_NOT_REACHED if ErrorCode.HOST_NOT_REACHED in text else "")
             self._upstreams.failed(url, NeonError(refused))

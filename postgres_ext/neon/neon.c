@@ -58,6 +58,7 @@ neon_shmem_request(void)
 	refuse_custom_resource_managers();
 	neon_hold_workers();
 	neon_set_up_cancel_keys();
+	neon_set_up_obstacles();
 	if (previous_shmem_request)
 		previous_shmem_request();
 	neon_request_shared_memory();
@@ -116,6 +117,8 @@ neon_dlsym(void *library, const char *name)
 	if (function == NULL)
 		return NULL;
 	neon_note_symbol(name, function);
+	neon_complete_generic_wal(name, function);
+	neon_guard_partman(name, function);
 	return neon_wrap_cron(name, neon_wrap_output_plugin(name, neon_wrap_jit_provider(name, function)));
 }
 

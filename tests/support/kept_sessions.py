@@ -64,6 +64,7 @@ class Keeping(Served):
 
     def crash(self, victims="all"):
         """Of a backend, the postmaster or all processes. Returns when the proxy has noticed."""
+        resumed = self.metric("resumed_sessions", "crash")
         with Wire(self.direct_uri()) as session:
             backend = int(session.value("select pg_backend_pid()"))
             postmaster = int(Path(f"/proc/{backend}/stat").read_text().rpartition(")")[2].split()[1])
@@ -73,20 +74,27 @@ class Keeping(Served):
                 os.kill(postmaster, signal.SIGSTOP)
             kill({"backend": [backend], "postmaster": [postmaster], "all": processes}[victims])
         wait_until(lambda: not any(map(is_running, processes)), "the end of Postgres")
-        self._wait_until_detached()
+        self._wait_until_detached(resumed)
 
     def lose_host(self):
         self.sql("select 1")
         self.wait_until_watched()
+        resumed = self.metric("resumed_sessions", "crash")
         (host := self.host).freeze()
         try:
-            self._wait_until_detached()
+            self._wait_until_detached(resumed)
         finally:
             host.kill()
             host.start()
 
-    def _wait_until_detached(self):
-        wait_until(lambda: self.metric("kept_sessions") == self.metric("detached_sessions"), "the proxy to notice", 60)
+    def _wait_until_detached(self, resumed):
+        """After a failover the endpoint runs again, and its idle sessions resume by themselves."""
+
+        def has_noticed():
+            noticed = self.metric("resumed_sessions", "crash") - resumed + self.metric("detached_sessions")
+            return noticed >= self.metric("kept_sessions")
+
+        wait_until(has_noticed, "the proxy to notice", 60)
 
     def metric(self, name, reason=None):
         argv = self.whole.control.proxy.argv

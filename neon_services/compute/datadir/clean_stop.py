@@ -88,6 +88,14 @@ def stopped_cleanly(pgdata: Path) -> bool:
     return ControlFile.parse((pgdata / CONTROL_FILE).read_bytes()).state == DBState.SHUTDOWNED
 
 
+def loses_unlogged(pgdata: Path) -> bool:
+    """Whether a clean stop of the running server would empty its unlogged tables."""
+    if not (unlogged := {(fork.tag.db, fork.tag.rel) for fork in _forks(pgdata, "_init")}):
+        return False
+    size = sum(fork.size for fork in _forks(pgdata, "|_fsm|_vm") if (fork.tag.db, fork.tag.rel) in unlogged)
+    return size > UNLOGGED_MAX_BYTES or bool(ControlFile.parse((pgdata / CONTROL_FILE).read_bytes()).data_checksum_version)
+
+
 def unlogged_epoch(pgdata: Path) -> str:
     """That of the last compute if unlogged tables have survived it, and otherwise a new one."""
     if not (path := pgdata / UNLOGGED_EPOCH).exists():

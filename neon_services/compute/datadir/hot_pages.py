@@ -20,8 +20,9 @@ _BITS = np.array([byte.bit_count() for byte in range(256)], np.uint8)
 
 
 def _bytes_max(effective_cache_size: str | None) -> int:
-    sized = re.fullmatch(r"(\d+) ?([MG])B", effective_cache_size or "")
-    return int(sized[1]) << {"M": 20, "G": 30}[sized[2]] if sized else _DEFAULT_BYTES
+    sized = re.fullmatch(r"(\d+) ?(B|kB|MB|GB|TB)?", effective_cache_size or "")
+    shifts = {"B": 0, "kB": 10, None: 13, "MB": 20, "GB": 30, "TB": 40}  # without a unit it counts blocks
+    return int(sized[1]) << shifts[sized[2]] if sized else _DEFAULT_BYTES
 
 
 def list_smallest(sizes: np.ndarray, effective_cache_size: str | None) -> bytes:

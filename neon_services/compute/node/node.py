@@ -379,7 +379,7 @@ class ComputeNode:
 
     async def _stop_postgres(self, mode: str) -> int:
         if mode == "fast" and self.spec.keep_sessions and not self.spec.is_standby:
-            await asyncio.wait([self._postgres.ended], timeout=await drain(self.server))
+            await asyncio.wait([self._postgres.ended], timeout=await drain(self.server, self.options.pgdata))
         return await self._postgres.stop(mode)
 
     async def _take_stock(self) -> LocalForks | None:

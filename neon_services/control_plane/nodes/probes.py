@@ -146,6 +146,11 @@ class Probes:
 
         return {i for i, failed in zip(node_ids, await asyncio.gather(*map(fails, node_ids)), strict=True) if failed}
 
+    def has_seen_running(self, name: str, endpoint_id: str) -> bool:
+        """Whether the host's agent answers, and has last listed this endpoint."""
+        host = self.hosts.get(name) or self._alone.get(name)
+        return host is not None and endpoint_id in host.ports and host.agent_down_s <= _ALONE_EVERY * PERIOD_S + FRESH_S
+
     def expects_agent(self, name: str) -> bool:
         """Whether an agent that does not answer may only be slow or restarting, while its endpoints run."""
         host = self.hosts.get(name)

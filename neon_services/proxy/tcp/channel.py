@@ -18,7 +18,8 @@ from neon_services.proxy.sockets import until_ready
 
 GOODBYE_TIMEOUT_S = 5.0
 _MESSAGE_MAX_BYTES = 64 * 1024
-_DONE, _WRITES, _FAILED = 0, 2, 3
+_DONE, _WRITES, _FAILED = 0, 2, 3  # of a handshake
+_ENDED, _READ_WRITES = -1, -2  # of a read
 
 _library = bind_native(
     tls_server_context=(c_void_p, c_char_p, c_char_p, c_char_p),
@@ -98,11 +99,11 @@ class Channel:
             got = self._library.channel_read(
                 self.pointer, ctypes.byref(ctypes.c_char.from_buffer(buffer, filled)), count - filled
             )
-            if got < 0:
+            if got == _ENDED:
                 raise ConnectionResetError("the connection ended too early")
-            if got == 0:
-                await until_ready(self.socket)
-            filled += got
+            if got <= 0:
+                await until_ready(self.socket, to_write=got == _READ_WRITES)
+            filled += max(got, 0)
         return bytes(buffer)
 
     async def read_message(self) -> tuple[bytes, bytes]:

@@ -9,10 +9,11 @@ import ctypes
 import logging
 import struct
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import ExitStack, asynccontextmanager, closing
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from ctypes import c_bool, c_char_p, c_int, c_size_t, c_void_p
 from dataclasses import dataclass
+from functools import partial
 
 from neon_services.ground.libraries import bind_native
 from neon_services.protocols import pgwire
@@ -21,9 +22,11 @@ from neon_services.proxy.control_plane import Compute
 from neon_services.proxy.metrics import DETACHED_SESSIONS, ENDED_SESSIONS, KEPT_SESSIONS, RESUMED_SESSIONS
 from neon_services.proxy.naming import Startup, Target
 from neon_services.proxy.refusals import Refusal
+from neon_services.proxy.shared_answers import Unanswered
 from neon_services.proxy.tcp.backends import Backend
 from neon_services.proxy.tcp.cancel import Cancelling
 from neon_services.proxy.tcp.channel import Channel
+from neon_services.proxy.tcp.detached import DetachedSessions
 
 log = logging.getLogger(__name__)
 
@@ -53,11 +56,15 @@ _OBSTACLES = (
     ("replication", "it has a temporary replication slot, a replication origin or a backup in progress"),
     ("asynchronous_commit", "its last commit was asynchronous, and may be lost"),
     ("time_literal", "it has prepared a date or time literal under another TimeZone, DateStyle or IntervalStyle"),
+    ("unlogged_tables", "it has used unlogged tables, which have been emptied"),
+    ("login", "its role has another password now, or is not permitted to log in"),
+    ("other_defaults", "ALTER ROLE or ALTER DATABASE has changed its default settings"),
 )
 #: Those of postgres_ext/neon/sessions. A tenant must not be able to invent labels.
 _REFUSALS = ("other_version", "other_data", "other_defaults", "unlogged_tables", "idle_timeout")
 
 _LEADER_PATIENCE_S = 2.0
+_ORIGIN = struct.Struct("!xI2x32s17xI")
 
 Relay = Callable[[Backend, int], Awaitable[None]]
 
@@ -109,6 +116,7 @@ class KeptSession:
     computes: Computes
     cancelling: Cancelling
     order: ResumeOrder
+    detached: DetachedSessions
 
     async def run(self, backend: Backend, relay: Relay) -> None:
         """Until the session ends."""
@@ -142,52 +150,101 @@ class KeptSession:
             if outcome != _NO_OBSTACLE:
                 reason, text = _OBSTACLES[outcome - 1] if outcome <= len(_OBSTACLES) else ("state", "its state cannot move")
                 raise Refusal(text, reason)
-            first = b"" if library.kept_has_pending(kept) else await self._wait_for_client()
-            if first == b"X":
+            snapshot, statuses = _snapshot(kept), backend.statuses
+            first, early = (b"", None) if library.kept_has_pending(kept) else await self._wait(snapshot, detached_at)
+            if first == b"X" and early is None:
                 ENDED_SESSIONS.labels("closed").inc()
                 return
             with self.cancelling.postponed(self.key):
-                backend = await self._resume(self._request(kept, time.monotonic() - detached_at))
+                backend = early or await self._resume(snapshot, detached_at)
             RESUMED_SESSIONS.labels("handover" if library.kept_is_leaving(kept) else "crash").inc()
-            self.client.write(b"".join(backend.statuses.values()))  # server_version, for one, may have changed
+            # server_version, for one, may have changed. Some pools take any other message to an idle client for a fault.
+            self.client.write(b"".join(new for name, new in backend.statuses.items() if not early or new != statuses.get(name)))
 
-    async def _wait_for_client(self) -> bytes:
-        """The tag of its next message."""
+    async def _wait(self, snapshot: memoryview, detached_at: float) -> tuple[bytes, Backend | None]:
+        """Return the tag of the client's next message, or a new backend if the endpoint runs before that. Raises Refusal."""
+        timeline, idle_timeout_s = _read_origin(snapshot)
+        reading = asyncio.create_task(self._read_tag())
+        resuming = asyncio.create_task(self._resume_when_running(timeline, snapshot, detached_at))
         try:
             with DETACHED_SESSIONS.track_inprogress():
-                return await self.client.read(1)
+                done, _ = await asyncio.wait([reading, resuming], timeout=idle_timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            reading.cancel()
+            resuming.cancel()
+            await asyncio.wait([reading, resuming])
+        if not done:
+            raise Refusal("it was idle for longer than idle_session_timeout", "idle_timeout")
+        return b"" if reading.cancelled() else reading.result(), None if resuming.cancelled() else resuming.result()
+
+    async def _read_tag(self) -> bytes:
+        try:
+            return await self.client.read(1)
         except ConnectionResetError:
             return b"X"
 
-    def _request(self, kept: int, idle_s: float) -> bytes:
-        """As ``resume()`` in postgres_ext/neon/sessions/connection.c reads it."""
-        length = c_size_t()
-        snapshot = ctypes.string_at(_library().kept_snapshot(kept, ctypes.byref(length)) or 0, length.value)
-        state = struct.pack("!qH", int(idle_s * 1000), len(self.key)) + self.key + snapshot
-        return b"".join(pgwire.message(*each) for each in ((b"P", bytes(4)), (b"d", state), (b"C", b"S\0"), (b"S", b"")))
-
-    async def _resume(self, request: bytes) -> Backend:
+    async def _resume_when_running(self, timeline: str, snapshot: memoryview, detached_at: float) -> Backend:
         """Raises Refusal, whose kind is the reason."""
+        is_new = True
+        while True:
+            compute = await self.detached.until_running(self.target.endpoint, timeline, is_new=is_new)
+            try:
+                with _reasons():
+                    await self.computes.check_address(self.target.endpoint, self.address)
+                    async with self.detached.logins, self.computes.moves.unless_stale(compute):
+                        return await self._connect(snapshot, detached_at, compute)
+            except (OSError, Unanswered) as error:
+                log.debug("an idle session at %s waits for another compute: %s", self.target.endpoint, error)
+                is_new = False
 
-        async def connect(compute: Compute) -> Backend:
-            backend = await self.log_in(compute)
-            with ExitStack() as on_failure:
-                on_failure.callback(backend.channel.close)
-                await backend.read_until(b"Z")
-                if not backend.secret:
-                    raise Refusal("the endpoint runs an older release now", "other_version")
-                backend.channel.write(request)
-                try:
-                    await backend.read_until(b"Z")
-                except Refusal as error:
-                    raise Refusal(str(error), error.code if error.code in _REFUSALS else "state") from error
-                on_failure.pop_all()
-            return backend
-
-        try:
+    async def _resume(self, snapshot: memoryview, detached_at: float) -> Backend:
+        """This wakes the endpoint. Raises Refusal, whose kind is the reason."""
+        with _reasons():
             async with self.order.turn(self.target.endpoint):
-                return await self.computes.reach_again(self.target, self.address, connect)
-        except Refusal as error:
-            if error.kind not in (*_REFUSALS, "state"):
-                error.kind = "login" if error.kind in ("user", "address_not_allowed") else "unavailable"
-            raise
+                return await self.computes.reach_again(self.target, self.address, partial(self._connect, snapshot, detached_at))
+
+    async def _connect(self, snapshot: memoryview, detached_at: float, compute: Compute) -> Backend:
+        backend = await self.log_in(compute)
+        with ExitStack() as on_failure:
+            on_failure.callback(backend.channel.close)
+            await backend.read_until(b"Z")
+            if not backend.secret:
+                raise Refusal("the endpoint runs an older release now", "other_version")
+            backend.channel.write(_resume_request(self.key, snapshot, time.monotonic() - detached_at))
+            try:
+                await backend.read_until(b"Z")
+            except Refusal as error:
+                raise Refusal(str(error), error.code if error.code in _REFUSALS else "state") from error
+            on_failure.pop_all()
+        return backend
+
+
+@contextmanager
+def _reasons() -> Iterator[None]:
+    """Give the refusal of a login the kind under which the session's end is counted."""
+    try:
+        yield
+    except Refusal as error:
+        if error.kind not in (*_REFUSALS, "state", "login"):
+            error.kind = "login" if error.kind in ("user", "address_not_allowed") else "unavailable"
+        raise
+
+
+def _snapshot(kept: int) -> memoryview:
+    """It is the relay's own copy, which changes only while a backend is attached."""
+    length = c_size_t()
+    address = _library().kept_snapshot(kept, ctypes.byref(length))
+    return memoryview((ctypes.c_char * length.value).from_address(address) if address else b"")
+
+
+def _read_origin(snapshot: memoryview) -> tuple[str, float | None]:
+    """Return the timeline and idle_session_timeout, as postgres_ext/neon/sessions/snapshot.c writes them."""
+    size, timeline, timeout_ms = _ORIGIN.unpack(bytes(snapshot[: _ORIGIN.size]).ljust(_ORIGIN.size))
+    has_timeout = size >= _ORIGIN.size - 5  # a library of an earlier release sends none
+    return timeline.decode("latin-1"), timeout_ms / 1000 if has_timeout and timeout_ms else None
+
+
+def _resume_request(key: bytes, snapshot: memoryview, idle_s: float) -> bytes:
+    """As ``resume()`` in postgres_ext/neon/sessions/connection.c reads it."""
+    state = struct.pack("!qH", int(idle_s * 1000), len(key)) + key + bytes(snapshot)
+    return b"".join(pgwire.message(*each) for each in ((b"P", bytes(4)), (b"d", state), (b"C", b"S\0"), (b"S", b"")))

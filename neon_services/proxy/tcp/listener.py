@@ -52,6 +52,7 @@ from neon_services.proxy.tcp.channel import GOODBYE_TIMEOUT_S as GOODBYE_TIMEOUT
 from neon_services.proxy.tcp.channel import Channel
 from neon_services.proxy.tcp.client_hello import read_hello, server_name
 from neon_services.proxy.tcp.dead_peers import LostHosts, Session
+from neon_services.proxy.tcp.detached import DetachedSessions
 from neon_services.proxy.tcp.kept_session import KeptSession, ResumeOrder, first_packet, may_keep, resume_packet
 from neon_services.proxy.tcp.native_relay import Copying, take_from_loop
 from neon_services.proxy.tcp.peeking import peek, watched
@@ -95,6 +96,8 @@ class PostgresFront:
         self._cancelling = cancelling
         self._copying = Copying(LINGER_S)
         self._resume_order = ResumeOrder()
+        self._detached = DetachedSessions(computes.fates)
+        self._resuming = supervise("resuming idle sessions", self._detached.run)
         self._lost_hosts = LostHosts()
         self._looking = supervise("looking for lost hosts", self._lost_hosts.run)
         self._timeout_s = handshake_timeout_s
@@ -116,7 +119,7 @@ class PostgresFront:
 
     async def stop(self) -> None:
         """End all connections."""
-        tasks = [self._looking, *self._serving]
+        tasks = [self._looking, self._resuming, *self._serving]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -309,6 +312,7 @@ class PostgresFront:
             self._computes,
             self._cancelling,
             self._resume_order,
+            self._detached,
         )
         await session.run(backend, lambda backend, kept: self._relay(client, backend.channel, backend.compute, kept))
 

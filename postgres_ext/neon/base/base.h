@@ -56,6 +56,7 @@ extern int	neon_pageserver_response_disconnect_timeout;	/* ms */
 extern int	neon_readahead_buffer_size; /* blocks */
 extern bool neon_look_ahead;
 extern bool neon_always_miss;
+extern bool neon_always_resume;
 extern int	neon_hot_pages_interval;	/* s; 0: never */
 extern int	neon_fill_delay;	/* ms, -1 = never */
 extern int	neon_max_write_lag; /* MB; 0 or less: no limit */
@@ -72,6 +73,7 @@ extern bool neon_forbid_nested_ddl;
 extern bool neon_event_triggers;
 extern char *neon_privileged_role;
 extern char *neon_allowed_extensions;
+extern char *neon_enabled_extensions;
 extern void neon_define_settings(void);
 extern struct config_generic *neon_find_setting(const char *name);
 

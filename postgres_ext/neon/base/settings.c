@@ -32,6 +32,7 @@ int			neon_readahead_buffer_size = 256;
 int			neon_memory_limit = 0;
 bool		neon_look_ahead = true;
 bool		neon_always_miss = false;
+bool		neon_always_resume = false;
 int			neon_hot_pages_interval = 300;
 int			neon_fill_delay = 1000;
 int			neon_max_write_lag = 256;
@@ -45,6 +46,7 @@ char	   *neon_positions_file = NULL;
 bool		neon_regress_test_mode = false;
 char	   *neon_privileged_role = NULL;
 char	   *neon_allowed_extensions = NULL;
+char	   *neon_enabled_extensions = NULL;
 bool		neon_forbid_nested_ddl = false;
 bool		neon_event_triggers = true;
 
@@ -250,6 +252,9 @@ neon_define_settings(void)
 	DefineCustomBoolVariable("neon.debug_always_miss",
 							 "For tests: prefetches as if every index lookup had missed the cache.", NULL,
 							 &neon_always_miss, false, PGC_SUSET, 0, NULL, NULL, NULL);
+	DefineCustomBoolVariable("neon.debug_always_resume",
+							 "For tests: moves a kept session to a new backend after each transaction.", NULL,
+							 &neon_always_resume, false, PGC_SUSET, 0, NULL, NULL, NULL);
 	DefineCustomBoolVariable("neon.regress_test_mode",
 							 "Allow tablespaces, which the regression tests need and the storage does not keep.", NULL,
 							 &neon_regress_test_mode, false, PGC_SUSET, 0, NULL, NULL, NULL);
@@ -257,6 +262,8 @@ neon_define_settings(void)
 							   &neon_privileged_role, "neon_superuser", PGC_POSTMASTER, 0, NULL, NULL, NULL);
 	DefineCustomStringVariable("neon.allowed_extensions", "Extensions that owners may create although they are not trusted.", NULL,
 							   &neon_allowed_extensions, DEFAULT_EXTENSIONS, PGC_SIGHUP, GUC_LIST_INPUT, check_list, NULL, NULL);
+	DefineCustomStringVariable("neon.enabled_extensions", "More extensions that owners may create, from the operator's neon_extensions.", NULL,
+							   &neon_enabled_extensions, "", PGC_SIGHUP, GUC_LIST_INPUT, check_list, NULL, NULL);
 	for (size_t i = 0; i < lengthof(accepted); i++)
 		define_accepted(&accepted[i]);
 	MarkGUCPrefixReserved("neon");

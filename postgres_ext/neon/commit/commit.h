@@ -35,6 +35,9 @@ extern void neon_wait_for_slots(void);
 extern void neon_invalidate_slots(void);
 extern void neon_save_slots(void);
 
+/* ---- generic_wal.c: WAL of extensions that relies on full_page_writes */
+extern void neon_complete_generic_wal(const char *name, void *address);
+
 /* ---- lag.c: sessions that write wait when the storage cannot keep up */
 extern void neon_limit_lag(void);
 extern void neon_wait_for_storage(void);

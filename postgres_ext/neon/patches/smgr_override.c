@@ -132,6 +132,53 @@ neon_replace_import(void *original, void *replacement, const char *name)
 	replace_pointer(find_pointers(&original, sizeof(original), psprintf("the server's reference to %s()", name)), replacement);
 }
 
+typedef struct LibraryChange
+{
+	uintptr_t	within;
+	void	   *original;
+	void	   *replacement;
+} LibraryChange;
+
+static bool
+has_address(const struct dl_phdr_info *info, ElfW(Word) segment_type, uintptr_t address)
+{
+	for (int i = 0; i < info->dlpi_phnum; i++)
+		if (info->dlpi_phdr[i].p_type == segment_type && address - info->dlpi_addr - info->dlpi_phdr[i].p_vaddr < info->dlpi_phdr[i].p_memsz)
+			return true;
+	return false;
+}
+
+static int
+change_library(struct dl_phdr_info *info, size_t size, void *arg)
+{
+	const LibraryChange *change = arg;
+
+	if (!has_address(info, PT_LOAD, change->within))
+		return 0;
+	for (int i = 0; i < info->dlpi_phnum; i++)
+	{
+		const		ElfW(Phdr) *segment = &info->dlpi_phdr[i];
+		uintptr_t	start = info->dlpi_addr + segment->p_vaddr;
+
+		if (segment->p_type != PT_LOAD || !(segment->p_flags & PF_W))
+			continue;
+		for (void **at = (void **) TYPEALIGN(sizeof(void *), start); (uintptr_t) (at + 1) <= start + segment->p_filesz; at++)
+			if (*at == change->original && has_address(info, PT_GNU_RELRO, (uintptr_t) at))
+				replace_pointer(at, change->replacement);
+			else if (*at == change->original)
+				*at = change->replacement;
+	}
+	return 1;
+}
+
+/* Let a library's calls of a function of the server go to another one.  The server binds all of them when it loads the library. */
+void
+neon_replace_in_library(void *within, void *original, void *replacement)
+{
+	if (dl_iterate_phdr(change_library, &(LibraryChange) {(uintptr_t) within, original, replacement}) == 0)
+		elog(FATAL, "could not find the library that was just loaded");
+}
+
 /* Let all calls by SQL of one of the server's own functions go to another one.  It can have several entries. */
 void
 neon_replace_function(PGFunction original, PGFunction replacement, const char *name)

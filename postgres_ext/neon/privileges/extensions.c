@@ -1,6 +1,6 @@
 /*
  * extensions.c
- *		An owner creates and updates the extensions of neon.allowed_extensions.
+ *		An owner creates and updates the extensions of neon.allowed_extensions and neon.enabled_extensions.
  *
  * During an owner's statement the server reads their control files with one more
  * line, "trusted = true".  Ownership, CASCADE, UPDATE and DROP are then as for any
@@ -18,33 +18,45 @@
 #include "utils/varlena.h"
 
 #define TRUSTED		"\ntrusted = true\n"
+#define REPACK_OF_SUPERUSERS "^1[.][0-4]([.]|$)"	/* their functions refuse other roles, also in the middle of a repack */
+#define GRANT(privilege) "GRANT " privilege " %s TO %I WITH GRANT OPTION"
 
 /* What an extension's script keeps for superusers although an owner cannot use the extension without it. */
 static const struct
 {
 	const char *extension;
-	const char *privilege;		/* as GRANT spells it */
+	const char *statement;		/* for format(), with an object and the role of owners */
 	const char *objects;		/* a regular expression for the type and identity of its members */
+	const char *not_in_versions;	/* a regular expression, or NULL */
 }			grants[] = {
-	{"postgres_fdw", "USAGE ON FOREIGN DATA WRAPPER", "^foreign-data wrapper "},
-	{"pg_stat_statements", "EXECUTE ON FUNCTION", "^function .*[.]pg_stat_statements_reset[(]"},
-	{"pg_cron", "USAGE ON SCHEMA", "^schema cron$"},
-	{"pg_cron", "EXECUTE ON FUNCTION", "^function cron[.](alter_job|schedule_in_database)[(]"},
+	{"postgres_fdw", GRANT("USAGE ON FOREIGN DATA WRAPPER"), "^foreign-data wrapper ", NULL},
+	{"pg_stat_statements", GRANT("EXECUTE ON FUNCTION"), "^function .*[.]pg_stat_statements_reset[(]", NULL},
+	{"pg_cron", GRANT("USAGE ON SCHEMA"), "^schema cron$", NULL},
+	{"pg_cron", GRANT("EXECUTE ON FUNCTION"), "^function cron[.](alter_job|schedule_in_database)[(]", NULL},
+	/* The trigger writes to a table that the owner makes in that schema, so it must not run as a superuser. */
+	{"pg_repack", "ALTER FUNCTION %s OWNER TO %I", "^function repack[.]repack_trigger[(]", REPACK_OF_SUPERUSERS},
+	{"pg_repack", GRANT("USAGE, CREATE ON SCHEMA"), "^schema repack$", REPACK_OF_SUPERUSERS},
 };
 
 static bool owner_installs = false; /* an owner's CREATE or ALTER EXTENSION is running */
 
 static bool
-is_allowed(const char *extension)
+is_listed(const char *extension, const char *list)
 {
 	List	   *names;
 	ListCell   *cell;
 
-	if (SplitIdentifierString(pstrdup(neon_allowed_extensions), ',', &names))
+	if (SplitIdentifierString(pstrdup(list), ',', &names))
 		foreach(cell, names)
 			if (strcmp(lfirst(cell), extension) == 0)
 				return true;
 	return false;
+}
+
+static bool
+is_allowed(const char *extension)
+{
+	return is_listed(extension, neon_allowed_extensions) || is_listed(extension, neon_enabled_extensions);
 }
 
 static bool
@@ -109,11 +121,12 @@ grant_use(Oid extension)
 
 			if (name == NULL || strcmp(grants[i].extension, name) != 0)
 				continue;
-			run_sql(psprintf("SELECT string_agg(format('GRANT %s %%s TO %%I WITH GRANT OPTION', identity, %s), ';')"
+			run_sql(psprintf("SELECT string_agg(format('%s', identity, %s), ';')"
 							 " FROM pg_depend, pg_identify_object(classid, objid, 0)"
 							 " WHERE refclassid = 'pg_extension'::regclass AND refobjid = %u AND deptype = 'e'"
-							 " AND type || ' ' || identity ~ '%s'",
-							 grants[i].privilege, quote_literal_cstr(neon_privileged_role), extension, grants[i].objects));
+							 " AND type || ' ' || identity ~ '%s' AND (SELECT extversion !~ '%s' FROM pg_extension WHERE oid = refobjid)",
+							 grants[i].statement, quote_literal_cstr(neon_privileged_role), extension, grants[i].objects,
+							 grants[i].not_in_versions != NULL ? grants[i].not_in_versions : "^$"));
 			if ((statements = SPI_getvalue(SPI_tuptable->vals[0], SPI_tuptable->tupdesc, 1)) != NULL)
 				run_sql(statements);
 		}

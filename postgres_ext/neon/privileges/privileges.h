@@ -95,6 +95,9 @@ extern bool neon_run_event_trigger_statement(const NeonUtility *call, Node *stat
 extern bool neon_cron_writes;	/* one of pg_cron's functions that write cron.job is running */
 extern void *neon_wrap_cron(const char *name, void *function);
 
+/* ---- partman.c: a worker that runs the owner's code is no superuser */
+extern void neon_guard_partman(const char *name, void *address);
+
 /* ---- foreign.c: a connection made for a user has none of the server's rights */
 extern void neon_check_foreign_options(const Node *statement);
 extern void neon_guard_local_logins(void);

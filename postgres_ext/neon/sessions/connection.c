@@ -23,6 +23,7 @@
 #include "storage/proc.h"
 #include "tcop/tcopprot.h"
 #include "utils/memutils.h"
+#include "utils/timestamp.h"
 
 #if PG_VERSION_NUM >= 170000
 #define pq_buffer_has_data() (pq_buffer_remaining_data() > 0)
@@ -31,6 +32,8 @@
 #define PARAMETER	"neon_proxy.session"	/* "new", "new-clear" or "resume"; to an earlier library it is a custom setting */
 #define DRAIN		"neon.drain"
 #define HEAD_BYTES	5
+#define QUIET_TAGS	"13tTnAN"	/* the answers to Parse, Close and Describe, and what the server sends unasked */
+#define BRIEF_MS	5000		/* an older cursor, lock or temporary table is unlikely to end during a drain */
 
 static enum
 {
@@ -42,11 +45,11 @@ static enum
 }			phase = NOT_KEPT;
 
 static bool is_resumed = false;
-static const char *secret = NULL;
 static uint64 received = 0;		/* since it serves */
 static uint64 marked = 0;
 static uint64 message_end = 0;	/* of the last message whose head is received */
-static bool is_quiet = false;	/* nothing was sent since the last idle ReadyForQuery */
+static bool is_quiet = false;	/* nothing was executed since the last idle ReadyForQuery */
+static TimestampTz holds_since = 0; /* a cursor, lock or temporary table, in all marks since then */
 static volatile sig_atomic_t was_terminated = false;	/* by another process than the postmaster */
 static volatile sig_atomic_t server_stops = false;
 
@@ -61,6 +64,13 @@ static bool
 drains(void)
 {
 	return pg_atomic_read_u32(&neon_shared->drains) != 0;
+}
+
+/* A session that may soon let go of its obstacle stays, like one in a transaction, until the drain's grace is over. */
+static bool
+must_leave(void)
+{
+	return drains() && (holds_since == 0 || TimestampDifferenceExceeds(holds_since, GetCurrentTimestamp(), BRIEF_MS));
 }
 
 /* Without a handler the server makes an error fatal.  It would be one that the client has not asked for. */
@@ -86,6 +96,10 @@ put_mark(uint64 executed, uint8 flags)
 	mark.data[1] = obstacle;
 	(void) inner_methods->putmessage(MARK_TAG, mark.data, mark.len);
 	marked = executed;
+	if (obstacle != OBSTACLE_HELD_CURSOR && obstacle != OBSTACLE_ADVISORY_LOCK && obstacle != OBSTACLE_TEMPORARY_OBJECTS)
+		holds_since = 0;
+	else if (holds_since == 0)
+		holds_since = GetCurrentTimestamp();
 	RESUME_CANCEL_INTERRUPTS();
 	PG_exception_stack = handler;
 	MemoryContextSwitchTo(outer);
@@ -111,6 +125,7 @@ leave(void)
 	HOLD_CANCEL_INTERRUPTS();
 	CHECK_FOR_INTERRUPTS();		/* pg_terminate_backend() comes first */
 	phase = LEAVES;
+	AbortOutOfAnyTransaction(); /* it has only prepared statements, which outlast it */
 	initStringInfo(&input);
 	enlargeStringInfo(&input, 16384);
 	if (!pq_is_reading_msg())
@@ -150,7 +165,7 @@ resume(void)
 	read_message(&message, 'd');
 	idle_ms = pq_getmsgint64(&message);
 	key_length = pq_getmsgint(&message, 2);
-	neon_adopt_cancel_key(pq_getmsgbytes(&message, key_length), key_length);
+	neon_adopt_cancel_key(pq_getmsgbytes(&message, key_length), key_length, idle_ms);
 	if (neon_restore_session(&message, idle_ms))
 		read_message(&message, 'C');
 	QueryCancelPending = false;
@@ -167,11 +182,11 @@ note_idle(void)
 
 	phase = SERVES;
 	is_quiet = true;
-	if (begins && is_resumed)	/* the proxy has the snapshot, and reads this answer itself */
+	if (begins && is_resumed)	/* the proxy reads this answer itself, and gets the first mark before the next read */
 		return;
-	if (drains())
-		leave();
 	put_mark(pq_buffer_has_data() ? MARK_NOT_IDLE : received, 0);
+	if (must_leave() || (neon_always_resume && !begins && neon_find_obstacle(true) == NO_OBSTACLE))
+		leave();
 }
 
 static int
@@ -182,7 +197,10 @@ put_message(char type, const char *message, size_t length)
 	/* The server's farewell at a crash or a fast shutdown: the session outlives it. */
 	if (is_idle && (type == 'E' || type == 'N') && !was_terminated && (server_stops || !PostmasterIsAlive()))
 		return 0;
-	is_quiet = false;
+	is_quiet &= strchr(QUIET_TAGS, type) != NULL;
+	marked = MARK_NOT_IDLE;
+	if (phase == SERVES)
+		neon_note_answer();
 	/* The proxy then names and counts the work that a planned stop has cut off. */
 	if (type == 'E' && phase == SERVES && server_stops && !was_terminated && memmem(message, length, "\0C57P01", 8) != NULL)
 		return 0;
@@ -237,11 +255,12 @@ before_read(void)
 	static bool has_looked = false;
 	const char *detail;
 
-	if (phase == SERVES && is_quiet && received == message_end && !IsTransactionOrTransactionBlock())
+	if (phase == SERVES && is_quiet && received == message_end && !TransactionIdIsValid(GetTopTransactionIdIfAny()))
 	{
-		if (drains())
+		if (must_leave())
 			leave();
-		if (marked != received) /* messages that get no answer, such as the rest of a failed COPY */
+		/* As after asyncpg's prepare(), or the rest of a failed COPY.  The mark must not flush answers before the client asks. */
+		if (marked != received && !pq_is_send_pending())
 		{
 			put_mark(received, 0);
 			(void) pq_flush();
@@ -254,7 +273,7 @@ before_read(void)
 		/* Now, because a client that draws the exchange out must not learn of a password that was set meanwhile. */
 		has_looked = true;
 		if ((MyProcPort->hba->auth_method == uaMD5 || MyProcPort->hba->auth_method == uaSCRAM) && requested_phase(MyProcPort, false))
-			secret = get_role_password(MyProcPort->user_name, &detail);
+			neon_login_secret = get_role_password(MyProcPort->user_name, &detail);
 	}
 }
 
@@ -281,7 +300,10 @@ after_read(const unsigned char *data, ssize_t length)
 static ssize_t
 neon_recv(int fd, void *buffer, size_t size, int flags)
 {
-	if (MyProcPort == NULL || fd != MyProcPort->sock || MyProcPort->ssl_in_use)
+	if (MyProcPort == NULL || fd != MyProcPort->sock)
+		return recv(fd, buffer, size, flags);
+	neon_send_backlog();
+	if (MyProcPort->ssl_in_use)
 		return recv(fd, buffer, size, flags);
 	before_read();
 	return after_read(buffer, recv(fd, buffer, size, flags));
@@ -326,25 +348,30 @@ begin_session(Port *port, int status)
 
 	if (previous_client_authentication)
 		previous_client_authentication(port, status);
-	if (status != STATUS_OK || requested == NULL || secret == NULL)
+	if (status != STATUS_OK || requested == NULL || neon_login_secret == NULL)
 		return;
+	neon_login_secret = MemoryContextStrdup(TopMemoryContext, neon_login_secret);
 	if (port->ssl_in_use && strcmp(requested, "new-clear") == 0)
 		end_tls(port);
 	phase = strcmp(requested, "resume") == 0 ? AWAITS_SNAPSHOT : BEGINS;
 	neon_session_is_kept = true;
 	neon_begin_statements();
+	neon_begin_obstacles();
 	if (sigaction(SIGTERM, NULL, &on_terminate) != 0 || sigaction(SIGQUIT, NULL, &on_quit) != 0 ||
 		sigaction(SIGTERM, &noting, NULL) != 0 || sigaction(SIGQUIT, &noting, NULL) != 0)
 		elog(FATAL, "could not install a signal handler: %m");
 	/* The client has just proven that it can compute this. */
-	(void) pq_putmessage(SECRET_TAG, secret, strlen(secret));
+	(void) pq_putmessage(SECRET_TAG, neon_login_secret, strlen(neon_login_secret));
 	inner_methods = PqCommMethods;
 	marking_methods = *inner_methods;
 	marking_methods.putmessage = put_message;
 	PqCommMethods = &marking_methods;
 }
 
-/* compute_ctl's "RESET neon.drain" begins a smart shutdown in which each backend leaves at its next idle moment. */
+/*
+ * compute_ctl's "RESET neon.drain" begins a smart shutdown in which each backend leaves at its next idle moment.
+ * With "SET neon.drain" it also says that the unlogged tables will be empty afterwards.
+ */
 bool
 neon_run_drain_statement(const Node *statement)
 {
@@ -354,7 +381,7 @@ neon_run_drain_statement(const Node *statement)
 		return false;
 	if (kill(PostmasterPid, SIGTERM) != 0)
 		elog(ERROR, "could not signal the postmaster: %m");
-	pg_atomic_write_u32(&neon_shared->drains, 1);
+	pg_atomic_write_u32(&neon_shared->drains, set->kind == VAR_RESET ? DRAIN_KEEPS_ALL : DRAIN_LOSES_UNLOGGED);
 	for (int i = 0; i < MaxBackends; i++)
 		SetLatch(&ProcGlobal->allProcs[i].procLatch);
 	return true;
@@ -370,6 +397,7 @@ neon_keep_sessions(void)
 		ssl_read = dlsym(RTLD_DEFAULT, "SSL_read");
 		neon_replace_import(ssl_read, neon_ssl_read, "SSL_read");
 	}
+	neon_forward_signals();
 	neon_watch_settings();
 	neon_watch_sequences();
 	neon_watch_obstacles();

@@ -4,10 +4,8 @@
  */
 #include "sessions/sessions.h"
 
-#include <dlfcn.h>
-#include <fnmatch.h>
-
 #include "access/genam.h"
+#include "access/parallel.h"
 #include "access/table.h"
 #include "access/xact.h"
 #include "access/xlog.h"
@@ -22,57 +20,13 @@
 #include "utils/fmgroids.h"
 #include "utils/fmgrprotos.h"
 #include "utils/memutils.h"
-#include "utils/portal.h"
 #include "utils/rel.h"
 
-/* Libraries that keep nothing between transactions but settings and caches.  All others count as stateful. */
-static const char *const stateless[] = {
-	"_int", "address_standardizer-3", "amcheck", "autoinc", "bloom", "btree_gin", "btree_gist", "citext", "cube", "dict_int",
-	"dict_snowball", "dict_xsyn", "earthdistance", "fuzzystrmatch", "hstore", "insert_username", "lo", "ltree", "moddatetime",
-	"pageinspect", "pg_buffercache", "pg_freespacemap", "pg_prewarm", "pg_trgm", "pg_visibility", "pgcrypto", "pgrowlocks",
-	"pgstattuple", "plpgsql", "postgis-3", "postgis_raster-3", "postgis_sfcgal-3", "postgis_topology-3", "postgres_fdw", "seg",
-	"sslinfo", "tablefunc", "tcn", "tsm_system_rows", "tsm_system_time", "unaccent", "uuid-ossp", "vector"
-};
-
-/* Likewise, but the server loads them by itself. */
-static const char *const implicit[] = {
-	"llvmjit", "libpqwalreceiver", "pgoutput", "pg_cron", "pg_stat_statements", "utf8_and_*", "*_and_mic", "euc*", "latin2_and_*"
-};
-
-static uint64 loaded = 0;		/* a bit for each of the stateless ones */
-static bool has_stateful_library = false;
-static bool has_logged_in = false;
-static bool used_unlogged = false;
+static volatile bool *unlogged_users;	/* for each PGPROC of a backend; a parallel worker sets its leader's */
+#define used_unlogged (unlogged_users[(IsParallelWorker() ? MyProc->lockGroupLeader : MyProc) - ProcGlobal->allProcs])
 static bool has_listened = false;
 static bool may_have_changed = true;	/* temporary objects or channels */
 static XLogRecPtr asynchronous_commit = InvalidXLogRecPtr;
-
-StaticAssertDecl(lengthof(stateless) <= 64, "a bit for each library");
-
-/* The server has found this in a library. */
-void
-neon_note_symbol(const char *name, void *address)
-{
-	Dl_info		library;
-	char		file[MAXPGPATH] = "";
-
-	if (!neon_session_is_kept || (!has_logged_in && (strcmp(name, "_PG_init") == 0 || strcmp(name, "Pg_magic_func") == 0)))
-		return;					/* the next login preloads the same */
-	if (dladdr(address, &library) != 0)
-		strlcpy(file, basename(library.dli_fname), sizeof(file));
-	file[strcspn(file, ".")] = '\0';
-	for (size_t i = 0; i < lengthof(implicit); i++)
-		if (fnmatch(implicit[i], file, 0) == 0)
-			return;
-	for (size_t i = 0; i < lengthof(stateless); i++)
-		if (strcmp(stateless[i], file) == 0)
-		{
-			loaded |= UINT64CONST(1) << i;
-			neon_library_may_set |= strcmp(file, "plpgsql") != 0;
-			return;
-		}
-	has_stateful_library = true;
-}
 
 /* compute_ctl changes it whenever unlogged tables lose their rows. */
 static const char *
@@ -81,39 +35,14 @@ unlogged_epoch(void)
 	return getenv("NEON_UNLOGGED_EPOCH") != NULL ? getenv("NEON_UNLOGGED_EPOCH") : "";
 }
 
-static void
-put_text_record(StringInfo out, char kind, const char *text)
-{
-	neon_put_record(out, kind, &(StringInfoData) {.data = (char *) text,.len = strlen(text) + 1});
-}
-
-/* What the next backend must have too. */
 void
-neon_put_dependencies(StringInfo out, bool all)
+neon_put_unlogged(StringInfo out, bool all)
 {
-	static uint64 sent = 0;
-	static bool sent_unlogged = false;
-	uint64		due = all ? loaded : loaded & ~sent;
+	static bool is_sent = false;
 
-	for (int i = 0; due != 0; i++, due >>= 1)
-		if (due & 1)
-			put_text_record(out, RECORD_LIBRARY, stateless[i]);
-	if (used_unlogged && (all || !sent_unlogged))
-		put_text_record(out, RECORD_UNLOGGED, unlogged_epoch());
-	sent = loaded;
-	sent_unlogged = used_unlogged;
-}
-
-/* For the settings that it defines. */
-void
-neon_restore_library(StringInfo in)
-{
-	const char *name = neon_get_text(in);
-
-	has_logged_in = true;
-	for (size_t i = 0; i < lengthof(stateless); i++)
-		if (strcmp(stateless[i], name) == 0)
-			load_file(psprintf("$libdir/%s", name), false);
+	if (used_unlogged && (all || !is_sent))
+		neon_put_text_record(out, RECORD_UNLOGGED, unlogged_epoch());
+	is_sent = used_unlogged;
 }
 
 void
@@ -154,14 +83,30 @@ has_locked_unlogged(void)
 	return found;
 }
 
+/* Before locks are released.  What a transaction has read counts however it ends. */
+static void
+note_locks(void)
+{
+	bool		counts = neon_session_is_kept || (IsParallelWorker() && MyProc->lockGroupLeader != NULL);
+
+	if (counts && !used_unlogged && IsNormalProcessingMode() && has_locked_unlogged())
+		used_unlogged = true;
+}
+
+static void
+note_subtransaction(SubXactEvent event, SubTransactionId own, SubTransactionId parent, void *arg)
+{
+	if (event == SUBXACT_EVENT_ABORT_SUB)
+		note_locks();
+}
+
 static void
 note_transaction(XactEvent event, void *arg)
 {
-	if (!neon_session_is_kept)
-		return;
-	if ((event == XACT_EVENT_PRE_COMMIT || event == XACT_EVENT_PRE_PREPARE) && !used_unlogged && IsNormalProcessingMode())
-		used_unlogged = has_locked_unlogged();
-	if (event == XACT_EVENT_COMMIT && synchronous_commit == SYNCHRONOUS_COMMIT_OFF && TransactionIdIsValid(GetTopTransactionIdIfAny()))
+	if (event == XACT_EVENT_PRE_COMMIT || event == XACT_EVENT_PRE_PREPARE || event == XACT_EVENT_ABORT ||
+		event == XACT_EVENT_PARALLEL_PRE_COMMIT || event == XACT_EVENT_PARALLEL_ABORT)
+		note_locks();
+	if (neon_session_is_kept && event == XACT_EVENT_COMMIT && synchronous_commit == SYNCHRONOUS_COMMIT_OFF && TransactionIdIsValid(GetTopTransactionIdIfAny()))
 		asynchronous_commit = Max(asynchronous_commit, XactLastCommitEnd);
 }
 
@@ -239,19 +184,16 @@ has_locks(void)
 	return false;
 }
 
-/*
- * The server's function leaves its scan of the portals open when it finds one,
- * and the next commit would warn of that.  Between transactions no other scan
- * is open, so all can be forgotten.
- */
+/* Between transactions only held cursors have a portal.  One that has failed still exists for its session. */
 static bool
 has_held_cursor(void)
 {
+	static HTAB *portals = NULL;
+
 	Assert(!IsTransactionState());
-	if (ThereAreNoReadyPortals())
-		return false;
-	AtEOXact_HashTables(false);
-	return true;
+	if (portals == NULL && (portals = neon_find_table("Portal hash")) == NULL)
+		elog(FATAL, "could not find the server's table of portals");
+	return hash_get_num_entries(portals) > 0;
 }
 
 static bool
@@ -263,35 +205,59 @@ has_replication_state(void)
 	return replorigin_session_origin != InvalidRepOriginId || get_backup_status() != SESSION_BACKUP_NONE;
 }
 
-/* Between transactions.  A backend that leaves first makes its asynchronous commits durable. */
+/*
+ * Between transactions, or in one that has only prepared statements.  Unless the backend leaves, this
+ * assumes that a crash follows.  A backend that leaves first makes its asynchronous commits durable.
+ */
 uint8
 neon_find_obstacle(bool leaves)
 {
-	has_logged_in = true;
+	static uint8 held = NO_OBSTACLE;	/* as of the last transaction's end */
+	uint8		of_login = neon_find_login_obstacle(leaves);
+
+	neon_end_login();
 	if (leaves && asynchronous_commit != InvalidXLogRecPtr)
 	{
 		XLogFlush(asynchronous_commit);
 		(void) neon_wait_for_quorum(asynchronous_commit);
 	}
-	if (has_stateful_library)
+	if (!IsTransactionState())
+		held = has_locks() ? OBSTACLE_ADVISORY_LOCK : has_held_cursor() ? OBSTACLE_HELD_CURSOR : find_created_obstacle();
+	if (!neon_statements_fit())
+		return OBSTACLE_TOO_LARGE;
+	if (neon_has_stateful_library)
 		return OBSTACLE_LIBRARY;
 	if (neon_has_random_seed)
 		return OBSTACLE_RANDOM_SEED;
-	if (has_locks())
-		return OBSTACLE_ADVISORY_LOCK;
-	if (has_held_cursor())
-		return OBSTACLE_HELD_CURSOR;
+	if (held != NO_OBSTACLE)
+		return held;
 	if (has_replication_state())
 		return OBSTACLE_REPLICATION;
-	if (asynchronous_commit != InvalidXLogRecPtr && !neon_is_committed(asynchronous_commit))
-		return OBSTACLE_ASYNCHRONOUS_COMMIT;
 	if (neon_has_stale_literal())
 		return OBSTACLE_TIME_LITERAL;
-	return find_created_obstacle();
+	if (used_unlogged && (!leaves || pg_atomic_read_u32(&neon_shared->drains) == DRAIN_LOSES_UNLOGGED))
+		return OBSTACLE_UNLOGGED_TABLES;
+	if (asynchronous_commit != InvalidXLogRecPtr && !neon_is_committed(asynchronous_commit))
+		return OBSTACLE_ASYNCHRONOUS_COMMIT;
+	return of_login;
+}
+
+/* Once MaxBackends is known. */
+void
+neon_set_up_obstacles(void)
+{
+	unlogged_users = neon_map_shared(MaxBackends * sizeof(bool));
+}
+
+void
+neon_begin_obstacles(void)
+{
+	used_unlogged = false;
 }
 
 void
 neon_watch_obstacles(void)
 {
 	RegisterXactCallback(note_transaction, NULL);
+	RegisterSubXactCallback(note_subtransaction, NULL);
 }

@@ -33,6 +33,12 @@ neon_put_record(StringInfo out, char kind, const StringInfoData *fields)
 	appendBinaryStringInfo(out, fields->data, fields->len);
 }
 
+void
+neon_put_text_record(StringInfo out, char kind, const char *text)
+{
+	neon_put_record(out, kind, &(StringInfoData) {.data = (char *) text,.len = strlen(text) + 1});
+}
+
 /* The proxy counts the session under this reason, and gives the client the explanation. */
 void
 neon_refuse_resume(const char *reason, const char *explanation)

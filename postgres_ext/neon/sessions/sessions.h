@@ -29,12 +29,20 @@ enum
 };
 
 /* ---- connection.c: marks, and the drain */
+enum
+{
+	DRAIN_KEEPS_ALL = 1,
+	DRAIN_LOSES_UNLOGGED
+};
+
 extern void neon_keep_sessions(void);
 extern bool neon_run_drain_statement(const Node *statement);
 
 /* ---- cancel_keys.c */
+extern void neon_forward_signals(void);
 extern void neon_set_up_cancel_keys(void);
-extern void neon_adopt_cancel_key(const char *key, int length);
+extern void neon_adopt_cancel_key(const char *key, int length, int64 idle_ms);
+extern void neon_note_answer(void);
 extern void neon_forward_cancel(const char *packet, ssize_t length);
 
 /* ---- snapshot.c */
@@ -44,12 +52,23 @@ extern bool neon_restore_session(StringInfo snapshot, int64 idle_ms);
 
 /* ---- obstacles.c: state that no snapshot has */
 extern void neon_watch_obstacles(void);
+extern void neon_set_up_obstacles(void);
+extern void neon_begin_obstacles(void);
 extern void neon_note_obstacles(const Node *statement);
-extern void neon_note_symbol(const char *name, void *address);
 extern uint8 neon_find_obstacle(bool leaves);
-extern void neon_put_dependencies(StringInfo out, bool all);
-extern void neon_restore_library(StringInfo in);
+extern void neon_put_unlogged(StringInfo out, bool all);
 extern void neon_restore_unlogged(StringInfo in);
+
+/* ---- logins.c */
+extern const char *neon_login_secret;	/* what the server has checked the password with */
+extern uint8 neon_find_login_obstacle(bool leaves);
+
+/* ---- libraries.c */
+extern bool neon_has_stateful_library;
+extern void neon_note_symbol(const char *name, void *address);
+extern void neon_end_login(void);
+extern void neon_put_libraries(StringInfo out, bool all);
+extern void neon_restore_library(StringInfo in);
 
 /* ---- variables.c: settings and the role */
 extern bool neon_settings_may_differ;
@@ -85,6 +104,7 @@ extern bool neon_session_is_kept;
 extern void neon_put_text(StringInfo out, const char *text);
 extern const char *neon_get_text(StringInfo in);
 extern void neon_put_record(StringInfo out, char kind, const StringInfoData *fields);
+extern void neon_put_text_record(StringInfo out, char kind, const char *text);
 extern void neon_refuse_resume(const char *reason, const char *explanation);
 extern HTAB *neon_find_table(const char *name);
 

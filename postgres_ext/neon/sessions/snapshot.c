@@ -13,6 +13,8 @@
 #define FORMAT		1
 #define SLACK_BYTES	8192		/* of outdated records, beyond as many as the snapshot has */
 
+static int	sent_idle_timeout = 0;
+
 static uint64
 login_settings(void)
 {
@@ -25,6 +27,7 @@ login_settings(void)
 	return digest;
 }
 
+/* The proxy reads the timeline and the timeout: see kept_session.py. */
 static void
 put_origin(StringInfo out)
 {
@@ -37,6 +40,7 @@ put_origin(StringInfo out)
 	pq_sendint32(&fields, MyDatabaseId);
 	pq_sendint32(&fields, GetAuthenticatedUserId());
 	pq_sendint64(&fields, login_settings());
+	pq_sendint32(&fields, sent_idle_timeout = IdleSessionTimeout);
 	neon_put_record(out, RECORD_ORIGIN, &fields);
 }
 
@@ -74,7 +78,8 @@ neon_note_session_statement(const Node *statement)
 static bool
 put_state(StringInfo out, bool all)
 {
-	neon_put_dependencies(out, all);
+	neon_put_libraries(out, all);
+	neon_put_unlogged(out, all);
 	neon_put_settings(out, all);
 	return neon_put_statements(out, all);
 }
@@ -85,13 +90,13 @@ neon_describe_session(StringInfo out, bool leaves, uint8 *flags)
 {
 	static int	room = -1;		/* for changes, until the snapshot begins anew */
 	int			begin = out->len;
-	uint8		obstacle = neon_statements_fit() ? neon_find_obstacle(leaves) : OBSTACLE_TOO_LARGE;
+	uint8		obstacle = neon_find_obstacle(leaves);
 
 	(void) login_settings();
 	if (obstacle != NO_OBSTACLE)
 		return obstacle;
 	neon_settings_may_differ |= leaves;
-	if (room < 0 || !put_state(out, false) || (room -= out->len - begin) < 0)
+	if (room < 0 || sent_idle_timeout != IdleSessionTimeout || !put_state(out, false) || (room -= out->len - begin) < 0)
 	{
 		out->len = begin;
 		*flags |= MARK_REPLACES;

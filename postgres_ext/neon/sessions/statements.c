@@ -325,20 +325,20 @@ read_columns(StringInfo in)
 	return columns;
 }
 
-/* The server never analyzes such a statement again, so it would not check the columns that the client claims. */
+/*
+ * The server never analyzes such a statement again, so it would not check the columns that the client claims.  Those of a FETCH or
+ * an EXECUTE are the client's choice in any case: it can replace the cursor or statement, or drop it, after the preparation.
+ */
 static TupleDesc
 utility_columns(Node *statement, TupleDesc claimed)
 {
-	TupleDesc	columns;
-
+	if (claimed == NULL || IsA(statement, FetchStmt) || IsA(statement, ExecuteStmt))
+		return claimed;
 	/* Describing a SHOW needs the right to read its setting, which only its execution must need. */
 	if (IsA(statement, VariableShowStmt) && pg_strcasecmp(((VariableShowStmt *) statement)->name, "all") != 0 &&
-		claimed != NULL && claimed->natts == 1 && TupleDescAttr(claimed, 0)->atttypid == TEXTOID)
+		claimed->natts == 1 && TupleDescAttr(claimed, 0)->atttypid == TEXTOID)
 		return claimed;
-	columns = claimed != NULL && UtilityReturnsTuples(statement) ? UtilityTupleDescriptor(statement) : NULL;
-	if (claimed != NULL && columns == NULL)
-		elog(ERROR, "it has a prepared FETCH or EXECUTE whose cursor or statement is gone");
-	return columns;
+	return UtilityReturnsTuples(statement) ? UtilityTupleDescriptor(statement) : NULL;
 }
 
 /* Turn an empty plan into that of the record, from the field "conforms" on; that field. */

@@ -123,6 +123,15 @@ set(const char *name, const char *value, int elevel)
 	return set_config_option(name, value, superuser() ? PGC_SUSET : PGC_USERSET, PGC_S_SESSION, GUC_ACTION_SET, true, elevel, false) != 0;
 }
 
+/* An extension's script can leave a superuser's setting in the owner's session, usually with the value that it had anyway. */
+static bool
+has_value(const char *name, const char *value)
+{
+	const Setting *setting = neon_find_setting(name);
+
+	return !(setting->flags & GUC_SUPERUSER_ONLY) && strcmp(value_of(setting), value) == 0;
+}
+
 /* The right to a setting may be the login role's or the current role's, so both try. */
 void
 neon_restore_settings(StringInfo in)
@@ -137,7 +146,7 @@ neon_restore_settings(StringInfo in)
 		const char *name = neon_get_text(in);
 		const char *value = pq_getmsgbyte(in) ? neon_get_text(in) : NULL;
 
-		if (!set(name, value, DEBUG1) && value != NULL)
+		if (!set(name, value, DEBUG1) && value != NULL && !has_value(name, value))
 			refused = lappend(lappend(refused, (void *) name), (void *) value);
 	}
 	if (GetUserNameFromId(session_user, true) == NULL || (OidIsValid(role) && GetUserNameFromId(role, true) == NULL))

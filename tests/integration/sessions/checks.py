@@ -112,10 +112,16 @@ def resume(project, snapshot):
         return session.value("select current_setting('is_superuser')")
 
 
+def a_snapshot_of_another_timeline_is_refused(project):
+    """The control plane tells the proxy first, unless it is of an earlier release."""
+    snapshot, timeline = a_forged_snapshot_gives_no_rights(project), project.sql("show neon.timeline_id").encode()
+    assert "restored" in resume(project, snapshot.replace(timeline, b"0" * len(timeline)))
+
+
 def a_forged_snapshot_gives_no_rights(project):
     """Returns the genuine one."""
     with Wire(project.direct_uri(), **{"neon_proxy.session": "new"}) as session:
-        session.send("set app.xxxxxxxxx = none; prepare p (int) as select $1, 'x' as b; do 'begin end'")
+        session.send("set app.xxxxxxxxx = ddl; prepare p (int) as select $1, 'x' as b; do 'begin end'")
         session.send(parse("a", "show all") + parse("", "select $1::int") + SYNC + SYNC)
         snapshot = b"".join(body[10:] for _ in range(3) for tag, body in session.answer() if tag == "~")
         owner = struct.pack("!I", int(session.value("select session_user::regrole::oid")))

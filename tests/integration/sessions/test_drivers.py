@@ -15,6 +15,7 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 _HERE = Path(__file__).with_name("drivers")
+_JDBC = "/usr/share/java/postgresql.jar"
 _SETUP, _STEP = "set role narrow; set app.tenant = a", "select step($1)"
 _SCHEMA = """
 create role narrow; create table steps (name text); grant insert on steps to narrow;
@@ -48,7 +49,7 @@ def step(project, tmp_path_factory):
         "psql": ["sh", "-c", _PSQL],
         **{name: [sys.executable, _HERE / "with_python.py", name] for name in ("psycopg", "asyncpg")},
         "node-postgres": ["node", _HERE / "with_pg.cjs"],
-        "JDBC": ["java", "-cp", "/usr/share/java/postgresql.jar", _HERE / "WithJdbc.java", jdbc],
+        "JDBC": ["java", "-cp", _JDBC, _HERE / "WithJdbc.java", jdbc],
         "pgx": [place / "with_pgx"],
     }
 
@@ -67,6 +68,14 @@ def step(project, tmp_path_factory):
             stack.callback(driver.kill)
         commit()
         yield commit
+
+
+def test_a_slow_reader_may_ask_for_new_tls_keys(project):
+    info = conninfo_to_dict(project.root)
+    url = f"jdbc:postgresql://127.0.0.1:{info['port']}/neondb?sslmode=require&options=endpoint%3D{project.endpoint_id}"
+    copy = "copy (select repeat('x', 1000) from generate_series(1, 60000)) to stdout"
+    command = ["java", "-cp", _JDBC, _HERE / "KeyUpdates.java", f"{url}&user=root&password={info['password']}", copy]
+    assert subprocess.check_output(command, text=True, timeout=300) == "60000\n"
 
 
 def _check(project, step):

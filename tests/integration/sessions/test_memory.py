@@ -82,7 +82,17 @@ def _blocked(project, session, query, event):
     return pid
 
 
-def test_a_victim_whose_client_does_not_read_loses_its_connection(project):
+def test_a_victim_whose_client_does_not_read_frees_its_memory_and_goes_on(project):
+    with project.connect() as large, project.connect() as small:
+        notices = "for i in 1..100000 loop raise notice '%', repeat('x', 10000); end loop;"
+        pid = _blocked(project, large, _holding(200, notices), "ClientWrite")
+        small.value(_holding(150))
+        wait_until(lambda: project.sql(f"select state from pg_stat_activity where pid = {pid}") == "idle", "its query to end")
+        assert large.answer()[-2:] == [_OUT_OF_MEMORY, ("Z", b"I")]
+        assert large.value("select 1") == "1"
+
+
+def test_a_victim_that_is_stuck_in_a_huge_message_loses_its_connection(project):
     """Its one message is larger than all socket buffers, so it cannot get to an interrupt check."""
     with project.connect() as large, project.connect() as small:
         large.value("set log_min_messages = fatal")

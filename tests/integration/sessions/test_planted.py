@@ -25,7 +25,12 @@ _BUGS = {
         "plan->is_valid = false; plan->fixed_result = !ON;",
     ),
     "omits_sequences": ("sequences", "snapshot", "if (leaves)", "if (leaves && !ON)"),
-    "any_timeline": (checks.nothing_resumes_across_a_restore, "snapshot", "timeline_id) != 0", "timeline_id) != 0 && !ON"),
+    "any_timeline": (
+        checks.a_snapshot_of_another_timeline_is_refused,
+        "snapshot",
+        "timeline_id) != 0",
+        "timeline_id) != 0 && !ON",
+    ),
     "terminate_as_shutdown": (
         checks.a_terminated_session_stays_ended,
         "connection",
@@ -57,7 +62,7 @@ _BUGS = {
         "connection",
         "neon_begin_statements();",
         "neon_begin_statements(); extern void AcceptInvalidationMessages(void);"
-        " if (ON) { AcceptInvalidationMessages(); secret = get_role_password(port->user_name, &requested); }",
+        " if (ON) { AcceptInvalidationMessages(); neon_login_secret = get_role_password(port->user_name, &requested); }",
     ),
     "restores_as_superuser": (checks.a_forged_snapshot_gives_no_rights, "variables", "superuser() ?", "ON || superuser() ?"),
 }

@@ -45,15 +45,18 @@ def test_a_stop_after_every_message(project, event):
             watcher.value(checks.UNTIL_DRAIN)
         else:
             getattr(project, event)()
+        # The scripts that begin with a Parse have executed nothing after it, which a backend says when it leaves.
+        parsed = [at == 1 and _script(0)[done][0].startswith(b"P") and event == "suspend" for done, at in cuts]
+        resumes = [goes_on or at == 0 or only_parsed for (_, at), only_parsed in zip(cuts, parsed, strict=True)]
         for who, (session, (done, at)) in enumerate(zip(sessions, cuts, strict=True)):
-            if goes_on or at == 0:
+            if resumes[who]:
                 session.send(b"".join([each for messages in _script(who)[done:] for each in messages][at:]))
         for who, (session, (done, at)) in enumerate(zip(sessions, cuts, strict=True)):
-            if goes_on or at == 0:
+            if resumes[who]:
                 assert [session.answer()[-2][0] for _ in range(5 - done)] == ["C"] * (5 - done), (done, at, session.error)
             else:
                 assert session.answer()[-2][0] == "E" and "terminating connection" in session.error
-            expected = "0011223344"[: 10 if goes_on or at == 0 else 2 * done]
+            expected = "0011223344"[: 10 if resumes[who] else 2 * done]
             assert (project.sql(f"select string_agg(n::text, '' order by n) from stops where who = {who}") or "") == expected
 
 
@@ -95,3 +98,13 @@ def test_a_forged_snapshot_gives_no_rights_and_crashes_nothing(project):
             != "on"
         )
     assert project.sql("select pg_postmaster_start_time()") == started
+
+
+def test_tls_records_are_no_larger_than_those_of_postgres(project):
+    """libpq reads 8 kB at a time. It leaves the rest of a larger record in OpenSSL, and an asynchronous client hangs."""
+    with project.connect() as session:
+        session.send("select repeat('x', 100000) from generate_series(1, 20)")
+        sizes = []
+        while sum(sizes) < 2_000_000:
+            sizes.append(len(session.socket.recv(1 << 20)))  # OpenSSL returns one record
+            assert 0 < sizes[-1] <= 8192

@@ -9,7 +9,7 @@ from tests import seeds
 from tests.differential.kept_sessions import CASES, PLANNED_CASES, at_random, compare
 from tests.integration.sessions import checks
 from tests.support.kept_sessions import Keeping
-from tests.support.wire import SYNC, parse
+from tests.support.wire import SYNC
 from tests.waiting import wait_until
 
 
@@ -30,6 +30,13 @@ def test_a_held_cursor_changes_no_answer_while_it_is_open(project, stock):
     compare(project, stock, [(steps, ["select 1"])], project.suspend)
 
 
+def test_a_held_cursor_that_has_failed_is_still_an_obstacle(project):
+    with project.ending("held_cursor", "WITH HOLD") as session:
+        session.value("declare c no scroll cursor with hold for select generate_series(1, 3); fetch c")
+        assert ("E", "55000") in session.ask("fetch backward 1 from c")
+        project.suspend()
+
+
 def test_random_steps_between_interruptions(project, stock):
     at_random(project, stock, PLANNED_CASES.values(), [project.suspend, project.restart], seeds.current(), 8)
     at_random(project, stock, CASES.values(), [project.suspend, project.crash], seeds.current(), 8)
@@ -45,6 +52,7 @@ def test_state_that_cannot_move_ends_its_session(project, event):
     [
         checks.a_terminated_session_stays_ended,
         checks.nothing_resumes_across_a_restore,
+        checks.a_snapshot_of_another_timeline_is_refused,
         checks.a_crash_ends_sessions_whose_writes_it_may_lose,
         checks.a_slow_login_does_not_learn_a_newer_password,
     ],
@@ -56,7 +64,7 @@ def test_that(project, check):
 @pytest.mark.parametrize(
     ("change", "reason", "text"),
     [
-        ("alter role app password 'other'", "login", "password authentication failed"),
+        ("alter role app password 'other'", "login", "another password"),
         ("alter role app nologin", "login", "not permitted to log in"),
         ("revoke narrow from app", "state", "permission denied to set role"),
         ("drop role narrow; create role narrow role app", "state", "role was dropped"),
@@ -77,13 +85,6 @@ def test_a_setting_from_a_compiled_statement_survives_a_crash(project):
         session.value("select set_config('app.tenant', name, false) from unnest('{present}'::text[]) name")
         project.crash()
         assert session.value("show app.tenant") == "present"
-
-
-def test_a_prepared_fetch_without_its_cursor_ends_its_session(project):
-    with project.ending("state", "prepared FETCH") as session:
-        for step in ("begin; declare c cursor for select 1", parse("f", "fetch c") + SYNC, "commit"):
-            session.ask(step)
-        project.suspend()
 
 
 def test_a_crash_fails_work_in_flight_and_forgets_currval(project):

@@ -1,0 +1,66 @@
+"""Idle kept sessions without a backend learn here what has become of their endpoint.
+
+Without that, a session that cannot resume would look alive to its pool, and cost the application a request.
+Invariant: nothing here wakes an endpoint.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+
+from neon_services.proxy.control_plane import Compute, NotNow
+from neon_services.proxy.refusals import Refusal
+from neon_services.proxy.shared_answers import Unanswered
+
+log = logging.getLogger(__name__)
+
+_Origin = tuple[str, str]  # the endpoint and the timeline of a session's last backend
+_PERIOD_S, _PAUSE_S = 1.0, 0.1
+_BATCH = 1000  # origins in one request; each further request adds a period
+_LOGINS_AT_ONCE = 4  # clients that wait for an answer come first
+
+
+class DetachedSessions:
+    def __init__(self, ask: Callable[[Sequence[_Origin]], Awaitable[Sequence[Compute | Refusal | None]]]) -> None:
+        self._ask = ask
+        self._waiting: dict[_Origin, set[asyncio.Future[Compute]]] = {}
+        self._arrived = asyncio.Event()
+        self.logins = asyncio.Semaphore(_LOGINS_AT_ONCE)
+
+    async def until_running(self, endpoint: str, timeline: str, *, is_new: bool) -> Compute:
+        """Raises Refusal if the session can never resume. For a new one, the control plane is asked at once."""
+        origin, found = (endpoint, timeline), asyncio.get_running_loop().create_future()
+        self._waiting.setdefault(origin, set()).add(found)
+        if is_new:
+            self._arrived.set()
+        try:
+            compute: Compute = await found
+            return compute
+        finally:
+            self._waiting[origin].discard(found)
+            if not self._waiting[origin]:
+                del self._waiting[origin]
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._arrived.wait(), _PERIOD_S)
+            self._arrived.clear()
+            origins = list(self._waiting)
+            for first in range(0, len(origins), _BATCH):
+                await asyncio.sleep(_PERIOD_S if first else 0)
+                await self._look_at(origins[first : first + _BATCH])
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _look_at(self, origins: list[_Origin]) -> None:
+        try:
+            fates = await self._ask(origins)
+        except (NotNow, Unanswered, Refusal) as error:  # a control plane of an earlier release does not know the question
+            log.debug("no news for idle sessions, whose next statement will resume them: %s", error)
+            return
+        for origin, fate in zip(origins, fates, strict=True):
+            for found in self._waiting.get(origin, ()):
+                if fate is not None and not found.done():
+                    found.set_exception(fate) if isinstance(fate, Refusal) else found.set_result(fate)

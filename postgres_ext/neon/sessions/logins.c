@@ -1,0 +1,94 @@
+/*
+ * logins.c
+ *		Whether a session's login would still succeed, and give it the same settings.
+ *
+ * The next login decides that in any case.  A backend that leaves checks it too, because the endpoint
+ * may then stay suspended, and a pool must learn of a dead session before it sends a request.
+ */
+#include "sessions/sessions.h"
+
+#include "access/genam.h"
+#include "access/htup_details.h"
+#include "access/table.h"
+#include "access/xact.h"
+#include "catalog/pg_authid.h"
+#include "catalog/pg_db_role_setting.h"
+#include "common/hashfn.h"
+#include "libpq/crypt.h"
+#include "libpq/libpq-be.h"
+#include "miscadmin.h"
+#include "utils/fmgroids.h"
+#include "utils/rel.h"
+#include "utils/syscache.h"
+
+const char *neon_login_secret = NULL;
+
+static uint64
+digest_row(Relation catalog, Oid database, Oid role)
+{
+	ScanKeyData keys[2];
+	SysScanDesc scan;
+	HeapTuple	row;
+	uint64		digest = 0;
+	bool		is_null = true;
+	Datum		settings = 0;
+
+	ScanKeyInit(&keys[0], Anum_pg_db_role_setting_setdatabase, BTEqualStrategyNumber, F_OIDEQ, database);
+	ScanKeyInit(&keys[1], Anum_pg_db_role_setting_setrole, BTEqualStrategyNumber, F_OIDEQ, role);
+	scan = systable_beginscan(catalog, DbRoleSettingDatidRolidIndexId, true, NULL, lengthof(keys), keys);
+	if ((row = systable_getnext(scan)) != NULL)
+		settings = heap_getattr(row, Anum_pg_db_role_setting_setconfig, RelationGetDescr(catalog), &is_null);
+	if (!is_null)
+	{
+		struct varlena *array = PG_DETOAST_DATUM(settings);
+
+		digest = hash_bytes_extended((unsigned char *) array, VARSIZE(array), (uint64) database << 32 | role);
+	}
+	systable_endscan(scan);
+	return digest;
+}
+
+/* Of what ALTER ROLE and ALTER DATABASE have stored for this login. */
+static uint64
+digest_defaults(void)
+{
+	Relation	catalog = table_open(DbRoleSettingRelationId, AccessShareLock);
+	uint64		digest = 0;
+
+	for (int i = 0; i < 4; i++)
+		digest += digest_row(catalog, i & 1 ? MyDatabaseId : InvalidOid, i & 2 ? GetAuthenticatedUserId() : InvalidOid);
+	table_close(catalog, AccessShareLock);
+	return digest;
+}
+
+static bool
+may_log_in(void)
+{
+	const char *detail;
+	const char *secret = get_role_password(MyProcPort->user_name, &detail);
+	HeapTuple	role = SearchSysCacheCopy1(AUTHOID, ObjectIdGetDatum(GetAuthenticatedUserId()));
+
+	return secret != NULL && strcmp(secret, neon_login_secret) == 0 && role != NULL && ((Form_pg_authid) GETSTRUCT(role))->rolcanlogin;
+}
+
+/* Between transactions.  The first call notes the defaults, so it must precede the first statement. */
+uint8
+neon_find_login_obstacle(bool leaves)
+{
+	static uint64 defaults;
+	static bool is_known = false;
+	MemoryContext context = CurrentMemoryContext;
+	uint8		obstacle = NO_OBSTACLE;
+
+	if (is_known && !leaves)
+		return NO_OBSTACLE;
+	StartTransactionCommand();
+	if (!is_known)
+		defaults = digest_defaults();
+	is_known = true;
+	if (leaves)
+		obstacle = !may_log_in() ? OBSTACLE_LOGIN : digest_defaults() != defaults ? OBSTACLE_OTHER_DEFAULTS : NO_OBSTACLE;
+	CommitTransactionCommand();
+	MemoryContextSwitchTo(context);
+	return obstacle;
+}
