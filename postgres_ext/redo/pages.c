@@ -36,6 +36,7 @@ static MemoryContext page_context;
 static XLogReaderState *reader;
 static DecodedXLogRecord *decoded;
 static size_t decoded_size;
+static bool starts_from_zeros;	/* the base is a stored new page, and no record has been applied to it */
 
 /* Whether the pool may have blocks of ELSEWHERE_DB; and the one block that is there, if it is known to be unchanged. */
 static bool has_other_blocks;
@@ -266,6 +267,37 @@ truncate_map(XLogRecPtr end_lsn)
 	take_new_target();
 }
 
+/*
+ * Releases up to 0.5.0 let an extension log a new page as its difference from zeros, without an image.
+ * generic_redo() refuses a page of zeros.  False if the record is not of that kind.
+ */
+static bool
+apply_difference_from_zeros(int target_id, XLogRecPtr end_lsn)
+{
+	static const char zeros[BLCKSZ];
+	const DecodedBkpBlock *block = &decoded->blocks[target_id];
+	const PageHeaderData *header = (const PageHeaderData *) target.page;
+	OffsetNumber fragment[2];	/* its offset and length */
+
+	if (decoded->header.xl_rmid != RM_GENERIC_ID || block->apply_image || !starts_from_zeros || memcmp(target.page, zeros, BLCKSZ) != 0)
+		return false;
+	for (size_t at = 0; at < block->data_len; at += sizeof(fragment) + fragment[1])
+	{
+		if (block->data_len - at < sizeof(fragment))
+			elog(ERROR, "the record ending at %X/%X ends within a fragment", LSN_FORMAT_ARGS(end_lsn));
+		memcpy(fragment, block->data + at, sizeof(fragment));
+		if (fragment[1] > block->data_len - at - sizeof(fragment) || fragment[0] + fragment[1] > BLCKSZ)
+			elog(ERROR, "the record ending at %X/%X has a fragment out of bounds", LSN_FORMAT_ARGS(end_lsn));
+		memcpy(target.page + fragment[0], block->data + at + sizeof(fragment), fragment[1]);
+	}
+	if (header->pd_pagesize_version != (BLCKSZ | PG_PAGE_LAYOUT_VERSION) || header->pd_lower < SizeOfPageHeaderData ||
+		header->pd_lower > header->pd_upper || header->pd_upper > header->pd_special || header->pd_special > BLCKSZ)
+		elog(ERROR, "an extension has changed this page without logging it first: rebuild its index with REINDEX");
+	PageSetLSN(target.page, end_lsn);
+	take_new_target();
+	return true;
+}
+
 /* Does redo of this record change blocks and nothing else? */
 static bool
 changes_only_blocks(RmgrId rmid, uint8 info)
@@ -344,8 +376,9 @@ apply_record(XLogRecPtr end_lsn)
 			 LSN_FORMAT_ARGS(end_lsn), rmid);
 	else if (target_id < 0 && target.fork != VISIBILITYMAP_FORKNUM)
 		elog(ERROR, "the record ending at %X/%X does not touch the page", LSN_FORMAT_ARGS(end_lsn));
-	else
+	else if (target_id < 0 || !apply_difference_from_zeros(target_id, end_lsn))
 		redo_record(target_id);
+	starts_from_zeros = false;
 	return target_id;
 }
 
@@ -410,6 +443,7 @@ set_target(const PageRequest *request, const char *base)
 		memcpy(target.page, base, BLCKSZ);
 	else
 		memset(target.page, 0, BLCKSZ);
+	starts_from_zeros = base != NULL && PageIsNew(target.page);
 	offer_target();
 }
 

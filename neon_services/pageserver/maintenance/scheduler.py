@@ -49,7 +49,7 @@ class _Care:
     def is_due(self, timeline: Timeline, now: float) -> bool:
         """Level 0 does not wait for the period: under load it grows by gigabytes in that time."""
         if self.look_at <= now:
-            if self.finished_version != _version(timeline) or self.forget_at <= now:
+            if self.finished_version != _version(timeline) or self.forget_at <= now or timeline.broken_pages:
                 return True
             self.look_at = min(self.forget_at, now + timeline.conf.seconds("compaction_period"))
         if self.failures or self.finished_version is None or self.finished_version[0] == timeline.layer_map.version:
@@ -130,6 +130,7 @@ class Housekeeper:
             return False
         clock, conf = asyncio.get_running_loop().time, timeline.conf
         try:
+            await timeline.broken_pages.check_again(timeline.relations.size, timeline.get_many, timeline.last_record_lsn)
             may_forget = tenant.may_forget and timeline.retention.knows_leases(time.time_ns() // 1_000_000)
             if may_forget and conf.seconds("gc_period") and clock() >= care.forget_at:
                 if not care.forget_at:

@@ -34,3 +34,6 @@ def _faults(tenant: Tenant) -> Iterator[tuple[str, Cause, str]]:
         if failure := timeline.verifier.failure:
             kind = "compaction has stopped after a failed verification, see docs/operate/verification.md"
             yield kind, Cause.VERIFICATION, f"timeline {timeline.timeline_id} of tenant {tenant.shard}: {failure}"
+        if timeline.broken_pages:
+            kind = "timelines have pages that cannot be built, see docs/operate/verification.md"
+            yield kind, Cause.VERIFICATION, f"timeline {timeline.timeline_id} of tenant {tenant.shard}: {timeline.broken_pages}"

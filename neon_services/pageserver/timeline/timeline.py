@@ -43,6 +43,7 @@ from neon_services.pageserver.read.reconstruct import History, Reconstructor
 from neon_services.pageserver.read.thread_reads import ThreadReads
 from neon_services.pageserver.remote.index_part import IndexPart, listed_layers, naive_now
 from neon_services.pageserver.remote.upload_queue import UploadTimeout
+from neon_services.pageserver.timeline.broken_pages import BrokenPages
 from neon_services.pageserver.timeline.flush import Flusher
 from neon_services.pageserver.timeline.lsn_waiters import LsnTimeout, LsnWaiters
 from neon_services.pageserver.timeline.open_layer import OpenLayer
@@ -135,6 +136,7 @@ class Timeline:
         self.layer_map.replace(add=listed_layers(index, self.layer_map))
         self.uploads = TimelineUploads(self.layer_map, self.index, needs_validation=resources.needs_validation)
         self.verifier = Verifier(self, self.uploads, index.extra)
+        self.broken_pages = BrokenPages()
         self._flusher = Flusher(
             self.layer_map,
             index.disk_consistent_lsn,
@@ -445,7 +447,9 @@ class Timeline:
 
     async def reconstruct(self, key_hi: Sequence[int], key_lo: Sequence[int], histories: list[History], lsn: Lsn) -> list[Any]:
         """Apply each record by the major that wrote it; the items are those of ``get_many``."""
-        return await reconstruct_across(self.eras, self._reconstructor, key_hi, key_lo, histories, lsn)
+        values = await reconstruct_across(self.eras, self._reconstructor, key_hi, key_lo, histories, lsn)
+        self.broken_pages.note(key_hi, key_lo, values)
+        return values
 
     def view_for_threads(self) -> PublishedView:
         """The layers of now, for a read in C."""
