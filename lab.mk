@@ -5,10 +5,11 @@ INVENTORY ?= inventory/lab
 
 .PHONY: local cluster lab lab-check psql shell destroy purge molecule
 
-local: ## Run the whole system as plain processes, without root or hosts, until Ctrl-C (DATA=dir: where it keeps its data)
+local: ## Run the whole system as plain processes, without root or hosts, until Ctrl-C (DATA=dir: where it keeps its data; EXTENSIONS="rum ...")
 	@tools/install-packages venv build server
 	@$(MAKE) --no-print-directory --silent venv ext
-	@python -m neon_services.local $(if $(DATA),--data "$(DATA)") $(if $(CACHE_LIMIT_MB),--cache-limit-mb "$(CACHE_LIMIT_MB)")
+	@python -m neon_services.local $(if $(DATA),--data "$(DATA)") $(if $(CACHE_LIMIT_MB),--cache-limit-mb "$(CACHE_LIMIT_MB)") \
+	  $(addprefix --extension=,$(EXTENSIONS))
 
 cluster: lab ## Create a cluster of 7 hosts on this machine, and verify it with SQL
 	@echo "== deploying: ansible-playbook site.yml -i $(INVENTORY)"

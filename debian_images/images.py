@@ -110,6 +110,19 @@ class Images:
                 os.utime(target)
         return target
 
+    def layer_above(self, lowers: list[Path], packages: list[str]) -> Path:
+        """A layer with more packages. The image's unpacked packages lack their dependencies, so apt must not see them."""
+        lists = self.lists(lowers[-1])
+        target = self._store / f"layer-{digest(lowers[0].name, _lists_digest(lists), *sorted(packages))}"
+        with built_once(target) as scratch:
+            if scratch:
+                say(f"installing {' '.join(packages)} into an image")
+                hide = r"sed -i '/^Package: postgresql-server-dev-/,/^$/d' /var/lib/dpkg/status"
+                in_chroot(
+                    lowers, scratch, f"{hide}; {_INSTALL}{' '.join(packages)}; apt-get clean", {lists: "/var/lib/apt/lists"}
+                )
+        return target
+
     def _layer(self, base: Path, lists: Path, packages: list[str], unpack: Sequence[str]) -> Path:
         target = self._store / f"layer-{digest(base.name, _lists_digest(lists), *sorted(packages), 'unpack', *unpack)}"
         with built_once(target) as scratch:

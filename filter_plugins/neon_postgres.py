@@ -13,10 +13,13 @@ import ansible.module_utils
 # Ansible itself looks there for modules only.
 ansible.module_utils.__path__.append(str(Path(__file__).resolve().parents[1] / "module_utils"))
 
+from ansible.module_utils import neon_of_services  # noqa: E402
 from ansible.module_utils.neon_entries import present  # noqa: E402
 from ansible.module_utils.neon_hostvars import caching_hostvars  # noqa: E402
 from ansible.module_utils.neon_majors import SUPPORTED, listed  # noqa: E402
 from ansible.module_utils.neon_topology import Groups, HostVars, compute_agents, machine, machine_of  # noqa: E402
+
+extensions = neon_of_services.load("protocols/extensions.py")
 
 Answers = Mapping[str, Mapping[str, Any]]  #: of the module neon_preflight, by host
 
@@ -47,6 +50,23 @@ def _setting_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
         has_key = "BEGIN PGP PUBLIC KEY BLOCK" in str(variables.get("postgres_repository_key"))
         if variables.get("postgres_repository_url") and not has_key:
             yield "postgres_repository_url needs postgres_repository_key: set it to the text of the repository's key (.asc)"
+
+
+def extension_packages(names: list[str], majors: list[str]) -> list[str]:
+    return [package for major in majors for package in extensions.packages(names, major)]
+
+
+def _extension_problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
+    """An endpoint does not start on a host that lacks a library which the control plane has it preload."""
+    hosts = (*groups.get("control_plane", []), *groups.get("computes", []), *groups.get("pageservers", []))
+    lists = {host: listed(hostvars[host].get("neon_extensions") or []) for host in hosts}
+    for host, names in lists.items():
+        try:
+            extensions.check_names(names)
+        except ValueError as error:
+            yield f"neon_extensions: {error}"
+        if names != lists[hosts[0]]:
+            yield f"neon_extensions differs between {hosts[0]} and {host}: set it once, for all hosts"
 
 
 def _listed_uses(groups: Groups, hostvars: HostVars) -> list[Mapping[str, Any]] | None:
@@ -124,7 +144,8 @@ def _host_problems(groups: Groups, hostvars: HostVars, answers: Answers) -> Iter
 
 def problems(groups: Groups, hostvars: HostVars, answers: Answers) -> list[str]:
     """What is wrong with the majors of the hosts that have answered, each with its fix."""
-    return list(dict.fromkeys(_setting_problems(groups, hostvars))) or list(_host_problems(groups, hostvars, answers))
+    of_settings = [*_setting_problems(groups, hostvars), *_extension_problems(groups, hostvars)]
+    return list(dict.fromkeys(of_settings)) or list(_host_problems(groups, hostvars, answers))
 
 
 class FilterModule:
@@ -133,6 +154,7 @@ class FilterModule:
     def filters(self) -> dict[str, Any]:
         filters: dict[str, Any] = {
             "neon_majors": listed,
+            "neon_extension_packages": extension_packages,
             "neon_major_of": major_of,
             "neon_pageserver_majors": on_all_pageservers,
             "neon_postgres_problems": problems,

@@ -10,6 +10,7 @@ the profile. tests/unit/test_profile.py checks that, and compares the profile wi
 import os
 import platform
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
@@ -178,7 +179,7 @@ def left_out_of(where: str) -> set[str]:
     return {part for deviation in listed for part in deviation.without}
 
 
-def enter(module: str, arguments: list[str]) -> None:
+def enter(module: str, arguments: list[str], more_packages: Sequence[str] = ()) -> None:
     """Make this process a server of the profile. On another Debian release, run the module in an image instead, and exit.
 
     ``NEON_RELEASE`` and ``NEON_CORES`` choose other values, and ``tests.majors`` brings its own servers.
@@ -195,6 +196,6 @@ def enter(module: str, arguments: list[str]) -> None:
             f"error: this test runs in an image of {release}, which needs root: use sudo, or set {RELEASE_VARIABLE}={here}"
         )
     try:
-        sys.exit(stream_in_other_release([module, *arguments]))
+        sys.exit(stream_in_other_release([module, *arguments], more_packages))
     except UserError as error:
         sys.exit(f"error: {error}")

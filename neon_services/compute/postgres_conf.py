@@ -15,6 +15,7 @@ from pathlib import Path
 
 from neon_services.compute.spec import ComputeSpec
 from neon_services.ground.errors import ConfigError
+from neon_services.protocols.extensions import workers_of
 
 log = logging.getLogger(__name__)
 
@@ -42,8 +43,10 @@ _DEFAULTS = {
     "effective_io_concurrency": "64",
     "maintenance_io_concurrency": "64",
 }
-#: By default pg_cron logs in by TCP, for which it has no password.
-_CRON_DEFAULTS = {"cron.use_background_workers": "on"}
+_LIBRARY_DEFAULTS = {
+    "pg_cron": {"cron.use_background_workers": "on"},  # by default it logs in by TCP, for which it has no password
+    "timescaledb": {"timescaledb.telemetry_level": "off"},
+}
 
 # settings of Neon's patched server, which a stock one does not know: the library accepts them with its prefix
 PATCHED_SETTINGS = frozenset(
@@ -81,7 +84,6 @@ _OURS = frozenset(
     }
 )
 _OWN_WORKERS = 3  # the launcher of subscriptions, and the two of our library
-_LIBRARIES_WITH_WORKERS = frozenset({"pg_cron", "pg_prewarm"})
 _FOLLOW_A_RELOAD = ("neon.", "primary_conninfo")
 _LINE = re.compile(r"^\s*([A-Za-z_][\w.]*)\s*(?:=\s*|\s)\s*(.*)$")
 _NAME = re.compile(r"^[A-Za-z_][\w.]*$")
@@ -191,9 +193,10 @@ def make_postgres_settings(
     if spec.endpoint_id:  # the proxy is the only way in, also for a superuser who wants to take ALTER SYSTEM back
         forced |= {name: values[name] for name in ("listen_addresses", "ssl") if name in values}
     forced |= standby
-    defaults = _DEFAULTS | _wal_sizes(disk_bytes) | (_CRON_DEFAULTS if "pg_cron" in preload else {})
+    defaults = _DEFAULTS | _wal_sizes(disk_bytes)
+    defaults |= {name: value for loaded in preload for name, value in _LIBRARY_DEFAULTS.get(loaded, {}).items()}
     defaults |= {"neon.memory_limit": f"{spec.memory_limit_mb}MB"} if spec.memory_limit_mb else {}
-    workers = _OWN_WORKERS + 2 * len(_LIBRARIES_WITH_WORKERS.intersection(preload))
+    workers = _OWN_WORKERS + workers_of(preload)
     needed = {**needed, "max_worker_processes": max(workers, int(needed.get("max_worker_processes", 0)))}
     forced |= _raised(_BUILT_IN | defaults | values | dict(system_settings), needed)
     first, last = ([f"{name} = {quote(value)}" for name, value in part.items()] for part in (defaults, forced))

@@ -18,12 +18,10 @@ from neon_services.compute_agent.sandbox import drop_capabilities
 from neon_services.compute_agent.sizing import UNIT_MEMORY_BYTES, Machine
 from neon_services.compute_host.postgres_messages import complaints
 from neon_services.ground.http import ApiError
+from neon_services.protocols.extensions import library_of, workers_of
 
 _TIMEOUT_S = 60.0
 _PRELOAD = "shared_preload_libraries"
-#: A library checks its own settings only when it is loaded.
-_LIBRARY_OF_PREFIX = {"cron": "pg_cron"}
-_LIBRARIES_WITH_WORKERS = frozenset({"pg_cron", "pg_prewarm"})
 _SENDER_TIMEOUT_MIN_MS = 10_000
 #: For the check's own statement. Postgres validates an option also when a later one replaces it.
 _OVERRIDES = {
@@ -47,7 +45,7 @@ def _check_needs_of_computes(values: dict[str, str], libraries: list[str]) -> No
     least = {
         "max_wal_senders": 2,  # the walproposer and its successor
         "max_replication_slots": 2,
-        "max_worker_processes": 2 + 2 * len(_LIBRARIES_WITH_WORKERS.intersection(libraries)),
+        "max_worker_processes": 2 + workers_of(libraries),
         "wal_sender_timeout": _SENDER_TIMEOUT_MIN_MS if values["wal_sender_timeout"] != "0" else 0,
     }
     for name, number in least.items():
@@ -85,8 +83,8 @@ class Installation:
     def _check(self, major: int, wish: SettingsToCheck) -> list[str]:
         machine = Machine.this()
         data, given = self._cluster(major), machine.start_settings(0, wish.compute_units) | wish.settings
-        prefixes = [name.partition(".")[0] for name in given if "." in name]
-        libraries = [*given.get(_PRELOAD, "").split(","), *(_LIBRARY_OF_PREFIX.get(prefix, prefix) for prefix in prefixes)]
+        # A library checks its own settings only when it is loaded.
+        libraries = [*given.get(_PRELOAD, "").split(","), *(library_of(name) for name in given if "." in name)]
         settings = given | {_PRELOAD: ",".join(dict.fromkeys(filter(None, libraries))), "fsync": "off"}
         options = ["-D", str(data), *(f"-c{name}={value}" for name, value in settings.items())]
 

@@ -35,6 +35,7 @@ _SETTINGS = {
     # who sees the verifiers in statements
     "track_activities": "off",
     "pg_stat_statements.track": "none",
+    "pgaudit.log": "none",
     "log_statement": "none",
     "log_min_duration_statement": "-1",
     "log_min_error_statement": "panic",

@@ -47,6 +47,7 @@ from neon_services.control_plane.reconcile.secondaries import Secondaries
 from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
 from neon_services.control_plane.server import make_server
 from neon_services.control_plane.state.audit_log import AuditLog
+from neon_services.control_plane.state.configuration import PRELOAD
 from neon_services.control_plane.state.key_repair import KeyRepair
 from neon_services.control_plane.state.log import ControlLog, check_store
 from neon_services.control_plane.state.log_copy import LogCopy
@@ -65,7 +66,7 @@ from neon_services.ground.remote_storage import RemoteStorage, open_remote_stora
 from neon_services.ground.storage.encrypted import EncryptedStorage
 from neon_services.ground.storage.filling import refuse_incomplete
 from neon_services.ground.supervision import supervise
-from neon_services.protocols import shared_options
+from neon_services.protocols import extensions, shared_options
 from neon_services.protocols.admin_commands import Command, operator_name
 from neon_services.protocols.oidc_settings import read_oidc_settings
 
@@ -165,11 +166,34 @@ def make_parser() -> argparse.ArgumentParser:
         "--allowed-extensions",
         type=_names,
         metavar="A,B",
-        help="extensions that the owner of a project may create, besides those that Postgres trusts (docs/use/roles.md)",
+        help="extensions that the owner of a project may create, besides those that Postgres trusts (docs/use/extensions.md)",
+    )
+    run.add_argument(
+        "--extensions",
+        type=_extension_names,
+        default=(),
+        metavar="A,B",
+        help="supported extensions to allow and to preload by default; compute hosts need their packages",
     )
     key.add_argument("--version", action="version", version=f"neon-api-key {__version__}")
     shared_options.api_key(key)
     return parser
+
+
+def _extension_names(text: str) -> tuple[str, ...]:
+    try:
+        extensions.check_names(names := _names(text))
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    return names
+
+
+def _cluster_settings(arguments: argparse.Namespace) -> dict[str, str]:
+    allowed = arguments.allowed_extensions
+    lent_trust = [name for name in arguments.extensions if extensions.SUPPORTED[name].needs_trust]
+    lists = {"neon.enabled_extensions": lent_trust, PRELOAD: extensions.preloaded(arguments.extensions)}
+    settings = {name: ",".join(values) for name, values in lists.items() if values}
+    return settings | ({} if allowed is None else {"neon.allowed_extensions": ",".join(allowed)})
 
 
 def _open_storage(text: str) -> RemoteStorage:
@@ -206,11 +230,9 @@ async def _run(arguments: argparse.Namespace) -> int:
     if copy is not None:
         await copy.restore()
     await refuse_unreadable(control_log)
-    extensions = arguments.allowed_extensions
     offline_s = arguments.max_offline_interval
     probes = Probes(nodes, Patience() if offline_s is None else Patience(*[max(offline_s, _OFFLINE_MIN_S)] * 5))
-    settings = {} if extensions is None else {"neon.allowed_extensions": ",".join(extensions)}
-    computes = Computes(control_log, nodes, settings, probes)
+    computes = Computes(control_log, nodes, _cluster_settings(arguments), probes)
     timelines = TimelineKeeper(nodes, computes)
     watch = NodeWatch(nodes, patience_s=_HANG_S if offline_s is None else offline_s)
     memberships = Memberships(control_log, nodes, computes)
@@ -223,7 +245,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     failover = Failover(control_log, probes, computes, reconciler)
     diagnosis = Diagnosis(control_log, nodes, watch, usage, log_repair, lambda: failover.waits)
     diagnosis.mirror_url = arguments.mirror_url
-    libraries = arguments.preload_libraries
+    libraries = (*arguments.preload_libraries, *extensions.preloaded(arguments.extensions))
     services = Services(control_log, nodes, timelines, computes, reconciler, seal, front, limits, libraries, usage, diagnosis)
     server: web.AppRunner = await serve(make_server(services, keys, audit_log, failover, provider), host, port)
     work = [supervise("reconciling", reconciler.run), supervise("noting of commits", partial(keep_notes, storage, watch))]

@@ -12,6 +12,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -20,6 +21,7 @@ from neon_services import __version__
 from neon_services.ground.errors import ConfigError, NeonError
 from neon_services.ground.ids import TenantId, TimelineId
 from neon_services.ground.process import PidFile, adopt_orphans, die_with_parent
+from neon_services.local import extensions as local_extensions
 from neon_services.local import services
 from neon_services.local.cluster import Cluster
 from neon_services.local.control_plane import ControlPlane, for_drivers
@@ -41,6 +43,7 @@ from neon_services.local.processes import (
 )
 from neon_services.local.state import choose_ports, claim, read_state
 from neon_services.local.tokens import Tokens
+from neon_services.protocols.extensions import check_names
 from neon_services.protocols.oidc_settings import read_oidc_settings
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -79,6 +82,13 @@ def build_parser() -> argparse.ArgumentParser:
         "--encrypt",
         action="store_true",
         help="encrypt the bucket of a new directory, with a root key in its file root.key; later starts keep that",
+    )
+    parser.add_argument(
+        "--extension",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="install, allow and preload a supported extension, such as timescaledb; may be repeated; later starts keep it",
     )
     parser.add_argument(
         "--oidc-config", type=Path, metavar="FILE", help="JSON file with the OIDC provider that users sign in with"
@@ -210,7 +220,14 @@ Data, logs, the bucket (remote, remote-wal) and the CA certificate (tls/ca-local
 Ctrl-C stops everything; the next start continues with the same data."""
 
 
-def run(data: Path, cache_limit_mb: int = 0, *, encrypt: bool = False, oidc_config: Path | None = None) -> None:
+def run(
+    data: Path,
+    cache_limit_mb: int = 0,
+    *,
+    encrypt: bool = False,
+    oidc_config: Path | None = None,
+    extensions: Sequence[str] = (),
+) -> None:
     """Run the cluster until a stop signal. Raises NeonError when something fails or ends by itself."""
     began = time.monotonic()
     if AS_USER:
@@ -220,6 +237,7 @@ def run(data: Path, cache_limit_mb: int = 0, *, encrypt: bool = False, oidc_conf
     majors = services.installed_majors()
     prepare_directory(data)
     lock = PidFile(data / "lock")
+    enabled = local_extensions.enable(data, extensions, majors)
     if encrypt:
         services.make_root_key(data)
     if (data / services.ROOT_KEY).exists():
@@ -234,6 +252,7 @@ def run(data: Path, cache_limit_mb: int = 0, *, encrypt: bool = False, oidc_conf
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup means to go on
                 signal.signal(number, signal.default_int_handler)
         cluster = LocalCluster(data, majors, cache_limit_mb)
+        cluster.control.process.argv += [f"--extensions={','.join(enabled)}"] if enabled else []
         if oidc_config is not None:
             cluster.enable_sign_in(oidc_config)
         try:
@@ -257,9 +276,19 @@ def main() -> int:
     arguments = parser.parse_args()
     if not 0 <= arguments.cache_limit_mb < 1 << 31:
         parser.error(f"--cache-limit-mb: {arguments.cache_limit_mb} is not a size; 0 means no limit")
+    try:
+        check_names(arguments.extension)
+    except ValueError as error:
+        parser.error(f"--extension: {error}")
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     try:
-        run(arguments.data.resolve(), arguments.cache_limit_mb, encrypt=arguments.encrypt, oidc_config=arguments.oidc_config)
+        run(
+            arguments.data.resolve(),
+            arguments.cache_limit_mb,
+            encrypt=arguments.encrypt,
+            oidc_config=arguments.oidc_config,
+            extensions=arguments.extension,
+        )
     except KeyboardInterrupt:
         return 0
     except (NeonError, OSError, subprocess.TimeoutExpired) as error:

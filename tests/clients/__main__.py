@@ -80,6 +80,11 @@ def run_inside(module: list[str]) -> int:
         return subprocess.run([sys.executable, "-m", *module], env=environment).returncode
 
 
+def only_loopback(module: list[str]) -> int:
+    """Run a module in a namespace in which the zone's names lead to loopback, and nothing else can be reached."""
+    return subprocess.run(["unshare", "--net", "--mount", sys.executable, "-m", "tests.clients", _INSIDE, *module]).returncode
+
+
 def main(arguments: list[str], commands: dict[str, tuple[str, ...]] = _COMMANDS) -> int:
     if arguments[:1] == [_INSIDE]:
         return run_inside(arguments[1:])
@@ -87,9 +92,7 @@ def main(arguments: list[str], commands: dict[str, tuple[str, ...]] = _COMMANDS)
         print(__doc__)
         return 2
     install(commands)
-    return subprocess.run(
-        ["unshare", "--net", "--mount", sys.executable, "-m", "tests.clients", _INSIDE, *arguments]
-    ).returncode
+    return only_loopback(arguments)
 
 
 if __name__ == "__main__":

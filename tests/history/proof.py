@@ -97,11 +97,13 @@ def _digests(files: Files) -> dict[str, bytes]:
     return {name: hashlib.blake2b(content, digest_size=16).digest() for name, content in files.items() if name not in _SIGNALS}
 
 
-async def prove(cluster: Cluster, compute: Compute, *, lsns: int, seed: int) -> Proof:
+async def prove(cluster: Cluster, compute: Compute, *, lsns: int, seed: int, with_last: bool = False) -> Proof:
     """What the compute has written so far, ready to be compared."""
     timeline = compute.timeline
     ((end, system_identifier),) = compute.query("select pg_current_wal_flush_lsn(), system_identifier from pg_control_system()")
     start = parse_lsn(cluster.voters[0].status(cluster.tenant, timeline)["timeline_start_lsn"])
     directory = cluster.base / f"wal-{timeline}"
     wal = await fetch(cluster, timeline, start, parse_lsn(end), system_identifier, directory)
-    return Proof(cluster, timeline, wal, lsns=lsns, seed=seed)
+    proof = Proof(cluster, timeline, wal, lsns=lsns, seed=seed)
+    proof.lsns = sorted({*proof.lsns, *([Lsn(int(wal.record_ends[-1]))] if with_last else [])})
+    return proof

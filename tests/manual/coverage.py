@@ -17,6 +17,8 @@ RUN_AS = {
     "make history": "python -m tests.history",
     "python -m tests.partitions": "python -m tests.partitions",
     "python -m tests.aging": "python -m tests.aging",
+    "python -m tests.drivers": "python -m tests.drivers",
+    "python -m tests.extensions pytest tests/extensions": "python -m tests.extensions pytest",
     "make stories": "python -m tests.stories",
     "NEON_SEED=... python -m tests.stories PART": "python -m tests.stories",
     "python -m tests.differential --logical": "python -m tests.differential --logical",

@@ -114,7 +114,8 @@ _FOLLOWING = "pytest -q " + " ".join(
 )
 _PREFETCH = "pytest -q tests/integration/compute/test_prefetch.py tests/integration/compute/test_round_trips.py"
 _SESSIONS_AND_ROWS = " ".join(
-    f"tests/integration/{name}.py" for name in ("sessions/test_state", "sessions/test_protocol", "rows/test_history")
+    f"tests/integration/{name}.py"
+    for name in ("sessions/test_state", "sessions/test_protocol", "sessions/test_pools", "rows/test_history")
 )
 _LOGICAL = "logical logical_regression providers"
 _FEW_SCHEDULES = "python -m simulation --schedules 1000 --first 100; python -m simulation.failover --first 512 --schedules 10"
@@ -173,14 +174,16 @@ SHARDS = {
     ),
     "connections": Shard(
         "compute_agent/ compute_host/ proxy/ neon_native/proxy/ compute/node/ control_plane/reconcile/ control_plane/nodes/"
-        " postgres_ext/neon/sessions/ tests/integration/sessions/"
+        " postgres_ext/neon/sessions/ tests/integration/sessions/ tests/drivers/ control_plane/idle_sessions.py"
         " tests/integration/endpoints/ tests/*/proxy/ tests/health/ admin/reports.py roles/monitoring/files/"
         " docs/operate/one-address.md"
         " admin/findings.py protocols/judgement.py protocols/node_status.py ground/disk_watch.py ground/disk_gate.py"
         " control_plane/proxy_api.py protocols/links.py pageserver/walreceiver/ tests/partitions/",
         [
             *_split("endpoints", "compute_agent pooler"),
-            *_split("sessions", "state protocol"),
+            *_split("sessions", "state protocol pools"),
+            Part("suites-resuming", "python -m tests.suites --force resume"),
+            Part("drivers", "python -m tests.drivers"),
             _folder("proxy"),
             _slow_units("proxy", "proxy"),
             Part("health", "pytest -q --durations=5 -n 3 tests/health"),
@@ -266,7 +269,7 @@ SHARDS = {
     ),
     "postgres-16": _on_conda(16),
     "other-major": Shard(
-        f"{_DIFFERS_BY_MAJOR} compute/node/pooler tests/suites/ tests/pgvector/",
+        f"{_DIFFERS_BY_MAJOR} compute/node/pooler tests/suites/ tests/pgvector/ tests/extensions/ */extensions.py",
         [
             Part("quick-17", f"python -m tests.majors 17 {_SHORT_DIFFERENTIAL}"),
             Part("suites-15", f"{_ON_DEBIAN_12} python -m tests.suites"),
@@ -276,6 +279,8 @@ SHARDS = {
             Part("follow-17", f"python -m tests.majors 17 {_FOLLOWING}"),
             Part("applications-17", "python -m tests.majors 17 tests.applications pytest -q tests/applications"),
             Part("pgvector", "python -m tests.majors 17 pytest -q tests/pgvector"),
+            Part("extensions-quick", "python -m tests.extensions pytest -q tests/extensions/test_owners.py"),
+            Part("extensions", "python -m tests.extensions pytest -q tests/extensions/test_suites.py"),
         ],
     ),
     "postgres-18": _on_conda(18, Part("features-18", "python -m tests.majors 18 pytest -q tests/postgres_18")),

@@ -14,6 +14,7 @@ SUBJECTS = {
     "health": "protocols/judgement.py admin/findings.py roles/monitoring/files/",
     "stores": "ground/storage/s3",
     "prefetch": "postgres_ext/neon/prefetch/ postgres_ext/neon/cache/readahead.c postgres_ext/neon/cache/admission.c",
+    "extensions-quick": "*/extensions.py postgres_ext/neon/privileges/extensions.c postgres_ext/neon/sessions/libraries.c",
     "follow": "*first_copy.py compute/jobs/follow/physical.py source/",
     "follow-logical": "compute/jobs/follow/subscriber/",
     "published-clients": "docs/guides/",

@@ -51,7 +51,7 @@ def run() -> None:
             members[host] = {name: str(value) for name, value in variables.items()}
     groups["computes"]["three"]["firewall_enabled"] = "no"
     with Cluster(NAME, groups) as cluster:
-        cluster.make_hosts(*_HOSTS)
+        cluster.make_hosts(*_HOSTS, also="postgresql-17-rum,postgresql-17-pgaudit")
         names = "".join(f"{cluster.address(host)} {host}.example.test\\n" for host in _HOSTS)
         for host in _HOSTS:
             cluster.lab("exec", host, "--", "sh", "-ec", f"printf '{names}' >> /etc/hosts")
@@ -60,6 +60,7 @@ def run() -> None:
             cluster.lab("run", "--", "ip", "link", "set", link["ifname"], "mtu", "1450")
         cluster.variables |= {
             "neon_address": "{{ inventory_hostname }}.example.test",
+            "neon_extensions": "rum, pgaudit",
             "safekeeper_pg_port": "5460",
             "proxy_pg_port": "5432",
             "compute_agent_max_running": "0",
@@ -76,6 +77,7 @@ def run() -> None:
         if cluster.lab("exec", "three", "--", "find", "/etc", "-maxdepth", "1", "-name", "neon-firewall.nft"):
             raise Failed("firewall_enabled=no has not kept the firewall off")
         check_host(cluster, "one", 1)
+        cluster.ask("CREATE EXTENSION rum; CREATE EXTENSION pgaudit")  # the second fails unless it is preloaded
         with cluster.clients() as log:
             log.goes_on()
             cluster.play("playbooks/verify.yml")

@@ -32,9 +32,13 @@ SETTINGS = {"neon.regress_test_mode": "on", "neon.verify_interval": "1ms", "comp
 #: Far less than the regression database. The stock server gets the same buffers, so that the plans are the same.
 _EVICTING_CACHE_MB, _EVICTING_BUFFERS = 24, "2MB"
 #: The machine is saturated, and a failover in the middle of a suite would say nothing about the suite.
-_OFFLINE_S = 30
+OFFLINE_S = 30
 #: Modes that make a rare event constant. Only the compute has them, so the stock server still shows the usual answers.
-FORCED = {"jit": profile.EVERYTHING_COMPILED, "misses": {"neon.debug_always_miss": "on"}}
+FORCED = {
+    "jit": profile.EVERYTHING_COMPILED,
+    "misses": {"neon.debug_always_miss": "on"},
+    "resume": {"neon.debug_always_resume": "on"},
+}
 _FORCED_MIN = 100
 
 
@@ -44,7 +48,7 @@ def run(*, evicting: bool = False, forced: str = "") -> list[str]:
     tests, results = fetch_tests(major), STORE / f"results-{major}{'-evicting' if evicting else ''}{forced and '-'}{forced}"
     make_directory(results)
     options = ["--no-warm-wake", *(["--cache-limit-mb", str(_EVICTING_CACHE_MB)] if evicting else [])]
-    with running_redundant("suites", agent_options=options, offline_s=_OFFLINE_S) as whole:
+    with running_redundant("suites", agent_options=options, offline_s=OFFLINE_S) as whole:
         settings = {"pg_settings": {"shared_buffers": _EVICTING_BUFFERS} if evicting else {}}
         project = Keeping(whole, "suites", **profile.API_ENDPOINT, settings=settings)
         configure(project, SETTINGS)
@@ -52,8 +56,9 @@ def run(*, evicting: bool = False, forced: str = "") -> list[str]:
         with stock_server(whole.base / "stock", major, project.root, whole.base / "tls") as stock:
             if forced:
                 configure(project, FORCED[forced])
-            for suite in DATABASES:
-                faults += compare(suite, tests, results, stock, endpoint)
+            # The isolation tester finds waiting sessions by the process IDs that it has read at its start.
+            for suite in ["regress"] if forced == "resume" else DATABASES:
+                faults += compare(suite, tests, results, stock, endpoint, forced)
         if forced:
             say(f"forcing {forced} has acted {(times := times_forced(project, forced)):,} times")
             faults += [f"forcing {forced} has hardly acted"] if times < _FORCED_MIN else []
@@ -76,7 +81,9 @@ def configure(project: Keeping, settings: dict[str, str]) -> None:
 
 
 def times_forced(project: Keeping, forced: str) -> int:
-    """Count the statements that were compiled, or the plan nodes whose rows were read early."""
+    """Count the statements that were compiled, the sessions that resumed, or the plan nodes whose rows were read early."""
+    if forced == "resume":
+        return int(project.metric("resumed_sessions", "handover"))
     if forced == "jit":
         project.sql("create extension if not exists pg_stat_statements")
         return int(project.sql("select coalesce(sum(jit_emission_count), 0) from pg_stat_statements"))
@@ -84,12 +91,14 @@ def times_forced(project: Keeping, forced: str) -> int:
     return sum(log.read_bytes().count(b"rows were read early") for log in logs)
 
 
-def compare(suite: str, tests: Path, results: Path, stock: Server, compute: Server) -> list[str]:
+def compare(suite: str, tests: Path, results: Path, stock: Server, compute: Server, forced: str) -> list[str]:
     """Run one suite on both servers at the same time; what differs and should not."""
 
     def run(name: str, server: Server) -> dict[str, Outcome]:
         begun = time.monotonic()
-        outcomes = server.run_suite(suite, tests, results / f"{suite}-{name}")
+        # Each resume is a login. This test drops the table of its login trigger first, and then nobody can log in.
+        without = "event_trigger_login" if forced == "resume" else ""
+        outcomes = server.run_suite(suite, tests, results / f"{suite}-{name}", without=without)
         passed, seconds = sum(outcome.passed for outcome in outcomes.values()), time.monotonic() - begun
         say(f"Postgres {stock.major}, {suite} on {name}: {passed} of {len(outcomes)} pass, {seconds:.0f} s")
         assert passed > len(outcomes) / 2, "two servers that fail everything alike prove nothing"
@@ -97,7 +106,7 @@ def compare(suite: str, tests: Path, results: Path, stock: Server, compute: Serv
 
     with ThreadPoolExecutor() as threads:
         found = differences(*threads.map(run, ("stock", "compute"), (stock, compute)))
-    expected = allowed(suite, stock.major)
+    expected = allowed(suite, stock.major) | allowed(f"{suite}-{forced}", stock.major)
     diffs = results / f"{suite}-compute/regression.diffs"
     return [
         *(f"{suite}/{name} fails on the compute only: {diffs}" for name in found if name not in expected),
@@ -111,7 +120,7 @@ def lose_the_disk(project: Keeping, endpoint: Server, results: Path) -> list[str
     def fail_over() -> None:
         project.wait_until_watched()
         (lost := project.host).kill()
-        wait_until(lambda: project.host is not lost, "the failover", 4 * _OFFLINE_S)
+        wait_until(lambda: project.host is not lost, "the failover", 4 * OFFLINE_S)
 
     before, faults = dump_of_a_crash(endpoint), []
     (results / "before.sql").write_text(before)
@@ -135,7 +144,7 @@ def main(arguments: list[str]) -> int:
     """The exit status."""
     parser = argparse.ArgumentParser(prog="python -m tests.suites", description=__doc__)
     parser.add_argument("--evicting", action="store_true", help="with a cache that is far smaller than the database")
-    parser.add_argument("--force", choices=FORCED, default="", help="compile every statement, or prefetch at every lookup")
+    parser.add_argument("--force", choices=FORCED, default="", help="make a rare event constant")
     options = parser.parse_args(arguments)
     profile.enter("tests.suites", arguments)
     try:

@@ -14,7 +14,7 @@ import shlex
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -50,15 +50,17 @@ def run_in_other_release(module: str) -> str:
         return in_chroot(*run)
 
 
-def stream_in_other_release(arguments: list[str]) -> int:
+def stream_in_other_release(arguments: list[str], more_packages: Sequence[str] = ()) -> int:
     """Run ``python -m ARGUMENTS`` in that image with this process's input and output; its exit status."""
-    with _prepared(arguments) as run, chroot_command(*run) as command:
+    with _prepared(arguments, more_packages) as run, chroot_command(*run) as command:
         status = subprocess.run(command, check=False).returncode
     return status if status >= 0 else 128 - status  # a signal, as the shell reports it
 
 
 @contextmanager
-def _prepared(arguments: list[str]) -> Iterator[tuple[list[Path], Path, str, dict[Path, str]]]:
+def _prepared(
+    arguments: list[str], more_packages: Sequence[str] = ()
+) -> Iterator[tuple[list[Path], Path, str, dict[Path, str]]]:
     """The layers, the scratch layer, the script and the mounts of a run; makes what is not cached yet."""
     (release,) = RELEASES.keys() - {platform.freedesktop_os_release()["VERSION_CODENAME"]}
     major, python = RELEASES[release]
@@ -66,6 +68,8 @@ def _prepared(arguments: list[str]) -> Iterator[tuple[list[Path], Path, str, dic
     packages = [*COMPILER, "pgbouncer", f"postgresql-{major}", *(f"postgresql-{major}-{name}" for name in _EXTENSIONS[release])]
     # the headers' package asks for a whole LLVM, which is for just-in-time compilation only
     lowers = list(images.image(release, install=packages, unpack=[f"postgresql-server-dev-{major}"], mirror=[]).lowers)
+    if more_packages:  # in a layer of their own, so that the other tests' image and libraries stay valid
+        lowers.insert(0, images.layer_above(lowers, list(more_packages)))
     target = Target(release, os.uname().machine, python)
     names = _build_artifacts(target) | {"tools": _build_test_tools(target)}
     with tempfile.TemporaryDirectory(dir=default_state()) as scratch:
@@ -106,7 +110,7 @@ class _Prefix:
     def compile_libraries(self, major: int) -> str:
         """The libraries for the image's exact Postgres build; their directory in the image."""
         sources = (tree_digest(REPOSITORY / folder) for folder in ("neon_native", "postgres_ext"))
-        name = f"libraries-{digest(*sources, self._lowers[0].name)}"
+        name = f"libraries-{digest(*sources, self._lowers[-2].name)}"
         with built_once(self.directory / name) as scratch:
             if scratch:
                 say(f"compiling the libraries for Postgres {major}")

@@ -61,11 +61,14 @@ class Server:
         assert done.returncode == 0, f"pg_dump of {database} failed:\n{done.stdout[-3000:]}"
         return "\n".join(line for line in done.stdout.splitlines() if not line.startswith(("\\restrict", "\\unrestrict")))
 
-    def run_suite(self, suite: str, tests: Path, results: Path, *options: str) -> dict[str, Outcome]:
+    def run_suite(self, suite: str, tests: Path, results: Path, *options: str, without: str = "") -> dict[str, Outcome]:
         """Run one of Postgres's suites; its files stay in ``results``."""
         shutil.rmtree(results, ignore_errors=True)
         make_directory(results)
         schedule = tests / suite / {"regress": "parallel_schedule", "isolation": "isolation_schedule"}[suite]
+        if without:  # a test that has a line of its own
+            text, schedule = schedule.read_text(), results / "schedule"
+            schedule.write_text(text.replace(f"test: {without}\n", ""))
         program = {"regress": "regress/pg_regress", "isolation": "isolation/pg_isolation_regress"}[suite]
         report = self.run(
             POSTGRES / str(self.major) / "lib/pgxs/src/test" / program, f"--inputdir={tests / suite}", f"--outputdir={results}",
@@ -99,10 +102,12 @@ def through_proxy(major: int, uri: str) -> Server:
 
 
 @contextlib.contextmanager
-def stock_server(base: Path, major: int, uri: str, tls: Path) -> Iterator[Server]:
+def stock_server(
+    base: Path, major: int, uri: str, tls: Path | None, *, preload: str = "", password: str = ""
+) -> Iterator[Server]:
     """A server without anything of ours, made by the same initdb, with the settings and the superuser of that endpoint.
 
-    Its clients use TLS too, because libpq then has other words for a connection that ends.
+    With ``tls`` its clients use TLS too, because libpq then has other words for a connection that ends.
     """
     make_directory(base)
     data = base / "pgdata"
@@ -114,15 +119,20 @@ def stock_server(base: Path, major: int, uri: str, tls: Path) -> Iterator[Server
             f"select name, current_setting(name) from pg_settings where source = 'configuration file' and {_OWN_SETTINGS}"
         ).fetchall()
     settings += [("port", str(server.port)), ("unix_socket_directories", str(base)), ("listen_addresses", HOST)]
-    settings += [("ssl", "on"), ("ssl_cert_file", str(tls / "server.crt")), ("ssl_key_file", str(tls / "server.key"))]
+    settings += [("shared_preload_libraries", preload)]
+    if tls:
+        settings += [("ssl", "on"), ("ssl_cert_file", str(tls / "server.crt")), ("ssl_key_file", str(tls / "server.key"))]
     with (data / "postgresql.conf").open("a") as conf:
         conf.writelines(f"{name} = {quote(value)}\n" for name, value in settings)
-    (data / "pg_hba.conf").write_text(f"local all all trust\nhostssl all all {HOST}/32 trust\n")
+    (data / "pg_hba.conf").write_text(f"local all all trust\nhostssl all all {HOST}/32 {'md5' if password else 'trust'}\n")
     started = server.run("pg_ctl", "-D", data, "-l", base / "log", "-w", "start")
     assert started.returncode == 0, f"the stock server does not start:\n{(base / 'log').read_text()}"
     try:
-        created = server.run("createuser", "--superuser", user)
-        assert created.returncode == 0, created.stdout
-        yield replace(server, sockets=HOST, user=user)
+        if user != server.user:
+            created = server.run(
+                "psql", "postgres", "-c", f"create user {user} superuser createdb createrole password '{password}'"
+            )
+            assert created.returncode == 0, created.stdout
+        yield replace(server, sockets=HOST if tls else base, user=user)
     finally:
         server.run("pg_ctl", "-D", data, "-m", "immediate", "-w", "stop")

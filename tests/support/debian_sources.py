@@ -1,12 +1,15 @@
 """Source packages of any Debian release, from the mirrors that this machine's apt uses."""
 
 import platform
+import re
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from debian_images.shell import UserError, say, sh
+from debian_images.shell import UserError, built_once, say, sh
+
+_UNPACKED = Path(__file__).resolve().parents[2] / "build/suites/sources"
 
 
 def source_lists(directory: Path, release: str | None = None) -> list[str]:
@@ -45,3 +48,23 @@ def download_source(package: str, release: str, *, oldest: bool = False) -> Iter
                 return
             say(f"the mirror has no source of {package} {version}")
     raise UserError(f"no source package of {package} can be fetched from Debian {release}")
+
+
+def source_of(package: str) -> tuple[str, Path]:
+    """Return the source package of an installed package, as apt takes it, and where ``fetch_installed`` unpacks it."""
+    source = sh("dpkg-query", "--show", "--showformat=${source:Package}=${source:Version}", package).stdout
+    return source, _UNPACKED / re.sub(r"[^\w.+-]", "-", source)
+
+
+def fetch_installed(packages: Iterable[str]) -> None:
+    """Unpack the sources of installed packages with Debian's patches, which adapt some tests to the packaged server."""
+    if not (missing := [(source, target) for source, target in map(source_of, packages) if not target.exists()]):
+        return
+    with tempfile.TemporaryDirectory() as directory:
+        apt = source_lists(Path(directory))
+        for source, target in missing:
+            with built_once(target) as scratch, tempfile.TemporaryDirectory() as download:
+                if scratch:
+                    say(f"fetching the source of {source}")
+                    sh("env", "-C", download, "apt-get", *apt, "source", "--download-only", source)
+                    sh("dpkg-source", "--no-check", "--no-copy", "--extract", *Path(download).glob("*.dsc"), scratch)

@@ -72,7 +72,7 @@ def test_every_listed_story_exists():
 
 @pytest.mark.parametrize(("variables", "cores"), [({}, "32"), ({"NEON_CORES": "1"}, "1")])
 def test_a_module_enters_the_image_of_the_profile_once(monkeypatch, variables, cores):
-    def run_in_image(arguments):
+    def run_in_image(arguments, _packages):
         assert arguments == ["tests.aging", "--rounds=1"] and profile.os.environ["NEON_CORES"] == cores
         return 7
 

@@ -3,7 +3,7 @@
 import argparse
 import sys
 
-from tools.reference import limits, metrics, openapi, pages, settings, variables
+from tools.reference import extensions, limits, metrics, openapi, pages, settings, variables
 
 
 def files() -> dict[str, str]:
@@ -14,6 +14,7 @@ def files() -> dict[str, str]:
         "openapi.yaml": openapi.text(),
         "settings.md": settings.page(),
         "metrics.md": metrics.page(),
+        "extensions.md": extensions.page(),
         "limits.md": limits.page(),
     }
 

@@ -59,13 +59,26 @@ def end_readers_of_wal(postmaster: int) -> None:
 
     A fast shutdown waits for them, and one that has to be cut short is a crash, which empties unlogged tables.
     """
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
-        for pid in Path(f"/proc/{postmaster}/task/{postmaster}/children").read_text().split():
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                title = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").rstrip("\0 ")
-                if _READER_OF_WAL.match(title):
-                    log.warning("ending %r, which holds up the shutdown", title)
-                    os.killpg(int(pid), signal.SIGTERM)  # with the archive_command
+    for pid in _children(postmaster):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            title = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").rstrip("\0 ")
+            if _READER_OF_WAL.match(title):
+                log.warning("ending %r, which holds up the shutdown", title)
+                os.killpg(pid, signal.SIGTERM)  # with the archive_command
+
+
+def wake_children(postmaster: int) -> None:
+    """Set the latch of each. pg_partman's worker can miss the request to stop, and then sleeps for an hour."""
+    for pid in _children(postmaster):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGUSR1)
+
+
+def _children(postmaster: int) -> list[int]:
+    try:
+        return [int(pid) for pid in Path(f"/proc/{postmaster}/task/{postmaster}/children").read_text().split()]
+    except (FileNotFoundError, ProcessLookupError):  # it has just ended
+        return []
 
 
 def remove_stale_socket_lock(directory: str, port: int) -> None:

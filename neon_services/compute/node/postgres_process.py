@@ -11,7 +11,7 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
-from neon_services.compute.node.children import end_backends, end_readers_of_wal
+from neon_services.compute.node.children import end_backends, end_readers_of_wal, wake_children
 from neon_services.compute.node.postgres_log import PostgresLog
 from neon_services.compute_host.postgres_messages import CANNOT_START
 from neon_services.ground.error_codes import ErrorCode
@@ -23,6 +23,7 @@ log = logging.getLogger(__name__)
 
 POLL_S = 0.002
 FAST_STOP_S = 30.0  # without a quorum, Postgres waits for ever for its last WAL to be taken
+_WAKE_S = 1.0
 READERS_STOP_S = 10.0  # for replication clients and archive_command to take the last WAL
 DESCRIPTORS = 4096  # above the two that the guard needs
 _STATUS_LINE = 7
@@ -124,7 +125,9 @@ class PostgresProcess:
             return 0
         if mode == "fast":
             self._signal(signal.SIGINT)
-            if not (await asyncio.wait([self.ended], timeout=READERS_STOP_S))[0]:
+            if not (await asyncio.wait([self.ended], timeout=_WAKE_S))[0]:
+                wake_children(self._process.pid)
+            if not (await asyncio.wait([self.ended], timeout=READERS_STOP_S - _WAKE_S))[0]:
                 end_readers_of_wal(self._process.pid)
             try:
                 async with asyncio.timeout(FAST_STOP_S - READERS_STOP_S):

@@ -34,7 +34,7 @@ async def configure(services: Services, project_id: str, what: str, change: Call
     change(trial := make_draft(state))
     project, before = trial.projects[project_id], _configurations(state.projects.get(project_id))
     checked: list[_Configuration] = []
-    need_restart = {PRELOAD}
+    need_restart = {PRELOAD, "cron.database_name"}  # the check does not load a pg_cron that only the operator preloads
     for endpoint_id, wanted in _configurations(project).items():
         old = before.get(endpoint_id)
         if old is None or endpoint_id == _DEFAULTS:  # nothing runs with it, so only whether it is valid matters

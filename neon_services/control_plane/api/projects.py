@@ -22,6 +22,7 @@ from neon_services.control_plane.api.settings import (
     preload_of,
     without_nulls,
 )
+from neon_services.control_plane.nodes.specs import operators_libraries
 from neon_services.control_plane.reconcile.quotas import after_quota_change
 from neon_services.control_plane.reconcile.removal import delete_project, recover_project
 from neon_services.control_plane.state.configuration import DEFAULT_LIBRARIES
@@ -391,7 +392,7 @@ class ProjectHandlers:
                 library_name=name,
                 description=f"{name} for Postgres {major}",
                 version=installed[name],
-                is_default=name in DEFAULT_LIBRARIES,
+                is_default=name in (*DEFAULT_LIBRARIES, *operators_libraries(self._services.computes.cluster_settings)),
                 is_experimental=False,
             )
             for name in names

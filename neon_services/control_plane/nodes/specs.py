@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from neon_services.control_plane.nodes.attachments import pageserver_connstring
 from neon_services.control_plane.state.catalog_changes import due_changes
-from neon_services.control_plane.state.configuration import settings_of
+from neon_services.control_plane.state.configuration import PRELOAD, settings_of
 from neon_services.control_plane.state.model import Endpoint, Project, State
 from neon_services.ground.net import Endpoint as Address
 from neon_services.protocols import personal_logins
@@ -16,6 +16,11 @@ from neon_services.protocols import personal_logins
 DEFAULT_SUSPEND_TIMEOUT_S = 300
 _SETTING_MAX = 2**31 - 1
 _UPGRADE_UNITS_MIN = 2.0  # writes may wait for it
+
+
+def operators_libraries(cluster_settings: Mapping[str, str]) -> list[str]:
+    """The operator's libraries add to the default ones, and do not replace a project's."""
+    return [library for library in cluster_settings.get(PRELOAD, "").split(",") if library]
 
 
 def make_spec(
@@ -28,7 +33,8 @@ def make_spec(
     timeline = project.timelines[branch.timeline]
     pageserver = state.pageservers[project.pageserver]
     members = [state.safekeepers[i] for i in dict.fromkeys([*timeline.safekeepers, *timeline.new_safekeepers])]
-    settings = settings_of(project, endpoint) | dict(cluster_settings)
+    settings = settings_of(project, endpoint, operators_libraries(cluster_settings))
+    settings |= {name: value for name, value in cluster_settings.items() if name != PRELOAD}
     if size := project.quota.logical_size_bytes:
         settings["neon.max_cluster_size"] = str(min(max(size >> 20, 1), _SETTING_MAX))
     if logins := {login.name: login.until for login in state.logins.values() if login.branch == endpoint.branch}:
@@ -68,7 +74,9 @@ def make_request(project: Project, endpoint: Endpoint, spec: dict[str, Any]) -> 
     }
 
 
-def make_upgrade_request(state: State, project_id: str, storage_token: str | None) -> dict[str, Any]:
+def make_upgrade_request(
+    state: State, project_id: str, storage_token: str | None, cluster_settings: Mapping[str, str] = {}
+) -> dict[str, Any]:
     """The body that has an agent run pg_upgrade for the project's upgrade."""
     project = state.projects[project_id]
     upgrade = project.upgrade
@@ -77,7 +85,8 @@ def make_upgrade_request(state: State, project_id: str, storage_token: str | Non
     like = Endpoint(upgrade.branch, "", 0, 0, compute_units=units, read_only=True)
     if primary := project.endpoints.get(project.primary_of(upgrade.branch) or ""):  # its libraries, with their settings
         like.pg_settings, like.preload = primary.pg_settings, primary.preload
-    spec = make_spec(with_endpoint(state, project_id, upgrade.job_id, like), project_id, upgrade.job_id, storage_token) | {
+    trial = with_endpoint(state, project_id, upgrade.job_id, like)
+    spec = make_spec(trial, project_id, upgrade.job_id, storage_token, {PRELOAD: cluster_settings.get(PRELOAD, "")}) | {
         "mode": {"Static": project.timelines[upgrade.timeline].ancestor_lsn},
         "upgrade": {"timeline_id": upgrade.timeline, "in_place": upgrade.finalize},
     }

@@ -92,9 +92,8 @@ class UpgradeWork:
         project, upgrade = self.find(state)
         url = f"{self._timelines.tenant_url(state, project)}/timeline"
         await self._nodes.call(Scope.PAGESERVER_API, "POST", f"{url}/{upgrade.source}/lsn_lease", {"lsn": lsn})
-        body = make_upgrade_request(
-            state, self._project_id, self._nodes.tokens.for_branch(project, upgrade.source, timeline_id)
-        )
+        token = self._nodes.tokens.for_branch(project, upgrade.source, timeline_id)
+        body = make_upgrade_request(state, self._project_id, token, self._computes.cluster_settings)
         # The new timeline waits for the old one's upload, which can run beside pg_upgrade.
         await self._nodes.call(Scope.PAGESERVER_API, "PUT", f"{url}/{upgrade.source}/checkpoint?wait_until_flushed=false")
         await self._agent(upgrade_hosts(state, project, upgrade)[0], f"{upgrade.job_id}/upgrade", body, TIMEOUT_S + 60)

@@ -1,5 +1,7 @@
 """The settings of Postgres that an endpoint runs with, from those of its project, its branch and itself. Pure."""
 
+from collections.abc import Sequence
+
 from neon_services.control_plane.state.model import Endpoint, Preload, Project
 
 PRELOAD = "shared_preload_libraries"
@@ -22,20 +24,23 @@ _INHERITED = frozenset(
 )
 
 
-def libraries_of(preload: Preload | None) -> list[str]:
-    """What Postgres loads at its start."""
+def libraries_of(preload: Preload | None, more_defaults: Sequence[str] = ()) -> list[str]:
+    """What Postgres loads at its start. ``more_defaults``: those of the operator's extensions."""
     preload = preload or Preload()
-    return list(dict.fromkeys([*(DEFAULT_LIBRARIES if preload.use_defaults else ()), *preload.libraries]))
+    return list(dict.fromkeys([*((*DEFAULT_LIBRARIES, *more_defaults) if preload.use_defaults else ()), *preload.libraries]))
 
 
-def settings_of(project: Project, endpoint: Endpoint) -> dict[str, str]:
+def settings_of(project: Project, endpoint: Endpoint, more_defaults: Sequence[str] = ()) -> dict[str, str]:
     """By lower-case name. A project's defaults are checked as an endpoint without a branch."""
     branch = project.branches.get(endpoint.branch)
-    libraries = libraries_of(endpoint.preload or project.preload)
+    libraries = libraries_of(endpoint.preload or project.preload, more_defaults)
     settings = {PRELOAD: ",".join(libraries)}
     if branch is not None:
-        if "pg_cron" in libraries and branch.databases:
-            settings["cron.database_name"] = min(branch.databases, key=lambda name: branch.databases[name].id)
+        if first := min(branch.databases, key=lambda name: branch.databases[name].id, default=""):
+            settings |= {"cron.database_name": first} if "pg_cron" in libraries else {}
+            if "pg_partman_bgw" in libraries:
+                settings["pg_partman_bgw.dbname"] = '"' + first.replace('"', '""') + '"'
+                settings["pg_partman_bgw.role"] = branch.databases[first].owner  # privileges/partman.c refuses a superuser
         settings |= branch.inherited_settings
         settings.pop(RELEASE_GUARD, None)
     settings |= {name.lower(): value for name, value in endpoint.pg_settings.items()}

@@ -79,6 +79,12 @@ argument_specs:
         description: Projects, branches and endpoints to create or update. Objects that are not listed stay unchanged.
         type: list
         elements: dict
+      neon_extensions:
+        description: >-
+          Supported extensions, such as C(timescaledb), to install, to allow for project owners, and to preload where they need that.
+          Set it for all hosts.
+        type: list
+        elements: str
       neon_tenants:
         description: Tenants and timelines for static computes, which need no control plane.
         type: list

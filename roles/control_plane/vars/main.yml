@@ -28,6 +28,7 @@ __control_plane_arguments: >-
      + ([] if cluster_topology.bucket_mirror_url is none else ['--mirror-url', cluster_topology.bucket_mirror_url])
      + (['--oidc-config', __control_plane_oidc_file] if control_plane_oidc_issuer else [])
      + ([] if control_plane_secondaries | bool else ['--no-secondaries'])
+     + (['--extensions=' ~ neon_extensions | neon_list | join(',')] if neon_extensions | default([]) else [])
      + ([] if control_plane_allowed_extensions is none
         else ['--allowed-extensions=' ~ control_plane_allowed_extensions | neon_list | join(',')]) }}
 __control_plane_files:

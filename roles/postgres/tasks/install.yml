@@ -40,8 +40,8 @@
 - name: Report a package that apt does not offer
   ansible.builtin.fail:
     msg: >-
-      {{ __postgres_apt.msg }}. Check postgres_versions, postgres_extensions and postgres_extra_packages. Debian ships one major:
-      for others, this host must reach postgres_repository_url (docs/operate/postgres-versions.md)
+      {{ __postgres_apt.msg }}. Check postgres_versions, neon_extensions, postgres_extensions and postgres_extra_packages.
+      Debian ships one major, and Debian 12 lacks some extensions: for others, this host must reach postgres_repository_url (docs/operate/postgres-versions.md)
   when: __postgres_apt.msg | default('') is match('No package matching')
 
 - name: Generate the locales

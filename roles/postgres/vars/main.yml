@@ -4,7 +4,7 @@ __postgres_majors: "{{ postgres_versions | neon_majors }}"
 __postgres_servers: "{{ __postgres_majors | map('regex_replace', '^', 'postgresql-') | list }}"
 __postgres_needed: >-
   {{ __postgres_servers + __postgres_servers | product(postgres_extensions | neon_list) | map('join', '-') | list
-     + (['locales'] if postgres_locales else []) }}
+     + neon_extensions | default([]) | neon_list | neon_extension_packages(__postgres_majors) + (['locales'] if postgres_locales else []) }}
 # The probe has no authentication, so it gets a network of its own. RemoveIPC would also hit other processes of its user.
 __postgres_probe_unit: |
   {{ cluster_sandbox }}

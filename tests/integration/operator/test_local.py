@@ -102,6 +102,22 @@ def test_an_encrypted_directory_stays_so_and_needs_its_root_key(local):
     assert execute(local.start(), "select text from t") == [("marker-7f3a9c",)]
 
 
+def test_an_extension_stays_enabled_and_a_typo_changes_nothing(local):
+    plain = local.argv
+    refused = subprocess.run([*plain, "--extension", "pgvector"], capture_output=True, text=True)
+    assert refused.returncode == 2 and "its name is vector" in refused.stderr and not local.data.exists()
+    local.argv = plain + documented("neon-local --extension").split()[1:]
+    execute(local.start(), "create extension rum")
+    local.signal(signal.SIGINT)
+    assert local.wait() == 0, local.text
+    local.argv = plain
+    execute(local.start(), "drop extension rum; create extension rum")
+    command = subprocess.check_output(
+        ["sh", "-c", documented("make local EXTENSIONS") + " -n MAKE=:"], cwd=REPOSITORY, text=True
+    )
+    assert "--extension=rum" in command
+
+
 def test_a_service_that_dies_is_named_and_the_rest_stopped(local: Local) -> None:
     local.start()
     (pid,) = titled(find_marked(local.data), b"safekeeper2")

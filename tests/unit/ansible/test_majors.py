@@ -43,6 +43,20 @@ def test_a_major_stays_where_it_is_needed(rules, projects, dropping, refused, wh
     assert all(why in problem for problem in found)
 
 
+@pytest.mark.parametrize(
+    ("everywhere", "on_c2", "why"),
+    [
+        ("vector, rum", ["rum", "vector"], ""),
+        (["pgvector"], ["pgvector"], "its name is vector"),
+        (["timescale"], ["timescale"], "choose from"),
+        (["rum"], None, "differs between cp and c2"),
+    ],
+)
+def test_extensions_are_known_and_the_same_on_all_hosts(rules, everywhere, on_c2, why):
+    hostvars = {host: {"neon_extensions": on_c2 if host == "c2" else everywhere} for host in GROUPS["all"]}
+    assert [why in problem for problem in rules.problems(GROUPS, hostvars, answers())] == [True] * bool(why)
+
+
 def test_without_a_control_plane_the_inventory_says_what_is_in_use(rules):
     tenants = {"neon_tenants": [{"id": "t", "pageserver": "ps", "timelines": [{"pg_version": 15}, {}]}]}
     hostvars = dict.fromkeys(GROUPS["all"], tenants)

@@ -26,7 +26,7 @@ control_plane_password_key: "{{ vault_password_key }}"
 # postgres_versions: [17, 18]
 # postgres_repository_url: https://apt.postgresql.org/pub/repos/apt
 # postgres_repository_key: "{{ lookup('ansible.builtin.file', inventory_dir ~ '/.pgdg.asc') }}"
-# postgres_extensions: [pgvector]
+# neon_extensions: [vector]
 # postgres_locales: [en_US.UTF-8]
 
 # --- Projects and their branches -----------------------------------------------------------------------------------------------
