@@ -8,7 +8,7 @@ import msgspec
 from aiohttp import web
 
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
-from neon_services.control_plane.nodes.computes import Computes, check_can_start, check_quota
+from neon_services.control_plane.nodes.computes import Computes, check_can_start, check_quota, must_not_be_read
 from neon_services.control_plane.state.model import Project, State
 from neon_services.ground.http import bad_request, json_response
 
@@ -37,9 +37,9 @@ class IdleSessions:
         except msgspec.DecodeError as error:
             raise bad_request(str(error)) from None
         projects = self._by_endpoint(state := self._computes.known_state)
-        if any(_why_ended(projects.get(i), i, timeline) for i, timeline in origins):  # a session may be newer than this state
+        if any(ends := _ends(projects, origins)):  # a session may be newer than this state
             projects = self._by_endpoint(state := await self._computes.state_soon())
-        ends = [_why_ended(projects.get(i), i, timeline) for i, timeline in origins]
+            ends = _ends(projects, origins)
         running = {i for (i, _), end in zip(origins, ends, strict=True) if not end and self._was_running(projects[i], i)}
         found = dict(zip(running, await asyncio.gather(*(self._address(state, projects[i], i) for i in running)), strict=True))
         return json_response({"fates": [end or found.get(i, {}) for (i, _), end in zip(origins, ends, strict=True)]})
@@ -67,9 +67,13 @@ class IdleSessions:
             log.debug("idle sessions of endpoint %s must wait: %s", endpoint_id, error)
             return {}
         # While a change of its roles is due, the compute would still accept a former password.
-        if found["state"] != "active" or found["timeline_id"] != branch.timeline or branch.awaited():
+        if found["state"] != "active" or found["timeline_id"] != branch.timeline or must_not_be_read(branch):
             return {}
-        return {"host": found["host"], "port": found["port"], "moves": endpoint.moves}
+        return {"host": found["host"], "port": found["port"], "moves": endpoint.moves, "keep_sessions": endpoint.keep_sessions}
+
+
+def _ends(projects: dict[str, Project], origins: list[tuple[str, str]]) -> list[dict[str, str]]:
+    return [_why_ended(projects.get(i), i, timeline) for i, timeline in origins]
 
 
 def _why_ended(project: Project | None, endpoint_id: str, timeline: str) -> dict[str, str]:

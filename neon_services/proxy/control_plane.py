@@ -82,11 +82,16 @@ class _Fate(msgspec.Struct):
     host: str = ""
     port: int = 0
     moves: int | None = None
+    keep_sessions: bool = False
 
     def of(self, endpoint: str) -> Compute | refusals.Refusal | None:
         if self.ended:
             return refusals.Refusal(self.reason, "other_data" if self.ended == "other_data" else "unavailable")
-        return Compute(self.host, self.port, "warm", endpoint, self.moves, keeps_sessions=True) if self.host else None
+        return (
+            Compute(self.host, self.port, "warm", endpoint, self.moves, keeps_sessions=self.keep_sessions)
+            if self.host
+            else None
+        )
 
 
 class Upstreams:

@@ -49,7 +49,7 @@ STANDBY_LIFE_S = 60  #: a standby that is not asked for again stops after this t
 _NO_TIMELINE = "0" * 32  # in the token of a compute that may write to none
 
 
-def _must_not_be_read(branch: Branch) -> bool:
+def must_not_be_read(branch: Branch) -> bool:
     """Whether its data still have other passwords or roles than clients were told."""
     return branch.takeover is not None or any(not change.tentative for change in branch.catalog_changes.values())
 
@@ -160,7 +160,7 @@ class Computes:
         endpoint = project.endpoint(endpoint_id)
         if project.takes_outside_wal(endpoint.branch):
             check_can_start(project, endpoint_id)
-        if endpoint.read_only and _must_not_be_read(project.branch(endpoint.branch)):
+        if endpoint.read_only and must_not_be_read(project.branch(endpoint.branch)):
             state = await self.run_primary(project_id, endpoint.branch)
         try:
             answer = await self._start(state, project_id, endpoint_id, overcommit=overcommit)
@@ -191,7 +191,7 @@ class Computes:
         project = state.project(project_id)
         endpoint = project.endpoint(endpoint_id)
         is_current = (
-            endpoint.moves == moves and not endpoint.must_stop and not _must_not_be_read(project.branch(endpoint.branch))
+            endpoint.moves == moves and not endpoint.must_stop and not must_not_be_read(project.branch(endpoint.branch))
         )
         if self.probes is None or error.status is not None or not is_current:
             return
@@ -218,7 +218,7 @@ class Computes:
             await self.suspend(self._log.state, endpoint_id, endpoint)
             if endpoint.internal_until:
                 await self._log.decide(f"internal endpoint {endpoint_id} has done its work", release)
-        if _must_not_be_read(self._log.state.project(project_id).branch(branch_id)):
+        if must_not_be_read(self._log.state.project(project_id).branch(branch_id)):
             raise NodeError(f"roles of branch {branch_id} are still being changed: try again", 423)
         return self._log.state
 

@@ -93,6 +93,9 @@ class ResumeOrder:
     def __init__(self) -> None:
         self._leaders: dict[str, asyncio.Future[None]] = {}
 
+    def has_leader(self, endpoint: str) -> bool:
+        return endpoint in self._leaders
+
     @asynccontextmanager
     async def turn(self, endpoint: str) -> AsyncIterator[None]:
         if (leader := self._leaders.get(endpoint)) is not None:
@@ -151,7 +154,10 @@ class KeptSession:
                 reason, text = _OBSTACLES[outcome - 1] if outcome <= len(_OBSTACLES) else ("state", "its state cannot move")
                 raise Refusal(text, reason)
             snapshot, statuses = _snapshot(kept), backend.statuses
-            first, early = (b"", None) if library.kept_has_pending(kept) else await self._wait(snapshot, detached_at)
+            # Without keep_sessions no stop drains, so a missing last mark is then no sign of a crash.
+            has_crashed = backend.compute.keeps_sessions and not library.kept_is_leaving(kept)
+            is_idle = not library.kept_has_pending(kept)
+            first, early = await self._wait(snapshot, detached_at, wakes=has_crashed) if is_idle else (b"", None)
             if first == b"X" and early is None:
                 ENDED_SESSIONS.labels("closed").inc()
                 return
@@ -161,11 +167,11 @@ class KeptSession:
             # server_version, for one, may have changed. Some pools take any other message to an idle client for a fault.
             self.client.write(b"".join(new for name, new in backend.statuses.items() if not early or new != statuses.get(name)))
 
-    async def _wait(self, snapshot: memoryview, detached_at: float) -> tuple[bytes, Backend | None]:
+    async def _wait(self, snapshot: memoryview, detached_at: float, *, wakes: bool) -> tuple[bytes, Backend | None]:
         """Return the tag of the client's next message, or a new backend if the endpoint runs before that. Raises Refusal."""
         timeline, idle_timeout_s = _read_origin(snapshot)
         reading = asyncio.create_task(self._read_tag())
-        resuming = asyncio.create_task(self._resume_when_running(timeline, snapshot, detached_at))
+        resuming = asyncio.create_task(self._resume_when_running(timeline, snapshot, detached_at, wakes=wakes))
         try:
             with DETACHED_SESSIONS.track_inprogress():
                 done, _ = await asyncio.wait([reading, resuming], timeout=idle_timeout_s, return_when=asyncio.FIRST_COMPLETED)
@@ -183,8 +189,19 @@ class KeptSession:
         except ConnectionResetError:
             return b"X"
 
-    async def _resume_when_running(self, timeline: str, snapshot: memoryview, detached_at: float) -> Backend:
-        """Raises Refusal, whose kind is the reason."""
+    async def _resume_when_running(self, timeline: str, snapshot: memoryview, detached_at: float, *, wakes: bool) -> Backend:
+        """Raises Refusal, whose kind is the reason.
+
+        A backend that crashes has not checked its login. Only a new one can show that the session is dead, so one session
+        wakes the endpoint, as a pool without kept sessions would by connecting again.
+        """
+        if wakes and not self.order.has_leader(self.target.endpoint):
+            try:
+                return await self._resume(snapshot, detached_at)
+            except Refusal as error:
+                if error.kind != "unavailable":
+                    raise
+                log.info("idle sessions wait until endpoint %s runs again: %s", self.target.endpoint, error)
         is_new = True
         while True:
             compute = await self.detached.until_running(self.target.endpoint, timeline, is_new=is_new)

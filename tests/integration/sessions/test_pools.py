@@ -41,15 +41,11 @@ def after(statement, event):
     return happen
 
 
-def crash_and_wake(project):
-    after("alter role app set app.tenant = b", "crash")(project)
-    project.sql("select 1")
-
-
 DOOMS = {
     "restore": ("select 1", restore, "restored"),
     "role's defaults": ("select 1", after("alter role app set app.tenant = b", "suspend"), "ALTER ROLE"),
-    "defaults and a crash": ("select 1", crash_and_wake, "ALTER ROLE"),
+    "defaults and a crash": ("select 1", after("alter role app set app.tenant = b", "crash"), "ALTER ROLE"),
+    "password and a crash": ("select 1", after("alter role app password 'other'", "crash"), "password"),
     "password": ("select 1", after("alter role app password 'other'", "suspend"), "password"),
     "lost membership": ("set role narrow", after("revoke narrow from app", "restart"), "permission denied"),
     "idle timeout": ("set idle_session_timeout = '8s'", Keeping.suspend, "idle_session_timeout"),
@@ -94,6 +90,35 @@ def test_an_idle_session_resumes_in_silence_and_survives_the_next_crash(project)
         project.restart()
         wait_until(lambda: project.metric("resumed_sessions", "handover") > resumed, "the resume")
         assert not select.select([session.socket], [], [], 0)[0]
+
+
+def test_a_stop_without_keep_sessions_is_not_taken_for_a_crash(project):
+    """Otherwise an old session would wake its endpoint after each suspension."""
+
+    def resumes_after(event):
+        resumed = project.metric("resumed_sessions", "crash")
+        event()
+        wait_until(lambda: project.metric("resumed_sessions", "crash") > resumed, "the resume")
+
+    def questions():
+        return project.metric('console_request_latency_count{request="idle_sessions"}')
+
+    def suspend_and_wake():
+        project.suspend()
+        project.sql("select 1")
+
+    with project.connect() as session:
+        project.change(keep_sessions=False)
+        try:
+            project.restart()
+            session.value("select 1")
+            resumes_after(suspend_and_wake)
+            project.suspend()
+            asked = questions()
+            wait_until(lambda: questions() >= asked + 3, "the proxy's questions")
+            assert project.endpoint()["current_state"] == "idle"
+        finally:
+            project.change(keep_sessions=True)
 
 
 def test_the_process_id_of_the_login_cancels_and_terminates(project):
