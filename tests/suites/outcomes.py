@@ -13,6 +13,7 @@ from pathlib import Path
 _LINE = re.compile(
     r"^(?:test +| {5})(?P<old>\S+) +\.\.\. (?P<old_result>ok|FAILED)\b|^(?P<result>ok|not ok) +\d+ +[-+] (?P<name>\S+)"
 )
+_WAITING_STEP = re.compile(r"step (?:(?!\nstep ).)*<waiting \.\.\.>", re.DOTALL)
 _ALLOWED = Path(__file__).with_name("allowed.toml")
 
 
@@ -42,6 +43,29 @@ def differences(stock: dict[str, Outcome], compute: dict[str, Outcome]) -> list[
     """The tests that a compute fails and a stock server does not, or not in the same way."""
     assert stock.keys() == compute.keys(), "the same tests ran on both"
     return [name for name, ours in compute.items() if not ours.passed and ours != stock[name]]
+
+
+def has_only_late_notices(expected: str, output: str) -> bool:
+    """Whether an isolation test's output is the expected one, except that notices of a waiting step come later.
+
+    The tester reads its socket once before it reports that a step waits. With TLS, that read returns only one notice.
+    """
+    (steps, due), (our_steps, found) = _split_notices(expected), _split_notices(output)
+    if steps != our_steps or [text for _, text in due] != [text for _, text in found]:
+        return False
+    late = [(place, ours) for (place, _), (ours, _) in zip(due, found, strict=True) if place != ours]
+    return all(ours > place and _WAITING_STEP.match(steps, place) for place, ours in late)
+
+
+def _split_notices(text: str) -> tuple[str, list[tuple[int, str]]]:
+    """Return the text without notices, and each notice with its place in that text."""
+    rest, notices = "", []
+    for line in text.splitlines(keepends=True):
+        if re.match(r"\w+: NOTICE: ", line):
+            notices.append((len(rest), line))
+        else:
+            rest += line
+    return rest, notices
 
 
 def allowed(suite: str, major: int) -> dict[str, str]:

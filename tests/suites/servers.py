@@ -14,7 +14,7 @@ from neon_services.compute.postgres_conf import quote
 from neon_services.local.processes import AS_USER, make_directory
 from neon_services.local.services import HOST, POSTGRES, SUPERUSER
 from neon_services.pageserver.tenants.bootstrap import run_initdb
-from tests.suites.outcomes import Outcome, read_results, read_schedule
+from tests.suites.outcomes import Outcome, has_only_late_notices, read_results, read_schedule
 from tests.support.cluster import Compute, free_port
 
 # Where the server is, what makes a compute one, and what durability costs: everything else is the same on both.
@@ -80,10 +80,16 @@ class Server:
         missing = read_schedule(schedule.read_text()) - passed.keys()
         assert not missing, f"no result of {', '.join(sorted(missing))}:\n{report[-3000:]}"
         outputs = results / "results"
-        return {
-            name: Outcome(ok, "" if ok else (outputs / f"{name}.out").read_text(errors="replace"))
-            for name, ok in passed.items()
-        }
+
+        def outcome(name: str) -> Outcome:
+            output = "" if passed[name] else (outputs / f"{name}.out").read_text(errors="replace")
+            if output and suite == "isolation":
+                expected = (tests / suite / f"expected/{name}.out").read_text(errors="replace")
+                if has_only_late_notices(expected, output):
+                    return Outcome(True, "")
+            return Outcome(passed[name], output)
+
+        return {name: outcome(name) for name in passed}
 
 
 DATABASES = {"regress": "regression", "isolation": "isolation_regression"}

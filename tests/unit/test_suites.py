@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.suites.outcomes import Outcome, differences, read_results, read_schedule
+from tests.suites.outcomes import Outcome, differences, has_only_late_notices, read_results, read_schedule
 
 POSTGRES_15 = """\
 ============== running regression test queries        ==============
@@ -39,3 +39,21 @@ def test_only_what_stock_postgres_does_better_is_a_difference() -> None:
     stock = {"both pass": good, "ours fails": good, "both fail": bad, "ours fails otherwise": bad, "stock fails": bad}
     compute = {"both pass": good, "ours fails": bad, "both fail": bad, "ours fails otherwise": worse, "stock fails": good}
     assert differences(stock, compute) == ["ours fails", "ours fails otherwise"]
+
+
+@pytest.mark.parametrize(
+    ("order", "is_accepted"),
+    [
+        ("aWCbcD", True),
+        ("WCabcD", True),
+        ("baWCcD", False),
+        ("aWCcD", False),
+        ("abcWCD", False),
+        ("abWCDc", False),
+        ("abCWcD", False),
+    ],
+)
+def test_only_the_notices_of_a_waiting_step_may_come_late(order, is_accepted):
+    lines = {name: f"s2: NOTICE:  {name}\n" for name in "abc"}
+    lines |= {"W": "step w:\n  delete\n <waiting ...>\n", "C": "step c: commit\n", "D": "step w: <... completed>\n"}
+    assert has_only_late_notices("".join(map(lines.get, "abWCcD")), "".join(map(lines.get, order))) == is_accepted
