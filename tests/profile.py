@@ -28,6 +28,8 @@ API_ENDPOINT = {name.replace("suspend_after_s", "suspend_timeout_seconds"): valu
 #: Postgres's defaults compile only costly statements, which few tests have. These settings compile every statement.
 EVERYTHING_COMPILED = {"jit_above_cost": "0"}
 EVERYTHING_INLINED = EVERYTHING_COMPILED | {"jit_inline_above_cost": "0"}
+#: The servers that ``tests.majors`` compiles, or takes from conda-forge, have no LLVM. All others must be able to compile.
+MAY_LACK_JIT = bool(os.environ.get("NEON_PG_DISTRIB_DIR"))
 
 # The parts of the profile. The first three are also the names of Postgres's settings.
 JIT, PARALLEL, AUTOVACUUM = "jit", "max_parallel_workers_per_gather", "autovacuum"
@@ -70,6 +72,12 @@ DEVIATIONS = [
         (DEBIAN_13, STANDBY),
         "A saved script runs as it did when it found its fault.",
         twin="differential-seeds",
+    ),
+    Deviation(
+        "majors",
+        (DEBIAN_13, JIT),
+        "It runs other majors and special builds on this machine, and they are built without LLVM.",
+        twin="suites-compiled owner-compiled prefetch",
     ),
     Deviation(
         "simulation",

@@ -5,7 +5,7 @@ import struct
 import pytest
 
 from neon_services.local.services import SUPERUSER
-from tests.profile import EVERYTHING_COMPILED, EVERYTHING_INLINED
+from tests.profile import EVERYTHING_COMPILED, EVERYTHING_INLINED, MAY_LACK_JIT
 from tests.support.owner_support import owner_fixture, project_fixture  # noqa: F401 - fixtures
 from tests.support.wire import Wire, message
 
@@ -16,7 +16,7 @@ HIDDEN = "<insufficient privilege>"
 
 @pytest.fixture(params=[{}, EVERYTHING_COMPILED, EVERYTHING_INLINED], ids=["interpreted", "compiled", "inlined"])
 def session(owner, request):
-    assert owner.value("select pg_jit_available()")
+    assert MAY_LACK_JIT or owner.value("select pg_jit_available()")
     for name, value in request.param.items():
         owner.run(f"set {name} = {value}")
     return owner

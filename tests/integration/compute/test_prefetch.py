@@ -5,6 +5,7 @@ import pytest
 
 from neon_services.compute.datadir.block_map import MAP_FILE, read_cache_state
 from tests.integration.compute.support import make as make
+from tests.profile import MAY_LACK_JIT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.postgres]
 
@@ -103,7 +104,7 @@ def test_nothing_changes_with_the_defaults_of_postgres(make):
     compute = make(autovacuum="on", **plans)
     compute.query(SETUP)
     compute.query("vacuum analyze")
-    assert "JIT:" in str(compute.query(f"explain select name from {JOIN}"))
+    assert MAY_LACK_JIT or "JIT:" in str(compute.query(f"explain select name from {JOIN}"))
     differences = {}
     for statement in STATEMENTS:
         compute.kill_everything()
