@@ -13,6 +13,7 @@ import pytest
 from neon_services.local.processes import LIBRARIES, SCRIPTS
 from neon_services.local.services import http
 from neon_services.local.state import PORTS
+from tests.extensions.samples import SAMPLES
 from tests.ports import free_port
 from tests.releases import RELEASES, released_python
 from tests.support.api_support import OWNER, ApiProject, now
@@ -26,6 +27,7 @@ SILENT_SUBTRANSACTIONS = (
     "do $$ begin create temp table scratch (i int) on commit drop; for i in 1..40 loop"
     " begin insert into scratch values (i); exception when others then null; end; end loop; end $$",
 )
+RUM, IN_RUMS_SCHEMA = SAMPLES["rum"], "set search_path = rum, public"
 NEXT_XID = "select pg_snapshot_xmax(pg_current_snapshot())::text::bigint"
 #: Runs with the release's own test cluster, which then starts the working tree's programs with the release's arguments.
 FIRST_RELEASE = """
@@ -125,6 +127,7 @@ def test_local_directory(local, monkeypatch, commit):
     child = project.make_branch("child")
     subscribe = "create subscription own connection 'host=/nonexistent' publication p with (connect = false)"
     project.sql(subscribe, role="root", branch=child)
+    project.sql("create extension rum", "create schema rum", IN_RUMS_SCHEMA, RUM.setup, role="root")
     ((next_xid,),) = project.sql(*SILENT_SUBTRANSACTIONS, NEXT_XID)
     project.work("suspend")
     waiting = project.add_role("added_while_asleep")
@@ -138,6 +141,10 @@ def test_local_directory(local, monkeypatch, commit):
     assert project.logs_in("by_sql", "its own") and project.logs_in("added_while_asleep", waiting)
     assert rows() == rows(child) == [1]
     assert project.sql("select subslotname from pg_subscription", branch=child) == [("own",)]
+    cold = project.make_branch("cold")
+    found = project.sql(IN_RUMS_SCHEMA, "set enable_seqscan = off", RUM.query, role="root", branch=cold)
+    assert found == [(int(RUM.answer),)], "the releases logged RUM's new pages without their images"
+    project.api("DELETE", project.of(cold) + "?hard_delete=true")
     project.sql("create role reader in role pg_read_all_data", "create publication everything for all tables")
     project.api("DELETE", project.of(child))
     project.restore(source_timestamp=second, preserve_under_name="kept again")  # a time that the release's restore undid
