@@ -34,11 +34,13 @@ def install(packages: Sequence[str]) -> None:
         raise ConfigError(f"only root can install the extensions: sudo apt-get install {' '.join(missing)}")
     print(f"installing {' '.join(missing)}")
     environment = os.environ | {"DEBIAN_FRONTEND": "noninteractive"}
-    for command in (["update"], ["install", "--yes", "--no-install-recommends", *missing]):
-        done = subprocess.run(["apt-get", "-qq", *command], env=environment, capture_output=True, text=True, check=False)
-    if done.returncode:
+    update, done = (
+        subprocess.run(["apt-get", "-qq", *command], env=environment, capture_output=True, text=True, check=False)
+        for command in (["update"], ["install", "--yes", "--no-install-recommends", *missing])
+    )
+    if done.returncode:  # an unrelated repository may fail the update, so its errors count only now
         raise ConfigError(
-            f"apt-get could not install {' '.join(missing)}: {done.stderr.strip()[-500:]}. "
+            f"apt-get could not install {' '.join(missing)}: {update.stderr[-500:]}{done.stderr.strip()[-500:]}. "
             "Debian 12 lacks some extensions: use Debian 13, or add PGDG's repository"
         )
 

@@ -93,7 +93,15 @@ def loses_unlogged(pgdata: Path) -> bool:
     if not (unlogged := {(fork.tag.db, fork.tag.rel) for fork in _forks(pgdata, "_init")}):
         return False
     size = sum(fork.size for fork in _forks(pgdata, "|_fsm|_vm") if (fork.tag.db, fork.tag.rel) in unlogged)
-    return size > UNLOGGED_MAX_BYTES or bool(ControlFile.parse((pgdata / CONTROL_FILE).read_bytes()).data_checksum_version)
+    return bool(_why_unlogged_is_lost(size, ControlFile.parse((pgdata / CONTROL_FILE).read_bytes())))
+
+
+def _why_unlogged_is_lost(size: int, control: ControlFile) -> str:
+    if size > UNLOGGED_MAX_BYTES:
+        return f"they have {size >> 20} MiB, and {UNLOGGED_MAX_BYTES >> 20} are kept"
+    if size and control.data_checksum_version:  # these are read without the library, which computes them for others
+        return "the database has data checksums, and pages made from WAL have none"
+    return ""
 
 
 def unlogged_epoch(pgdata: Path) -> str:
@@ -155,10 +163,8 @@ def wal_behind_clean_stop(
 
     size = sum(fork.size for fork in forks(logged=False))
     kept: list[_Fork] = []
-    if size > UNLOGGED_MAX_BYTES:
-        drop(f"unlogged tables will be empty: they have {size >> 20} MiB, and {UNLOGGED_MAX_BYTES >> 20} are kept")
-    elif size and control.data_checksum_version:  # these are read without the library, which computes them for others
-        drop("unlogged tables will be empty: the database has data checksums, and pages made from WAL have none")
+    if reason := _why_unlogged_is_lost(size, control):
+        drop(f"unlogged tables will be empty: {reason}")
     else:
         kept = [fork for fork in forks(logged=False) if fork.size]
     yield from _put(wal, wal.put_unlogged_page, itertools.chain.from_iterable(fork.pages() for fork in kept))

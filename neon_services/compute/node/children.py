@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 
 from neon_services.compute.postgres_conf import SUPERUSER
+from neon_services.compute_host.hangs import read_proc
 from neon_services.ground.errors import NeonError
 
 log = logging.getLogger(__name__)
@@ -59,7 +60,7 @@ def end_readers_of_wal(postmaster: int) -> None:
 
     A fast shutdown waits for them, and one that has to be cut short is a crash, which empties unlogged tables.
     """
-    for pid in _children(postmaster):
+    for pid in children_of(postmaster):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             title = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").rstrip("\0 ")
             if _READER_OF_WAL.match(title):
@@ -69,16 +70,13 @@ def end_readers_of_wal(postmaster: int) -> None:
 
 def wake_children(postmaster: int) -> None:
     """Set the latch of each. pg_partman's worker can miss the request to stop, and then sleeps for an hour."""
-    for pid in _children(postmaster):
+    for pid in children_of(postmaster):
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGUSR1)
 
 
-def _children(postmaster: int) -> list[int]:
-    try:
-        return [int(pid) for pid in Path(f"/proc/{postmaster}/task/{postmaster}/children").read_text().split()]
-    except (FileNotFoundError, ProcessLookupError):  # it has just ended
-        return []
+def children_of(postmaster: int) -> list[int]:
+    return [int(pid) for pid in read_proc(postmaster, f"task/{postmaster}/children").split()]
 
 
 def remove_stale_socket_lock(directory: str, port: int) -> None:

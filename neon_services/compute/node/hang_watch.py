@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from neon_services.compute.node.children import children_of
 from neon_services.compute_host.hangs import KILL_AFTER, PERIOD_S, REPORT_AFTER, Stillness, read_proc
 from neon_services.ground.process import notify_systemd
 from neon_services.protocols import pgwire
@@ -54,7 +55,7 @@ async def _accepts(pid: int, socket: Path) -> bool:
 
 def _stuck_child(postmaster: int) -> str:
     """For the message: the first process that is stopped, or waits for a device."""
-    for child in map(int, read_proc(postmaster, f"task/{postmaster}/children").split()):
+    for child in children_of(postmaster):
         if state := re.search(r"(?m)^State:\s+[TtD] \((.*)\)", read_proc(child, "status")):
             return f"; its process {child} is in the state {state[1]!r}"
     return ""

@@ -28,6 +28,8 @@ class BrokenPages:
         return f"block {_block(key_lo)} of relation {tag.spc}/{tag.db}/{tag.rel}: {reason}"
 
     def note(self, key_hi: Sequence[int], key_lo: Sequence[int], values: Sequence[Any]) -> None:
+        if RedoFailed not in map(type, values):  # without a loop in Python, because every read comes here
+            return
         for hi, lo, value in zip(key_hi, key_lo, values, strict=True):
             if isinstance(value, RedoFailed) and hi >> 56 == 0 and len(self._found) < _RELATIONS_MAX:
                 tag = keys.relation_of(hi, lo)

@@ -70,5 +70,6 @@ def test_the_fullest_chunks_are_listed_as_runs_within_the_size():
         return np.frombuffer(list_hot_pages(cache, size), "<u4").reshape(-1, 5)[:, 2:].tolist()
 
     assert runs("1GB") == [[7, 0, 1280], [7, 1408, 256], [8, 0, 256]]
-    assert runs("12MB") == [[7, 0, 1280], [8, 0, 256]]
+    for twelve_megabytes in ("12MB", "12288kB", "12582912B", "1536"):
+        assert runs(twelve_megabytes) == [[7, 0, 1280], [8, 0, 256]]
     assert list_hot_pages(cache, "4MB") is None
