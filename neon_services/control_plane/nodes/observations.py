@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import cached_property
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from neon_services.control_plane.state.draining import Node
@@ -60,6 +61,7 @@ class Probed:
     fault_s: float = 0
     links: Mapping[str, Link] = field(default_factory=dict)  #: its last answer as a witness
     links_age_s: float = 0
+    links_error: str = ""  #: why its last answer as a witness was of no use
     entry: int = 0  #: of the log, the highest that a control plane has named to it
 
     @property
@@ -98,6 +100,11 @@ class Testimony(Enum):
     LOST = auto()
     UNPROVEN = auto()  #: none hears it, but too few can tell, so this control plane's own probes have to decide
     NO_QUORUM = auto()  #: this control plane does not reach a majority of them
+
+
+class Loss(NamedTuple):
+    is_lost: bool
+    testimony: Testimony
 
 
 def address_of(node: Node) -> str:
@@ -237,6 +244,16 @@ class Observations:
         if 2 * len(missing) <= len(members) and (len(missing) < len(known) or self._others_reach(machine_of(address))):
             return Testimony.HEARD
         return Testimony.UNPROVEN if all(lost) else Testimony.DOUBTFUL
+
+    def loss(self, node: Node, members: Sequence[int], for_s: float, *, is_missed: bool, refuses: bool = False) -> Loss:
+        """Decide whether a node is lost. ``is_missed``: this control plane's own probes have failed for long enough.
+
+        A pageserver is of no use without its safekeepers. But they also miss a compute host whose agent is merely stopped.
+        """
+        testimony = self.testimony(node, members, for_s, refuses=refuses)
+        if testimony is Testimony.LOST:
+            return Loss(is_missed or not isinstance(node, ComputeHost), testimony)
+        return Loss(is_missed and testimony is Testimony.UNPROVEN, testimony)
 
     def _others_reach(self, machine: str) -> bool:
         """Whether an agent elsewhere reaches a safekeeper of this machine that this control plane does not."""

@@ -190,14 +190,13 @@ def _judge_silence(
     elif not refuses and not has_ready_standby(seen, endpoint_id, endpoint):
         wait = Wait.NO_STANDBY
     for_s = patience.long_s if wait else patience.refusal_s if refuses else patience.standby_s
-    testimony = seen.testimony(seen.state.compute_hosts[endpoint.compute_host], members, for_s, refuses=refuses)
+    node = seen.state.compute_hosts[endpoint.compute_host]
+    is_lost, testimony = seen.loss(node, members, for_s, is_missed=host.down_s >= for_s, refuses=refuses)
     if testimony is Testimony.HEARD:
         return None
     hold = _hold_for(seen, testimony, members, may_be_busy=bool(endpoint.start_until) and not host.refuses)
     verdict = _leave(seen, project, endpoint, "does not answer", hold)
-    if isinstance(verdict, Move) and (host.down_s < for_s or testimony not in (Testimony.LOST, Testimony.UNPROVEN)):
-        return wait
-    return verdict
+    return wait if isinstance(verdict, Move) and not is_lost else verdict
 
 
 def _judge_trouble(
@@ -242,14 +241,13 @@ def judge_start(seen: Observations, project: Project, endpoint: Endpoint, *, ins
     refuses, node = host.silent_s < host.agent_down_s, seen.state.compute_hosts[endpoint.compute_host]
     if not refuses and host.agent_down_s < seen.patience.long_s:
         return None
-    match testimony := seen.testimony(node, members, seen.patience.long_s, refuses=refuses):
-        case Testimony.LOST | Testimony.UNPROVEN | Testimony.NO_QUORUM:
-            hold = _hold_for(seen, testimony, members, may_be_busy=bool(endpoint.start_until) and not refuses)
-            verdict = _leave(seen, project, endpoint, "does not answer", hold)
-            return Wait.NO_QUORUM if testimony is Testimony.NO_QUORUM else verdict
-        case Testimony.HEARD if host.agent_down_s >= seen.patience.long_s:
-            return _leave(seen, project, endpoint, "is cut off from the control planes", _ONE_SIDED) if insists else Wait.HEARD
-    return None
+    is_lost, testimony = seen.loss(node, members, seen.patience.long_s, is_missed=True, refuses=refuses)
+    if is_lost:
+        hold = _hold_for(seen, testimony, members, may_be_busy=bool(endpoint.start_until) and not refuses)
+        return _leave(seen, project, endpoint, "does not answer", hold)
+    if testimony is Testimony.HEARD and host.agent_down_s >= seen.patience.long_s:
+        return _leave(seen, project, endpoint, "is cut off from the control planes", _ONE_SIDED) if insists else Wait.HEARD
+    return Wait.NO_QUORUM if testimony is Testimony.NO_QUORUM else None
 
 
 def judge_follower(seen: Observations, project: Project, name: str, *, is_failing: bool) -> list[frozenset[str]]:
@@ -258,7 +256,7 @@ def judge_follower(seen: Observations, project: Project, name: str, *, is_failin
     node, patience_s = seen.state.compute_hosts[name], seen.patience.standby_s
     if host.agent_down_s >= patience_s:
         refuses = host.silent_s < host.agent_down_s
-        must_move = seen.testimony(node, members, patience_s, refuses=refuses) in (Testimony.LOST, Testimony.UNPROVEN)
+        must_move = seen.loss(node, members, patience_s, is_missed=True, refuses=refuses).is_lost
     else:
         is_answering = host.answers and host.up_s >= patience_s  # else the missing reports are a link's fault
         has_fault = _lasting_fault(seen, host) is not None or is_cut_from_safekeepers(seen, name, members)
@@ -271,8 +269,8 @@ def is_gone(seen: Observations, name: str, members: Sequence[int]) -> bool:
     host, patience_s = seen.hosts[name], seen.patience.long_s
     if host.answers:
         return _lasting_fault(seen, host) is not None or is_cut_from_safekeepers(seen, name, members)
-    testimony = seen.testimony(seen.state.compute_hosts[name], members, patience_s, refuses=host.refuses)
-    return host.down_s >= patience_s and testimony in (Testimony.LOST, Testimony.UNPROVEN)
+    node = seen.state.compute_hosts[name]
+    return seen.loss(node, members, patience_s, is_missed=host.down_s >= patience_s, refuses=host.refuses).is_lost
 
 
 def objection_to_proxy(seen: Observations, proxy: str) -> str:
@@ -306,9 +304,9 @@ def _loss_of_pageserver(seen: Observations, node_id: int, members: Sequence[int]
         return fault.value, None if fault is Fault.HUNG_DISK else _FLAPPING
     is_down = node.down_s >= patience.short_s
     for_s = patience.short_s if is_down else patience.long_s
-    testimony = seen.testimony(seen.state.pageservers[node_id], members, for_s, refuses=is_down and node.refuses)
-    is_missed = is_down or node.agent_down_s >= patience.long_s
-    if testimony is Testimony.LOST or (testimony is Testimony.UNPROVEN and is_missed):
+    is_missed, server = is_down or node.agent_down_s >= patience.long_s, seen.state.pageservers[node_id]
+    is_lost, testimony = seen.loss(server, members, for_s, is_missed=is_missed, refuses=is_down and node.refuses)
+    if is_lost:
         hold = _hold_for(seen, testimony, members, may_be_busy=is_missed and not is_down)
         return "does not answer" if is_missed else "is cut off from its safekeepers", hold
     return Wait.NO_QUORUM if testimony is Testimony.NO_QUORUM and is_missed else None

@@ -107,11 +107,11 @@ class Witnesses:
             found = await self._nodes.call(Scope.SAFEKEEPER_DATA, "POST", url, self._question(addresses), timeout_s=FRESH_S)
             answer = msgspec.convert(found, links.Answer)
         except (NodeError, msgspec.ValidationError) as error:
-            log.debug("%s", error)
-            if isinstance(error, NodeError) and (error.status is None or error.code == ErrorCode.DISK_HUNG):
+            if not _is_unknown_route(error):
+                _note_failure(node, error)
                 return
             answer = links.Answer({})  # one of an earlier release counts for the quorum, and has no opinion
-        node.down_s, node.links, node.links_age_s = 0, answer.links, 0
+        node.down_s, node.links, node.links_age_s, node.links_error = 0, answer.links, 0, ""
         node.entry, node.is_untried = answer.entry, False
         self._newest_entry = max((one.entry for one in self.safekeepers.values() if one.down_s <= FRESH_S), default=0)
 
@@ -122,15 +122,29 @@ class Witnesses:
                 found = await self._nodes.call_agent(name, "POST", f"{host.url}/v1/links", question, timeout_s=FRESH_S)
                 node.links = msgspec.convert(found, links.Answer).links
             except NodeError as error:
-                if error.status != 404 or not is_counted:
+                if not _is_unknown_route(error):
                     raise
+                if not is_counted:
+                    return
                 body, url = {"addresses": storage}, f"{host.url}/v1/reach"
                 found = await self._nodes.call_agent(name, "POST", url, body, timeout_s=_REACH_TIMEOUT_S)
                 node.links = _counted(node.links, storage, found["answering"])
         except NodeError as error:
-            log.debug("%s", error)
+            _note_failure(node, error)
         else:
-            node.links_age_s = 0
+            node.links_age_s, node.links_error = 0, ""
+
+
+def _is_unknown_route(error: Exception) -> bool:
+    return isinstance(error, NodeError) and error.status == 404
+
+
+def _note_failure(node: Probed, error: Exception) -> None:
+    """The status reports silence and a hung disk in other ways. An agent before release 0.4.0 has neither route."""
+    log.debug("%s", error)
+    is_answer = not isinstance(error, NodeError) or isinstance(error.__cause__, ValueError)
+    is_refusal = isinstance(error, NodeError) and error.status not in (None, 404) and error.code != ErrorCode.DISK_HUNG
+    node.links_error = str(error) if is_answer or is_refusal else ""
 
 
 def _counted(before: Mapping[str, Link], asked: list[str], answering: list[str]) -> dict[str, Link]:

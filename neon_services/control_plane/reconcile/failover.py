@@ -28,7 +28,7 @@ from neon_services.control_plane.nodes.verdicts import (
     may_hang,
 )
 from neon_services.control_plane.nodes.verdicts import Wait as Wait
-from neon_services.control_plane.reconcile.instability import broken_links, restless_work
+from neon_services.control_plane.reconcile.instability import broken_links, failing_witnesses, restless_work
 from neon_services.control_plane.reconcile.jobs import Jobs
 from neon_services.control_plane.reconcile.rebalance import CALM_S, Health, fail_over_tenants
 from neon_services.control_plane.reconcile.reconciler import Reconciler
@@ -77,9 +77,9 @@ class Failover:
                 self._probes.count()
 
     def problems(self) -> list[Problem]:
-        """Broken links, and work that keeps moving."""
+        """Broken links, witnesses that fail, and work that keeps moving."""
         seen = self._probes.observe(self._log.state)
-        return [*broken_links(seen, socket.gethostname()), *restless_work(seen)]
+        return [*broken_links(seen, socket.gethostname()), *failing_witnesses(seen), *restless_work(seen)]
 
     async def _catch_up(self) -> None:
         await self._log.read()

@@ -36,10 +36,21 @@ def broken_links(seen: Observations, own_name: str) -> Iterator[Problem]:
         yield Problem(Cause.LINK, f"the link between {one} and {other} is broken: {example}", blocks_clients=False)
     unreached = [address_of(seen.state.compute_hosts[i]) for i, one in seen.hosts.items() if one.silent_s >= _REPORTED_S]
     unreached += [address_of(seen.state.pageservers[i]) for i, one in seen.pageservers.items() if one.silent_s >= _REPORTED_S]
-    unreached += [address_of(seen.state.safekeepers[i]) for i, one in seen.safekeepers.items() if one.down_s >= _REPORTED_S]
+    silent = (i for i, one in seen.safekeepers.items() if one.down_s >= _REPORTED_S and not one.links_error)
+    unreached += [address_of(seen.state.safekeepers[i]) for i in silent]
     for end in sorted({describe(address) for address in unreached if address in alive}):
         message = f"the link between the control plane on {own_name} and {end} is broken: other hosts reach the latter"
         yield Problem(Cause.LINK, message, blocks_clients=False)
+
+
+def failing_witnesses(seen: Observations) -> Iterator[Problem]:
+    """Those that answer, but not with their links. A failover may have too few witnesses without them."""
+    witnesses = {f"safekeeper {i}": node for i, node in seen.safekeepers.items()}
+    witnesses |= {f"compute host {name}": node for name, node in seen.hosts.items()}
+    for name, node in witnesses.items():
+        if node.links_error and node.links_age_s >= _REPORTED_S:
+            message = f"{name} does not say which nodes it reaches, so failovers may wait: {node.links_error}"
+            yield Problem(Cause.FAILOVER, message, blocks_clients=False)
 
 
 def restless_work(seen: Observations) -> Iterator[Problem]:

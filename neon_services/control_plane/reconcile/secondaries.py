@@ -14,7 +14,7 @@ from functools import partial
 from neon_services.control_plane.nodes.attachments import Attachments, pageserver_url
 from neon_services.control_plane.nodes.client import NodeClient, NodeError
 from neon_services.control_plane.nodes.heartbeats import NodeWatch
-from neon_services.control_plane.nodes.observations import Testimony, witnesses_of
+from neon_services.control_plane.nodes.observations import witnesses_of
 from neon_services.control_plane.nodes.probes import Probes
 from neon_services.control_plane.reconcile.jobs import Jobs
 from neon_services.control_plane.reconcile.usage_ledger import UsageLedger
@@ -87,8 +87,8 @@ class Secondaries:
         if self.probes is None or project.secondary is None or project.secondary in answering:
             return answering
         seen = self.probes.observe(self._log.state)
-        testimony = seen.testimony(seen.state.pageservers[project.secondary], witnesses_of(project), 0, refuses=True)
-        return answering if testimony in (Testimony.LOST, Testimony.UNPROVEN) else {*answering, project.secondary}
+        loss = seen.loss(seen.state.pageservers[project.secondary], witnesses_of(project), 0, is_missed=True, refuses=True)
+        return answering if loss.is_lost else {*answering, project.secondary}
 
     async def _keep(self, project_id: str, answering: Set[int]) -> None:
         project = self._log.state.stored_project(project_id)
