@@ -12,24 +12,33 @@
  * Errors: Postgres only counts those of a subscription.  The last one is kept in
  * ERROR_FILE, as the OID of the table being copied, the message and the context,
  * separated by zero bytes.
+ *
+ * TRUNCATE: the source has checked its foreign keys, and no other change is
+ * checked again here.  But the worker refuses this one unless the message names
+ * every referencing table, and it never names one that is partitioned, unlogged
+ * or being copied.  So that check, its only scan of all constraints, sees none.
  */
 #include "neon.h"
 
 #include <fcntl.h>
 #include <unistd.h>
 
+#include "access/tableam.h"
 #include "access/xact.h"
+#include "catalog/pg_constraint.h"
 #include "miscadmin.h"
 #include "replication/origin.h"
 #include "replication/walreceiver.h"
 #include "replication/worker_internal.h"
 #include "storage/lock.h"
+#include "utils/snapmgr.h"
 
 #define SUBSCRIPTION	"neon_follow"
 #define BARRIER_FILE	"neon.apply_barrier"
 #define ERROR_FILE		"neon.apply_error"
 
 static emit_log_hook_type previous_emit_log = NULL;
+static bool (*next_of_heap) (TableScanDesc, ScanDirection, TupleTableSlot *) = NULL;
 
 static bool
 is_our_worker(void)
@@ -72,6 +81,29 @@ wait_at_barrier(XactEvent event, void *argument)
 	barrier = InvalidXLogRecPtr;
 }
 
+/* A query in a user's function scans with the active snapshot, and still sees the constraints. */
+static bool
+next_unless_constraint(TableScanDesc scan, ScanDirection direction, TupleTableSlot *slot)
+{
+	if (RelationGetRelid(scan->rs_rd) != ConstraintRelationId || scan->rs_nkeys > 0 ||
+		(ActiveSnapshotSet() && scan->rs_snapshot == GetActiveSnapshot()))
+		return next_of_heap(scan, direction, slot);
+	ExecClearTuple(slot);
+	return false;
+}
+
+/* A worker commits when it has read its subscription, before it applies anything.  No other process changes. */
+static void
+accept_truncations(XactEvent event, void *argument)
+{
+	const TableAmRoutine *heap = GetHeapamTableAmRoutine();
+
+	if (event != XACT_EVENT_PRE_COMMIT || next_of_heap != NULL || !is_our_worker())
+		return;
+	next_of_heap = heap->scan_getnextslot;
+	neon_replace_pointer((void **) &heap->scan_getnextslot, (void *) next_unless_constraint);
+}
+
 static void
 keep_error(ErrorData *error)
 {
@@ -97,6 +129,7 @@ void
 neon_watch_subscriber(void)
 {
 	RegisterXactCallback(wait_at_barrier, NULL);
+	RegisterXactCallback(accept_truncations, NULL);
 	previous_emit_log = emit_log_hook;
 	emit_log_hook = keep_error;
 }

@@ -19,6 +19,7 @@ typedef struct NeonOverride
 } NeonOverride;
 
 extern void neon_install_overrides(const NeonOverride *overrides, int count);
+extern void neon_replace_pointer(void **place, void *value);
 extern void neon_replace_import(void *original, void *replacement, const char *name);
 extern void neon_replace_in_library(void *within, void *original, void *replacement);
 extern void neon_replace_function(PGFunction original, PGFunction replacement, const char *name);

@@ -112,8 +112,8 @@ find_pointers(const void *wanted, size_t size, const char *what)
 }
 
 /* Change one pointer of the server's read-only data. */
-static void
-replace_pointer(void **place, void *value)
+void
+neon_replace_pointer(void **place, void *value)
 {
 	size_t		page_size = (size_t) sysconf(_SC_PAGESIZE);
 	void	   *page = (void *) TYPEALIGN_DOWN(page_size, (uintptr_t) place);
@@ -129,7 +129,7 @@ replace_pointer(void **place, void *value)
 void
 neon_replace_import(void *original, void *replacement, const char *name)
 {
-	replace_pointer(find_pointers(&original, sizeof(original), psprintf("the server's reference to %s()", name)), replacement);
+	neon_replace_pointer(find_pointers(&original, sizeof(original), psprintf("the server's reference to %s()", name)), replacement);
 }
 
 typedef struct LibraryChange
@@ -164,7 +164,7 @@ change_library(struct dl_phdr_info *info, size_t size, void *arg)
 			continue;
 		for (void **at = (void **) TYPEALIGN(sizeof(void *), start); (uintptr_t) (at + 1) <= start + segment->p_filesz; at++)
 			if (*at == change->original && has_address(info, PT_GNU_RELRO, (uintptr_t) at))
-				replace_pointer(at, change->replacement);
+				neon_replace_pointer(at, change->replacement);
 			else if (*at == change->original)
 				*at = change->replacement;
 	}
@@ -190,7 +190,7 @@ neon_replace_function(PGFunction original, PGFunction replacement, const char *n
 		if (fmgr_builtins[at].func == original)
 		{
 			replaced_symbols = lappend(replaced_symbols, (void *) fmgr_builtins[at].funcName);
-			replace_pointer((void **) &fmgr_builtins[at].func, (void *) replacement);
+			neon_replace_pointer((void **) &fmgr_builtins[at].func, (void *) replacement);
 		}
 	MemoryContextSwitchTo(before);
 	if (list_length(replaced_symbols) == known)
@@ -218,7 +218,7 @@ replace(void **table, const NeonOverride *override)
 	for (size_t i = 0; i < lengthof(smgr_table); i++)
 		if (table[i] == override->original)
 		{
-			replace_pointer(&table[i], override->wrapper);
+			neon_replace_pointer(&table[i], override->wrapper);
 			hits++;
 		}
 	if (hits != 1)

@@ -124,6 +124,28 @@ def test_ddl_that_changes_rows_has_the_table_copied_again(source, follow):
     assert drift_of(project) == ""
 
 
+@pytest.mark.parametrize(
+    "referencing",
+    [
+        "create table r (id int primary key references runs) partition by range (id); create table r1 partition of r default",
+        "create unlogged table r (id int primary key references runs)",
+    ],
+    ids=["partitioned", "unlogged"],
+)
+@pytest.mark.parametrize("partitions", ["", "partition by hash (id)"], ids=["of a table", "of partitions"])
+def test_a_truncate_arrives_although_it_does_not_name_a_referencing_table(source, follow, referencing, partitions):
+    source.sql("set role app", f"create table runs (id int primary key) {partitions}", referencing)
+    if partitions:
+        source.sql("set role app", "create table runs1 partition of runs for values with (modulus 1, remainder 0)")
+    source.sql("insert into runs values (1); insert into r values (1)")
+    project = follow(source, method="logical")
+    source.sql("truncate runs cascade", "insert into runs values (2)")
+    wait_until(lambda: project.sql("table runs") == [(2,)], "the rows")
+    assert project.wait_for().sql("table r") == []
+    with pytest.raises(psycopg.errors.FeatureNotSupported):
+        project.sql(WRITABLE, "truncate runs")
+
+
 def test_a_retry_gets_past_changes_that_cannot_be_applied(source, follow):
     project = follow(source, method="logical")
     source.sql("begin; insert into low values (2); alter table low rename to lower; insert into lower values (3); commit")
