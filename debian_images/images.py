@@ -112,26 +112,23 @@ class Images:
 
     def layer_above(self, lowers: list[Path], packages: list[str]) -> Path:
         """A layer with more packages. The image's unpacked packages lack their dependencies, so apt must not see them."""
-        lists = self.lists(lowers[-1])
-        target = self._store / f"layer-{digest(lowers[0].name, _lists_digest(lists), *sorted(packages))}"
-        with built_once(target) as scratch:
-            if scratch:
-                say(f"installing {' '.join(packages)} into an image")
-                hide = r"sed -i '/^Package: postgresql-server-dev-/,/^$/d' /var/lib/dpkg/status"
-                in_chroot(
-                    lowers, scratch, f"{hide}; {_INSTALL}{' '.join(packages)}; apt-get clean", {lists: "/var/lib/apt/lists"}
-                )
-        return target
+        hide = r"sed -i '/^Package: postgresql-server-dev-/,/^$/d' /var/lib/dpkg/status"
+        return self._install(lowers, self.lists(lowers[-1]), packages, before=f"{hide}; ")
 
     def _layer(self, base: Path, lists: Path, packages: list[str], unpack: Sequence[str]) -> Path:
-        target = self._store / f"layer-{digest(base.name, _lists_digest(lists), *sorted(packages), 'unpack', *unpack)}"
+        unpacking = f"; cd /tmp; apt-get -q download {' '.join(unpack)}; dpkg --force-depends --unpack *.deb" if unpack else ""
+        return self._install([base], lists, packages, "unpack", *unpack, after=unpacking)
+
+    def _install(
+        self, lowers: list[Path], lists: Path, packages: list[str], *names: str, before: str = "", after: str = ""
+    ) -> Path:
+        """``names`` tell layers with the same packages apart."""
+        target = self._store / f"layer-{digest(lowers[0].name, _lists_digest(lists), *sorted(packages), *names)}"
         with built_once(target) as scratch:
             if scratch:
                 say(f"installing {' '.join(packages)} into an image")
-                script = _INSTALL + " ".join(packages)
-                if unpack:
-                    script += f"; cd /tmp; apt-get -q download {' '.join(unpack)}; dpkg --force-depends --unpack *.deb"
-                in_chroot([base], scratch, script + "; apt-get clean", {lists: "/var/lib/apt/lists"})
+                script = f"{before}{_INSTALL}{' '.join(packages)}{after}; apt-get clean"
+                in_chroot(lowers, scratch, script, {lists: "/var/lib/apt/lists"})
         return target
 
     def _mirror(self, lowers: tuple[Path, ...], lists: Path, packages: list[str]) -> Path:

@@ -52,9 +52,6 @@ typedef struct Usage
 static volatile Usage *usages;	/* one for each PGPROC of a backend */
 static int64 fixed_bytes;
 static TimestampTz refused_at = 0;	/* when an allocation of this process last failed */
-static char backlog[MB];		/* it takes no memory until it is used */
-static size_t backlog_sent = 0;
-static size_t backlog_bytes = 0;
 static emit_log_hook_type previous_emit_log = NULL;
 
 static int64
@@ -270,63 +267,18 @@ neon_write(int file, const void *data, size_t size)
 	return may_grow(size, shared) ? write(file, data, size) : -1;
 }
 
-/* False, with errno, while some of it is left. */
 static bool
-offer_backlog(void)
+is_expelled(void)
 {
-	while (backlog_sent < backlog_bytes)
-	{
-		ssize_t		sent = send(MyProcPort->sock, backlog + backlog_sent, backlog_bytes - backlog_sent, 0);
-
-		if (sent < 0)
-			return false;
-		backlog_sent += sent;
-	}
-	backlog_sent = backlog_bytes = 0;
-	return true;
+	return was_cancelled() && is_in_this_statement(usages[MyProc - ProcGlobal->allProcs].expelled_at);
 }
 
-/*
- * No cancel request interrupts a message, and the server sends an error before it frees the query's memory.  So a victim's
- * output waits here for a client that does not read.  If it is too large for that, the send fails, which ends the session.
- */
 static ssize_t
 neon_send(int socket, const void *data, size_t size, int flags)
 {
-	ssize_t		sent;
-
 	if (MyProcPort == NULL || socket != MyProcPort->sock)
 		return send(socket, data, size, flags);
-	sent = offer_backlog() ? send(socket, data, size, flags) : -1;
-	if (sent >= 0 || errno != EAGAIN || !was_cancelled() || !is_in_this_statement(usages[MyProc - ProcGlobal->allProcs].expelled_at))
-		return sent;
-	if (size > sizeof(backlog) - backlog_bytes)
-	{
-		backlog_sent = backlog_bytes = 0;
-		(void) shutdown(socket, SHUT_RDWR); /* its stream has a gap now */
-		errno = ENOMEM;
-		return -1;
-	}
-	memcpy(backlog + backlog_bytes, data, size);
-	backlog_bytes += size;
-	return size;
-}
-
-/* Before a read from the client, which may be waiting for this output. */
-void
-neon_send_backlog(void)
-{
-	bool		was_woken = false;
-
-	while (!offer_backlog() && (errno == EAGAIN || errno == EINTR) && !ProcDiePending)
-		if (WaitLatchOrSocket(MyLatch, WL_LATCH_SET | WL_SOCKET_WRITEABLE | WL_EXIT_ON_PM_DEATH, MyProcPort->sock, -1,
-							  WAIT_EVENT_CLIENT_WRITE) & WL_LATCH_SET)
-		{
-			ResetLatch(MyLatch);
-			was_woken = true;
-		}
-	if (was_woken)				/* the server's own wait must see it */
-		SetLatch(MyLatch);
+	return neon_send_behind_backlog(data, size, flags, is_expelled);
 }
 
 /* Correct an error message for the client that explain_error() has not seen, because the server does not log it. */
