@@ -9,11 +9,13 @@
 
 #include "libpq/auth.h"
 #include "libpq/libpq.h"
+#include "miscadmin.h"
 
 #define HEADER_BYTES	5		/* type and length */
 #define BATCH_BYTES		(64 * 1024)
 #define READY_FOR_QUERY	'Z'
 #define ERROR_RESPONSE	'E'
+#define DATA_ROW		'D'
 
 static ClientAuthentication_hook_type previous_client_authentication = NULL;
 static const PQcommMethods *inner_methods;
@@ -23,6 +25,8 @@ static uint64 uncounted = 0;
 static int
 put_message(char type, const char *message, size_t length)
 {
+	int			result;
+
 	if (type == ERROR_RESPONSE)
 		neon_explain_unlogged_error(&message, &length);
 	uncounted += HEADER_BYTES + length;
@@ -31,7 +35,10 @@ put_message(char type, const char *message, size_t length)
 		neon_count(NEON_BYTES_SENT, uncounted);
 		uncounted = 0;
 	}
-	return inner_methods->putmessage(type, message, length);
+	result = inner_methods->putmessage(type, message, length);
+	if (unlikely(QueryCancelPending) && type == DATA_ROW)
+		neon_stop_victim();
+	return result;
 }
 
 static void

@@ -208,6 +208,7 @@ extern void neon_send_backlog(void);
 /* ---- memory.c: the largest query gives way near the memory limit */
 extern void neon_guard_memory(void);
 extern void neon_check_memory(void);
+extern void neon_stop_victim(void);
 extern void neon_explain_unlogged_error(const char **message, size_t *length);
 
 #endif							/* NEON_CACHE_H */

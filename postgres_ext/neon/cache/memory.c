@@ -23,6 +23,8 @@
 #include "miscadmin.h"
 #include "storage/dsm_impl.h"
 #include "storage/proc.h"
+#include "tcop/pquery.h"
+#include "utils/backend_status.h"
 #include "utils/guc.h"
 #include "utils/memutils.h"
 #include "utils/timestamp.h"
@@ -34,7 +36,7 @@
 #define OTHERS_BYTES	(96 * MB)	/* compute_ctl, the walproposer, PgBouncer and the auxiliary processes */
 #define CLAIM_MS		1000		/* by then, memory that was allocated shows as resident if it is used */
 #define WAIT_MS			2000
-#define GRACE_MS		500			/* for a victim's client to read on, so that the cancel request can act */
+#define GRACE_MS		500			/* for a victim's client to read or send, so that the cancel request can act */
 #define PAUSE_MS		10
 
 /* Several processes write these without a lock: a stale value only makes one check less exact. */
@@ -47,6 +49,7 @@ typedef struct Usage
 	int64		cancelled_ms;
 	TimestampTz signalled_at;	/* these two concern only the statement that ran then */
 	TimestampTz expelled_at;
+	volatile PgBackendStatus *status;	/* once the process has grown */
 } Usage;
 
 static volatile Usage *usages;	/* one for each PGPROC of a backend */
@@ -125,9 +128,17 @@ is_short(int64 dynamic_bytes)
 }
 
 static bool
+waits_in_copy(const PGPROC *process)
+{
+	volatile PgBackendStatus *status = usages[process - ProcGlobal->allProcs].status;
+
+	return process->wait_event_info == WAIT_EVENT_CLIENT_READ && status != NULL && status->st_progress_command == PROGRESS_COMMAND_COPY;
+}
+
+static bool
 runs_query(const PGPROC *process)
 {
-	return process->pid != 0 && OidIsValid(process->databaseId) && process->wait_event_info != WAIT_EVENT_CLIENT_READ;
+	return process->pid != 0 && OidIsValid(process->databaseId) && (process->wait_event_info != WAIT_EVENT_CLIENT_READ || waits_in_copy(process));
 }
 
 /* A parallel query is cancelled at its leader, which has the client. */
@@ -187,6 +198,11 @@ cancel(int victim)
 		usages[victim].expelled_at = GetCurrentTimestamp();
 		SetLatch(&process->procLatch);
 	}
+	else if (passed_ms >= GRACE_MS && waits_in_copy(process))	/* the server holds a cancel request until the next message */
+	{
+		usages[victim].expelled_at = GetCurrentTimestamp();
+		(void) kill(pid, SIGTERM);
+	}
 }
 
 static bool
@@ -218,6 +234,7 @@ may_grow(size_t size, int64 shared)
 	unchecked = 0;
 	own = MyProc - ProcGlobal->allProcs;
 	measure(own);
+	usages[own].status = MyBEEntry;
 	usages[own].claim = usages[own].resident + size;
 	usages[own].claimed_ms = now_ms();
 	for (int waited = 0; (victim = choose_victim(shared)) >= 0 && victim != leader_of(MyProc) && waited < WAIT_MS; waited += PAUSE_MS)
@@ -281,6 +298,25 @@ neon_send(int socket, const void *data, size_t size, int flags)
 	return neon_send_behind_backlog(data, size, flags, is_expelled);
 }
 
+/*
+ * After a row was sent, while a cancel request is pending.  The server sends stored rows, as for FETCH and RETURNING, without
+ * looking for one.  It would also keep them until the client has rolled its transaction back.
+ */
+void
+neon_stop_victim(void)
+{
+	if (!was_cancelled() || !INTERRUPTS_CAN_BE_PROCESSED())
+		return;
+	if (ActivePortal != NULL && ActivePortal->holdStore != NULL && !(ActivePortal->cursorOptions & CURSOR_OPT_HOLD))
+	{
+		tuplestore_end(ActivePortal->holdStore);
+		ActivePortal->holdStore = NULL;
+		MemoryContextReset(ActivePortal->holdContext);
+	}
+	QueryCancelPending = false;
+	ereport(ERROR, (errcode(ERRCODE_QUERY_CANCELED), errmsg("canceling statement due to the memory limit")));
+}
+
 /* Correct an error message for the client that explain_error() has not seen, because the server does not log it. */
 void
 neon_explain_unlogged_error(const char **message, size_t *length)
@@ -301,7 +337,7 @@ static void
 explain_error(ErrorData *error)
 {
 	bool		is_ours = error->sqlerrcode == ERRCODE_OUT_OF_MEMORY ? is_in_this_statement(refused_at) :
-		error->sqlerrcode == ERRCODE_QUERY_CANCELED && was_cancelled();
+		error->sqlerrcode == ERRCODE_ADMIN_SHUTDOWN ? is_expelled() : error->sqlerrcode == ERRCODE_QUERY_CANCELED && was_cancelled();
 
 	if (is_ours && error->elevel >= ERROR && MyProc != NULL)
 	{

@@ -92,6 +92,29 @@ def test_a_victim_whose_client_does_not_read_frees_its_memory_and_goes_on(projec
         assert large.value("select 1") == "1"
 
 
+@pytest.mark.parametrize("stored", ["fetch all c", "insert into sink select * from c_rows returning *"])
+def test_a_victim_that_sends_stored_rows_goes_on(project, stored):
+    with project.connect() as large, project.connect() as small:
+        large.value("set work_mem = '1GB'; begin; create temp table sink (t text)")
+        large.value("create temp view c_rows as select repeat('x', 1000) || n from generate_series(1, 170000) n")
+        large.value("declare c no scroll cursor for table c_rows")
+        _blocked(project, large, stored, "ClientWrite")
+        small.value(_holding(150))
+        assert large.answer()[-2:] == [_OUT_OF_MEMORY, ("Z", b"E")]
+        assert large.value("rollback; select 1") == "1"
+
+
+def test_a_victim_that_waits_for_the_rows_of_a_copy_loses_its_session(project):
+    with project.connect() as large, project.connect() as small:
+        large.value("set work_mem = '1GB'; begin; create temp table sink (t text)")
+        large.value("declare c cursor for select repeat('x', 1000) || n from generate_series(1, 190000) n order by n desc")
+        large.value("fetch 1 c")
+        large.send("copy sink from stdin")
+        assert large.read()[0] == b"G"
+        small.value(_holding(150))
+        assert large.answer() == [_OUT_OF_MEMORY, ("", b"")]
+
+
 def test_a_victim_that_is_stuck_in_a_huge_message_loses_its_connection(project):
     """Its one message is larger than all socket buffers, so it cannot get to an interrupt check."""
     with project.connect() as large, project.connect() as small:
