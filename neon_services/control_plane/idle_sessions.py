@@ -19,6 +19,7 @@ _AGENT_TIMEOUT_S = 1.0  # the proxy asks again soon
 
 class _Question(msgspec.Struct):
     origins: list[tuple[str, str]]  #: an endpoint, and the timeline on which its sessions were
+    reached: set[str] = set()  #: endpoints at which the proxy has just logged in, which the probes may not have seen yet
 
 
 class IdleSessions:
@@ -33,14 +34,15 @@ class IdleSessions:
     async def _fates(self, request: web.Request) -> web.Response:
         """For each origin: why its sessions have ended, or where they can resume now, or nothing."""
         try:
-            origins = msgspec.json.decode(await request.read(), type=_Question).origins
+            origins, reached = msgspec.structs.astuple(msgspec.json.decode(await request.read(), type=_Question))
         except msgspec.DecodeError as error:
             raise bad_request(str(error)) from None
         projects = self._by_endpoint(state := self._computes.known_state)
         if any(ends := _ends(projects, origins)):  # a session may be newer than this state
             projects = self._by_endpoint(state := await self._computes.state_soon())
             ends = _ends(projects, origins)
-        running = {i for (i, _), end in zip(origins, ends, strict=True) if not end and self._was_running(projects[i], i)}
+        alive = {i for (i, _), end in zip(origins, ends, strict=True) if not end}
+        running = {i for i in alive if i in reached or self._was_running(projects[i], i)}
         found = dict(zip(running, await asyncio.gather(*(self._address(state, projects[i], i) for i in running)), strict=True))
         return json_response({"fates": [end or found.get(i, {}) for (i, _), end in zip(origins, ends, strict=True)]})
 

@@ -10,7 +10,7 @@ import json
 import logging
 import time
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -159,12 +159,12 @@ class ControlPlane:
 
         return await self._verifiers.get((endpoint, role), is_good_enough)
 
-    async def fates(self, origins: Sequence[tuple[str, str]]) -> list[Compute | refusals.Refusal | None]:
+    async def fates(self, origins: Sequence[tuple[str, str]], reached: Set[str]) -> list[Compute | refusals.Refusal | None]:
         """For sessions of each endpoint and timeline: where they can resume now, why they never can, or None.
 
-        This wakes nothing. Raises Refusal, NotNow or Unanswered.
+        Clients have just logged in at the ``reached`` endpoints. This wakes nothing. Raises Refusal, NotNow or Unanswered.
         """
-        answer = await self._ask("idle_sessions", {}, {"origins": origins})
+        answer = await self._ask("idle_sessions", {}, {"origins": origins, "reached": sorted(reached)})
         try:
             fates = msgspec.convert(answer.get("fates"), list[_Fate])
             return [fate.of(endpoint) for fate, (endpoint, _) in zip(fates, origins, strict=True)]

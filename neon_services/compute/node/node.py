@@ -118,6 +118,7 @@ class ComputeNode:
             raise ConfigError("compute_ctl must not run as root: Postgres refuses it; use the user postgres")
         self.options = options
         self.spec = spec
+        self._may_keep_sessions = spec.keep_sessions  # sessions stay kept when the setting is turned off
         self.pg_version = server_version(options.pgbin)
         self.library = library_path(self.pg_version // 10000, COMPUTE, options.pgbin)
         self.status = ComputeStatus()
@@ -223,7 +224,7 @@ class ComputeNode:
                 # it still serves with what it has; the caller learns why the rest did not work
                 self.status.change(Status.RUNNING, str(error))
             raise
-        self.spec = spec
+        self.spec, self._may_keep_sessions = spec, self._may_keep_sessions or spec.keep_sessions
         if self.status.current is Status.CONFIGURATION:
             self.status.change(Status.RUNNING, problem)
 
@@ -378,7 +379,7 @@ class ComputeNode:
         return 0 if request.mode == "fast" and code == 0 else int(request.mode == "fast" and code != 0)
 
     async def _stop_postgres(self, mode: str) -> int:
-        if mode == "fast" and self.spec.keep_sessions and not self.spec.is_standby:
+        if mode == "fast" and self._may_keep_sessions and not self.spec.is_standby:
             await asyncio.wait([self._postgres.ended], timeout=await drain(self.server, self.options.pgdata))
         return await self._postgres.stop(mode)
 

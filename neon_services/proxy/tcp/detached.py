@@ -7,7 +7,8 @@ Invariant: nothing here wakes an endpoint.
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence, Set
 
 from neon_services.proxy.control_plane import Compute, NotNow
 from neon_services.proxy.refusals import Refusal
@@ -22,16 +23,25 @@ _LOGINS_AT_ONCE = 4  # clients that wait for an answer come first
 
 
 class DetachedSessions:
-    def __init__(self, ask: Callable[[Sequence[_Origin]], Awaitable[Sequence[Compute | Refusal | None]]]) -> None:
+    def __init__(self, ask: Callable[[Sequence[_Origin], Set[str]], Awaitable[Sequence[Compute | Refusal | None]]]) -> None:
         self._ask = ask
         self._waiting: dict[_Origin, set[asyncio.Future[Compute]]] = {}
+        self._of_endpoint = Counter[str]()
+        self._reached: set[str] = set()  # endpoints, since the last question
         self._arrived = asyncio.Event()
         self.logins = asyncio.Semaphore(_LOGINS_AT_ONCE)
+
+    def note_login(self, endpoint: str) -> None:
+        """The endpoint runs. Its idle sessions follow soon, because only a backend notices what that client changes."""
+        if self._of_endpoint[endpoint]:
+            self._reached.add(endpoint)
+            self._arrived.set()
 
     async def until_running(self, endpoint: str, timeline: str, *, is_new: bool) -> Compute:
         """Raises Refusal if the session can never resume. For a new one, the control plane is asked at once."""
         origin, found = (endpoint, timeline), asyncio.get_running_loop().create_future()
         self._waiting.setdefault(origin, set()).add(found)
+        self._of_endpoint[endpoint] += 1
         if is_new:
             self._arrived.set()
         try:
@@ -41,6 +51,9 @@ class DetachedSessions:
             self._waiting[origin].discard(found)
             if not self._waiting[origin]:
                 del self._waiting[origin]
+            self._of_endpoint[endpoint] -= 1
+            if not self._of_endpoint[endpoint]:
+                del self._of_endpoint[endpoint]
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -48,15 +61,15 @@ class DetachedSessions:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._arrived.wait(), _PERIOD_S)
             self._arrived.clear()
-            origins = list(self._waiting)
+            origins, reached, self._reached = list(self._waiting), self._reached, set()
             for first in range(0, len(origins), _BATCH):
                 await asyncio.sleep(_PERIOD_S if first else 0)
-                await self._look_at(origins[first : first + _BATCH])
+                await self._look_at(origins[first : first + _BATCH], reached)
             await asyncio.sleep(_PAUSE_S)
 
-    async def _look_at(self, origins: list[_Origin]) -> None:
+    async def _look_at(self, origins: list[_Origin], reached: set[str]) -> None:
         try:
-            fates = await self._ask(origins)
+            fates = await self._ask(origins, reached & {endpoint for endpoint, _ in origins})
         except (NotNow, Unanswered, Refusal) as error:  # a control plane of an earlier release does not know the question
             log.debug("no news for idle sessions, whose next statement will resume them: %s", error)
             return

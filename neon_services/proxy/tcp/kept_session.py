@@ -59,6 +59,7 @@ _OBSTACLES = (
     ("unlogged_tables", "it has used unlogged tables, which have been emptied"),
     ("login", "its role has another password now, or is not permitted to log in"),
     ("other_defaults", "ALTER ROLE or ALTER DATABASE has changed its default settings"),
+    ("state", "it could not set its role or one of its settings again; the endpoint's log says why"),
 )
 #: Those of postgres_ext/neon/sessions. A tenant must not be able to invent labels.
 _REFUSALS = ("other_version", "other_data", "other_defaults", "unlogged_tables", "idle_timeout")
@@ -142,6 +143,7 @@ class KeptSession:
     async def _serve(self, kept: int, backend: Backend, relay: Relay) -> None:
         library, first = _library(), b""
         while True:
+            self.detached.note_login(self.target.endpoint)
             with closing(backend.channel):
                 if not library.kept_attach(kept, backend.channel.pointer, first, len(first)):
                     raise MemoryError("no memory for a session")

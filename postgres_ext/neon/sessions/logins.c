@@ -1,6 +1,6 @@
 /*
  * logins.c
- *		Whether a session's login would still succeed, and give it the same settings.
+ *		Whether a session's login would still succeed, and could give it the same role and settings.
  *
  * The next login decides that in any case.  A backend that leaves checks it too, because the endpoint
  * may then stay suspended, and a pool must learn of a dead session before it sends a request.
@@ -71,6 +71,39 @@ may_log_in(void)
 	return secret != NULL && strcmp(secret, neon_login_secret) == 0 && role != NULL && ((Form_pg_authid) GETSTRUCT(role))->rolcanlogin;
 }
 
+/* In a transaction of its own, so that the abort cleans up after any error of a setting's check. */
+static bool
+may_restore_settings(void)
+{
+	MemoryContext context = CurrentMemoryContext;
+	uint32		held = InterruptHoldoffCount,
+				held_cancels = QueryCancelHoldoffCount;
+	volatile bool may = true;
+
+	StartTransactionCommand();
+	PG_TRY();
+	{
+		neon_check_settings();
+		CommitTransactionCommand();
+	}
+	PG_CATCH();
+	{
+		ErrorData  *error;
+
+		InterruptHoldoffCount = held;	/* an error resets these */
+		QueryCancelHoldoffCount = held_cancels;
+		MemoryContextSwitchTo(context);
+		error = CopyErrorData();
+		FlushErrorState();
+		AbortCurrentTransaction();
+		ereport(LOG_SERVER_ONLY, (errmsg("a kept session cannot resume: %s", error->message)));
+		may = false;
+	}
+	PG_END_TRY();
+	MemoryContextSwitchTo(context);
+	return may;
+}
+
 /* Between transactions.  The first call notes the defaults, so it must precede the first statement. */
 uint8
 neon_find_login_obstacle(bool leaves)
@@ -90,5 +123,5 @@ neon_find_login_obstacle(bool leaves)
 		obstacle = !may_log_in() ? OBSTACLE_LOGIN : digest_defaults() != defaults ? OBSTACLE_OTHER_DEFAULTS : NO_OBSTACLE;
 	CommitTransactionCommand();
 	MemoryContextSwitchTo(context);
-	return obstacle;
+	return leaves && obstacle == NO_OBSTACLE && !may_restore_settings() ? OBSTACLE_STATE : obstacle;
 }

@@ -79,6 +79,7 @@ extern void neon_note_setting(const char *name);
 extern uint64 neon_digest_login_settings(void);
 extern void neon_put_settings(StringInfo out, bool all);
 extern void neon_restore_settings(StringInfo in);
+extern void neon_check_settings(void);
 
 /* ---- statements.c: prepared statements */
 extern void neon_begin_statements(void);

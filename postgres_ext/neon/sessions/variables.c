@@ -159,6 +159,51 @@ neon_restore_settings(StringInfo in)
 		(void) set(list_nth(refused, i), list_nth(refused, i + 1), ERROR);
 }
 
+/* Whether this role may, without changing anything. */
+static bool
+could_set(Oid role, const char *name, const char *value, int elevel)
+{
+	Oid			before;
+	int			context;
+	bool		could;
+
+	GetUserIdAndSecContext(&before, &context);
+	SetUserIdAndSecContext(role, context);	/* after an error, the abort undoes this */
+	could = set_config_option(name, value, superuser() ? PGC_SUSET : PGC_USERSET, PGC_S_SESSION, GUC_ACTION_SET, false, elevel, false) != 0;
+	SetUserIdAndSecContext(before, context);
+	return could;
+}
+
+/* Only the server's own settings: a library may make its settings again when the next backend loads it. */
+static void
+check_if_own(Setting *setting, void *unused)
+{
+	const char *name = setting->name;
+	const char *initial = NULL;
+
+	if (setting->source != PGC_S_SESSION || (setting->flags & GUC_NO_RESET_ALL) || strchr(name, '.') != NULL)
+		return;
+	if (could_set(GetAuthenticatedUserId(), name, value_of(setting), DEBUG1))
+		return;
+	if (!(setting->flags & GUC_SUPERUSER_ONLY))
+		initial = GetConfigOptionResetString(name);
+	if (initial == NULL || !has_value(name, initial))
+		(void) could_set(GetUserId(), name, value_of(setting), ERROR);
+}
+
+/* Raises the error that neon_restore_settings() would raise now. */
+void
+neon_check_settings(void)
+{
+	Oid			login = GetAuthenticatedUserId();
+
+	if (GetSessionUserId() != login)
+		(void) could_set(login, "session_authorization", GetUserNameFromId(GetSessionUserId(), false), ERROR);
+	if (OidIsValid(GetCurrentRoleId()))
+		(void) could_set(login, "role", GetUserNameFromId(GetCurrentRoleId(), false), ERROR);
+	visit_settings(check_if_own, NULL);
+}
+
 void
 neon_note_setting(const char *name)
 {

@@ -18,6 +18,8 @@ IN_A_WORKER = (
     "select set_config(name, 'on', false) from pg_settings where name in ('force_parallel_mode', 'debug_parallel_query');"
     " select staged()"
 )
+REVOKE_SETTING = "revoke set on parameter track_io_timing from public"
+DROP_WORDS = "drop text search configuration if exists words"
 FILL_64_MB = "alter table staging set (fillfactor = 10); insert into staging select generate_series(1, 200000)"
 
 
@@ -47,7 +49,11 @@ DOOMS = {
     "defaults and a crash": ("select 1", after("alter role app set app.tenant = b", "crash"), "ALTER ROLE"),
     "password and a crash": ("select 1", after("alter role app password 'other'", "crash"), "password"),
     "password": ("select 1", after("alter role app password 'other'", "suspend"), "password"),
-    "lost membership": ("set role narrow", after("revoke narrow from app", "restart"), "permission denied"),
+    "lost membership": ("set role narrow", after("revoke narrow from app", "suspend"), "could not set its role"),
+    "membership and a crash": ("set role narrow", after("revoke narrow from app", "crash"), "permission denied"),
+    "dropped role": ("set role narrow", after("drop role narrow", "suspend"), "could not set its role"),
+    "lost right to a setting": ("set track_io_timing = on", after(REVOKE_SETTING, "suspend"), "one of its settings"),
+    "setting's object": ("set default_text_search_config = words", after(DROP_WORDS, "suspend"), "one of its settings"),
     "idle timeout": ("set idle_session_timeout = '8s'", Keeping.suspend, "idle_session_timeout"),
     "rolled-back read": ("begin; table staging; rollback", Keeping.crash, "emptied"),
     "read by a parallel worker": (IN_A_WORKER, Keeping.crash, "emptied"),
@@ -62,7 +68,9 @@ def test_a_session_that_cannot_resume_closes_before_its_next_request(project, st
         "drop table if exists staging; drop role if exists app, narrow; create role app login password 'secret';"
         " create role narrow role app; create unlogged table staging (n int); grant select on staging to app;"
         " create or replace function staged() returns int parallel safe language plpgsql"
-        " as 'begin return (select count(*) from staging); end'"
+        " as 'begin return (select count(*) from staging); end';"
+        f" grant set on parameter track_io_timing to public; {DROP_WORDS};"
+        " create text search configuration words (copy = simple)"
     )
     with project.connect(project.login("app", "secret")) as session:
         session.value(statement)
@@ -92,33 +100,25 @@ def test_an_idle_session_resumes_in_silence_and_survives_the_next_crash(project)
         assert not select.select([session.socket], [], [], 0)[0]
 
 
-def test_a_stop_without_keep_sessions_is_not_taken_for_a_crash(project):
+def test_a_stop_without_keep_sessions_is_not_taken_for_a_crash(whole):
     """Otherwise an old session would wake its endpoint after each suspension."""
-
-    def resumes_after(event):
-        resumed = project.metric("resumed_sessions", "crash")
-        event()
-        wait_until(lambda: project.metric("resumed_sessions", "crash") > resumed, "the resume")
+    project = Keeping(whole, "turned off")
 
     def questions():
         return project.metric('console_request_latency_count{request="idle_sessions"}')
 
-    def suspend_and_wake():
-        project.suspend()
-        project.sql("select 1")
+    def resumes():
+        return project.metric("resumed_sessions", "crash") + project.metric("resumed_sessions", "handover")
 
     with project.connect() as session:
         project.change(keep_sessions=False)
-        try:
-            project.restart()
-            session.value("select 1")
-            resumes_after(suspend_and_wake)
+        for wake in (lambda: session.value("select 1"), lambda: project.sql("select 1"), lambda: session.value("select 1")):
             project.suspend()
-            asked = questions()
-            wait_until(lambda: questions() >= asked + 3, "the proxy's questions")
+            asked, resumed = questions(), resumes()
+            wait_until(lambda asked=asked: questions() >= asked + 3, "the proxy's questions")
             assert project.endpoint()["current_state"] == "idle"
-        finally:
-            project.change(keep_sessions=True)
+            wake()
+            wait_until(lambda resumed=resumed: resumes() > resumed, "the resume")
 
 
 def test_the_process_id_of_the_login_cancels_and_terminates(project):

@@ -76,7 +76,7 @@ def test_a_resume_has_the_rights_of_its_moment(project, change, reason, text):
     with project.ending(reason, text, project.login("app", "secret")) as session:
         session.value("set role narrow")
         project.sql(change)
-        project.suspend()
+        (project.crash if reason == "state" else project.suspend)()  # a backend that leaves would notice it first
 
 
 def test_a_setting_from_a_compiled_statement_survives_a_crash(project):
