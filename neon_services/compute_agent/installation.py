@@ -31,6 +31,11 @@ _OVERRIDES = {
     "client_encoding": "UTF8",
     "huge_pages": "off",
 }
+#: The preloaded library is only a loader. That of the version defines the settings, and does not reserve their prefix.
+_LOAD_TIMESCALE = (
+    "DO $$BEGIN EXECUTE (SELECT format('LOAD %L', name || '-' || default_version)"
+    " FROM pg_available_extensions WHERE name = 'timescaledb'); END$$\n"
+)
 
 
 class SettingsToCheck(msgspec.Struct):
@@ -45,7 +50,7 @@ def _check_needs_of_computes(values: dict[str, str], libraries: list[str]) -> No
     least = {
         "max_wal_senders": 2,  # the walproposer and its successor
         "max_replication_slots": 2,
-        "max_worker_processes": 2 + workers_of(libraries),
+        "max_worker_processes": 2 + workers_of(set(libraries) - {"timescaledb"}),  # a compute adds the many of that one
         "wal_sender_timeout": _SENDER_TIMEOUT_MIN_MS if values["wal_sender_timeout"] != "0" else 0,
     }
     for name, number in least.items():
@@ -100,8 +105,11 @@ class Installation:
         listing.unlink(missing_ok=True)
         query = f"COPY (SELECT lower(name), setting, context FROM pg_catalog.pg_settings) TO $path${listing}$path$\n"
         overrides = [f"-c{name}={value}" for name, value in _OVERRIDES.items() if name in given]
-        self._postgres(major, ["--single", *options, *overrides, "postgres"], query)
+        of_timescale = {name.lower() for name in given if library_of(name.lower()) == "timescaledb" and "." in name}
+        self._postgres(major, ["--single", *options, *overrides, "postgres"], _LOAD_TIMESCALE * bool(of_timescale) + query)
         rows = [line.split("\t") for line in listing.read_text(errors="replace").split("\n") if line]
+        if unknown := of_timescale.difference(name for name, *_ in rows):
+            raise ApiError(422, f'TimescaleDB has no setting "{min(unknown)}"')
         _check_needs_of_computes({name: value for name, value, _ in rows}, libraries)
         return [name for name, _, context in rows if context == "postmaster"]
 

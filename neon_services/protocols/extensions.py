@@ -11,7 +11,7 @@ class Extension(NamedTuple):
     package: str  #: what follows postgresql-MAJOR- in the name of its Debian package
     purpose: str
     preload: str = ""  #: the library that Postgres must load at its start
-    workers: int = 0  #: the background workers that this library needs at least
+    workers: int = 0  #: the background workers that are reserved for this library
     needs_trust: bool = True  #: only a superuser could create it, unless it is allowed
 
 
@@ -35,7 +35,8 @@ SUPPORTED = {
     "rum": Extension("rum", "an index for ranked text search"),
     "semver": Extension("semver", "semantic versions"),
     "tdigest": Extension("tdigest", "approximate percentiles"),
-    "timescaledb": Extension("timescaledb", "time series", preload="timescaledb", workers=3, needs_trust=False),
+    # It takes a worker for each database, up to its default of timescaledb.max_background_workers.
+    "timescaledb": Extension("timescaledb", "time series", preload="timescaledb", workers=16, needs_trust=False),
     "vector": Extension("pgvector", "vector similarity search"),
 }
 _WORKERS = {"pg_prewarm": 2} | {one.preload: one.workers for one in SUPPORTED.values()}

@@ -127,12 +127,13 @@ is_always_durable(Node *statement)
 /*
  * During the copy of a branch, one role owns the objects of all roles and runs
  * their functions.  These must not alter what a superuser will own afterwards.
+ * TimescaleDB becomes a superuser to pass a constraint on to its chunks.
  */
 static void
 check_nesting(Node *statement, ProcessUtilityContext context)
 {
 	if (neon_forbid_nested_ddl && context != PROCESS_UTILITY_TOPLEVEL && context != PROCESS_UTILITY_SUBCOMMAND &&
-		!creating_extension && GetCommandLogLevel(statement) == LOGSTMT_DDL)
+		!creating_extension && GetCommandLogLevel(statement) == LOGSTMT_DDL && !(IsA(statement, AlterTableStmt) && superuser()))
 		ereport(ERROR,
 				(errcode(ERRCODE_INSUFFICIENT_PRIVILEGE),
 				 errmsg("a function cannot run DDL while \"neon.forbid_nested_ddl\" is on")));

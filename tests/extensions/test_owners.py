@@ -76,6 +76,19 @@ def test_the_api_refuses_a_typo_and_a_setting_that_reaches_superusers(project, n
         project.change(settings={"pg_settings": {name: "on"}})
 
 
+@pytest.mark.parametrize(
+    ("name", "value", "reason"),
+    [
+        ("enable_chunk_append", "maybe", "Boolean"),
+        ("max_open_chunks_per_insert", "-5", "range"),
+        ("enable_x", "on", "no setting"),
+    ],
+)
+def test_the_api_checks_the_settings_of_timescaledb(project, name, value, reason):
+    with pytest.raises(Exception, match=reason):
+        project.change(settings={"pg_settings": {f"timescaledb.{name}": value}})
+
+
 def test_the_worker_of_pg_partman_runs_as_the_owner(project, owner):
     owner.value("create extension if not exists pg_partman; delete from part_config")
     owner.value("create table w (id bigint not null) partition by range (id); select create_parent('public.w', 'id', '100')")

@@ -117,6 +117,7 @@ _SESSIONS_AND_ROWS = " ".join(
     f"tests/integration/{name}.py"
     for name in ("sessions/test_state", "sessions/test_protocol", "sessions/test_pools", "rows/test_history")
 )
+_EXTENSIONS_SUITES = "tests/extensions/test_suites.py"
 _LOGICAL = "logical logical_regression providers"
 _FEW_SCHEDULES = "python -m simulation --schedules 1000 --first 100; python -m simulation.failover --first 512 --schedules 10"
 _MORE_SCHEDULES = "NEON_SIM_SEEDS=3000 pytest -q " + " ".join(
@@ -279,8 +280,8 @@ SHARDS = {
             Part("follow-17", f"python -m tests.majors 17 {_FOLLOWING}"),
             Part("applications-17", "python -m tests.majors 17 tests.applications pytest -q tests/applications"),
             Part("pgvector", "python -m tests.majors 17 pytest -q tests/pgvector"),
-            Part("extensions-quick", "python -m tests.extensions pytest -q tests/extensions/test_owners.py"),
-            Part("extensions", "python -m tests.extensions pytest -q tests/extensions/test_suites.py"),
+            Part("extensions-quick", f"python -m tests.extensions pytest -q tests/extensions --ignore={_EXTENSIONS_SUITES}"),
+            Part("extensions", f"python -m tests.extensions pytest -q {_EXTENSIONS_SUITES}"),
         ],
     ),
     "postgres-18": _on_conda(18, Part("features-18", "python -m tests.majors 18 pytest -q tests/postgres_18")),

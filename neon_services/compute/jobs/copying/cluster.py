@@ -68,7 +68,7 @@ async def _copy_database(schema: Schema, settings: Sequence[str], target: Client
         restore = Restore(schema, target, admin, sessions)
         await restore.before_rows()
         if rows is not None:
-            await rows.copy(schema.database, restore.loader)
+            await rows.copy(schema.database, restore.loader, schema.hypertables.of_chunk)
         await restore.after_rows()
         if rows is not None:
             await restore.refresh()

@@ -112,11 +112,11 @@ class Rows:
                         for rule in rules:
                             await _check_expression(reader, rule)
 
-    async def copy(self, database: str, loader: Session) -> None:
-        """Fill a database's tables and set its sequences. Raises CopyRefused."""
+    async def copy(self, database: str, loader: Session, roots: Mapping[tuple[str, str], str]) -> None:
+        """Fill a database's tables and set its sequences. Chunks' rows enter through their ``roots``. Raises CopyRefused."""
         async with await self._source.server.connect(database) as admin:
             for schema, table, root, encoding in await (await admin.execute(_TABLES)).fetchall():
-                await self._copy_table((database, schema, table), root, encoding)
+                await self._copy_table((database, schema, table), roots.get((schema, table), root), encoding)
             for name, schema, sequence, fed in await (await admin.execute(_SEQUENCES)).fetchall():
                 if self._keeps((database, schema, sequence, _POSITION), [(database, *column) for column in fed or ()]):
                     (state,) = await (await admin.execute(f"SELECT last_value, is_called FROM {name}".encode())).fetchall()

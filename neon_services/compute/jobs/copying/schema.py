@@ -15,6 +15,7 @@ from psycopg import sql
 
 from neon_services.compute.jobs.copying.archive import Entry, read_entries
 from neon_services.compute.jobs.copying.clients import Clients, CopyRefused, condition_name
+from neon_services.compute.jobs.copying.hypertables import Hypertables, read_hypertables
 from neon_services.compute.jobs.copying.routines import read_harmless_routines, read_superuser_routines
 from neon_services.compute.jobs.copying.wrappers import Wrappers
 from neon_services.compute.sessions import Session, column, execute, exists
@@ -79,6 +80,7 @@ class Schema:
     harmless_routines: dict[int, list[str]] = field(default_factory=dict)
     #: Those that other tables refer to, and whether one inherits from it.
     extension_tables: dict[str, bool] = field(default_factory=dict)
+    hypertables: Hypertables = field(default_factory=Hypertables)
 
 
 async def read_schema(source: Clients, database: str) -> Schema:
@@ -87,16 +89,18 @@ async def read_schema(source: Clients, database: str) -> Schema:
     entries = [entry for entry in read_entries(await source.dump("pg_dump", database, *options)) if entry.kind not in _LEFT_OUT]
     create = next(entry.create for entry in entries if entry.kind == "DATABASE")
     async with await source.server.connect(database) as admin:
+        hypertables = await read_hypertables(admin)
         return Schema(
             database,
             (await column(admin, "SELECT convert_to(%s, getdatabaseencoding())", create))[0],  # with the name's stored bytes
-            entries,
+            list(hypertables.adapt(entries)),
             await read_superuser_routines(admin),
             {oid: (name, is_superuser) for oid, name, is_superuser in await (await admin.execute(_INSTALLERS)).fetchall()},
             dict(await (await admin.execute(_POPULATED)).fetchall()),
             await exists(admin, "FROM pg_namespace WHERE nspname = 'public'"),
             await read_harmless_routines(admin),
             dict(await (await admin.execute(_EXTENSION_TABLES)).fetchall()),
+            hypertables,
         )
 
 
@@ -128,6 +132,8 @@ class Restore:
         await self._open_extension_tables()
         while self._waiting and not self._waiting[-1].follows_data:
             await self._create(self._waiting.pop())
+        for name, statements in self._schema.hypertables.dimensions:
+            await self._as_loader(f"hypertable {name}", statements)
 
     async def after_rows(self) -> None:
         """Indexes, constraints and triggers."""

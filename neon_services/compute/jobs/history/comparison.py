@@ -11,6 +11,7 @@ from neon_services.compute.jobs.history.difference import Difference, Side, TooL
 from neon_services.compute.jobs.history.listing import STATISTICS
 from neon_services.compute.jobs.history.past import Objection, Past, Table
 
+DDL_NOTE = "DDL: "
 _OBJECTS = {
     "pg_attrdef": "defaults",
     "pg_constraint": "constraints",
@@ -89,7 +90,7 @@ async def compare(
             continue
         difference = Difference(Side(before, old), Side(after, new), dict(shared[old.oid][1]) if old and is_same else ())
         table = difference.table
-        notes += (f"DDL: {table.label} {text}" for text in _ddl(old, new, is_same))
+        notes += (f"{DDL_NOTE}{table.label} {text}" for text in _ddl(old, new, is_same))
         is_alike = old and new and is_same and (old.file, old.shape) == (new.file, new.shape) == shared[old.oid]
         blocks = pages.of(table) if is_alike and pages.are_known else None
         if blocks is not None:
@@ -108,7 +109,7 @@ async def compare(
             found += [difference] if difference.count or difference.gap else []
     if catalogs := {t.name for t in after.tables if t.is_system and t.name not in STATISTICS and len(pages.of(t))}:
         kinds = sorted({_OBJECTS[name] for name in catalogs & _OBJECTS.keys()} or catalogs)
-        notes.append(f"DDL: system catalogs have changed ({', '.join(kinds)}): see the schema diff")
+        notes.append(f"{DDL_NOTE}system catalogs have changed ({', '.join(kinds)}): see the schema diff")
     if not pages.are_known:
         notes.append("whole tables were compared, because the WAL in between is too long or not retained")
     if unlogged:

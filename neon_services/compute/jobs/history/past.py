@@ -1,6 +1,7 @@
 """A database at one moment: a read-only compute that no client can reach, and its tables."""
 
 import asyncio
+import re
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
@@ -40,6 +41,10 @@ _TABLES = """
 SELECT json_build_object('oid', c.oid::bigint, 'file', pg_relation_filenode(c.oid)::bigint, 'schema', nspname, 'name', relname,
   'label', format('%I.%I', nspname, relname), 'is_logged', relpersistence = 'p',
   'ancestors', array(SELECT relid::text FROM pg_partition_ancestors(c.oid) WHERE relid <> c.oid),
+  'parents', array(WITH RECURSIVE up(oid) AS (SELECT c.oid WHERE NOT relispartition
+    UNION SELECT inhparent FROM pg_inherits, up WHERE inhrelid = up.oid) SELECT oid::regclass::text FROM up WHERE oid <> c.oid),
+  'extension', (SELECT extname FROM pg_depend JOIN pg_extension e ON e.oid = refobjid
+    WHERE (classid, objid, deptype) = (c.tableoid, c.oid, 'e')),
   'columns', array(SELECT json_build_array(attnum, attname, format_type(atttypid, atttypmod), attgenerated <> '',
       atttypid::bigint, atttypmod)
     FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND c.oid >= 16384 ORDER BY attnum),
@@ -78,10 +83,17 @@ class Table(msgspec.Struct, frozen=True):
     ancestors: tuple[str, ...]
     columns: tuple[Column, ...]
     key: tuple[int, ...]
+    parents: tuple[str, ...]  #: by inheritance, as a hypertable is of its chunks; ``ancestors`` are those of a partition
+    extension: str | None  #: that it is a member of
 
     @property
     def is_system(self) -> bool:
         return self.schema in ("pg_catalog", "information_schema")
+
+    @property
+    def is_chunk(self) -> bool:
+        """Of a hypertable of TimescaleDB."""
+        return bool(self.parents) and re.search(r"_\d+_chunk$", self.name) is not None
 
     @property
     def shape(self) -> list[tuple[int, int]]:
@@ -89,8 +101,8 @@ class Table(msgspec.Struct, frozen=True):
         return [(one.number, one.type_oid) for one in self.columns]
 
     def is_among(self, names: Sequence[str]) -> bool:
-        """With or without the schema. A partitioned table stands for its partitions, and no name for all tables."""
-        labels = (self.label, *self.ancestors)
+        """With or without the schema. A table stands for its partitions and children, and no name for all tables."""
+        labels = (self.label, *self.ancestors, *self.parents)
         own = {
             self.name,
             *labels,

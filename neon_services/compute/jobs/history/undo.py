@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from neon_services.compute.jobs.history.comparison import DDL_NOTE
 from neon_services.compute.jobs.history.conflicts import Conflicts
 from neon_services.compute.jobs.history.difference import Difference
 from neon_services.compute.jobs.history.past import Objection, Past
@@ -18,13 +19,17 @@ UNION ALL SELECT 'RULE', rulename, ev_enabled::text FROM pg_rewrite WHERE ev_cla
 """
 
 
-def _target(difference: Difference, present: Past) -> Target | str:
+def _target(difference: Difference, present: Past, *, has_ddl: bool) -> Target | str:
     """Or why there is none."""
     old, new = difference.before.table, difference.after.table
     if old is None:
         return "the transaction has created it"
     if difference.gap:
         return difference.gap
+    if old.extension and has_ddl:  # TimescaleDB crashes if its catalog lists a chunk that is not as it has made it
+        return f"it belongs to extension {old.extension}, and may describe DDL of the transaction, which is not undone"
+    if new is None and old.is_chunk:
+        return f"it is a dropped chunk: copy its rows into {old.parents[0]} from a branch of that time"
     if new is not None and [one.type for one in old.columns] != [one.type for one in new.columns]:
         return "the transaction has altered its columns"
     if list(difference.before.columns) != list(difference.after.columns or difference.before.columns):
@@ -76,9 +81,9 @@ async def _prepare_bare_table(target: Target, present: Past) -> list[str]:
 async def add_undo(report: Report, differences: list[Difference], present: Past, order: Order) -> None:
     """Raises Objection."""
     targets, notes, rows, size = [], report.notes or [], 0, 0
-    lost_from = ""
+    lost_from, has_ddl = "", any(note.startswith(DDL_NOTE) for note in notes)
     for difference in differences:
-        if isinstance(target := await _with_types(_target(difference, present), difference, present), str):
+        if isinstance(target := await _with_types(_target(difference, present, has_ddl=has_ddl), difference, present), str):
             notes.append(f"{difference.table.label} is not undone, because {target}")
             if difference.result.deleted or (difference.gap and difference.most_deleted):
                 lost_from = difference.table.label
@@ -95,6 +100,8 @@ async def add_undo(report: Report, differences: list[Difference], present: Past,
             notes += await _prepare_bare_table(target, present)
         else:
             target.switches = await (await present.admin.execute(_SWITCHES, {"oid": target.table.oid})).fetchall()
+        if target.table.is_chunk and target.switches and not order.fire_triggers:
+            raise Objection(f"TimescaleDB cannot disable the triggers of {target.table.parents[0]}: use --fire-triggers")
         if not target.key and difference.result.deleted and not target.is_dropped:
             notes.append(f"{target.table.label} has no key, so a second run would insert its rows again")
         if len(target.table.columns) > len(target.columns):

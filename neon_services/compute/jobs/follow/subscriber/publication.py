@@ -26,8 +26,12 @@ TABLES = f"SELECT name, c.oid FROM {_RELATIONS} WHERE relkind = 'r' AND relpersi
 _PUBLISHED = "c.oid IN (SELECT prrelid FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid WHERE pubname = %s)"
 _IDENTITY = """FROM pg_index WHERE indrelid = c.oid AND indisvalid AND indimmediate
     AND CASE relreplident WHEN 'd' THEN indisprimary WHEN 'i' THEN indisreplident END"""
-#: The first two would break writes at the source once it publishes the tables.
+#: Those about replica identities would break writes at the source once it publishes the tables.
 _REFUSALS = {
+    "are hypertables or their chunks, which logical replication cannot copy: follow physically, or exclude them": (
+        f"""{TABLES} AND (relname ~ '^_hyper_[0-9]+_[0-9]+_chunk$'
+        OR EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgname = 'ts_insert_blocker'))"""
+    ),
     "have no replica identity, so their updates would fail at the source: give each a primary key that is not deferrable, "
     "or REPLICA IDENTITY FULL": f"{TABLES} AND relreplident <> 'f' AND NOT EXISTS (SELECT {_IDENTITY})",
     "have a generated column in their replica identity, so their updates would fail at the source: choose another identity": (
