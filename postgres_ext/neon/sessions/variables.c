@@ -77,6 +77,13 @@ neon_digest_login_settings(void)
 	return digest;
 }
 
+/* The roles, the seed, and those of a transaction. */
+static bool
+is_special(const Setting *setting)
+{
+	return (setting->flags & GUC_NO_RESET_ALL) != 0;
+}
+
 static void
 put_if_own(Setting *setting, void *out)
 {
@@ -85,7 +92,7 @@ put_if_own(Setting *setting, void *out)
 	/* After SET LOCAL a custom setting is empty and no longer unknown, which current_setting() tells apart. */
 	if (!is_set && !(setting->flags & GUC_CUSTOM_PLACEHOLDER))
 		return;
-	if (setting->flags & GUC_NO_RESET_ALL)	/* the roles, the seed, and those of a transaction */
+	if (is_special(setting))
 		return;
 	neon_put_text(out, setting->name);
 	pq_sendbyte(out, is_set);
@@ -116,11 +123,17 @@ neon_put_settings(StringInfo out, bool all)
 	last.len = fields.len;
 }
 
-/* As SET would. */
+/* As SET would.  Without "changes" it makes only the checks. */
+static bool
+try_to_set(const char *name, const char *value, bool changes, int elevel)
+{
+	return set_config_option(name, value, superuser() ? PGC_SUSET : PGC_USERSET, PGC_S_SESSION, GUC_ACTION_SET, changes, elevel, false) != 0;
+}
+
 static bool
 set(const char *name, const char *value, int elevel)
 {
-	return set_config_option(name, value, superuser() ? PGC_SUSET : PGC_USERSET, PGC_S_SESSION, GUC_ACTION_SET, true, elevel, false) != 0;
+	return try_to_set(name, value, true, elevel);
 }
 
 /* An extension's script can leave a superuser's setting in the owner's session, usually with the value that it had anyway. */
@@ -169,7 +182,7 @@ could_set(Oid role, const char *name, const char *value, int elevel)
 
 	GetUserIdAndSecContext(&before, &context);
 	SetUserIdAndSecContext(role, context);	/* after an error, the abort undoes this */
-	could = set_config_option(name, value, superuser() ? PGC_SUSET : PGC_USERSET, PGC_S_SESSION, GUC_ACTION_SET, false, elevel, false) != 0;
+	could = try_to_set(name, value, false, elevel);
 	SetUserIdAndSecContext(before, context);
 	return could;
 }
@@ -181,7 +194,7 @@ check_if_own(Setting *setting, void *unused)
 	const char *name = setting->name;
 	const char *initial = NULL;
 
-	if (setting->source != PGC_S_SESSION || (setting->flags & GUC_NO_RESET_ALL) || strchr(name, '.') != NULL)
+	if (setting->source != PGC_S_SESSION || is_special(setting) || strchr(name, '.') != NULL)
 		return;
 	if (could_set(GetAuthenticatedUserId(), name, value_of(setting), DEBUG1))
 		return;
