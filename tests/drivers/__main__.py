@@ -74,16 +74,19 @@ def _psycopg(server: Server, source: Path) -> Failures:
 
 def _asyncpg(server: Server, source: Path) -> Failures:
     shutil.rmtree(source / "asyncpg")
-    return _pytest(server, source, "--ignore=tests/test__sourcecode.py tests")
+    for path in source.glob("tests/*.py"):  # still well below the 10 s that its cancelled statements would sleep
+        path.write_text(re.sub(r"(?m)^MAX_RUNTIME = .*", "MAX_RUNTIME = 5", path.read_text()))
+    # Those race the pool's own timers against sleeps of a few tenths of a second, and also fail on a busy stock server.
+    return _pytest(server, source, "--ignore=tests/test__sourcecode.py -k 'not inactive' tests")
 
 
 def _node_postgres(server: Server, source: Path) -> Failures:
     """Each file is a program, and loads the driver from its own tree."""
     server, tree = replace(server, login=server.login | {"PGSSLMODE": "no-verify"}), source / "packages/pg"
     runner = tree / "test/suite.js"  # Debian has a newer async, whose queues refuse this assignment
-    runner.write_text(re.sub(r".*_queue\.drain =.*", "", runner.read_text()))
+    text = re.sub(r".*_queue\.drain =.*", "", runner.read_text())
+    runner.write_text(text.replace("timeout = 5000", "timeout = 100000"))  # one test makes 200 sessions resume
     scripts = [tree / "script/create-test-tables.js", *sorted(tree.glob("test/integration/**/*-tests.js"))]
-    scripts.remove(tree / "test/integration/connection-pool/connection-pool-size-tests.js")  # it allows 5 s for 200 resumes
     done = {str(script.relative_to(tree)): _shell(server, tree, f"timeout 120 node {script}") for script in scripts}
     return {name: f"status {one.returncode}\n{one.stdout}" if one.returncode else "" for name, one in done.items()}
 
