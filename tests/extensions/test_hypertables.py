@@ -4,7 +4,7 @@ import psycopg
 import pytest
 
 from neon_services.compute.jobs.follow.subscriber.publication import unpublishable
-from tests.extensions.test_owners import WithExtensions
+from tests.extensions.support import WithExtensions
 from tests.support.api_support import ApiProject
 from tests.support.failover_support import running_whole
 from tests.support.masking_support import KEEP_THE_REST, copy, rule

@@ -6,8 +6,9 @@ import pytest
 
 from neon_services.protocols.extensions import SUPPORTED
 from tests.extensions.samples import SAMPLES
+from tests.extensions.support import WithExtensions
 from tests.manual import documented
-from tests.support.failover_support import Redundant, running_whole
+from tests.support.failover_support import running_whole
 from tests.support.kept_sessions import Keeping
 from tests.waiting import wait_until
 
@@ -15,12 +16,6 @@ pytestmark = pytest.mark.long
 
 #: These samples call a function that does keep state.
 _STATEFUL = {"hypopg"}
-
-
-class WithExtensions(Redundant):
-    def __init__(self, base):
-        super().__init__(base, offline_s=30)
-        self.control.process.argv += [f"--extensions={','.join(SUPPORTED)}"]
 
 
 @pytest.fixture(scope="module")
