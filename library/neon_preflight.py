@@ -237,7 +237,9 @@ packages:
   type: list
   elements: str
 floating:
-  description: Whether a floating address is C(installed), and for O(floating) the C(interface), C(source) and C(peers) of VRRP.
+  description:
+    - Whether a floating address is C(installed), and whether it C(has_keepalived) of release 0.5.0.
+    - For O(floating), the C(interface), the host's own address as C(source), its C(peers), and whether it C(holds) it.
   returned: always
   type: dict
 resolved:
@@ -582,7 +584,8 @@ def main() -> None:
     chains = [path.read_text() for path in sorted(Path(p["config_dir"]).glob("endpoints-*.crt"))]
     found = {"faults": faults, "stores": stores, "busy": busy, "token_keys": keys, "chains": chains}
     found |= {"runs": any(map(OURS.fullmatch, units)), "resolved": resolve(p["peers"]), "architecture": os.uname().machine}
-    found["floating"] = floating | {"installed": Path(p["config_dir"], "floating-address").exists()}
+    installed = Path(p["config_dir"], "floating-address")
+    found["floating"] = floating | {"installed": installed.exists(), "has_keepalived": (installed / "keepalived.conf").exists()}
     found["packages"] = [name for name in ("nftables", "wireguard-tools", "wireguard-go") if installed_version(name)]
     found["empty_store"] = not found["runs"] and not unreachable and empty_store(p["store"], p["objects"])
     # A default that the operator has not chosen would be reported again, as a major that every other host lacks.

@@ -130,7 +130,7 @@ _AGENT = "compute_agent.service"
 _AGENT_GROUP = Path("/sys/fs/cgroup/system.slice", _AGENT)  # each endpoint has a control group in it
 _ENDPOINT_STOP_S = 90.0  # as long as the agent waits
 #: By the beginning of their names: each needs only later ones to stop cleanly. The broker and the store come last.
-_STOP_ORDER = ("floating_address.", "proxy.", "compute", "control_plane.", "pageserver@", "safekeeper@")
+_STOP_ORDER = ("proxy.", "floating_address.", "compute", "control_plane.", "pageserver@", "safekeeper@")
 _NO_MAIN_CLUSTER = Path("/etc/postgresql-common/createcluster.d/neon.conf")  # the role postgres has been here
 #: What the services of a machine share, besides its configuration.
 _SHARED = (

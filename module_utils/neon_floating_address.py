@@ -8,7 +8,7 @@ Fault = tuple[str, str]
 
 
 def place(address: str, links: list[dict[str, Any]], peers: Mapping[str, list[str]]) -> tuple[dict[str, Any], list[Fault]]:
-    """The interface, the host's address there and those of the other proxies; or else the faults.
+    """The interface, the host's address there, those of the other proxies and whether it holds the address; or the faults.
 
     ``links``: what ``ip -json address`` prints. ``peers``: the IP addresses of each other proxy's name.
     """
@@ -18,7 +18,7 @@ def place(address: str, links: list[dict[str, Any]], peers: Mapping[str, list[st
         for link in links
         for entry in link.get("addr_info", ())
         if link["link_type"] == "ether" and entry["family"] == "inet"
-        if (entry["local"], entry["prefixlen"]) != (address, 32)  # keepalived's
+        if (entry["local"], entry["prefixlen"]) != (address, 32)  # the floating address itself
     ]
     variable, unused = f"proxy_floating_address is {address}", "choose an unused address in the proxies' subnet"
     if any(one.ip == floating for _, one in own) or any(address in found for found in peers.values()):
@@ -35,4 +35,6 @@ def place(address: str, links: list[dict[str, Any]], peers: Mapping[str, list[st
     if outside := [name for name, found in there.items() if not found]:
         fault = f"{variable}, but the proxy {', '.join(outside)} has no address in {subnet}"
         return {}, [(fault, "set neon_address of each proxy to its address in that subnet, or use a load balancer")]
-    return {"interface": interface, "source": str(source.ip), "peers": sorted(found[0] for found in there.values())}, []
+    holds = any(entry["local"] == address for link in links for entry in link.get("addr_info", ()))
+    others = sorted(found[0] for found in there.values())
+    return {"interface": interface, "source": str(source.ip), "peers": others, "holds": holds}, []

@@ -4,8 +4,8 @@
 #   ansible-playbook playbooks/reboot.yml -i inventory/mine --limit sk1,ps1
 #   ansible-playbook playbooks/reboot.yml -i inventory/mine -e reboot_when_required=true   only where Debian requires it
 #
-# A safekeeper's host reboots only when the quorum holds without it. Its tenants, its endpoints and the floating address first move to
-# other hosts, if there are any. The run stops at the first host that does not come back healthy.
+# A safekeeper's host reboots only when the quorum holds without it. Its tenants and its endpoints first move to other hosts, if there
+# are any. The holder of the floating address comes last. The run stops at the first host that does not come back healthy.
 # A second run reboots all hosts again; use --limit to name the remaining ones.
 #
 # More: docs/operate/reboot.md
@@ -19,8 +19,39 @@
         name: cluster
         tasks_from: lock
 
+- name: Put the holder of the floating address last, so that the address moves only once
+  hosts: "{{ __reboot_groups }}"
+  vars: &groups
+    __reboot_groups: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:bucket_mirror:monitoring
+  gather_facts: false
+  roles:
+    - role: cluster
+  tasks:
+    - name: Look for the floating address
+      ansible.builtin.command:
+        argv: [ip, -oneline, address, show, to, "{{ __reboot_floating.address }}"]
+      vars:
+        __reboot_floating: "{{ groups | neon_floating_address(hostvars, inventory_hostname) }}"
+      when: __reboot_floating is truthy
+      register: __reboot_address
+      changed_when: false
+      check_mode: false
+      ignore_unreachable: true # an interrupted run may just have rebooted it
+
+    - name: Order the hosts
+      ansible.builtin.add_host:
+        name: "{{ item }}"
+        groups: __reboot_order
+      vars:
+        __reboot_holders: >-
+          {{ ansible_play_hosts | map('extract', hostvars) | selectattr('__reboot_address.stdout', 'defined')
+             | selectattr('__reboot_address.stdout') | map(attribute='inventory_hostname') | list }}
+      loop: "{{ ansible_play_hosts | reject('in', __reboot_holders) | list + __reboot_holders }}"
+      changed_when: false
+
 - name: Reboot the hosts one at a time
-  hosts: storage_broker:safekeepers:pageservers:computes:object_store:control_plane:proxies:bucket_mirror:monitoring
+  hosts: "{{ groups.__reboot_order | default(__reboot_groups) }}" # --list-hosts runs no task
+  vars: *groups
   become: true
   gather_facts: false
   serial: 1
@@ -77,7 +108,7 @@
 
         - *dispensable # again: that may have taken minutes
 
-        # systemd hands the floating address over before it stops the proxy.
+        # When systemd stops the proxy, that closes its sessions at idle moments, and then gives the floating address up.
         - name: Reboot the host
           ansible.builtin.reboot:
             reboot_timeout: 900

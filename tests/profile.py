@@ -82,7 +82,7 @@ DEVIATIONS = [
     Deviation(
         "simulation",
         (DEBIAN_13, *_NETWORK, KEPT_SESSIONS),
-        "The simulations have no Postgres, relay or keepalived. Only that of failover has standbys.",
+        "The simulations have no Postgres, relay or ARP. Only that of failover has standbys, and elects an address's holder.",
         twin="story-from-0.5.0",
     ),
     Deviation(

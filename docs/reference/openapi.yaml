@@ -4803,8 +4803,8 @@ components:
     Problem:
       type: object
       properties:
-        cause: {description: 'One of hang, stall, start, safekeepers, pageserver, compute_host, proxy, bucket, disk, failover, lost_objects,
-            control_log, mirror, source, link, backup, verification; later releases may add others.', type: string}
+        cause: {description: 'One of hang, stall, start, safekeepers, pageserver, compute_host, proxy, address, bucket, disk, failover,
+            lost_objects, control_log, mirror, source, link, backup, verification; later releases may add others.', type: string}
         message: {type: string, maxLength: 5000}
         blocks_clients: {description: False if clients are served all the same., type: boolean, default: true}
       required: [cause, message]

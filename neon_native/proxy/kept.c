@@ -154,6 +154,13 @@ accounts_for_all(const Kept *kept, const Channel *compute)
 		network_u64(kept->head + EXECUTED_AT) == compute->sent - kept->pending.end;
 }
 
+/* Whether the backend waits between two transactions, with nothing left to execute. */
+bool
+kept_is_idle(const Kept *kept, const Channel *compute)
+{
+	return !kept_is_leaving(kept) && compute->unsent.data == NULL && accounts_for_all(kept, compute);
+}
+
 /* Whether nothing of use can come from the backend any more. */
 bool
 kept_has_left(const Kept *kept, const Channel *compute)

@@ -29,6 +29,7 @@ extern bool kept_attach(Kept *kept, Channel *compute, const char *more, size_t l
 extern size_t kept_filter(Kept *kept, char *data, size_t length);
 extern void kept_note_client(Kept *kept, const char *data, size_t length);
 extern bool kept_is_leaving(const Kept *kept);
+extern bool kept_is_idle(const Kept *kept, const Channel *compute);
 extern bool kept_has_left(const Kept *kept, const Channel *compute);
 extern int	kept_detach(Kept *kept, const Channel *compute);
 extern const char *kept_snapshot(const Kept *kept, size_t *length);

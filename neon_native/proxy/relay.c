@@ -8,12 +8,16 @@
  *
  * A kept session (kept.c) is listed as soon as its backend has left, with the client's channel intact.
  *
+ * A proxy that stops lets the thread end each session between two transactions: copier_close_idle().
+ *
  * Whoever wants to end a session calls shutdown() for both sockets, from any thread: it looks as if both sides had ended.
  */
 #include <errno.h>
 #include <pthread.h>
+#include <stdatomic.h>
 #include <stdbool.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
 #include <time.h>
@@ -22,6 +26,16 @@
 #include "relay.h"
 
 #define MOST_EVENTS 256
+#define NO_DRAIN (-1)
+#define OPAQUE_QUIET_MS 2000	/* TLS that passes through hides its transactions, so only silence shows that it is idle */
+
+static const char ready_and_idle[] = {'Z', 0, 0, 0, 5, 'I'};
+static const char terminate[] = {'X', 0, 0, 0, 4};
+
+/* As at a shutdown of Postgres.  The literal's own zero ends the fields. */
+static const char goodbye[] = "E\0\0\0\x5f" "SFATAL\0VFATAL\0C57P01\0Mterminating connection because the proxy is stopping; connect again\0";
+
+_Static_assert(sizeof(goodbye) == 1 + 0x5f, "the length of the message");
 
 typedef struct Session Session;
 
@@ -41,9 +55,18 @@ struct Session
 	bool		ending;			/* one side has ended, so neither is read any more */
 	bool		over;
 	int64_t		deadline_ms;	/* of an ending session */
-	Session    *previous;		/* among those that are ending, the earliest deadline first */
+	int64_t		active_ms;		/* when a side last sent something */
+	bool		is_answered;	/* that was the compute */
+	bool		is_ready;		/* and it ended with ReadyForQuery outside a transaction */
+	Session    *previous;		/* among those that are running, or ending */
 	Session    *next;			/* there, or in another of the copier's lists */
 };
+
+typedef struct Sessions
+{
+	Session    *first;
+	Session    *last;
+} Sessions;
 
 struct Copier
 {
@@ -51,8 +74,9 @@ struct Copier
 	int			wake_fd;		/* there are new sessions, or it is time to stop */
 	int			ended_fd;		/* there are ended sessions */
 	int			linger_ms;
-	Session    *first_ending;	/* the thread's alone, as all that is in the sessions that it has */
-	Session    *last_ending;
+	atomic_int	quiet_ms;		/* after which an idle session is ended, or NO_DRAIN */
+	Sessions	running;		/* the thread's alone, as all that is in the sessions that it has */
+	Sessions	ending;			/* the earliest deadline first */
 	Session    *over;			/* since the last exchange(): events that are being handled may still name them */
 	int			sessions;
 	pthread_mutex_t lock;		/* for the next three */
@@ -81,6 +105,7 @@ copier_new(int linger_ms)
 	if (copier == NULL)
 		return NULL;
 	copier->linger_ms = linger_ms;
+	copier->quiet_ms = NO_DRAIN;
 	copier->epoll_fd = epoll_create1(EPOLL_CLOEXEC);
 	copier->wake_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
 	copier->ended_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
@@ -154,6 +179,22 @@ copier_next_ended(Copier *copier, uint64_t *id)
 }
 
 static void
+append(Sessions *list, Session *session)
+{
+	session->previous = list->last;
+	session->next = NULL;
+	*(list->last ? &list->last->next : &list->first) = session;
+	list->last = session;
+}
+
+static void
+unlist(Sessions *list, Session *session)
+{
+	*(session->previous ? &session->previous->next : &list->first) = session->next;
+	*(session->next ? &session->next->previous : &list->last) = session->previous;
+}
+
+static void
 finish(Copier *copier, Session *session)
 {
 	for (int i = 0; i < 2; i++)
@@ -163,11 +204,7 @@ finish(Copier *copier, Session *session)
 		if (side->events != 0)
 			epoll_ctl(copier->epoll_fd, EPOLL_CTL_DEL, side->channel->fd, NULL);
 	}
-	if (session->ending)
-	{
-		*(session->previous ? &session->previous->next : &copier->first_ending) = session->next;
-		*(session->next ? &session->next->previous : &copier->last_ending) = session->previous;
-	}
+	unlist(session->ending ? &copier->ending : &copier->running, session);
 	session->over = true;
 	session->next = copier->over;
 	copier->over = session;
@@ -222,9 +259,38 @@ begin_to_end(Copier *copier, Session *session)
 {
 	session->ending = true;
 	session->deadline_ms = now_ms() + copier->linger_ms;
-	session->previous = copier->last_ending;
-	*(copier->last_ending ? &copier->last_ending->next : &copier->first_ending) = session;
-	copier->last_ending = session;
+	unlist(&copier->running, session);
+	append(&copier->ending, session);
+}
+
+/* A request that arrives from now on is not executed, and its client reads the goodbye instead of an answer. */
+static void
+end_if_idle(Copier *copier, Session *session)
+{
+	Channel    *client = session->sides[0].channel,
+			   *compute = session->sides[1].channel;
+	int			quiet_ms = copier->quiet_ms;
+
+	if (quiet_ms == NO_DRAIN || session->ending || client->unsent.data != NULL || now_ms() < session->active_ms + quiet_ms)
+		return;
+	if (session->kept != NULL ? kept_is_idle(session->kept, compute) : session->is_ready)
+	{
+		/* Without memory for these, the sides see only the end of their connections. */
+		(void) channel_write(client, goodbye, sizeof(goodbye));
+		(void) channel_write(compute, terminate, sizeof(terminate));
+		begin_to_end(copier, session);
+	}
+	else if (session->kept == NULL && client->tls == NULL && session->is_answered && now_ms() >= session->active_ms + OPAQUE_QUIET_MS)
+		begin_to_end(copier, session);
+}
+
+static void
+note_activity(Session *session, const Side *from, const char *data, size_t length)
+{
+	session->active_ms = now_ms();
+	session->is_answered = from == &session->sides[1];
+	session->is_ready = session->is_answered && length >= sizeof(ready_and_idle) &&
+		memcmp(data + length - sizeof(ready_and_idle), ready_and_idle, sizeof(ready_and_idle)) == 0;
 }
 
 static void
@@ -235,6 +301,8 @@ receive(Copier *copier, Side *from, Side *to)
 	size_t		length = channel_read_batch(from->channel, copier->buffer);
 	bool		has_gap;
 
+	if (length > 0)
+		note_activity(session, from, copier->buffer, length);
 	if (has_marks)
 		length = kept_filter(session->kept, copier->buffer, length);
 	else if (session->kept != NULL)
@@ -258,7 +326,20 @@ handle(Copier *copier, Side *side, uint32_t events)
 		(void) channel_flush(side->channel);
 	if (side->reads && !session->ending && (events & (event_to_read(side) | EPOLLERR | EPOLLHUP)))
 		receive(copier, side, other);
+	end_if_idle(copier, session);
 	go_on(copier, session);
+}
+
+static void
+end_idle_sessions(Copier *copier)
+{
+	for (Session *session = copier->running.first, *next; session != NULL; session = next)
+	{
+		next = session->next;
+		end_if_idle(copier, session);
+		if (session->ending)
+			go_on(copier, session);
+	}
 }
 
 /* Take new sessions over and list those that are over; whether to go on. */
@@ -292,7 +373,7 @@ exchange(Copier *copier)
 	{
 		Session    *next = added->next;
 
-		added->next = NULL;
+		append(&copier->running, added);
 		copier->sessions++;
 		/* The login may have left input in OpenSSL's buffers. */
 		for (int i = 1; i >= 0 && !added->ending; i--)
@@ -311,9 +392,9 @@ idle_ms(const Copier *copier)
 
 	if (copier->over != NULL)
 		return 0;
-	if (copier->first_ending == NULL)
+	if (copier->ending.first == NULL)
 		return -1;
-	left = copier->first_ending->deadline_ms - now_ms();
+	left = copier->ending.first->deadline_ms - now_ms();
 	return left > 0 ? (int) left : 0;
 }
 
@@ -327,20 +408,31 @@ copier_run(Copier *copier)
 	while (exchange(copier))
 	{
 		int			count = epoll_wait(copier->epoll_fd, events, MOST_EVENTS, idle_ms(copier));
+		bool		is_woken = false;
 
 		if (count < 0 && errno != EINTR)
 			return -1;
 		for (int i = 0; i < count; i++)
 		{
 			if (events[i].data.ptr == NULL)
-				(void) eventfd_read(copier->wake_fd, &told);
+				is_woken = eventfd_read(copier->wake_fd, &told) == 0;
 			else
 				handle(copier, events[i].data.ptr, events[i].events);
 		}
-		while (copier->first_ending != NULL && copier->first_ending->deadline_ms <= now_ms())
-			finish(copier, copier->first_ending);
+		if (is_woken && copier->quiet_ms != NO_DRAIN)
+			end_idle_sessions(copier);
+		while (copier->ending.first != NULL && copier->ending.first->deadline_ms <= now_ms())
+			finish(copier, copier->ending.first);
 	}
 	return 0;
+}
+
+/* End the sessions that have been idle for so long.  To be repeated, because the thread sets no timer for that. */
+void
+copier_close_idle(Copier *copier, int quiet_ms)
+{
+	copier->quiet_ms = quiet_ms;
+	notify(copier->wake_fd);
 }
 
 /* No session may be added any more. */

@@ -271,6 +271,7 @@ async def _run(arguments: argparse.Namespace) -> int:
     work.append(supervise("reading of backup reports", backups.run))
     diagnosis.of_backups = lambda: backups.problems
     diagnosis.of_sources, diagnosis.of_failover = services.following.findings, failover.problems
+    diagnosis.behind_broken_links = failover.behind_broken_links
     REGISTRY.register(services.following)
     if isinstance(storage, EncryptedStorage):
         diagnosis.key_repair = KeyRepair(control_log, storage)

@@ -140,7 +140,8 @@ class ProxyApi:
         Also why the proxy cannot serve, if it cannot, and a rank by which it chooses among control planes: the lowest is best.
         """
         if self._diagnosis is not None:
-            self._diagnosis.proxy_heard_at = time.monotonic()
+            problem, is_held = request.query.get("problem", ""), "held_elsewhere" in request.query
+            self._diagnosis.note_proxy(request.remote or "", problem, is_held_elsewhere=is_held)
         state, probes = self._computes.known_state, self._computes.probes
         news = {"moves": self._moved_lately(state), "again_in_s": 0.5 if len(state.compute_hosts) > 1 else 5}
         if probes is None or not probes.witnesses.safekeepers:

@@ -21,6 +21,7 @@ class Cause(StrEnum):
     PAGESERVER = "pageserver"
     COMPUTE_HOST = "compute_host"
     PROXY = "proxy"
+    ADDRESS = "address"
     BUCKET = "bucket"
     DISK = "disk"
     FAILOVER = "failover"

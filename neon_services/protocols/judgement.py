@@ -81,11 +81,16 @@ def judge(
     tenants: Sequence[Placement],
     losses: Mapping[str, int],
     mirror: MirrorStatus | Down | None = None,
+    working: Set[tuple[str, str]] = frozenset(),
 ) -> Findings:
-    """``losses``: by timeline, how many of its objects the bucket has lost."""
+    """``losses``: by timeline, how many of its objects the bucket has lost.
+
+    ``working``: by kind and ID, nodes that give no status here although other hosts reach them.
+    """
     found = Findings(nodes=list(map(_row, nodes)), tenants=len(tenants), timelines=sum(len(one.timelines) for one in tenants))
     failures = {(node.kind, node.id): failure for node in nodes if (failure := _failure(node))}
-    needed = _needed(nodes, tenants, failures.keys())
+    failed = {(kind, i) for kind, i in failures if (kind, str(i)) not in working}
+    needed = failed & _needed(nodes, tenants, failed)
     found.of_nodes += (Problem(cause, message, key in needed) for key, (cause, message) in failures.items())
     found.of_nodes += _missing(nodes, tenants)
     for node in nodes:

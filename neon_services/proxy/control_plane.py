@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import math
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence, Set
@@ -131,7 +132,11 @@ class ControlPlane:
         self._misses = dict.fromkeys(urls, 0)  # unanswered questions for news in a row
         self._cut_off = dict.fromkeys(urls, 0)  # answers in a row with that rank
         self._has_news = asyncio.Event()
+        self._reacted_at = dict.fromkeys(urls, -math.inf)  # when the last question was sent that it answered or refused
+        self._answered_at = -math.inf
         self.own_port = 0  #: at which compute agents can check their link to this proxy
+        #: With a floating address, what the control planes are to know of it. Its lease also needs frequent answers.
+        self.floating_news: Callable[[], dict[str, str]] | None = None
 
     async def check_address(self, endpoint: str, address: str) -> None:
         """Whether this client may connect to the endpoint. Raises Refusal or Unanswered."""
@@ -181,6 +186,7 @@ class ControlPlane:
         while True:
             news = _News({}, _NEWS_RETRY_S, _SILENT)
             query = {"port": str(self.own_port)} | ({"minority": "true"} if self._is_in_minority() else {})
+            query, asked_at = query | (self.floating_news() if self.floating_news else {}), time.monotonic()
             try:
                 async with self._session.get(
                     f"{url}/moves", params=query, headers=self._headers(), timeout=timeout, allow_redirects=False
@@ -192,17 +198,19 @@ class ControlPlane:
                 self._has_news.set()
                 self._cut_off[url] = self._cut_off[url] + 1 if news.rank >= _CUT_OFF else 0
                 self._unreachable.discard(url)
+                self._reacted_at[url], self._answered_at = asked_at, max(asked_at, self._answered_at)
             except (aiohttp.ClientError, OSError, ValueError, Unanswered) as error:
                 log.debug("control plane %s: %s", url, error)
                 self._misses[url] += 1
-                if isinstance(getattr(error, "os_error", error), ConnectionError | aiohttp.ServerDisconnectedError):
+                if is_refusal(error):
                     self._unreachable.discard(url)
+                    self._reacted_at[url] = asked_at
                 else:
                     self._unreachable.add(url)
             if any(one.rank < news.rank and not self._misses[other] for other, one in self._news.items()):
                 self._give_up_on(url)
             hear(url, news.moves)
-            await asyncio.sleep(min(max(news.again_in_s, _NEWS_RETRY_S), _NO_NEWS_S))
+            await asyncio.sleep(_NEWS_RETRY_S if self.floating_news else min(max(news.again_in_s, _NEWS_RETRY_S), _NO_NEWS_S))
 
     async def wait_for_news(self) -> None:
         """Until a control plane has answered for the first time, or has had the time for it."""
@@ -211,6 +219,15 @@ class ControlPlane:
 
     def _is_in_minority(self, misses: int = _MISSES_MAX) -> bool:
         return 2 * sum(self._misses[url] >= misses for url in self._unreachable) > len(self._misses)
+
+    @property
+    def is_cut_off(self) -> bool:
+        return self._is_in_minority(1)
+
+    def reached_most_at(self) -> float:
+        """The latest monotonic time at which one control plane answered, and the hosts of at least half of them reacted."""
+        times = sorted(self._reacted_at.values())
+        return min(times[len(times) // 2], self._answered_at)
 
     def why_not_ready(self) -> str:
         """Why clients had better use another proxy; empty if they need not."""
@@ -317,6 +334,11 @@ class ControlPlane:
         if refused:
             raise NotNow(refused, code=codes.pop() if len(codes) == 1 else "")
         raise Unanswered("no control plane answers")
+
+
+def is_refusal(error: Exception) -> bool:
+    """Whether a request has failed although the other host is there."""
+    return isinstance(getattr(error, "os_error", error), ConnectionError | aiohttp.ServerDisconnectedError)
 
 
 def _judge(request: str, endpoint: str, status: int, text: str) -> dict[str, Any]:

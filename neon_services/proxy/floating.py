@@ -29,7 +29,7 @@ def _line(*ends: tuple[str, int]) -> bytes:
     return " ".join(f"{end[0].removeprefix('::ffff:')} {end[1]}" for end in ends).encode() + b"\n"
 
 
-def _established(ports: set[int]) -> bytes:
+def established(ports: set[int]) -> bytes:
     """From the kernel, because sessions pass their sockets on. Only IPv4 matters, which an IPv6 socket has in its last word."""
 
     def end(text: str) -> tuple[str, int]:
@@ -80,7 +80,7 @@ class ConnectionLists:
             with suppress(TimeoutError, ConnectionError):  # either ends the stream, and the peer asks again
                 async with asyncio.timeout(STREAM_S):
                     await response.prepare(request)
-                    await response.write(await asyncio.to_thread(_established, self._ports) + _END_OF_LIST)
+                    await response.write(await asyncio.to_thread(established, self._ports) + _END_OF_LIST)
                     while lines := await stream.get():
                         await response.write(lines)
         finally:

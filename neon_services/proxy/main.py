@@ -6,6 +6,7 @@ import ipaddress
 import logging
 import os
 import re
+import socket
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -92,6 +93,14 @@ def make_parser() -> argparse.ArgumentParser:
         help="address or network of load balancers, whose connections must begin with a PROXY protocol header; may be repeated",
     )
     parser.add_argument(
+        "--floating-address",
+        metavar="ADDRESS",
+        help="IPv4 address for which this proxy and its --floating-peer elect a holder; needs --run-directory",
+    )
+    parser.add_argument(
+        "--floating-name", metavar="NAME", help="this proxy's unique name in that election (default: the host's name)"
+    )
+    parser.add_argument(
         "--floating-peer",
         action="append",
         default=[],
@@ -117,6 +126,11 @@ def make_parser() -> argparse.ArgumentParser:
         default="60s",
         metavar="DURATION",
         help="time limit for an endpoint's cold start, until it accepts connections",
+    )
+    parser.add_argument(
+        "--drain-timeout",
+        metavar="DURATION",
+        help="before stopping, wait this long to close each session at an idle moment (default: close all at once)",
     )
     parser.add_argument(
         "--endpoint-rps-limit",
@@ -202,9 +216,23 @@ def read_config(arguments: argparse.Namespace) -> ProxyConfig:
         wake_timeout_s=_seconds(arguments.wake_timeout, "--wake-timeout"),
         balancers=tuple(map(_balancers, arguments.proxy_protocol_from)),
         floating_peers=tuple(_url(text, "--floating-peer") for text in arguments.floating_peer),
+        floating_address=_floating_address(arguments),
+        floating_name=arguments.floating_name or socket.gethostname(),
+        drain_timeout_s=_seconds(arguments.drain_timeout, "--drain-timeout") if arguments.drain_timeout else 0,
         run_directory=arguments.run_directory,
         network_is_encrypted=arguments.encrypted_network,
     )
+
+
+def _floating_address(arguments: argparse.Namespace) -> str:
+    if arguments.floating_address is None:
+        return ""
+    if arguments.run_directory is None:
+        raise ConfigError("--floating-address needs --run-directory, where the proxy publishes its lease")
+    try:
+        return str(ipaddress.IPv4Address(arguments.floating_address))
+    except ValueError as error:
+        raise ConfigError(f"--floating-address: {arguments.floating_address!r} is not an IPv4 address") from error
 
 
 def _balancers(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
@@ -251,6 +279,7 @@ async def _serve(arguments: argparse.Namespace, on_ready: Callable[[], None] | N
         on_ready()
     await asyncio.wait([signalled, asyncio.create_task(server.wait_until_unused())], return_when=asyncio.FIRST_COMPLETED)
     log.info("%s, stopping", f"got {signalled.result().name}" if signalled.done() else "the last connection has ended")
+    await server.drain()
     await server.stop()
     return 0
 

@@ -25,7 +25,9 @@ from neon_services.ground.tls import ServerTls
 from neon_services.proxy.accepting import HEADER_TIMEOUT_S, Networks, stop_accepting
 from neon_services.proxy.computes import Computes, LimitSettings
 from neon_services.proxy.control_plane import ControlPlane
+from neon_services.proxy.drain import Drain, ignore_new_clients
 from neon_services.proxy.floating import ConnectionLists
+from neon_services.proxy.floating_address import FloatingAddress
 from neon_services.proxy.https.api_forward import ApiPassing
 from neon_services.proxy.https.listener import accept, make_runner
 from neon_services.proxy.https.sql_http import SqlOverHttp
@@ -66,6 +68,9 @@ class ProxyConfig:
     floating_peers: tuple[str, ...] = ()
     run_directory: Path | None = None
     network_is_encrypted: bool = False
+    floating_address: str = ""
+    floating_name: str = ""
+    drain_timeout_s: float = 0
 
 
 def most_connections() -> int:
@@ -95,6 +100,10 @@ class ProxyServer:
         self._succession: Succession | None = None
         self._retired = asyncio.Event()
         self._connections = ConnectionLists()
+        self._floating: FloatingAddress | None = None
+        self._electing: asyncio.Task[None] | None = None
+        self._drain = Drain()
+        self._client_ports: set[int] = set()
 
     async def start(self) -> None:
         """Listen. Raises ConfigError when an address cannot be bound."""
@@ -112,11 +121,16 @@ class ProxyServer:
             network_is_encrypted=config.network_is_encrypted,
             handshake_timeout_s=config.handshake_timeout_s,
             most=most_connections(),
+            drain=self._drain,
         )
         application = make_application()
         application.router.add_get("/status", _status)
         application.router.add_get("/ready", self._ready)
         self._connections.add_routes(application)
+        if config.floating_address and config.run_directory is not None:
+            members = config.floating_name, config.floating_peers
+            self._floating = FloatingAddress(config.floating_address, *members, config.run_directory, self._control_plane)
+            self._floating.add_routes(application)
         self._control_plane.own_port = config.http[1]
         self._runners: list[web.AppRunner] = []
         self._pool = SqlPool(computes)
@@ -131,15 +145,15 @@ class ProxyServer:
             for option, address, tls in (("--wss", config.https, self._https_tls), ("--local-web", config.local_web, None)):
                 if address is None:
                     continue
-                websocket = PostgresOverWebSocket(config.zone, computes, config.handshake_timeout_s)
+                websocket = PostgresOverWebSocket(config.zone, computes, config.handshake_timeout_s, self._drain)
                 sql = SqlOverHttp(config.zone, self._pool)
-                runner = make_runner(sql, websocket, self._api, self._control_plane.why_not_ready)
+                runner = make_runner(sql, websocket, self._api, self._control_plane.why_not_ready, self._drain)
                 self._runners.append(runner)
                 await runner.setup()
                 listener = await self._listen(option, address)
                 assert runner.server is not None
                 serving = partial(accept, listener, runner.server, tls, computes, most_connections() // 4, config.balancers)
-                accepting.append(serving)
+                accepting.append(partial(serving, self._drain))
         except ConfigError:
             await self.stop()
             raise
@@ -151,6 +165,9 @@ class ProxyServer:
         for url in config.floating_peers:
             copying = partial(self._connections.copy_from, self._session, url)
             self._tasks.append(supervise("listing a peer's connections", copying))
+        if self._floating is not None:
+            self._electing = supervise("the floating address", partial(self._floating.run, self._session, self.postgres_port))
+            self._tasks.append(self._electing)
         self._tasks.append(supervise("accepting clients", partial(self._front.accept, self._listener, config.balancers)))
         self._tasks.append(
             supervise("reloading of certificates", partial(watch, [self._postgres_tls, self._https_tls], CERTIFICATE_RELOAD_S))
@@ -176,6 +193,7 @@ class ProxyServer:
         if self._config.floating_peers and option != "--http":
             listener = self._connections.recording(listener)
         self._listeners[name] = listener
+        self._client_ports |= {listener.getsockname()[1]} if option != "--http" else set()
         return listener
 
     async def retire_predecessors(self) -> None:
@@ -187,6 +205,9 @@ class ProxyServer:
     async def _retire(self) -> None:
         log.info("a newer process accepts clients now; this one ends with its last %d connections", self._computes.connections)
         self._retired.set()
+        if self._electing is not None:
+            self._electing.cancel()
+        self._floating = self._control_plane.floating_news = None
         while self._listeners:
             stop_accepting(self._listeners.popitem()[1])
         await self._runners.pop(0).cleanup()  # probes that keep their connections must ask the newer one
@@ -200,7 +221,7 @@ class ProxyServer:
 
     async def _ready(self, _: web.Request) -> web.Response:
         """For load balancers and the floating address. ``/status`` only says that the process runs."""
-        reason = self._control_plane.why_not_ready()
+        reason = "it is stopping" if self._drain.has_begun else self._control_plane.why_not_ready()
         return json_response({"msg": f"this proxy cannot serve: {reason}"}, 503) if reason else web.Response()
 
     @property
@@ -209,16 +230,31 @@ class ProxyServer:
         assert self._listener is not None
         return self._listener.getsockname()[1]
 
+    async def drain(self) -> None:
+        """Send new clients elsewhere, and close the sessions at idle moments."""
+        floating = self._floating
+        if floating is not None:
+            floating.election.is_leaving = True
+        if self._config.drain_timeout_s:
+            for name, listener in self._listeners.items():
+                if floating is not None and not name.startswith("--http="):
+                    ignore_new_clients(listener)
+                elif name.startswith("--proxy="):  # the other ports tell load balancers of the drain
+                    stop_accepting(listener)
+            await self._drain.run(self._client_ports, self._config.drain_timeout_s)
+
     async def stop(self) -> None:
         """Stop listening and end all sessions: clients connect to another proxy, or to the next one here."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._front.stop()  # while the floating address is here, so that their clients hear of it
+        if self._floating is not None and self._floating.election.is_leaving:  # not after a failed reload
+            await self._floating.release()
         for listener in self._listeners.values():
             listener.close()
         if self._succession is not None:
             self._succession.close()
-        await self._front.stop()
         for runner in self._runners:
             await runner.cleanup()
         await self._pool.stop()

@@ -114,14 +114,17 @@ class Judge:
         ]
 
     def _is_spared(self, record: Record) -> bool:
-        """Whether the fault is not one of the endpoint's host, or of a link of that host."""
-        scenario, host = self._scenario, _host_of(self._before.projects[record.project_id])
+        return self.is_untouched(_host_of(self._before.projects[record.project_id])) and self.is_untouched(record.proxy)
+
+    def is_untouched(self, host: str) -> bool:
+        """Whether there is a single fault, and it is not one of this host or of its links."""
+        scenario = self._scenario
         if scenario.kind == "stall":
             return True
         between = {frozenset(link) for link in scenario.dropped if BUCKET not in link}
         victims = [one for one in scenario.hosts if between == set(map(frozenset, isolated(one, scenario.hosts)))]
         faulty = {scenario.victim, *(victims or itertools.chain(*between))}
-        return host not in faulty and record.proxy not in faulty and len(victims or between) <= 1
+        return host not in faulty and len(victims or between) <= 1
 
     def check_fault(self, begin: float, end: float) -> int:
         """At its end. How many clients had to be served."""
@@ -132,12 +135,12 @@ class Judge:
             for record in filter(self._is_spared, records):
                 if record.lost_sessions:
                     self._world.fail("another host's fault costs no session", "%s has lost its session", record)
-            late = [record for record in records if self._is_late(record, begin, end)]
+            late = [record for record in records if self.is_late(record, begin, end)]
             members = {scenario.hosts[i - 1] for timeline in project.timelines.values() for i in timeline.safekeepers}
             owed += self._check_majorities(self._majorities(members), records, late)
         return owed
 
-    def _is_late(self, record: Record, begin: float, end: float) -> bool:
+    def is_late(self, record: Record, begin: float, end: float) -> bool:
         kind = self._scenario.kind
         limit_s = _PAUSE_MAX_S.get(kind, _USUAL_PAUSE_MAX_S)
         if not record.proxy:  # no client waits for a follower

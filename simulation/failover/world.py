@@ -22,6 +22,7 @@ from simulation.bucket import Bucket, BucketClient, BucketFaults
 from simulation.campaign import Subject
 from simulation.control_plane.process import SEAL
 from simulation.failover import nodes
+from simulation.failover.address import Address
 from simulation.failover.judge import Judge, Record
 from simulation.failover.network import BUCKET, Host, HostLoop, Network
 from simulation.failover.nodes import Agent, Compute, Pageserver, Service
@@ -41,6 +42,7 @@ class Stats:
     follower_moves: int = 0
     moves_at_healing: int = 0
     lost_sessions: int = 0
+    address_moves: int = 0
 
 
 class _WatchedBucket(Bucket):
@@ -62,7 +64,7 @@ class World(Schedule):
         self.bucket = _WatchedBucket(self.clock, self.random, BucketFaults(delay_s=(0.01, 0.05)))
         self.terms: Counter[str] = Counter()
         self.hung_disks: dict[str, float] = {}  #: since when, by host
-        self.judge, self.stats = Judge(self), Stats()
+        self.judge, self.address, self.stats = Judge(self), Address(self), Stats()
         names = self.scenario.hosts
         self.network.hosts = hosts = {name: Host(self.network, name) for name in names}
         self.safekeepers = {name: Service(self, hosts[name], nodes.SAFEKEEPER_PORTS) for name in names}
@@ -112,12 +114,14 @@ class World(Schedule):
         judge, stats = self.judge, self.stats
         self.let_pass(_WARM_UP_S + self.random.uniform(0, 5))
         self.until(30, lambda: all(record.commits for record in judge.records), "every client commits")
+        self.address.wait_for_holder()
         begin = self.clock.now
         judge.begin_phase()
         heal = self._break()
         self.let_pass(self.scenario.lasts_s)
         at_the_end_of_the_fault()
         stats.clients_owed = judge.check_fault(begin, self.clock.now)
+        stats.address_moves = self.address.check(begin)
         stats.endpoint_moves, stats.tenant_moves, stats.follower_moves = (
             sum(count for (_, part), count in judge.moves.items() if part == kind)
             for kind in ("endpoint", "tenant", "follower")
@@ -128,6 +132,7 @@ class World(Schedule):
         heal()
         self.let_pass(self.scenario.healed_s)
         judge.check_healing(begin, self.clock.now)
+        stats.address_moves += self.address.check(begin)
         stats.moves_at_healing = sum(count for (_, part), count in judge.moves.items() if part not in ("standby", "secondary"))
         stats.lost_sessions = sum(len(record.lost_sessions) for record in judge.records)
 
@@ -165,7 +170,7 @@ class World(Schedule):
             for endpoint_id in project.endpoints:
                 self.judge.records.append(record := Record(project_id, host.name))
                 self._spawn(host, self._use(proxy, endpoint_id, record), "a client")
-        await proxy.run()
+        await asyncio.gather(proxy.run(), self.address.elect(proxy))
 
     def _fill(self, state: model.State) -> None:
         """Each compute host gets endpoints with their pageserver there and elsewhere, one with a standby, and a follower."""
@@ -291,5 +296,8 @@ def _run(seed: int, log: Callable[[str], None] | None) -> Stats:
 
 
 FAILOVER = Subject(
-    "python -m simulation.failover", _run, Stats, {"clients_owed": 0.15, "endpoint_moves": 0.2, "tenant_moves": 0.2}
+    "python -m simulation.failover",
+    _run,
+    Stats,
+    {"clients_owed": 0.15, "endpoint_moves": 0.2, "tenant_moves": 0.2, "address_moves": 0.1},
 )

@@ -13,13 +13,14 @@ from pathlib import Path
 
 from tests import seeds
 from tests.health.world import slowness
-from tests.partitions.clients import Database
+from tests.partitions.clients import ADDRESS, Database
 from tests.partitions.cluster import Cluster
 from tests.partitions.faults import FAULTS
 from tests.waiting import wait_until
 
 _LOGS = Path(__file__).resolve().parents[2] / "build/partitions"
 _STEADY_S = 3  # a longer wait for a commit is a pause
+_ANSWERING = ("isolated", "one-way", "link")  # faults during which the victim's own alerts are judged, too
 _WATCHED_S = 8  # after the limit, for work that would move again
 
 
@@ -35,11 +36,16 @@ def moves(before, after):
     return {one: (after[one][1] - count, len({*after[one][2]} - {*failovers})) for one, (_, count, failovers) in before.items()}
 
 
+def holders(cluster):
+    return [host for host in cluster.hosts if host.holds_address()]
+
+
 def wait_until_healthy(cluster, databases):
     since = time.monotonic()
     wait_until(lambda: all(one.commits[-1:] > [since] for d in databases for one in d.committers), "all clients", 180)
     wait_until(lambda: not any(host.problems() for host in cluster.hosts), "a healthy status", 300, interval=2)
     wait_until(lambda: all(host.is_ready() for host in cluster.hosts), "ready proxies", 60)
+    wait_until(lambda: len(holders(cluster)) == 1, "one holder of the address", 60)
     for database in (one for one in databases if one.has_standby):
         wait_until(lambda one=database: one.endpoint()["standby_state"] == "active", "the standby", 120, interval=1)
 
@@ -61,9 +67,14 @@ def try_fault(cluster, databases, name, rng):
     if name != "isolated" and not any(host == victim.name for host, _, _ in before.values()):  # an idle host has less to lose
         busy = before[rng.choice(databases)][0]
         victim, other, spared = sorted(cluster.hosts, key=lambda host: host.name != busy)
+    (holder,) = holders(cluster)
+    if fault.holds is not None:
+        victim, other, spared = sorted((victim, other, spared), key=lambda host: (host is holder) != fault.holds)
     if fault.backlog_mb:
         pile_up_wal(cluster, databases, victim, fault.backlog_mb)
     owed = [(d, one) for d in databases for one in d.committers if fault.spares_victim or one.proxy is not victim]
+    owed = [(d, one) for d, one in owed if one.proxy is not ADDRESS or not fault.breaks_address]
+    keeps_address = holder not in (victim, other)[: max(fault.moves_endpoints, name.startswith(("proxy-", "address-")))]
     begin, stretch, wrong = time.monotonic(), slowness(), []
 
     def is_over():
@@ -75,20 +86,26 @@ def try_fault(cluster, databases, name, rng):
     with fault.inject(cluster, victim, other):
         wait_until(is_over, "the end of the fault", 600, interval=0.5)
         end, said, ready = time.monotonic(), "; ".join(spared.problems()), [host.is_ready() for host in (victim, spared)]
-        during = places(cluster, databases)
+        during, holding = places(cluster, databases), holders(cluster)
+        alarms = {host: host.alarms() for host in cluster.hosts if host is not victim or name.startswith(_ANSWERING)}
     pauses = {(d, one): one.pauses(begin, end) for d, one in owed}
     lost = {(d, one): sum(at > begin for at in one.lost_sessions) for d, one in owed}
     for (database, one), found in pauses.items():
         who = f"the client of {database.name} at {one.proxy}"
         if any(last - first > _STEADY_S * stretch and last > begin + fault.limit_s * stretch for first, last in found):
             wrong.append(f"{who} is not served: {one.error}")
-        if lost[database, one] and before[database][0] not in (victim.name, other.name)[: fault.moves_endpoints]:
+        is_spared = before[database][0] not in (victim.name, other.name)[: fault.moves_endpoints]
+        if lost[database, one] and is_spared and (one.proxy is not ADDRESS or keeps_address):
             wrong.append(f"{who} has lost a session to another host's fault: {one.error}")
     if not re.search(fault.words, said):
         wrong.append(f"the status says {said!r}")
-    if not ready[1] or (ready[0] and name in ("isolated", "frozen", "power")):
+    if not ready[1] or (ready[0] and name in ("isolated", "isolated-holder", "frozen", "power")):
         wrong.append(f"the readiness of {victim} and {spared} is {ready}")
+    if not name.startswith("bucket"):  # a control plane without the bucket wakes no endpoint
+        wrong += [f"ClientsFail on {host}: {found}" for host, found in alarms.items() if bool(found) != fault.breaks_address]
     wait_until_healthy(cluster, databases)
+    if not fault.breaks_address and (holders(cluster) != holding or (keeps_address and holding != [holder])):
+        wrong.append(f"the address was on {holder}, then on {list(map(str, holding))}, and is on {holders(cluster)[0]}")
     made, healing = moves(before, during), moves(during, places(cluster, databases))
     most = 0 if name in ("loss", "delay", "slow-disk", "bucket") else 2
     wrong += [f"{one.name} has moved {counts} times" for one, counts in made.items() if max(counts) > most]
@@ -99,9 +116,14 @@ def try_fault(cluster, databases, name, rng):
     def longest_s(standby):
         return max(last - first for (d, _), found in pauses.items() if d.has_standby == standby for first, last in found)
 
+    floating = [key for key in pauses if key[1].proxy is ADDRESS]
+    floating_s = max((last - first for key in floating for first, last in pauses[key]), default=0)
+
     print(
-        f"{name:14}{victim.name:6} ran {','.join(d.name for d in databases if before[d][0] == victim.name) or '-':22}"
+        f"{name:16}{victim.name:6} ran {','.join(d.name for d in databases if before[d][0] == victim.name) or '-':22}"
         f"pause {longest_s(False):4.1f} s, with a standby {longest_s(True):4.1f} s; {sum(lost.values())} broken sessions; "
+        f"at the address{' (held there)' * (holder is victim)} {floating_s:.1f} s"
+        f" and {sum(lost[key] for key in floating)}; "
         f"moves of endpoints, tenants: {[sum(counts) for counts in zip(*made.values(), strict=True)]}, "
         f"at the healing {sum(map(sum, healing.values()))}; load x{stretch:.1f}",
         flush=True,

@@ -1,18 +1,25 @@
-"""The clients of one endpoint: one at each proxy that only commits and keeps time, and those of the history check."""
+"""The clients of one endpoint: those of the history check, and others that only commit and keep time.
+
+There is one of the latter at each proxy, and one at the floating address.
+"""
 
 import itertools
 import random
 import threading
 import time
+from types import SimpleNamespace
 
 import psycopg
 
+from tests.partitions.cluster import FLOATING
 from tests.support.control_plane_support import Project
 from tests.support.histories import Clients
 
 _PAUSE_S = 0.2
 # Without keepalives, a session that waits for an answer never learns that its proxy has lost power.
 _OPTIONS = {"autocommit": True, "connect_timeout": 30, "keepalives_idle": 5, "keepalives_interval": 2, "keepalives_count": 30}
+
+ADDRESS = SimpleNamespace(name="the floating address", ip=FLOATING.ip)
 
 
 class _Paced(psycopg.Connection):
@@ -60,7 +67,7 @@ class Database:
         self._query("create table commits (proxy text, number int)")
         # or a transaction whose proxy is cut off would keep its locks until the repair
         self._query("alter database neondb set idle_in_transaction_session_timeout = '10s'")
-        self.committers = [Committer(uri, host, self._ending) for host in cluster.hosts]
+        self.committers = [Committer(uri, host, self._ending) for host in (*cluster.hosts, ADDRESS)]
         self.history = Clients(
             lambda: _Paced.connect(uri, hostaddr=rng.choice(cluster.hosts).ip, **_OPTIONS), seed, bankers=1, appenders=2
         )

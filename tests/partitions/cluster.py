@@ -9,6 +9,7 @@ import json
 import os
 import shutil
 import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -25,7 +26,7 @@ from neon_services.ground.net import parse_endpoint
 from neon_services.ground.remote_storage import open_remote_storage, parse_remote_storage_option
 from neon_services.local import services
 from neon_services.local.control_plane import ControlPlane
-from neon_services.local.processes import give_to_services, make_directory
+from neon_services.local.processes import REPOSITORY, Process, give_to_services, make_directory
 from neon_services.local.tokens import Tokens
 from tests.s3_store import ENVIRONMENT, Store
 from tests.support.failover_support import Machine
@@ -33,12 +34,18 @@ from tests.support.loop_disk import loop_disk
 
 NAMES = ("one", "two", "three")
 _SUBNET = free_subnet([])
-BUCKET = Address(_SUBNET, 2)
+BUCKET, FLOATING = Address(_SUBNET, 2), Address(_SUBNET, 250)
 _BROKER, _CONTROL, _AGENT, _PROXY_HTTP = 50051, 1234, 3079, 7001
 
 
 def run(*argv):
     subprocess.run(list(map(str, argv)), check=True)
+
+
+class _RootProcess(Process):
+    def start(self, prepare=None):
+        with patch("neon_services.local.processes.AS_USER", {}):
+            super().start(prepare)
 
 
 class Host:
@@ -75,6 +82,13 @@ class Host:
         self.control = control = ControlPlane(self.disk, tokens, _CONTROL, _AGENT, 5432, _PROXY_HTTP)
         control.agent.argv += ["--id", self.name]
         control.proxy.argv += [f"--auth-endpoint=http://{ip}:{_CONTROL}/proxy/api/v1" for ip in ips if ip != self.ip]
+        run_directory = self.cluster.base / f"{self.name}-run"  # not on the disk, as /run is not
+        make_directory(run_directory)
+        control.proxy.argv += ["--proxy", "0.0.0.0:5432", "--run-directory", str(run_directory), "--drain-timeout", "10s"]
+        control.proxy.argv += ["--floating-address", FLOATING.ip, "--floating-name", self.name]
+        control.proxy.argv += [f"--floating-peer=http://{ip}:{_PROXY_HTTP}" for ip in ips if ip != self.ip]
+        keeper = [sys.executable, "-I", "-S", str(REPOSITORY / "roles/proxy/files/floating_address.py"), FLOATING.ip, "eth0"]
+        keeper += [str(run_directory), f"{self.ip}:{_PROXY_HTTP}"]
         brokers = ",".join(f"http://{ip}:{_BROKER}" for ip in ips)
         options = (*services.safekeeper_tokens(tokens), "--broker-endpoint", brokers)
         services.write_pageserver_config(self.disk, 6400, 9898, _BROKER, _CONTROL, tokens)
@@ -89,6 +103,7 @@ class Host:
             "control plane": (control.process, f"{_CONTROL}/status"),
             "agent": (control.agent, f"{_AGENT}/v1/status"),
             "proxy": (control.proxy, f"{_PROXY_HTTP}/status"),
+            "address": (_RootProcess("floating_address", keeper, run_directory), f"{_PROXY_HTTP}/status"),
             "pageserver": (services.pageserver(self.disk), "9898/v1/status"),
         }
         self.services = {name: Machine(process, f"http://{self.ip}:{path}") for name, (process, path) in processes.items()}
@@ -108,6 +123,18 @@ class Host:
 
     def delay(self, milliseconds):
         set_delay(self.cluster.network, self.address, self.disk.with_suffix(".cable"), milliseconds)
+
+    def ip_address(self, *arguments):
+        argv = ["ip", "-n", self.cluster.network.host_namespace(self.name), "address", *arguments]
+        return subprocess.run(argv, check=True, capture_output=True, text=True).stdout
+
+    def holds_address(self):
+        return bool(self.ip_address("show", "to", FLOATING.ip))
+
+    def alarms(self):
+        """The problems for which its control plane makes ClientsFail fire."""
+        found = self.control.operate("GET", "/health")
+        return [one["message"] for one in found["of_nodes"] + found["others"] if one["blocks_clients"]]
 
     def is_ready(self):
         """As a load balancer sees its proxy."""
@@ -143,6 +170,7 @@ class Cluster:
             undo.callback(self.network.destroy)
             enter(self.network.namespace)
             run("ip", "address", "add", f"{BUCKET.ip}/24", "dev", "br0")
+            Path("/proc/sys/net/ipv4/neigh/br0/base_reachable_time_ms").write_text("86400000")  # it never asks again
             self._store = undo.enter_context(Store(host=BUCKET.ip))
             threading.Thread(target=self._store.serve_forever, daemon=True).start()
             undo.enter_context(patch.dict(os.environ, ENVIRONMENT))

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from tests.partitions.cluster import FLOATING
 from tests.support.failover_support import Machine
 from tests.support.loop_disk import hung
 
@@ -21,6 +22,8 @@ class Fault:
     limit_s: float = 15  #: by then the clients commit again
     spares_victim: bool = False  #: clients of the victim's proxy are served, too
     moves_endpoints: int = 1  #: those of so many hosts may move and lose sessions: the victim, then the other host
+    holds: bool | None = None  #: whether the victim has the floating address; by default that is left to chance
+    breaks_address: bool = False  #: its clients are not served, and the status must say so
     backlog_mb: int = 0  #: the victim has an endpoint, its tenant, and so much of its WAL that is in no layer yet
 
 
@@ -133,18 +136,57 @@ def drain(cluster, victim, _):
     cluster.control.operate("PUT", f"/compute_host/{victim.name}/config", {"scheduling": "Active"})
 
 
+@contextlib.contextmanager
+def stop_service(victim, name):
+    victim.services[name].process.stop()
+    yield
+    victim.start()
+    victim.wait_until_started()
+
+
+@contextlib.contextmanager
+def hang_service(victim, name):
+    victim.services[name].freeze()
+    try:
+        yield
+    finally:
+        victim.services[name].thaw()
+
+
+@contextlib.contextmanager
+def lose_address(cluster, *_):
+    with contextlib.ExitStack() as undo:
+        for host in cluster.hosts:
+            undo.enter_context(stop_service(host, "address"))
+        yield
+
+
+@contextlib.contextmanager
+def add_second_holder(_, victim, __):
+    """By hand, where no service removes it."""
+    with stop_service(victim, "address"):
+        victim.ip_address("add", f"{FLOATING.ip}/32", "dev", "eth0")
+        yield
+
+
 _LINK = {"words": "link between", "spares_victim": True, "moves_endpoints": 2}
 _HARMLESS = {"spares_victim": True, "moves_endpoints": 0}
 
 FAULTS = {
-    "isolated": Fault(isolate, "is down"),
+    "isolated": Fault(isolate, "is down", holds=False),
+    "isolated-holder": Fault(isolate, "is down", holds=True),
     "one-way": Fault(lambda cluster, one, other: drop(cluster, [(one, other)]), **_LINK),
     "link": Fault(lambda cluster, one, other: drop(cluster, [(one, other), (other, one)]), **_LINK),
     "loss": Fault(lambda cluster, one, other: drop(cluster, [(one, other), (other, one)], 5), **_HARMLESS),
     "delay": Fault(delay, **_HARMLESS),
-    "stall": Fault(stall, **_HARMLESS),
+    "stall": Fault(stall, holds=True, **_HARMLESS),
     "frozen": Fault(freeze, "is down"),
-    "power": Fault(lose_power, "is down"),
+    "power": Fault(lose_power, "is down", holds=True),
+    "proxy-stops": Fault(lambda _, victim, __: stop_service(victim, "proxy"), moves_endpoints=0, holds=True),
+    "proxy-hangs": Fault(lambda _, victim, __: hang_service(victim, "proxy"), moves_endpoints=0, holds=True),
+    "address-hangs": Fault(lambda _, victim, __: hang_service(victim, "address"), holds=True, **_HARMLESS),
+    "no-holder": Fault(lose_address, "no host has the floating address", breaks_address=True, **_HARMLESS),
+    "two-holders": Fault(add_second_holder, "is on several hosts", breaks_address=True, holds=False, **_HARMLESS),
     "power-backlog": Fault(lose_power, "is down", backlog_mb=240),
     "crash": Fault(crash_computes, "is down", spares_victim=True),
     "hung-disk": Fault(lambda _, victim, __: hung(victim.disk), "has completed no write", limit_s=30),

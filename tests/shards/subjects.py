@@ -23,7 +23,7 @@ SUBJECTS = {
     "story-recover": "playbooks/recover.yml",
     "story-mirror-wipe": "roles/bucket_mirror/",
     "story-sessions": "playbooks/update_postgres.yml tests/stories/upgrade tests/stories/postgres tests/stories/pgbench",
-    "story-one-address": "playbooks/reboot.yml roles/proxy/*floating tests/stories/drivers/",
+    "story-one-address": "playbooks/reboot.yml roles/proxy/*floating tests/stories/drivers/ tests/stories/pools/",
     "story-three-servers": "tests/stories/failover.py",
     "story-runbooks-hosts": "playbooks/remove_host.yml",
     "story-interrupted-restarts": "tests/stories/interruptions.py",

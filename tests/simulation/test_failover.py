@@ -7,12 +7,14 @@ import itertools
 import shutil
 import subprocess
 import sys
+import time
 
 import pytest
 
 from neon_services.control_plane.nodes import observations, verdicts, witnesses
+from neon_services.proxy.election import Election
 from simulation.checker import InvariantViolation
-from simulation.failover.scenarios import ENUMERATED, KINDS, Scenario
+from simulation.failover.scenarios import ENUMERATED, KINDS, Scenario, isolated
 from simulation.failover.world import World
 from tests import seeds
 from tests.releases import RELEASES, REPOSITORY, released_tree
@@ -20,6 +22,13 @@ from tests.releases import RELEASES, REPOSITORY, released_tree
 FIRST = ENUMERATED + (seeds.requested() or 0)
 ONE_WAY, ISOLATED = 0b1, 0b10111  # seeds: host1 cannot send to host2; host1 has only the bucket
 HOSTS = ["host1", "host2", "host3"]
+WITHOUT_ADDRESS = """
+class Address:
+    def __init__(self, world): pass
+    async def elect(self, proxy): pass
+    def wait_for_holder(self): pass
+    def check(self, begin): return 0
+"""
 
 
 @pytest.mark.long
@@ -50,10 +59,11 @@ def test_an_isolated_host_moves_nothing_and_its_proxy_is_not_ready():
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [ONE_WAY, ISOLATED])
 def test_release_0_4_0_fails(tmp_path, seed):
-    """Its nodes get the witness, which its control planes do not ask."""
+    """Its nodes get the witness, which its control planes do not ask. It has no floating address."""
     shutil.copytree(released_tree(RELEASES["0.4.0"]) / "neon_services", tmp_path / "neon_services")
     shutil.copy(REPOSITORY / "neon_services/protocols/links.py", tmp_path / "neon_services/protocols")
     shutil.copytree(REPOSITORY / "simulation", tmp_path / "simulation")
+    (tmp_path / "simulation/failover/address.py").write_text(WITHOUT_ADDRESS)
     argv = [sys.executable, "-m", "simulation.failover", str(seed)]
     done = subprocess.run(argv, cwd=tmp_path, text=True, capture_output=True, check=False)
     trace, _, violation = done.stdout.rpartition("VIOLATION")
@@ -72,6 +82,9 @@ def test_release_0_4_0_fails(tmp_path, seed):
         (witnesses.Witnesses, "is_behind", False, 66),
         (witnesses.Witnesses, "notice_stall", lambda _: None, Scenario("power", HOSTS, victim="host1")),
         (verdicts, "_lasting_fault", lambda *_: None, Scenario("hung disk", HOSTS, victim="host1")),
+        (Election, "is_in_touch", lambda _: True, Scenario("links", HOSTS, isolated("host2", HOSTS))),
+        (Election, "_fresh_reports", lambda _: [], ONE_WAY),
+        (Election, "_reached_most_proxies_at", lambda _: time.monotonic(), ISOLATED),
     ],
 )
 def test_a_planted_bug_is_found(monkeypatch, owner, name, bug, scenario):

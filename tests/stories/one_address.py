@@ -11,15 +11,17 @@ from pathlib import Path
 
 from tests.manual import example_files
 from tests.stories.cluster import Cluster, Failed, say
-from tests.stories.drivers import Drivers, drivers
+from tests.stories.drivers import Clientele, Drivers, drivers
 from tests.stories.endpoint import primary_with_standby
 from tests.stories.layouts import EVERY_SERVICE, MORE_PACKAGES, SERVERS
+from tests.stories.pools import pools
 from tests.stories.steps import Steps
 from tests.waiting import wait_until
 
 _SLEEP = "SELECT pg_sleep(3600)"
 _SLEEPING = f"FROM pg_stat_activity WHERE query LIKE '{_SLEEP}%' AND state = 'active'"
 _READY = "import sys, urllib.request; urllib.request.urlopen(f'http://{sys.argv[1]}/ready', timeout=5)"
+_CPU_SHARES = Path(__file__).with_name("cpu_shares.py").read_text()
 
 
 @contextmanager
@@ -40,12 +42,16 @@ def connect_to(cluster: Cluster, address: str) -> None:
     cluster.connection.write_text(f"{(cluster.home / 'uri.libpq').read_text().strip()}&hostaddr={address}")
 
 
+def clientele(cluster: Cluster, address: str) -> Clientele:
+    authority = Path(cluster.variables["endpoint_certificate_dir"], "ca-private.pem")
+    return Clientele(cluster, (cluster.home / "uri").read_text().strip(), address, authority)
+
+
 @contextmanager
 def connected(cluster: Cluster, address: str) -> Iterator[Drivers]:
     connect_to(cluster, address)
     cluster.ask("CREATE TABLE IF NOT EXISTS drivers (number int)")
-    authority = Path(cluster.variables["endpoint_certificate_dir"], "ca-private.pem")
-    with drivers(cluster, (cluster.home / "uri").read_text().strip(), address, authority) as running:
+    with drivers(clientele(cluster, address)) as running:
         yield running
 
 
@@ -119,9 +125,8 @@ def floating_address(cluster: Cluster) -> None:
 
 def remove_floating_address(cluster: Cluster) -> None:
     cluster.play_once("site.yml", "--tags", "proxy", "-e", "proxy_floating_address=")
-    if holders(cluster):
-        raise Failed("a host still has the address")
-    on_all(cluster, "sh", "-c", "! pgrep keepalived && ! ls /etc/neon /etc/systemd/system | grep floating")
+    wait_until(lambda: not holders(cluster), "the address to expire", 30)
+    on_all(cluster, "sh", "-c", "! ls /etc/neon /etc/systemd/system | grep floating")
     cluster.variables["proxy_floating_address"] = ""
 
 
@@ -168,29 +173,40 @@ def keep_floating_address(cluster: Cluster, clients: Drivers) -> None:
             if holders(cluster) != [holder]:
                 raise Failed(f"the address has left {holder} without control planes")
     expect_no_errors(clients, "the return of the control planes")
-    other = min({*SERVERS} - {holder})
-    faults = "journalctl --unit floating_address | grep -c 'Entering FAULT STATE' || true"
-    before = cluster.lab("exec", other, "--", "sh", "-c", faults)
+    other = min({*SERVERS} - {holder, primary_with_standby(cluster)})
+    before = moves_to(cluster, other)
     isolate(cluster, other)
-    wait_until(lambda: cluster.lab("exec", other, "--", "sh", "-c", faults) != before, f"{other} to leave the election", 60)
-    if holders(cluster) != [holder]:
-        raise Failed(f"the isolated host {other} has taken the address")
+    wait_until(lambda: other not in ready(cluster), f"{other} to notice its isolation", 60)
+    for _ in range(20):
+        expect_no_errors(clients, f"the isolation of {other}")
     cluster.lab("heal", other)
     wait_until_whole(cluster)
+    expect_no_errors(clients, f"the return of {other}")
+    if moves_to(cluster, other) != before:
+        raise Failed(f"the isolated host {other} has taken the address")
+
+
+def moves_to(cluster: Cluster, host: str) -> int:
+    """Since it has booted."""
+    return cluster.lab("exec", host, "--", "journalctl", "--boot", "--unit", "floating_address").count(" took ")
 
 
 def reboot(cluster: Cluster) -> None:
     """An interrupted run has left a host drained."""
     cluster.play_once("playbooks/reboot.yml", "--limit", "one", kill_at="TASK [Reboot the host]")
-    wait_until(lambda: len(ready(cluster)) == len(SERVERS), "host one to be up", 300)
-    with cluster.clients() as log:
+    wait_until(lambda: len(ready(cluster)) == len(SERVERS) and holders(cluster), "host one to be up", 300)
+    with cluster.clients() as log, pools(clientele(cluster, cluster.variables["proxy_floating_address"])) as pooled:
         log.goes_on()
-        if re.search(
-            r"WARNING\]: (?!Could not match)", cluster.play_once("playbooks/reboot.yml", "--limit", ",".join(SERVERS))
-        ):
+        (holder,) = holders(cluster)
+        output = cluster.play_once("playbooks/reboot.yml", "--limit", ",".join(SERVERS))
+        if re.search(r"WARNING\]: (?!Could not match)", output):
             raise Failed("reboot.yml warns")
         log.goes_on()
     log.judge(cluster)
+    pooled.judge()
+    order = re.findall(r"TASK \[Reboot the host\].*\nchanged: \[(\w+)", output)
+    if order[-1] != holder or sum(moves_to(cluster, host) for host in SERVERS) != 1:
+        raise Failed(f"the address was on {holder}, and has not moved just once in the reboots of {order}")
     if "draining" in (nodes := cluster.lab("exec", "one", "--", "neon-admin", "nodes")):
         raise Failed(f"a node is still drained:\n{nodes}")
 
@@ -222,6 +238,9 @@ def load_balancer(cluster: Cluster) -> None:
         survive(cluster, clients, "the proxy in use is isolated", lambda: isolate(cluster, host), waiting=False)
         cluster.lab("heal", host)
         wait_until_whole(cluster)
+    with pools(clientele(cluster, balancer)) as pooled:
+        cluster.lab("exec", proxy_in_use(cluster), "--", "systemctl", "restart", "proxy")
+    pooled.judge()
 
 
 def lose_fallback_proxy(cluster: Cluster, clients: Drivers) -> None:
@@ -247,5 +266,13 @@ def proxy_in_use(cluster: Cluster) -> str:
     return host
 
 
-_STEPS = {"floating-address": floating_address, "reboots": reboot, "load-balancer": load_balancer}
+def idle(cluster: Cluster) -> None:
+    """A measurement: the endpoint and its standby run, and no client is connected."""
+    wait_until_whole(cluster)
+    for host in SERVERS:
+        shares = cluster.lab("exec", host, "--", "python3", "-c", _CPU_SHARES).strip()
+        say(f"idle, {host}: {shares} (load {os.getloadavg()[0]:.1f})")
+
+
+_STEPS = {"idle": idle, "floating-address": floating_address, "reboots": reboot, "load-balancer": load_balancer}
 PARTS = {"one-address": Steps(deployed, _STEPS)}

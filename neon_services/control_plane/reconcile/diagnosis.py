@@ -9,7 +9,10 @@ import socket
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from neon_services.control_plane.nodes.client import NodeClient
 from neon_services.control_plane.nodes.heartbeats import NodeWatch, Seen
@@ -21,14 +24,23 @@ from neon_services.control_plane.state.log import ControlLog
 from neon_services.control_plane.state.log_repair import LogRepair
 from neon_services.control_plane.state.model import Project, State
 from neon_services.ground.disk_watch import DiskWatch
-from neon_services.protocols.health import Cause, Problem
+from neon_services.protocols.health import MESSAGE_CHARACTERS, Cause, Problem
 from neon_services.protocols.judgement import CORRUPTION_ADVICE, Findings, Placement, judge
 
 PERIOD_S = 2.0
 _TIMEOUT_S = 3.0  # a node that takes longer is down
 _PROMPT_S = 1.0
 _PROXY_SILENCE_S = 12.0  # a proxy asks for moves every 5 s at least
+_PROXY_FRESH_S = 3.0  # one with a floating address asks twice a second
 _NAMED = 3  # endpoints in one message
+
+
+class AddressNews(NamedTuple):
+    """What a proxy says of the floating address (``proxy/floating_address.py``)."""
+
+    at: float
+    problem: str
+    is_held_elsewhere: bool  #: the proxy is cut off, and hears the announcements of a holder, which needs a majority
 
 
 @dataclass(slots=True)
@@ -49,9 +61,15 @@ class Diagnosis:
     of_failover: Callable[[], list[Problem]] = list  #: broken links, and work that keeps moving
     of_backups: Callable[[], list[Problem]] = list
     disk: DiskWatch | None = None  #: of the state directory
+    behind_broken_links: Callable[[], set[tuple[str, str]]] = set
+    _of_proxies: dict[str, AddressNews] = field(default_factory=dict)
     _placed: tuple[State | None, State | None, Sequence[Placement]] = (None, None, ())  # as of two states
     _seen: tuple[Seen | None, Inventory | None] = (None, None)
     _strangers: tuple[Seen | None, Mapping[int, set[str]]] = (None, {})  # tenants that the log does not know, as of one look
+
+    def note_proxy(self, name: str, problem: str, *, is_held_elsewhere: bool) -> None:
+        self.proxy_heard_at = time.monotonic()
+        self._of_proxies[name] = AddressNews(self.proxy_heard_at, problem[:MESSAGE_CHARACTERS], is_held_elsewhere)
 
     async def run(self) -> None:
         """Keep the metric up to date, until cancelled."""
@@ -85,7 +103,7 @@ class Diagnosis:
             poll.nodes(state, inventory), poll.endpoint_problems(state), poll.mirror(self.mirror_url)
         )
         state = self.log.state
-        found = judge(reports, self._placements(before, state), self.usage.losses(state), mirror)
+        found = judge(reports, self._placements(before, state), self.usage.losses(state), mirror, self.behind_broken_links())
         found.of_nodes += (
             Problem(Cause.FAILOVER, f"{subject} waits for its failover: {reason}")
             for subject, reason in self.failover_waits().items()
@@ -96,7 +114,17 @@ class Diagnosis:
         found.notes += [self.key_repair.note, *notes] if self.key_repair else notes
         if self.log.is_behind and not self.log.is_silent:
             found.notes.append("The bucket has not answered the control plane's last read.")
+        self._add_news_of_proxies(found)
         return found
+
+    def _add_news_of_proxies(self, found: Findings) -> None:
+        news = [one for one in self._of_proxies.values() if time.monotonic() < one.at + _PROXY_FRESH_S]
+        found.others += (Problem(Cause.ADDRESS, text) for text in sorted({one.problem for one in news} - {""}))
+        if news and all(one.is_held_elsewhere for one in news):
+            message = f"{socket.gethostname()} is cut off from most hosts, and one of those serves the floating address"
+            found.others.append(Problem(Cause.LINK, message))
+            for problems in (found.of_nodes, found.others):
+                problems[:] = (replace(problem, blocks_clients=False) for problem in problems)
 
     def _placements(self, before: State, state: State) -> Sequence[Placement]:
         if self._placed[0] is not before or self._placed[1] is not state:

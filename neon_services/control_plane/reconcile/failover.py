@@ -28,7 +28,12 @@ from neon_services.control_plane.nodes.verdicts import (
     may_hang,
 )
 from neon_services.control_plane.nodes.verdicts import Wait as Wait
-from neon_services.control_plane.reconcile.instability import broken_links, failing_witnesses, restless_work
+from neon_services.control_plane.reconcile.instability import (
+    behind_broken_links,
+    broken_links,
+    failing_witnesses,
+    restless_work,
+)
 from neon_services.control_plane.reconcile.jobs import Jobs
 from neon_services.control_plane.reconcile.rebalance import CALM_S, Health, fail_over_tenants
 from neon_services.control_plane.reconcile.reconciler import Reconciler
@@ -80,6 +85,9 @@ class Failover:
         """Broken links, witnesses that fail, and work that keeps moving."""
         seen = self._probes.observe(self._log.state)
         return [*broken_links(seen, socket.gethostname()), *failing_witnesses(seen), *restless_work(seen)]
+
+    def behind_broken_links(self) -> set[tuple[str, str]]:
+        return behind_broken_links(self._probes.observe(self._log.state))
 
     async def _catch_up(self) -> None:
         await self._log.read()

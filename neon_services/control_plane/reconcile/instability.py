@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from neon_services.control_plane.nodes.observations import Observations, address_of, is_broken, machine_of
 from neon_services.control_plane.state.draining import nodes_of
 from neon_services.protocols.health import Cause, Problem
-from neon_services.protocols.links import MACHINE
+from neon_services.protocols.links import BROKEN_S, MACHINE
 
 _REPORTED_S = 5.0
 _RESTLESS_FAILOVERS, _RESTLESS_WITHIN_S, _RESTLESS_UNTIL_S = 3, 300.0, 60.0
@@ -17,11 +17,7 @@ def broken_links(seen: Observations, own_name: str) -> Iterator[Problem]:
     names = nodes | dict.fromkeys(seen.proxies, "the proxy")
     hosts = {machine_of(address_of(node)): name for name, node in seen.state.compute_hosts.items()}
     watched = [(source, target, link) for source, row in seen.rows.items() for target, link in row.items() if target in names]
-    alive = {
-        *seen.rows,
-        *seen.own_proxies,
-        *(target for _, target, link in watched if not is_broken(link) and not link.refuses),
-    }
+    alive = _alive(seen)
 
     def describe(address: str) -> str:
         machine = machine_of(address)
@@ -34,13 +30,29 @@ def broken_links(seen: Observations, own_name: str) -> Iterator[Problem]:
             pairs.setdefault(ends, f"{names[source]} cannot reach {names[target]}")
     for (one, other), example in pairs.items():
         yield Problem(Cause.LINK, f"the link between {one} and {other} is broken: {example}", blocks_clients=False)
-    unreached = [address_of(seen.state.compute_hosts[i]) for i, one in seen.hosts.items() if one.silent_s >= _REPORTED_S]
-    unreached += [address_of(seen.state.pageservers[i]) for i, one in seen.pageservers.items() if one.silent_s >= _REPORTED_S]
-    silent = (i for i, one in seen.safekeepers.items() if one.down_s >= _REPORTED_S and not one.links_error)
-    unreached += [address_of(seen.state.safekeepers[i]) for i in silent]
-    for end in sorted({describe(address) for address in unreached if address in alive}):
+    for end in sorted(set(map(describe, _only_others_reach(seen, _REPORTED_S)))):
         message = f"the link between the control plane on {own_name} and {end} is broken: other hosts reach the latter"
         yield Problem(Cause.LINK, message, blocks_clients=False)
+
+
+def _alive(seen: Observations) -> set[str]:
+    heard = (target for row in seen.rows.values() for target, link in row.items() if not is_broken(link) and not link.refuses)
+    return {*seen.rows, *seen.own_proxies, *heard}
+
+
+def _only_others_reach(seen: Observations, for_s: float) -> set[str]:
+    """The addresses of nodes that work, but have not reacted to this control plane for so long."""
+    unreached = [address_of(seen.state.compute_hosts[i]) for i, one in seen.hosts.items() if one.silent_s >= for_s]
+    unreached += [address_of(seen.state.pageservers[i]) for i, one in seen.pageservers.items() if one.silent_s >= for_s]
+    silent = (i for i, one in seen.safekeepers.items() if one.down_s >= for_s and not one.links_error)
+    unreached += [address_of(seen.state.safekeepers[i]) for i in silent]
+    return _alive(seen).intersection(unreached)
+
+
+def behind_broken_links(seen: Observations) -> set[tuple[str, str]]:
+    """By kind and ID, the nodes that only seem down from here."""
+    addresses = _only_others_reach(seen, BROKEN_S)
+    return {(kind.replace("_", "-"), i) for (kind, i), node in nodes_of(seen.state).items() if address_of(node) in addresses}
 
 
 def failing_witnesses(seen: Observations) -> Iterator[Problem]:

@@ -6,6 +6,7 @@ client takes the descriptors that others need.
 
 import asyncio
 import socket
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 
@@ -16,22 +17,35 @@ from neon_services.ground.tls import HANDSHAKE_TIMEOUT_S, ServerTls
 from neon_services.protocols.api_errors import Cause, error_body
 from neon_services.proxy.accepting import Networks, accept_clients
 from neon_services.proxy.computes import Computes
+from neon_services.proxy.drain import Drain
 from neon_services.proxy.https.api_forward import CONSOLE_FILE, ApiPassing
 from neon_services.proxy.https.sql_http import MAX_REQUEST_BYTES, SqlOverHttp
 from neon_services.proxy.https.websocket import PostgresOverWebSocket
 from neon_services.proxy.metrics import CONNECTIONS, FAILURES
 
 SHUTDOWN_TIMEOUT_S = 0.5  # for short queries to finish; aiohttp takes it twice
+_QUIET_S = 0.75
 
 
 def make_runner(
-    sql: SqlOverHttp, websocket: PostgresOverWebSocket, api: ApiPassing | None, why_not_ready: Callable[[], str] = lambda: ""
+    sql: SqlOverHttp,
+    websocket: PostgresOverWebSocket,
+    api: ApiPassing | None,
+    why_not_ready: Callable[[], str] = lambda: "",
+    drain: Drain | None = None,
 ) -> web.AppRunner:
     """The application, ready to listen. Its handlers are cancelled when their client leaves."""
 
     async def ready(_: web.Request) -> web.Response:
         """For load balancers, which reach no other port. The reason is not for the public."""
+        if drain is not None and drain.has_begun:  # after a 404, HAProxy sends no new client but keeps the sessions
+            return web.Response(status=404)
         return web.Response(status=503 if why_not_ready() else 200)
+
+    async def end_keep_alive(_: web.Request, response: web.StreamResponse) -> None:
+        if drain is not None and drain.has_begun and not isinstance(response, web.WebSocketResponse):
+            response.force_close()
+            response.headers["Connection"] = "close"
 
     async def other(request: web.Request) -> web.StreamResponse:
         if request.headers.get("Upgrade", "").lower() == "websocket":
@@ -43,6 +57,7 @@ def make_runner(
         return json_response(error_body(404, message, Cause.ROUTE_NOT_FOUND), 404)
 
     application = web.Application(client_max_size=MAX_REQUEST_BYTES, middlewares=[_count, _name_client])
+    application.on_response_prepare.append(end_keep_alive)
     application.router.add_get("/ready", ready)
     application.router.add_post("/sql", sql.sql)
     application.router.add_options("/sql", sql.preflight)
@@ -72,7 +87,11 @@ async def _name_client(
     connection = request.transport and request.transport.get_protocol()
     if not isinstance(connection, _Counted):
         raise web.HTTPBadRequest(text="the connection is closed")
-    return await handler(request if request.remote == connection.address else request.clone(remote=connection.address))
+    connection.is_busy = True
+    try:
+        return await handler(request if request.remote == connection.address else request.clone(remote=connection.address))
+    finally:
+        connection.is_busy, connection.active_at = False, time.monotonic()
 
 
 class _Counted(asyncio.Protocol):
@@ -84,12 +103,23 @@ class _Counted(asyncio.Protocol):
         self.address = address
         self._http = http
         self._leave = leave
-        self.connection_made = http.connection_made  # type: ignore[method-assign]
+        self._transport: asyncio.BaseTransport | None = None
+        self.is_busy, self.active_at = False, time.monotonic()
         self.eof_received = http.eof_received  # type: ignore[method-assign]
         self.pause_writing = http.pause_writing  # type: ignore[method-assign]
         self.resume_writing = http.resume_writing  # type: ignore[method-assign]
 
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport
+        self._http.connection_made(transport)
+
+    def close_if_idle(self, _: float) -> None:
+        """A busy client is told by an answer's header, so this one need not hurry."""
+        if self._transport is not None and not self.is_busy and time.monotonic() > self.active_at + _QUIET_S:
+            self._transport.close()
+
     def data_received(self, data: bytes) -> None:
+        self.active_at = time.monotonic()
         if self.heard is not None:
             self.heard(len(data))
         self._http.data_received(data)
@@ -100,7 +130,13 @@ class _Counted(asyncio.Protocol):
 
 
 async def accept(
-    listener: socket.socket, server: web.Server, tls: ServerTls | None, computes: Computes, most: int, balancers: Networks = ()
+    listener: socket.socket,
+    server: web.Server,
+    tls: ServerTls | None,
+    computes: Computes,
+    most: int,
+    balancers: Networks = (),
+    drain: Drain | None = None,
 ) -> None:
     """Serve the clients of a listening socket until cancelled, so many at once."""
     loop = asyncio.get_running_loop()
@@ -109,8 +145,11 @@ async def accept(
 
     async def begin(client: socket.socket, address: str, held: ExitStack) -> None:
         try:
+            connection = _Counted(server(), address, held.close)
+            if drain is not None:
+                held.enter_context(drain.closing_by(connection.close_if_idle))
             await loop.connect_accepted_socket(
-                lambda: _Counted(server(), address, held.close),
+                lambda: connection,
                 client,
                 ssl=tls.current if tls else None,
                 ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S if tls else None,

@@ -6,6 +6,7 @@ whatever the compute wants, and the early bytes are kept until there is a sessio
 
 import asyncio
 import logging
+import time
 
 from aiohttp import WSMsgType, web
 
@@ -14,6 +15,7 @@ from neon_services.ground.net import keep_alive
 from neon_services.protocols import pgwire
 from neon_services.proxy import refusals
 from neon_services.proxy.computes import Computes
+from neon_services.proxy.drain import GOODBYE, Drain
 from neon_services.proxy.https.cleartext import begin_session, greeting, read_password
 from neon_services.proxy.https.preauth_limit import LARGE_AT_ONCE, EarlyBytes
 from neon_services.proxy.https.sql_session import SqlSession
@@ -25,6 +27,7 @@ log = logging.getLogger(__name__)
 
 MAX_FRAME_BYTES = 16 * 1024 * 1024
 _CHUNK_BYTES = 64 * 1024
+_READY_AND_IDLE = pgwire.message(b"Z", b"I")
 
 
 class _Frames:
@@ -61,7 +64,8 @@ class _Frames:
 class PostgresOverWebSocket:
     """The request handler."""
 
-    def __init__(self, zone: str, computes: Computes, handshake_timeout_s: float) -> None:
+    def __init__(self, zone: str, computes: Computes, handshake_timeout_s: float, drain: Drain | None = None) -> None:
+        self._drain = drain or Drain()
         self._zone = zone
         self._computes = computes
         self._timeout_s = handshake_timeout_s
@@ -122,7 +126,7 @@ class PostgresOverWebSocket:
             early.end()
             try:
                 await socket.send_bytes(greeting(session))
-                await _copy(socket, frames, session)
+                await _copy(socket, frames, session, self._drain)
             finally:
                 session.abort()
                 left()
@@ -130,7 +134,7 @@ class PostgresOverWebSocket:
             leave()
 
 
-async def _copy(socket: web.WebSocketResponse, frames: _Frames, session: SqlSession) -> None:
+async def _copy(socket: web.WebSocketResponse, frames: _Frames, session: SqlSession, drain: Drain) -> None:
     """Both ways, until one side ends. Whoever is slow is waited for."""
     assert session.transport is not None
     loop = asyncio.get_running_loop()
@@ -140,20 +144,34 @@ async def _copy(socket: web.WebSocketResponse, frames: _Frames, session: SqlSess
     session.transport.set_protocol(protocol)
     writer = asyncio.StreamWriter(session.transport, protocol, reader, loop)
 
+    idle_since: float | None = time.monotonic()
+    is_drained = asyncio.Event()
+
+    def close_if_idle(quiet_s: float) -> None:
+        if idle_since is not None and time.monotonic() >= idle_since + quiet_s:
+            is_drained.set()
+
     async def down() -> None:
+        nonlocal idle_since
         while data := await reader.read(_CHUNK_BYTES):
+            idle_since = time.monotonic() if data.endswith(_READY_AND_IDLE) else None
             await socket.send_bytes(data)
 
     async def up() -> None:
-        while data := await frames.next():
+        nonlocal idle_since
+        while (data := await frames.next()) and not is_drained.is_set():
+            idle_since = None
             writer.write(data)
             await writer.drain()
 
-    directions = {loop.create_task(down()), loop.create_task(up())}
+    directions = {loop.create_task(down()), loop.create_task(up()), loop.create_task(is_drained.wait())}
     try:
-        done, _ = await asyncio.wait(directions, return_when=asyncio.FIRST_COMPLETED)
+        with drain.closing_by(close_if_idle):
+            done, _ = await asyncio.wait(directions, return_when=asyncio.FIRST_COMPLETED)
         for task in done:
             task.result()
+        if is_drained.is_set():
+            await socket.send_bytes(GOODBYE)
     finally:
         for task in directions:
             task.cancel()

@@ -55,6 +55,10 @@ class DetachedSessions:
             if not self._of_endpoint[endpoint]:
                 del self._of_endpoint[endpoint]
 
+    def close_all(self, refusal: Refusal) -> None:
+        for found in (found for waiting in self._waiting.values() for found in waiting if not found.done()):
+            found.set_exception(refusal)
+
     async def run(self) -> None:
         """Until cancelled."""
         while True:

@@ -31,6 +31,7 @@ from neon_services.proxy import refusals
 from neon_services.proxy.accepting import Networks, accept_clients
 from neon_services.proxy.computes import Computes, Link, open_link
 from neon_services.proxy.control_plane import Compute
+from neon_services.proxy.drain import REASON, Drain
 from neon_services.proxy.https.cleartext import read_password
 from neon_services.proxy.metrics import CONNECTIONS, FAILURES, OPEN_CONNECTIONS, PGBOUNCER_SESSIONS
 from neon_services.proxy.naming import (
@@ -86,6 +87,7 @@ class PostgresFront:
         most: int,
         allow_cleartext: bool = False,
         network_is_encrypted: bool = False,
+        drain: Drain | None = None,
     ) -> None:
         """``most``: so many connections may be open at once."""
         self._allow_cleartext = allow_cleartext
@@ -97,6 +99,7 @@ class PostgresFront:
         self._copying = Copying(LINGER_S)
         self._resume_order = ResumeOrder()
         self._detached = DetachedSessions(computes.fates)
+        self._drain = drain or Drain()
         self._resuming = supervise("resuming idle sessions", self._detached.run)
         self._lost_hosts = LostHosts()
         self._looking = supervise("looking for lost hosts", self._lost_hosts.run)
@@ -106,7 +109,12 @@ class PostgresFront:
 
     async def accept(self, listener: socket.socket, balancers: Networks = ()) -> None:
         """Serve the clients of a listening socket until cancelled."""
-        await accept_clients(listener, balancers, self._begin)
+        with self._drain.closing_by(self._close_idle):
+            await accept_clients(listener, balancers, self._begin)
+
+    def _close_idle(self, quiet_s: float) -> None:
+        self._copying.close_idle(quiet_s)
+        self._detached.close_all(Refusal(REASON, "closed"))
 
     def _begin(self, client: socket.socket, address: str) -> None:
         if len(self._serving) >= self._most:
@@ -213,6 +221,8 @@ class PostgresFront:
             await loop.sock_sendall(client, b"S" if code == pgwire.SSL_REQUEST else b"N")
             if code == pgwire.SSL_REQUEST:
                 return "requested"
+            if await _has_left(client):  # such as a probe of the floating address
+                return None
         return "direct"
 
     async def _link(self, target: Target, address: str, held: ExitStack) -> Link:
@@ -336,6 +346,14 @@ async def _peek_host(client: socket.socket) -> tuple[int, str | None]:
     while isinstance(hello := read_hello(seen), int):
         seen = await peek(client, hello)
     return len(seen), server_name(hello)
+
+
+async def _has_left(client: socket.socket) -> bool:
+    try:
+        await peek(client, 1)
+    except ConnectionResetError:
+        return True
+    return False
 
 
 async def _receive(client: socket.socket, count: int) -> bytes:

@@ -23,6 +23,7 @@ _library = bind_native(
     copier_run=(c_int, c_void_p),
     copier_add=(c_int, c_void_p, c_uint64, c_void_p, c_void_p, c_void_p),
     copier_next_ended=(c_int, c_void_p, c_void_p),
+    copier_close_idle=(None, c_void_p, c_int),
     copier_stop=(None, c_void_p),
     copier_free=(None, c_void_p),
 )
@@ -78,6 +79,10 @@ class Copying:
             self._end(number)
             raise MemoryError("no memory for a session")
         return functools.partial(self._shut_down, number)
+
+    def close_idle(self, quiet_s: float) -> None:
+        """From now on, the thread ends each session that has been idle between two transactions for so long."""
+        self._library.copier_close_idle(self._copier, int(quiet_s * 1000))
 
     def _shut_down(self, number: int) -> None:
         ends, _ = self._sessions.get(number, ((), None))

@@ -1,60 +1,125 @@
-"""keepalived's check of whether this host may hold the floating address. Exit status 0 says that it may.
+"""Keeps the floating address on this host for as long as the proxy's lease allows (neon_services/proxy/election.py).
 
-    floating_address.py check ADDRESS OWN_PROXY [OTHER_PROXY...]   each proxy as HOST:PORT of its /ready
-    floating_address.py release ADDRESS [PID]                      stops the keepalived with that PID
+    floating_address.py ADDRESS INTERFACE DIRECTORY PROXY    the proxy's run directory, and its HOST:PORT for /peer_connections
 
-Invariant: a host whose proxy is not ready holds the address only on the majority's side of a partition, and only while no proxy
-there is ready. keepalived runs this every second with the system's Python, so it imports little.
+Invariants: the address has a lifetime, so the kernel removes it if this service hangs. The service never adds an address
+for which another machine answers. It has the privileges that the proxy lacks, so it uses only the standard library.
 """
 
+import math
 import os
-import signal
+import select
 import socket
 import struct
+import subprocess
 import sys
 import time
+from contextlib import suppress
+from pathlib import Path
 
-READY, NO_ANSWER = 200, 0
-_OWN_TIMEOUT_S = 5.0  # a proxy that stalls for less keeps its sessions
-_OTHER_TIMEOUT_S = 0.5
-_GRACE_S = 2.0  # proxies do not notice an outage of all control planes, or its end, at the same moment
-_RELEASE_S = 2.0
-_AGAIN_S = 0.25
-_ACK = 0x10
+LEASE, ANNOUNCED = "floating.lease", "floating.announced"  # as in neon_services/proxy/floating_address.py
+_LEASE_MAX_S = 6.0
+_TICK_S, _ANNOUNCE_S = 0.1, 1.0
+_PROBE_S = 0.2  # for an answer within one subnet
+_WAKING_S = 60.0  # after a move
+_PROXY_TIMEOUT_S = 0.5
+_ARP, _ACK = 0x0806, 0x10
+_ARP_PACKET = struct.Struct("!HHBBH6s4s6s4s")
 _CLOSED_STATES = ("06", "07", "0A")  # TIME_WAIT, CLOSE and LISTEN in /proc/net/tcp
 
 
-def status(proxy: str, timeout_s: float) -> int | None:
-    """Of a proxy's /ready. NO_ANSWER if only its host responds, which a busy one still does, and None if not even that."""
-    host, _, port = proxy.rpartition(":")
-    try:
-        connection = socket.create_connection((host.strip("[]"), int(port)), timeout_s)
-    except OSError as error:
-        return NO_ANSWER if isinstance(error, ConnectionRefusedError) else None
-    try:
-        with connection, connection.makefile("rb") as answer:
-            connection.sendall(b"GET /ready HTTP/1.0\r\n\r\n")
-            return int(answer.readline(100).partition(b" ")[2][:3])
-    except (OSError, ValueError):
-        return NO_ANSWER
+def say(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
 
 
-def may_stand_in(others: list[int | None]) -> bool:
-    """Whether a proxy that runs but is not ready may hold the address: it still serves the endpoints that run."""
-    reached = 1 + sum(other is not None for other in others)
-    return READY not in others and 2 * reached > 1 + len(others)
+class Arp:
+    """ARP for one address on one interface."""
+
+    def __init__(self, address: str, interface: str) -> None:
+        self._address, self._interface = socket.inet_aton(address), interface
+        self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        self._socket.bind((interface, _ARP))
+
+    def announce(self) -> None:
+        """A gratuitous ARP, which corrects every neighbour cache that has the address."""
+        self._ask(self._address)
+
+    def probe(self) -> None:
+        """As in RFC 5227: a holder answers, and no cache changes."""
+        self._ask(bytes(4))
+
+    def _ask(self, sender: bytes) -> None:
+        packet = _ARP_PACKET.pack(1, 0x0800, 6, 4, 1, self._socket.getsockname()[4], sender, bytes(6), self._address)
+        self._socket.sendto(packet, (self._interface, _ARP, 0, 0, b"\xff" * 6))
+
+    def listen(self, seconds: float) -> str:
+        """Return the MAC address of another machine that has claimed the address meanwhile, if any."""
+        deadline, own, claimant = time.monotonic() + seconds, self._socket.getsockname()[4], ""
+        while (left_s := deadline - time.monotonic()) > 0 and select.select([self._socket], [], [], left_s)[0]:
+            mac, sender = _ARP_PACKET.unpack(self._socket.recv(_ARP_PACKET.size).ljust(_ARP_PACKET.size))[5:7]
+            if sender == self._address and mac != own:
+                claimant = mac.hex(":")
+        return claimant
 
 
-def may_hold(address: str, own: str, others: list[str]) -> bool:
-    """A move ends all sessions, so the holder looks again before it gives up. Others must leave the election at once."""
-    deadline = time.monotonic() + (_GRACE_S if is_here(address) else 0)
-    while (found := status(own, _OWN_TIMEOUT_S)) not in (None, NO_ANSWER):
-        if found == READY or may_stand_in([status(other, _OTHER_TIMEOUT_S) for other in others]):
-            return True
-        if time.monotonic() > deadline:
-            break
-        time.sleep(_AGAIN_S)
-    return False
+class Keeper:
+    def __init__(self, address: str, interface: str, directory: str, proxy: str) -> None:
+        self._address, self._interface, self._directory, self._proxy = address, interface, Path(directory), proxy
+        self._arp = Arp(address, interface)
+        self._moved_at = self._renewed_at = self._woke_at = -math.inf
+        self._claimant = ""
+
+    def step(self) -> None:
+        self._note_claim(self._arp.listen(_TICK_S))
+        left_s, now = self._lease_left_s(), time.monotonic()
+        if not is_here(self._address):
+            if left_s > 0:
+                self._take()
+        elif left_s <= 0:
+            self._ip("flush", "to", f"{self._address}/32")
+            self._moved_at = now
+            say(f"gave up {self._address}")
+        elif now > self._renewed_at + _ANNOUNCE_S:
+            self._renew(left_s)
+        if now < self._moved_at + _WAKING_S and now > self._woke_at + _ANNOUNCE_S:
+            self._woke_at, is_holder = now, is_here(self._address)
+            wake_clients(
+                self._address, clients_of_peers(self._address, self._proxy) if is_holder else clients_of(self._address)
+            )
+
+    def _take(self) -> None:
+        self._arp.probe()
+        claimant = self._arp.listen(_PROBE_S)
+        if claimant:
+            if claimant != self._claimant:
+                say(f"waiting for the machine {claimant} to give up {self._address}")
+            self._note_claim(claimant)
+        elif (left_s := self._lease_left_s()) > 0:
+            self._renew(left_s)
+            self._moved_at = time.monotonic()
+            say(f"took {self._address}")
+        self._claimant = claimant
+
+    def _renew(self, left_s: float) -> None:
+        lifetime = str(math.ceil(left_s + _ANNOUNCE_S))
+        self._ip("replace", f"{self._address}/32", "valid_lft", lifetime, "preferred_lft", lifetime)
+        self._arp.announce()
+        self._renewed_at = time.monotonic()
+
+    def _ip(self, action: str, *more: str) -> None:
+        subprocess.run(["ip", "address", action, "dev", self._interface, *more], check=True)
+
+    def _lease_left_s(self) -> float:
+        try:
+            return min(float((self._directory / LEASE).read_text()) - time.monotonic(), _LEASE_MAX_S)
+        except FileNotFoundError:  # systemd removes the directory when the proxy ends
+            return 0
+
+    def _note_claim(self, claimant: str) -> None:
+        if claimant:
+            with suppress(FileNotFoundError):  # no proxy runs that could read it
+                (staged := self._directory / f"{ANNOUNCED}.new").write_text(str(time.monotonic()))
+                staged.replace(self._directory / ANNOUNCED)
 
 
 def is_here(address: str) -> bool:
@@ -101,11 +166,11 @@ def clients_of_peers(address: str, own: str) -> list[tuple[int, str, int]]:
     """``connections`` of the other hosts, as our proxy has last heard of them."""
     host, _, port = own.rpartition(":")
     try:
-        with socket.create_connection((host.strip("[]"), int(port)), _OTHER_TIMEOUT_S) as proxy, proxy.makefile() as answer:
+        with socket.create_connection((host.strip("[]"), int(port)), _PROXY_TIMEOUT_S) as proxy, proxy.makefile() as answer:
             proxy.sendall(b"GET /peer_connections HTTP/1.0\r\n\r\n")
             rows = [line.split() for line in answer if line.startswith(f"{address} ") and line.endswith("\n")]
-    except OSError as error:  # no reason to fail the check
-        print(f"cannot ask the proxy for the clients of the former holder: {error}", file=sys.stderr)
+    except OSError as error:
+        say(f"cannot ask the proxy for the clients of the former holder: {error}")
         return []
     return [(int(own_port), client, int(client_port)) for _, own_port, client, client_port in rows]
 
@@ -120,27 +185,16 @@ def wake_clients(address: str, clients: list[tuple[int, str, int]]) -> None:
         for port, client, client_port in clients:
             try:
                 raw.sendto(tickle_ack(address, port, client, client_port), (client, 0))
-            except OSError as error:  # no reason to fail the check
-                print(f"cannot tell client {client} that {address} has moved: {error}", file=sys.stderr)
+            except OSError as error:
+                say(f"cannot tell client {client} that {address} has moved: {error}")
 
 
-def release(address: str, keepalived: tuple[str, ...]) -> None:
-    """keepalived hands the address over at once, but takes a second to exit: clients need not wait for that."""
-    for pid in keepalived:
-        os.kill(int(pid), signal.SIGTERM)
-    deadline = time.monotonic() + _RELEASE_S  # until another host has announced the address, replies are lost
-    while clients_of(address) and time.monotonic() < deadline:
-        time.sleep(_AGAIN_S)
-        wake_clients(address, [] if is_here(address) else clients_of(address))
-
-
-def main(action: str, address: str, *arguments: str) -> int:
-    if action == "release":
-        release(address, arguments)
-        return 0
-    wake_clients(address, clients_of_peers(address, arguments[0]) if is_here(address) else clients_of(address))
-    return 0 if may_hold(address, arguments[0], list(arguments[1:])) else 1
+def main(address: str, interface: str, directory: str, proxy: str) -> None:
+    """It cleans nothing up at its end, so that a restart of this service does not move the address."""
+    keeper = Keeper(address, interface, directory, proxy)
+    while True:
+        keeper.step()
 
 
 if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))
+    main(*sys.argv[1:])

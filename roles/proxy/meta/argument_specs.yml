@@ -29,7 +29,7 @@ argument_specs:
         type: list
         elements: str
       proxy_floating_address:
-        description: An unused IPv4 address in the proxies' subnet, which keepalived keeps on a ready proxy. Empty means none.
+        description: An unused IPv4 address in the proxies' subnet, which one ready proxy holds. Empty means none.
         type: str
         default: ""
       proxy_load_balancers:

@@ -1,23 +1,23 @@
-# Debian's own unit starts only with /etc/keepalived/keepalived.conf, which stays the operator's.
-- name: Install keepalived
-  ansible.builtin.apt:
-    name: keepalived
-    install_recommends: false
-    update_cache: true
-    cache_valid_time: 3600
-    lock_timeout: 300
-  when: not ansible_check_mode
-
-- name: Configure keepalived
+- name: Install the program that holds the floating address
   neon_files:
     files:
-      - {path: "{{ __proxy_floating_check }}", content: "{{ lookup('ansible.builtin.file', 'floating_address.py', rstrip=false) }}"}
-      - {path: "{{ __proxy_floating_config }}", content: "{{ lookup('ansible.builtin.template', 'keepalived.conf.j2') }}"}
-    check: [/usr/sbin/keepalived, --config-test, --use-file, "{{ __proxy_floating_config }}"]
+      - {path: "{{ __proxy_floating_program }}", content: "{{ lookup('ansible.builtin.file', 'floating_address.py', rstrip=false) }}"}
 
-- name: Enable and start keepalived
-  neon_service:
+# The holder comes last: the keepalived of release 0.5.0 on another host would take the address as soon as the holder's is gone.
+- name: Enable and start the service of the floating address
+  neon_service: &service
     name: floating_address.service
     unit: "{{ lookup('ansible.builtin.template', 'floating_address.service.j2') }}"
-    reads: ["{{ __proxy_floating_config }}"]
-  throttle: 1
+    reads: ["{{ __proxy_floating_program }}"]
+  when: not __proxy_floating.holds
+
+- name: Enable and start the service of the floating address on its holder
+  neon_service: *service
+  when: __proxy_floating.holds
+
+- name: Remove the files of keepalived
+  ansible.builtin.file:
+    path: "{{ __proxy_floating_program | dirname }}/{{ item }}"
+    state: absent
+  loop: [floating_address.py, keepalived.conf]
+  when: __proxy_floating.has_keepalived

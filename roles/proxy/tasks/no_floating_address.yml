@@ -1,10 +1,10 @@
-- name: Stop and remove keepalived's unit
+- name: Stop and remove the service of the floating address
   neon_uninstall:
     config_dir: "{{ cluster_config_dir }}"
     units: [floating_address.service]
     purge: true
 
-- name: Remove keepalived's configuration
+- name: Remove the program of the floating address
   ansible.builtin.file:
-    path: "{{ __proxy_floating_config | dirname }}"
+    path: "{{ __proxy_floating_program | dirname }}"
     state: absent

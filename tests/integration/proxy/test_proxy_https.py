@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import signal
 import struct
 import time
 
@@ -431,3 +432,30 @@ async def test_strangers_have_little_of_the_memory(front: Front, sql: Sql) -> No
         writer.close()
     answer = await sql({"query": "select length($1)", "params": ["x" * 5_000_000]})
     assert answer["rows"] == [{"length": 5_000_000}]
+
+
+async def test_a_proxy_that_stops_lets_requests_and_transactions_end_first(front, web):
+    async def ask(client, statement):
+        await client.send_bytes(pgwire.query(statement))
+        return (await client.receive_bytes())[-6:]
+
+    with another_proxy(front, [front.plane.port], "--drain-timeout", "120s") as stopping:
+        url = f"https://{ENDPOINT}.{ZONE}:{stopping.https_port}"
+        async with web.ws_connect(f"{url}/v2") as idle, web.ws_connect(f"{url}/v2") as working:
+            for client in (idle, working):
+                await client.send_bytes(early(PASSWORD))
+                await messages(client, ANSWERED)
+            assert await ask(working, "begin") == pgwire.message(b"Z", b"T")
+            slow = asyncio.create_task(Sql(stopping, web)({"query": "select 7 from pg_sleep(4)", "params": []}))
+            await until(
+                lambda: front.server.query("select 1 from pg_stat_activity where wait_event = 'PgSleep'"), "the request"
+            )
+            stopping.proxy.signal(signal.SIGTERM)
+            assert pgwire.parse_error_response((await messages(idle))[-1][1]).sqlstate == "57P01"
+            async with web.get(f"{url}/ready") as answer:
+                assert (answer.status, answer.headers["Connection"]) == (404, "close")
+            assert (await slow)["rowCount"] == 1
+            await working.send_bytes(pgwire.query("commit"))
+            assert [chr(tag) for tag, _ in await messages(working)] == ["C", "Z", "E"]
+        await until(lambda: not stopping.proxy.running, "the proxy to end")
+        assert "cut off" not in stopping.proxy.tail()

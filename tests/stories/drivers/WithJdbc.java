@@ -12,7 +12,7 @@ class WithJdbc {
             int errors = 0;
             while (true) {
                 try {
-                    session = session == null ? DriverManager.getConnection(arguments[0]) : session;
+                    session = session == null ? DriverManager.getConnection(System.getenv("JDBC_URL")) : session;
                     session.createStatement().execute(statement);
                     break;
                 } catch (SQLException error) {

@@ -13,13 +13,14 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 from tests.stories.cluster import LAB, Cluster, Failed
 
 COMMIT = "INSERT INTO drivers VALUES (1)"
 _HERE = Path(__file__).parent
-_JDBC = "/usr/share/java/postgresql.jar"
+JDBC = "/usr/share/java/postgresql.jar"
 # psql has no session between statements here, because it would hide from the script that it has connected again.
 _PSQL = """
 while read -r statement; do
@@ -54,35 +55,47 @@ class Drivers:
         return done
 
 
+class Clientele:
+    """Starts clients on the lab's network. Only for them, the endpoint's name resolves to the address."""
+
+    def __init__(self, cluster: Cluster, uri: str, address: str, authority: Path) -> None:
+        place, parts = cluster.home / "drivers", urlsplit(uri)
+        if not place.exists():
+            packages = ("asyncpg==0.30.0", "SQLAlchemy==2.0.43")
+            subprocess.run([sys.executable, "-m", "pip", "install", "-q", "--target", place, *packages], check=True)
+            subprocess.run(
+                ["npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", place, "pg@8.16.3"], check=True
+            )
+        self.cluster, self._hosts = cluster, place / "hosts"
+        self._hosts.write_text(f"{address} {parts.hostname}\n")
+        login = f"user={parts.username}&password={parts.password}"
+        self._environment = cluster.environment | {
+            "URI": uri,
+            "JDBC_URL": f"jdbc:postgresql://{parts.hostname}{parts.path}?{parts.query}&{login}",
+            "PYTHONPATH": str(place),
+            "NODE_PATH": str(place / "node_modules"),
+            "NODE_EXTRA_CA_CERTS": str(authority),
+        }
+
+    def start(self, command: list[str], variables: dict[str, str], **streams: Any) -> subprocess.Popen[bytes]:
+        resolving = ["unshare", "--mount", "sh", "-ec", 'mount --bind "$0" /etc/hosts; exec "$@"', str(self._hosts)]
+        argv = [*LAB, "run", "--", *resolving, *command]
+        return subprocess.Popen(argv, env=self._environment | variables, start_new_session=True, **streams)
+
+
 @contextmanager
-def drivers(cluster: Cluster, uri: str, address: str, authority: Path) -> Iterator[Drivers]:
-    """Only for them, the endpoint's name resolves to the address."""
-    place, parts = cluster.home / "drivers", urlsplit(uri)
-    if not place.exists():
-        subprocess.run([sys.executable, "-m", "pip", "install", "-q", "--target", place, "asyncpg==0.30.0"], check=True)
-        subprocess.run(["npm", "install", "--silent", "--no-audit", "--no-fund", "--prefix", place, "pg@8.16.3"], check=True)
-    (place / "hosts").write_text(f"{address} {parts.hostname}\n")
-    environment = cluster.environment | {
-        "URI": uri,
-        "COMMIT": COMMIT,
-        "PYTHONPATH": str(place),
-        "NODE_PATH": str(place / "node_modules"),
-        "NODE_EXTRA_CA_CERTS": str(authority),
-    }
-    jdbc = f"jdbc:postgresql://{parts.hostname}{parts.path}?{parts.query}&user={parts.username}&password={parts.password}"
+def drivers(clientele: Clientele) -> Iterator[Drivers]:
     commands = {
         "psql": ["sh", "-c", _PSQL],
         "asyncpg": [sys.executable, str(_HERE / "with_asyncpg.py")],
         "node-postgres": ["node", str(_HERE / "with_pg.cjs")],
-        "JDBC": ["java", "-cp", _JDBC, str(_HERE / "WithJdbc.java"), jdbc],
+        "JDBC": ["java", "-cp", JDBC, str(_HERE / "WithJdbc.java")],
     }
-    resolving = ["unshare", "--mount", "sh", "-ec", 'mount --bind "$0" /etc/hosts; exec "$@"', str(place / "hosts")]
-    with ExitStack() as stack, (cluster.home / "drivers.log").open("a") as log:
+    with ExitStack() as stack, (clientele.cluster.home / "drivers.log").open("a") as log:
         running = {}
         for name, command in commands.items():
-            streams = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log, "bufsize": 0}
-            process = subprocess.Popen(
-                [*LAB, "run", "--", *resolving, *command], env=environment, start_new_session=True, **streams
+            process = clientele.start(
+                command, {"COMMIT": COMMIT}, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, bufsize=0
             )
             running[name] = stack.enter_context(process)
             stack.callback(os.killpg, process.pid, signal.SIGKILL)

@@ -1,7 +1,6 @@
-"""The floating address: what preflight refuses, and which host may hold it."""
+"""The floating address: what preflight refuses, and how clients learn of a move. simulation/failover judges the election."""
 
 import asyncio
-import itertools
 import os
 import socket
 import struct
@@ -12,6 +11,7 @@ import aiohttp
 import pytest
 
 from neon_services.ground.http import make_application, serve
+from neon_services.proxy.drain import ignore_new_clients
 from neon_services.proxy.floating import ConnectionLists
 from tests.ports import free_port
 from tests.waiting import until
@@ -39,7 +39,7 @@ def place(load):
 
 @pytest.mark.parametrize("held", [(), [("192.0.2.10", 32)]])
 def test_the_interface_is_that_of_the_subnet(place, held):
-    found = {"interface": "eth0", "source": "192.0.2.1", "peers": ["192.0.2.2", "192.0.2.3"]}
+    found = {"interface": "eth0", "source": "192.0.2.1", "peers": ["192.0.2.2", "192.0.2.3"], "holds": bool(held)}
     assert place("192.0.2.10", held=held) == (found, [])
 
 
@@ -79,19 +79,6 @@ def test_the_inventory_is_validated(problems, proxies, variables, words):
     assert "proxy_" not in found(
         {"proxy_floating_address": "192.0.2.10" * (len(proxies) > 1), "proxy_load_balancers": "192.0.2.9"}
     )
-
-
-@pytest.mark.parametrize("hosts", [2, 3, 4, 5])
-def test_unready_proxies_hold_the_address_on_one_side_at_most(check, hosts):
-    for size in range(1, hosts):
-        sides = [check.may_stand_in([503] * (here - 1) + [None] * (hosts - here)) for here in (size, hosts - size)]
-        assert sides == [2 * size > hosts, 2 * size < hosts]
-    for others in itertools.product((200, 503, 404, check.NO_ANSWER), repeat=hosts - 1):
-        assert check.may_stand_in([*others]) == (200 not in others)
-
-
-def test_a_proxy_that_does_not_run_never_holds_it(check):
-    assert not check.may_hold("127.0.0.1", f"127.0.0.1:{free_port()}", [])
 
 
 @pytest.mark.parametrize(
@@ -141,3 +128,13 @@ async def test_the_next_holder_knows_old_and_new_connections_of_a_lost_proxy(che
         await runners[0].cleanup()
         await until(lambda: known() == [old, new], "the connection that began just before the loss")
         assert await asyncio.to_thread(known, "127.0.0.8") == []
+
+
+def test_a_listener_that_ignores_new_clients_refuses_none_and_keeps_the_others():
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as old:
+        ignore_new_clients(listener)
+        with pytest.raises(TimeoutError):
+            socket.create_connection(listener.getsockname(), 0.3)
+        with listener.accept()[0] as accepted:
+            old.sendall(b"x")
+            assert accepted.recv(1) == b"x"

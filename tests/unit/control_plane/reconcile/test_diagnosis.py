@@ -179,6 +179,27 @@ async def test_the_problems_of_failover_are_in_the_one_list(cluster):
     assert await cluster.problems() == [("link", False)]
 
 
+async def test_a_node_that_only_this_control_plane_misses_blocks_no_client(cluster):
+    cluster.nodes.down = {"ps1"}
+    assert await cluster.problems() == [("pageserver", True)]
+    cluster.diagnosis.behind_broken_links = lambda: {("pageserver", "1")}
+    assert await cluster.problems() == [("pageserver", False)]
+
+
+async def test_what_several_proxies_say_of_the_address_is_listed_once(cluster):
+    for proxy, problem in (("a", "no host has it"), ("b", "no host has it"), ("c", "")):
+        cluster.diagnosis.note_proxy(proxy, problem, is_held_elsewhere=False)
+    assert await cluster.problems() == [("address", True)]
+
+
+async def test_a_host_that_is_cut_off_raises_no_alarm_while_another_serves_the_address(cluster):
+    cluster.nodes.down = {"ps1"}
+    cluster.diagnosis.note_proxy("a", "", is_held_elsewhere=True)
+    assert await cluster.problems() == [("pageserver", False), ("link", False)]
+    cluster.diagnosis.note_proxy("b", "", is_held_elsewhere=False)
+    assert await cluster.problems() == [("pageserver", True)]
+
+
 async def test_a_stale_backup_is_in_the_one_list(cluster, tmp_path):
     branches = {"p/old": BranchReport(time.time() - 86400), "p/new": BranchReport(time.time())}
     write_backups(tmp_path, BackupReport(3600, branches))

@@ -1,0 +1,61 @@
+"""Before a proxy stops, it closes each client connection at an idle moment, so that a pool opens another elsewhere.
+
+HikariCP tests a connection only after half a second without use, and a request that meets a closing connection fails. So the
+drain begins with the connections that have been quiet for long, and lowers that bar for those that never are.
+"""
+
+import asyncio
+import ctypes
+import logging
+import socket
+import struct
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from neon_services.protocols import pgwire
+from neon_services.proxy.floating import established
+
+log = logging.getLogger(__name__)
+
+REASON = "the proxy is stopping; connect again"
+GOODBYE = pgwire.error_response(f"terminating connection because {REASON}", "57P01", "FATAL")
+_STAGES = ((1.5, 0.75), (2.0, 0.02))  # up to which second of the drain, how long a connection must have been quiet
+_POLL_S = 0.05
+_SO_ATTACH_FILTER = 26
+# Classic BPF: load the TCP flags, and drop the packet if they have SYN.
+_DROP_SYN = ((0x30, 0, 0, 13), (0x45, 0, 1, 0x02), (0x06, 0, 0, 0), (0x06, 0, 0, 0xFFFFFFFF))
+
+
+class Drain:
+    def __init__(self) -> None:
+        self.has_begun = False
+        self._closers: set[Callable[[float], None]] = set()
+
+    @contextmanager
+    def closing_by(self, close_if_idle: Callable[[float], None]) -> Iterator[None]:
+        """A drain calls the function repeatedly, with the seconds for which a connection must have been idle."""
+        self._closers.add(close_if_idle)
+        try:
+            yield
+        finally:
+            self._closers.discard(close_if_idle)
+
+    async def run(self, ports: set[int], timeout_s: float) -> None:
+        """Return when the ports have no connection left. The kernel also counts those of earlier processes of this proxy."""
+        self.has_begun = True
+        began = time.monotonic()
+        while left := (await asyncio.to_thread(established, ports)).count(b"\n"):
+            if (elapsed_s := time.monotonic() - began) > timeout_s:
+                log.warning("%d connections were not idle within %g s, and are cut off", left, timeout_s)
+                return
+            quiet_s = next((quiet_s for until_s, quiet_s in _STAGES if elapsed_s < until_s), 0)
+            for close_if_idle in list(self._closers):
+                close_if_idle(quiet_s)
+            await asyncio.sleep(_POLL_S)
+
+
+def ignore_new_clients(listener: socket.socket) -> None:
+    """Their kernels repeat the request until it reaches the address's next holder. A refusal would be an error."""
+    program = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in _DROP_SYN))
+    listener.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(_DROP_SYN), ctypes.addressof(program)))
