@@ -237,6 +237,7 @@
   become: true
   roles:
     - role: bucket_mirror
+      when: "'mirror' not in cluster_outages" # its failure would end the run before tokens are enabled
 
 # Whoever had no token when this run began has one now.
 - name: Enable token authentication
@@ -290,6 +291,18 @@
         name: compute
         tasks_from: verify
       when: not ansible_check_mode and compute_tenant_id is defined
+
+# Again, because the mesh, the firewall and the buckets of this run did not exist during preflight.
+- name: Verify the outside services
+  hosts: control_plane:monitoring:bucket_mirror
+  gather_facts: false
+  tasks:
+    - name: Verify the outside services
+      ansible.builtin.import_role:
+        name: cluster
+        tasks_from: verify_outside
+      when: not ansible_check_mode
+  tags: [backup, bucket_mirror, control_plane, firewall, monitoring, verify]
 
 - name: Report incomplete hosts
   hosts: all

@@ -24,18 +24,13 @@ _DIRECTORIES = (
     "compute_agent_data_dir",
     "object_store_data_dir",
 )
+OUTSIDE = ("alertmanager", "backups", "identity_provider", "mirror")
 _STORING = {"safekeepers", "pageservers", "control_plane"}
 
 
-def questions(machine: Mapping[str, Any], topology: Mapping[str, Any], hostvars: HostVars) -> dict[str, Any]:
-    """The arguments of the module neon_preflight for a machine, as far as the inventory says them."""
-    instances = [hostvars[name] for name in machine["instances"]]
-    variables = instances[0]
-    others = [node["host"] for kind in ("safekeepers", "pageservers", "proxies") for node in topology[kind]]
-    own = topology["object_store_endpoint"]  # it may have to be made first
-    endpoint = variables.get("remote_storage_endpoint", own)
-    store = {
-        "endpoint": endpoint or "",
+def _store(variables: Mapping[str, Any], topology: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        "endpoint": variables.get("remote_storage_endpoint", topology["object_store_endpoint"]) or "",
         "region": variables.get("remote_storage_region", "us-east-1"),
         "bucket": variables.get("remote_storage_bucket", "neon"),
         "prefix": variables.get("remote_storage_prefix", ""),
@@ -45,8 +40,45 @@ def questions(machine: Mapping[str, Any], topology: Mapping[str, Any], hostvars:
         "credential_process": variables.get("remote_storage_credential_process", ""),
         "ca_certificate": variables.get("remote_storage_ca_certificate", ""),
     }
+
+
+def _mirror_store(variables: Mapping[str, Any]) -> dict[str, Any]:
+    names = ("endpoint", "bucket", "prefix", "access_key", "secret_key", "ca_certificate")
+    store = {name: variables.get(f"bucket_mirror_{name}") or "" for name in names}
+    return store | {"region": variables.get("bucket_mirror_region", "us-east-1")}
+
+
+def mirror_questions(variables: Mapping[str, Any], topology: Mapping[str, Any]) -> dict[str, Any]:
+    """The argument ``mirror`` of the module neon_outside, from the variables of the mirror's host."""
+    keys = {name: variables.get(f"bucket_mirror_source_{name}") for name in ("access_key", "secret_key")}
+    has_keys = all(keys.values())
+    return {
+        "store": _mirror_store(variables),
+        "directory": variables.get("bucket_mirror_local_path") or "",
+        "source": _store(variables, topology) | (keys | {"session_token": "", "credential_process": ""} if has_keys else {}),
+        "has_source_keys": has_keys,
+    }
+
+
+def pending(variables: Mapping[str, Any], topology: Mapping[str, Any], mirrors: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+    """The argument ``pending`` of the module neon_outside: what a run sets up after preflight."""
+    stores = [_store(variables, topology), *map(_mirror_store, mirrors)]
+    return {
+        "network": variables.get("mesh_network") or "",
+        "endpoint": topology["object_store_endpoint"] or "",
+        "buckets": [[store["endpoint"], store["bucket"]] for store in stores],
+    }
+
+
+def questions(machine: Mapping[str, Any], topology: Mapping[str, Any], hostvars: HostVars) -> dict[str, Any]:
+    """The arguments of the module neon_preflight for a machine, as far as the inventory says them."""
+    instances = [hostvars[name] for name in machine["instances"]]
+    variables = instances[0]
+    others = [node["host"] for kind in ("safekeepers", "pageservers", "proxies") for node in topology[kind]]
+    own = topology["object_store_endpoint"]  # it may have to be made first
+    store = _store(variables, topology)
     directories = [some["object_store_data_dir"] for some in instances if "object_store_data_dir" in some]
-    is_own = bool(own) and endpoint == own
+    is_own = bool(own) and store["endpoint"] == own
     asks = _STORING & {*machine["runs"]} and not variables.get("remote_storage_local_path") and not is_own
     return {
         "releases": [*RELEASES, "noble"] if boolean(variables.get("cluster_allow_ubuntu", False), strict=False) else RELEASES,
@@ -103,6 +135,28 @@ def faults(answers: Mapping[str, Mapping[str, Any]], ansible_version: str, now: 
     return [f"{', '.join(hosts)}: {fault}" for fault, hosts in found.items()] + list(clocks)
 
 
+def outages(answers: Mapping[str, Mapping[str, Any]], tolerated: list[str]) -> dict[str, list[str]]:
+    """The lines that stop the run, and those that it only warns of. ``answers``: what neon_outside returned, by host."""
+    found: dict[tuple[str, str], list[str]] = {}
+    for host, answer in answers.items():
+        for service, pairs in answer.get("faults", {}).items():
+            for fault, repair in pairs:
+                found.setdefault((service, f"{service}: {fault}. {repair[0].upper()}{repair[1:]}"), []).append(host)
+        if answer.get("failed"):
+            said = " ".join(str(answer.get("module_stderr") or answer.get("msg", "")).split())
+            found.setdefault(("", f"the outside services cannot be checked: {said[-300:]}"), []).append(host)
+    lines: dict[str, list[str]] = {"refused": [], "tolerated": []}
+    known = {*tolerated} & {*OUTSIDE}
+    for name in sorted({*tolerated} - known):
+        lines["refused"].append(f"cluster_tolerated_outages has {name!r}: choose among {', '.join(OUTSIDE)}")
+    for (service, fault), hosts in found.items():
+        lines["tolerated" if service in known else "refused"].append(f"{', '.join(hosts)}: {fault}")
+    if down := {service for service, _ in found if service in OUTSIDE} - known:
+        option = f"-e cluster_tolerated_outages={','.join(sorted(down | known))}"
+        lines["refused"].append(f"If the settings are right and this run cannot wait for the outage to end, add {option}")
+    return lines
+
+
 def mixed_architectures(answers: Mapping[str, Mapping[str, Any]], computes: Iterable[str]) -> list[str]:
     """Endpoints move between compute hosts, and Postgres's files depend on the architecture, as in the sign of ``char``."""
     found = {answers[host]["architecture"]: host for host in computes if "architecture" in answers.get(host, {})}
@@ -119,6 +173,9 @@ class FilterModule:
         return {
             "neon_questions": questions,
             "neon_faults": faults,
+            "neon_mirror_questions": mirror_questions,
+            "neon_pending": pending,
+            "neon_outages": outages,
             "neon_known_nodes": known_nodes,
             "neon_mixed_architectures": mixed_architectures,
         }

@@ -1,4 +1,4 @@
-"""What is wrong with an inventory's settings of encryption at rest and of the mirror. No message contains a key."""
+"""What is wrong with an inventory's settings of encryption at rest, of backups and of the mirror. No message contains a key."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -12,6 +12,10 @@ _KEY, _COMMAND = "remote_storage_encryption_key", "remote_storage_encryption_key
 
 def problems(groups: Groups, hostvars: HostVars) -> Iterator[str]:
     yield from _of_encryption(groups, hostvars)
+    members = groups.get("control_plane", [])
+    for host in members[:1]:
+        if hostvars[host].get("backup_branches") and (chosen := hostvars[host].get("backup_host", host)) not in members:
+            yield f"backup_host is {chosen!r}: name a host of the group control_plane ({', '.join(members)})"
     mirrors = groups.get("bucket_mirror", [])
     if len(mirrors) > 1:
         yield f"group bucket_mirror has {len(mirrors)} hosts ({', '.join(mirrors)}): keep one"

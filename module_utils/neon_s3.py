@@ -20,6 +20,7 @@ import urllib.request
 from collections.abc import Mapping
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
+from http.client import HTTPException
 from typing import Any
 
 CLOCK_LIMIT_S = 300  # stores refuse signatures from 15 minutes on
@@ -58,6 +59,23 @@ class Answer:
     status: int
     code: str = ""
     ahead_s: float = 0
+    content: bytes = b""  #: its beginning
+
+
+@dataclass(frozen=True)
+class Use:
+    """What a service needs of its bucket, and which variables of the inventory a repair names."""
+
+    store: str = "remote_storage"  #: how the variables of the endpoint, the region and the CA begin
+    keys: str = "remote_storage"  #: how those of the keys begin
+    bucket: str = "remote_storage_bucket"
+    must_exist: bool = False  #: otherwise the run creates it
+    writes: bool = True
+    conditionally: bool = True  #: the store must refuse to replace an object when it is asked to
+    lists_uploads: bool = False  #: the service cannot work without a list of the unfinished multipart uploads
+
+
+OF_THE_CLUSTER = Use()
 
 
 def signature(secret_key: str, scope: str, text: str) -> str:
@@ -95,12 +113,12 @@ def keys(store: Mapping[str, str]) -> tuple[str, str, str]:
 
 
 @functools.cache
-def _trusting(ca_certificate: str) -> ssl.SSLContext:
+def _trusting(ca_certificate: str, variables: str) -> ssl.SSLContext:
     try:
         return ssl.create_default_context(cadata=ca_certificate or None)
     except (ssl.SSLError, ValueError, TypeError) as error:
         repair = "set it to the text of the CA's certificate, not its path: \"{{ lookup('file', 'ca.pem') }}\""
-        raise SettingError("remote_storage_ca_certificate is not a PEM certificate", repair) from error
+        raise SettingError(f"{variables}_ca_certificate is not a PEM certificate", repair) from error
 
 
 def _open(asked: urllib.request.Request, timeout_s: float, ca_certificate: str) -> Any:
@@ -108,7 +126,7 @@ def _open(asked: urllib.request.Request, timeout_s: float, ca_certificate: str) 
     attempts = 1
     while True:
         try:
-            return urllib.request.urlopen(asked, timeout=timeout_s, context=_trusting(ca_certificate))
+            return urllib.request.urlopen(asked, timeout=timeout_s, context=_trusting(ca_certificate, OF_THE_CLUSTER.store))
         except urllib.error.HTTPError as error:
             if error.code != 429 or attempts == THROTTLED_ATTEMPTS:
                 raise
@@ -148,7 +166,7 @@ def ask(asked: urllib.request.Request, timeout_s: float = 10, ca_certificate: st
     """The store's answer, whatever it is. Raises OSError when there is none."""
     try:
         with _open(asked, timeout_s, ca_certificate) as answer:
-            return Answer(answer.status)
+            return Answer(answer.status, content=answer.read(1024))
     except urllib.error.HTTPError as error:
         code = re.search(rb"<Code>(\w+)</Code>", error.read())
         date = error.headers.get("Date")
@@ -162,11 +180,15 @@ def bucket_url(store: Mapping[str, str]) -> str:
     return f"{endpoint.rstrip('/')}/{store['bucket']}"
 
 
+def _object_url(store: Mapping[str, str], name: str) -> str:
+    key = f"{store['prefix'].strip('/')}/{name}".lstrip("/")
+    return f"{bucket_url(store)}/{urllib.parse.quote(key)}"
+
+
 def fetch(store: Mapping[str, str], name: str, timeout_s: float = 10) -> bytes:
     """An object below the prefix; b"" when there is none. Raises OSError, and HTTPError is one."""
-    key = f"{store['prefix'].strip('/')}/{name}".lstrip("/")
     try:
-        with _open(request("GET", f"{bucket_url(store)}/{key}", store), timeout_s, store.get("ca_certificate", "")) as answer:
+        with _open(request("GET", _object_url(store, name), store), timeout_s, store.get("ca_certificate", "")) as answer:
             return answer.read()
     except urllib.error.HTTPError as error:
         if error.code == 404:
@@ -237,7 +259,7 @@ def other_cluster(known: bytes, epoch: int, *, take_over: bool) -> Fault | None:
     return None
 
 
-def refusal(answer: Answer, bucket: str) -> Fault | None:
+def refusal(answer: Answer, bucket: str, use: Use = OF_THE_CLUSTER) -> Fault | None:
     """Why the store does not let this host use the bucket: a wrong clock looks like a wrong key, and is told apart here."""
     if answer.code == "RequestTimeTooSkewed" or (answer.status == 403 and abs(answer.ahead_s) > CLOCK_LIMIT_S):
         return (
@@ -245,8 +267,8 @@ def refusal(answer: Answer, bucket: str) -> Fault | None:
             "set the clock (timedatectl set-ntp true); the keys may be right",
         )
     if answer.code in ("InvalidAccessKeyId", "SignatureDoesNotMatch"):
-        return f"the object store rejects the keys ({answer.code})", "correct remote_storage_access_key and _secret_key"
-    if answer.code in ("ExpiredToken", "InvalidToken"):
+        return f"the object store rejects the keys ({answer.code})", f"correct {use.keys}_access_key and _secret_key"
+    if answer.code in ("ExpiredToken", "InvalidToken") and use.keys == OF_THE_CLUSTER.keys:
         return (
             f"the object store refuses the session token ({answer.code})",
             "renew remote_storage_session_token and its keys, or set remote_storage_credential_process, which renews them",
@@ -254,54 +276,79 @@ def refusal(answer: Answer, bucket: str) -> Fault | None:
     if answer.status == 403:
         return (
             f"bucket {bucket} belongs to another account, or the keys have no access to it",
-            "choose another remote_storage_bucket, or other keys",
+            f"choose another {use.bucket}, or other keys in {use.keys}_access_key and _secret_key",
         )
-    if answer.status != 200 and answer.code != "NoSuchBucket":
+    if answer.code == "NoSuchBucket":
+        return (f"bucket {bucket} does not exist", f"create it, or correct {use.bucket}") if use.must_exist else None
+    if answer.status != 200:
         return (
-            f"the object store answers with {answer.status} {answer.code}",
-            "correct remote_storage_endpoint or remote_storage_region",
+            f"the object store answers with {answer.status} {answer.code}".strip(),
+            f"correct {use.store}_endpoint or {use.store}_region",
         )
     return None
 
 
-def examine(store: Mapping[str, str]) -> Fault | None:
-    """What keeps this host from using the bucket of ``store``, which also has endpoint, bucket and prefix.
-
-    A bucket that is not there yet is no fault. One that is there must refuse to replace an object when it is asked to.
-    """
+def examine(store: Mapping[str, str], use: Use = OF_THE_CLUSTER) -> Fault | None:
+    """What keeps this host from using the bucket of ``store``, which also has endpoint, bucket and prefix."""
     bucket = bucket_url(store)
-    key = f"{store['prefix'].strip('/')}/preflight-{secrets.token_hex(8)}".lstrip("/")
     below = urllib.parse.quote(f"{store['prefix'].strip('/')}/".lstrip("/"), safe="")  # the keys may be limited to it
-    send = functools.partial(ask, ca_certificate=store.get("ca_certificate", ""))
+    ca_certificate = store.get("ca_certificate", "")
     try:
-        answer = send(request("GET", f"{bucket}?list-type=2&max-keys=1&prefix={below}", store))
+        _trusting(ca_certificate, use.store)
+        answer = ask(request("GET", f"{bucket}?list-type=2&max-keys=1&prefix={below}", store), ca_certificate=ca_certificate)
         if answer.status != 200:
-            return refusal(answer, store["bucket"])
-        once = {"If-None-Match": "*"}
-        first, second = (send(request("PUT", f"{bucket}/{key}", store, b"x", **once)) for _ in range(2))
-        send(request("DELETE", f"{bucket}/{key}", store))
+            return refusal(answer, store["bucket"], use)
+        if use.lists_uploads:
+            answer = ask(request("GET", f"{bucket}?prefix={below}&uploads=", store), ca_certificate=ca_certificate)
+            if answer.status != 200:
+                return (
+                    f"a request for the multipart uploads of bucket {store['bucket']} returns {answer.status} {answer.code}",
+                    f"allow the keys to list and abort them, or set other keys in {use.keys}_access_key and _secret_key",
+                )
+        return _try_an_object(store, use) if use.writes else None
     except SettingError as error:
         return error.args
-    except OSError as error:
+    except (OSError, HTTPException) as error:
         reason = getattr(error, "reason", None) or error
         if isinstance(reason, ssl.SSLCertVerificationError):
             return (
                 f"the certificate of the object store at {bucket.rpartition('/')[0]} is not trusted ({reason.verify_message})",
-                "set remote_storage_ca_certificate to its CA's certificate, and use a name that the store's certificate covers",
+                f"set {use.store}_ca_certificate to its CA's certificate, and use a name that the store's certificate covers",
             )
         return (
-            f"the object store at {bucket.rpartition('/')[0]} is unreachable: {reason}",
-            "correct remote_storage_endpoint, or let this host reach it",
+            f"the object store at {bucket.rpartition('/')[0]} is unreachable: {str(reason).strip()}",
+            f"correct {use.store}_endpoint, or let this host reach it",
         )
-    if first.status not in (200, 501):
-        return refusal(first, store["bucket"]) or (
-            f"writing to bucket {store['bucket']} returns status {first.status}",
-            "see the store's log",
-        )
-    if second.status != 412:
+
+
+def _try_an_object(store: Mapping[str, str], use: Use) -> Fault | None:
+    """Write, read and delete one. Raises OSError and HTTPException."""
+    url, content = _object_url(store, f"preflight-{secrets.token_hex(8)}"), secrets.token_bytes(8)
+
+    def send(method: str, body: bytes = b"", **headers: str) -> Answer:
+        return ask(request(method, url, store, body, **headers), ca_certificate=store.get("ca_certificate", ""))
+
+    once = {"If-None-Match": "*"} if use.conditionally else {}
+    first = send("PUT", content, **once)
+    second = send("PUT", content, **once) if once else None
+    read, deleted = send("GET"), send("DELETE")
+    if second and (first.status == 501 or (first.status == 200 and second.status != 412)):
         return (
             f"the object store {'refuses' if first.status == 501 else 'ignores'} conditional writes (If-None-Match)",
             "use a store that supports conditional writes: otherwise two control planes would overwrite each other. "
             "Older Ceph supports them only in a bucket without versioning",
         )
+    for verb, answer in (("write", first), ("read", read), ("delete", deleted)):
+        if answer.status == 403:
+            return (
+                f"the keys may list bucket {store['bucket']}, but not {verb} its objects",
+                f"allow them to get, put and delete objects, or set other keys in {use.keys}_access_key and _secret_key",
+            )
+        if answer.status not in (200, 204):
+            return (
+                f"a request to {verb} an object of bucket {store['bucket']} returns {answer.status} {answer.code}".strip(),
+                f"see the store's log, and check {use.store}_endpoint",
+            )
+    if read.content != content:
+        return f"bucket {store['bucket']} does not return what was written to it", f"set {use.store}_endpoint to an S3 service"
     return None

@@ -48,6 +48,8 @@
   ansible.builtin.import_playbook: ../site.yml
   vars:
     remote_storage_take_over: true
+    # The disaster may have hit these too, and the databases can come back without them.
+    cluster_tolerated_outages: "{{ ['alertmanager', 'backups', 'identity_provider'] + ([] if bucket_mirror_time is defined else ['mirror']) }}"
 
 - name: Report recovered and lost data
   hosts: control_plane

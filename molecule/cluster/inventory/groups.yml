@@ -15,7 +15,8 @@ all:
     mesh_network: 10.213.0.0/16
     neon_zone: db.test
     control_plane_password_key: "0000000000000000000000000000000000000000000000000000000000000000" # nobody's secret
-    control_plane_oidc_issuer: https://id.db.test # only a sign-in would ask it
+    control_plane_oidc_issuer: https://127.0.0.1:9 # no provider runs there
+    cluster_tolerated_outages: [identity_provider]
     control_plane_oidc_client_secret: not-a-secret-of-a-client
     control_plane_oidc_admin_groups: [database admins]
     projects_hostaddr: "{{ hostvars.broker1.ansible_host }}"

@@ -1,8 +1,3 @@
-- name: Validate the backup settings
-  ansible.builtin.import_tasks: validate.yml
-  when: backup_branches | length > 0
-  tags: [backup]
-
 - name: Schedule backups
   ansible.builtin.include_tasks:
     file: schedule.yml

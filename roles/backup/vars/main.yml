@@ -24,8 +24,7 @@ __backup_drill_command: >-
 __backup_directories:
   - {path: "{{ cluster_drill_dir }}", owner: "{{ cluster_user }}", mode: "0755"}
   - {path: "{{ __backup_state_dir }}", owner: "{{ cluster_user }}", mode: "0700"}
-__backup_target_directory:
-  - {path: "{{ backup_target }}", owner: "{{ cluster_user }}", mode: "0700"}
+__backup_target_directory: "{{ [] if 'backups' in cluster_outages else [{'path': backup_target, 'owner': cluster_user, 'mode': '0700'}] }}"
 __backup_bucket_files:
   - path: "{{ __backup_credentials }}"
     content: |

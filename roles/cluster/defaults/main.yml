@@ -22,3 +22,5 @@ cluster_secrets_dir: "{{ hostvars[groups.safekeepers | default([]) | first | def
 cluster_generated_secrets: []
 # Whether a playbook that changes the cluster refuses to run beside another.
 cluster_lock: true
+# Outside services whose failure is only a warning: backups, mirror, alertmanager, identity_provider.
+cluster_tolerated_outages: []

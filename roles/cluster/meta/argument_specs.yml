@@ -58,6 +58,13 @@ argument_specs:
         description: Refuse to run a playbook that changes the cluster while another one is running.
         type: bool
         default: true
+      cluster_tolerated_outages:
+        description: >-
+          Outside services whose failure site.yml only warns of, among C(backups), C(mirror), C(alertmanager) and C(identity_provider).
+          Pass it with -e for a repair during their outage.
+        type: list
+        elements: str
+        default: []
   lock:
     short_description: Lock the cluster against other runs until this one ends
     options: {}

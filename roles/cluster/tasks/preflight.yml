@@ -44,6 +44,11 @@
     __cluster_questions: "{{ cluster_machine | neon_questions(cluster_topology, hostvars) }}"
   tags: [always]
 
+- name: Check the outside services
+  ansible.builtin.import_tasks: ask_outside.yml
+  when: __cluster_seen is not failed
+  tags: [always]
+
 - name: List the projects, if a Postgres major is removed or the inventory depends on existing branches
   neon_api:
     url: "{{ __cluster_control_plane.url }}/control/v1/project"
@@ -86,7 +91,8 @@
          + groups | neon_certificate_problems(hostvars) + groups | neon_postgres_problems(hostvars, __cluster_answers) + __cluster_secrets.faults
          + __cluster_wanted_projects | neon_project_problems([] if __cluster_is_new else __cluster_listed_projects)
          + ([] if __cluster_runs else __cluster_mixed)
-         + __cluster_answers | dict2items | rejectattr('value.skipped', 'defined') | items2dict | neon_faults(ansible_version.full, now().timestamp()) }}
+         + __cluster_answers | dict2items | rejectattr('value.skipped', 'defined') | items2dict | neon_faults(ansible_version.full, now().timestamp())
+         + __cluster_outages.refused }}
     __cluster_away: >-
       {{ ansible_play_hosts_all | difference(ansible_play_hosts)
          | map('regex_replace', '$', ': unreachable. Check that ssh can connect with its ansible_host, ansible_port and ansible_user') }}
@@ -109,7 +115,7 @@
   vars:
     __cluster_warnings: >-
       {{ groups | neon_warnings(hostvars) + groups | neon_deprecated(hostvars, ansible_run_tags + ansible_skip_tags)
-         + __cluster_secrets.notes + __cluster_mixed
+         + __cluster_secrets.notes + __cluster_mixed + __cluster_outages.tolerated
          + ([__cluster_injected] if lookup('ansible.builtin.config', 'INJECT_FACTS_AS_VARS') else []) }}
     __cluster_injected: >-
       a compromised host could override variables of the inventory: set inject_facts_as_vars = false under [defaults] in ansible.cfg

@@ -29,6 +29,27 @@ __cluster_listed_projects: >-
 __cluster_keys: >-
   {{ __cluster_answers.values() | map(attribute='token_keys', default='') | select | reject('eq', cluster_open_keys) | list }}
 
+# What this host needs outside the cluster. The defaults are those of the roles, which have not been read yet.
+__cluster_backs_up_here: >-
+  {{ 'control_plane' in group_names and backup_branches | default([], true) | length > 0
+     and inventory_hostname == backup_host | default(groups.control_plane | first) }}
+__cluster_backups:
+  target: "{{ backup_target | default('', true) }}"
+  drill_directory: "{{ backup_drill_directory | default('/var/tmp') }}"
+  endpoint: "{{ backup_s3_endpoint | default('', true) }}"
+  region: "{{ backup_s3_region | default('us-east-1') }}"
+  access_key: "{{ backup_s3_access_key | default('', true) }}"
+  secret_key: "{{ backup_s3_secret_key | default('', true) }}"
+  ca_certificate: "{{ backup_s3_ca_certificate | default('', true) }}"
+__cluster_alertmanagers: >-
+  {{ monitoring_alertmanagers | default([], true) | neon_list if 'monitoring' in group_names and monitoring_enabled | default(true) | bool else [] }}
+__cluster_issuer: "{{ control_plane_oidc_issuer | default('', true) if 'control_plane' in group_names else '' }}"
+__cluster_outages: >-
+  {{ dict(ansible_play_hosts | zip(ansible_play_hosts | map('extract', hostvars, '__cluster_outside')))
+     | neon_outages(cluster_tolerated_outages | neon_list) }}
+# The outside services that do not work for this host. A run gets past preflight only if it tolerates that.
+cluster_outages: "{{ (__cluster_outside | default({})).faults | default({}) | list }}"
+
 # Keys and tokens of the services on this machine; role tokens writes them.
 cluster_token_dir: "{{ cluster_config_dir }}/tokens"
 cluster_public_keys: "{{ cluster_token_dir }}/keys.pem"

@@ -24,6 +24,7 @@ MIRROR = {"bucket_mirror_bucket": "b", "bucket_mirror_access_key": "a", "bucket_
         ({}, {"bucket_mirror_local_path": "/m"}, "either"),
         ({}, {"bucket_mirror_secret_key": ""}, "needs bucket_mirror_access_key"),
         ({}, {"bucket_mirror_source_access_key": "r"}, "go together"),
+        ({"backup_branches": ["shop/main"], "backup_host": "far"}, {}, "backup_host is 'far'"),
         ({}, {"bucket_mirror_retention": 14}, "with its unit"),
     ],
 )

@@ -230,11 +230,9 @@ def store() -> Iterator[Any]:
 
 def test_a_store_must_write_conditionally(s3: ModuleType, store: Any) -> None:
     store.server.asked = []
-    store.server.plan = {"GET": [(200, "")] * 2, "PUT": [(200, ""), (412, "PreconditionFailed"), (200, ""), (200, "")]}
-    store.server.plan["DELETE"] = [(204, "")] * 2
-    assert s3.examine(store.settings) is None
-    assert store.server.asked[1]["If-None-Match"] == "*"
+    store.server.plan = {"GET": [(200, "")] * 2, "PUT": [(200, "")] * 2, "DELETE": [(204, "")]}
     assert "If-None-Match" in s3.examine(store.settings)[0]
+    assert store.server.asked[1]["If-None-Match"] == "*"
 
 
 def test_what_a_refusal_means(s3: ModuleType, store: Any) -> None:

@@ -37,4 +37,5 @@ def test_role_arguments_that_plays_pass_are_not_listed():
     plays = "".join(path.read_text() for path in (ROOT / "site.yml", *ROOT.glob("playbooks/*.yml")))
     passed = set(re.findall(r"(?m)^ +(\w+): ", plays)) & arguments
     assert "nodes_removed" in passed
-    assert passed & first_cells(PAGE) <= {"neon_tenants", "remote_storage_take_over"}  # an inventory may set these, too
+    also_of_inventories = {"neon_tenants", "remote_storage_take_over", "cluster_tolerated_outages"}
+    assert passed & first_cells(PAGE) <= also_of_inventories
