@@ -104,8 +104,8 @@ def restored(chain, major, time=None, key=None, user="cloud_admin", database="ne
 
         if time:
             (work / "chain").symlink_to(copy)
-            names = {"CHAIN": "chain", "/srv/restored": data, "2030-01-31T15:00:00Z": time}
-            run("bash", "-c", documented("bash CHAIN/restore.sh", names))
+            names = {"/srv/restore/chain": "chain", "/srv/restore/data": data, "2030-01-31T15:00:00Z": time}
+            run("bash", "-c", documented("sudo -u postgres bash", names).removeprefix("sudo -u postgres "))
         else:
             run("bash", copy / "restore.sh", data)
         with (data / "pg_ident.conf").open("a") as users:

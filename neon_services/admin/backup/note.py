@@ -18,20 +18,23 @@ architecture, and the locales and extensions that the databases use.
 
 {chains}
 
-2. Copy it to the server, and run its script as the user who will run Postgres:
+2. Copy that directory, CHAIN, to the server, and run its script as the user who will run Postgres.
+   Without the time it restores to the end of the backup.
 
-     bash DIRECTORY/restore.sh /srv/restored                              # to the end of the backup
-     bash DIRECTORY/restore.sh /srv/restored '2030-01-31 15:00:00 UTC'    # to a time
+     sudo mkdir /srv/restore
+     sudo cp -r CHAIN /srv/restore/chain
+     sudo chown -R postgres: /srv/restore
+     sudo -u postgres bash /srv/restore/chain/restore.sh /srv/restore/data 2030-01-31T15:00:00Z
 
    The script is short. It unpacks a file of base/ with tar, and has Postgres replay wal/ with a restore_command.
-   Set PGBIN to the directory of pg_ctl, unless that is Debian's. If the files end in .age, install age, and set KEY
-   to the file with the secret key. After a failure, remove /srv/restored and begin again.
+   Put PGBIN=DIRECTORY before the word bash if pg_ctl is not where Debian has it. If the files end in .age, install age,
+   and put KEY=FILE there, with the secret key. After a failure, remove /srv/restore/data and run the script again.
 
 3. Start the server. The user who ran the script logs in as the superuser cloud_admin; other roles need their passwords.
    In the backup of a branch that follows another server, the file neon.superuser names the superuser.
 
-     pg_ctl -D /srv/restored -o "-p 5433 -k /tmp" -l /srv/restored/postgres.log start
-     psql -h /tmp -p 5433 -U cloud_admin -l
+     sudo -u postgres /usr/lib/postgresql/{major}/bin/pg_ctl -D /srv/restore/data -o "-p 5433 -k /tmp" -l /srv/restore/log start
+     sudo -u postgres psql -h /tmp -p 5433 -U cloud_admin -l
 
 Unlogged tables are empty. Replication slots and the endpoint's settings are not in the backup.
 Set shared_preload_libraries for extensions that need it, such as pg_stat_statements.
@@ -56,7 +59,7 @@ for name in {bases}; do
   if [[ -z $TIME || ! ${{name%%_*}} > $(date -u -d "$TIME" +%Y%m%dT%H%M%SZ) ]]; then BASE=$BACKUP/base/$name; fi
 done
 [ -n "$BASE" ] || fail "this directory begins after $TIME: see README.txt"
-mkdir -m 700 "$PGDATA"
+mkdir -m 700 "$PGDATA" || fail "name a new directory inside one that the user $(id -un) may write to: see README.txt"
 {read} "$BASE" | tar -xz -C "$PGDATA"
 cd "$PGDATA"
 printf %s "${{RAISED_LIMITS:-}}" >> postgresql.conf
@@ -128,7 +131,10 @@ def notes(catalog: Catalog) -> dict[str, bytes]:
     if not chains:
         return {}
     readme = _README.format(
-        project=json.dumps(catalog.project), branch=json.dumps(catalog.branch), chains="\n".join(map(_lines, chains))
+        project=json.dumps(catalog.project),
+        branch=json.dumps(catalog.branch),
+        chains="\n".join(map(_lines, chains)),
+        major=chains[-1].pg_version,
     )
     return {f"{chain.name}/{SCRIPT}": _script(chain).encode() for chain in chains} | {README: readme.encode()}
 

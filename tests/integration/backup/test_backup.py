@@ -289,7 +289,7 @@ def test_age(shell, shop):
 def test_a_bucket_and_a_run_that_is_killed(shell, shop):
     with running_store() as store:
         names = {"https://s3.example.com": store.url}
-        command = documented("neon-admin backup shop/main --to s3://", names) + " --interval 100ms"
+        command = documented("sudo neon-admin backup shop/main --to s3://", names) + " --interval 100ms"
         insert(shop)
         shop.sql("create table random as select gen_random_uuid() from generate_series(1, 450000)")  # more than one part
         wait_known_committed(shop)
