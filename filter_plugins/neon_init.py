@@ -68,4 +68,8 @@ class FilterModule:
     """Gives Ansible the filters by name."""
 
     def filters(self) -> dict[str, Any]:
-        return {"neon_init_faults": lambda answers: list(_faults(answers)), "neon_new_vault": new_vault}
+        return {
+            "neon_init_faults": lambda answers: list(_faults(answers)),
+            "neon_new_vault": new_vault,
+            "neon_password_was_typed": lambda _: vault.password_was_typed(),
+        }

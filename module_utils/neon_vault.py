@@ -7,7 +7,7 @@ import os
 import tempfile
 from pathlib import Path
 
-from ansible.parsing.vault import VaultLib, VaultSecretsContext, is_encrypted
+from ansible.parsing.vault import PromptVaultSecret, VaultLib, VaultSecretsContext, is_encrypted
 
 PROJECT = Path(__file__).resolve().parents[1]
 
@@ -19,6 +19,10 @@ def _vault() -> VaultLib:
 
 def has_password() -> bool:
     return bool(_vault().secrets)
+
+
+def password_was_typed() -> bool:
+    return any(isinstance(secret, PromptVaultSecret) for _, secret in _vault().secrets)
 
 
 def locate(name: str | Path) -> Path:

@@ -4,6 +4,7 @@ servers:
     "db-1.example.org": {safekeeper_node_id: 1, pageserver_node_id: 1}
     "db-2.example.org": {safekeeper_node_id: 2, pageserver_node_id: 2}
     "db-3.example.org": {safekeeper_node_id: 3, pageserver_node_id: 3}
+all: # also for hosts that you add later, such as a mirror
   vars:
     ansible_user: "root" # root, or a user with sudo
     mesh_network: 10.213.0.0/16 # any private network that the servers do not use

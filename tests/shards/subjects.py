@@ -24,6 +24,7 @@ SUBJECTS = {
     "story-mirror-wipe": "roles/bucket_mirror/",
     "story-sessions": "playbooks/update_postgres.yml tests/stories/upgrade tests/stories/postgres tests/stories/pgbench",
     "story-one-address": "playbooks/reboot.yml roles/proxy/*floating tests/stories/drivers/ tests/stories/pools/",
+    "story-outside": "*/neon_outside tests/stories/outside.py",
     "story-three-servers": "tests/stories/failover.py",
     "story-runbooks-hosts": "playbooks/remove_host.yml",
     "story-interrupted-restarts": "tests/stories/interruptions.py",

@@ -169,7 +169,7 @@ class Cluster:
         playbook, *options = words[:at] + words[at + 2 :]
         if program != "ansible-playbook":
             raise Failed(f"{command} runs no playbook")
-        from_clone = re.sub(r"^neon_services\.cluster\.(\w+)$", r"playbooks/\1.yml", playbook)
+        from_clone = re.sub(r"^neon_services\.cluster\.(\w+)$", r"playbooks/\1.yml", playbook).replace("playbooks/site", "site")
         return self.play(from_clone, *options, fails_with=fails_with)
 
     def play_once(

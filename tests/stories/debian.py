@@ -124,15 +124,15 @@ def lose_power(cluster: Cluster, host: str) -> None:
 
 
 def bring_back(cluster: Cluster, host: str) -> None:
-    said = cluster.operate(documented("ansible-playbook site.yml -i inventory/mine --limit HOST", {"HOST": host}))
+    said = cluster.operate(documented("ansible-playbook neon_services.cluster.site -i inventory --limit HOST", {"HOST": host}))
     if "Check that a compute starts on each new build" not in said:
         raise Failed(f"the start probe has not run again on {host}")
-    cluster.operate(documented("ansible-playbook playbooks/reboot.yml -i inventory/mine --limit HOST", {"HOST": host}))
+    cluster.operate(documented("ansible-playbook neon_services.cluster.reboot -i inventory --limit HOST", {"HOST": host}))
     on(cluster, host, documented("sudo neon-admin activate pageserver 1", {"1": _SERVERS[host]}))
     on(cluster, host, documented("sudo neon-admin activate compute-host", {"compute1": host}))
     on(cluster, host, documented("sudo apt autoremove"))
     on(cluster, host, "test ! -e /usr/bin/python3.11; neon-admin status")
-    cluster.operate(documented("ansible-playbook playbooks/verify.yml -i inventory/mine"))
+    cluster.operate(documented("ansible-playbook neon_services.cluster.verify -i inventory"))
 
 
 def expect(cluster: Cluster, glibc: str) -> None:

@@ -37,13 +37,13 @@ def lose_the_site() -> None:
             cluster.groups |= far
             cluster.variables |= {"remote_storage_encryption_key": _OLD_KEY, "remote_storage_prefix": "encrypted"}
             cluster.variables["bucket_mirror_local_path"] = "/var/lib/mirror"
-            command = documented("ansible-playbook playbooks/encrypt.yml").replace("production", "plain")
+            command = documented("ansible-playbook neon_services.cluster.encrypt").replace("production", "plain")
             cluster.operate(command)
             log.goes_on(20)
 
             cluster.variables["remote_storage_encryption_key"] = _NEW_KEY
             cluster.play_once("playbooks/rotate_root_key.yml", kill_at="TASK [Remove the old root key")
-            rotated = cluster.operate(documented("ansible-playbook playbooks/rotate_root_key.yml"))
+            rotated = cluster.operate(documented("ansible-playbook neon_services.cluster.rotate_root_key"))
             if _OLD_KEY in rotated or _NEW_KEY in rotated:
                 raise Failed("the playbook shows a root key")
             log.goes_on(20)
@@ -59,7 +59,7 @@ def lose_the_site() -> None:
         cluster.groups = two_proxies(*new) | far
         cluster.make_hosts(*new)
         cluster.variables["cluster_epoch"] = 2
-        check_report(cluster.operate(documented("ansible-playbook playbooks/recover.yml -e")))
+        check_report(cluster.operate(documented("ansible-playbook neon_services.cluster.recover -e")))
         there = {number for (number,) in cluster.ask("SELECT number FROM commits")}
         commits = [line for line in log.read() if "commit" in line]
         lost_s = commits[-1]["at"] - min(
@@ -130,7 +130,7 @@ def destroy_the_objects() -> None:
 
         deploy_on(cluster, "oak")
         variables |= {"cluster_epoch": 2, "remote_storage_prefix": "second"}
-        said = cluster.operate(documented("ansible-playbook playbooks/recover.yml -e").replace("latest", good_at))
+        said = cluster.operate(documented("ansible-playbook neon_services.cluster.recover -e").replace("latest", good_at))
         check_report(said)
         if cluster.ask("SELECT text FROM secrets") != [[_MARKER]]:
             raise Failed("the recovered cluster lacks the row")

@@ -36,7 +36,7 @@ def change_build(cluster: Cluster) -> None:
     library = f"/opt/neon/release-*/postgres/pg15-{new}/neon.so"
     with no_errors(cluster, f"no endpoint starts on {new}"):
         on_hosts(cluster, f"for library in {library}; do mount --bind /dev/null $library; done")
-        update = documented("ansible-playbook playbooks/update_postgres.yml")
+        update = documented("ansible-playbook neon_services.cluster.update_postgres")
         cluster.operate(update, fails_with=f"The host was rolled back to {old},")
         expect(cluster, old)
     on_hosts(cluster, f"dpkg-query --show postgresql-15 | grep -qF {old}")

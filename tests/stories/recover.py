@@ -93,7 +93,7 @@ def run() -> None:
 
 def recover(cluster: Cluster) -> tuple[dict[str, int], int, list[tuple[str, ...]]]:
     """Up to where each branch is kept and up to where main is lost, as the playbook says; and its words."""
-    said = _KEPT.findall(" ".join(cluster.operate(documented("ansible-playbook playbooks/recover.yml -i")).split()))
+    said = _KEPT.findall(" ".join(cluster.operate(documented("ansible-playbook neon_services.cluster.recover -i")).split()))
     say(str(said))
     lost = {branch: parse_lsn(lsn or "0/0") for branch, _, _, lsn in said}
     return {branch: parse_lsn(lsn) for branch, lsn, _, _ in said}, lost["main"], said

@@ -197,25 +197,27 @@ def move_out_and_in(operator: Operator) -> None:
 def uninstall_and_come_back(operator: Operator) -> None:
     """Unlogged tables survive only a clean shutdown, whose last WAL needs the safekeepers."""
     cluster = operator.cluster
-    expect(cluster.operate(documented("ansible-playbook playbooks/uninstall.yml -i inventory/mine")), "nothing was changed")
+    expect(cluster.operate(documented("ansible-playbook neon_services.cluster.uninstall -i inventory")), "nothing was changed")
     for connection in (operator.listed, cluster.connection):
         cluster.ask("CREATE UNLOGGED TABLE unlogged_rows AS SELECT 1 AS n", connection)
     everything = {"storage-1,storage-2,storage-3,pages-1,compute-1": _HOSTS}
-    said = cluster.operate(documented("ansible-playbook playbooks/uninstall.yml -i inventory/mine -e uninstall=st", everything))
+    said = cluster.operate(
+        documented("ansible-playbook neon_services.cluster.uninstall -i inventory -e uninstall=st", everything)
+    )
     if "had to be killed" in " ".join(said.split()):
         raise Failed("the uninstall has killed a service")
     for host in ("one", "two"):
         operator.on(host, "! command -v neon-admin")
-    cluster.operate(documented("ansible-playbook site.yml -i inventory/mine"))
+    cluster.operate(documented("ansible-playbook neon_services.cluster.site -i inventory"))
     for connection in (operator.listed, cluster.connection):
         if cluster.ask("TABLE unlogged_rows", connection) != [[1]]:
             raise Failed(f"the compute of {connection} was not shut down cleanly")
 
     names = {"sk4": "two", "ps2": "three"}
-    cluster.operate(documented("ansible-playbook playbooks/uninstall.yml -i inventory/mine -e uninstall=sk4,ps2", names))
+    cluster.operate(documented("ansible-playbook neon_services.cluster.uninstall -i inventory -e uninstall=sk4,ps2", names))
     expect(operator.on("two", f"ls {_DISK}"), "pageserver-1", "safekeeper-2")
     cluster.operate(
-        documented("ansible-playbook playbooks/uninstall.yml -i inventory/mine -e uninstall=sk4 -e", {"sk4": _HOSTS})
+        documented("ansible-playbook neon_services.cluster.uninstall -i inventory -e uninstall=sk4 -e", {"sk4": _HOSTS})
     )
     if left := operator.on("two", f"ls -A {_DISK}"):
         raise Failed(f"the purge has left {left}")
@@ -268,7 +270,7 @@ def import_and_export(cluster: Cluster) -> None:
     on("localedef -i en_US -f UTF-8 en_US.UTF-8 && pg_createcluster 15 old --locale en_US.UTF-8 --port 5440 --start -- -k")
     on("createdb -p 5440 shop && psql -p 5440 shop -c \"CREATE TABLE words AS SELECT unnest('{a,B}'::text[]) w\"", "postgres")
     on(f"psql -p 5440 -c \"ALTER ROLE postgres PASSWORD '{_PASSWORD}'\"", "postgres")
-    move_in = documented("ansible-playbook playbooks/import.yml", {"old-server": "127.0.0.1"})
+    move_in = documented("ansible-playbook neon_services.cluster.import", {"old-server": "127.0.0.1"})
     cluster.variables |= {"import_port": 5440, "import_password": "mistyped"}
     cluster.operate(move_in, fails_with="password authentication failed")
     cluster.variables["import_password"] = _PASSWORD
@@ -280,7 +282,7 @@ def import_and_export(cluster: Cluster) -> None:
     cluster.connection.write_text(f"{uri}&hostaddr={cluster.address('one')}")
     cluster.ask("INSERT INTO words VALUES ('c')")
 
-    expect(cluster.operate(documented("ansible-playbook playbooks/export.yml")), "/srv/shop is a data directory")
+    expect(cluster.operate(documented("ansible-playbook neon_services.cluster.export")), "/srv/shop is a data directory")
     on(documented("/usr/lib/postgresql/15/bin/pg_ctl"), "postgres")
     expect(on(documented("psql -h /tmp"), "postgres"), "shop", "en_US.UTF-8")
     expect(on("psql -h /tmp -p 5433 -U cloud_admin shop -Atc 'TABLE words ORDER BY w'", "postgres"), "a\nB\nc")
@@ -289,7 +291,7 @@ def import_and_export(cluster: Cluster) -> None:
 def follow_and_cut_over(cluster: Cluster) -> None:
     """The source of ``import_and_export``. Here the follower is in the sandbox of a real unit."""
     on = partial(_on_one, cluster)
-    move_in = documented("ansible-playbook playbooks/import.yml", {"old-server": "127.0.0.1", "shop": "live"})
+    move_in = documented("ansible-playbook neon_services.cluster.import", {"old-server": "127.0.0.1", "shop": "live"})
     expect(cluster.operate(f"{move_in} -e import_follow=physical"), "The branch main follows 127.0.0.1")
     on("psql -p 5440 shop -c \"INSERT INTO words VALUES ('d')\"", "postgres")
     expect(on("neon-admin source live"), "following")
@@ -306,7 +308,7 @@ def follow_a_part(cluster: Cluster) -> None:
     on = partial(_on_one, cluster)
     on("pg_conftool 15 old set wal_level logical && pg_ctlcluster 15 old start")
     on("psql -p 5440 shop -c 'CREATE TABLE kept (n int PRIMARY KEY); CREATE SCHEMA logs CREATE TABLE lines ()'", "postgres")
-    move_in = documented("ansible-playbook playbooks/import.yml", {"old-server": "127.0.0.1", "shop": "part"})
+    move_in = documented("ansible-playbook neon_services.cluster.import", {"old-server": "127.0.0.1", "shop": "part"})
     move_in += " -e import_follow=logical -e import_dbname=shop -e import_exclude_schemas=logs"
     cluster.operate(move_in, fails_with="have no replica identity")
     expect(cluster.operate(f"{move_in} -e import_exclude_tables=public.words"), "The branch main follows 127.0.0.1")

@@ -43,7 +43,9 @@ def run() -> None:
             cluster.groups = groups(1, 2, 3, 4, 5)
             for host in ("sk1", "sk2"):
                 cluster.operate(
-                    documented("ansible-playbook playbooks/remove_host.yml -i inventory/mine -e remove_host=ps2", {"ps2": host})
+                    documented(
+                        "ansible-playbook neon_services.cluster.remove_host -i inventory -e remove_host=ps2", {"ps2": host}
+                    )
                 )
             cluster.groups = groups(3, 4, 5)
             cluster.play("site.yml")

@@ -110,7 +110,7 @@ def remove_processes(cluster: Cluster) -> None:
     cluster.play("playbooks/verify.yml", fails_with=f"Not running: {surplus}")
     cluster.lab("exec", "three", "--", "systemctl", "start", surplus)
     wanted["pageserver_processes"] = 2
-    cluster.operate(documented("ansible-playbook playbooks/remove_processes.yml"))
+    cluster.operate(documented("ansible-playbook neon_services.cluster.remove_processes"))
     cluster.play("site.yml")
     expect_pageservers(cluster, {"three": [2, 1002], "four": [3]})
     if (

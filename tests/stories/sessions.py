@@ -33,7 +33,7 @@ def switch_over(cluster: Cluster) -> None:
 
 def reboot_compute_hosts(cluster: Cluster) -> None:
     with pgbench.no_errors(cluster, "a reboot of each compute host"):
-        cluster.operate(documented("ansible-playbook neon_services.cluster.reboot"))
+        cluster.operate(documented("ansible-playbook neon_services.cluster.reboot -i inventory --limit computes"))
 
 
 _STEPS = {

@@ -78,13 +78,21 @@ class Operator:
 
 
 @contextmanager
-def deployed(name, more_answers):
+def initialized(name, more_answers):
+    """Bare servers, and the first operator's inventory for them."""
     with Cluster(name, {"object_store": {"store": {}}}) as cluster, tempfile.TemporaryDirectory() as sockets:
         cluster.make_hosts("store", *SERVERS, also=MORE_PACKAGES)
         cluster.variables |= {"mesh_network": "", "object_store_listen_address": "0.0.0.0"}
         cluster.play_once("molecule/object_store/converge.yml")  # stands for a provider's S3
         first, second = (Operator(cluster, operator, sockets) for operator in ("first", "second"))
-        deploy(cluster, first, more_answers(cluster))
+        write_inventory(cluster, first, more_answers(cluster))
+        yield cluster, first, second
+
+
+@contextmanager
+def deployed(name, more_answers):
+    with initialized(name, more_answers) as (cluster, first, second):
+        deploy(cluster, first)
         yield cluster, first, second
 
 
@@ -128,7 +136,7 @@ PARTS = {
 }
 
 
-def deploy(cluster, operator, more_answers):
+def write_inventory(cluster, operator, more_answers):
     operator.run(documented("ansible-galaxy collection build") + f" --output-path {operator.directory}", REPOSITORY)
     operator.run(documented("ansible-galaxy collection install neon_services-cluster") + "; rm *.tar.gz")
     answers = {
@@ -147,8 +155,12 @@ def deploy(cluster, operator, more_answers):
     ):
         raise Failed(f"init.yml warns: {re.findall('WARNING.*', said)}")
     operator.run(f"git init --quiet && git add --all && {_GIT} commit --quiet --message=Inventory")
-    warning = "WARNING" if more_answers["for production"] == "yes" else "WARNING: "  # Ansible warns of groups that are missing
-    if warning in (said := operator.run(documented("ansible-playbook neon_services.cluster.site"))):
+
+
+def deploy(cluster, operator):
+    is_production = "\nmonitoring:" in (operator.directory / "inventory/hosts.yml").read_text()
+    warning = "WARNING" if is_production else "WARNING: "  # Ansible warns of groups that are missing
+    if warning in (said := operator.run(documented("ansible-playbook neon_services.cluster.site -i inventory"))):
         raise Failed(f"the first deployment warns: {re.findall('WARNING.*', said)}")
     if changed := operator.run("git status --porcelain --ignored"):
         raise Failed(f"the repository lacks {changed}")
@@ -182,7 +194,7 @@ def join(operator, first):
 
 
 def run_together(cluster, first, second):
-    before, site = cluster.processes(), documented("ansible-playbook neon_services.cluster.site")
+    before, site = cluster.processes(), documented("ansible-playbook neon_services.cluster.site -i inventory")
     with second.start(f"exec {site}") as running:
         running.stdin.write(f"{_VAULT_PASSWORD}\n")
         running.stdin.flush()
@@ -212,7 +224,7 @@ def lose_power(cluster, operator, server, log):
     cluster.lab("on", server)
 
     def is_whole():
-        with operator.start("ansible-playbook neon_services.cluster.verify -i inventory --ask-vault-pass") as running:
+        with operator.start(documented("ansible-playbook neon_services.cluster.verify")) as running:
             running.communicate(f"{_VAULT_PASSWORD}\n")
         return running.returncode == 0
 
@@ -228,7 +240,7 @@ def recover(cluster, operator, first):
         text = text.replace(f'"{cluster.address(old)}"', f'"{cluster.address(new)}"')
     hosts.write_text(text)
     cluster.lab("off", *SERVERS)
-    operator.run("ansible-playbook neon_services.cluster.recover -i inventory --ask-vault-pass")
+    operator.run(documented("ansible-playbook neon_services.cluster.recover -i"))
     resolve(cluster, first.connection.read_text(), first, [*map(cluster.address, _NEW_SERVERS)])
     if cluster.ask("SELECT number FROM kept") != [[42]]:
         raise Failed("the recovered cluster lacks the row")

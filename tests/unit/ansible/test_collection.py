@@ -2,13 +2,15 @@
 
 import json
 import os
+import re
+import shutil
 import subprocess
 
 import pytest
 import yaml
 from ansible.module_utils.common.arg_spec import ArgumentSpecValidator
 
-from tests.manual import documented
+from tests.manual import commands, documented
 from tests.support.terminal import converse
 from tests.unit.ansible.conftest import ROOT
 
@@ -133,9 +135,61 @@ def test_init_writes_a_production_inventory(shell, tmp_path, options, answers):
     assert json.loads(shell(debug, ROOT).partition("=>")[2])["msg"] == [[], 3, endpoint, "192.0.2.10", "s3://copies/neon", key]
 
 
+#: Commands for a clone, with an inventory that init.yml has not written.
+FOR_A_CLONE = {
+    ("docs/start/three-servers.md", "ansible-playbook site.yml -i inventory/mine"),
+    ("docs/operate/reboot.md", "ansible-playbook playbooks/reboot.yml -i inventory/mine"),
+}
+TYPED = {"Vault password": "the vault's password"}
+
+
+@pytest.fixture(scope="module")
+def production(shell, tmp_path_factory):
+    """The directory of an operator who has run the README's command."""
+    directory = tmp_path_factory.mktemp("production")
+    answers = TYPED | FIRST_PROMPTS | {"production": "yes", "IPv4 address": "", "backups go": ""}
+    shell(documented("ansible-playbook neon_services.cluster.init"), directory, answers=answers, **KEYS)
+    return directory
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "command",
+    [
+        command
+        for command, pages in commands().items()
+        if command.startswith("ansible-playbook ") and ".init " not in command
+        if any((page, command) not in FOR_A_CLONE and not page.startswith("docs/internals/") for page in pages)
+    ],
+)
+def test_the_manuals_playbooks_find_the_production_inventory_and_ask_for_its_vault(shell, production, command):
+    """With --list-hosts, no server is contacted."""
+    with_a_server = re.sub(r"\b(HOST|ps2)\b", "db-1.example.org", command)
+    said = shell(f"{with_a_server} --list-hosts", production, answers=TYPED)
+    assert "db-1.example.org" in said and "WARNING" not in said
+
+
+@pytest.mark.long
+def test_a_script_can_turn_the_prompt_off(shell, production):
+    unattended = "ANSIBLE_ASK_VAULT_PASS=false ANSIBLE_VAULT_PASSWORD_FILE=$PASSWORD"
+    said = shell(f"{unattended} ansible-inventory -i inventory --host db-1.example.org", production, answers={})
+    assert "remote_storage_encryption_key" in said
+
+
+@pytest.mark.long
+def test_the_manuals_mirror_fits_the_production_inventory(shell, production, tmp_path):
+    """Its host is in no other group, and needs the cluster's variables all the same."""
+    example = re.search(r"(?s)```yaml\n(bucket_mirror:.*?)```", (ROOT / "docs/operate/mirror.md").read_text())[1]
+    hosts = shutil.copytree(production / "inventory", tmp_path / "inventory") / "hosts.yml"
+    hosts.write_text(hosts.read_text().replace("bucket_mirror: {hosts: {}}\n", re.sub("{{.*}}", "a key", example)))
+    asked = "[groups | neon_problems(hostvars), remote_storage_bucket]"
+    debug = f"ansible mirror.example.org -i {hosts.parent} --vault-password-file $PASSWORD -m debug -a 'msg={{{{ {asked} }}}}'"
+    assert json.loads(shell(debug, ROOT).partition("=>")[2])["msg"] == [[], "my-neon-bucket"]
+
+
 def test_the_settings_that_init_writes_are_those_of_the_clone():
     written, ours = (
         {line for line in (ROOT / name).read_text().splitlines() if " = " in line}
         for name in ("playbooks/templates/ansible.cfg.j2", "ansible.cfg")
     )
-    assert "inject_facts_as_vars = false" in written <= ours
+    assert "inject_facts_as_vars = false" in written <= ours | {"ask_vault_pass = true"}
