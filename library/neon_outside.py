@@ -149,7 +149,8 @@ def backup_mistakes(backups: Mapping[str, str]) -> Iterator[Fault]:
             yield f"backup_s3_endpoint is {backups['endpoint']!r}", "use a URL such as https://s3.example.org, or '' for AWS"
     elif backups["endpoint"]:
         yield f"backup_s3_endpoint is set, but backup_target is the directory {target}", "unset it, or use s3://BUCKET/PREFIX"
-    for variable, path in (("backup_target", target), ("backup_drill_directory", "" if drill == "/var/tmp" else drill)):
+    is_temporary = drill.rstrip("/") in ("/tmp", "/var/tmp")  # the drill can work in the sandbox's own
+    for variable, path in (("backup_target", target), ("backup_drill_directory", "" if is_temporary else drill)):
         if hidden := _HIDDEN.match(path):
             yield (
                 f"{variable} is {path}, and the service's sandbox hides /{hidden[1]}",

@@ -109,7 +109,7 @@ def to_bucket(endpoint: str, **changes: str) -> dict[str, str]:
 
 def test_backups_need_no_conditional_writes_and_no_rights_outside_their_prefix(faults: Faults, store: Store) -> None:
     store.conditions, store.listable, store.writable = "refuse", "my neon/", "my neon/"
-    assert faults(backups=to_bucket(store.url)) == {}
+    assert faults(backups=to_bucket(store.url, drill_directory="/tmp/")) == {}
     assert store.requests["PutObject"] == 1 and store.objects == {}
 
 
